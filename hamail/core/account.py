@@ -1,9 +1,9 @@
 """Why did that happen? From the log alone, so any node can tell, also the witness, also long after."""
 
 from hamail.core import rules
-from hamail.core.words import clock
 from hamail.model.ids import LogIndex
 from hamail.model.state import ClusterState, Event, Move
+from hamail.wording.times import clock
 
 EVENTS_TOLD = 40  # of one move
 

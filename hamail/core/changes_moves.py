@@ -8,11 +8,11 @@ from hamail.core.outcome import ASKED_AWAY
 from hamail.core.policy_notes import off
 from hamail.core.proof import DOUBTFUL, believed, no_device, no_expiry, remedy
 from hamail.core.transitions import What
-from hamail.core.words import clock
 from hamail.model import commands as c
 from hamail.model.ids import GroupName, LogIndex, NodeName
 from hamail.model.orders import SCHEDULED_MAX, ScheduledMove
 from hamail.model.state import Move, Phase, Severity, Stamp, Trigger
+from hamail.wording.times import clock
 
 AHEAD_MS_MAX = 90 * 86_400_000  # a move that is scheduled for later is a slip of the pen
 

@@ -9,12 +9,12 @@ from hamail.core.policy_notes import kept_from, off
 from hamail.core.proof import DOUBTFUL, RUNNING
 from hamail.core.timing import problems
 from hamail.core.transitions import What
-from hamail.core.words import clock
 from hamail.model import commands as c
 from hamail.model.edition import EDITION
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.spec import ClusterSpec, GroupSpec
 from hamail.model.state import ConfigRevision, Maintenance, Phase, Severity, Stamp, Term, Trigger, keep_revisions
+from hamail.wording.times import clock
 
 NODES_ARE_FIXED = "the cluster's name and its nodes (added, removed, other addresses) cannot be changed while it runs"
 

@@ -8,10 +8,10 @@ from hamail.core.draft import Draft, Rejected
 from hamail.core.policy_notes import off, returned
 from hamail.core.proof import RUNNING
 from hamail.core.transitions import What
-from hamail.core.words import clock
 from hamail.model import commands as c
 from hamail.model.commands import Lapse
 from hamail.model.state import Maintenance, Phase, Term, Trigger
+from hamail.wording.times import clock
 
 BAN_MS_MAX = 30 * 86_400_000
 AT_REST = (Phase.IDLE, Phase.ACTIVE)

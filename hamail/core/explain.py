@@ -2,10 +2,10 @@
 
 from hamail.core import alone, hands_off, placement, policy, proof, retries
 from hamail.core.facts import Facts
-from hamail.core.words import clock
 from hamail.model.ids import GroupName
 from hamail.model.spec import Requirement
 from hamail.model.state import ClusterState, Phase
+from hamail.wording.times import clock
 
 
 def protection(state: ClusterState, group: GroupName) -> str:

@@ -1,8 +1,8 @@
 """How a machine ends, in words. What is not known here is told as the end of hamail on that machine."""
 
-from hamail.core.words import clock
 from hamail.model.ids import NodeName
 from hamail.model.state import Departure
+from hamail.wording.times import clock
 
 _GOES = {
     "reboot": "is being restarted",

@@ -7,11 +7,11 @@ from hamail.core.facts import Facts
 from hamail.core.leave_words import gone
 from hamail.core.proof import RUNNING
 from hamail.core.record import clip
-from hamail.core.words import about, clock
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.spare import only_folders
 from hamail.model.state import ClusterState, Failure, Trigger
 from hamail.model.status import Candidate
+from hamail.wording.times import about, clock
 
 DOUBT_CHARS_MAX = 400  # of what a node says of itself: it goes into commands, which have a limit
 VERIFIED_MS = 30_000  # who has not looked for leftovers so long after a change of the configuration cannot

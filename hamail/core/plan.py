@@ -7,11 +7,11 @@ from hamail.core.hypotheses import Hypothesis, Suppose
 from hamail.core.proof import RUNNING
 from hamail.core.retries import pause_ms
 from hamail.core.sandbox import Sandbox
-from hamail.core.words import about
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.plan import PLAN_SCHEMA, Forecast, Plan, Risk, Service, Step
 from hamail.model.situation import Situation
 from hamail.model.state import Failure, Phase, Stamp, Trigger
+from hamail.wording.times import about
 
 RISKS_MAX = 64  # single failures that are tried
 

@@ -6,10 +6,10 @@ by their clock's error, which is small beside any window. What lies more than a 
 
 from msgspec import Struct
 
-from hamail.core.words import about, clock, span
 from hamail.model.ids import GroupName, NodeName, ResourceName
 from hamail.model.spec import Budget, GroupSpec
 from hamail.model.state import Failure, GroupState, Trigger
+from hamail.wording.times import about, clock, span
 
 BY_FAILURE = frozenset(
     {

@@ -3,9 +3,9 @@
 from hamail.core import hands_off, policy
 from hamail.core.draft import Draft
 from hamail.core.leave_words import gone
-from hamail.core.words import clock, span
 from hamail.model.ids import GroupName, NodeName, ResourceName
 from hamail.model.state import FAILURES_KEPT, RETURNS_KEPT, Failure, Term
+from hamail.wording.times import clock, span
 
 MOMENT_MS_MAX = 2**63 - 1  # the end of a term is part of every snapshot: whatever a clock says, it can be written
 DRILL_MS = 15 * 60_000  # so long after a drill's fault the node's losses and returns are the drill's

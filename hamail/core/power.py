@@ -2,13 +2,13 @@
 
 from hamail.core import placement, proof
 from hamail.core.facts import Facts
-from hamail.core.words import clock
 from hamail.model import power_commands as pc
 from hamail.model.fence_kinds import doubt, notices_refusal, switches_power
 from hamail.model.ids import DeviceName, NodeName
 from hamail.model.power import POWER_ONS_MAX, POWER_ONS_WINDOW_MS
 from hamail.model.spec import ClusterSpec
 from hamail.model.state import ClusterState, NodeState, Phase
+from hamail.wording.times import clock
 
 LIMIT_MS = 10_000  # more than the device is given, until nobody waits for whoever was to do it
 RETRY_MS = 10_000

@@ -9,10 +9,10 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from hamail.core.words import clock
 from hamail.model.asked import asked_for
 from hamail.model.commands import Command
 from hamail.model.state import EVENTS_KEPT, ClusterState, Decision, Event, GroupState
+from hamail.wording.times import clock
 
 FACTS_MAX = 24  # of one record, and as many rejected alternatives
 KEY_CHARS_MAX = 60

@@ -7,12 +7,12 @@ from msgspec import Struct
 from hamail.core import hands_off, node, placement, policy
 from hamail.core.lease import MS
 from hamail.core.retries import pause_ms
-from hamail.core.words import about
 from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.ids import GroupName, NodeName, ResourceName
 from hamail.model.kinds import Kind, essentials, kind_of, services
 from hamail.model.trouble import Trouble
+from hamail.wording.times import about
 
 if TYPE_CHECKING:
     from hamail.core.local import Local

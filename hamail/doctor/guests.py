@@ -3,10 +3,10 @@
 from collections import defaultdict
 
 from hamail.core.timing import guest_detection_ms, guest_watchdog_s
-from hamail.core.words import span
 from hamail.doctor.findings import Findings
 from hamail.doctor.line import Opinions, fail, ok, unknown, warn
 from hamail.model.machine import MachineFacts
+from hamail.wording.times import span
 
 PAGE = "docs/virtual-machines.md"
 DROP_IN = "systemctl edit apt-daily-upgrade.timer"

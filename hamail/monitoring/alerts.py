@@ -10,12 +10,12 @@ from msgspec.structs import replace
 
 from hamail.core.leave_words import gone
 from hamail.core.proof import DOUBTFUL
-from hamail.core.words import about, clock
 from hamail.model import dissolving
 from hamail.model.alert import KINDS, Alert, alert
 from hamail.model.state import Maintenance, Phase, Term
 from hamail.model.status import GroupView, NodeView, Status
 from hamail.monitoring import devices, standbys, troubles
+from hamail.wording.times import about, clock
 
 MINUTE_MS = 60_000
 DAY_MS = 86_400_000

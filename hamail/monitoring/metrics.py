@@ -5,9 +5,9 @@ Every sample but `hamail_up` names its cluster, so that rules hold where one Pro
 
 from collections.abc import Iterable
 
-from hamail.core.words import span
 from hamail.model.state import Phase
 from hamail.model.status import GroupView, NodeView, Status
+from hamail.wording.times import span
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 UP = "hamail_up"

@@ -1,4 +1,4 @@
-"""Times in sentences of the core: always UTC, since every node must say the same."""
+"""Times in sentences: always UTC, so that every node says the same."""
 
 from datetime import UTC, datetime
 

@@ -1,0 +1,5 @@
+"""The one place that turns reasons into sentences. The wording itself is in `catalogue`."""
+
+from hamail.wording.render import remedy, say, statement
+
+__all__ = ["remedy", "say", "statement"]
