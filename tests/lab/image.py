@@ -15,7 +15,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -71,25 +71,31 @@ class Images:
         self.folder = folder
         self.say = say
 
-    def layers(self, profile: Profile | None = None) -> list[Path]:
+    def layers(self, profile: Profile | None = None, packages: Sequence[str] = ()) -> list[Path]:
         """All layers of a node, the top one first; built where they are not cached."""
         self.folder.mkdir(parents=True, exist_ok=True)
         base = self._cached("base", self._base_key(), self._build_base)
         package = self.package()
         content = hashlib.sha256(next(package.glob("*.deb")).read_bytes()).hexdigest()
-        below = self._server(profile, base) if profile else [base]
+        if profile:
+            below = self._server(profile, base)
+        else:
+            below = self._software(base, packages) if packages else [base]
         kind, script = ("installed", mailhost.MACHINE) if profile else ("hamail", mailhost.SCRIPT)
         key = [below[0].name, content, script, (FILES / "fence_lab").read_text()]
         return [self._cached(kind, key, lambda to: self._build_hamail(to, below, package, script)), *below]
 
     def _server(self, profile: Profile, base: Path) -> list[Path]:
         """The layers of a profile's mail server, without hamail."""
-        names = sorted({*MAIL_PACKAGES, "ca-certificates", *profile.packages})
-        key = [base.name, SOFTWARE, *names]
-        below = [self._cached("software", key, lambda to: self._build_software(to, base, names)), base]
+        below = self._software(base, profile.packages)
         script = f"cd /tmp/package/{profile.name}; . ../common.sh; . ./setup.sh"
         key = [below[0].name, *(file.read_text() for file in profile.files())]
         return [self._cached("server", key, lambda to: self._run_in_layer(to, below, PROFILES, script)), *below]
+
+    def _software(self, base: Path, packages: Sequence[str]) -> list[Path]:
+        names = sorted({*MAIL_PACKAGES, "ca-certificates", *packages})
+        key = [base.name, SOFTWARE, *names]
+        return [self._cached("software", key, lambda to: self._build_software(to, base, names)), base]
 
     def _build_software(self, target: Path, base: Path, names: list[str]) -> None:
         self.say(f"installing {' '.join(names)} into a layer")

@@ -12,7 +12,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -94,15 +94,17 @@ class Lab:
         profile: Profile | None = None,
         lun_bytes: int = lun.SIZE_BYTES,
         volatile: bool = False,
+        packages: Sequence[str] = (),
     ) -> None:
         """Build what is not cached and boot everything, in place of an older lab of this name.
 
         `hamail`: its services start at boot (else it is only installed). `watchdog_resets`: an expired watchdog does
         not leave its node off but boots it again. `furnish` may change a node's disk before the first boot. Raises
         Missing where the machine cannot host a lab. `profile`: the nodes have its software and mail configuration, and
-        the LUN is empty (see `ordinary.up`). `volatile`: see `Node.mount_root`.
+        the LUN is empty (see `ordinary.up`). `volatile`: see `Node.mount_root`. `packages`: further Debian packages
+        for nodes without a profile.
         """
-        layers = self.build(profile)
+        layers = self.build(profile, packages)
         self.down()
         started_s = time.monotonic()
         self._bind(self._claim_number())
@@ -125,12 +127,12 @@ class Lab:
             list(pool.map(Node.on, self.nodes.values()))
         self.say(f"three nodes booted in {time.monotonic() - started_s:.1f} s")
 
-    def build(self, profile: Profile | None = None) -> list[Path]:
+    def build(self, profile: Profile | None = None, packages: Sequence[str] = ()) -> list[Path]:
         """The layers of the nodes' root, built where they are not cached."""
         lacks = features.missing(top_folder())
         if lacks:
             raise Missing(features.sentence(lacks))
-        return Images(top_folder() / "images", self.say).layers(profile)
+        return Images(top_folder() / "images", self.say).layers(profile, packages)
 
     def down(self) -> None:
         """Remove every trace, also of a lab that was left half-made or whose processes were killed."""
