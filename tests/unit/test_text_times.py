@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 
 from hamail.cli import words
 from hamail.core import record
-from hamail.core import words as core_words
 from hamail.model.spec import Budget
 from hamail.practice.paper import when
 from hamail.text.durations import format_duration, parse_duration
 from hamail.text.times import parse_time
+from hamail.wording import times as core_words
 
 NOW = datetime(2026, 3, 28, 11, 0, tzinfo=UTC)  # in the following night, Europe's clocks go forward
 STEADY = settings(deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
