@@ -3,18 +3,15 @@
 Whoever ends it waits while `holds_up` gives a reason.
 """
 
-from typing import TYPE_CHECKING
-
-from hamail.core import membership, placement
+from hamail.core import lead, membership, placement
+from hamail.core.context import Context, Host
 from hamail.core.lease import MS
 from hamail.core.leave_words import goes
+from hamail.core.maintenance_duty import MaintenanceDuty
 from hamail.core.proof import HELD
 from hamail.model import commands as c
 from hamail.model.ids import Epoch, GroupName
 from hamail.model.state import Phase
-
-if TYPE_CHECKING:
-    from hamail.core.local import Local
 
 ONLY_HAMAIL = "stop"  # how: the machine goes on
 FRESH_MS = 8000  # so long a hamaild that has just started may need to hear what runs here, and the other nodes
@@ -27,8 +24,10 @@ STAYS_MS = 60_000  # who is still here so long after everything was done does no
 
 
 class Departing:
-    def __init__(self, local: "Local") -> None:
-        self.l = local
+    def __init__(self, ctx: Context, host: Host, maintenance: MaintenanceDuty) -> None:
+        self.ctx = ctx
+        self.host = host
+        self.maintenance = maintenance
         self.how = ""  # how the machine ends; "": it does not
         self._since_ns = 0
         self._done_ns: int | None = None
@@ -37,96 +36,96 @@ class Departing:
 
     def begin(self, how: str) -> None:
         """Once more does nothing. Nor does a stop of hamail alone in maintenance: what runs here goes on without it."""
-        goes_on = how == ONLY_HAMAIL and self.l.maintenance.suspended and self.l.e.state.maintenance.on
+        goes_on = how == ONLY_HAMAIL and self.maintenance.suspended and self.ctx.state.maintenance.on
         if not self.how and not goes_on and not self._knows_little():
-            self.how, self._since_ns, self._done_ns = how, self.l.e.now_ns, None
+            self.how, self._since_ns, self._done_ns = how, self.ctx.now_ns, None
 
     def step(self) -> None:
-        local, e = self.l, self.l.e
-        if e.stalled_ms >= DISK_LATE_MS:
-            self._late_ns = e.now_ns
+        host, ctx = self.host, self.ctx
+        if ctx.stalled_ms >= DISK_LATE_MS:
+            self._late_ns = ctx.now_ns
         if why := self.bad_disk():
             self._make_way(why)
-        left = e.state.node(e.me).left
+        left = ctx.state.node(ctx.me).left
         if self.how and self._stays():
-            e.note("warning", "this machine was to end and has not: it takes part again")
+            ctx.note("warning", "this machine was to end and has not: it takes part again")
             self.how = ""
         if not self.how:
-            if left is not None and (local.witness or local.joined):
-                e.propose(f"stay {left.since}", c.Stay(at_ms=e.at_ms, node=e.me, left=left.since))
+            if left is not None and (host.witness or host.joined):
+                ctx.propose(f"stay {left.since}", c.Stay(at_ms=ctx.at_ms, node=ctx.me, left=left.since))
             return
         if left is None:
-            life = e.state.node(e.me).life
-            e.propose(f"leave {life}", c.Leave(at_ms=e.at_ms, node=e.me, how=self.how, life=life))
+            life = ctx.state.node(ctx.me).life
+            ctx.propose(f"leave {life}", c.Leave(at_ms=ctx.at_ms, node=ctx.me, how=self.how, life=life))
             if self._age_ms() < ALONE_MS:
                 return
-        if local.maintenance.suspended:
+        if self.maintenance.suspended:
             return  # the executor was asked to take its orders again
-        if any(status.state not in ("stopping", "stop_failed") for status in local.held.values()):
-            local.abandon(f"{e.me} {goes(self.how)}")
+        if any(status.state not in ("stopping", "stop_failed") for status in host.held.values()):
+            host.abandon(f"{ctx.me} {goes(self.how)}")
 
     def bad_disk(self) -> str:
         """Why what runs here had better go while this node can say so; empty when it may stay."""
-        if self.l.e.crowded:
+        if self.ctx.crowded:
             return "is full"
-        late = self._late_ns is not None and self.l.e.now_ns - self._late_ns < DISK_ANSWERS_MS * MS
+        late = self._late_ns is not None and self.ctx.now_ns - self._late_ns < DISK_ANSWERS_MS * MS
         return f"had not answered for {DISK_LATE_MS // 1000} s" if late else ""
 
     def _make_way(self, bad: str) -> None:
         """The node lives on, so what no other node could start stays here for as long as it goes."""
-        e = self.l.e
-        facts = e.facts()
-        for name, g in e.state.groups.items():
-            if g.owner != e.me or g.phase is not Phase.ACTIVE or name not in e.state.spec.groups:
+        ctx = self.ctx
+        facts = ctx.facts()
+        for name, g in ctx.state.groups.items():
+            if g.owner != ctx.me or g.phase is not Phase.ACTIVE or name not in ctx.state.spec.groups:
                 continue
-            epoch, asked_ns = self._made_way.get(name, (g.epoch, e.now_ns))
-            if epoch != g.epoch and e.now_ns - asked_ns < placement.RECENT_MS * MS:
+            epoch, asked_ns = self._made_way.get(name, (g.epoch, ctx.now_ns))
+            if epoch != g.epoch and ctx.now_ns - asked_ns < placement.RECENT_MS * MS:
                 continue  # it came back: two full disks must not play ball with it
             able = [
                 x.node
-                for x in placement.candidates(e.state, facts, name)
-                if x.eligible and x.node != e.me and not placement.obstacle(e.state, facts, name, x.node)
-                if placement.failed_lately(e.state, name, x.node, e.at_ms) is None
+                for x in placement.candidates(ctx.state, facts, name)
+                if x.eligible and x.node != ctx.me and not placement.obstacle(ctx.state, facts, name, x.node)
+                if placement.failed_lately(ctx.state, name, x.node, ctx.at_ms) is None
             ]
             if able:
-                self._made_way[name] = (g.epoch, asked_ns if epoch == g.epoch else e.now_ns)
-                why = f"the disk with hamail's state {bad} on {e.me}"
+                self._made_way[name] = (g.epoch, asked_ns if epoch == g.epoch else ctx.now_ns)
+                why = f"the disk with hamail's state {bad} on {ctx.me}"
                 move = c.RequestMove(
-                    at_ms=e.at_ms, group=name, target=able[0], expected_epoch=g.epoch, actor="hamail", reason=why
+                    at_ms=ctx.at_ms, group=name, target=able[0], expected_epoch=g.epoch, actor="hamail", reason=why
                 )
-                e.propose(f"make way {name} {g.epoch}", move)
+                ctx.propose(f"make way {name} {g.epoch}", move)
 
     def holds_up(self) -> str:
         """What this machine must not end before; empty when there is nothing."""
-        local, e = self.l, self.l.e
+        host, ctx = self.host, self.ctx
         if not self.how:
             return "hamaild has just started" if self._knows_little() else ""
-        if stopping := [name for name, status in sorted(local.held.items()) if status.state != "stop_failed"]:
+        if stopping := [name for name, status in sorted(host.held.items()) if status.state != "stop_failed"]:
             return f"{', '.join(stopping)} is being stopped"
-        if e.problem or not membership.hears_majority(e.members, e.missed()):
+        if ctx.problem or not membership.hears_majority(ctx.members, ctx.missed()):
             return ""  # nobody is there to be told
-        if e.state.node(e.me).left is None and e.state.edition:
+        if ctx.state.node(ctx.me).left is None and ctx.state.edition:
             return "the other nodes do not know yet"
-        if owned := [name for name, g in sorted(e.state.groups.items()) if g.owner == e.me and g.phase in HELD]:
+        if owned := [name for name, g in sorted(ctx.state.groups.items()) if g.owner == ctx.me and g.phase in HELD]:
             return f"the other nodes do not know yet that {', '.join(owned)} has stopped"
         return self._needed() if self._age_ms() < OTHERS_MS else ""
 
     def _knows_little(self) -> bool:
-        e = self.l.e
-        if e.now_ns - e.members.began_ns > FRESH_MS * MS:
+        ctx = self.ctx
+        if ctx.now_ns - ctx.members.began_ns > FRESH_MS * MS:
             return False
-        knows_own = self.l.witness or self.l.incarnation is not None
-        return not (knows_own and e.voter.past_barrier and membership.hears_majority(e.members, e.missed()))
+        knows_own = self.host.witness or self.host.incarnation is not None
+        return not (knows_own and ctx.caught_up and membership.hears_majority(ctx.members, ctx.missed()))
 
     def _needed(self) -> str:
         """Would another node that has to say something be left without a leader, or without a majority?"""
-        e = self.l.e
-        if e.leading and e.lead.heir() is not None:
+        ctx = self.ctx
+        if ctx.leading and lead.heir(ctx) is not None:
             return "another node takes the lead of the log"
-        owners = {g.owner for g in e.state.groups.values() if g.owner not in (None, e.me) and g.phase in HELD}
+        owners = {g.owner for g in ctx.state.groups.values() if g.owner not in (None, ctx.me) and g.phase in HELD}
         if owners and self._age_ms() < TOGETHER_MS:
             return "other nodes may be about to leave, too"
-        leaving = sorted(name for name in owners if name and e.state.node(name).left is not None)
+        leaving = sorted(name for name in owners if name and ctx.state.node(name).left is not None)
         return f"{', '.join(leaving)} leaves, too, and needs its vote" if leaving else ""
 
     def lasts(self, limit_ms: int) -> bool:
@@ -134,9 +133,9 @@ class Departing:
         return bool(self.how) and self._age_ms() < limit_ms
 
     def _age_ms(self) -> int:
-        return (self.l.e.now_ns - self._since_ns) // MS
+        return (self.ctx.now_ns - self._since_ns) // MS
 
     def _stays(self) -> bool:
         if self._done_ns is None and not self.holds_up():
-            self._done_ns = self.l.e.now_ns
-        return self._done_ns is not None and self.l.e.now_ns - self._done_ns > STAYS_MS * MS
+            self._done_ns = self.ctx.now_ns
+        return self._done_ns is not None and self.ctx.now_ns - self._done_ns > STAYS_MS * MS

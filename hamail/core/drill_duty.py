@@ -1,21 +1,18 @@
 """This node's part in a drill: it has its executor do what was ordered, tells the log how that went, and ends it."""
 
-from typing import TYPE_CHECKING
-
 from hamail.core import cutting
+from hamail.core.context import Context, Host
 from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.ids import LogIndex
 from hamail.model.practice import ORDER_FRESH_MS, POWER, DrillOrder, Fault
 from hamail.model.state import Phase
 
-if TYPE_CHECKING:
-    from hamail.core.local import Local
-
 
 class DrillDuty:
-    def __init__(self, local: "Local") -> None:
-        self.l = local
+    def __init__(self, ctx: Context, host: Host) -> None:
+        self.ctx = ctx
+        self.host = host
         self._asked: LogIndex = 0  # the order that the executor has been given
         self._at_work: LogIndex = 0  # the order whose fault may still last
         self._answer: c.DrillDone | None = None
@@ -25,8 +22,8 @@ class DrillDuty:
         self._asked = 0
 
     def practised(self, n: a.Practised) -> None:
-        e = self.l.e
-        self._answer = c.DrillDone(at_ms=e.at_ms, node=e.me, order=n.order, result=n.result, detail=n.detail)
+        ctx = self.ctx
+        self._answer = c.DrillDone(at_ms=ctx.at_ms, node=ctx.me, order=n.order, result=n.result, detail=n.detail)
         if n.result == "undone" and n.order == self._at_work:
             self._at_work = 0
 
@@ -34,16 +31,16 @@ class DrillDuty:
         self.practised(a.Practised(order=request.order, result="refused", detail=why))
 
     def step(self) -> None:
-        e, order = self.l.e, self.l.e.state.drill
+        ctx, order = self.ctx, self.ctx.state.drill
         if self._at_work and (order is None or order.id != self._at_work):
             self._at_work = 0
-            self.l.ask(a.EndPractice(id=self.l.next_id()))
-        if order is None or order.node != e.me:
+            self.host.ask(a.EndPractice(id=self.host.next_id()))
+        if order is None or order.node != ctx.me:
             return
         answer = self._answer
         if answer is not None and answer.order == order.id:
             if not order.result or (order.result == "done" and answer.result == "undone"):
-                e.propose(f"drill {order.id} {answer.result}", answer)
+                ctx.propose(f"drill {order.id} {answer.result}", answer)
         elif order.result:
             pass
         elif order.fault is Fault.POWER_ON and not order.rehearse:
@@ -53,18 +50,18 @@ class DrillDuty:
             self._begin(order)
 
     def _begin(self, order: DrillOrder) -> None:
-        e, g = self.l.e, self.l.e.state.group(order.group)
-        if abs(e.at_ms - order.at_ms) > ORDER_FRESH_MS:
+        ctx, g = self.ctx, self.ctx.state.group(order.group)
+        if abs(ctx.at_ms - order.at_ms) > ORDER_FRESH_MS:
             self._refuse(order, "the order came too late, or the clocks of the nodes differ: nothing was done")
         elif order.fault in POWER:
             self._switch(order)
-        elif g.owner != e.me or g.epoch != order.epoch or g.phase is not Phase.ACTIVE:
+        elif g.owner != ctx.me or g.epoch != order.epoch or g.phase is not Phase.ACTIVE:
             self._refuse(order, f"{order.group} does not run here any more: nothing was done")
         else:
             self._at_work = 0 if order.rehearse else order.id
-            self.l.ask(
+            self.host.ask(
                 a.Practise(
-                    id=self.l.next_id(),
+                    id=self.host.next_id(),
                     order=order.id,
                     fault=order.fault,
                     group=order.group,
@@ -77,7 +74,7 @@ class DrillDuty:
 
     def _follow(self, order: DrillOrder) -> None:
         """Power comes back as after any fence, by whoever the coordinator has chosen."""
-        on = self.l.e.state.node(order.target).power_on
+        on = self.ctx.state.node(order.target).power_on
         if on is None:
             self._refuse(order, f"{order.target} was fenced, or has joined meanwhile")
         elif on.result == "failed":
@@ -87,23 +84,23 @@ class DrillDuty:
             self.step()
 
     def _switch(self, order: DrillOrder) -> None:
-        device = self.l.e.state.spec.fencing.get(order.device)
+        device = self.ctx.state.spec.fencing.get(order.device)
         if device is None or order.target not in device.targets:
             self._refuse(order, f"{order.device} is not configured for {order.target} any more")
             return
         request = cutting.practise(
-            self.l.next_id(),
+            self.host.next_id(),
             order.id,
-            self.l.e.state.spec,
+            self.ctx.state.spec,
             device,
             order.target,
             on=order.fault is Fault.POWER_ON,
             rehearse=order.rehearse,
         )
-        if cutting.needs_new_executor(request) and not self.l.knows_outlets:
+        if cutting.needs_new_executor(request) and not self.host.knows_outlets:
             self._refuse(order, cutting.OLD_EXECUTOR)
             return
-        self.l.ask(request)
+        self.host.ask(request)
 
     def _refuse(self, order: DrillOrder, why: str) -> None:
         self.practised(a.Practised(order=order.id, result="refused", detail=why))

@@ -6,7 +6,7 @@ Whoever drives it reads the clocks, carries out the effects in their order, and 
 
 from msgspec.structs import replace
 
-from hamail.core import coordinator, editions, hearing, lease, membership, outdated, schedule
+from hamail.core import coordinator, editions, hearing, lease, leaving, membership, outdated, schedule
 from hamail.core.apply import apply, empty_state
 from hamail.core.clocks import Clocks
 from hamail.core.effects import Effect, Note, Propose, SaveBarred, Send
@@ -15,12 +15,12 @@ from hamail.core.lead import Lead
 from hamail.core.lease import MS, Voter
 from hamail.core.local import Local
 from hamail.core.retries import Retries
-from hamail.core.served import Served
 from hamail.core.timing import derive
 from hamail.model import commands as c
 from hamail.model.actions import AnyNotice
 from hamail.model.edition import EDITION, Edition
 from hamail.model.ids import Epoch, GroupName, LogIndex, NodeName
+from hamail.model.leaving import Leaving
 from hamail.model.messages import (
     AnyMessage,
     Heartbeat,
@@ -70,8 +70,8 @@ class Engine:
         self.clocks = Clocks(me, len(bootstrap.voters()))
         self.wall_ms = 0  # this node's own clock
         self.at_ms = 0  # the cluster's time
-        self.local = Local(self)
-        self.served = Served(self, served or {})
+        self.local = Local(self, self.clocks, self.ask_voters, served or {})
+        self.served = self.local.served
         self.leading = False
         self.problem = ""  # of the journal or the log: passive while it is not empty
         self.rejoining = False  # the log has lost its memory, and so may this voter have lost `barred`
@@ -92,7 +92,7 @@ class Engine:
             membership.all_missed(self.members, now_ns, self.timings),
         )
         self._beat_body: object = None
-        self.lead = Lead(self)
+        self.lead = Lead(self, self.local, self.served, self.release)
         self.retries = Retries()
 
     # ---- events -------------------------------------------------------------------------------------------------
@@ -211,7 +211,17 @@ class Engine:
         self._heartbeat(force=True)
         return self._drain()
 
-    # ---- services for the local half ----------------------------------------------------------------------------
+    # ---- the context of the parts -------------------------------------------------------------------------------
+
+    @property
+    def spec(self) -> ClusterSpec:
+        """The configuration in force; the file's until the log has one."""
+        return self.state.spec if self.state.config.revision else self.bootstrap
+
+    @property
+    def caught_up(self) -> bool:
+        """Has this run of hamaild seen its own barrier in the log?"""
+        return self.voter.past_barrier
 
     def emit(self, *effects: Effect) -> None:
         self._out.extend(effects)
@@ -246,7 +256,32 @@ class Engine:
 
     def facts(self) -> Facts:
         """What this node hears, for the decisions and for people."""
-        return hearing.facts(self)
+        accused = membership.accusers(self.members, self.me, self.now_ns, self.timings)
+        own = replace(self.local.own_facts(), accusers=accused, clock_ms=self.clocks.ahead_ms(self.me))
+        return Facts(
+            now_ns=self.now_ns,
+            at_ms=self.at_ms,
+            me=self.me,
+            nodes={self.me: own, **{name: hearing.of_peer(self, self.clocks, name) for name in self.members.peers}},
+            settled=self.now_ns - self.members.began_ns >= self.timings.settle_ms * MS,
+            retry_in_ms=self.retries.in_ms(self.state, self.now_ns),
+            **self.lead.facts(),
+        )
+
+    def known_resources(self) -> leaving.Resources:
+        """Of each group, what its owner last said about its resources."""
+        known: leaving.Resources = {}
+        for name in self.state.spec.groups:
+            owner = self.state.group(name).owner
+            if owner == self.me:
+                known[name] = self.local.resources().get(name, {})
+            elif owner is not None and (peer := self.members.peers.get(owner)) and peer.heartbeat is not None:
+                known[name] = peer.heartbeat.resources.get(name, {})
+        return known
+
+    def maintenance_preview(self, group: GroupName = "", node: NodeName = "") -> Leaving:
+        """What would follow if this maintenance ended now."""
+        return leaving.preview(self.state, self.facts(), self.timings, self.known_resources(), group=group, node=node)
 
     # ---- inside --------------------------------------------------------------------------------------------------
 

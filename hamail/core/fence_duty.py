@@ -1,12 +1,12 @@
 """This node's part in fencing: it runs the orders addressed to it, and asks each device whether it would work."""
 
-from typing import TYPE_CHECKING
-
 from msgspec.structs import replace
 
 from hamail.core import cutting, proof
+from hamail.core.context import Context, Host
 from hamail.core.lease import MS
 from hamail.core.power_duty import PowerDuty
+from hamail.core.reports import Reports
 from hamail.core.silence import Silence
 from hamail.core.testimony import Testimony
 from hamail.model import actions as a
@@ -14,17 +14,15 @@ from hamail.model import commands as c
 from hamail.model.ids import DeviceName, LogIndex
 from hamail.model.spec import FenceDeviceSpec
 
-if TYPE_CHECKING:
-    from hamail.core.local import Local
-
-
 REFUSED_MS = 1_000  # after the executor could not ask a device, e.g. because it asks many already
 HURRY_MS = 5_000  # a device that was asked within this time is not asked again because somebody wants to know
 
 
 class FenceDuty:
-    def __init__(self, local: "Local") -> None:
-        self.l = local
+    def __init__(self, ctx: Context, host: Host, reports: Reports) -> None:
+        self.ctx = ctx
+        self.host = host
+        self.reports = reports
         self.ready: dict[DeviceName, str] = {}  # device -> "" when it would work, else why not
         self._answers: dict[DeviceName, str] = {}  # the same for each by itself, whatever has to cut together with it
         self._known_as: dict[DeviceName, FenceDeviceSpec] = {}  # how each was configured when it was asked
@@ -32,14 +30,14 @@ class FenceDuty:
         self._given: dict[int, a.RunFence | a.SwitchOn] = {}  # to the executor, and not ended yet
         self._check_ns: dict[DeviceName, int] = {}
         self._asked: dict[DeviceName, int] = {}  # the last request about each
-        self._testimony = Testimony(local)
-        self._power = PowerDuty(local, self.give)
-        self._silence = Silence(local.e, self._done, self._power.give_back)
+        self._testimony = Testimony(ctx)
+        self._power = PowerDuty(ctx, host, reports, self.give)
+        self._silence = Silence(ctx, self._done, self._power.give_back)
 
     def reconfigure(self) -> None:
         self._check_ns = {}
         self._testimony.reconfigure()
-        spec = self.l.e.state.spec
+        spec = self.ctx.state.spec
         same = {name for name, device in spec.fencing.items() if self._known_as.get(name) == device}
         self._answers = {d: why for d, why in self._answers.items() if d in same}  # the others are asked at once
         self.ready = cutting.joint(spec, self._answers)
@@ -52,7 +50,7 @@ class FenceDuty:
 
     def give(self, request: a.RunFence | a.SwitchOn) -> None:
         self._given[request.id] = request
-        self.l.ask(request)
+        self.host.ask(request)
 
     def _ended(self, order: LogIndex) -> None:
         self._given = {i: r for i, r in self._given.items() if r.order != order}
@@ -65,22 +63,22 @@ class FenceDuty:
             self._done(n)
 
     def _done(self, n: a.FenceResult) -> None:
-        e = self.l.e
+        ctx = self.ctx
         command = c.FenceDone(
-            at_ms=e.at_ms, target=n.target, order=n.order, ok=n.ok, detail=n.detail, was_off=n.was_off
+            at_ms=ctx.at_ms, target=n.target, order=n.order, ok=n.ok, detail=n.detail, was_off=n.was_off
         )
-        self.l.reports.tell(f"fence {n.order}", command)
+        self.reports.tell(f"fence {n.order}", command)
 
     def switched_on(self, n: a.SwitchedOn) -> None:
         self._ended(n.order)
         self._power.switched(n)
 
     def checked(self, n: a.FenceChecked) -> None:
-        if n.device not in self.l.e.state.spec.fencing:
+        if n.device not in self.ctx.state.spec.fencing:
             return  # of a configuration that is not in force
         self._testimony.told(n)
         self._answers[n.device] = "" if n.ok else n.detail or "no reason given"
-        self.ready = cutting.joint(self.l.e.state.spec, self._answers)
+        self.ready = cutting.joint(self.ctx.state.spec, self._answers)
 
     def refused(self, request: int, why: str) -> None:
         """Nothing was done. What is known of a device that was not asked stays, and it is asked again soon."""
@@ -90,18 +88,18 @@ class FenceDuty:
             case a.SwitchOn(order=order, target=target):
                 self.switched_on(a.SwitchedOn(order=order, target=target, ok=False, detail=why))
         for name in [name for name, asked in self._asked.items() if asked == request]:
-            self._check_ns[name] = self.l.e.now_ns + REFUSED_MS * MS
+            self._check_ns[name] = self.ctx.now_ns + REFUSED_MS * MS
             if name not in self._answers:
                 self.checked(a.FenceChecked(device=name, ok=False, detail=f"it could not be asked yet: {why}"))
 
     def hurry(self) -> frozenset[DeviceName]:
         """Somebody wants to know: ask at the next step. Returns the devices that this node will ask then."""
-        e, spec = self.l.e, self.l.e.state.spec
-        enough_ns = e.now_ns + (e.timings.fence_check_ms - HURRY_MS) * MS
+        ctx, spec = self.ctx, self.ctx.state.spec
+        enough_ns = ctx.now_ns + (ctx.timings.fence_check_ms - HURRY_MS) * MS
         due = {d.name for d in spec.fencing.values() if self._check_ns.get(d.name, 0) <= enough_ns}
         for name in due:
             self._check_ns.pop(name, None)
-        mine = {d.name for d in spec.fencing.values() for n in d.targets if e.me in spec.fence_executors(d, n)}
+        mine = {d.name for d in spec.fencing.values() for n in d.targets if ctx.me in spec.fence_executors(d, n)}
         return frozenset(due & mine)
 
     def step(self) -> None:
@@ -112,43 +110,43 @@ class FenceDuty:
         self._testimony.step()
 
     def _run_orders(self) -> None:
-        e, spec = self.l.e, self.l.e.state.spec
-        for target, known in sorted(e.state.nodes.items()):
+        ctx, spec = self.ctx, self.ctx.state.spec
+        for target, known in sorted(ctx.state.nodes.items()):
             order = known.fence
-            if order is None or order.by != e.me or order.id in self._running or order.device not in spec.fencing:
+            if order is None or order.by != ctx.me or order.id in self._running or order.device not in spec.fencing:
                 continue
             self._running.add(order.id)
             device = spec.fencing[order.device]
-            request = cutting.fence(self.l.next_id(), order.id, spec, device, target)
-            if self.l.knows_outlets:
+            request = cutting.fence(self.host.next_id(), order.id, spec, device, target)
+            if self.host.knows_outlets:
                 seen_on = proof.seen_on(spec, known, device, target)
                 revive = proof.only_fences(spec, target) and known.refuted is None
                 vouched = device.never_suspended
                 request = replace(
                     request, seen_on=seen_on, never_suspended=vouched, revive=revive, joined=known.joined_at
                 )
-            if cutting.needs_new_executor(request) and not self.l.knows_outlets:
+            if cutting.needs_new_executor(request) and not self.host.knows_outlets:
                 why = cutting.OLD_EXECUTOR
                 self.result(a.FenceResult(order=order.id, target=target, ok=False, detail=why, took_ms=0))
                 continue
             self.give(request)
 
     def _check_devices(self) -> None:
-        e, spec = self.l.e, self.l.e.state.spec
+        ctx, spec = self.ctx, self.ctx.state.spec
         for name in self._testimony.late():
             self._check_ns.pop(name, None)
         for d in spec.fencing.values():
-            if e.now_ns < self._check_ns.get(d.name, 0):
+            if ctx.now_ns < self._check_ns.get(d.name, 0):
                 continue
-            self._check_ns[d.name] = e.now_ns + e.timings.fence_check_ms * MS
-            targets = [n for n in d.targets if e.me in spec.fence_executors(d, n)]
+            self._check_ns[d.name] = ctx.now_ns + ctx.timings.fence_check_ms * MS
+            targets = [n for n in d.targets if ctx.me in spec.fence_executors(d, n)]
             if not targets:
                 continue
-            request = cutting.check(self.l.next_id(), d, targets)
-            if cutting.needs_new_executor(request) and not self.l.knows_outlets:
+            request = cutting.check(self.host.next_id(), d, targets)
+            if cutting.needs_new_executor(request) and not self.host.knows_outlets:
                 self.checked(a.FenceChecked(device=d.name, ok=False, detail=cutting.OLD_EXECUTOR))
                 continue
             self._asked[d.name] = request.id
             self._known_as[d.name] = d
             self._testimony.asked(d.name, tuple(targets))
-            self.l.ask(request)
+            self.host.ask(request)

@@ -3,8 +3,6 @@
 The very decisions that the coordinator would make, on the state without the maintenance. They are not proposed.
 """
 
-from typing import TYPE_CHECKING
-
 from msgspec.structs import replace
 
 from hamail.core import coordinator, hands_off, placement, retries
@@ -15,27 +13,7 @@ from hamail.model.leaving import Leaving
 from hamail.model.state import ClusterState, Phase
 from hamail.model.timings import Timings
 
-if TYPE_CHECKING:
-    from hamail.core.engine import Engine
-
 Resources = dict[GroupName, dict[ResourceName, str]]
-
-
-def preview_on(engine: "Engine", group: GroupName = "", node: NodeName = "") -> Leaving:
-    """As this node sees it."""
-    return preview(engine.state, engine.facts(), engine.timings, known_resources(engine), group=group, node=node)
-
-
-def known_resources(engine: "Engine") -> Resources:
-    """Of each group, what its owner last said about its resources."""
-    known: Resources = {}
-    for name in engine.state.spec.groups:
-        owner = engine.state.group(name).owner
-        if owner == engine.me:
-            known[name] = engine.local.resources().get(name, {})
-        elif owner is not None and (peer := engine.members.peers.get(owner)) and peer.heartbeat is not None:
-            known[name] = peer.heartbeat.resources.get(name, {})
-    return known
 
 
 def preview(

@@ -1,12 +1,14 @@
 """The half of the engine that looks after this node: its executor, its leases, its reports to the log."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
 from hamail.core import fitness, lease, node, outdated, partly
 from hamail.core.cleaning import Cleaning
+from hamail.core.clocks import Clocks
+from hamail.core.context import Context
 from hamail.core.departing import Departing
 from hamail.core.drill_duty import DrillDuty
 from hamail.core.effects import Ask
@@ -18,40 +20,44 @@ from hamail.core.preparation import Preparation
 from hamail.core.repairs import Repairs
 from hamail.core.reports import Reports
 from hamail.core.restart_duty import RestartDuty
+from hamail.core.served import Served
 from hamail.core.troubles import Troubles
 from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.ids import Epoch, GroupName, NodeName, ResourceName
-from hamail.model.messages import LeaseAnswer
+from hamail.model.messages import LeaseAnswer, LeaseRequest
 from hamail.model.spare import SpareChecked
 from hamail.model.state import Incarnation, Phase, Stamp
-
-if TYPE_CHECKING:
-    from hamail.core.engine import Engine
+from hamail.model.trouble import mail_outside
 
 STOP_RETRY_MS = 1000  # after the executor refused to stop a group
 ANSWERED = (a.StartGroup, a.StopGroup, a.RestartResource, a.Maintain, a.Practise, a.SwitchPower)
 
 
 class Local:
-    def __init__(self, engine: "Engine") -> None:
-        self.e = engine
+    def __init__(
+        self, ctx: Context, clocks: Clocks, ask_voters: Callable[[LeaseRequest], None], served: dict[GroupName, int]
+    ) -> None:
+        self.ctx = ctx
+        self._clocks = clocks
+        self._ask_voters = ask_voters
         self.connected = False
         self.incarnation: Incarnation | None = None
         self.held: dict[GroupName, a.GroupStatus] = {}
         self.watchdog = a.WatchdogStatus()
         self.leases: dict[GroupName, Ownership] = {}
-        self.cleaning = Cleaning(self)
-        self.maintenance = MaintenanceDuty(self)
-        self.reports = Reports(self)
-        self.troubles = Troubles(self)
-        self.repairs = Repairs(self)
-        self.restarts = RestartDuty(self)
-        self.fences = FenceDuty(self)
-        self.drills = DrillDuty(self)
-        self.preparation = Preparation(self)
-        self.departing = Departing(self)
-        self.lost_ns = engine.now_ns  # since when the executor is not connected
+        self.served = Served(ctx, self, served)
+        self.maintenance = MaintenanceDuty(ctx, self)
+        self.cleaning = Cleaning(ctx, self, self.maintenance)
+        self.reports = Reports(ctx, self, self.cleaning)
+        self.troubles = Troubles(ctx, self)
+        self.repairs = Repairs(ctx, self, self.reports, self.troubles, self.served)
+        self.restarts = RestartDuty(ctx, self, self.repairs)
+        self.fences = FenceDuty(ctx, self, self.reports)
+        self.drills = DrillDuty(ctx, self)
+        self.preparation = Preparation(ctx, self, self.cleaning)
+        self.departing = Departing(ctx, self, self.maintenance)
+        self.lost_ns = ctx.now_ns  # since when the executor is not connected
         self.knows_outlets = False  # does it know all requests of this version?
         self._request = 0
         self._pending: dict[int, a.AnyRequest] = {}  # until the executor has accepted or refused them
@@ -66,32 +72,46 @@ class Local:
 
     @property
     def witness(self) -> bool:
-        spec = self.e.state.spec if self.e.state.config.revision else self.e.bootstrap
-        return self.e.me in spec.nodes and spec.nodes[self.e.me].witness
+        spec = self.ctx.spec
+        return self.ctx.me in spec.nodes and spec.nodes[self.ctx.me].witness
 
     @property
     def joined(self) -> bool:
         """Does the log know this life of this node? What an earlier life was granted must not be touched."""
-        return self.incarnation is not None and self.e.state.node(self.e.me).incarnation == self.incarnation
+        return self.incarnation is not None and self.ctx.state.node(self.ctx.me).incarnation == self.incarnation
 
     def why_passive(self) -> str:
         """Why this node could not take a group now; empty when it could."""
-        return fitness.why_passive(self)
+        return fitness.why_passive(self.ctx, self, self.cleaning)
 
     def own_facts(self) -> NodeFacts:
-        return fitness.facts(self)
+        """What this node says of itself."""
+        why = self.why_passive()
+        full = fitness.FULL if self.ctx.crowded else ""  # it can take what nobody else can, and fence
+        return NodeFacts(
+            alive=True,
+            ready=not why,
+            detail=why or full,
+            watchdog_armed=fitness.watchdog_armed(self.ctx, self),
+            fence_ready=self.fences.ready,
+            holds=tuple(sorted(self.held)) if self.connected else None,
+            spare=self.preparation.spare.told,
+            spare_faults=self.preparation.spare.faults,
+            unable=self.preparation.spare.unable,
+            outside=mail_outside(self.troubles.known()),
+        )
 
     def resources(self) -> dict[GroupName, dict[ResourceName, str]]:
         return {name: status.resources for name, status in self.held.items()}
 
     def lease_ms(self, group: GroupName) -> int | None:
         o = self.leases.get(group)
-        return None if o is None else max(0, o.until_ns - self.e.now_ns) // MS
+        return None if o is None else max(0, o.until_ns - self.ctx.now_ns) // MS
 
     # ---- events ------------------------------------------------------------------------------------------------------
 
     def disconnected(self) -> None:
-        self.lost_ns = self.e.now_ns if self.connected else self.lost_ns
+        self.lost_ns = self.ctx.now_ns if self.connected else self.lost_ns
         self.connected = False
 
     def abandon(self, why: str) -> None:
@@ -106,9 +126,9 @@ class Local:
     def notice(self, n: a.AnyNotice) -> None:
         handlers: dict[type, Callable[[Any], None]] = {
             a.Welcome: self._welcome,
-            a.WatchdogChanged: lambda n: fitness.watchdog_told(self, n.watchdog),
+            a.WatchdogChanged: lambda n: fitness.watchdog_told(self.ctx, self, n.watchdog),
             a.Cleaned: self.cleaning.notice,
-            a.ResourceUp: self.troubles.came_up,
+            a.ResourceUp: self._came_up,
             a.GroupUp: self._up,
             a.GroupStartFailed: self._start_failed,
             a.GroupDown: self._down,
@@ -116,7 +136,7 @@ class Local:
             a.ResourceFailed: self.repairs.failed,
             a.ResourceDegraded: self.troubles.degraded,
             a.Remark: self.troubles.remark,
-            a.ResourceRestarted: self.troubles.restarted,
+            a.ResourceRestarted: self._restarted,
             a.FenceResult: self.fences.result,
             a.FenceChecked: self.fences.checked,
             a.SwitchedOn: self.fences.switched_on,
@@ -132,26 +152,26 @@ class Local:
 
     def lease_answer(self, voter: NodeName, answer: LeaseAnswer) -> None:
         if not answer.promised:
-            outdated.stop(self, answer.group, answer.epoch)
+            outdated.stop(self.ctx, self, answer.group, answer.epoch)
         o = self.leases.get(answer.group)
         if o is None:
             return
-        extended = lease.receive(o, voter, answer, self.e.majority(), self.e.timings)
+        extended = lease.receive(o, voter, answer, self.ctx.majority(), self.ctx.timings)
         self.leases[answer.group] = extended
         held = self.held.get(answer.group)
         # Also when the end has not moved: after `detection` was lowered, the soft deadline still does.
         renewed = extended.upheld_ns > o.upheld_ns
         if renewed and held is not None and held.epoch == o.epoch:
-            soft, hard = node.deadlines(extended, self.e.timings)
+            soft, hard = node.deadlines(extended, self.ctx.timings)
             self.ask(a.Extend(id=self.next_id(), group=o.group, epoch=o.epoch, soft_ns=soft, hard_ns=hard))
         if extended.until_ns > o.until_ns and o.until_ns == 0:
             self.step()  # the first lease of a grant: start at once
 
     def step(self) -> None:
         """Everything that is due on this node now."""
-        e = self.e
+        ctx = self.ctx
         self._keep_leases()
-        if not e.voter.past_barrier or not e.state.config.revision:
+        if not ctx.caught_up or not ctx.state.config.revision:
             return
         self.reports.step()
         self.departing.step()
@@ -159,11 +179,11 @@ class Local:
             self.maintenance.acknowledge()
             return
         self.cleaning.step()
-        self.maintenance.step()
+        self.maintenance.step(departing=bool(self.departing.how))
         self._join()
         self.repairs.step()
         self.restarts.step()
-        for step in node.steps(e.state, e.me, self.held, self.leases, e.now_ns, e.timings):
+        for step in node.steps(ctx.state, ctx.me, self.held, self.leases, ctx.now_ns, ctx.timings):
             if isinstance(step, node.Stop):
                 self._stop_if_due(step)
             elif self.cleaning.done and self.joined and not self.maintenance.suspended:
@@ -183,7 +203,7 @@ class Local:
             self._pending[request.id] = request
         if isinstance(request, a.RestartResource):
             self.being_restarted.add((request.group, request.epoch, request.resource))
-        self.e.emit(Ask(request))
+        self.ctx.emit(Ask(request))
 
     def mark(self, group: GroupName, epoch: Epoch, resource: ResourceName, state: str) -> None:
         """Remember how a resource is."""
@@ -208,8 +228,22 @@ class Local:
         self.repairs.adopt(n.groups)
         if n.groups:
             held = ", ".join(f"{name} at epoch {g.epoch}" for name, g in sorted(n.groups.items()))
-            self.e.note("info", f"adopted from the executor: {held}")
-        fitness.watchdog_told(self, n.watchdog)
+            self.ctx.note("info", f"adopted from the executor: {held}")
+        fitness.watchdog_told(self.ctx, self, n.watchdog)
+
+    def _came_up(self, n: a.ResourceUp) -> None:
+        self.mark(n.group, n.epoch, n.resource, "up")
+        self.troubles.over(n.group, n.epoch, n.resource)
+        self.repairs.recovered(n)
+        self.restarts.came_up(n.group, n.epoch, n.resource)
+
+    def _restarted(self, n: a.ResourceRestarted) -> None:
+        self.being_restarted.discard((n.group, n.epoch, n.resource))
+        ordered = self.restarts.concerns(n.group, n.epoch, n.resource)
+        if ordered:
+            self.restarts.restarted(n)
+        if not ordered or not n.ok:  # what an order has left broken is mended like any failure
+            self.repairs.restarted(n, ordered=ordered)
 
     def _accepted(self, n: a.Accepted) -> None:
         request = self._pending.pop(n.id, None)
@@ -219,7 +253,7 @@ class Local:
 
     def _refused(self, n: a.Refused) -> None:
         """A refused request was surely not carried out."""
-        self.e.note("warning", f"the executor refused request {n.id}: {n.why}")
+        self.ctx.note("warning", f"the executor refused request {n.id}: {n.why}")
         self.cleaning.answered(n.id, n.why)
         self.fences.refused(n.id, n.why)
         match self._pending.pop(n.id, None):
@@ -230,7 +264,7 @@ class Local:
                 self._stop(node.Stop(spec.name, epoch, "its start was refused"))
             case a.StopGroup(group=group, epoch=epoch):
                 self._stopping.discard((group, epoch))
-                self._stop_retry_ns[group] = self.e.now_ns + STOP_RETRY_MS * MS
+                self._stop_retry_ns[group] = self.ctx.now_ns + STOP_RETRY_MS * MS
                 if (status := self.held.get(group)) is not None and status.state == "stopping":
                     self.held[group] = replace(status, state="up")
             case a.Practise() | a.SwitchPower() as drill:
@@ -251,30 +285,30 @@ class Local:
         if self.incarnation is None or self.joined or not self.cleaning.done or self.held:
             return
         join = c.Join(
-            at_ms=self.e.at_ms,
-            node=self.e.me,
+            at_ms=self.ctx.at_ms,
+            node=self.ctx.me,
             incarnation=self.incarnation,
-            after=self.e.state.node(self.e.me).life,
-            watchdog_armed=fitness.watchdog_armed(self),
+            after=self.ctx.state.node(self.ctx.me).life,
+            watchdog_armed=fitness.watchdog_armed(self.ctx, self),
             cleaned=self.cleaning.cleaned,
         )
-        self.e.propose(f"join {self.incarnation.executor_id} {join.after}", join)
+        self.ctx.propose(f"join {self.incarnation.executor_id} {join.after}", join)
 
     # ---- groups ------------------------------------------------------------------------------------------------------
 
     def _keep_leases(self) -> None:
-        e = self.e
-        mine = node.owned(e.state, e.me) if e.voter.past_barrier else ()
+        ctx = self.ctx
+        mine = node.owned(ctx.state, ctx.me) if ctx.caught_up else ()
         self.leases = {name: self._ownership(name) for name in mine}
-        for name in node.renewals(self.leases, e.now_ns, e.timings):
-            self.leases[name], request = lease.ask(self.leases[name], e.now_ns, e.timings)
-            e.ask_voters(request)
+        for name in node.renewals(self.leases, ctx.now_ns, ctx.timings):
+            self.leases[name], request = lease.ask(self.leases[name], ctx.now_ns, ctx.timings)
+            self._ask_voters(request)
 
     def _ownership(self, name: GroupName) -> Ownership:
-        epoch, known = self.e.state.group(name).epoch, self.leases.get(name)
+        epoch, known = self.ctx.state.group(name).epoch, self.leases.get(name)
         if known is not None and known.epoch == epoch:
             return known
-        return Ownership(group=name, epoch=epoch, since_ns=self.e.now_ns)
+        return Ownership(group=name, epoch=epoch, since_ns=self.ctx.now_ns)
 
     def _start(self, step: node.Start) -> None:
         key = (step.group, step.epoch)
@@ -285,8 +319,8 @@ class Local:
                 self._stop(node.Stop(step.group, step.epoch, "nothing is known of its start any more"))
             return
         self._begun.add(key)
-        spec, g = self.e.state.spec.groups[step.group], self.e.state.group(step.group)
-        soft, hard = node.deadlines(self.leases[step.group], self.e.timings)
+        spec, g = self.ctx.state.spec.groups[step.group], self.ctx.state.group(step.group)
+        soft, hard = node.deadlines(self.leases[step.group], self.ctx.timings)
         self.held[step.group] = a.GroupStatus(epoch=step.epoch, state="starting", soft_ns=soft, hard_ns=hard)
         self.ask(
             a.StartGroup(
@@ -296,7 +330,7 @@ class Local:
                 soft_ns=soft,
                 hard_ns=hard,
                 evidence=g.evidence,
-                partly=self.knows_outlets and partly.allowed(self.e.state, self.e.facts(), step.group, self.e.me),
+                partly=self.knows_outlets and partly.allowed(self.ctx.state, self.ctx.facts(), step.group, self.ctx.me),
             )
         )
 
@@ -310,10 +344,10 @@ class Local:
 
     def _stop(self, step: node.Stop) -> None:
         key = (step.group, step.epoch)
-        if key in self._stopping or self.e.now_ns < self._stop_retry_ns.get(step.group, 0):
+        if key in self._stopping or self.ctx.now_ns < self._stop_retry_ns.get(step.group, 0):
             return
         self._stopping.add(key)
-        self._why_down.setdefault(key, "" if self.e.state.group(step.group).phase is Phase.STOPPING else step.why)
+        self._why_down.setdefault(key, "" if self.ctx.state.group(step.group).phase is Phase.STOPPING else step.why)
         if (status := self.held.get(step.group)) is not None:
             self.held[step.group] = replace(status, state="stopping")
         self.ask(a.StopGroup(id=self.next_id(), group=step.group, epoch=step.epoch, why=step.why))
@@ -336,7 +370,7 @@ class Local:
         if status.state == "starting":
             self.held[n.group] = replace(status, state="up")
         command = c.Started(
-            at_ms=self.e.at_ms, group=n.group, node=self.e.me, epoch=n.epoch, stamps=self.e.clocks.shifted(n.stamps)
+            at_ms=self.ctx.at_ms, group=n.group, node=self.ctx.me, epoch=n.epoch, stamps=self._clocks.shifted(n.stamps)
         )
         self.reports.tell(f"started {n.group} {n.epoch}", command)
 
@@ -345,9 +379,9 @@ class Local:
         self._stopping.discard((n.group, n.epoch))  # a stop that was asked for meanwhile has ended with it
         self._turned(n.group, n.epoch, "" if n.clean else "stop_failed")
         command = c.StartFailed(
-            at_ms=self.e.at_ms,
+            at_ms=self.ctx.at_ms,
             group=n.group,
-            node=self.e.me,
+            node=self.ctx.me,
             epoch=n.epoch,
             resource=n.resource,
             clean=n.clean,
@@ -366,16 +400,16 @@ class Local:
                 a.GroupStartFailed(group=n.group, epoch=n.epoch, resource="executor", detail=refusal, clean=True)
             )
             return
-        g = self.e.state.group(n.group)
-        if g.owner == self.e.me and g.epoch == n.epoch:
+        g = self.ctx.state.group(n.group)
+        if g.owner == self.ctx.me and g.epoch == n.epoch:
             released = c.Released(
-                at_ms=self.e.at_ms,
+                at_ms=self.ctx.at_ms,
                 group=n.group,
-                node=self.e.me,
+                node=self.ctx.me,
                 epoch=n.epoch,
-                stamps=self.e.clocks.shifted(n.stamps) or {Stamp.STOPPED: self.e.at_ms},
+                stamps=self._clocks.shifted(n.stamps) or {Stamp.STOPPED: self.ctx.at_ms},
                 reason=f"Why: {why}." if why else "",
-                served_ms=self.e.served.until_ms(n.group, n.epoch),
+                served_ms=self.served.until_ms(n.group, n.epoch),
             )
             self.reports.tell(f"released {n.group} {n.epoch}", released)
 
@@ -392,6 +426,6 @@ class Local:
         self.reports.stop_failed(n.group, n.epoch, n.resource, n.detail)
 
     def _deadline_passed(self, n: a.DeadlinePassed) -> None:
-        self.e.note("warning", f"the lease of {n.group} was not renewed in time: the dead-man's switch stops it")
+        self.ctx.note("warning", f"the lease of {n.group} was not renewed in time: the dead-man's switch stops it")
         self._why_down[n.group, n.epoch] = "its lease was not renewed in time"
         self._turned(n.group, n.epoch, "stopping")

@@ -4,18 +4,14 @@ It would learn of that from the log in a moment. That moment is too long while a
 whoever hears from it that it still holds the group tells it at once, and it does not stop in order, but at once.
 """
 
-from typing import TYPE_CHECKING
-
 from msgspec.structs import replace
 
+from hamail.core.context import Context, Host
 from hamail.core.effects import Send
 from hamail.model import actions as a
 from hamail.model.ids import Epoch, GroupName, NodeName
 from hamail.model.messages import Heartbeat, LeaseAnswer
 from hamail.model.state import ClusterState
-
-if TYPE_CHECKING:
-    from hamail.core.local import Local
 
 
 def news(state: ClusterState, sender: NodeName, beat: Heartbeat) -> tuple[Send, ...]:
@@ -27,14 +23,14 @@ def news(state: ClusterState, sender: NodeName, beat: Heartbeat) -> tuple[Send, 
     )
 
 
-def stop(local: "Local", group: GroupName, epoch: Epoch) -> None:
+def stop(ctx: Context, host: Host, group: GroupName, epoch: Epoch) -> None:
     """Another node says that this epoch was granted. Epochs only grow: whatever is held under an older one is over."""
-    held = local.held.get(group)
+    held = host.held.get(group)
     if held is None or held.epoch >= epoch or held.state in ("stopping", "stop_failed"):
         return
     why = f"epoch {held.epoch} of {group} is over: another node owns epoch {epoch}"
-    local.e.note("warning", f"{why}; {group} is stopped here at once")
-    local.held[group] = replace(held, state="stopping")
-    local.ask(
-        a.StopGroup(id=local.next_id(), group=group, epoch=held.epoch, why=why, at_once=local.knows_outlets),
+    ctx.note("warning", f"{why}; {group} is stopped here at once")
+    host.held[group] = replace(held, state="stopping")
+    host.ask(
+        a.StopGroup(id=host.next_id(), group=group, epoch=held.epoch, why=why, at_once=host.knows_outlets),
     )

@@ -1,21 +1,20 @@
 """Failed resources of this node's groups: restarted in place, or the group moves."""
 
-from typing import TYPE_CHECKING
-
 from msgspec import Struct
 
 from hamail.core import hands_off, node, placement, policy
+from hamail.core.context import Context, Host
 from hamail.core.lease import MS
+from hamail.core.reports import Reports
 from hamail.core.retries import pause_ms
+from hamail.core.served import Served
+from hamail.core.troubles import Troubles
 from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.ids import GroupName, NodeName, ResourceName
 from hamail.model.kinds import Kind, essentials, kind_of, services
 from hamail.model.trouble import Trouble
 from hamail.wording.times import about
-
-if TYPE_CHECKING:
-    from hamail.core.local import Local
 
 RESTART_FAILED = "; restart failed: "
 PAUSE_MS = 5000  # between restarts beyond the allowed number, when no other node could take the group
@@ -35,8 +34,12 @@ class Stay(Struct, frozen=True):
 
 
 class Repairs:
-    def __init__(self, local: "Local") -> None:
-        self.l = local
+    def __init__(self, ctx: Context, host: Host, reports: Reports, troubles: Troubles, served: Served) -> None:
+        self.ctx = ctx
+        self.host = host
+        self.reports = reports
+        self.troubles = troubles
+        self.served = served
         self._broken: dict[tuple[GroupName, ResourceName], a.ResourceFailed] = {}  # to be acted upon
         self._restarts: dict[tuple[GroupName, ResourceName], list[int]] = {}
         self._why: dict[tuple[GroupName, ResourceName], str] = {}
@@ -56,23 +59,23 @@ class Repairs:
 
     def failed(self, n: a.ResourceFailed, last_words: str = "") -> None:
         """`last_words`: of the restart, where one has failed."""
-        status = self.l.held.get(n.group)
+        status = self.host.held.get(n.group)
         if status is None or status.epoch != n.epoch or status.state not in ("starting", "up"):
             return
         if status.state == "up" and status.resources.get(n.resource) == "starting":
             return  # it is being restarted: its end will be told
         self._broken.setdefault((n.group, n.resource), n)
-        self.l.mark(n.group, n.epoch, n.resource, "failed")
+        self.host.mark(n.group, n.epoch, n.resource, "failed")
         if n.fatal and self._stays(n) is not None:
-            if self.l.troubles.of(n.group, n.epoch, n.resource) is None:
-                self._down_ns[n.group, n.resource] = self.l.e.now_ns
+            if self.troubles.of(n.group, n.epoch, n.resource) is None:
+                self._down_ns[n.group, n.resource] = self.ctx.now_ns
             trouble = Trouble(
-                text=last_words or n.detail, cause=n.cause, shared=n.shared, down=True, since_ms=self.l.e.at_ms
+                text=last_words or n.detail, cause=n.cause, shared=n.shared, down=True, since_ms=self.ctx.at_ms
             )
-            self.l.troubles.set(n.group, n.epoch, n.resource, trouble)
+            self.troubles.set(n.group, n.epoch, n.resource, trouble)
         else:
             self._down_ns.pop((n.group, n.resource), None)
-            self.l.troubles.over(n.group, n.epoch, n.resource)
+            self.troubles.over(n.group, n.epoch, n.resource)
 
     def forget(self, group: GroupName, resource: ResourceName) -> a.ResourceFailed | None:
         """An operator has it restarted. What was known to be wrong with it."""
@@ -86,11 +89,11 @@ class Repairs:
 
     def step(self) -> None:
         """Act on failures, as soon as the group is up and nobody works on it by hand."""
-        self.l.troubles.step()
+        self.troubles.step()
         for key, n in list(self._broken.items()):
-            if hands_off.from_group(self.l.e.state, n.group):
+            if hands_off.from_group(self.ctx.state, n.group):
                 continue
-            status = self.l.held.get(n.group)
+            status = self.host.held.get(n.group)
             if status is None or status.epoch != n.epoch:
                 del self._broken[key]
             elif status.state == "up" and self._pause_over(key, n):
@@ -98,29 +101,29 @@ class Repairs:
                 self._repair(n)
 
     def _recent(self, key: tuple[GroupName, ResourceName]) -> list[int]:
-        spec = self.l.e.state.spec.groups.get(key[0])
+        spec = self.ctx.state.spec.groups.get(key[0])
         window_ns = (spec.restarts_window_ms if spec else 0) * MS
-        return [at for at in self._restarts.get(key, []) if at > self.l.e.now_ns - window_ns]
+        return [at for at in self._restarts.get(key, []) if at > self.ctx.now_ns - window_ns]
 
     def _count(self, key: tuple[GroupName, ResourceName]) -> int:
         """Restarts within the window, also those of an earlier hamaild."""
-        e = self.l.e
-        spec, g = e.state.spec.groups[key[0]], e.state.group(key[0])
-        return max(len(self._recent(key)), policy.restarts(spec, g, e.me, e.at_ms).get(key[1], 0))
+        ctx = self.ctx
+        spec, g = ctx.state.spec.groups[key[0]], ctx.state.group(key[0])
+        return max(len(self._recent(key)), policy.restarts(spec, g, ctx.me, ctx.at_ms).get(key[1], 0))
 
     def _stays(self, n: a.ResourceFailed) -> Stay | None:
         """Why the group does not move for this; None when it may."""
-        e = self.l.e
-        if n.group not in e.state.spec.groups:
+        ctx = self.ctx
+        if n.group not in ctx.state.spec.groups:
             return Stay("this node has not caught up with the log")
-        if not any(r.name == n.resource and r.critical for r in e.state.spec.groups[n.group].resources):
+        if not any(r.name == n.resource and r.critical for r in ctx.state.spec.groups[n.group].resources):
             return Stay(f"{n.resource} is not critical")
         if n.shared:
             return Stay("every node has the same trouble", "shared")
-        facts = e.facts()
-        others = [x.node for x in placement.candidates(e.state, facts, n.group) if x.eligible and x.node != e.me]
+        facts = ctx.facts()
+        others = [x.node for x in placement.candidates(ctx.state, facts, n.group) if x.eligible and x.node != ctx.me]
         if n.fatal:  # here it cannot run at all: a node that comes and goes is better than that
-            others += placement.last_resorts(e.state, facts, n.group)
+            others += placement.last_resorts(ctx.state, facts, n.group)
         if not others:
             return Stay("no other node could take it")
         kept = [self._no_better(n, other) for other in others]
@@ -129,31 +132,31 @@ class Repairs:
         if not any(stay is not None and stay.patient for stay in kept):
             return kept[0]
         # It cannot run here at all, and what was wrong elsewhere may have been mended: wait, but not for ever.
-        since_ns = self._held_ns.setdefault((n.group, n.resource), e.now_ns) if n.fatal else e.now_ns
-        return kept[0] if e.now_ns - since_ns < self._patience_ms(n) * MS else None
+        since_ns = self._held_ns.setdefault((n.group, n.resource), ctx.now_ns) if n.fatal else ctx.now_ns
+        return kept[0] if ctx.now_ns - since_ns < self._patience_ms(n) * MS else None
 
     def _no_better(self, n: a.ResourceFailed, other: NodeName) -> Stay | None:
-        e = self.l.e
-        spec, g = e.state.spec.groups[n.group], e.state.group(n.group)
+        ctx = self.ctx
+        spec, g = ctx.state.spec.groups[n.group], ctx.state.group(n.group)
         if stay := self._tested(n, other):
             return stay
-        if why := policy.stays(n.group, spec, g, other, n.resource, e.at_ms, fatal=n.fatal):
-            kind = "failed there" if policy.no_better(spec, g, other, n.resource, e.at_ms) else "used up"
+        if why := policy.stays(n.group, spec, g, other, n.resource, ctx.at_ms, fatal=n.fatal):
+            kind = "failed there" if policy.no_better(spec, g, other, n.resource, ctx.at_ms) else "used up"
             return Stay(why, f"{kind} {other}", patient=n.fatal)
-        failure = placement.failed_lately(e.state, n.group, other, e.at_ms)
+        failure = placement.failed_lately(ctx.state, n.group, other, ctx.at_ms)
         if n.fatal and failure is not None and self._serves(n):
-            ago = about(max(0, e.at_ms - failure.at_ms))
+            ago = about(max(0, ctx.at_ms - failure.at_ms))
             why = f"the rest of {n.group} runs here, and on {other} {failure.resource} failed {ago} ago"
             return Stay(why, f"failed there {other}", patient=True)
         return None
 
     def _tested(self, n: a.ResourceFailed, other: NodeName) -> Stay | None:
         """What the last test of the other node says against a move."""
-        e, facts = self.l.e, self.l.e.facts()
-        doubt = placement.obstacle(e.state, facts, n.group, other)
+        ctx, facts = self.ctx, self.ctx.facts()
+        doubt = placement.obstacle(ctx.state, facts, n.group, other)
         if not doubt:
             return None
-        needed = essentials(e.state.spec.groups[n.group].resources)
+        needed = essentials(ctx.state.spec.groups[n.group].resources)
         faults = facts.node(other).spare_faults.get(n.group, ())
         if n.fatal and self._ends_all(n) and needed.isdisjoint(faults):
             return None  # here nobody is served; there only a service may be missing
@@ -163,7 +166,7 @@ class Repairs:
 
     def _ends_all(self, n: a.ResourceFailed) -> bool:
         """Is nobody served without it? Of several addresses, one is enough."""
-        status, resources = self.l.held.get(n.group), self.l.e.state.spec.groups[n.group].resources
+        status, resources = self.host.held.get(n.group), self.ctx.state.spec.groups[n.group].resources
         addresses = {r.name for r in resources if kind_of(r) is Kind.ADDRESS}
         others = addresses - {n.resource} if n.resource in addresses else set()
         reached = status is not None and any(status.resources.get(name) in ("up", "degraded") for name in others)
@@ -171,35 +174,35 @@ class Repairs:
 
     def _serves(self, n: a.ResourceFailed) -> bool:
         """Do clients still reach another service of the group, which a move would interrupt?"""
-        status, resources = self.l.held.get(n.group), self.l.e.state.spec.groups[n.group].resources
+        status, resources = self.host.held.get(n.group), self.ctx.state.spec.groups[n.group].resources
         if status is None or self._ends_all(n):
             return False
         return any(status.resources.get(name) in ("up", "degraded") for name in services(resources) - {n.resource})
 
     def _patience_ms(self, n: a.ResourceFailed) -> int:
         """Before a group that cannot run here moves in spite of its policy: longer with each failover of late."""
-        e = self.l.e
-        spec, g = e.state.spec.groups[n.group], e.state.group(n.group)
+        ctx = self.ctx
+        spec, g = ctx.state.spec.groups[n.group], ctx.state.group(n.group)
         if self._serves(n):
-            moved = len(policy.recent(g.failovers, e.at_ms, DAY_MS))
+            moved = len(policy.recent(g.failovers, ctx.at_ms, DAY_MS))
             return min(PARTLY_MS << min(max(0, moved - 1), 8), PARTLY_MS_MAX)
-        return pause_ms(max(0, len(policy.recent(g.failovers, e.at_ms, policy.memory_ms(spec))) - 1))
+        return pause_ms(max(0, len(policy.recent(g.failovers, ctx.at_ms, policy.memory_ms(spec))) - 1))
 
     def _tell_held(self, n: a.ResourceFailed, stay: Stay) -> None:
         """Once, for the history: it would have moved, but for the failure policy."""
-        e, key = self.l.e, (n.group, n.resource)
+        ctx, key = self.ctx, (n.group, n.resource)
         if not stay.kind or self._told.get(key) == stay.kind:
             return
         self._told[key] = stay.kind
         patience = about(self._patience_ms(n))
         until = f"; if that does not help within {patience}, it moves all the same" if stay.patient else ""
         sentence = (
-            f"{n.group} stays on {e.me} although {n.resource} fails there: {stay.why}. It is restarted in place "
+            f"{n.group} stays on {ctx.me} although {n.resource} fails there: {stay.why}. It is restarted in place "
             f"every {PAUSE_MS // 1000} s{until}. hamailctl clear {n.group} forgets that; switchover moves it."
         )
-        e.propose(
+        ctx.propose(
             f"held {n.group} {n.resource}",
-            c.Annotate(at_ms=e.at_ms, group=n.group, node=e.me, event="policy", sentence=sentence),
+            c.Annotate(at_ms=ctx.at_ms, group=n.group, node=ctx.me, event="policy", sentence=sentence),
         )
 
     def cleared(self, group: GroupName) -> None:
@@ -209,21 +212,21 @@ class Repairs:
         self._held_ns = {key: at for key, at in self._held_ns.items() if key[0] != group}
 
     def _pause_over(self, key: tuple[GroupName, ResourceName], n: a.ResourceFailed) -> bool:
-        spec, recent = self.l.e.state.spec.groups.get(n.group), self._recent(key)
+        spec, recent = self.ctx.state.spec.groups.get(n.group), self._recent(key)
         few = spec is not None and self._count(key) < spec.restarts and not n.fatal
         if spec is None or not recent or few or _stopped_by_others(n) or not self._stays(n):
             return True
-        now_ns = self.l.e.now_ns
+        now_ns = self.ctx.now_ns
         hopeless = now_ns - self._down_ns.get(key, now_ns) > HOPELESS_MS * MS
         return now_ns - recent[-1] >= (HOPELESS_PAUSE_MS if hopeless else PAUSE_MS) * MS
 
     def _repair(self, n: a.ResourceFailed) -> None:
-        e, key = self.l.e, (n.group, n.resource)
-        spec = e.state.spec.groups.get(n.group)
+        ctx, key = self.ctx, (n.group, n.resource)
+        spec = ctx.state.spec.groups.get(n.group)
         if spec is None:
             return
         if _stopped_by_others(n):  # no fault of this node: nothing is counted, and nothing moves
-            e.note("warning", f"{n.resource} of {n.group} is started by hamail: {n.detail}")
+            ctx.note("warning", f"{n.resource} of {n.group} is started by hamail: {n.detail}")
             self._why[key] = n.detail
             self._uncounted.add(key)
             self._restart(n)
@@ -234,46 +237,46 @@ class Repairs:
             self._tell_held(n, stays)
         else:
             self._told.pop(key, None)
-        e.note("warning", f"{n.resource} of {n.group} failed: {n.detail}; {what.why}")
+        ctx.note("warning", f"{n.resource} of {n.group} failed: {n.detail}; {what.why}")
         self._why[key] = n.detail
         if what.move:
             self._move(n, what.why)
             return
-        self._restarts[key] = [*recent, e.now_ns]
+        self._restarts[key] = [*recent, ctx.now_ns]
         self._restart(n)
 
     def _restart(self, n: a.ResourceFailed) -> None:
-        self.l.mark(n.group, n.epoch, n.resource, "starting")
-        self.l.ask(a.RestartResource(id=self.l.next_id(), group=n.group, epoch=n.epoch, resource=n.resource))
+        self.host.mark(n.group, n.epoch, n.resource, "starting")
+        self.host.ask(a.RestartResource(id=self.host.next_id(), group=n.group, epoch=n.epoch, resource=n.resource))
 
     def _move(self, n: a.ResourceFailed, why: str) -> None:
-        e, detail = self.l.e, f"{n.detail}; {why}"
+        ctx, detail = self.ctx, f"{n.detail}; {why}"
         failed = c.Failed(
-            at_ms=e.at_ms,
+            at_ms=ctx.at_ms,
             group=n.group,
-            node=e.me,
+            node=ctx.me,
             epoch=n.epoch,
             resource=n.resource,
             detail=detail,
-            served_ms=e.served.until_ms(n.group, n.epoch),
+            served_ms=self.served.until_ms(n.group, n.epoch),
         )
-        self.l.reports.tell(f"failed {n.group} {n.epoch}", failed)
+        self.reports.tell(f"failed {n.group} {n.epoch}", failed)
         self._held_ns.pop((n.group, n.resource), None)
 
     def _mended(self, n: a.ResourceRestarted) -> None:
         """It runs again, and counts like a restart by hamail: one that crashes all the time is better off elsewhere."""
-        e, key = self.l.e, (n.group, n.resource)
-        status, spec = self.l.held.get(n.group), e.state.spec.groups.get(n.group)
+        ctx, key = self.ctx, (n.group, n.resource)
+        status, spec = self.host.held.get(n.group), ctx.state.spec.groups.get(n.group)
         if spec is None or status is None or (status.epoch, status.state) != (n.epoch, "up"):
             return
         failure = a.ResourceFailed(group=n.group, epoch=n.epoch, resource=n.resource, detail=n.detail)
         what = node.repair(spec, self._count(key), fatal=False, elsewhere=self._stays(failure) is None)
-        if what.move and not hands_off.from_group(e.state, n.group):
-            e.note("warning", f"{n.resource} of {n.group} failed: {n.detail}; {what.why}")
+        if what.move and not hands_off.from_group(ctx.state, n.group):
+            ctx.note("warning", f"{n.resource} of {n.group} failed: {n.detail}; {what.why}")
             self._move(failure, what.why)
             return
         self._why[key] = n.detail
-        self._restarts[key] = [*self._recent(key), e.now_ns]
+        self._restarts[key] = [*self._recent(key), ctx.now_ns]
         self._tell_restarted(n)
 
     def restarted(self, n: a.ResourceRestarted, *, ordered: bool = False) -> None:
@@ -287,7 +290,7 @@ class Repairs:
         if not n.ok:
             first = self._why.get(key, "").partition(RESTART_FAILED)[0]  # the cause, not only what it led to
             detail = f"{first}{RESTART_FAILED}{n.detail}"
-            self.l.mark(n.group, n.epoch, n.resource, "up")  # so that the failure is looked at afresh
+            self.host.mark(n.group, n.epoch, n.resource, "up")  # so that the failure is looked at afresh
             self._uncounted.discard(key)
             self.failed(
                 a.ResourceFailed(
@@ -305,27 +308,27 @@ class Repairs:
         self._broken.pop(key, None)
         self._held_ns.pop(key, None)
         self._down_ns.pop(key, None)
-        self.l.mark(n.group, n.epoch, n.resource, "up")
-        self.l.troubles.over(n.group, n.epoch, n.resource)
+        self.host.mark(n.group, n.epoch, n.resource, "up")
+        self.troubles.over(n.group, n.epoch, n.resource)
         if key in self._uncounted:
             self._uncounted.discard(key)
             words = f"{n.resource} was started by hamail: {self._why.get(key, '')}"
-            self.l.troubles.remark(a.Remark(group=n.group, epoch=n.epoch, resource=n.resource, text=words))
+            self.troubles.remark(a.Remark(group=n.group, epoch=n.epoch, resource=n.resource, text=words))
             return
         self._tell_restarted(n)
 
     def _tell_restarted(self, n: a.ResourceRestarted) -> None:
-        e, key = self.l.e, (n.group, n.resource)
+        ctx, key = self.ctx, (n.group, n.resource)
         done = c.Restarted(
-            at_ms=e.at_ms,
+            at_ms=ctx.at_ms,
             group=n.group,
-            node=e.me,
+            node=ctx.me,
             epoch=n.epoch,
             resource=n.resource,
             detail=self._why.get(key, ""),
             count=len(self._restarts.get(key, [])),
         )
-        e.propose(f"restarted {n.group} {n.resource} {e.now_ns}", done)
+        ctx.propose(f"restarted {n.group} {n.resource} {ctx.now_ns}", done)
 
 
 def _stopped_by_others(n: a.ResourceFailed) -> bool:

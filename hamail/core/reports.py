@@ -1,29 +1,28 @@
 """What the log must still be told about this node: repeated until the state shows that it is known."""
 
-from typing import TYPE_CHECKING
-
 from hamail.core import hands_off
+from hamail.core.cleaning import Cleaning
+from hamail.core.context import Context, Host
 from hamail.core.lease import MS
 from hamail.core.proof import DOUBTFUL, HELD, RUNNING
 from hamail.model import commands as c
 from hamail.model.ids import Epoch, GroupName, NodeName, ResourceName
 from hamail.model.state import ClusterState, Phase
 
-if TYPE_CHECKING:
-    from hamail.core.local import Local
-
 Report = c.Started | c.Failed | c.StartFailed | c.StopFailed | c.Released | c.FenceDone | c.PowerOnDone
 
 
 class Reports:
-    def __init__(self, local: "Local") -> None:
-        self.l = local
+    def __init__(self, ctx: Context, host: Host, cleaning: Cleaning) -> None:
+        self.ctx = ctx
+        self.host = host
+        self.cleaning = cleaning
         self._open: dict[str, Report] = {}
 
     def tell(self, key: str, command: Report) -> None:
         """Tell the log, again and again until it knows."""
         self._open[key] = command
-        self.l.e.propose(key, command)
+        self.ctx.propose(key, command)
 
     def about(self, group: GroupName, epoch: Epoch) -> bool:
         """Is there still something to be told about this grant?"""
@@ -32,45 +31,45 @@ class Reports:
         )
 
     def stop_failed(self, group: GroupName, epoch: Epoch, resource: ResourceName, detail: str) -> None:
-        e = self.l.e
-        failed = c.StopFailed(at_ms=e.at_ms, group=group, node=e.me, epoch=epoch, resource=resource, detail=detail)
+        ctx = self.ctx
+        failed = c.StopFailed(at_ms=ctx.at_ms, group=group, node=ctx.me, epoch=epoch, resource=resource, detail=detail)
         self.tell(f"stop failed {group} {epoch}", failed)
 
     def step(self) -> None:
         """Forget what is no news any more; propose the rest, and what can be seen without having been told."""
-        e = self.l.e
+        ctx = self.ctx
         self._doubt()
-        self._open = {key: command for key, command in self._open.items() if is_news(e.state, e.me, command)}
+        self._open = {key: command for key, command in self._open.items() if is_news(ctx.state, ctx.me, command)}
         for key, command in list(self._open.items()):
             waits = isinstance(command, c.Failed) and (
-                e.state.group(command.group).phase not in RUNNING or hands_off.from_group(e.state, command.group)
+                ctx.state.group(command.group).phase not in RUNNING or hands_off.from_group(ctx.state, command.group)
             )
             if not waits:
-                e.propose(key, command)
-        for name, status in self.l.held.items():
-            g = e.state.group(name)
-            if g.owner != e.me or g.epoch < status.epoch:
+                ctx.propose(key, command)
+        for name, status in self.host.held.items():
+            g = ctx.state.group(name)
+            if g.owner != ctx.me or g.epoch < status.epoch:
                 continue
             if g.phase is Phase.STARTING and status.state == "up" and status.epoch == g.epoch:
-                started = c.Started(at_ms=e.at_ms, group=name, node=e.me, epoch=g.epoch)
-                e.propose(f"started {name} {g.epoch}", started)
+                started = c.Started(at_ms=ctx.at_ms, group=name, node=ctx.me, epoch=g.epoch)
+                ctx.propose(f"started {name} {g.epoch}", started)
             elif g.phase in HELD and status.state == "stop_failed" and not g.stuck and not self.about(name, g.epoch):
                 # Also after an earlier grant: until that is gone nothing of this one can be started.
                 self.stop_failed(name, g.epoch, "", "its executor holds it after a failed stop")
 
     def _doubt(self) -> None:
         """Nobody on this node can stop what it owns, or say that it is stopped: that counts as a failed stop."""
-        local, e = self.l, self.l.e
+        host, ctx = self.host, self.ctx
         why = ""
-        if not local.connected and e.now_ns - local.lost_ns > e.timings.lease_ms * MS:
+        if not host.connected and ctx.now_ns - host.lost_ns > ctx.timings.lease_ms * MS:
             why = "the executor is not running, so nothing can be stopped or verified"
-        elif local.cleaning.failed and not local.joined:
-            why = local.cleaning.detail
-        if not why or e.state.maintenance.on or local.witness:
+        elif self.cleaning.failed and not host.joined:
+            why = self.cleaning.detail
+        if not why or ctx.state.maintenance.on or host.witness:
             return
-        for name in sorted(e.state.spec.groups):
-            g = e.state.group(name)
-            if g.owner == e.me and g.phase in HELD:
+        for name in sorted(ctx.state.spec.groups):
+            g = ctx.state.group(name)
+            if g.owner == ctx.me and g.phase in HELD:
                 self.stop_failed(name, g.epoch, "", why)
 
 

@@ -3,20 +3,17 @@
 A restart by order is no failure: it counts nowhere. What it leaves broken is a failure like any other.
 """
 
-from typing import TYPE_CHECKING
-
 from msgspec import Struct
 from msgspec.structs import replace
 
 from hamail.core import hands_off
+from hamail.core.context import Context, Host
 from hamail.core.ordering import waves
+from hamail.core.repairs import Repairs
 from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.ids import Epoch, GroupName, LogIndex, ResourceName
 from hamail.model.orders import RestartOrder
-
-if TYPE_CHECKING:
-    from hamail.core.local import Local
 
 FORGOTTEN = "hamaild was restarted meanwhile and does not know what became of it; look at hamailctl status"
 
@@ -30,8 +27,10 @@ class Running(Struct, frozen=True, kw_only=True):
 
 
 class RestartDuty:
-    def __init__(self, local: "Local") -> None:
-        self.l = local
+    def __init__(self, ctx: Context, host: Host, repairs: Repairs) -> None:
+        self.ctx = ctx
+        self.host = host
+        self.repairs = repairs
         self._running: dict[GroupName, Running] = {}
         self._before: LogIndex | None = None  # orders up to this entry were for an earlier life of hamaild
 
@@ -42,46 +41,46 @@ class RestartDuty:
                 self._ended(group, r, "the executor was not connected all the while; look at hamailctl status")
 
     def step(self) -> None:
-        e = self.l.e
+        ctx = self.ctx
         if self._before is None:
-            self._before = e.state.applied
-        for group in sorted(e.state.spec.groups):
-            g = e.state.group(group)
+            self._before = ctx.state.applied
+        for group in sorted(ctx.state.spec.groups):
+            g = ctx.state.group(group)
             running = self._running.get(group)
             if running is not None and (g.restart is None or g.restart.id != running.order):
                 del self._running[group]  # the log has closed it
                 running = None
-            if g.restart is not None and g.owner == e.me and running is None:
+            if g.restart is not None and g.owner == ctx.me and running is None:
                 self._begin(group, g.restart)
             running = self._running.get(group)
             if running is not None and running.end is not None:
-                e.propose(f"restart {running.order}", running.end)
+                ctx.propose(f"restart {running.order}", running.end)
 
     def _begin(self, group: GroupName, order: RestartOrder) -> None:
-        e, spec = self.l.e, self.l.e.state.spec.groups[group]
+        ctx, spec = self.ctx, self.ctx.state.spec.groups[group]
         names = tuple(n for wave in waves(spec.resources) for n in wave)
         running = Running(order=order.id, epoch=order.epoch, left=(order.resource,) if order.resource else names)
         self._running[group] = running
-        status = self.l.held.get(group)
+        status = self.host.held.get(group)
         assert self._before is not None
         if order.id <= self._before:
             self._ended(group, running, FORGOTTEN)
         elif status is None or status.epoch != order.epoch or status.state != "up":
-            self._ended(group, running, f"{group} is not up on {e.me}")
+            self._ended(group, running, f"{group} is not up on {ctx.me}")
         else:
             self._next(group, running)
 
     def _next(self, group: GroupName, running: Running) -> None:
-        status, resource = self.l.held[group], running.left[0]
+        status, resource = self.host.held[group], running.left[0]
         if status.resources.get(resource) == "starting":
             self._ended(group, running, f"{resource} had failed and is being restarted for that already")
             return
-        if why := hands_off.from_group(self.l.e.state, group):
+        if why := hands_off.from_group(self.ctx.state, group):
             self._ended(group, running, f"{resource} and what comes after it were left alone, since {why}")
             return
-        self._running[group] = replace(running, broken=self.l.repairs.forget(group, resource))
-        self.l.mark(group, running.epoch, resource, "starting")
-        self.l.ask(a.RestartResource(id=self.l.next_id(), group=group, epoch=running.epoch, resource=resource))
+        self._running[group] = replace(running, broken=self.repairs.forget(group, resource))
+        self.host.mark(group, running.epoch, resource, "starting")
+        self.host.ask(a.RestartResource(id=self.host.next_id(), group=group, epoch=running.epoch, resource=resource))
 
     def concerns(self, group: GroupName, epoch: Epoch, resource: ResourceName) -> bool:
         """Is this the resource that is being restarted by order just now?"""
@@ -100,7 +99,7 @@ class RestartDuty:
         if not n.ok:
             self._ended(n.group, running, n.detail or "no reason given")
             return
-        self.l.mark(n.group, n.epoch, n.resource, "up")
+        self.host.mark(n.group, n.epoch, n.resource, "up")
         if running.left[1:]:
             self._next(n.group, replace(running, left=running.left[1:]))
         else:
@@ -109,13 +108,15 @@ class RestartDuty:
     def refused(self, n: a.RestartResource, why: str) -> None:
         """Surely not carried out: the resource is as it was."""
         running = self._running[n.group]
-        self.l.mark(n.group, n.epoch, n.resource, "up")
+        self.host.mark(n.group, n.epoch, n.resource, "up")
         if running.broken is not None:
-            self.l.repairs.failed(running.broken)
+            self.repairs.failed(running.broken)
         self._ended(n.group, running, why)
 
     def _ended(self, group: GroupName, running: Running, why_not: str) -> None:
-        e = self.l.e
-        end = c.RestartEnded(at_ms=e.at_ms, group=group, node=e.me, order=running.order, ok=not why_not, detail=why_not)
+        ctx = self.ctx
+        end = c.RestartEnded(
+            at_ms=ctx.at_ms, group=group, node=ctx.me, order=running.order, ok=not why_not, detail=why_not
+        )
         self._running[group] = replace(running, left=(), end=end)
-        e.propose(f"restart {running.order}", end)
+        ctx.propose(f"restart {running.order}", end)

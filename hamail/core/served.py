@@ -7,12 +7,11 @@ What answers late counts as served. Only when it fails does it turn out that the
 owner tells the log so when it gives the group up.
 """
 
-from typing import TYPE_CHECKING
-
 from msgspec import Struct
 from msgspec.structs import replace
 
 from hamail.core import node
+from hamail.core.context import Context, Host
 from hamail.core.lease import MS
 from hamail.model import actions as a
 from hamail.model import commands as c
@@ -20,9 +19,6 @@ from hamail.model.ids import Epoch, GroupName, ResourceName
 from hamail.model.kinds import Kind, kind_of
 from hamail.model.messages import Heartbeat
 from hamail.model.spec import ResourceSpec
-
-if TYPE_CHECKING:
-    from hamail.core.engine import Engine
 
 AWAY = "restarting"  # the cause of the trouble of what others have stopped or have restarted
 STALL_MS = 500
@@ -43,41 +39,42 @@ class Answered(Struct, frozen=True):
 
 
 class Served:
-    def __init__(self, engine: "Engine", known: dict[GroupName, int]) -> None:
-        self.e = engine
+    def __init__(self, ctx: Context, host: Host, known: dict[GroupName, int]) -> None:
+        self.ctx = ctx
+        self.host = host
         self.at_ms = dict(known)  # by the cluster's time
         self._answered: dict[tuple[GroupName, ResourceName], Answered] = {}
 
     def hear(self, beat: Heartbeat) -> None:
         for group, at_ms in beat.served_ms.items():
-            if group in self.e.state.spec.groups:
-                self._note(group, min(at_ms, self.e.at_ms))
+            if group in self.ctx.state.spec.groups:
+                self._note(group, min(at_ms, self.ctx.at_ms))
 
     def step(self) -> None:
         """Before this node learns of anything new, and before it acts."""
-        e = self.e
-        if e.now_ns - e.members.ticked_ns > STALL_MS * MS:
+        ctx = self.ctx
+        if ctx.now_ns - ctx.members.ticked_ns > STALL_MS * MS:
             return  # it has stood still: what has happened to the group meanwhile is still to be heard
-        for group in node.owned(e.state, e.me):
-            status, spec = e.local.held.get(group), e.state.spec.groups[group]
-            if status is None or status.state != "up" or status.epoch != e.state.group(group).epoch:
+        for group in node.owned(ctx.state, ctx.me):
+            status, spec = self.host.held.get(group), ctx.state.spec.groups[group]
+            if status is None or status.state != "up" or status.epoch != ctx.state.group(group).epoch:
                 continue
             away = {name for name, state in status.resources.items() if state in NOT_SERVED}
             away |= {name for name, trouble in status.troubles.items() if trouble.cause == AWAY}
-            away |= {name for g, epoch, name in e.local.being_restarted if (g, epoch) == (group, status.epoch)}
-            if e.local.connected and not any(r.critical and r.name in away for r in spec.resources):
-                self._note(group, e.at_ms)
+            away |= {name for g, epoch, name in self.host.being_restarted if (g, epoch) == (group, status.epoch)}
+            if self.host.connected and not any(r.critical and r.name in away for r in spec.resources):
+                self._note(group, ctx.at_ms)
 
     def notice(self, n: a.AnyNotice) -> None:
         """What the executor says, before anything is done about it."""
-        if not isinstance(n, About) or n.group not in self.e.state.spec.groups:
+        if not isinstance(n, About) or n.group not in self.ctx.state.spec.groups:
             return
-        spec = next((r for r in self.e.state.spec.groups[n.group].resources if r.name == n.resource), None)
+        spec = next((r for r in self.ctx.state.spec.groups[n.group].resources if r.name == n.resource), None)
         if spec is not None and spec.critical:
             last = self._answered.get((n.group, n.resource))
             if last is None or last.epoch != n.epoch:
                 last = Answered(n.epoch, 0)
-            self._answered[n.group, n.resource] = _after(last, n, spec, self.e.at_ms)
+            self._answered[n.group, n.resource] = _after(last, n, spec, self.ctx.at_ms)
 
     def until_ms(self, group: GroupName, epoch: Epoch) -> int:
         """When this node last served the group, by what it knows now; 0: not known."""

@@ -4,9 +4,9 @@ What it finds goes with the heartbeat. It decides nothing by itself: a node that
 better is there, see `placement`.
 """
 
-from typing import TYPE_CHECKING
-
 from hamail.core import alone, fitness, node
+from hamail.core.cleaning import Cleaning
+from hamail.core.context import Context, Host
 from hamail.core.lease import MS
 from hamail.core.proof import DOUBTFUL
 from hamail.core.record import clip
@@ -14,9 +14,6 @@ from hamail.model.ids import GroupName, LogIndex, ResourceName
 from hamail.model.kinds import essentials
 from hamail.model.spare import CheckSpare, SpareChecked, SpareFault, only_folders
 from hamail.model.state import Incarnation, Phase
-
-if TYPE_CHECKING:
-    from hamail.core.local import Local
 
 EVERY_MS = 60_000
 AGAIN_MS = 20_000  # while something is wrong: whoever mends it wants to see that
@@ -28,8 +25,10 @@ HEARTBEAT_CHARS_MAX = 4_000  # of all of them: a heartbeat must stay small
 
 
 class SpareDuty:
-    def __init__(self, local: "Local") -> None:
-        self.l = local
+    def __init__(self, ctx: Context, host: Host, cleaning: Cleaning) -> None:
+        self.ctx = ctx
+        self.host = host
+        self.cleaning = cleaning
         self._found: dict[GroupName, str] = {}  # tested groups -> "" when they could be started here, else why not
         self.faults: dict[GroupName, tuple[ResourceName, ...]] = {}  # the resources that are wrong; "": the node
         self.unable: tuple[GroupName, ...] = ()  # groups of which no retry would change that
@@ -43,9 +42,9 @@ class SpareDuty:
     @property
     def told(self) -> dict[GroupName, str]:
         """Tested groups -> "" when they could be started here, else why they had better go elsewhere."""
-        if not self.l.e.crowded:
+        if not self.ctx.crowded:
             return self._found
-        mine = (name for name, spec in self.l.e.state.spec.groups.items() if self.l.e.me in spec.nodes)
+        mine = (name for name, spec in self.ctx.state.spec.groups.items() if self.ctx.me in spec.nodes)
         worse = {name: why for name, why in self._found.items() if why and not only_folders(why)}
         return {**dict.fromkeys(mine, fitness.FULL), **worse}
 
@@ -55,16 +54,16 @@ class SpareDuty:
         The answer is that to the first request above the number; None: there is nothing to test, or no time for it.
         """
         self._hurried = True
-        return self.l.next_id() if self._wanted() else None
+        return self.host.next_id() if self._wanted() else None
 
     def next_ns(self) -> int:
         """Until then `step` does nothing, if nothing else happens."""
-        if self._concerns != self._concerned() or self._held != frozenset(self.l.held):
+        if self._concerns != self._concerned() or self._held != frozenset(self.host.held):
             return 0
         return (0 if self._hurried else self._due_ns) if self._asked is None else self._asked[1] + ANSWER_MS * MS
 
     def step(self) -> None:
-        now_ns, held = self.l.e.now_ns, frozenset(self.l.held)
+        now_ns, held = self.ctx.now_ns, frozenset(self.host.held)
         if (concerns := self._concerned()) != self._concerns:
             self._concerns, self._asked, self._due_ns = concerns, None, 0
         if held != self._held:
@@ -82,26 +81,26 @@ class SpareDuty:
         if not wanted:
             self._due_ns = now_ns + IDLE_MS * MS
             return
-        self._asked = (self.l.next_id(), now_ns)
-        groups = tuple(self.l.e.state.spec.groups[name] for name in wanted)
-        self.l.ask(CheckSpare(id=self._asked[0], groups=groups))
+        self._asked = (self.host.next_id(), now_ns)
+        groups = tuple(self.ctx.state.spec.groups[name] for name in wanted)
+        self.host.ask(CheckSpare(id=self._asked[0], groups=groups))
 
     def checked(self, n: SpareChecked) -> None:
         if self._asked is None or n.id != self._asked[0]:
             return  # somebody else's, or too late
-        now_ns, self._asked = self.l.e.now_ns, None
+        now_ns, self._asked = self.ctx.now_ns, None
         if n.unfinished:
             self._due_ns = now_ns + SOON_MS * MS
             return
         late = frozenset((group, f.resource) for group, faults in n.faults.items() for f in faults if f.late)
         first = late - self._late  # a busy machine explains one late answer, but not two
         self._late = late
-        known = self.l.e.state.spec.groups
+        known = self.ctx.state.spec.groups
         self._found = _short(
             {
                 group: "; ".join(_words(f) for f in faults if (group, f.resource) not in first)
                 for group, faults in n.faults.items()
-                if group in known and group not in self.l.held
+                if group in known and group not in self.host.held
             }
         )
         self.faults = {
@@ -118,22 +117,22 @@ class SpareDuty:
         self._due_ns = now_ns + pause_ms * MS
 
     def _concerned(self) -> tuple[LogIndex, Incarnation | None]:
-        return self.l.e.state.config.index, self.l.incarnation
+        return self.ctx.state.config.index, self.host.incarnation
 
     def _wanted(self) -> tuple[GroupName, ...]:
         """Groups that this node may have to take over from others. None while one may be about to come."""
-        state, me = self.l.e.state, self.l.e.me
+        state, me = self.ctx.state, self.ctx.me
         kept = {name for name, g in state.groups.items() if alone.is_alone(g)}  # until this node is able
         awaited = {name for name in self.unable if state.group(name).phase in DOUBTFUL}  # no fence until it is
-        starting = any(status.state == "starting" for status in self.l.held.values())
+        starting = any(status.state == "starting" for status in self.host.held.values())
         coming = starting or (not awaited and set(node.expected(state, me)) - kept)
-        knows = self.l.knows_outlets  # an executor of the version before would hang up
-        if coming or not knows or not self.l.joined or not self.l.cleaning.done:
+        knows = self.host.knows_outlets  # an executor of the version before would hang up
+        if coming or not knows or not self.host.joined or not self.cleaning.done:
             return ()
         return tuple(
             name
             for name, spec in sorted(state.spec.groups.items())
-            if me in spec.nodes and name not in self.l.held and state.group(name).owner != me
+            if me in spec.nodes and name not in self.host.held and state.group(name).owner != me
             if state.group(name).phase is Phase.ACTIVE or name in kept | awaited
         )
 

@@ -3,16 +3,12 @@
 A life is one boot here: a restart of the executor does not show that the node was ever off.
 """
 
-from typing import TYPE_CHECKING
-
 from msgspec import Struct
 from msgspec.structs import replace
 
+from hamail.core.context import Context
 from hamail.core.lease import MS
 from hamail.model.ids import NodeName
-
-if TYPE_CHECKING:
-    from hamail.core.engine import Engine
 
 
 class Claim(Struct, frozen=True):
@@ -23,24 +19,24 @@ class Claim(Struct, frozen=True):
     heard: int | None = None  # number of the newest heartbeat when nothing older could be on its way any more
 
 
-def life_of(e: "Engine", node: NodeName) -> str:
+def life_of(ctx: Context, node: NodeName) -> str:
     """In which life it was heard last; empty when that is not known."""
-    peer = e.members.peers.get(node)
+    peer = ctx.members.peers.get(node)
     beat = peer.heartbeat if peer is not None else None
     return beat.incarnation.boot if beat is not None and beat.incarnation is not None else ""
 
 
-def weigh(e: "Engine", node: NodeName, claim: Claim) -> tuple[Claim, bool | None]:
+def weigh(ctx: Context, node: NodeName, claim: Claim) -> tuple[Claim, bool | None]:
     """Was the claim wrong? None: not known yet, look again. A node that comes back in another life was truly off.
 
     What the node had sent before it was switched off may still arrive for a moment.
     """
-    life = life_of(e, node)
-    if not life or e.now_ns - claim.told_ns < e.timings.detection_ms * MS:
+    life = life_of(ctx, node)
+    if not life or ctx.now_ns - claim.told_ns < ctx.timings.detection_ms * MS:
         return claim, None
     if life != claim.life:
         return claim, False
-    beat = e.members.peers[node].heartbeat
+    beat = ctx.members.peers[node].heartbeat
     assert beat is not None
     if claim.heard is None:
         return replace(claim, heard=beat.sequence), None
@@ -50,23 +46,23 @@ def weigh(e: "Engine", node: NodeName, claim: Claim) -> tuple[Claim, bool | None
 class Survivors:
     """Of fences, for the leader of the log."""
 
-    def __init__(self, engine: "Engine") -> None:
-        self.e = engine
+    def __init__(self, ctx: Context) -> None:
+        self.ctx = ctx
         self._claims: dict[NodeName, Claim] = {}
 
     def step(self) -> tuple[NodeName, ...]:
         """Nodes that live on in the life that their fence had ended, and nobody has said so yet."""
-        e, found = self.e, []
-        for name, known in e.state.nodes.items():
+        ctx, found = self.ctx, []
+        for name, known in ctx.state.nodes.items():
             cut = known.cut
             told = cut is None or (known.refuted is not None and known.refuted.since > cut.since)
-            if cut is None or told or not cut.life or name not in e.members.peers:
+            if cut is None or told or not cut.life or name not in ctx.members.peers:
                 self._claims.pop(name, None)
                 continue
             claim = self._claims.get(name)
             if claim is None or claim.life != cut.life:
-                claim = Claim(cut.life, e.now_ns)
-            self._claims[name], wrong = weigh(e, name, claim)
+                claim = Claim(cut.life, ctx.now_ns)
+            self._claims[name], wrong = weigh(ctx, name, claim)
             if wrong:
                 found.append(name)
         return tuple(found)

@@ -5,20 +5,16 @@ if the node is heard in one and the same life before the check and long enough a
 such a case as well: what lives on was not off.
 """
 
-from typing import TYPE_CHECKING
-
 from msgspec import Struct
 
 from hamail.core import proof
+from hamail.core.context import Context
 from hamail.core.survivors import Claim, life_of, weigh
 from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.fence_kinds import switches_power
 from hamail.model.ids import DeviceName, NodeName
 from hamail.model.state import Phase
-
-if TYPE_CHECKING:
-    from hamail.core.local import Local
 
 
 class News(Struct, frozen=True, kw_only=True):
@@ -30,8 +26,8 @@ class News(Struct, frozen=True, kw_only=True):
 
 
 class Testimony:
-    def __init__(self, local: "Local") -> None:
-        self.l = local
+    def __init__(self, ctx: Context) -> None:
+        self.ctx = ctx
         self._wrong: set[tuple[DeviceName, NodeName]] = set()  # as the log had it at the last look
         self._asked: dict[DeviceName, dict[NodeName, str]] = {}  # who was heard then, and in which life
         self._absent: dict[DeviceName, frozenset[NodeName]] = {}  # who was not, so that the answer says nothing of them
@@ -56,30 +52,30 @@ class Testimony:
         self._served[device] = self._serving()
 
     def _serving(self) -> set[tuple[NodeName, int]]:
-        return {(g.owner, g.epoch) for g in self.l.e.state.groups.values() if g.owner and g.phase is Phase.ACTIVE}
+        return {(g.owner, g.epoch) for g in self.ctx.state.groups.values() if g.owner and g.phase is Phase.ACTIVE}
 
     def _life(self, node: NodeName) -> str:
         """Empty for a node that is not heard."""
-        return "" if node in self.l.e.missed() else life_of(self.l.e, node)
+        return "" if node in self.ctx.missed() else life_of(self.ctx, node)
 
     def late(self) -> frozenset[DeviceName]:
         """Devices to be asked again now: of a node that has come since, none of them has ever said that it is on.
 
         Until they have, the "off" of a node that loses its power proves nothing. So it is after `fence trust`.
         """
-        nodes = self.l.e.state.node
+        nodes = self.ctx.state.node
         late = frozenset(
             d for d, ns in self._absent.items() if any(d not in nodes(n).said and self._life(n) for n in ns)
         )
         for device in late:
             del self._absent[device]
         before = self._wrong
-        self._wrong = {(d, n) for n, known in self.l.e.state.nodes.items() for d, x in known.said.items() if not x.on}
+        self._wrong = {(d, n) for n, known in self.ctx.state.nodes.items() for d, x in known.said.items() if not x.on}
         return late | {d for d, n in before if d not in nodes(n).said}
 
     def told(self, n: a.FenceChecked) -> None:
         serving = {node for node, _ in self._served.pop(n.device, set()) & self._serving()}
-        power = switches_power(self.l.e.state.spec.fencing[n.device].agent)
+        power = switches_power(self.ctx.state.spec.fencing[n.device].agent)
         for target, life in self._asked.pop(n.device, {}).items():
             if target not in n.off:
                 continue  # it gave no answer for this one
@@ -88,29 +84,29 @@ class Testimony:
                 continue  # it runs, and is cut off from its storage: both are true
             if n.off[target]:
                 self._off[key] = n.off[target]
-                self._claims.setdefault(key, Claim(life, self.l.e.now_ns))
+                self._claims.setdefault(key, Claim(life, self.ctx.now_ns))
             else:
                 self._claims.pop(key, None)
                 self._news[key] = News(on=True, life=life)
 
     def step(self) -> None:
         self._weigh()
-        e = self.l.e
+        ctx = self.ctx
         for (device, target), news in list(self._news.items()):
-            said = e.state.node(target).said.get(device)
-            settled = proof.settled(e.state.spec, e.state.node(target), e.state.spec.fencing[device], target)
+            said = ctx.state.node(target).said.get(device)
+            settled = proof.settled(ctx.state.spec, ctx.state.node(target), ctx.state.spec.fencing[device], target)
             if said is not None and (settled or (said.on, said.plugs) == (news.on, news.plugs)):
                 del self._news[device, target]
                 continue
             command = c.DeviceSaid(
-                at_ms=e.at_ms, node=e.me, device=device, target=target, on=news.on, life=news.life, plugs=news.plugs
+                at_ms=ctx.at_ms, node=ctx.me, device=device, target=target, on=news.on, life=news.life, plugs=news.plugs
             )
-            e.propose(f"{device} says {news.on} of {target} {' '.join(news.plugs)}".rstrip(), command)
+            ctx.propose(f"{device} says {news.on} of {target} {' '.join(news.plugs)}".rstrip(), command)
 
     def _weigh(self) -> None:
         """Was the node that a device called off heard again, in the same life?"""
         for key, claim in list(self._claims.items()):
-            self._claims[key], wrong = weigh(self.l.e, key[1], claim)
+            self._claims[key], wrong = weigh(self.ctx, key[1], claim)
             if wrong is not None:
                 del self._claims[key]
             if wrong:

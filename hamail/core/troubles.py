@@ -1,18 +1,14 @@
 """What the executor tells of resources: how they are, what ails them, and what belongs into the history."""
 
-from typing import TYPE_CHECKING
-
 from msgspec.structs import replace
 
+from hamail.core.context import Context, Host
 from hamail.core.lease import MS
 from hamail.core.record import clip
 from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.ids import Epoch, GroupName, ResourceName
 from hamail.model.trouble import Trouble
-
-if TYPE_CHECKING:
-    from hamail.core.local import Local
 
 WORDS_CHARS_MAX = 300  # of one resource: they travel with every heartbeat
 LATER_MS = 1500  # nobody waits for the history, but the log has better to do while a group moves
@@ -21,76 +17,65 @@ TOLD_AGAIN_MS = 600_000  # what comes and goes is told to the history once in so
 
 
 class Troubles:
-    def __init__(self, local: "Local") -> None:
-        self.l = local
+    def __init__(self, ctx: Context, host: Host) -> None:
+        self.ctx = ctx
+        self.host = host
         self._later: dict[str, tuple[int, c.Annotate]] = {}  # for the history, and from when on
         self._told_ns: dict[tuple[GroupName, ResourceName, str, bool], int] = {}
 
     def known(self) -> dict[GroupName, dict[ResourceName, Trouble]]:
-        return {name: status.troubles for name, status in self.l.held.items() if status.troubles}
+        return {name: status.troubles for name, status in self.host.held.items() if status.troubles}
 
     def of(self, group: GroupName, epoch: Epoch, resource: ResourceName) -> Trouble | None:
-        status = self.l.held.get(group)
+        status = self.host.held.get(group)
         return None if status is None or status.epoch != epoch else status.troubles.get(resource)
 
     def degraded(self, n: a.ResourceDegraded) -> None:
         """It runs: whatever ails it, nothing is done about it."""
-        status, before = self.l.held.get(n.group), self.of(n.group, n.epoch, n.resource)
+        status, before = self.host.held.get(n.group), self.of(n.group, n.epoch, n.resource)
         if status is None or status.epoch != n.epoch:
             return
         if n.trouble is None:
             if before is not None and not before.down:
                 self.over(n.group, n.epoch, n.resource)
                 if status.resources.get(n.resource) == "degraded":
-                    self.l.mark(n.group, n.epoch, n.resource, "up")
-                words = f"{n.resource} of {n.group} on {self.l.e.me} is well again"
+                    self.host.mark(n.group, n.epoch, n.resource, "up")
+                words = f"{n.resource} of {n.group} on {self.ctx.me} is well again"
                 self._tell(n, before.cause, words, over=True)
             return
         self.set(n.group, n.epoch, n.resource, n.trouble)
         starting = n.trouble.cause == "starting"  # the progress of a long start
-        self.l.mark(n.group, n.epoch, n.resource, "starting" if starting else "degraded")
+        self.host.mark(n.group, n.epoch, n.resource, "starting" if starting else "degraded")
         if before is None or before.down or before.cause != n.trouble.cause:
-            how = f"is still starting on {self.l.e.me}" if starting else f"runs on {self.l.e.me}, but not as it should"
+            how = f"is still starting on {self.ctx.me}" if starting else f"runs on {self.ctx.me}, but not as it should"
             words = f"{n.resource} of {n.group} {how}: {n.trouble.text}"
             self._tell(n, n.trouble.cause, words, over=False)
 
     def set(self, group: GroupName, epoch: Epoch, resource: ResourceName, trouble: Trouble) -> None:
         """Since when the same has ailed it is kept."""
-        status, before = self.l.held.get(group), self.of(group, epoch, resource)
+        status, before = self.host.held.get(group), self.of(group, epoch, resource)
         if status is None or status.epoch != epoch:
             return
         same = before is not None and (before.cause, before.down) == (trouble.cause, trouble.down)
-        since_ms = before.since_ms if before is not None and same else trouble.since_ms or self.l.e.at_ms
+        since_ms = before.since_ms if before is not None and same else trouble.since_ms or self.ctx.at_ms
         kept = replace(trouble, text=clip(trouble.text, WORDS_CHARS_MAX), since_ms=since_ms)
-        self.l.held[group] = replace(status, troubles={**status.troubles, resource: kept})
+        self.host.held[group] = replace(status, troubles={**status.troubles, resource: kept})
 
     def over(self, group: GroupName, epoch: Epoch, resource: ResourceName) -> None:
-        status = self.l.held.get(group)
+        status = self.host.held.get(group)
         if status is not None and status.epoch == epoch and resource in status.troubles:
             left = {name: t for name, t in status.troubles.items() if name != resource}
-            self.l.held[group] = replace(status, troubles=left)
-
-    def came_up(self, n: a.ResourceUp) -> None:
-        self.l.mark(n.group, n.epoch, n.resource, "up")
-        self.over(n.group, n.epoch, n.resource)
-        self.l.repairs.recovered(n)
-        self.l.restarts.came_up(n.group, n.epoch, n.resource)
-
-    def restarted(self, n: a.ResourceRestarted) -> None:
-        self.l.being_restarted.discard((n.group, n.epoch, n.resource))
-        ordered = self.l.restarts.concerns(n.group, n.epoch, n.resource)
-        if ordered:
-            self.l.restarts.restarted(n)
-        if not ordered or not n.ok:  # what an order has left broken is mended like any failure
-            self.l.repairs.restarted(n, ordered=ordered)
+            self.host.held[group] = replace(status, troubles=left)
 
     def stray(self, n: a.Stray) -> None:
         """The history hears of what comes back all the time once in a while."""
-        e = self.l.e
-        e.note("warning", f"{n.what} of {n.group} was found here{'' if n.removed else ', and stays'}")
+        ctx = self.ctx
+        ctx.note("warning", f"{n.what} of {n.group} was found here{'' if n.removed else ', and stays'}")
         if self._is_news((n.group, n.what, "stray", n.removed)):
             then = "was stopped or removed" if n.removed else "cannot be removed"
-            self._record(n.group, "", f"{n.what} of {n.group} was found on {e.me}, which does not have it, and {then}")
+            self._record(
+                n.group, "", f"{n.what} of {n.group} was found on {ctx.me}, which does not have it, and {then}"
+            )
 
     def remark(self, n: a.Remark) -> None:
         """Also of a group that is gone by now: what its stop had to do is worth knowing."""
@@ -103,7 +88,7 @@ class Troubles:
 
     def _is_news(self, what: tuple[GroupName, str, str, bool]) -> bool:
         """It was not told of late."""
-        now_ns = self.l.e.now_ns
+        now_ns = self.ctx.now_ns
         self._told_ns = {k: at for k, at in self._told_ns.items() if now_ns - at < TOLD_AGAIN_MS * MS}
         if what in self._told_ns:
             return False
@@ -111,17 +96,17 @@ class Troubles:
         return True
 
     def _annotate(self, group: GroupName, resource: ResourceName, words: str, *, warning: bool) -> None:
-        self.l.e.note("warning" if warning else "info", words)
+        self.ctx.note("warning" if warning else "info", words)
         self._record(group, resource, words, warning=warning)
 
     def _record(self, group: GroupName, resource: ResourceName, words: str, *, warning: bool = True) -> None:
-        e, event = self.l.e, "trouble" if warning else "note"
-        said = c.Annotate(at_ms=e.at_ms, group=group, node=e.me, event=event, sentence=f"{words.rstrip('.')}.")
+        ctx, event = self.ctx, "trouble" if warning else "note"
+        said = c.Annotate(at_ms=ctx.at_ms, group=group, node=ctx.me, event=event, sentence=f"{words.rstrip('.')}.")
         if len(self._later) < LATER_MAX:
-            self._later[f"note {group} {resource} {words}"] = (e.now_ns + LATER_MS * MS, said)
+            self._later[f"note {group} {resource} {words}"] = (ctx.now_ns + LATER_MS * MS, said)
 
     def step(self) -> None:
         for key, (due_ns, said) in list(self._later.items()):
-            if self.l.e.now_ns >= due_ns:
+            if self.ctx.now_ns >= due_ns:
                 del self._later[key]
-                self.l.e.propose(key, said)
+                self.ctx.propose(key, said)

@@ -14,7 +14,6 @@ from hamail.core import (
     config_effects,
     editions,
     explain,
-    leaving,
     links,
     placement,
     policy,
@@ -114,7 +113,7 @@ class DaemonBackend:
         return await self._reports.of(node)
 
     def leaving(self, group: GroupName, node: NodeName) -> Leaving:
-        return leaving.preview_on(self._engine, group, node)
+        return self._engine.maintenance_preview(group, node)
 
     def check_config(self, source: str) -> tuple[ClusterSpec | None, tuple[str, ...], tuple[str, ...]]:
         from hamail.config import ConfigError, diff, parse_cluster

@@ -6,7 +6,7 @@ something is an error (tests/simulation/test_calm.py).
 
 from hamail.core import expiry, lease, membership, node, returns
 from hamail.core.engine import BARRIER, Engine
-from hamail.core.lead import TRANSFER_PAUSE_MS
+from hamail.core.lead import TRANSFER_PAUSE_MS, heir
 from hamail.core.lease import MS
 from hamail.core.local import Local
 from hamail.model.ids import NodeName
@@ -49,7 +49,7 @@ def calm_until_ns(e: Engine) -> int:
     if e.voter.past_barrier:
         dues += [e.local.fences._check_ns.get(name, 0) for name in _checked_devices(e.local)]
         dues += [] if e.local.witness else [e.local.preparation.spare.next_ns()]
-    if e.leading and e.voter.past_barrier and e.lead.heir() is not None:
+    if e.leading and e.voter.past_barrier and heir(e) is not None:
         dues.append(e.lead._transfer_ns + TRANSFER_PAUSE_MS * MS)
     if e.leading and (end_ms := expiry.next_ms(e.state)) is not None:
         dues.append(e.now_ns + int(max(0, end_ms - e.at_ms) * NEARER * MS))
@@ -97,7 +97,7 @@ def _at_rest(e: Engine) -> bool:
 
 
 def _local_at_rest(local: Local) -> bool:
-    e = local.e
+    e = local.ctx
     if local.witness:
         return True
     if not (local.connected and local.joined and local.cleaning.done) or local.cleaning.failed:
@@ -115,7 +115,7 @@ def _local_at_rest(local: Local) -> bool:
 
 def _runs(local: Local, name: str) -> bool:
     held = local.held[name]
-    return held.state == "up" and held.epoch == local.e.state.group(name).epoch == local.leases[name].epoch
+    return held.state == "up" and held.epoch == local.ctx.state.group(name).epoch == local.leases[name].epoch
 
 
 def _renewal_ns(e: Engine, o: lease.Ownership) -> int:
@@ -125,5 +125,5 @@ def _renewal_ns(e: Engine, o: lease.Ownership) -> int:
 def _checked_devices(local: Local) -> list[str]:
     if local.witness:
         return []
-    spec = local.e.state.spec
-    return [d.name for d in spec.fencing.values() if any(local.e.me in spec.fence_executors(d, n) for n in d.targets)]
+    spec = local.ctx.state.spec
+    return [d.name for d in spec.fencing.values() if any(local.ctx.me in spec.fence_executors(d, n) for n in d.targets)]

@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from hamail.core import leaving
 from hamail.model import commands as c
 from hamail.model.spec import Budget
 
@@ -71,5 +70,5 @@ class PolicyLines:
         world = self._s.world
         daemon = world.machines[world.log.leader or "n1"].daemon
         assert daemon is not None, "nobody leads the log"
-        for line in leaving.preview_on(daemon.engine, **({scope: name} if scope and name else {})).sentences:
+        for line in daemon.engine.maintenance_preview(**({scope: name} if scope and name else {})).sentences:
             self._s.show(line)

@@ -3,7 +3,6 @@
 import pytest
 
 from hamail.cli import moves_view
-from hamail.core.served import Served
 from hamail.daemon import served_file
 from hamail.model import actions as a
 from hamail.model import commands as c
@@ -104,7 +103,7 @@ def test_what_was_saved_goes_into_the_next_grant(tmp_path):
     """Every node was off: only the disk knows."""
     served_file.save(tmp_path / "served", {"mail": 1000, "gone": 7})
     bench = Bench()
-    bench.e.served = Served(bench.e, served_file.load(tmp_path / "served"))
+    bench.e.served.at_ms = served_file.load(tmp_path / "served")
     grant = c.Grant(at_ms=60_000, group="mail", node="n1", expected_epoch=0, evidence=Evidence.NEVER_OWNED)
     assert bench.e.served.told(grant).served_ms == 1000
 

@@ -5,7 +5,7 @@ A service that has died is seen at its next monitor, a node that has fallen sile
 
 from typing import TYPE_CHECKING
 
-from hamail.core import leaving, membership
+from hamail.core import membership
 from hamail.core.timing import stretched
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.state import Phase
@@ -77,7 +77,7 @@ class Status:
 
 def _shown_down(daemon: "Daemon", group: GroupName) -> bool:
     """Does status show that not every resource is up? It says where the group is, and that it does not work there."""
-    shown = leaving.known_resources(daemon.engine).get(group, {})
+    shown = daemon.engine.known_resources().get(group, {})
     return any(state != "up" for state in shown.values())
 
 

@@ -41,7 +41,7 @@ def lease_from_receipt(monkeypatch):
 
         def receive(o, v, x, majority, t):
             new = received(o, v, x, majority, t)
-            late = self.e.now_ns + t.lease_ms * lease.MS
+            late = self.ctx.now_ns + t.lease_ms * lease.MS
             return replace(new, until_ns=late) if new.until_ns > o.until_ns else new
 
         lease.receive = receive
@@ -100,10 +100,10 @@ def leader_forgets(monkeypatch):
 
     def facts(self):
         found = right(self)
-        for name in self.e.state.spec.groups:
-            key = (name, self.e.state.group(name).epoch)
+        for name in self.ctx.state.spec.groups:
+            key = (name, self.ctx.state.group(name).epoch)
             if key not in found["released_by"]:
-                found["released_by"][key] = self.e.state.spec.voters()
+                found["released_by"][key] = self.ctx.state.spec.voters()
         return found
 
     monkeypatch.setattr(Lead, "facts", facts)

@@ -54,7 +54,7 @@ def busy_is_dead(monkeypatch):
     def degraded(self, n):
         if n.trouble is not None:
             failed = a.ResourceFailed(group=n.group, epoch=n.epoch, resource=n.resource, detail=n.trouble.text)
-            self.l.repairs.failed(failed)
+            self.host.repairs.failed(failed)
 
     monkeypatch.setattr(Troubles, "degraded", degraded)
 
@@ -68,7 +68,7 @@ def an_outage_begins_with_its_end(monkeypatch):
     """The history counts an outage from the moment at which somebody takes over."""
 
     def grant(self, command):
-        return replace(command, served_ms=self.e.at_ms) if isinstance(command, c.Grant) else command
+        return replace(command, served_ms=self.ctx.at_ms) if isinstance(command, c.Grant) else command
 
     monkeypatch.setattr(Served, "told", grant)
 

@@ -50,7 +50,7 @@ def wrong_plug(monkeypatch):
 
     def ask(self, request):
         if isinstance(request, a.RunFence):
-            other = next(n for n, spec in self.e.state.spec.nodes.items() if n != request.target and not spec.witness)
+            other = next(n for n, spec in self.ctx.state.spec.nodes.items() if n != request.target and not spec.witness)
             request = replace(request, target=other)
         right(self, request)
 
@@ -73,7 +73,7 @@ def joins_without_cleaning(monkeypatch):
     right = Cleaning.notice
 
     def notice(self, n):
-        right(self, replace(n, ok=True, groups=tuple(self.l.e.state.spec.groups)))
+        right(self, replace(n, ok=True, groups=tuple(self.ctx.state.spec.groups)))
 
     monkeypatch.setattr(Cleaning, "notice", notice)
 

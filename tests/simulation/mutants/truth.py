@@ -184,10 +184,10 @@ def repairs_go_on_during_maintenance(patch):
     right, watched = Repairs.step, Group.lost
 
     def step(self):
-        real = self.l.e.state
-        self.l.e.state = replace(real, maintenance=replace(real.maintenance, on=False))
+        real = self.ctx.state
+        self.ctx.state = replace(real, maintenance=replace(real.maintenance, on=False))
         right(self)
-        self.l.e.state = real
+        self.ctx.state = real
 
     def without(method):
         def lax(self, *given):
