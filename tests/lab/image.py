@@ -32,7 +32,17 @@ PACKAGES = (
     "iputils-ping ifupdown nftables procps psmisc e2fsprogs util-linux libcap2-bin resource-agents libxml2-utils"
 ).split()
 EXCLUDED = ("man", "locale", "doc", "info")
-PACKAGED = ("hamail", "agents", "etc", "systemd", "packaging", "pyproject.toml", "README.md", "requirements/run.txt")
+PACKAGED = (
+    "hamail",
+    "agents",
+    "etc",
+    "systemd",
+    "packaging",
+    "pyproject.toml",
+    "README.md",
+    "LICENSE",
+    "requirements/run.txt",
+)
 BUILDERS = ("tools/deb.sh", "tools/stage.sh", "tools/wheel.sh", "tools/manual.py", "tools/reference.py")
 PACKAGE_PLACE = "/var/cache/hamail"  # on the nodes: the package that they were made with
 BUILD_TIMEOUT_S = 900

@@ -18,7 +18,7 @@ from hamail.config.section import Section
 from tools import reference
 
 ROOT = Path(__file__).parent.parent.parent
-PAGES = sorted(p for p in (ROOT / "README.md", ROOT / "ARCHITECTURE.md", *(ROOT / "docs").rglob("*.md")))
+PAGES = sorted((*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")))
 COMMANDS = [(words, c) for words, c in reference.commands(cli, ("hamailctl",)) if not c.hidden]
 LEAVES = [(words, c) for words, c in COMMANDS if not isinstance(c, click.Group)]
 TARGETS = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
