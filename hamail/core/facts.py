@@ -25,4 +25,4 @@ class Facts(Struct, frozen=True, kw_only=True):
     power_retry_at_ns: dict[NodeName, int] = {}  # do not try again to switch it on before
 
     def node(self, name: NodeName) -> NodeFacts:
-        return self.nodes.get(name, NodeFacts())
+        return self.nodes.get(name) or NodeFacts()

@@ -318,7 +318,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     requests: tuple[tuple[RequestId, LogIndex, str], ...] = ()  # answered requests, so that a retry is safe
 
     def group(self, name: GroupName) -> GroupState:
-        return self.groups.get(name, GroupState())
+        return self.groups.get(name) or GroupState()
 
     def node(self, name: NodeName) -> NodeState:
-        return self.nodes.get(name, NodeState())
+        return self.nodes.get(name) or NodeState()

@@ -16,10 +16,14 @@ STEADY_BEATS = 12  # also who hears of it by a third node, over a slow link, kno
 class Hearing:
     def __init__(self, world: "World") -> None:
         self._world = world
+        self._timings = derive(world.spec.detection_ms, 0)
         self._heard: dict[tuple[NodeName, NodeName], tuple[int, int]] = {}  # without a gap since, until (true time)
 
     def _beats_ns(self, count: float) -> int:
-        return int(count * derive(self._world.state.spec.detection_ms, 0).heartbeat_ms * MS)
+        detection_ms = self._world.state.spec.detection_ms
+        if detection_ms != self._timings.detection_ms:
+            self._timings = derive(detection_ms, 0)
+        return int(count * self._timings.heartbeat_ms * MS)
 
     def beat(self, sender: NodeName, receiver: NodeName) -> None:
         now_ns = self._world.now_ns
