@@ -5,9 +5,8 @@ from collections.abc import Callable
 from typing import TypedDict, TypeVar
 
 import msgspec
-from aiohttp import web
 
-from hamail.control import api, errors
+from hamail.control import api, errors, web
 from hamail.control.api import PREFIX, REQUEST_HEADER, ConfigCheck, MoveCheck, Request
 from hamail.control.orders import Orders
 from hamail.control.peer import Peer, actor_of, peer_of

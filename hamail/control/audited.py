@@ -1,18 +1,19 @@
 """Every request that acts goes into the audit trail, with who, what, why and how it ended, also when it was refused."""
 
 import asyncio
+import contextlib
 import hashlib
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
+from http import HTTPStatus
 from typing import Any
 
 import msgspec
-from aiohttp import web
 
+from hamail.control import web
 from hamail.control.peer import actor_of, peer_of
 from hamail.text.typed import one_line
 
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 Keep = Callable[[str, str, str, str], None]
 """(actor, what, reason, result)"""
 
@@ -32,23 +33,20 @@ class Audited:
         self._window_s = 0.0
         self._forbidden = 0
 
-    @web.middleware
-    async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def middleware(self, request: web.Request, handler: web.Handler) -> web.Response:
         if request.method in LOOKING or request.path in self._checks:
             return await handler(request)
-        result = "broken off: outcome unknown"
+        result, forbidden = "broken off: outcome unknown", False
         try:
             response = await handler(request)
-            result = _result(response)
+            result, forbidden = _result(response), response.status == HTTPStatus.FORBIDDEN
             return response
         finally:
-            if not self._too_many(result):
+            if not (forbidden and self._too_many()):
                 what, reason = await _words(request)
                 self._keep(_actor(request), what, reason, result)
 
-    def _too_many(self, result: str) -> bool:
-        if not result.startswith("403"):
-            return False
+    def _too_many(self) -> bool:
         now_s = time.monotonic()
         if now_s - self._window_s > WINDOW_S:
             self._window_s, self._forbidden = now_s, 0
@@ -64,15 +62,12 @@ def _actor(request: web.Request) -> str:
         return "somebody who cannot be told"
 
 
-def _result(response: web.StreamResponse) -> str:
+def _result(response: web.Response) -> str:
     if response.status == 200:
         return "done"
     body: Any = None
-    try:
-        raw = response.body if isinstance(response, web.Response) else b""
-        body = msgspec.json.decode(raw if isinstance(raw, bytes) else b"{}")
-    except msgspec.DecodeError:
-        pass  # the status says enough
+    with contextlib.suppress(msgspec.DecodeError):  # the status says enough
+        body = msgspec.json.decode(response.body)
     words = [body.get("error", ""), *body.get("reasons", ())] if isinstance(body, dict) else []
     return ": ".join((str(response.status), "; ".join(w for w in words if isinstance(w, str))))[:WORDS_CHARS_MAX]
 

@@ -2,8 +2,7 @@
 
 import asyncio
 
-from aiohttp import web
-
+from hamail.control import web
 from hamail.control.actions import read
 from hamail.control.api import PREFIX
 from hamail.control.departure_api import DepartureAnswer, DepartureRequest

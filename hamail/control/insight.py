@@ -1,8 +1,6 @@
 """Why, and what if: GET handlers for the reasons in the history, and for all that `hamailctl plan` starts from."""
 
-from aiohttp import web
-
-from hamail.control import errors
+from hamail.control import errors, web
 from hamail.control.api import PREFIX, Why
 from hamail.control.port import Backend
 from hamail.control.views import DIGITS_MAX, answer, known_group, parameters

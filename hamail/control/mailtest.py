@@ -2,8 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 
-from aiohttp import web
-
+from hamail.control import web
 from hamail.control.actions import read
 from hamail.control.api import PREFIX
 from hamail.control.views import answer

@@ -2,9 +2,7 @@
 
 import asyncio
 
-from aiohttp import web
-
-from hamail.control import errors
+from hamail.control import errors, web
 from hamail.control.actions import Actions, Head, read, refuse
 from hamail.control.api import PREFIX
 from hamail.control.moves_api import (

@@ -19,6 +19,7 @@ from hamail.control.port import Backend, NotProposed
 from hamail.model.commands import AnyCommand, Outcome, Unknown
 from hamail.model.ids import LogIndex, RequestId
 from hamail.model.state import ClusterState
+from hamail.tasks import Supervisor
 
 SUBMIT_TIMEOUT_MS = 20_000  # well above the daemon's own limit for a proposal
 REMEMBERED_MAX = 256  # requests whose content and fate this process remembers
@@ -36,6 +37,7 @@ class Orders:
         self._backend = backend
         self._submit_timeout_ms = submit_timeout_ms
         self._contents: OrderedDict[RequestId, bytes] = OrderedDict()
+        self._tasks = Supervisor()
         self._running: dict[RequestId, asyncio.Task[Fate]] = {}
         self._uncertain: OrderedDict[RequestId, AnyCommand] = OrderedDict()
 
@@ -82,7 +84,7 @@ class Orders:
                     "this node does not hear a majority of the cluster, so nothing can be decided", request
                 )
             command = prepare(request)
-        task = asyncio.get_running_loop().create_task(self._submit(command, first=first), name=f"order {request}")
+        task = self._tasks.report_on_failure(f"order {request}", self._submit(command, first=first))
         self._running[request] = task
         task.add_done_callback(lambda _: self._running.pop(request, None))
         return task

@@ -1,8 +1,6 @@
 """Orders that keep a group and a node apart for a while, over the control API."""
 
-from aiohttp import web
-
-from hamail.control import errors
+from hamail.control import errors, web
 from hamail.control.actions import Actions, Head, end_ms, read, refuse
 from hamail.control.api import PREFIX
 from hamail.control.policies_api import (

@@ -1,7 +1,6 @@
 """Drills and incidents over the control API. What the log refuses is refused here with its reason."""
 
-from aiohttp import web
-
+from hamail.control import web
 from hamail.control.actions import Actions, Head, read, typed_text
 from hamail.control.api import PREFIX
 from hamail.control.practice_api import DrillRecordRequest, DrillRequest, EndDrillRequest, IncidentRequest

@@ -1,8 +1,6 @@
 """GET /v1/reports: what every node sees of its machine and its links, asked of each of them now."""
 
-from aiohttp import web
-
-from hamail.control import errors
+from hamail.control import errors, web
 from hamail.control.api import PREFIX, ReportsAnswer
 from hamail.control.port import Backend
 from hamail.control.views import answer, parameters

@@ -8,16 +8,15 @@ import contextlib
 import os
 import socket
 import stat
-from collections.abc import Awaitable, Callable
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 
 import structlog
-from aiohttp import web
 
-from hamail.control import errors, mailtest
+from hamail.control import errors, mailtest, web
 from hamail.control.actions import Actions, peer_behind
-from hamail.control.api import BODY_BYTES_MAX, PREFIX, WAIT_MS_MAX
+from hamail.control.api import PREFIX, WAIT_MS_MAX
 from hamail.control.audited import Audited, Keep
 from hamail.control.departure import Departures
 from hamail.control.errors import ApiError
@@ -29,13 +28,13 @@ from hamail.control.policies import PolicyOrders
 from hamail.control.port import Backend
 from hamail.control.practice import Practice
 from hamail.control.reports import ReportViews
-from hamail.control.views import Views, answer
+from hamail.control.views import Views
+from hamail.tasks import Supervisor
 
 SOCKET_MODE = 0o660
 SOCKET_PATH_BYTES_MAX = 107  # sun_path with its closing zero
 BACKLOG = 64
 CONNECTIONS_MAX = 64
-IDLE_S = 30.0  # a kept-alive connection without a request
 REQUEST_TIMEOUT_S = max(WAIT_MS_MAX, SUBMIT_TIMEOUT_MS) / 1000 + 15.0  # above every limit inside a handler
 SHUTDOWN_S = 1.0
 BUSY_WAIT_S = 1.0
@@ -49,41 +48,37 @@ CHECKS = (f"{PREFIX}/moves/check", f"{PREFIX}/config/check")  # POST, but they c
 
 log = structlog.get_logger(__name__)
 
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-
 
 class ControlServer:
     """`await start()`, later `await stop()`. Everything runs on the loop that started it."""
 
     def __init__(self, backend: Backend, path: Path, group: str | int = "hamail", keep: Keep | None = None) -> None:
         """`group`: name or number of the group whose members may look. `keep`: the audit trail takes it down."""
-        audit = [] if keep is None else [Audited(keep, frozenset(CHECKS)).middleware]
+        self._handler: web.Handler = self._answer
+        if keep is not None:
+            self._handler = partial(Audited(keep, frozenset(CHECKS)).middleware, handler=self._answer)
         self._path = path
         self._group = group
         self._gid = -1
         orders = Orders(backend)
-        self._app = web.Application(
-            client_max_size=BODY_BYTES_MAX, middlewares=[*audit, _problems_as_json, self._authorised, _timely]
-        )
-        self._app.add_routes(
-            [
-                *Views(backend).routes(),
-                *Actions(backend, orders).routes(),
-                *Practice(backend, orders).routes(),
-                *MoveOrders(backend, orders).routes(),
-                *PolicyOrders(backend, orders).routes(),
-                *ReportViews(backend).routes(),
-                *Insight(backend).routes(),
-                *Departures(backend).routes(),
-            ]
-        )
-        self._runner: web.AppRunner | None = None
+        self._routes = [
+            *Views(backend).routes(),
+            *Actions(backend, orders).routes(),
+            *Practice(backend, orders).routes(),
+            *MoveOrders(backend, orders).routes(),
+            *PolicyOrders(backend, orders).routes(),
+            *ReportViews(backend).routes(),
+            *Insight(backend).routes(),
+            *Departures(backend).routes(),
+        ]
+        self._tasks = Supervisor()
+        self._connections: set[web.Connection] = set()
         self._server: asyncio.Server | None = None
         self._inode: int | None = None
 
     def add(self, route: web.RouteDef) -> None:
         """Before `start`: a route that does not go through the backend."""
-        self._app.add_routes([route])
+        self._routes.append(route)
 
     async def start(self) -> None:
         """Raises OSError or LookupError with a sentence; then nothing is left behind."""
@@ -91,14 +86,6 @@ class ControlServer:
         listener = listen(self._path, self._gid)
         try:
             self._inode = self._path.stat().st_ino
-            self._runner = web.AppRunner(
-                self._app,
-                access_log=None,
-                keepalive_timeout=IDLE_S,
-                shutdown_timeout=SHUTDOWN_S,
-                handler_cancellation=True,  # a client that left no longer waits; its order runs on by itself
-            )
-            await self._runner.setup()
             loop = asyncio.get_running_loop()
             self._server = await loop.create_unix_server(self._protocol, sock=listener, backlog=BACKLOG)
         except BaseException:
@@ -111,22 +98,42 @@ class ControlServer:
         server, self._server = self._server, None
         if server is not None:
             server.close()
-        runner, self._runner = self._runner, None
-        if runner is not None:
-            await runner.cleanup()
+        for connection in self._connections:
+            connection.close()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(SHUTDOWN_S):
+                await self._tasks.wait()
+        await self._tasks.stop()
         inode, self._inode = self._inode, None
         with contextlib.suppress(FileNotFoundError):
             if inode is not None and self._path.stat().st_ino == inode:  # not a successor's socket
                 self._path.unlink()
 
     def _protocol(self) -> asyncio.Protocol:
-        server = self._runner.server if self._runner is not None else None
-        if server is None or len(server.connections) >= CONNECTIONS_MAX:
+        if len(self._connections) >= CONNECTIONS_MAX:
             return _Busy()
-        return server()
+        connection = web.Connection(self._handler, self._tasks, self._connections.discard)
+        self._connections.add(connection)
+        return connection
 
-    @web.middleware
-    async def _authorised(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def _answer(self, request: web.Request) -> web.Response:
+        """Every problem is answered as JSON. If the client leaves, this is cancelled; its order runs on by itself."""
+        try:
+            self._authorise(request)
+            async with asyncio.timeout(mailtest.TIMEOUT_S if request.path == mailtest.ROUTE else REQUEST_TIMEOUT_S):
+                return await web.dispatch(self._routes, request)
+        except ApiError as error:
+            return web.refusal(error)
+        except (TimeoutError, ConnectionError) as error:
+            log.info("control request broken off", path=request.path, error=str(error))
+            text = f"{request.path}: the request did not arrive whole in time"
+            return web.refusal(ApiError(HTTPStatus.REQUEST_TIMEOUT, "bad_request", text))
+        except Exception as error:
+            log.exception("control request failed in an unforeseen way", path=request.path)
+            text = f"internal error in hamaild ({type(error).__name__}); its log has the details"
+            return web.refusal(errors.internal(text))
+
+    def _authorise(self, request: web.Request) -> None:
         peer = peer_behind(request)
         if not peer.may_look(self._gid):
             raise errors.forbidden(
@@ -135,48 +142,6 @@ class ControlServer:
         looks = request.method in MAY_LOOK_ONLY or request.path in CHECKS
         if not looks and not peer.may_act():
             raise errors.forbidden(f"{user_name(peer.uid)} may look but not act; do this as root, e.g. with sudo")
-        return await handler(request)
-
-
-@web.middleware
-async def _problems_as_json(request: web.Request, handler: Handler) -> web.StreamResponse:
-    try:
-        return await handler(request)
-    except ApiError as error:
-        return answer(error.problem, error.status)
-    except web.HTTPException as error:
-        return _from_http(request, error)
-    except (TimeoutError, ConnectionError) as error:
-        log.info("control request broken off", path=request.path, error=str(error))
-        problem = errors.ApiError(
-            HTTPStatus.REQUEST_TIMEOUT, "bad_request", f"{request.path}: the request did not arrive whole in time"
-        )
-        return answer(problem.problem, problem.status)
-    except Exception as error:
-        log.exception("control request failed in an unforeseen way", path=request.path)
-        failure = errors.internal(f"internal error in hamaild ({type(error).__name__}); its log has the details")
-        return answer(failure.problem, failure.status)
-
-
-@web.middleware
-async def _timely(request: web.Request, handler: Handler) -> web.StreamResponse:
-    async with asyncio.timeout(mailtest.TIMEOUT_S if request.path == mailtest.ROUTE else REQUEST_TIMEOUT_S):
-        return await handler(request)
-
-
-def _from_http(request: web.Request, error: web.HTTPException) -> web.Response:
-    place = f"{request.method} {request.path[:200]}"
-    if isinstance(error, web.HTTPRequestEntityTooLarge):
-        text = f"{place}: the body is larger than {BODY_BYTES_MAX} bytes"
-        code = "bad_request"
-    elif isinstance(error, web.HTTPNotFound):
-        text, code = f"{place}: there is no such path; this hamaild speaks {PREFIX}", "not_found"
-    elif isinstance(error, web.HTTPMethodNotAllowed):
-        text, code = f"{place}: use {' or '.join(sorted(error.allowed_methods))}", "bad_request"
-    else:
-        text, code = f"{place}: {error.reason}", "bad_request"
-    problem = ApiError(HTTPStatus(error.status), code, text).problem
-    return answer(problem, HTTPStatus(error.status))
 
 
 class _Busy(asyncio.Protocol):

@@ -7,9 +7,8 @@ from http import HTTPStatus
 from typing import Any
 
 import msgspec
-from aiohttp import web
 
-from hamail.control import errors
+from hamail.control import errors, web
 from hamail.control.api import (
     PREFIX,
     WAIT_MS_MAX,
@@ -122,7 +121,7 @@ class Views:
 
     async def metrics(self, request: web.Request) -> web.Response:
         text = metrics.render(self._backend.status())
-        return web.Response(body=text.encode(), headers={"Content-Type": metrics.CONTENT_TYPE})
+        return web.Response(body=text.encode(), content_type=metrics.CONTENT_TYPE)
 
     async def active(self, request: web.Request) -> web.Response:
         """For load balancers: 200 where the group is served, 503 everywhere else."""

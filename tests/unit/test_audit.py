@@ -6,7 +6,6 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-from aiohttp import web
 from click.testing import CliRunner
 
 from hamail.audit import trail as trails
@@ -14,7 +13,9 @@ from hamail.audit.entry import GENESIS, Entry, Fact, digest_of, line_of
 from hamail.audit.reading import NAME, Damaged, entries, files, verify
 from hamail.audit.trail import Trail
 from hamail.cli.main import cli
+from hamail.control import web
 from hamail.control.audited import FORBIDDEN_MAX, Audited
+from hamail.control.errors import bad_request
 from hamail.daemon import audit_keeper
 from hamail.daemon.audit_keeper import AuditKeeper
 from hamail.model.practice import AuditHead
@@ -203,7 +204,7 @@ def test_what_cannot_be_written_is_counted_and_said_later(tmp_path: Path, monkey
     assert [e.what for e in entries(folder / NAME)] == ["thing 2", "1 entries could not be written"]
 
 
-BAD_CHUNK = web.RequestPayloadError("no such chunk")
+BAD_CHUNK = bad_request("no such chunk")
 
 
 async def asked(

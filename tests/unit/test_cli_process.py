@@ -37,7 +37,7 @@ def hamailctl(path, *words):
 def test_start_up_loads_nothing_heavy():
     code = (
         "import sys, hamail.cli.main, hamail.control.client\n"
-        "print([m for m in ('aiohttp', 'rich', 'asyncio', 'structlog', 'hamail.core') if m in sys.modules])"
+        "print([m for m in ('h11', 'rich', 'asyncio', 'structlog', 'hamail.core') if m in sys.modules])"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT, check=True)
     assert done.stdout.strip() == "[]"

@@ -410,16 +410,16 @@ def test_surplus_connections_are_told_so(backend, path, monkeypatch):
     monkeypatch.setattr(srv, "CONNECTIONS_MAX", 2)
     monkeypatch.setattr(srv, "BUSY_WAIT_S", PATIENCE_S)
     with serving(backend, path) as control:
-        server = control["server"]._runner.server
+        server = control["server"]
         held = [socket.socket(socket.AF_UNIX) for _ in range(2)]
         for sock in held:
             sock.connect(str(path))
-        wait_until(lambda: len(server.connections) == 2)
+        wait_until(lambda: len(server._connections) == 2)
         with pytest.raises(cl.SurelyNotDone, match="too many clients"):
             cl.ControlClient(path).clear("mail")
         for sock in held:
             sock.close()
-        wait_until(lambda: not server.connections)
+        wait_until(lambda: not server._connections)
         assert cl.ControlClient(path).status().node == "n1"
     assert backend.submitted == []
 

@@ -134,7 +134,7 @@ def test_it_is_what_was_locked(root: Path) -> None:
     lock = (ROOT / "requirements" / "run.txt").read_text()
     locked = {name.lower().replace("_", "-") for name in re.findall(r"(?m)^(\S+==\S+)", lock)}
     assert found == locked | {f"hamail=={field(root, 'Version')}"}
-    where = run(python, "-I", "-c", "import hamail, aiohttp, cryptography.x509, psutil, sys; print(hamail.__file__)")
+    where = run(python, "-I", "-c", "import hamail, h11, cryptography.x509, psutil, sys; print(hamail.__file__)")
     assert where.stdout.startswith(str(root))
 
 

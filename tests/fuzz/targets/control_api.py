@@ -4,7 +4,6 @@ for root only, and answers the next client as before.
 
 import asyncio
 import json
-import logging
 import re
 import socket
 import sys
@@ -22,7 +21,6 @@ INSTRUMENT = ("hamail.control",)
 LENGTH_MAX = 6000
 TURNS_MAX = 60  # of the loop, until a request has been answered; what waits longer is hung up on
 structlog.configure(processors=[lambda *_: ""], logger_factory=structlog.ReturnLoggerFactory())
-logging.getLogger("aiohttp").setLevel(logging.CRITICAL + 1)
 ROOT, LOOKER, STRANGER = (Peer(pid=1, uid=u, gids=frozenset({g})) for u, g in ((0, 0), (1000, 7), (1001, 8)))
 LOOKERS_GID = 7
 _STATUS = re.compile(rb"HTTP/[0-9]\.[0-9] (\d{3}) ")
@@ -83,8 +81,6 @@ async def _start():
     backend = _Backend()
     control = server.ControlServer(backend, Path("/nowhere"), LOOKERS_GID)
     control._gid = LOOKERS_GID
-    control._runner = server.web.AppRunner(control._app, access_log=None, handler_cancellation=True)
-    await control._runner.setup()
     return backend, control
 
 
