@@ -27,15 +27,13 @@ def render(lines: tuple[Line, ...], counts: Mapping[str, int], quiet: bool) -> R
 
 def _merged(lines: list[Line]) -> list[Line]:
     """What is said in the same words of several subjects is said once."""
-    found: dict[tuple[Verdict, str, str], Line] = {}
+    found: dict[tuple[Verdict, str, str], list[Line]] = {}
     for line in lines:
-        key = (line.verdict, line.reason, line.remedy)
-        before = found.get(key)
-        if before is None:
-            found[key] = line
-        elif line.subject not in before.subject.split(", "):
-            found[key] = msgspec.structs.replace(before, subject=f"{before.subject}, {line.subject}")
-    return list(found.values())
+        found.setdefault((line.verdict, line.reason, line.remedy), []).append(line)
+    return [
+        msgspec.structs.replace(same[0], subject=", ".join(dict.fromkeys(line.subject for line in same)))
+        for same in found.values()
+    ]
 
 
 def _table(lines: list[Line]) -> Table:

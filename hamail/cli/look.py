@@ -49,7 +49,7 @@ def _derived(app: App, detection_ms: int, watchdog_ms: int) -> "Timings":
         app.end(Exit.USAGE, f"--watchdog {watchdog_ms} ms: watchdogs count whole seconds")
     found = problems(detection_ms, watchdog_ms // 1000)
     if found:
-        app.end(Exit.REFUSED, "these timings cannot be used", found)
+        app.end(Exit.REFUSED, "these timings cannot be used", list(found.values()))
     return derive(detection_ms, watchdog_ms // 1000)
 
 

@@ -14,8 +14,7 @@ from hamail.config.problem import Problem, Problems
 from hamail.config.rules.groups import FILESYSTEM
 from hamail.config.section import nearest
 from hamail.model.spec import ClusterSpec, ResourceSpec
-from hamail.ocf.codes import Failure
-from hamail.ocf.parameters import PREFIX, Parameter, parse
+from hamail.ocf.parameters import PREFIX, BadParameter, Parameter, parse
 
 FOLDERS = (  # of a source tree, a wheel, the Debian package
     Path(__file__).resolve().parents[2] / "agents",
@@ -58,8 +57,8 @@ def _wrong(resource: ResourceSpec, declared: tuple[Parameter, ...]) -> Iterator[
     for parameter in declared:
         try:
             parse((parameter,), {PREFIX + key: value for key, value in given.items()})
-        except Failure as error:
-            yield parameter.name, str(error).removeprefix(f"parameter {parameter.name!r} ")
+        except BadParameter as error:
+            yield parameter.name, error.problem
     if resource.agent != FILESYSTEM:
         return
     device, options = given.get("device", ""), given.get("options", "")

@@ -77,18 +77,20 @@ def guest_watchdog_s(detection_ms: int) -> int:
     return -(-detection_ms // 1000) + GUEST_WATCHDOG_EXTRA_S
 
 
-def problems(detection_ms: int, watchdog_timeout_s: int) -> tuple[str, ...]:
-    """Why these settings cannot be used; empty when they can."""
-    found = []
+def problems(detection_ms: int, watchdog_timeout_s: int) -> dict[str, str]:
+    """The settings that cannot be used, by their key in cluster.toml, each with its error message."""
+    found = {}
     if not DETECTION_MS_MIN <= detection_ms <= DETECTION_MS_MAX:
-        found.append(
+        found["detection"] = (
             f"detection is {detection_ms} ms; it must be between {DETECTION_MS_MIN} ms and {DETECTION_MS_MAX} ms"
         )
     if not WATCHDOG_S_MIN <= watchdog_timeout_s <= WATCHDOG_S_MAX:
-        found.append(
+        found["watchdog_timeout"] = (
             f"watchdog_timeout is {watchdog_timeout_s} s; it must be between {WATCHDOG_S_MIN} s and {WATCHDOG_S_MAX} s"
         )
-    return tuple(found) if found else check(derive(detection_ms, watchdog_timeout_s))
+    if not found and (broken := check(derive(detection_ms, watchdog_timeout_s))):
+        found["detection"] = "; ".join(broken)
+    return found
 
 
 def check(t: Timings) -> tuple[str, ...]:

@@ -38,7 +38,7 @@ from hamail.executor.policy import Policy
 from hamail.model.ids import NodeName
 from hamail.model.messages import AnyMessage, ConfigAsk, ConfigTold, MailTestAsk, MailTestTold, Revoked
 from hamail.model.spec import ClusterSpec
-from hamail.transport.certificates import Certificates, revocation_of
+from hamail.transport.certificates import Certificates
 from hamail.transport.transport import Transport
 
 if TYPE_CHECKING:
@@ -194,7 +194,7 @@ class Daemon:
         own, below = self.certificates.own, self.revocations.below
         mine = {own.node} if own is not None and own.number < below.get(own.node, 0) else set()
         links = self.transport.links()
-        return frozenset(mine | {peer for peer, link in links.items() if link.why == revocation_of(peer)})
+        return frozenset(mine | {peer for peer, link in links.items() if link.revoked})
 
     def _same_version(self, peer: NodeName) -> bool:
         known = self.engine.members.peers.get(peer)

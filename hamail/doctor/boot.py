@@ -48,10 +48,10 @@ def rivals(f: Findings) -> Opinions:
 
     def one(node: str, machine: MachineFacts) -> Opinions:
         for rival in machine.rivals:
-            if " is running" in rival:
-                remedy = "end it for good before hamail starts (systemctl disable --now), on every node"
-            else:
-                remedy = "remove the address from that file, on every node: only hamail sets it"
+            remedy = (
+                "on every node: end the program for good (systemctl disable --now), "
+                "or remove the address from that file: only hamail sets it"
+            )
             yield fail(node, rival, remedy)
         if not machine.rivals:
             yield ok(node, "nobody else manages what belongs to a group")

@@ -13,6 +13,10 @@ class Failed(Exception):
     """The message says which program, and why."""
 
 
+class NotInstalled(Failed):
+    """The program is not on the PATH."""
+
+
 def has(program: str) -> bool:
     return shutil.which(program) is not None
 
@@ -21,7 +25,7 @@ def output(program: str, *arguments: str, codes: Container[int] = (0,)) -> str:
     """Raises Failed."""
     path = shutil.which(program)
     if path is None:
-        raise Failed(f"{program} is not installed")
+        raise NotInstalled(f"{program} is not installed")
     try:
         done = subprocess.run(
             [path, *arguments], stdin=subprocess.DEVNULL, capture_output=True, timeout=TIMEOUT_S, check=False

@@ -1,7 +1,7 @@
 """Would the boot start what only hamail may start?"""
 
 from hamail.machine import postfix
-from hamail.machine.run import Failed, output
+from hamail.machine.run import Failed, NotInstalled, output
 from hamail.model.spec import GroupSpec
 
 OF_AGENT = {
@@ -35,9 +35,9 @@ def at_boot(groups: tuple[GroupSpec, ...]) -> dict[str, str]:
     for name in (*names(groups), *HAMAIL):
         try:
             state = output("systemctl", "is-enabled", name, codes=(0, 1, 4)).strip()
+        except NotInstalled:
+            raise
         except Failed as error:
-            if "not installed" in str(error):
-                raise
             state = f"unknown: {error}"
         if state == "enabled-runtime" and name.startswith("postfix@"):
             continue  # Debian 12 ties it to postfix.service, which is judged itself

@@ -36,6 +36,14 @@ class Parameter:
     check: Callable[[str], str] | None = None
 
 
+class BadParameter(Failure):
+    """`problem` is the message without the parameter's name."""
+
+    def __init__(self, name: str, problem: str) -> None:
+        super().__init__(Code.CONFIGURED, f"parameter {name!r} {problem}")
+        self.problem = problem
+
+
 def parse(parameters: tuple[Parameter, ...], environ: Mapping[str, str]) -> dict[str, Value]:
     """Values by name, typed. Raises Failure(CONFIGURED) naming the parameter and what is wrong."""
     return {p.name: _parse_one(p, environ.get(PREFIX + p.name)) for p in parameters}
@@ -44,7 +52,7 @@ def parse(parameters: tuple[Parameter, ...], environ: Mapping[str, str]) -> dict
 def _parse_one(parameter: Parameter, given: str | None) -> Value:
     if given is None or given == "":
         if parameter.required:
-            raise Failure(Code.CONFIGURED, f"parameter {parameter.name!r} ({parameter.short}) is missing: set it")
+            raise BadParameter(parameter.name, f"({parameter.short}) is missing: set it")
         text = parameter.default or ""
     else:
         text = given
@@ -82,7 +90,7 @@ def _integer(parameter: Parameter, text: str) -> int:
 
 
 def _bad(parameter: Parameter, text: str, wrong: str) -> Failure:
-    return Failure(Code.CONFIGURED, f"parameter {parameter.name!r} is {text!r}: it {wrong}")
+    return BadParameter(parameter.name, f"is {text!r}: it {wrong}")
 
 
 def absolute_path(text: str) -> str:

@@ -22,18 +22,26 @@ _MS_MAX = 10**9 * _MS["d"]
 _EXPECTED = 'write a number and a unit, as in "300ms", "10s", "5m", "1h30m"'
 
 
+class BadDuration(ValueError):
+    """An error that comes with advice. `problem` is the message without it."""
+
+    def __init__(self, problem: str, advice: str) -> None:
+        super().__init__(f"{problem}; {advice}")
+        self.problem = problem
+
+
 def parse_duration(text: str) -> int:
     """Milliseconds. Raises ValueError with the cause."""
     wrong = f"{text!r} is not a duration"
     if not re.fullmatch(_WHOLE, text.strip()):
-        raise ValueError(f"{wrong}{strange(text)}; {_EXPECTED}")
+        raise BadDuration(f"{wrong}{strange(text)}", _EXPECTED)
     total, larger = Decimal(0), _MS_MAX
     for number, unit in re.findall(_PART, text):
         size = _MS.get(unit.lower())
         if size is None:
             raise ValueError(f"{wrong}: {unit!r} is not one of the units ms, s, min, h, d and w")
         if unit == "M" and larger == _MS_MAX:
-            raise ValueError(f'{wrong}: M can mean minutes or months; write "{number}min", or use days')
+            raise BadDuration(f"{wrong}: M can mean minutes or months", f'write "{number}min", or use days')
         if size >= larger:
             raise ValueError(f'{wrong}: use each unit once, the largest first, as in "1h30m"')
         if re.fullmatch(_THOUSANDS, number):

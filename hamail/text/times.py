@@ -3,7 +3,7 @@
 import re
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 
-from hamail.text.durations import parse_duration
+from hamail.text.durations import BadDuration, parse_duration
 from hamail.text.typed import strange
 
 _LATER = 'write it as "2026-11-24 03:00", "tomorrow 03:00", 03:00 or "03:00 Europe/Berlin"'
@@ -55,7 +55,7 @@ def parse_time(text: str, now: datetime, *, future: bool) -> datetime:
     except (OverflowError, OSError):
         raise ValueError(f"{text!r} is too far away") from None
     except ValueError as error:
-        cause = f": {str(error).partition('; write')[0]}" if error.args else strange(text)
+        cause = f": {error.problem if isinstance(error, BadDuration) else error}" if error.args else strange(text)
         raise ValueError(f"{text!r} is not a time{cause}; {_LATER if future else _EARLIER}") from None
     if future and found <= now:
         raise ValueError(f"{text!r} has passed already: it is {format_time(now.timestamp() * 1000)} now")

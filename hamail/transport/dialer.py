@@ -68,6 +68,7 @@ class Dialer:
         self._stopped = False
         self._logged = ("", 0)
         self.why = "not connected yet"
+        self.revoked = False  # the link is down because the peer showed a revoked certificate
         self.since_ns = now_ns()
         self.sent = 0
 
@@ -115,7 +116,11 @@ class Dialer:
         """More certificates are revoked than when this link, or the one that is being made, was proved."""
         for channel in (self._attempt, self._link):
             if isinstance(channel, Channel) and channel.ready and self._revoked(identity(channel.tls)):
-                channel.close(revocation_of(self.peer))
+                self._close_revoked(channel)
+
+    def _close_revoked(self, channel: Channel) -> None:
+        channel.close(revocation_of(self.peer))
+        self.revoked = self._link is None
 
     def peer_is_there(self) -> None:
         """The peer has just connected to us, so the path works: do not sit out a pause or a dead attempt."""
@@ -177,7 +182,7 @@ class Dialer:
             channel.close(f"answered with the certificate of {found.node} of cluster {found.cluster}")
             return
         if self._revoked(found):
-            channel.close(revocation_of(self.peer))
+            self._close_revoked(channel)
             return
         channel.on_data = self._answered
 
@@ -202,6 +207,7 @@ class Dialer:
         channel.on_data = _spoke_out_of_turn
         channel.on_closed = self._lost
         self.why, self.since_ns, self._logged = "connected", now_ns, ("", 0)
+        self.revoked = False
         self._on_link(self.peer, True, self.why)
 
     def _lost(self, _: Channel, why: str) -> None:
@@ -225,7 +231,7 @@ class Dialer:
             self._on_refused(self.peer)
         now_ns = self._now_ns()
         if self._link is None:
-            self.why = why
+            self.why, self.revoked = why, False
         if why != self._logged[0] or now_ns - self._logged[1] >= REPEAT_LOG_NS:
             self._logged = (why, now_ns)
             self._log.warning(now_ns, "cannot connect", peer=self.peer, address=self.address, reason=why)

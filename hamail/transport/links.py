@@ -16,3 +16,4 @@ class LinkStatus(Struct, frozen=True, kw_only=True):
     received: int
     last_heard_ns: int  # 0: never
     certificate_expires: str = ""  # of the peer, as OpenSSL prints it; empty until it has connected
+    revoked: bool = False  # it is down because the peer showed a revoked certificate

@@ -210,6 +210,7 @@ class Transport:
         return LinkStatus(
             up=dialer.up,
             why=dialer.why,
+            revoked=dialer.revoked,
             since_ns=dialer.since_ns,
             sent=dialer.sent,
             queued_bytes=dialer.queued_bytes,

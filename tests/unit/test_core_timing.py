@@ -25,12 +25,12 @@ def test_a_promise_outlives_every_lease(detection_ms, dog_s, owner_rate, voter_r
 
 @given(DETECTIONS, DOGS)
 def test_whatever_may_be_set_is_consistent(detection_ms, dog_s):
-    assert timing.problems(detection_ms, dog_s) == ()
+    assert timing.problems(detection_ms, dog_s) == {}
 
 
 def test_what_may_not_be_set_is_refused_with_a_reason():
-    assert "between" in timing.problems(100, 5)[0]
-    assert "between" in timing.problems(1000, 1)[0]
+    assert "between" in timing.problems(100, 5)["detection"]
+    assert "between" in timing.problems(1000, 1)["watchdog_timeout"]
     assert len(timing.problems(10**6, 10**6)) == 2
 
 

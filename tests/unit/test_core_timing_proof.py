@@ -208,7 +208,7 @@ def test_settings_are_refused_exactly_when_they_are_out_of_range(detection_ms: i
         timing.DETECTION_MS_MIN <= detection_ms <= timing.DETECTION_MS_MAX
         and timing.WATCHDOG_S_MIN <= dog_s <= timing.WATCHDOG_S_MAX
     )
-    found = timing.problems(detection_ms, dog_s)
+    found = tuple(timing.problems(detection_ms, dog_s).values())
     assert (not found) == allowed, found
     assert all("must be between" in sentence for sentence in found)
 

@@ -31,8 +31,7 @@ def voters(spec: ClusterSpec, problems: Problems) -> None:
 
 
 def timings(spec: ClusterSpec, problems: Problems) -> None:
-    for reason in timing.problems(spec.detection_ms, spec.watchdog_timeout_s):
-        key = "watchdog_timeout" if reason.startswith("watchdog") else "detection"
+    for key, reason in timing.problems(spec.detection_ms, spec.watchdog_timeout_s).items():
         problems.add(("cluster", key), reason)
 
 
