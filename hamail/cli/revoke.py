@@ -8,7 +8,6 @@ import click
 
 from hamail.cli.app import JSON_SCHEMA, App, Exit, examples, json_option, pass_app, yes_option
 from hamail.cli.moves import preflight_options
-from hamail.cli.words import counted, listed
 from hamail.text.names import meant
 
 if TYPE_CHECKING:
@@ -68,44 +67,48 @@ def revoke(app: App, node: str, reason: str, force: bool, dry_run: bool, yes: bo
 
 def _look(app: App, node: str) -> "Preflight":
     from hamail.control.client import ControlError
-    from hamail.model.preflight import Check, Preflight, Verdict
+    from hamail.core.checks import check
+    from hamail.model.preflight import Preflight, Verdict
+    from hamail.model.reason import reason
 
     try:
         checks = _checks(app.client.status(), node)
     except ControlError as error:
-        step = "make sure that mail does not run there"
-        reason = f"what {node} does now cannot be seen: {error.error}"
-        checks = [Check(name="cluster", verdict=Verdict.WARNING, reason=reason, next_step=step)]
+        step = reason("advice.make_sure_idle")
+        cause = reason("check.revoke_unknown", node=node, error=error.error)
+        checks = [check("cluster", Verdict.WARNING, cause, step)]
     warnings = tuple(f"{c.reason}: {c.next_step}" for c in checks if c.verdict is Verdict.WARNING)
     return Preflight(order="revocation", node=node, checks=tuple(checks), warnings=warnings)
 
 
 def _checks(status: "Status", node: str) -> "list[Check]":
     """What it would do to what runs now."""
-    from hamail.model.preflight import Check, Verdict
+    from hamail.core.checks import check
+    from hamail.model.preflight import Verdict
+    from hamail.model.reason import reason
     from hamail.model.state import Phase
 
     checks = []
     for group in status.groups:
         if group.owner == node and group.phase is not Phase.IDLE:
-            reason = f"{node} is active for {group.name}: it will lose its lease and be fenced"
-            step = f"move it first: hamailctl switchover {group.name}"
-            checks.append(Check(name=group.name, verdict=Verdict.WARNING, reason=reason, next_step=step))
+            cause = reason("check.revoke_owner", node=node, group=group.name)
+            step = reason("advice.move_first", group=group.name)
+            checks.append(check(group.name, Verdict.WARNING, cause, step))
         elif any(c.node == node and c.eligible for c in group.candidates):
-            reason = f"{group.name} goes on running on {group.owner or 'nobody'}, and {node} can no longer take over"
-            checks.append(Check(name=group.name, verdict=Verdict.NOTE, reason=reason))
+            cause = reason("check.revoke_spare", group=group.name, owner=group.owner, node=node)
+            checks.append(check(group.name, Verdict.NOTE, cause))
     heard = [n.name for n in status.nodes if n.alive and n.name != node]
     if 2 * len(heard) <= len(status.nodes):
-        reason = f"without {node}, {counted(len(heard), 'node')} of {len(status.nodes)} would be left: no majority"
-        step = "mail stops; bring another node back first"
-        checks.append(Check(name="majority", verdict=Verdict.WARNING, reason=reason, next_step=step))
+        cause = reason("check.revoke_loses_majority", node=node, left=len(heard), total=len(status.nodes))
+        step = reason("advice.bring_node_back")
+        checks.append(check("majority", Verdict.WARNING, cause, step))
     else:
-        reason = f"{listed(heard)} hear each other and go on deciding"
-        checks.append(Check(name="majority", verdict=Verdict.GOOD, reason=reason))
+        cause = reason("check.revoke_keeps_majority", nodes=tuple(heard))
+        checks.append(check("majority", Verdict.GOOD, cause))
     if not status.quorum:
-        step = "hamailctl status on the other nodes"
-        reason = f"{status.node} has no majority now, and may not know what {node} does"
-        checks.append(Check(name="view", verdict=Verdict.WARNING, reason=reason, next_step=step))
+        step = reason("advice.ask_others")
+        cause = reason("check.revoke_stale_view", here=status.node, node=node)
+        checks.append(check("view", Verdict.WARNING, cause, step))
     return checks
 
 

@@ -14,8 +14,9 @@ from hamail.core.facts import Facts
 from hamail.core.proof import HELD, asked
 from hamail.model import power_commands as pc
 from hamail.model.ids import GroupName, NodeName
+from hamail.model.reason import Reason, reason
 from hamail.model.state import ClusterState, GroupState, Phase
-from hamail.model.status import Candidate
+from hamail.wording import say
 
 PATIENCE_MS = 30_000  # of silence, before a node that will probably fail is tried
 
@@ -53,20 +54,21 @@ def _again(state: ClusterState, facts: Facts, group: GroupName) -> list[NodeName
     ]
 
 
-def kept_by_all(state: ClusterState, facts: Facts, group: GroupName) -> str:
-    """Why no other node could take over, in one clause; what would change that is told with the candidates."""
+def kept_by_all(state: ClusterState, facts: Facts, group: GroupName) -> Reason:
+    """Why no other node could take over."""
     owner, listed = state.group(group).owner, state.spec.groups[group].nodes
     others = [x for x in placement.candidates(state, facts, group) if x.node != owner and x.node in listed]
-    told = "; ".join(f"{x.node}: {_why_not(group, x)}" for x in others)
-    if any(x.eligible and x.doubt and group not in facts.node(x.node).unable for x in others):
-        return f"{told}. After {PATIENCE_MS // 1000} s it is tried all the same"
-    return told or "it has no other node"
+    if not others:
+        return reason("alone.only_node")
+    tried = any(x.eligible and x.doubt and group not in facts.node(x.node).unable for x in others)
+    nodes = tuple(_why_not(group, x) for x in others)
+    return reason("alone.others_unable", nodes=nodes, tried_after_ms=PATIENCE_MS if tried else 0)
 
 
-def _why_not(group: GroupName, other: Candidate) -> str:
+def _why_not(group: GroupName, other: placement.Rating) -> Reason:
     if other.eligible and other.doubt:
-        return f"when it was last tested it could not start {group}: {other.doubt}"
-    return other.reason.partition("; ")[0]
+        return reason("alone.test_failed", node=other.node, group=group, detail=other.doubt)
+    return reason("candidate.refused", node=other.node, why=other.cause)
 
 
 def news(state: ClusterState, facts: Facts, group: GroupName) -> list[pc.OwnerAlone | pc.OwnerHeard]:
@@ -83,7 +85,7 @@ def news(state: ClusterState, facts: Facts, group: GroupName) -> list[pc.OwnerAl
                 epoch=g.epoch,
                 silent_ms=owner.silent_ms,
                 voters=owner.accusers,
-                reason=kept_by_all(state, facts, group),
+                reason=say(kept_by_all(state, facts, group)),
             )
         ]
     if owner.alive and not owner.suspected and is_alone(g):
@@ -96,19 +98,17 @@ def is_alone(g: GroupState) -> bool:
     return g.alone is not None and g.alone.since > g.epoch
 
 
-def words(state: ClusterState, facts: Facts, group: GroupName) -> str:
-    """Why nothing is done although the owner is not heard, or would have to be fenced; else empty."""
+def why(state: ClusterState, facts: Facts, group: GroupName) -> Reason | None:
+    """Why nothing is done although the owner is not heard, or would have to be fenced."""
     g = state.group(group)
     if g.owner is None:
-        return ""
+        return None
     owner = facts.node(g.owner)
     if not (owner.suspected or g.phase is Phase.FENCING) or state.node(g.owner).fence is not None:
-        return ""
+        return None
     if wanted(state, facts, group) and not (g.phase in HELD and too_soon(state, facts, group)):
-        return ""
-    detail = f" ({owner.detail})" if owner.detail else ""
-    what = "is not heard" if owner.suspected else f"cannot prove that it has stopped {group}{detail}"
-    return (
-        f"{g.owner} {what}, and nobody is fenced, because no other node could take {group} over "
-        f"({kept_by_all(state, facts, group)})"
-    )
+        return None
+    others = kept_by_all(state, facts, group)
+    if owner.suspected:
+        return reason("alone.not_heard", node=g.owner, group=group, others=others)
+    return reason("alone.stop_unproven", node=g.owner, group=group, why=owner.why, others=others)

@@ -7,6 +7,7 @@ from hamail.core.facts import Facts, NodeFacts
 from hamail.model import commands as c
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.state import ClusterState
+from hamail.wording import say
 
 
 def with_basis(state: ClusterState, facts: Facts, command: c.AnyCommand) -> c.AnyCommand:
@@ -91,7 +92,7 @@ def _others(state: ClusterState, facts: Facts, group: GroupName, node: NodeName 
     """Why no other node got the group."""
     listed = state.spec.groups[group].nodes
     return {
-        x.node: f"{x.reason}, but {node} comes first" if x.eligible else x.reason
+        x.node: f"{say(x.cause)}, but {node} comes first" if x.eligible else say(x.cause)
         for x in placement.candidates(state, facts, group)
         if x.node != node and x.node in listed
     }

@@ -14,6 +14,7 @@ from hamail.model.ids import GroupName, NodeName
 from hamail.model.spec import FenceDeviceSpec, Requirement
 from hamail.model.state import ClusterState, Evidence, GroupState, Phase, Trigger
 from hamail.model.timings import Timings
+from hamail.wording import say
 
 MS = 1_000_000
 READY_MS = 2000  # from the join of a node until its heartbeats surely say that it is ready
@@ -132,9 +133,9 @@ def _granting(
     voters: tuple[NodeName, ...],
 ) -> c.Grant:
     ranked = [x for x in placement.candidates(state, facts, name) if x.node in state.spec.groups[name].nodes]
-    chosen = next(x.reason for x in ranked if x.node == node)
+    chosen = next(say(x.cause) for x in ranked if x.node == node)
     unclean = proof.unclean(state.spec.groups[name], name, state.group(name), state.node)
-    others = "; ".join(f"not {x.node}: {x.reason}" for x in ranked if x.node != node and not x.could)
+    others = "; ".join(f"not {x.node}: {say(x.cause)}" for x in ranked if x.node != node and not x.could)
     return c.Grant(
         at_ms=facts.at_ms,
         group=name,

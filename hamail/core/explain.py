@@ -5,6 +5,7 @@ from hamail.core.facts import Facts
 from hamail.model.ids import GroupName
 from hamail.model.spec import Requirement
 from hamail.model.state import ClusterState, Phase
+from hamail.wording import say
 from hamail.wording.times import clock
 
 
@@ -30,7 +31,7 @@ def why(state: ClusterState, facts: Facts, group: GroupName) -> tuple[str, ...]:
         known = ", ".join(sorted(state.spec.groups)) or "none"
         return (f"There is no group {group}. Groups: {known}.",)
     g = state.group(group)
-    left = alone.words(state, facts, group)
+    left = say(alone.why(state, facts, group))
     lines = [f"{group} is probably down: {left}." if left else _headline(state, group)]
     if g.sentence:
         lines.append(f"Last step ({clock(g.since_ms)}): {g.sentence}")
@@ -45,14 +46,14 @@ def why(state: ClusterState, facts: Facts, group: GroupName) -> tuple[str, ...]:
         )
     if g.phase is Phase.IDLE and placement.choose(state, facts, group) is None:
         lines.append(f"No node may have {group} now:")
-        lines += [f"  {c.node}: {c.reason}." for c in placement.candidates(state, facts, group)]
+        lines += [f"  {c.node}: {say(c.cause)}." for c in placement.candidates(state, facts, group)]
         if soon := retries.words(state, facts, group):
             lines.append(f"{soon}.")
     elif g.owner is not None:
         for c in placement.told(state, facts, group):
             if c.node != g.owner and c.node in state.spec.groups[group].nodes:
                 can = "could take over" if c.could else "could not take over"
-                lines.append(f"{c.node} {can}: {c.reason}.")
+                lines.append(f"{c.node} {can}: {say(c.cause)}.")
     if g.owner is not None and (failure := state.node(g.owner).fence_failure):
         lines.append(f"Fencing has not succeeded yet: {failure}")
         step = f"hamailctl fence confirm {g.owner}"
@@ -60,7 +61,7 @@ def why(state: ClusterState, facts: Facts, group: GroupName) -> tuple[str, ...]:
     lines.append(f"Protected against a second active node by {protection(state, group)}.")
     full = policy.used_up(state.spec.groups[group], g, facts.at_ms)
     if full is not None and full.limit:
-        lines.append(f"{policy.words(group, full)}: it moves for no failed service before then.")
+        lines.append(f"{say(policy.exhausted(group, full))}: it moves for no failed service before then.")
     if not state.maintenance.on and (off := hands_off.from_group(state, group)):
         lines.append(f"Nothing is done about it, whatever happens: {off}.")
     if state.maintenance.on:

@@ -12,6 +12,7 @@ from hamail.model.ids import GroupName, NodeName, ResourceName
 from hamail.model.leaving import Leaving
 from hamail.model.state import ClusterState, Phase
 from hamail.model.timings import Timings
+from hamail.wording import say
 
 Resources = dict[GroupName, dict[ResourceName, str]]
 
@@ -65,7 +66,7 @@ def _group(
     if lines:
         return lines, True
     if g.phase is Phase.IDLE:
-        nobody = [f"{x.node}: {x.reason}" for x in placement.candidates(state, facts, name)]
+        nobody = [say(x.named) for x in placement.candidates(state, facts, name)]
         wait = retries.words(state, facts, name)
         down = f"{name} stays down, for no node may have it ({'; '.join(nobody)})."
         return [down, *([f"{wait}."] if wait else [])], False

@@ -1,39 +1,52 @@
 """Who may own a group, ranked, with a reason for every node. Health is a veto or no veto; there is no arithmetic."""
 
+from msgspec import Struct
 from msgspec.structs import replace
 
-from hamail.core import policy, proof
+from hamail.core import policy, proof, vetoes
 from hamail.core.facts import Facts
-from hamail.core.leave_words import gone
 from hamail.core.proof import RUNNING
 from hamail.core.record import clip
 from hamail.model.ids import GroupName, NodeName
+from hamail.model.reason import Reason, Text, code_of, reason
 from hamail.model.spare import only_folders
 from hamail.model.state import ClusterState, Failure, Trigger
-from hamail.model.status import Candidate
-from hamail.wording.times import about, clock
 
 DOUBT_CHARS_MAX = 400  # of what a node says of itself: it goes into commands, which have a limit
 VERIFIED_MS = 30_000  # who has not looked for leftovers so long after a change of the configuration cannot
-RECENT_MS = 3_600_000  # so long is a failure on a node told of it, and a warning to who orders the group there
+RECENT_MS = 3_600_000  # for this long a failure is shown in status and makes a switchover to that node warn
 
 
-def refusal(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> str:
-    """Why `node` may not be given `group`, without its name; empty when it may."""
-    why = _able(state, facts, group, node)
-    quarantine = state.node(node).quarantine
-    if why or quarantine is None or _last_resort(state, facts, group, node):
-        return why
-    lift = f"hamailctl quarantine --clear {node} lifts it"
-    return f"it is in quarantine until {clock(quarantine.until_ms)} ({quarantine.reason}); {lift}"
+class Rating(Struct, frozen=True, kw_only=True):
+    """How well a node suits a group. Status shows it as a `Candidate`, where the fields are explained."""
+
+    node: NodeName
+    eligible: bool
+    cause: Reason
+    doubt: str
+    soon: bool
+    unlinked: str
+
+    @property
+    def could(self) -> bool:
+        """Would it take over, as far as is known?"""
+        return (self.eligible or self.soon) and not self.doubt
+
+    @property
+    def named(self) -> Reason:
+        """The cause with the node's name, for lists."""
+        return reason("list.item", name=self.node, why=self.cause)
 
 
-def _able(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> str:
-    """Apart from quarantine."""
-    why = unfit(state, facts, group, node)
-    if not why and node in state.group(group).failed_on:
-        return f"{group} failed there during this move; hamailctl clear {group} lifts it"
-    return why
+def refusal(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> Reason | None:
+    """Why `node` may not be given `group`."""
+    why = unfit(state, facts, group, node) or vetoes.veto(state, group, node)
+    return None if code_of(why) == vetoes.QUARANTINED and _last_resort(state, facts, group, node) else why
+
+
+def _besides_quarantine(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> Reason | None:
+    """The refusal, apart from quarantine."""
+    return unfit(state, facts, group, node) or vetoes.veto(state, group, node, ignoring={vetoes.QUARANTINED})
 
 
 def _last_resort(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> bool:
@@ -42,62 +55,45 @@ def _last_resort(state: ClusterState, facts: Facts, group: GroupName, node: Node
         return False
     others = [n for n in state.spec.groups[group].nodes if n != node]
     well = (n for n in others if state.node(n).quarantine is None)
-    return all(_able(state, facts, group, n) and not facts.node(n).restarting for n in well)
+    return all(_besides_quarantine(state, facts, group, n) and not facts.node(n).restarting for n in well)
 
 
-def unfit(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> str:
-    """Why `node` could not have `group`, whatever happened there before; empty when it could."""
-    return _kept(state, facts, group, node) or _unverified(state, facts, group)
+def unfit(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> Reason | None:
+    """Why `node` could not have `group`, whatever happened there before."""
+    return (
+        vetoes.veto(state, group, node, ignoring=vetoes.SOFT)
+        or _unready(facts, node)
+        or _unverified(state, facts, group)
+    )
 
 
-def _unverified(state: ClusterState, facts: Facts, group: GroupName) -> str:
-    """Who has yet to make sure that nothing of it is left, since it has changed; a sentence, empty when all have."""
+def _unverified(state: ClusterState, facts: Facts, group: GroupName) -> Reason | None:
+    """The group has changed, and some nodes have yet to make sure that nothing of it is left."""
     unclean = proof.unclean(state.spec.groups[group], group, state.group(group), state.node)
-    if unasked := [n for n in unclean if heard_of(facts, n)]:
-        who, told = " and ".join(unasked), f"hamailctl events --node {unasked[0]}"
-        return f"{group} has changed, and {who} must verify first that nothing of it runs there; if it cannot: {told}"
-    return ""
+    if nodes := tuple(n for n in unclean if heard_of(facts, n)):
+        return reason("veto.unverified", group=group, nodes=nodes, remedy=reason("remedy.see_events", node=nodes[0]))
+    return None
 
 
 def _soon(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> bool:
     """Is it only that, and has the configuration changed a moment ago?"""
-    if not 0 <= facts.at_ms - state.config.applied_at_ms < VERIFIED_MS or state.node(node).quarantine is not None:
-        return False
-    kept = _kept(state, facts, group, node) or node in state.group(group).failed_on
-    return not kept and bool(_unverified(state, facts, group))
+    recent = 0 <= facts.at_ms - state.config.applied_at_ms < VERIFIED_MS
+    return (
+        recent
+        and code_of(unfit(state, facts, group, node)) == "veto.unverified"
+        and not vetoes.veto(state, group, node)
+    )
 
 
-def _kept(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> str:
-    """Apart from leftovers."""
-    spec = state.spec
-    if node not in spec.nodes:
-        return "it is not a node of this cluster"
-    if spec.nodes[node].witness:
-        return "a witness votes and never owns a group"
-    if node not in spec.groups[group].nodes:
-        return f"it is not listed in the nodes of {group}"
-    replicated, heard = state.node(node), facts.node(node)
-    if replicated.fence is not None:
-        return "it is being fenced"
-    if replicated.left is not None:
-        return f"it {gone(replicated.left)}"
-    if replicated.incarnation is None:
-        return "it is out and has not joined again"
-    if replicated.standby:
-        return f"it is in standby; hamailctl unstandby {node} lifts it"
-    if (ban := state.group(group).bans.get(node)) is not None:
-        because = f": {ban.reason}" if ban.reason else ""
-        lift = f"hamailctl unban {group} {node} lifts it"
-        return f"{ban.actor} has banned {group} from it until {clock(ban.until_ms)}{because}; {lift}"
-    if replicated.maintenance is not None:
-        return f"it is in maintenance; hamailctl maintenance off --node {node} ends it"
+def _unready(facts: Facts, node: NodeName) -> Reason | None:
+    heard = facts.node(node)
     if heard.suspected or not heard.alive:
-        return f"it has not been heard for {heard.silent_ms / 1000:.1f} s"
+        return reason("veto.not_heard", silent_ms=heard.silent_ms)
     if heard.restarting:
-        return "its hamaild is restarting"
+        return reason("veto.restarting")
     if not heard.ready:
-        return f"it is not ready: {heard.detail or 'no reason given'}"
-    return ""
+        return reason("veto.not_ready", why=heard.why)
+    return None
 
 
 def heard_of(facts: Facts, node: NodeName) -> bool:
@@ -105,7 +101,7 @@ def heard_of(facts: Facts, node: NodeName) -> bool:
     return not facts.node(node).suspected
 
 
-def candidates(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Candidate, ...]:
+def candidates(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Rating, ...]:
     """All nodes of the cluster, best first. An ordered target comes first, then the order of preference."""
     g = state.group(group)
     order = list(state.spec.groups[group].nodes)
@@ -117,17 +113,17 @@ def candidates(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Can
     for node in order:
         why_not = refusal(state, facts, group, node)
         worse, doubted = _worse(state, group, node, facts.at_ms), doubt(facts, group, node)
-        ailing = facts.node(node).detail
+        ailing = facts.node(node).why
         if not why_not and worse:
             last.append(node)
-        reason = why_not or _good(state, group, node, worse, doubted, ailing)
+        cause = why_not or _good(state, group, node, worse, doubted, ailing)
         soon = bool(why_not) and _soon(state, facts, group, node)
         told_doubt = doubted if soon or not why_not else ""
         unlinked = only_folders(facts.node(node).spare.get(group, ""))
         if unlinked and node != g.target:
             last.append(node)
         result.append(
-            Candidate(node=node, eligible=not why_not, reason=reason, doubt=told_doubt, soon=soon, unlinked=unlinked)
+            Rating(node=node, eligible=not why_not, cause=cause, doubt=told_doubt, soon=soon, unlinked=unlinked)
         )
     return tuple(sorted(result, key=lambda c: (not c.eligible, bool(c.doubt) and c.node != g.target, c.node in last)))
 
@@ -160,15 +156,16 @@ def could(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -
     return not unfit(state, facts, group, node) and not doubt(facts, group, node)
 
 
-def recent_failure(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> str:
-    """What of the group has failed on the node, and how long ago; empty when nothing has of late.
+def recent_failure(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> Reason | None:
+    """What of the group has recently failed on the node.
 
     Only what failed of the group: a node that was lost and is back and ready says nothing against itself.
     """
     failure = failed_lately(state, group, node, facts.at_ms)
     if failure is None:
-        return ""
-    return f"{failure.resource} of {group} failed on {node} {about(max(0, facts.at_ms - failure.at_ms))} ago"
+        return None
+    ago_ms = max(0, facts.at_ms - failure.at_ms)
+    return reason("candidate.recent_failure", resource=failure.resource, group=group, node=node, ago_ms=ago_ms)
 
 
 def failed_lately(state: ClusterState, group: GroupName, node: NodeName, at_ms: int) -> Failure | None:
@@ -178,33 +175,35 @@ def failed_lately(state: ClusterState, group: GroupName, node: NodeName, at_ms: 
     return last if last is not None and at_ms - last.at_ms < RECENT_MS else None
 
 
-def told(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Candidate, ...]:
+def told(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Rating, ...]:
     """The candidates as people are to see them: one that may have the group, but could not the last time, says so."""
     return tuple(
-        replace(c, reason=f"{c.reason}, but {failed}")
+        replace(c, cause=reason("candidate.failed_recently", why=c.cause, failed=failed))
         if c.eligible and c.node != state.group(group).owner and (failed := recent_failure(state, facts, group, c.node))
         else c
         for c in candidates(state, facts, group)
     )
 
 
-def _good(state: ClusterState, group: GroupName, node: NodeName, worse: str, doubted: str, ailing: str) -> str:
+def _good(
+    state: ClusterState, group: GroupName, node: NodeName, worse: Reason | None, doubted: str, ailing: Text
+) -> Reason:
     if node == state.group(group).target:
-        return "it was asked for"
+        return reason("candidate.requested")
     if state.node(node).quarantine is not None:
-        return "it is up, joined and ready; it is in quarantine, but no other node can have it"
+        return reason("candidate.last_resort")
     if ailing:
-        return f"it is up and joined, but {ailing}"
+        return reason("candidate.impaired", why=ailing)
     if doubted:
-        return f"it is up and joined, but when it was last tested it could not start {group} ({doubted})"
-    return "it is up, joined and ready" + (f", although {worse}" if worse else "")
+        return reason("candidate.test_failed", group=group, detail=doubted)
+    return reason("candidate.ready_although", why=worse) if worse else reason("candidate.ready")
 
 
-def _worse(state: ClusterState, group: GroupName, node: NodeName, at_ms: int) -> str:
+def _worse(state: ClusterState, group: GroupName, node: NodeName, at_ms: int) -> Reason | None:
     """That the resource whose failure has moved the group has failed on this node, too."""
     g = state.group(group)
     if g.owner is not None or g.trigger is not Trigger.SERVICE_FAILED or not g.failures:
-        return ""
+        return None
     return policy.no_better(state.spec.groups[group], g, node, g.failures[-1].resource, at_ms)
 
 
@@ -212,7 +211,7 @@ def last_resorts(state: ClusterState, facts: Facts, group: GroupName) -> tuple[N
     """Nodes in quarantine that would be given it if its owner were out and nobody else could have it."""
     g = state.group(group)
     nodes = (n for n in state.spec.groups[group].nodes if n != g.owner and state.node(n).quarantine is not None)
-    return tuple(n for n in nodes if not _able(state, facts, group, n))
+    return tuple(n for n in nodes if not _besides_quarantine(state, facts, group, n))
 
 
 def choose(state: ClusterState, facts: Facts, group: GroupName) -> NodeName | None:

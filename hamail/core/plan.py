@@ -11,6 +11,7 @@ from hamail.model.ids import GroupName, NodeName
 from hamail.model.plan import PLAN_SCHEMA, Forecast, Plan, Risk, Service, Step
 from hamail.model.situation import Situation
 from hamail.model.state import Failure, Phase, Stamp, Trigger
+from hamail.wording import say
 from hamail.wording.times import about
 
 RISKS_MAX = 64  # single failures that are tried
@@ -87,7 +88,7 @@ def _nodes(s: Sandbox, name: GroupName, served: NodeName | None) -> dict[NodeNam
         elif why := placement.doubt(s.facts(), name, c.node):
             found[c.node] = f"could not start it: {why}"
         else:
-            found[c.node] = f"could not take over: {c.reason}"
+            found[c.node] = f"could not take over: {say(c.cause)}"
     return found
 
 
@@ -100,7 +101,7 @@ def _then(s: Sandbox, name: GroupName) -> str:
         return f"nothing is done about it meanwhile, for {why}"
     if s.coordinator is None:
         return "no majority of nodes hears each other: bring one of them back"
-    if left := alone.words(s.state, s.facts(), name):
+    if left := say(alone.why(s.state, s.facts(), name)):
         return f"bring {g.owner} back, or lift what keeps the others away: {left}"
     if g.phase is Phase.FENCING:
         return f"fencing is tried again and again; if {g.owner} is surely off: hamailctl fence confirm {g.owner}"

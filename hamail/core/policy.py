@@ -7,9 +7,9 @@ by their clock's error, which is small beside any window. What lies more than a 
 from msgspec import Struct
 
 from hamail.model.ids import GroupName, NodeName, ResourceName
+from hamail.model.reason import Reason, reason
 from hamail.model.spec import Budget, GroupSpec
 from hamail.model.state import Failure, GroupState, Trigger
-from hamail.wording.times import about, clock, span
 
 BY_FAILURE = frozenset(
     {
@@ -58,10 +58,8 @@ def used_up(spec: GroupSpec, g: GroupState, at_ms: int) -> Use | None:
     return max(full, key=lambda u: (u.limit == 0, u.free_at_ms), default=None)
 
 
-def words(group: GroupName, full: Use) -> str:
-    """In one clause."""
-    until = f", until {clock(full.free_at_ms)}" if full.free_at_ms else ""
-    return f"{group} has used up its failovers ({full.limit} in {span(full.window_ms)}{until})"
+def exhausted(group: GroupName, full: Use) -> Reason:
+    return reason("policy.used_up", group=group, limit=full.limit, window_ms=full.window_ms, until_ms=full.free_at_ms)
 
 
 def memory_ms(spec: GroupSpec) -> int:
@@ -79,11 +77,11 @@ def failed_there(
     return None
 
 
-def no_better(spec: GroupSpec, g: GroupState, node: NodeName, resource: ResourceName, at_ms: int) -> str:
-    """Why a failure of `resource` is no reason to go to `node`, without its name; empty when it is."""
+def no_better(spec: GroupSpec, g: GroupState, node: NodeName, resource: ResourceName, at_ms: int) -> Reason | None:
+    """Why a failure of `resource` is no reason to go to `node`."""
     if failure := failed_there(spec, g, node, at_ms, resource):
-        return f"{resource} failed there, too, {about(at_ms - failure.at_ms)} ago"
-    return ""
+        return reason("policy.failed_there", resource=resource, ago_ms=at_ms - failure.at_ms)
+    return None
 
 
 def stays(
@@ -95,18 +93,18 @@ def stays(
     at_ms: int,
     *,
     fatal: bool,
-) -> str:
-    """Why a failed resource does not move the group to `node`; empty when it may.
+) -> Reason | None:
+    """Why a failed resource does not move the group to `node`.
 
     `fatal`: no restart can help, so the owner is as good as lost for this group: then used-up failovers alone keep it
     from no node that has not failed it.
     """
     if why := no_better(spec, g, node, resource, at_ms):
-        return f"{node} is no better: {why}"
+        return reason("policy.no_better", node=node, why=why)
     full = used_up(spec, g, at_ms)
     if full is not None and not (fatal and failed_there(spec, g, node, at_ms) is None):
-        return words(group, full)
-    return ""
+        return exhausted(group, full)
+    return None
 
 
 def restarts(spec: GroupSpec, g: GroupState, node: NodeName, at_ms: int) -> dict[ResourceName, int]:

@@ -5,6 +5,7 @@ from hamail.core.draft import Draft
 from hamail.core.leave_words import gone
 from hamail.model.ids import GroupName, NodeName, ResourceName
 from hamail.model.state import FAILURES_KEPT, RETURNS_KEPT, Failure, Term
+from hamail.wording import say
 from hamail.wording.times import clock, span
 
 MOMENT_MS_MAX = 2**63 - 1  # the end of a term is part of every snapshot: whatever a clock says, it can be written
@@ -46,7 +47,7 @@ def granted(d: Draft, group: GroupName, former: NodeName | None, node: NodeName)
     spec = d.spec.groups[group]
     full = policy.used_up(spec, d.group(group), d.at_ms)
     if full is not None and full.limit:
-        words = f"{policy.words(group, full)}: no failed service moves it before then, and it does not bounce"
+        words = f"{say(policy.exhausted(group, full))}: no failed service moves it before then, and it does not bounce"
         d.event(
             "policy", f"{words} between nodes that have failed it. hamailctl clear {group} forgets that.", group=group
         )

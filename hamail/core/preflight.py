@@ -5,15 +5,19 @@ A check that is BAD refuses the order, whatever is said; a WARNING can be overru
 """
 
 from collections.abc import Iterable
+from typing import Any
 
 from hamail.core import budget, placement, preflight_ban, preflight_source, preflight_target, stakes
 from hamail.core.changes_restart import STALE_MS
+from hamail.core.checks import check
 from hamail.core.facts import Facts
 from hamail.model.ids import GroupName, NodeName, ResourceName
 from hamail.model.preflight import Check, PhaseBudget, Preflight, PreflightAsk, Verdict
+from hamail.model.reason import Reason, reason
 from hamail.model.report import NodeReport
 from hamail.model.state import ClusterState, Phase
 from hamail.model.timings import Timings
+from hamail.wording import say
 
 
 def switchover(
@@ -54,41 +58,37 @@ def failover(
     checks += preflight_target.checks(state, facts, group, target, report, gone=g.owner)
     loss = stakes.forced_loss(state, group, g.owner) if g.owner else ()
     phases = (*(budget.out(state, group, g.owner, t) if g.owner else ()), budget.start(state, group))
-    words = stakes.proof(state, t, group, g.owner) if g.owner else ""
-    return _done("failover", checks, group=group, source=g.owner, target=target, budget=phases, loss=loss, proof=words)
+    proof = stakes.proof(state, t, group, g.owner) if g.owner else None
+    return _done("failover", checks, group=group, source=g.owner, target=target, budget=phases, loss=loss, proof=proof)
 
 
 def standby(state: ClusterState, facts: Facts, node: NodeName) -> Preflight:
     n = state.node(node)
     checks = []
     if state.spec.nodes[node].witness:
-        step = "nothing has to leave it before work on it"
-        checks.append(
-            Check(
-                name="node", verdict=Verdict.BAD, reason=f"{node} is a witness: it never owns a group", next_step=step
-            )
-        )
+        step = reason("advice.witness_needs_nothing")
+        checks.append(check("node", Verdict.BAD, reason("check.witness", node=node), step))
     elif n.standby:
-        checks.append(Check(name="node", verdict=Verdict.GOOD, reason=f"{node} is in standby already"))
+        checks.append(check("node", Verdict.GOOD, reason("check.already_standby", node=node)))
     owned = [name for name in sorted(state.spec.groups) if state.group(name).owner == node]
     phases: tuple[PhaseBudget, ...] = ()
     for group in owned:
         if state.maintenance.on:
-            reason = "the cluster is in maintenance: nothing moves before it ends"
-            checks.append(Check(name=group, verdict=Verdict.NOTE, reason=reason))
+            cause = reason("check.moves_after_maintenance")
+            checks.append(check(group, Verdict.NOTE, cause))
             continue
         checks.append(preflight_source.maintenance(state, group, group))
         checks += preflight_target.leaves(state, facts, group, node)
         phases = (budget.stop(state, group), budget.start(state, group))
     if not owned:
-        checks.append(Check(name="groups", verdict=Verdict.GOOD, reason=f"{node} owns no group: nothing moves"))
+        checks.append(check("groups", Verdict.GOOD, reason("check.owns_nothing", node=node)))
     checks += preflight_target.left_alone(state, facts, node)
     return _done("standby", checks, node=node, source=node, budget=phases, loss=stakes.loss(node) if owned else ())
 
 
 def ban(state: ClusterState, facts: Facts, t: Timings, group: GroupName, node: NodeName) -> Preflight:
     g = state.group(group)
-    phases, loss = tuple[PhaseBudget, ...](), tuple[str, ...]()
+    phases, loss = tuple[PhaseBudget, ...](), tuple[Reason, ...]()
     if g.owner == node:
         phases, loss = (budget.stop(state, group), budget.start(state, group)), stakes.loss(node)
     checks = preflight_ban.checks(state, facts, t, group, node)
@@ -100,19 +100,17 @@ def restart(state: ClusterState, facts: Facts, t: Timings, group: GroupName, res
     known = [r.name for r in spec.resources]
     checks = [preflight_source.maintenance(state, group)]
     if resource and resource not in known:
-        reason = f"{group} has no resource {resource}; it has {', '.join(known)}"
-        checks.append(Check(name="resource", verdict=Verdict.BAD, reason=reason))
+        cause = reason("check.unknown_resource", group=group, resource=resource, known=tuple(known))
+        checks.append(check("resource", Verdict.BAD, cause))
     if g.phase is not Phase.ACTIVE or g.owner is None:
-        reason = f"{group} is {g.phase}: only what is active is restarted in place"
-        checks.append(Check(name="group", verdict=Verdict.BAD, reason=reason, next_step=f"hamailctl why {group}"))
+        cause = reason("check.not_active", group=group, phase=str(g.phase))
+        checks.append(check("group", Verdict.BAD, cause, reason("advice.why", group=group)))
     else:
-        checks.append(Check(name="group", verdict=Verdict.GOOD, reason=f"{group} is active on {g.owner}"))
+        checks.append(check("group", Verdict.GOOD, reason("check.active", group=group, owner=g.owner)))
         checks.append(preflight_source.owner_can_stop(state, facts, t, group))
     if g.restart is not None and facts.at_ms < g.restart.ordered_at_ms + STALE_MS:
-        reason = f"{g.restart.resource or group} is being restarted already (order {g.restart.id})"
-        checks.append(
-            Check(name="other restart", verdict=Verdict.BAD, reason=reason, next_step="wait until it is over")
-        )
+        cause = reason("check.already_restarting", subject=g.restart.resource or group, order=g.restart.id)
+        checks.append(check("other restart", Verdict.BAD, cause, reason("advice.wait")))
     checks.append(stakes.interrupted(spec.resources, resource))
     meant = [r for r in spec.resources if r.name == resource] if resource else list(spec.resources)
     both = [
@@ -147,12 +145,24 @@ def best(state: ClusterState, facts: Facts, group: GroupName) -> NodeName | None
     return next((x.node for x in placement.candidates(state, facts, group) if x.eligible and x.node != owner), None)
 
 
-def _done(order: str, checks: Iterable[Check], **fields: object) -> Preflight:
+def _done(
+    order: str, checks: Iterable[Check], loss: tuple[Reason, ...] = (), proof: Reason | None = None, **fields: Any
+) -> Preflight:
     found = tuple(checks)
     refusals = tuple(_sentence(x) for x in found if x.verdict is Verdict.BAD)
     warnings = tuple(_sentence(x) for x in found if x.verdict is Verdict.WARNING)
-    return Preflight(order=order, checks=found, refusals=refusals, warnings=warnings, **fields)  # type: ignore[arg-type]
+    return Preflight(
+        order=order,
+        checks=found,
+        refusals=refusals,
+        warnings=warnings,
+        loss=tuple(map(say, loss)),
+        loss_causes=loss,
+        proof=say(proof),
+        proof_cause=proof,
+        **fields,
+    )
 
 
-def _sentence(check: Check) -> str:
-    return f"{check.reason} ({check.next_step})" if check.next_step else check.reason
+def _sentence(found: Check) -> str:
+    return f"{found.reason} ({found.next_step})" if found.next_step else found.reason

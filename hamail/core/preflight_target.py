@@ -1,10 +1,12 @@
 """The part of a preflight that looks at where a group is to go, and at what protects it there."""
 
-from hamail.core import placement
+from hamail.core import placement, vetoes
+from hamail.core.checks import check
 from hamail.core.coordinator import fence_attempts
 from hamail.core.facts import Facts
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.preflight import Check, Verdict
+from hamail.model.reason import Reason, reason
 from hamail.model.report import NodeReport
 from hamail.model.spare import only_folders
 from hamail.model.spec import Requirement
@@ -26,12 +28,12 @@ def checks(
     owner = state.group(group).owner
     if target is None:
         others = [x for x in placement.candidates(state, facts, group) if x.node in state.spec.groups[group].nodes]
-        whys = [f"{x.node}: {x.reason}" for x in others if x.node != owner]
-        return [Check(name="target", verdict=Verdict.BAD, reason=why) for why in whys or [f"{group} has no other node"]]
+        whys = [_refused(x.node, x.cause) for x in others if x.node != owner]
+        return [check("target", Verdict.BAD, why) for why in whys or [reason("check.only_node", group=group)]]
     if target == owner:
-        return [_other(state, group, target, f"{target} already owns {group}")]
-    if target not in state.spec.groups[group].nodes:
-        return [_other(state, group, target, f"{target}: {placement.unfit(state, facts, group, target)}")]
+        return [_other(state, group, target, reason("check.already_owner", target=target, group=group))]
+    if never := vetoes.by_configuration(state.spec, group, target):
+        return [_other(state, group, target, _refused(target, never))]
     able = _able(state, facts, group, target)
     if able.verdict is Verdict.BAD:
         return [able]
@@ -47,20 +49,23 @@ def checks(
     ]
 
 
-def _other(state: ClusterState, group: GroupName, target: NodeName, reason: str) -> Check:
+def _refused(node: NodeName, why: Reason) -> Reason:
+    return reason("candidate.refused", node=node, why=why, remedy=why.remedy)
+
+
+def _other(state: ClusterState, group: GroupName, target: NodeName, cause: Reason) -> Check:
     """Who was named can never be it."""
-    names = " or ".join(n for n in state.spec.groups[group].nodes if n != target) or "another node in cluster.toml"
-    step = f"name {names}; hamailctl status tells who could take {group}"
-    return Check(name="target", verdict=Verdict.BAD, reason=reason, next_step=step)
+    names = tuple(n for n in state.spec.groups[group].nodes if n != target)
+    step = reason("advice.name_other", nodes=names, group=group)
+    return check("target", Verdict.BAD, cause, step)
 
 
 def _able(state: ClusterState, facts: Facts, group: GroupName, target: NodeName) -> Check:
     """Alive, joined, ready, and kept from it by nobody's word."""
     why = placement.refusal(state, facts, group, target)
     if why:
-        reason, _, step = why.partition("; ")
-        return Check(name="target", verdict=Verdict.BAD, reason=f"{target}: {reason}", next_step=step)
-    return Check(name="target", verdict=Verdict.GOOD, reason=f"{target} is heard, has joined and is ready")
+        return check("target", Verdict.BAD, _refused(target, why))
+    return check("target", Verdict.GOOD, reason("check.target_ready", target=target))
 
 
 def _tested(facts: Facts, group: GroupName, target: NodeName, report: NodeReport | None) -> Check:
@@ -68,34 +73,32 @@ def _tested(facts: Facts, group: GroupName, target: NodeName, report: NodeReport
     name = "tested"
     told = {**facts.node(target).spare, **(report.spare if report is not None else {})}.get(group)
     if told is None:
-        reason = f"{target} has not been tested yet: whether {group} could start there is not known"
-        return Check(name=name, verdict=Verdict.UNKNOWN, reason=reason)
+        cause = reason("check.untested", target=target, group=group)
+        return check(name, Verdict.UNKNOWN, cause)
     if not told:
-        return Check(name=name, verdict=Verdict.GOOD, reason=f"{target} was tested: {group} could start there")
-    step = f"correct that on {target}, then order it again, which tests it anew; or --force"
+        return check(name, Verdict.GOOD, reason("check.test_passed", target=target, group=group))
+    step = reason("advice.correct_target", target=target)
     if folders := only_folders(told):
-        reason = f"some mail would be out of sight on {target}: {folders}"
-        return Check(name=name, verdict=Verdict.WARNING, reason=reason, next_step=step)
-    return Check(
-        name=name, verdict=Verdict.WARNING, reason=f"{group} could not start on {target}: {told}", next_step=step
-    )
+        cause = reason("check.mail_not_linked", target=target, folders=folders)
+        return check(name, Verdict.WARNING, cause, step)
+    return check(name, Verdict.WARNING, reason("check.test_failed", group=group, target=target, detail=told), step)
 
 
 def _left_behind(facts: Facts, group: GroupName, owner: NodeName | None) -> list[Check]:
     told = facts.node(owner).outside.get(group) if owner and facts.node(owner).alive else None
     if not told:
         return []
-    reason, step = f"mail may stay behind on {owner}: {told}", "correct that first, or --force"
-    return [Check(name="mail folders", verdict=Verdict.WARNING, reason=reason, next_step=step)]
+    cause, step = reason("check.mail_outside", owner=owner, detail=told), reason("advice.correct_first")
+    return [check("mail folders", Verdict.WARNING, cause, step)]
 
 
 def _recent_failure(state: ClusterState, facts: Facts, group: GroupName, target: NodeName) -> Check:
     name = "recent failure"
-    reason = placement.recent_failure(state, facts, group, target)
-    if not reason:
-        return Check(name=name, verdict=Verdict.GOOD, reason=f"{group} has not failed on {target} recently")
-    step = f"find out why (hamailctl history), then hamailctl clear {group}, or --force"
-    return Check(name=name, verdict=Verdict.WARNING, reason=reason, next_step=step)
+    cause = placement.recent_failure(state, facts, group, target)
+    if not cause:
+        return check(name, Verdict.GOOD, reason("check.no_recent_failure", group=group, target=target))
+    step = reason("advice.investigate", group=group)
+    return check(name, Verdict.WARNING, cause, step)
 
 
 def _fence_device(state: ClusterState, facts: Facts, group: GroupName, target: NodeName) -> Check:
@@ -104,38 +107,36 @@ def _fence_device(state: ClusterState, facts: Facts, group: GroupName, target: N
     devices, ways = state.spec.devices_for(target), fence_attempts(state, facts, target)
     if not devices:
         needed = state.spec.groups[group].requires is Requirement.FENCING
-        reason = f"no fence device is configured for {target}" + (": after its loss only you decide" if needed else "")
-        return Check(name=name, verdict=Verdict.NOTE, reason=reason)
+        cause = reason("check.target_no_device", target=target, needed=needed)
+        return check(name, Verdict.NOTE, cause)
     told = {device.name: facts.node(by).fence_ready.get(device.name) for device, by in ways}
     ready = sorted(device for device, problem in told.items() if problem == "")
     if ready:
-        return Check(name=name, verdict=Verdict.GOOD, reason=f"{target} can be fenced with {', '.join(ready)}")
-    broken = sorted(f"{device}: {problem}" for device, problem in told.items() if problem)
+        return check(name, Verdict.GOOD, reason("check.target_fenceable", target=target, devices=tuple(ready)))
+    broken = [reason("list.item", name=device, why=problem) for device, problem in sorted(told.items()) if problem]
     if broken:
-        reason = f"{target} could not be fenced once it is active ({'; '.join(broken)})"
-        return Check(name=name, verdict=Verdict.WARNING, reason=reason, next_step="repair the device, or --force")
-    reason = f"whether {target} can be fenced has not been checked yet"
-    return Check(name=name, verdict=Verdict.UNKNOWN, reason=reason)
+        cause = reason("check.target_devices_failing", target=target, devices=tuple(broken))
+        return check(name, Verdict.WARNING, cause, reason("advice.repair_device"))
+    cause = reason("check.target_devices_unchecked", target=target)
+    return check(name, Verdict.UNKNOWN, cause)
 
 
 def _storage(state: ClusterState, group: GroupName, target: NodeName, report: NodeReport | None) -> list[Check]:
     name = "storage"
     seen = report.machine.storage if report is not None and report.machine is not None else None
     if seen is None:
-        why = report.machine_problem if report is not None and report.machine_problem else "it was not asked"
-        return [
-            Check(name=name, verdict=Verdict.UNKNOWN, reason=f"whether {target} sees the storage is not known: {why}")
-        ]
+        why = report.machine_problem if report is not None else ""
+        return [check(name, Verdict.UNKNOWN, reason("check.storage_unknown", target=target, why=why))]
     result = []
     for key, facts in sorted(seen.items()):
         if key.partition("/")[0] != group:
             continue
         if facts.present:
-            result.append(Check(name=name, verdict=Verdict.GOOD, reason=f"{target} sees {facts.device}"))
+            result.append(check(name, Verdict.GOOD, reason("check.storage_seen", target=target, device=facts.device)))
         else:
-            reason = f"{target} does not see {facts.device}" + (f": {facts.problem}" if facts.problem else "")
-            step = "cabling, zoning, LVM; hamailctl doctor says more"
-            result.append(Check(name=name, verdict=Verdict.BAD, reason=reason, next_step=step))
+            cause = reason("check.storage_missing", target=target, device=facts.device, detail=facts.problem)
+            step = reason("advice.check_storage")
+            result.append(check(name, Verdict.BAD, cause, step))
     return result
 
 
@@ -143,13 +144,13 @@ def _clock(target: NodeName, report: NodeReport | None) -> Check:
     name = "clock"
     known = [] if report is None else [x.offset_us for x in report.links.values() if x.offset_us is not None]
     if not known:
-        return Check(name=name, verdict=Verdict.UNKNOWN, reason=f"the clock of {target} has not been compared")
+        return check(name, Verdict.UNKNOWN, reason("check.clock_unknown", target=target))
     worst_us = max(abs(us) for us in known)
-    reason = f"the clock of {target} differs by {worst_us / 1e6:.3f} s at most from those of the others"
+    cause = reason("check.clock_offset", target=target, offset_us=worst_us)
     if worst_us < CLOCK_NOTE_US:
-        return Check(name=name, verdict=Verdict.GOOD, reason=reason)
+        return check(name, Verdict.GOOD, cause)
     verdict = Verdict.WARNING if worst_us >= CLOCK_WARNING_US else Verdict.NOTE
-    return Check(name=name, verdict=verdict, reason=reason, next_step="set the clocks (chrony), or --force")
+    return check(name, verdict, cause, reason("advice.set_clocks"))
 
 
 def _protected(state: ClusterState, facts: Facts, group: GroupName, target: NodeName, gone: NodeName | None) -> Check:
@@ -158,9 +159,9 @@ def _protected(state: ClusterState, facts: Facts, group: GroupName, target: Node
     listed = [n for n in state.spec.groups[group].nodes if n not in (target, gone)]
     others = [n for n in listed if placement.could(state, facts, group, n)]
     if others:
-        return Check(name=name, verdict=Verdict.GOOD, reason=f"{' and '.join(others)} could take over from {target}")
-    reason = f"nobody could take over from {target} afterwards" + (f", until {gone} is back" if gone else "")
-    return Check(name=name, verdict=Verdict.NOTE, reason=reason)
+        return check(name, Verdict.GOOD, reason("check.spare", others=tuple(others), target=target))
+    cause = reason("check.no_spare", target=target, gone=gone)
+    return check(name, Verdict.NOTE, cause)
 
 
 def leaves(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> list[Check]:
@@ -168,14 +169,14 @@ def leaves(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) 
     target = next((x.node for x in placement.candidates(state, facts, group) if x.eligible and x.node != node), None)
     if target is not None:
         found = checks(state, facts, group, target, None)
-        to = Check(name=group, verdict=Verdict.GOOD, reason=f"{group} goes to {target}")
+        to = check(group, Verdict.GOOD, reason("check.goes_to", group=group, target=target))
         shown = (Verdict.WARNING, Verdict.BAD)
         return [to, *(x for x in found if x.verdict in shown)]
     found = checks(state, facts, group, None, None)
-    step = "--force stops it all the same"
-    why = "; ".join(x.reason for x in found)
-    reason = f"{group} would stop, since nobody can take it ({why})"
-    return [Check(name=group, verdict=Verdict.WARNING, reason=reason, next_step=step)]
+    step = reason("advice.force_stop")
+    why = [x.cause for x in found if x.cause]
+    cause = reason("check.would_stop", group=group, why=tuple(why))
+    return [check(group, Verdict.WARNING, cause, step)]
 
 
 def left_alone(state: ClusterState, facts: Facts, node: NodeName) -> list[Check]:
@@ -184,6 +185,6 @@ def left_alone(state: ClusterState, facts: Facts, node: NodeName) -> list[Check]
     for group, spec in sorted(state.spec.groups.items()):
         able = [n for n in spec.nodes if n != node and placement.could(state, facts, group, n)]
         if node in spec.nodes and len(able) == 1:
-            reason = f"until hamailctl unstandby {node}, nobody could take {group} over from {able[0]}"
-            found.append(Check(name="afterwards", verdict=Verdict.NOTE, reason=reason))
+            cause = reason("check.no_spare_in_standby", node=node, group=group, remaining=able[0])
+            found.append(check("afterwards", Verdict.NOTE, cause))
     return found

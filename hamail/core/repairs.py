@@ -13,7 +13,9 @@ from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.ids import GroupName, NodeName, ResourceName
 from hamail.model.kinds import Kind, essentials, kind_of, services
+from hamail.model.reason import Reason, reason
 from hamail.model.trouble import Trouble
+from hamail.wording import say
 from hamail.wording.times import about
 
 RESTART_FAILED = "; restart failed: "
@@ -28,7 +30,7 @@ OTHERS = "restarting"  # the cause of what others have stopped, which is not cou
 class Stay(Struct, frozen=True):
     """Why a failed resource does not move its group."""
 
-    why: str
+    why: Reason
     kind: str = ""  # "": a matter of course; else the history is told, once for each kind
     patient: bool = False  # for a while only
 
@@ -115,17 +117,17 @@ class Repairs:
         """Why the group does not move for this; None when it may."""
         ctx = self.ctx
         if n.group not in ctx.state.spec.groups:
-            return Stay("this node has not caught up with the log")
+            return Stay(reason("stay.behind"))
         if not any(r.name == n.resource and r.critical for r in ctx.state.spec.groups[n.group].resources):
-            return Stay(f"{n.resource} is not critical")
+            return Stay(reason("stay.not_critical", resource=n.resource))
         if n.shared:
-            return Stay("every node has the same trouble", "shared")
+            return Stay(reason("stay.shared"), "shared")
         facts = ctx.facts()
         others = [x.node for x in placement.candidates(ctx.state, facts, n.group) if x.eligible and x.node != ctx.me]
         if n.fatal:  # here it cannot run at all: a node that comes and goes is better than that
             others += placement.last_resorts(ctx.state, facts, n.group)
         if not others:
-            return Stay("no other node could take it")
+            return Stay(reason("stay.no_other_node"))
         kept = [self._no_better(n, other) for other in others]
         if any(stay is None for stay in kept):
             return None
@@ -145,8 +147,8 @@ class Repairs:
             return Stay(why, f"{kind} {other}", patient=n.fatal)
         failure = placement.failed_lately(ctx.state, n.group, other, ctx.at_ms)
         if n.fatal and failure is not None and self._serves(n):
-            ago = about(max(0, ctx.at_ms - failure.at_ms))
-            why = f"the rest of {n.group} runs here, and on {other} {failure.resource} failed {ago} ago"
+            ago_ms = max(0, ctx.at_ms - failure.at_ms)
+            why = reason("stay.rest_runs", group=n.group, node=other, resource=failure.resource, ago_ms=ago_ms)
             return Stay(why, f"failed there {other}", patient=True)
         return None
 
@@ -161,7 +163,7 @@ class Repairs:
         if n.fatal and self._ends_all(n) and needed.isdisjoint(faults):
             return None  # here nobody is served; there only a service may be missing
         useless = n.group in facts.node(other).unable or (n.resource in faults and self._serves(n))
-        why = f"{other} is no better: it was tested ({doubt})"
+        why = reason("stay.test_failed", node=other, detail=doubt)
         return Stay(why, f"tested {other}", patient=n.fatal and not useless)
 
     def _ends_all(self, n: a.ResourceFailed) -> bool:
@@ -197,7 +199,7 @@ class Repairs:
         patience = about(self._patience_ms(n))
         until = f"; if that does not help within {patience}, it moves all the same" if stay.patient else ""
         sentence = (
-            f"{n.group} stays on {ctx.me} although {n.resource} fails there: {stay.why}. It is restarted in place "
+            f"{n.group} stays on {ctx.me} although {n.resource} fails there: {say(stay.why)}. It is restarted in place "
             f"every {PAUSE_MS // 1000} s{until}. hamailctl clear {n.group} forgets that; switchover moves it."
         )
         ctx.propose(

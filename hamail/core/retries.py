@@ -29,7 +29,7 @@ def only_failures(state: ClusterState, facts: Facts, group: GroupName) -> bool:
     """May nobody have the group, and is there a node that could if it had not failed there?"""
     if not _waits(state, group) or placement.choose(state, facts, group) is not None:
         return False
-    return any(placement.unfit(state, facts, group, node) == "" for node in state.group(group).failed_on)
+    return any(placement.unfit(state, facts, group, node) is None for node in state.group(group).failed_on)
 
 
 def _waits(state: ClusterState, group: GroupName) -> bool:

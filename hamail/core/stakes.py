@@ -1,60 +1,63 @@
-"""What an order may cost, and what makes it safe, in sentences for the person who is about to give it."""
+"""What an order may cost, and what makes it safe, for the person who is about to give it."""
 
+from hamail.core.checks import check
 from hamail.core.ordering import standing_on
 from hamail.core.proof import DOUBTFUL, no_expiry
 from hamail.model.ids import GroupName, NodeName, ResourceName
 from hamail.model.preflight import Check, Verdict
+from hamail.model.reason import Reason, reason
 from hamail.model.spec import Requirement, ResourceSpec
 from hamail.model.state import ClusterState
 from hamail.model.timings import Timings
 
 
-def loss(source: NodeName | None) -> tuple[str, ...]:
+def loss(source: NodeName | None) -> tuple[Reason, ...]:
     """A move in order."""
     if source is None:
         return ()
-    return ("open client sessions end, and clients connect again; nothing that was acknowledged is lost",)
+    return (reason("risk.sessions_end"),)
 
 
-def forced_loss(state: ClusterState, group: GroupName, owner: NodeName) -> tuple[str, ...]:
+def forced_loss(state: ClusterState, group: GroupName, owner: NodeName) -> tuple[Reason, ...]:
     """A move away from an owner that is cut off."""
     kept = (
-        "mail that was acknowledged is on the shared storage and is kept"
+        reason("risk.mail_kept")
         if state.spec.groups[group].shared_storage
-        else f"WITHOUT shared storage: what {owner} had not replicated to the target is lost or left behind"
+        else reason("risk.unreplicated_mail", owner=owner)
     )
     found = [
-        "open client sessions drop; what was being delivered and not acknowledged yet is sent again by its sender",
+        reason("risk.sessions_drop"),
         kept,
-        "what programs had not synced to the disk is lost, as in a power cut",
+        reason("risk.unsynced_data"),
     ]
     others = [n for n in sorted(state.spec.groups) if n != group and state.group(n).owner == owner]
     if others and state.spec.devices_for(owner):
-        found.append(f"fencing {owner} interrupts what else it holds: {', '.join(others)}")
+        found.append(reason("risk.other_groups", owner=owner, others=tuple(others)))
     return tuple(found)
 
 
-def proof(state: ClusterState, t: Timings, group: GroupName, owner: NodeName) -> str:
+def proof(state: ClusterState, t: Timings, group: GroupName, owner: NodeName) -> Reason:
     """What will have to prove that the owner is out before the group starts elsewhere."""
     requires, ways = state.spec.groups[group].requires, []
     devices = [d.name for d in state.spec.devices_for(owner)]
     if devices:
-        ways.append(f"a confirmed fence of {owner} ({', '.join(devices)})")
+        ways.append(reason("risk.proof_fence", owner=owner, devices=tuple(devices)))
     if not no_expiry(requires, state.group(group), state.node(owner), state.maintenance):
         wait_ms = t.watchdog_wait_ms if requires is Requirement.WATCHDOG else t.wait_ms
-        dog = " and its watchdog has had its time" if requires is Requirement.WATCHDOG else ""
-        ways.append(f"a majority that says that every promise to {owner} has run out{dog} ({wait_ms / 1000:.1f} s)")
+        ways.append(
+            reason("risk.proof_expiry", owner=owner, watchdog=requires is Requirement.WATCHDOG, wait_ms=wait_ms)
+        )
     if not ways:
-        return f"only your word that {owner} is off (hamailctl fence confirm {owner})"
-    begun = ", which has begun" if state.group(group).phase in DOUBTFUL else ""
-    return " or ".join((*ways, f"{owner}'s own verified stop")) + begun
+        return reason("risk.proof_operator", owner=owner)
+    begun = state.group(group).phase in DOUBTFUL
+    return reason("risk.proof", ways=tuple(ways), owner=owner, begun=begun)
 
 
 def interrupted(resources: tuple[ResourceSpec, ...], resource: ResourceName) -> Check:
     """Restart: what else is interrupted with it?"""
     if not resource:
-        reason = "every resource is restarted, one after the other, in the order of their dependencies"
-        return Check(name="interrupts", verdict=Verdict.NOTE, reason=reason)
+        cause = reason("check.restarts_all")
+        return check("interrupts", Verdict.NOTE, cause)
     found, todo = [], [resource]
     while todo:  # every resource is looked at once
         fresh = [r.name for r in standing_on(resources, todo.pop()) if r.name not in found]
@@ -62,6 +65,6 @@ def interrupted(resources: tuple[ResourceSpec, ...], resource: ResourceName) -> 
         todo += fresh
     names = [r.name for r in resources if r.name in found]
     if not names:
-        return Check(name="interrupts", verdict=Verdict.GOOD, reason=f"nothing stands on {resource}")
-    reason = f"{', '.join(names)} stand on {resource}, and restart with it if they cannot live without it"
-    return Check(name="interrupts", verdict=Verdict.NOTE, reason=reason)
+        return check("interrupts", Verdict.GOOD, reason("check.no_dependents", resource=resource))
+    cause = reason("check.dependents", resources=tuple(names), resource=resource)
+    return check("interrupts", Verdict.NOTE, cause)

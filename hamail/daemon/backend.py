@@ -46,6 +46,7 @@ from hamail.model.timings import Timings
 from hamail.model.trouble import Trouble
 from hamail.monitoring import alerts
 from hamail.monitoring.board import Board
+from hamail.wording import say
 
 MS = 1_000_000
 TEXT_ONLY = "only the text itself: comments, order or layout"
@@ -258,6 +259,7 @@ class DaemonBackend:
 
     def _group(self, state: ClusterState, facts: Facts, name: GroupName) -> GroupView:
         g, spec = state.group(name), state.spec.groups[name]
+        left_alone, unprovable = alone.why(state, facts, name), preflight_source.unprovable(state, facts, name)
         return GroupView(
             name=name,
             phase=g.phase,
@@ -274,15 +276,17 @@ class DaemonBackend:
             lease_ms=self._engine.local.lease_ms(name),
             resources=self._resources(state, name),
             troubles=self._troubles(state, name),
-            candidates=placement.told(state, facts, name),
+            candidates=policy_view.candidates(state, facts, name),
             policy=policy_view.view(state, name, facts.at_ms),
             optional=tuple(r.name for r in spec.resources if not r.critical),
             held=name in self._engine.local.held,
             denied=g.phase is Phase.ACTIVE and g.owner is not None and denies(facts.node(g.owner), name),
             last_resorts=placement.last_resorts(state, facts, name),
-            left_alone=alone.words(state, facts, name),
+            left_alone=say(left_alone),
+            left_alone_cause=left_alone,
             retry=retries.words(state, facts, name),
-            unprovable=preflight_source.unprovable(state, facts, name),
+            unprovable=say(unprovable),
+            unprovable_cause=unprovable,
             nodes=spec.nodes,
         )
 

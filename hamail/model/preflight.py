@@ -5,6 +5,7 @@ from enum import StrEnum
 from msgspec import Struct
 
 from hamail.model.ids import GroupName, NodeName, ResourceName
+from hamail.model.reason import Reason
 
 
 class Verdict(StrEnum):
@@ -20,6 +21,7 @@ class Check(Struct, frozen=True, kw_only=True):
     verdict: Verdict
     reason: str
     next_step: str = ""
+    cause: Reason | None = None  # `reason` as a code; its remedy is `next_step`
 
 
 class PhaseBudget(Struct, frozen=True, kw_only=True):
@@ -48,7 +50,14 @@ class Preflight(Struct, frozen=True, kw_only=True):
     target: NodeName | None = None
     checks: tuple[Check, ...] = ()
     loss: tuple[str, ...] = ()  # what may be lost, in sentences
+    loss_causes: tuple[Reason, ...] = ()
     proof: str = ""  # failover: what will prove that the owner is out
+    proof_cause: Reason | None = None
     budget: tuple[PhaseBudget, ...] = ()
     refusals: tuple[str, ...] = ()  # of the checks that are bad, each with its next step
     warnings: tuple[str, ...] = ()
+
+    def causes(self, force: bool = False) -> tuple[Reason, ...]:
+        """The codes of the refusals and then, unless they are overruled, of the warnings."""
+        verdicts = (Verdict.BAD,) if force else (Verdict.BAD, Verdict.WARNING)
+        return tuple(c.cause for verdict in verdicts for c in self.checks if c.verdict is verdict and c.cause)

@@ -3,6 +3,7 @@
 from msgspec import Struct
 
 from hamail.model.ids import DeviceName, GroupName, NodeName, ResourceName
+from hamail.model.reason import Reason, Text
 from hamail.model.state import ClusterState
 
 SITUATION_SCHEMA = "hamail/situation/1"
@@ -18,6 +19,7 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     silent_ms: int = 0
     ready: bool = False  # its executor is connected and its journal healthy
     detail: str = ""
+    cause: Reason | None = None  # of `detail`; hamail 0.1.0 sends none
     watchdog_armed: bool = False
     fence_ready: dict[DeviceName, str] = {}  # devices it can reach -> "" or why it would fail
     restarting: bool = False
@@ -27,6 +29,11 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     spare_faults: dict[GroupName, tuple[ResourceName, ...]] = {}  # the resources that this is about
     unable: tuple[GroupName, ...] = ()  # groups of which no retry would change that
     outside: dict[GroupName, str] = {}  # groups that it runs with mail folders outside the storage -> which
+
+    @property
+    def why(self) -> Text:
+        """Why it is not ready, or what impairs it; empty if nothing does."""
+        return self.cause or self.detail
 
 
 class Situation(Struct, frozen=True, kw_only=True):

@@ -9,6 +9,7 @@ from hamail.model.alert import Alert
 from hamail.model.ids import DeviceName, Epoch, GroupName, LogIndex, NodeName, ResourceName
 from hamail.model.power import Cut, PowerOn, Refuted
 from hamail.model.practice import DrillRecord, Incident
+from hamail.model.reason import Reason
 from hamail.model.state import Departure, FenceOrder, Maintenance, Phase, Term
 from hamail.model.trouble import Trouble
 
@@ -26,6 +27,7 @@ class NodeView(Struct, frozen=True, kw_only=True):
     standby: bool
     ready: bool
     detail: str = ""  # why not ready
+    cause: Reason | None = None  # the same as a code
     watchdog: str = "none"  # armed | not armed | none
     fence: FenceOrder | None = None
     fence_failure: str = ""
@@ -64,15 +66,18 @@ class PolicyView(Struct, frozen=True, kw_only=True):
     restarted: dict[ResourceName, int] = {}  # on its owner within that time; those with none are left out
     failovers: tuple[BudgetView, ...] = ()
     used_up: str = ""  # in words, when no further failover is allowed
+    used_up_cause: Reason | None = None
     bans: dict[NodeName, Term] = {}
     maintenance: Term | None = None  # of the group itself
     hands_off: str = ""  # why nothing is done about it, whatever the scope; "" when it is looked after
+    hands_off_cause: Reason | None = None
 
 
 class Candidate(Struct, frozen=True, kw_only=True):
     node: NodeName
     eligible: bool
     reason: str  # why (not), in words
+    cause: Reason | None = None  # the same as a code
     doubt: str = ""  # it may have the group, but by its last test it could not start it: taken if nobody else can
     soon: bool = False  # it may have it in a moment: the configuration has just changed, and nodes look for leftovers
     unlinked: str = ""  # it would take over, but some mail would be out of sight there: which, and the remedy
@@ -106,8 +111,11 @@ class GroupView(Struct, frozen=True, kw_only=True):
     denied: bool = False  # the owner is heard, and says that nothing of it runs there
     last_resorts: tuple[NodeName, ...] = ()  # in quarantine: used if nobody else can
     retry: str = ""  # why nobody has it, and when it is tried again, in words
+    retry_cause: Reason | None = None
     left_alone: str = ""  # why nothing is taken from an owner that is not heard, in words
+    left_alone_cause: Reason | None = None
     unprovable: str = ""  # why nothing but a person could prove that its owner is out, should it be lost
+    unprovable_cause: Reason | None = None
     nodes: tuple[NodeName, ...] = ()  # which may own it by the configuration
 
 

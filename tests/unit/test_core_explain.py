@@ -10,6 +10,7 @@ from hamail.model.power import Said
 from hamail.model.spec import Requirement
 from hamail.model.state import Failure
 from hamail.simulation.spec import cluster
+from hamail.wording import say
 from tests.unit.test_core_apply import EXPIRED, LOST, active, began, grant, run
 
 GOOD = NodeFacts(alive=True, ready=True, watchdog_armed=True)
@@ -98,8 +99,8 @@ def test_a_device_that_is_not_believed_protects_nobody():
     wrong = replace(state, nodes={n: replace(state.node(n), said=said) for n in ("n1", "n2")})
     assert "fencing (pdu)" in explain.protection(state, "mail")
     assert "no fence device can be relied on now, so after a loss only you decide" in explain.protection(wrong, "mail")
-    assert preflight_source.unprovable(state, facts(), "mail") == ""
-    assert preflight_source.unprovable(wrong, facts(), "mail") == "pdu said that n1 was off while n1 was running"
+    assert preflight_source.unprovable(state, facts(), "mail") is None
+    assert say(preflight_source.unprovable(wrong, facts(), "mail")) == "pdu said that n1 was off while n1 was running"
     half = replace(state, nodes={**state.nodes, "n1": wrong.node("n1")})
     assert "fencing (pdu)" in explain.protection(half, "mail"), "n2 can still be fenced with it"
 
@@ -116,8 +117,8 @@ def test_a_standby_that_could_not_start_it_lately_is_not_told_of_as_if_nothing_h
     failures = tuple(Failure(at_ms=1000, node=node, resource="postfix") for node in ("n1", "n2"))
     state = replace(state, groups={"mail": replace(state.group("mail"), failures=failures)})
     told = {c.node: c for c in placement.told(state, now, "mail")}
-    assert told["n2"].eligible and told["n2"].reason.endswith("but postfix of mail failed on n2 1 min ago")
-    assert "failed" not in told["n1"].reason, "it runs there"
+    assert told["n2"].eligible and say(told["n2"].cause).endswith("but postfix of mail failed on n2 1 min ago")
+    assert "failed" not in say(told["n1"].cause), "it runs there"
     assert any("n2 could take over: " in line and "failed on n2" in line for line in explain.why(state, now, "mail"))
     later = replace(now, at_ms=1000 + placement.RECENT_MS)
     assert placement.told(state, later, "mail") == placement.candidates(state, later, "mail")

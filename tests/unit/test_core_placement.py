@@ -11,6 +11,7 @@ from hamail.core.timing import derive
 from hamail.model import commands as c
 from hamail.model.spec import ResourceSpec
 from hamail.simulation.spec import cluster
+from hamail.wording import say
 from tests.unit.test_core_apply import active, began, run
 
 GOOD = NodeFacts(alive=True, ready=True)
@@ -42,16 +43,16 @@ def test_an_ordered_target_comes_first():
 def test_health_is_a_veto_with_a_reason(heard, why):
     found = placement.candidates(began(), facts(n1=heard), "mail")
     assert found[0].node == "n2"
-    assert why in next(x.reason for x in found if x.node == "n1")
+    assert why in next(say(x.cause) for x in found if x.node == "n1")
 
 
 def test_what_the_log_knows_is_a_veto_with_a_reason():
     state = run(began(), c.SetStandby(at_ms=0, node="n1", standby=True))
-    assert "standby" in placement.refusal(state, facts(), "mail", "n1")
-    assert "witness" in placement.refusal(state, facts(), "mail", "n3")
-    assert "not a node" in placement.refusal(state, facts(), "mail", "n9")
+    assert "standby" in say(placement.refusal(state, facts(), "mail", "n1"))
+    assert "witness" in say(placement.refusal(state, facts(), "mail", "n3"))
+    assert "not a node" in say(placement.refusal(state, facts(), "mail", "n9"))
     failed = c.Failed(at_ms=0, group="mail", node="n1", epoch=10, resource="postfix", detail="x")
-    assert "failed there" in placement.refusal(run(active(), failed, start=20), facts(), "mail", "n1")
+    assert "failed there" in say(placement.refusal(run(active(), failed, start=20), facts(), "mail", "n1"))
 
 
 UNFIT = replace(GOOD, spare={"mail": "postfix: bad value: ipv8"})
@@ -62,7 +63,7 @@ def test_a_node_that_failed_its_test_is_taken_only_if_nobody_better_is_there():
     assert placement.choose(began(), facts(n1=UNFIT, n2=NodeFacts()), "mail") == "n1"
     found = placement.candidates(began(), facts(n1=UNFIT), "mail")
     assert [(x.node, x.eligible, x.could) for x in found[:2]] == [("n2", True, True), ("n1", True, False)]
-    assert "could not start mail (postfix: bad value: ipv8)" in found[1].reason
+    assert "could not start mail (postfix: bad value: ipv8)" in say(found[1].cause)
 
 
 def test_who_was_asked_for_is_taken_whatever_its_test_said():
@@ -89,7 +90,7 @@ def test_an_owner_that_hangs_is_not_taken_out_for_a_node_that_failed_its_test():
 def test_every_node_has_a_reason():
     found = placement.candidates(active(), facts(n2=NodeFacts()), "mail")
     assert {x.node for x in found} == {"n1", "n2", "n3"}
-    assert all(x.reason for x in found)
+    assert all(say(x.cause) for x in found)
 
 
 @st.composite
@@ -127,5 +128,5 @@ def test_a_cycle_is_named():
 def test_a_mail_node_that_is_not_listed_for_the_group_may_not_have_it():
     spec = cluster(("n1", "n2", "n4"))
     state = began(replace(spec, groups={"mail": replace(spec.groups["mail"], nodes=("n1", "n2"))}))
-    assert placement.refusal(state, facts(n4=GOOD), "mail", "n4") == "it is not listed in the nodes of mail"
-    assert placement.refusal(state, facts(), "mail", "n2") == ""
+    assert say(placement.refusal(state, facts(n4=GOOD), "mail", "n4")) == "it is not listed in the nodes of mail"
+    assert placement.refusal(state, facts(), "mail", "n2") is None

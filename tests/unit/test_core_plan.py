@@ -19,6 +19,7 @@ from hamail.simulation.fence_device import Mood
 from hamail.simulation.script import Script
 from hamail.simulation.spec import cluster
 from hamail.simulation.world import World
+from hamail.wording import say
 
 STORIES_AT = Path(__file__).parents[1] / "scenario"
 HEALTHY_MS = 10_000
@@ -341,7 +342,7 @@ def test_whether_only_a_person_could_prove_that_the_owner_is_out():
     def unprovable(**fence_ready: str) -> str:
         heard = {n: replace(h, fence_ready=fence_ready) for n, h in seen.heard.items()}
         facts = Facts(now_ns=0, at_ms=seen.at_ms, me="n3", nodes=heard, settled=True)
-        return preflight_source.unprovable(seen.state, facts, "mail")
+        return say(preflight_source.unprovable(seen.state, facts, "mail"))
 
     assert unprovable(pdu="") == unprovable() == "", "also when nobody has asked it yet"
     assert unprovable(pdu="login denied") == "pdu: login denied"

@@ -13,6 +13,7 @@ from hamail.model.practice import Fault
 from hamail.model.spec import Budget
 from hamail.model.state import ClusterState, Failure, Incarnation, Phase, Trigger
 from hamail.simulation.spec import cluster
+from hamail.wording import say
 from tests.unit.test_core_apply import active, began, run
 from tests.unit.test_core_placement import facts
 
@@ -95,19 +96,19 @@ def test_a_failover_is_counted_and_a_switchover_is_not():
 def test_a_failed_service_moves_only_to_a_better_node():
     spec = cluster().groups["mail"]
     g = replace(began().group("mail"), failures=(Failure(at_ms=0, node="n2", resource="postfix"),))
-    said = policy.stays("mail", spec, g, "n2", "postfix", MIN_MS, fatal=True)
+    said = say(policy.stays("mail", spec, g, "n2", "postfix", MIN_MS, fatal=True))
     assert said == "n2 is no better: postfix failed there, too, 1 min ago"
-    assert policy.stays("mail", spec, g, "n2", "dovecot", MIN_MS, fatal=False) == ""
-    assert policy.stays("mail", spec, g, "n2", "postfix", HOUR_MS, fatal=False) == "", "long ago"
+    assert policy.stays("mail", spec, g, "n2", "dovecot", MIN_MS, fatal=False) is None
+    assert policy.stays("mail", spec, g, "n2", "postfix", HOUR_MS, fatal=False) is None, "long ago"
 
 
 def test_a_used_up_budget_keeps_what_can_be_restarted_and_what_has_failed_elsewhere():
     spec = cluster(failovers=TWO).groups["mail"]
     g = replace(began().group("mail"), failovers=(0,))
-    assert "used up its failovers (1 in 15 min" in policy.stays("mail", spec, g, "n2", "postfix", 1, fatal=False)
-    assert policy.stays("mail", spec, g, "n2", "postfix", 1, fatal=True) == "", "no restart can help here"
+    assert "used up its failovers (1 in 15 min" in say(policy.stays("mail", spec, g, "n2", "postfix", 1, fatal=False))
+    assert policy.stays("mail", spec, g, "n2", "postfix", 1, fatal=True) is None, "no restart can help here"
     g = replace(g, failures=(Failure(at_ms=0, node="n2"),))
-    assert "used up" in policy.stays("mail", spec, g, "n2", "postfix", 1, fatal=True)
+    assert "used up" in say(policy.stays("mail", spec, g, "n2", "postfix", 1, fatal=True))
 
 
 def test_the_only_node_left_never_waits_for_a_limit():
@@ -243,7 +244,7 @@ def test_the_third_return_within_ten_minutes_is_one_too_many():
         state = comes_back(state, at_ms, number)
     term = state.node("n2").quarantine
     assert term.until_ms == 8 * MIN_MS + HOUR_MS and "3 times within 10 min" in term.reason
-    assert "quarantine --clear n2" in placement.refusal(state, facts(), "mail", "n2")
+    assert "quarantine --clear n2" in say(placement.refusal(state, facts(), "mail", "n2"))
     epoch = state.group("mail").epoch
     assert "quarantine" in refused(state, c.RequestMove(at_ms=0, group="mail", target="n2", expected_epoch=epoch))
     assert taken(state, c.LiftQuarantine(at_ms=0, node="n2")).node("n2").returns == ()

@@ -12,9 +12,35 @@ WORDING = {
     "veto.unknown_node": "it is not a node of this cluster",
     "veto.witness": "a witness votes and never owns a group",
     "veto.not_listed": "it is not listed in the nodes of {group}",
+    "veto.unverified": "{group} has changed, and {nodes:and} must verify first that nothing of it runs there",
+    "veto.not_heard": "it has not been heard for {silent_ms:seconds} s",
+    "veto.restarting": "its hamaild is restarting",
+    "veto.not_ready": "it is not ready: {why}{why:|no reason given}",
+    "candidate.refused": "{node}: {why:bare}",
+    "candidate.recent_failure": "{resource} of {group} failed on {node} {ago_ms:about} ago",
+    "candidate.failed_recently": "{why}, but {failed}",
+    "candidate.requested": "it was asked for",
+    "candidate.last_resort": "it is up, joined and ready; it is in quarantine, but no other node can have it",
+    "candidate.impaired": "it is up and joined, but {why}",
+    "candidate.test_failed": "it is up and joined, but when it was last tested it could not start {group} ({detail})",
+    "candidate.ready_although": "it is up, joined and ready, although {why}",
+    "candidate.ready": "it is up, joined and ready",
     "remedy.unstandby": "hamailctl unstandby {node} lifts it",
     "remedy.unban": "hamailctl unban {group} {node} lifts it",
     "remedy.end_node_maintenance": "hamailctl maintenance off --node {node} ends it",
     "remedy.clear": "hamailctl clear {group} lifts it",
     "remedy.clear_quarantine": "hamailctl quarantine --clear {node} lifts it",
+    "remedy.see_events": "if it cannot: hamailctl events --node {node}",
+    "list.item": "{name}: {why}",
+    "list.all": "{items:semicolons}",
+    "alone.only_node": "it has no other node",
+    "alone.others_unable": "{nodes:semicolons}<<. After {tried_after_ms:span} it is tried all the same>>",
+    "alone.test_failed": "{node}: when it was last tested it could not start {group}: {detail}",
+    "alone.not_heard": (
+        "{node} is not heard, and nobody is fenced, because no other node could take {group} over ({others})"
+    ),
+    "alone.stop_unproven": (
+        "{node} cannot prove that it has stopped {group}<< ({why})>>, and nobody is fenced, because no other node "
+        "could take {group} over ({others})"
+    ),
 }

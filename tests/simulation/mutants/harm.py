@@ -9,6 +9,7 @@ from hamail.core.served import Served
 from hamail.core.troubles import Troubles
 from hamail.model import actions as a
 from hamail.model import commands as c
+from hamail.model.reason import reason
 from hamail.model.spec import Requirement
 from hamail.model.state import Trigger
 from tests.simulation.mutants.fencing import told
@@ -35,11 +36,14 @@ def leaves_with_its_groups(monkeypatch):
 
 def a_failed_test_is_a_veto(monkeypatch):
     """The only node left is not given a group because its test has failed."""
-    right = placement._able
+    right = placement._besides_quarantine
     monkeypatch.setattr(
         placement,
-        "_able",
-        lambda s, facts, group, node: right(s, facts, group, node) or placement.doubt(facts, group, node),
+        "_besides_quarantine",
+        lambda s, facts, group, node: (
+            right(s, facts, group, node)
+            or (reason("veto.not_ready", why="") if placement.doubt(facts, group, node) else None)
+        ),
     )
 
 

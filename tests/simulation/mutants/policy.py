@@ -47,7 +47,7 @@ def failovers_never_used_up(monkeypatch):
 
 def a_worse_node_is_as_good(monkeypatch):
     """A failed service moves the group to a node where the same service has failed."""
-    monkeypatch.setattr(policy, "no_better", lambda spec, g, node, resource, at_ms: "")
+    monkeypatch.setattr(policy, "no_better", lambda spec, g, node, resource, at_ms: None)
 
 
 def orders_use_failovers_up(monkeypatch):
@@ -57,7 +57,7 @@ def orders_use_failovers_up(monkeypatch):
 
 def quarantine_keeps_from_nothing(monkeypatch):
     """A node that comes and goes is as good a target as any."""
-    monkeypatch.setattr(placement, "refusal", placement._able)
+    monkeypatch.setattr(placement, "refusal", placement._besides_quarantine)
 
 
 def quarantine_is_a_veto(monkeypatch):
