@@ -102,7 +102,11 @@ class RealDisk:
         flags = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | (os.O_CREAT | os.O_TRUNC if create else 0)
         file = RealFile(os.open(path, flags, mode))
         if create:
-            file.set_mode(mode)  # whatever the umask is, and whatever a file left over from before had
+            try:
+                file.set_mode(mode)  # whatever the umask is, and whatever a file left over from before had
+            except OSError:
+                file.close()
+                raise
         return file
 
     def replace(self, source: Path, target: Path) -> None:

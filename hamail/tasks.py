@@ -6,13 +6,16 @@ Whoever starts a task says what happens when it fails:
 - `restart`: a loop. A failure is logged, and the loop begins again after a pause.
 - `exit`: a loop that the process cannot do without. If it ends at all, the process stops with a failure.
 
-Cancelling a task is never a failure.
+Cancelling a task is never a failure. What may block runs in a thread: `asyncio.to_thread` where a task waits for the
+result, else `in_thread` or a `Worker`, which report failures.
 """
 
 import asyncio
 import logging
+import threading
 import weakref
 from collections.abc import Callable, Coroutine
+from queue import SimpleQueue
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -85,6 +88,48 @@ class Supervisor:
         self._tasks.add(task)
         task.add_done_callback(done)
         return task
+
+
+class Worker:
+    """A thread that does jobs which may block, one after the other. A job that fails is reported; the next one runs."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._jobs: SimpleQueue[tuple[Callable[[], None], threading.Event] | None] = SimpleQueue()
+        self._thread: threading.Thread | None = None
+
+    def submit(self, job: Callable[[], None]) -> threading.Event:
+        """The event is set when the job has ended, in whichever way."""
+        if self._thread is None:
+            self._thread = in_thread(self._name, self._run)
+        done = threading.Event()
+        self._jobs.put((job, done))
+        return done
+
+    def close(self, timeout_s: float | None = None) -> None:
+        """Block until the jobs are done. Those submitted later are not."""
+        self._jobs.put(None)
+        if self._thread is not None:
+            self._thread.join(timeout_s)
+
+    def _run(self) -> None:
+        for job, done in iter(self._jobs.get, None):
+            _reporting(self._name, job)
+            done.set()
+
+
+def in_thread(name: str, job: Callable[[], None]) -> threading.Thread:
+    """Run a job in a thread of its own. If it is stuck in the kernel, the process can still exit."""
+    thread = threading.Thread(target=_reporting, args=(name, job), name=name, daemon=True)
+    thread.start()
+    return thread
+
+
+def _reporting(name: str, job: Callable[[], None]) -> None:
+    try:
+        job()
+    except Exception as error:  # noqa: BLE001 - it is logged
+        _report(name, error)
 
 
 def _report(name: str, error: BaseException | None) -> None:

@@ -7,6 +7,7 @@ import socket
 import threading
 import time
 import traceback
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 PATIENCE_S = 60  # only ends a test that hangs; no test proves anything by it
@@ -101,3 +102,11 @@ class SteadyClock:
 def _caller():
     modules = (frame.f_globals["__name__"] for frame, _ in traceback.walk_stack(inspect.currentframe()))
     return next(name for name in modules if not name.startswith((__name__, "asyncio")))
+
+
+def at_once(job: Callable[[], None]) -> threading.Event:
+    """`Worker.submit` without a thread, for tests with a clock of their own."""
+    job()
+    done = threading.Event()
+    done.set()
+    return done

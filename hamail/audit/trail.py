@@ -5,19 +5,20 @@ What cannot be written is counted, and the count is written as soon as that is p
 
 import os
 import queue
-import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
 
 from hamail.audit.entry import GENESIS, Entry, Fact, chain, line_of
 from hamail.audit.reading import FILES_KEPT, Damaged, files, raw
+from hamail.tasks import Worker
 
 FILE_BYTES_MAX = 8 << 20
 QUEUE_MAX = 10_000
 BATCH_MAX = 500
 MODE = 0o600
 RETRY_S = 5.0
+STOP_S = 5.0
 
 
 class Trail:
@@ -27,12 +28,12 @@ class Trail:
         self.path = path
         self._node = node
         self._warn = warn
-        self._queue: queue.Queue[Fact | None] = queue.Queue(QUEUE_MAX)
+        self._queue: queue.Queue[Fact] = queue.Queue(QUEUE_MAX)
         self._lost = 0
         self._problem = ""
         self.head: tuple[int, str] = (0, GENESIS)
         self.last_index = 0  # of the log: what was applied before a restart is not written twice
-        self._thread = threading.Thread(target=self._run, name="audit", daemon=True)
+        self._worker: Worker | None = None
 
     def take_up(self) -> None:
         """Find where it ends. Before anything is noted."""
@@ -46,18 +47,22 @@ class Trail:
                 self._warn(f"the damaged audit trail cannot be put aside: {failure}")
 
     def start(self) -> None:
-        self._thread.start()
+        self._worker = Worker("audit trail")
+        self._worker.submit(self._flush)
 
     def stop(self) -> None:
-        self._queue.put(None)
-        if self._thread.is_alive():
-            self._thread.join(timeout=5)
+        if self._worker is not None:
+            self._worker.submit(lambda: self._write([]))  # the count of what was lost, if anything was
+            self._worker.close(STOP_S)
 
     def note(self, fact: Fact) -> None:
         try:
             self._queue.put_nowait(fact)
         except queue.Full:
             self._lost += 1
+            return
+        if self._worker is not None:
+            self._worker.submit(self._flush)
 
     # -- the beginning ---------------------------------------------------------------------------------------------
 
@@ -95,14 +100,9 @@ class Trail:
 
     # -- the thread ------------------------------------------------------------------------------------------------
 
-    def _run(self) -> None:
-        ending = False
-        while not ending:
-            batch = [self._queue.get()]
-            while len(batch) < BATCH_MAX and not self._queue.empty():
-                batch.append(self._queue.get_nowait())
-            ending = None in batch
-            self._write([fact for fact in batch if fact is not None])
+    def _flush(self) -> None:
+        while waiting := min(BATCH_MAX, self._queue.qsize()):
+            self._write([self._queue.get_nowait() for _ in range(waiting)])
 
     def _write(self, facts: list[Fact]) -> None:
         if self._lost:
@@ -117,6 +117,9 @@ class Trail:
             self._problem = why
             time.sleep(RETRY_S)
             return
+        except Exception:
+            self._lost += len(facts)
+            raise
         self._lost, self._problem = 0, ""
 
     def _append(self, facts: list[Fact]) -> None:

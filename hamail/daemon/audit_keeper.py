@@ -2,7 +2,6 @@
 the trail has grown, so that nobody can shorten it unseen."""
 
 import asyncio
-import contextlib
 
 import structlog
 
@@ -13,6 +12,7 @@ from hamail.daemon.shell import Shell, wall_ms
 from hamail.model import commands as c
 from hamail.model.commands import AnyCommand, Outcome
 from hamail.model.ids import LogIndex
+from hamail.tasks import Supervisor
 
 REPORT_EVERY_S = 60.0
 SILENT = (c.Barrier, c.ReportAudit)  # they say nothing; and a report must not be a reason for the next one
@@ -26,18 +26,15 @@ class AuditKeeper:
         self.trail = trail
         self._reported = 0
         self._compared = False  # with what the cluster knew of it before this start
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Supervisor()
         shell.machine.heard = self.decided
 
     def start(self) -> None:
         self.trail.start()
-        self._task = asyncio.get_running_loop().create_task(self._report_often())
+        self._tasks.restart_on_failure("audit report", self._report_often)
 
     async def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await self._task
+        await self._tasks.stop()
         await asyncio.to_thread(self.trail.stop)
 
     def asked(self, actor: str, what: str, reason: str, result: str) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from hamail import __version__
+from hamail.config import ConfigError, diff, parse_cluster
 from hamail.control.api import GIVEN, Why
 from hamail.control.port import NotProposed
 from hamail.core import (
@@ -117,8 +118,6 @@ class DaemonBackend:
         return self._engine.maintenance_preview(group, node)
 
     def check_config(self, source: str) -> tuple[ClusterSpec | None, tuple[str, ...], tuple[str, ...]]:
-        from hamail.config import ConfigError, diff, parse_cluster
-
         state = self.state()
         try:
             spec = parse_cluster(source, GIVEN, upgrading=bool(state.config.revision) and not state.edition)

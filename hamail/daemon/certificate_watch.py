@@ -7,6 +7,7 @@ from collections.abc import Mapping
 import structlog
 
 from hamail.model.ids import NodeName
+from hamail.tasks import Supervisor
 from hamail.transport.certificates import CertificateError, Certificates, Identity
 from hamail.transport.links import LinkStatus
 from hamail.transport.transport import Transport
@@ -24,19 +25,17 @@ class CertificateWatch:
         self._transport = transport
         self._files = files
         self._look_s = look_s
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Supervisor()
         self._seen = self._stamp()  # before the transport reads them: what changes in between is noticed
         self.own: Identity | None = None
 
     def start(self, own: Identity) -> None:
         """`own`: what the transport has begun with."""
         self.own = own
-        self._task = asyncio.create_task(self._watch())
+        self._tasks.restart_on_failure("certificate watch", self._watch)
 
     async def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await self._tasks.stop()
 
     def expiries(self) -> dict[NodeName, int]:
         """When the certificates of this node and of the peers that it is linked with end: ms since 1970."""

@@ -24,6 +24,7 @@ from hamail.model.commands import ApplyConfig
 from hamail.model.ids import NodeName
 from hamail.model.messages import AnyMessage, ConfigAsk, ConfigTold
 from hamail.model.spec import ClusterSpec
+from hamail.tasks import Supervisor
 
 ANSWER_TIMEOUT_S = 20.0  # two trials take up to 16 s
 ASKED_MAX = 4  # that wait here at a time; who asks beyond that gets no answer
@@ -53,11 +54,10 @@ class ConfigChecks:
         self._trials = trials
         self._questions = Questions[ConfigTold](engine, send)
         self._one = asyncio.Lock()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Supervisor()
 
     def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
 
     def own(self, spec: ClusterSpec, *, given_only: bool = False) -> tuple[str, ...]:
         """Why this node could not take it. Blocks: call it in a thread. `given_only`: agents of other nodes' groups do
@@ -112,9 +112,7 @@ class ConfigChecks:
         elif len(self._tasks) >= ASKED_MAX:
             log.warning("configurations are to be checked faster than they can be", node=sender)
         else:
-            task = asyncio.get_running_loop().create_task(self._answer(sender, message))
-            self._tasks.add(task)
-            task.add_done_callback(self._ended)
+            self._tasks.report_on_failure(f"configuration check for {sender}", self._answer(sender, message))
 
     async def _answer(self, asker: NodeName, message: ConfigAsk) -> None:
         async with self._one:
@@ -129,11 +127,6 @@ class ConfigChecks:
             return self.own(parse_cluster(source, GIVEN), given_only=True)
         except ConfigError as e:
             return tuple(f"{p.place}: {p.reason}" for p in e.problems)
-
-    def _ended(self, task: "asyncio.Task[None]") -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("a configuration could not be checked for another node", exc_info=error)
 
 
 def too_large(spec: ClusterSpec, source: str) -> str:

@@ -1,17 +1,17 @@
 """Puts the parts of hamaild together."""
 
 import asyncio
+import contextlib
 import random
 import signal
 import uuid
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 import structlog
 
-from hamail import __version__
+from hamail import __version__, tasks
 from hamail.audit.reading import NAME
 from hamail.audit.trail import Trail
 from hamail.consensus.journal import JournalError, JournalMissing, Work
@@ -55,7 +55,7 @@ log = structlog.get_logger("hamail")
 
 
 class Daemon:
-    """Composes the parts; `run` returns after SIGTERM or SIGINT."""
+    """Composes the parts."""
 
     def __init__(self, node: "NodeConfig", spec: ClusterSpec, source: str) -> None:
         """Raises CertificateError, ValueError. A damaged state file makes the node passive, it raises nothing."""
@@ -77,7 +77,7 @@ class Daemon:
             edition=0,
         )
         self.notifier = from_environment()
-        self._disk = ThreadPoolExecutor(max_workers=1, thread_name_prefix="journal")
+        self._disk = tasks.Worker("journal")
         self._alive_at_s = 0.0
         self.shell = Shell(self.engine, barred, self._alive, self._in_thread)
         self.transport = self._transport(node, spec)
@@ -107,13 +107,17 @@ class Daemon:
         self.room = RoomWatch(node.state_dir, self.shell.on_disk_full)
         self.served = served_file.ServedKeeper(self.engine.served, node.state_dir / "served")
 
-    async def run(self) -> None:
-        stopping = asyncio.Event()
+    async def run(self) -> int:
+        """Returns the exit status: 0 after SIGTERM or SIGINT, 1 when a part that it needs has failed."""
+        statuses = asyncio.Queue[int]()
         for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+            asyncio.get_running_loop().add_signal_handler(number, statuses.put_nowait, 0)
+        tasks.on_exit(lambda: statuses.put_nowait(1))
         await self.start()
-        await stopping.wait()
-        await self.stop()
+        try:
+            return await statuses.get()
+        finally:
+            await self.stop()
 
     async def start(self) -> None:
         """Raises OSError or LookupError when an address or the socket cannot be had."""
@@ -133,25 +137,25 @@ class Daemon:
         log.info("hamaild is up", node=self.engine.me, version=__version__)
 
     async def stop(self) -> None:
-        """Say good-bye, then end everything; what runs on this node stays with the executor."""
+        """Announce the restart, then end everything; what runs on this node stays with the executor.
+
+        Nothing comes before the announcement: a node that falls silent without it is fenced.
+        """
+        with _stopping():
+            self.shell.perform(self.engine.leave(boottime_ns(), wall_ms()))
         self.notifier.send("STOPPING=1")
-        await self.prober.stop()
-        await self.room.stop()
-        await self.served.stop()
-        await self.certificates.stop()
-        await self.revocations.stop()
-        self.reports.close()
-        self.configs.close()
-        self.mail_tests.close()
-        self.shell.perform(self.engine.leave(boottime_ns(), wall_ms()))
         await asyncio.sleep(FLUSH_S)
-        self.shell.stop()
-        await self.control.stop()
-        await self.audit.stop()
-        await self.link.stop()
-        if self.shell.consensus is not None:
-            self.consensus.stop()
-        self._disk.shutdown()
+        for close in (self.shell.stop, self.reports.close, self.configs.close, self.mail_tests.close):
+            with _stopping():
+                close()
+        watches = (self.prober, self.room, self.served, self.certificates, self.revocations)
+        for part in (*watches, self.control, self.audit, self.link):
+            with _stopping():
+                await part.stop()
+        with _stopping():
+            if self.shell.consensus is not None:
+                self.consensus.stop()
+        self._disk.close()
         await self.transport.stop()
 
     def _alive(self) -> None:
@@ -238,6 +242,9 @@ class Daemon:
                 work()
             except (JournalError, BarredError) as e:
                 error = e
+            except Exception as e:  # noqa: BLE001 - what is on the disk is unknown now; a new hamaild reads it
+                loop.call_soon_threadsafe(tasks.give_up, "writing the journal", e)
+                return
             loop.call_soon_threadsafe(done, error)
 
         self._disk.submit(run)
@@ -252,3 +259,12 @@ class Daemon:
             return str(e)
         self.shell.consensus = self.consensus
         return ""
+
+
+@contextlib.contextmanager
+def _stopping() -> Iterator[None]:
+    """A part that fails to stop must not keep the others from it."""
+    try:
+        yield
+    except Exception:
+        log.exception("a part of hamaild failed to stop")

@@ -1,7 +1,6 @@
 """The connection from hamaild to the executor on this node. Comes back by itself; tells when it is lost."""
 
 import asyncio
-import contextlib
 from collections.abc import Callable
 from pathlib import Path
 
@@ -10,6 +9,7 @@ import structlog
 from hamail import __version__
 from hamail.executor import wire
 from hamail.model.actions import AnyNotice, AnyRequest, Hello
+from hamail.tasks import Supervisor
 
 RETRY_S = 0.1
 RETRY_LOG_EVERY = 100
@@ -24,17 +24,13 @@ class ExecutorLink:
         self._on_notice = on_notice
         self._on_lost = on_lost
         self._writer: asyncio.StreamWriter | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Supervisor()
 
     def start(self) -> None:
-        self._task = asyncio.get_running_loop().create_task(self._run())
-        self._task.add_done_callback(_ended)
+        self._tasks.exit_on_failure("link to the executor", self._run())
 
     async def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await self._task
+        await self._tasks.stop()
 
     def send(self, request: AnyRequest) -> bool:
         """False: surely not sent."""
@@ -43,7 +39,7 @@ class ExecutorLink:
             return False
         if writer.transport.get_write_buffer_size() > BUFFER_BYTES_MAX:
             log.warning("the executor does not read what it is sent; connecting anew")
-            writer.close()
+            writer.transport.abort()  # `close` would keep the connection until all of it is read
             return False
         writer.write(wire.encode(request))
         return True
@@ -65,8 +61,8 @@ class ExecutorLink:
 
     async def _talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._writer = writer
-        self.send(Hello(id=0, version=__version__))
         try:
+            self.send(Hello(id=0, version=__version__))
             while (notice := await wire.read_notice(reader)) is not None:
                 self._on_notice(notice)
         except (wire.WireError, OSError) as e:
@@ -75,10 +71,3 @@ class ExecutorLink:
             self._writer = None
             writer.close()
             self._on_lost()
-
-
-def _ended(task: "asyncio.Task[None]") -> None:
-    """It ends only when it is told to. A bug must not leave hamaild without its executor: start afresh."""
-    if not task.cancelled() and (error := task.exception()) is not None:
-        log.critical("a bug in what the executor's notices lead to", exc_info=error)
-        raise SystemExit(1) from error

@@ -17,6 +17,7 @@ from hamail.model.mailtest import LIMIT_S, STOCK_DOVECOT, STOCK_POSTFIX, MailTes
 from hamail.model.messages import AnyMessage, MailTestAsk, MailTestTold
 from hamail.model.spec import GroupSpec
 from hamail.model.state import Phase
+from hamail.tasks import Supervisor
 
 SOCKET_NAME = "mailtest.sock"  # next to the executor's
 ASKED_MAX = 4  # requests of other nodes that wait here at a time
@@ -28,11 +29,10 @@ class MailTests:
         self._send = send
         self._socket = folder / SOCKET_NAME
         self._questions = Questions[MailTest](engine, send)
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Supervisor()
 
     def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
 
     async def run(self, request: MailTestRequest) -> MailTest:
         owner = self._serving(request.group)
@@ -57,9 +57,7 @@ class MailTests:
             busy = MailTest(result="skipped", why="other test mails are on their way; try again in a moment")
             self._send(sender, MailTestTold(nonce=message.nonce, test=busy))
         else:
-            task = asyncio.get_running_loop().create_task(self._answer(sender, message))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._tasks.report_on_failure(f"test mail for {sender}", self._answer(sender, message))
 
     async def _answer(self, asker: NodeName, message: MailTestAsk) -> None:
         self._send(asker, MailTestTold(nonce=message.nonce, test=await self._here(message.request)))

@@ -28,6 +28,13 @@ EXIT_CONFIG = 78  # EX_CONFIG: systemd does not restart the unit
 log = structlog.get_logger("hamail")
 
 
+class _ToStructlog(logging.Handler):
+    """For what asyncio and the supervisor report."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        log.log(record.levelno, record.getMessage(), exc_info=record.exc_info)
+
+
 def logging_to_stderr(level: str) -> None:
     """One line an event; the journal adds the time where there is one."""
     timestamp = [] if sys.stderr.isatty() is False else [structlog.processors.TimeStamper(fmt="%H:%M:%S")]
@@ -35,11 +42,13 @@ def logging_to_stderr(level: str) -> None:
         processors=[
             structlog.processors.add_log_level,
             *timestamp,
+            structlog.processors.format_exc_info,
             structlog.processors.LogfmtRenderer(key_order=["level", "event"], bool_as_flag=False),
         ],
         wrapper_class=structlog.make_filtering_bound_logger(logging.getLevelNamesMapping()[level.upper()]),
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),
     )
+    logging.basicConfig(handlers=[_ToStructlog()])
 
 
 def fail(sentence: str) -> NoReturn:
@@ -56,9 +65,9 @@ def become_owner(folder: Path) -> None:
         os.setuid(owner.st_uid)
 
 
-async def _serve(node: NodeConfig, spec: ClusterSpec, source: str) -> None:
+async def _serve(node: NodeConfig, spec: ClusterSpec, source: str) -> int:
     protocols.leave(node.run_dir)
-    await Daemon(node, spec, source).run()
+    return await Daemon(node, spec, source).run()
 
 
 @click.command()
@@ -120,7 +129,7 @@ def main(config: Path, fresh: bool, replaced_disk: bool, check: bool) -> None:
     for problem in check_local(spec, local_interfaces(), node.node):
         log.warning("this machine does not fit the configuration", place=problem.place, why=problem.reason)
     try:
-        asyncio.run(_serve(node, spec, source))
+        sys.exit(asyncio.run(_serve(node, spec, source)))
     except (CertificateError, ValueError, LookupError) as e:
         fail(str(e))
     except OSError as e:

@@ -8,7 +8,6 @@ the owner for the configured ones only if they do not answer.
 """
 
 import asyncio
-import contextlib
 
 from hamail.daemon.reports import Reports
 from hamail.daemon.shell import Shell
@@ -21,12 +20,13 @@ from hamail.model.state import Phase, Stamp
 from hamail.practice import ports
 from hamail.probe import connection
 from hamail.probe.services import Service
+from hamail.tasks import Supervisor
 
 TRY_EVERY_S = 0.05
 ANSWER_TIMEOUT_S = 1.0
 ASK_OWNER_S = 3.0
 GIVE_UP_S = 30.0
-LOOK_EVERY_MS = 1000
+WAIT_S = 3600.0  # only an entry of the log brings news
 
 
 def doors(spec: GroupSpec, report: NodeReport | None) -> tuple[Service, ...]:
@@ -46,24 +46,18 @@ class Prober:
         self._told: dict[str, NodeReport | None] = {}  # groups that were tried -> the owner's report, if needed
         self._shell = shell
         self._seen: dict[str, int] = {}
-        self._task: asyncio.Task[None] | None = None
-        self._probes: set[asyncio.Task[object]] = set()
+        self._tasks = Supervisor()
 
     def start(self) -> None:
-        self._task = asyncio.get_running_loop().create_task(self._watch())
+        self._tasks.restart_on_failure("prober", self._watch)
 
     async def stop(self) -> None:
-        for task in (*self._probes, *([self._task] if self._task else [])):
-            task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await task
+        await self._tasks.stop()
 
     async def _watch(self) -> None:
         engine = self._shell.engine
         self._seen = {name: g.epoch for name, g in engine.state.groups.items()}
-        applied = engine.state.applied
         while True:
-            applied = await self._shell.wait_applied(applied, LOOK_EVERY_MS / 1000)
             for name, g in engine.state.groups.items():
                 if g.phase is not Phase.ACTIVE or g.owner is None or name not in engine.state.spec.groups:
                     continue
@@ -73,14 +67,13 @@ class Prober:
                     self._told.setdefault(name, None)
                     spec = engine.state.spec.groups[name]
                     work = self._first_answer(spec, g.owner, g.epoch) if timed else self.answered_ms(spec, g.owner)
-                    task = asyncio.get_running_loop().create_task(work)
-                    self._probes.add(task)
-                    task.add_done_callback(self._probes.discard)
+                    self._tasks.report_on_failure(f"probe of {name}", work)
+            await self._shell.wait_applied(engine.state.applied, WAIT_S)
 
     async def answered_ms(self, spec: GroupSpec, owner: NodeName) -> int | None:
         """When all services had answered. None if they did not, or if time was lost on the wrong ports."""
         known = doors(spec, self._told.get(spec.name))
-        waiting = asyncio.create_task(self._greeted_ms(known))
+        waiting = self._tasks.report_on_failure(f"greetings of {spec.name}", self._greeted_ms(known))
         try:
             await asyncio.wait([waiting], timeout=ASK_OWNER_S)
             report = None if waiting.done() else await self._reports.of(owner)

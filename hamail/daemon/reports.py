@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import itertools
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from typing import Any
 
 import structlog
@@ -22,6 +22,7 @@ from hamail.model.ids import DeviceName, NodeName
 from hamail.model.messages import AnyMessage, Aside, Ping, Pong, ReportAnswer, ReportRequest
 from hamail.model.report import LinkFacts, NodeReport
 from hamail.model.spare import SpareChecked
+from hamail.tasks import Supervisor
 
 GATHER_TIMEOUT_S = 9.0  # above the executor's own limit
 COLLECT_TIMEOUT_S = 12.0
@@ -56,11 +57,10 @@ class Reports:
         self.trials = Trials(engine, ask)
         self._report: asyncio.Task[NodeReport] | None = None
         self._askers: dict[NodeName, int] = {}
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks = Supervisor()
 
     def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
 
     # ---- what arrives ------------------------------------------------------------------------------------------------
 
@@ -77,7 +77,7 @@ class Reports:
                     log.warning("a node asks for more reports than anybody needs", node=sender)
                     return
                 self._askers[sender] = self._askers.get(sender, 0) + 1
-                self._spawn(self._answer(sender, message.nonce))
+                self._tasks.report_on_failure(f"report for {sender}", self._answer(sender, message.nonce))
 
     def notice(self, notice: AnyNotice) -> None:
         self.trials.notice(notice)
@@ -113,7 +113,7 @@ class Reports:
     async def own(self) -> NodeReport:
         """This node's; whoever asks while one is being made gets the same."""
         if self._report is None or self._report.done():
-            self._report = self._spawn(self._make())
+            self._report = self._tasks.report_on_failure("report", self._make())
         return await asyncio.shield(self._report)
 
     async def _of(self, peer: NodeName) -> NodeReport | str:
@@ -210,17 +210,6 @@ class Reports:
             del self._pongs[key]
         rtt_us = max(1, (time.monotonic_ns() - began_ns) // 1000)
         return rtt_us, pong.at_us - (sent_us + rtt_us // 2)
-
-    def _spawn(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._ended)
-        return task
-
-    def _ended(self, task: "asyncio.Task[Any]") -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("a report could not be made", exc_info=error)
 
 
 def _settle(waiting: "asyncio.Future[Any] | None", value: object) -> None:

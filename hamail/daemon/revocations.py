@@ -14,6 +14,7 @@ from hamail.disk import RealDisk, write_whole
 from hamail.model.ids import NodeName
 from hamail.model.messages import AnyMessage, Revoked
 from hamail.pki.revocations import KEPT, STATEMENT_BYTES_MAX, STATEMENTS_MAX, certificates, merged, statements
+from hamail.tasks import Supervisor
 from hamail.transport.certificates import FILE_BYTES_MAX, Certificates
 from hamail.transport.links import LinkStatus
 
@@ -48,7 +49,7 @@ class Revocations:
         self._said: dict[str, dict[NodeName, int]] = {}  # statement -> what it says
         self._told: dict[NodeName, tuple[int, tuple[str, ...]]] = {}  # on the link that is up since then
         self._saved = ""
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Supervisor()
         self.below: dict[NodeName, int] = {}
 
     def begin(self) -> None:
@@ -59,12 +60,10 @@ class Revocations:
         self._learn(self._saved)
 
     def start(self) -> None:
-        self._task = asyncio.create_task(self._watch())
+        self._tasks.restart_on_failure("revocation watch", self._watch)
 
     async def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await self._tasks.stop()
 
     def hear(self, message: Revoked) -> None:
         """Another node has passed something on. It counts if one of our authorities has said it."""

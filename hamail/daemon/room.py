@@ -1,10 +1,11 @@
 """Has the disk with hamail's state room left? The journal notices only when it grows, which may take months."""
 
 import asyncio
-import contextlib
 import os
 from collections.abc import Callable
 from pathlib import Path
+
+from hamail.tasks import Supervisor
 
 EVERY_S = 5.0
 BYTES_MIN, FILES_MIN = 1 << 20, 8  # far below what the spare node's test asks for: a move leads to a better disk
@@ -27,16 +28,13 @@ class RoomWatch:
 
     def __init__(self, path: Path, tell: Callable[[bool], None]) -> None:
         self._path, self._tell = path, tell
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Supervisor()
 
     def start(self) -> None:
-        self._task = asyncio.get_running_loop().create_task(self._often())
+        self._tasks.restart_on_failure("disk space watch", self._often)
 
     async def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await self._task
+        await self._tasks.stop()
 
     async def _often(self) -> None:
         full = False

@@ -8,6 +8,7 @@ import msgspec
 
 from hamail.core.served import Served
 from hamail.model.ids import GroupName
+from hamail.tasks import Supervisor
 
 EVERY_S = 10.0
 BYTES_MAX = 1 << 16
@@ -33,16 +34,13 @@ def save(path: Path, served: dict[GroupName, int]) -> None:
 class ServedKeeper:
     def __init__(self, served: Served, path: Path) -> None:
         self._served, self._path = served, path
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Supervisor()
 
     def start(self) -> None:
-        self._task = asyncio.get_running_loop().create_task(self._often())
+        self._tasks.restart_on_failure("record of served groups", self._often)
 
     async def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await self._task
+        await self._tasks.stop()
         save(self._path, dict(self._served.at_ms))
 
     async def _often(self) -> None:

@@ -27,6 +27,7 @@ from hamail.model.actions import (
     SwitchOn,
     SwitchPower,
 )
+from hamail.tasks import Supervisor
 
 AnyFence: TypeAlias = RunFence | CheckFence | SwitchPower | SwitchOn
 
@@ -65,6 +66,7 @@ class Fences:
         self._idle: dict[str, asyncio.Event] = {}
         self._checks: dict[str, asyncio.Task[Checked]] = {}  # device -> what asks it right now
         self._checking: set[str] = set()  # devices with a check under way, also while that waits for a fence
+        self._supervisor = Supervisor()
         self._tasks: dict[asyncio.Task[None], AnyFence] = {}
         self._half: dict[str, Half] = {}  # half-cut nodes -> what they are to get back
         self._mending: dict[asyncio.Task[None], Half] = {}
@@ -102,7 +104,7 @@ class Fences:
             return f"a time limit of {request.timeout_ms} ms is outside 1..{TIMEOUT_MAX_MS}"
         if _count(request) > PLUGS_MAX:
             return f"more than {PLUGS_MAX} plugs in one request"
-        task = asyncio.create_task(work(request))
+        task = self._supervisor.report_on_failure(type(request).__name__, work(request))
         self._tasks[task] = request
         task.add_done_callback(self._ended)
         return ""
@@ -117,7 +119,6 @@ class Fences:
             return
         if (error := task.exception()) is None:
             return
-        log.critical("%s: internal error: %r", type(request).__name__, error, exc_info=error)
         why = f"internal error: {error!r}; outcome unknown"
         match request:
             case SwitchPower():
@@ -195,7 +196,7 @@ class Fences:
         fences = [r for r in self._tasks.values() if isinstance(r, RunFence)]
         for half in self._half.values():
             if half not in self._mending.values() and not any(_same(r, half.fence) for r in fences):
-                task = asyncio.create_task(self._mend(half))
+                task = self._supervisor.report_on_failure(f"restoring power to {half.fence.target}", self._mend(half))
                 self._mending[task] = half
                 task.add_done_callback(lambda t: self._mending.pop(t, None))
 
@@ -285,7 +286,8 @@ class Fences:
         while found is None:  # interrupted at most once per fence of this device
             if self._fencing.get(request.device):
                 await self._idle[request.device].wait()
-            check = asyncio.create_task(self._agents.check(device, plugs, request.timeout_ms))
+            asking = self._agents.check(device, plugs, request.timeout_ms)
+            check = self._supervisor.report_on_failure(f"check of {request.device}", asking)
             self._checks[request.device] = check
             await asyncio.wait((check,))
             del self._checks[request.device]

@@ -20,6 +20,7 @@ from hamail.executor.policy import Policy
 from hamail.model.actions import FactsGathered
 from hamail.model.machine import FACTS_BYTES_MAX, MachineFacts
 from hamail.model.spec import GroupSpec, ResourceSpec
+from hamail.tasks import Supervisor
 
 TIMEOUT_S = 8.0
 FRESH_S = 2.0  # asked again within this time, the same facts are told again
@@ -38,6 +39,7 @@ class Gatherer:
         self._policy = policy
         self._tell = tell
         self._command = command
+        self._tasks = Supervisor()
         self._task: asyncio.Task[None] | None = None
         self._stuck: asyncio.subprocess.Process | None = None  # killed, and not gone: it waits for a dead disk
         self._last: FactsGathered | None = None
@@ -53,12 +55,11 @@ class Gatherer:
             asyncio.get_running_loop().call_soon(self._tell, self._last)
             return ""
         allowed, refused = allowed_resources(groups, self._policy)
-        self._task = asyncio.create_task(self._look(allowed, refused))
+        self._task = self._tasks.report_on_failure("look at this machine", self._look(allowed, refused))
         return ""
 
     def close(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
+        self._tasks.cancel()
 
     async def _look(self, groups: tuple[GroupSpec, ...], refused: tuple[str, ...]) -> None:
         told = FactsGathered(facts=None, problem="this machine cannot be looked at: see the log of hamail-executor")

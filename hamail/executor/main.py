@@ -29,6 +29,7 @@ from hamail.executor.secrecy import forbid_core_dumps
 from hamail.executor.server import Server
 from hamail.executor.watchdog import Watchdog
 from hamail.executor.wire import PROTOCOL
+from hamail.tasks import Supervisor, on_exit
 
 _MCL_CURRENT, _MCL_FUTURE, _MCL_ONFAULT = 1, 2, 4
 _NOTIFY_INTERVAL_MAX_S = 2.0
@@ -135,19 +136,17 @@ async def _serve(place: Place, processes: Processes, notifier: notify.Notifier) 
     stopped = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopped.set)
-    pulse = asyncio.create_task(executor.run())
-    notices = asyncio.create_task(_keep_notifying(notifier, executor))
+    on_exit(stopped.set)
+    tasks = Supervisor()
+    pulse = tasks.exit_on_failure("the executor's pulse", executor.run())  # without it the watchdog is not fed
+    tasks.restart_on_failure("notices to systemd", lambda: _keep_notifying(notifier, executor))
     notifier.send("READY=1")
     log.info("ready: %s", place.socket)
-    await asyncio.wait((asyncio.create_task(stopped.wait()), pulse), return_when=asyncio.FIRST_COMPLETED)
-    if pulse.done():
-        # A bug in the heart of the process: the watchdog is not fed from here on, and that is right.
-        log.critical("the executor's pulse has ended", exc_info=pulse.exception())
+    await stopped.wait()
     notifier.send("STOPPING=1", "STATUS=stopping what is held")
     broken = pulse.done()
     clean = await executor.shutdown() and not broken
-    notices.cancel()
-    pulse.cancel()
+    tasks.cancel()
     if clean:
         watchdog.disarm()
     else:

@@ -18,6 +18,7 @@ from hamail.executor.processes import Job, Processes
 from hamail.model.actions import AnyNotice, EndPractice, Practise, Practised, SwitchPower
 from hamail.model.practice import DRILL_MS_MAX, DRILL_MS_MIN, Fault
 from hamail.model.spec import ResourceSpec
+from hamail.tasks import Supervisor
 
 ACTION_TIMEOUT_MS = 10_000
 FORBIDDEN = "drills are not allowed on this node: [allow] drills = true in its node.toml"
@@ -48,7 +49,7 @@ class Practice:
         self._last = 0  # the newest order that was carried out
         self._undo: Callable[[], Coroutine[None, None, None]] | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Supervisor()
 
     def handle(self, request: Practise | SwitchPower | EndPractice, maintenance: bool) -> str:
         """Begin what is asked. Returns why not, "" when begun."""
@@ -97,7 +98,7 @@ class Practice:
             self._timer.cancel()
             self._timer = None
         if undo is not None:
-            self._spawn(undo())
+            self._tasks.report_on_failure("drill", undo())
         return ""
 
     def _may_not(self, order: int, rehearse: bool) -> str:
@@ -124,7 +125,7 @@ class Practice:
         if not request.rehearse:
             self._last = request.order
             log.warning("drill: %s for %d ms", request.fault, request.duration_ms)
-        self._spawn(work)
+        self._tasks.report_on_failure("drill", work)
 
     async def _lose_network(self, request: Practise) -> None:
         seconds = -(-request.duration_ms // 1000)
@@ -171,13 +172,3 @@ class Practice:
         processes.remove()
         result = result_of(action, finished)
         return "" if result.severity is Severity.OK else result.detail
-
-    def _spawn(self, work: Coroutine[None, None, None]) -> None:
-        task = asyncio.create_task(work, name="drill")
-        self._tasks.add(task)
-        task.add_done_callback(self._ended)
-
-    def _ended(self, task: "asyncio.Task[None]") -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            log.critical("a drill failed in an unforeseen way: %r", error, exc_info=error)

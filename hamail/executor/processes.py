@@ -388,17 +388,19 @@ class _Streams:
         """Raises OSError."""
         if job.stdin:
             read_end, write_end = os.pipe2(os.O_CLOEXEC)
-            os.write(write_end, job.stdin)
-            os.close(write_end)
             self._child.append(read_end)
+            try:
+                os.write(write_end, job.stdin)
+            finally:
+                os.close(write_end)
         else:
             self._child.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
         loop = asyncio.get_running_loop()
         for capture in (self.stdout, self.stderr):
             read_end, write_end = os.pipe2(os.O_CLOEXEC)
-            fcntl.fcntl(read_end, fcntl.F_SETFL, os.O_NONBLOCK)
             self._child.append(write_end)
             self._readers[read_end] = capture
+            fcntl.fcntl(read_end, fcntl.F_SETFL, os.O_NONBLOCK)
             loop.add_reader(read_end, self._read, read_end)
 
     def __enter__(self) -> "_Streams":

@@ -27,6 +27,7 @@ from hamail.model.actions import (
     ResourceRestarted,
     Stray,
 )
+from hamail.tasks import Supervisor
 
 SERVICE_USER = "hamail"
 SOCKET_MODE = 0o660
@@ -59,6 +60,7 @@ class Server:
         self._backlog: deque[AnyNotice] = deque(maxlen=BACKLOG_NOTICES_MAX)
         self._server: asyncio.Server | None = None
         self._gone: asyncio.Event | None = None  # while the last notices are read
+        self._tasks = Supervisor()
         executor.listen(self.tell)
 
     async def open(self) -> None:
@@ -67,7 +69,7 @@ class Server:
         # made unreachable first, then given its owner and mode: nobody slips in between
         before = os.umask(0o177)
         try:
-            self._server = await asyncio.start_unix_server(self._connected, self._path)
+            self._server = await asyncio.start_unix_server(self._accept, self._path)
         finally:
             os.umask(before)
         gid = _service_gid()
@@ -111,6 +113,9 @@ class Server:
             writer.write(encode(notice))
         except WireError as error:
             log.critical("a notice cannot be sent: %s", error)
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._tasks.report_on_failure("connection of hamaild", self._connected(reader, writer))
 
     async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:

@@ -6,7 +6,6 @@ runs; and it ends at once when something is about to start here.
 
 import asyncio
 import contextlib
-import logging
 import signal
 import zlib
 from collections.abc import Callable, Iterable
@@ -33,6 +32,7 @@ from hamail.model.ids import GroupName, ResourceName
 from hamail.model.spare import FOLDERS, OUTSIDE, CheckSpare, SpareChecked, SpareFault
 from hamail.model.spec import GroupSpec, ResourceSpec
 from hamail.ocf.space import DISK_BYTES_MIN, DISK_FILES_MIN, DISKS
+from hamail.tasks import Supervisor
 
 GOES_FIRST = (StartGroup, Prepare, StopGroup, RestartResource, CleanUp)
 SPARE = "spare"  # the evidence that an agent is told instead of one
@@ -45,8 +45,6 @@ GRACE_MS = 100
 DF = ("/usr/bin/df", "-k", "--output=target,avail,itotal,iavail")
 DF_TIMEOUT_S = 5.0
 
-log = logging.getLogger("hamail.executor.spare")
-
 
 class SpareChecks:
     def __init__(
@@ -56,6 +54,7 @@ class SpareChecks:
         self._tools = tools
         self._context = context
         self._tell = tell
+        self._tasks = Supervisor()
         self._task: asyncio.Task[None] | None = None
         self._request: CheckSpare | None = None
         self._stuck: asyncio.subprocess.Process | None = None  # a df that was killed and has not gone: a dead disk
@@ -73,7 +72,7 @@ class SpareChecks:
         else:
             self._end("somebody waits for another check")
             self._request = request
-            self._task = asyncio.create_task(self._check(request, frozenset(groups)), name="spare check")
+            self._task = self._tasks.report_on_failure("spare check", self._check(request, frozenset(groups)))
             self._task.add_done_callback(self._ended)
         return ""
 
@@ -101,7 +100,6 @@ class SpareChecks:
         """A bug must not leave a question without an answer."""
         if task.cancelled() or (error := task.exception()) is None or self._task is not task:
             return
-        log.error("a spare check failed: %r", error, exc_info=error)
         self._end(f"internal error: {error!r}")
 
     # -- one check -------------------------------------------------------------------------------------------------

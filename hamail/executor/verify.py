@@ -9,7 +9,6 @@ import errno
 import ipaddress
 import os
 import stat
-import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from pathlib import Path
@@ -20,6 +19,7 @@ import psutil
 from hamail.executor import hostmounts
 from hamail.executor.cgroups import ProcessSet, cgroup_dirs, describe, pids_below
 from hamail.executor.kinds import MountPoint
+from hamail.tasks import in_thread
 
 HOLDERS_NAMED_MAX = 8
 STORAGE_TIMEOUT_S = 0.5
@@ -162,7 +162,11 @@ def _put_question(about: str, question: Callable[[], T]) -> Future[T]:
         answer.set_result(value)
 
     _asking[about] = answer
-    threading.Thread(target=put, daemon=True).start()  # a daemon: a stuck one must not keep the process from ending
+    try:
+        in_thread(f"question about {about}", put)
+    except RuntimeError as error:  # no room for a thread: later questions must not wait for this one
+        del _asking[about]
+        raise OSError(errno.EAGAIN, str(error)) from error
     return answer
 
 

@@ -18,12 +18,14 @@ class PidWatch:
         self.start_ticks = start_ticks
         self._gone = gone
         self._fd = os.pidfd_open(pid)
-        # asked after the pidfd is open: from here on the number cannot come to mean another process unnoticed
-        if not alive(pid, start_ticks):
-            os.close(self._fd)
-            raise ProcessLookupError(f"process {pid} of that start time has ended")
-        self._name = describe(pid)
-        asyncio.get_running_loop().add_reader(self._fd, self._ended)
+        with contextlib.ExitStack() as undo:
+            undo.callback(os.close, self._fd)
+            # asked after the pidfd is open: from here on the number cannot come to mean another process unnoticed
+            if not alive(pid, start_ticks):
+                raise ProcessLookupError(f"process {pid} of that start time has ended")
+            self._name = describe(pid)
+            asyncio.get_running_loop().add_reader(self._fd, self._ended)
+            undo.pop_all()
 
     def kill(self) -> None:
         """SIGKILL this very process."""
@@ -42,7 +44,5 @@ class PidWatch:
 
 
 def kill_exactly(pid: int, start_ticks: int) -> None:
-    with contextlib.suppress(OSError):
-        watch = PidWatch(pid, start_ticks, lambda _detail: None)
+    with contextlib.suppress(OSError), contextlib.closing(PidWatch(pid, start_ticks, lambda _detail: None)) as watch:
         watch.kill()
-        watch.close()

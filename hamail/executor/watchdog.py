@@ -19,9 +19,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from hamail.executor.clock import NS_PER_S, boottime_ns
-from hamail.executor.hand import Hand
 from hamail.machine.nowayout import no_way_out
 from hamail.model.actions import WatchdogStatus
+from hamail.tasks import Worker
 
 WDIOC_GETSUPPORT = 0x80285700
 WDIOC_KEEPALIVE = 0x80045705
@@ -56,7 +56,7 @@ class Watchdog:
     ) -> None:
         self._device = device
         self._ioctl = ioctl
-        self._hand = hand or Hand("watchdog")
+        self._hand = hand or Worker("watchdog").submit
         self._asked_s: float | None = None  # since when the device owes an answer
         self._fd = -1
         self._timeout_s = timeout_s

@@ -227,8 +227,6 @@ class Dialer:
         self._cancel_timer()
         if self._stopped:
             return
-        if why == NOBODY_LISTENS:
-            self._on_refused(self.peer)
         now_ns = self._now_ns()
         if self._link is None:
             self.why, self.revoked = why, False
@@ -236,6 +234,8 @@ class Dialer:
             self._logged = (why, now_ns)
             self._log.warning(now_ns, "cannot connect", peer=self.peer, address=self.address, reason=why)
         self._pause((now_ns - self._attempt_at_ns) // 1_000_000)
+        if why == NOBODY_LISTENS:
+            self._on_refused(self.peer)  # last: if it fails, dialling still goes on
 
     def _pause(self, spent_ms: int) -> None:
         """Half of the backoff is jitter, so that two nodes do not dial in step; time spent failing counts as waited."""

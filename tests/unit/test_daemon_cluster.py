@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from hamail import tasks
 from hamail.config.allow import Allow
 from hamail.consensus.journal import initialise
 from hamail.core.placement import refusal
@@ -18,6 +19,7 @@ from hamail.daemon.daemon import Daemon
 from hamail.executor import wire
 from hamail.model import actions as a
 from hamail.model.commands import Outcome, RequestMove, SetStandby
+from hamail.model.messages import Heartbeat
 from hamail.model.spare import CheckSpare, SpareChecked, SpareFault
 from hamail.model.spec import ClusterSpec, FenceDeviceSpec, GroupSpec, NodeSpec, ResourceSpec
 from hamail.model.state import Incarnation, Phase
@@ -308,3 +310,36 @@ def test_the_state_survives_the_snapshot_codec() -> None:
 
     state = empty_state()
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(state), type=ClusterState) == state
+
+
+@pytest.mark.parametrize("cause", ["stop", "vital task", "journal"])
+async def test_every_stop_announces_the_restart_before_anything_can_fail(world: World, monkeypatch, cause: str) -> None:
+    await world.until_whole()
+    daemon, steps = world.daemons.pop("n1"), []
+    send, stop_prober = daemon.transport.send, daemon.prober.stop
+
+    def sending(peer, message):
+        if isinstance(message, Heartbeat) and message.restarting_ms:
+            steps.append(peer)
+        return send(peer, message)
+
+    async def broken_stop():
+        steps.append("prober")
+        await stop_prober()
+        raise RuntimeError("a bug")
+
+    async def fail():
+        if cause == "journal":
+            daemon._in_thread(lambda: 1 / 0, steps.append)
+        else:
+            tasks.Supervisor().exit_on_failure("vital", asyncio.sleep(0))
+
+    monkeypatch.setattr(daemon.transport, "send", sending)
+    monkeypatch.setattr(daemon.prober, "stop", broken_stop)
+    if cause == "stop":
+        await daemon.stop()
+    else:
+        monkeypatch.setattr(daemon, "start", fail)
+        assert await asyncio.wait_for(daemon.run(), 60) == 1
+    assert sorted(steps[:2]) == ["n2", "n3"] and "prober" in steps
+    assert not (world.root / "n1/control.sock").exists() and not daemon.transport.links()

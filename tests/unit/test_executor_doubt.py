@@ -15,7 +15,6 @@ from process_clock import until, virtual_clock  # noqa: F401
 from hamail.executor import verify
 from hamail.executor.agents import NAME, AgentError, Agents
 from hamail.executor.cgroups import detect
-from hamail.executor.hand import at_once
 from hamail.executor.ledger import Held, Ledger, Page
 from hamail.executor.police import Police
 from hamail.executor.policy import ANYTHING
@@ -37,6 +36,7 @@ from hamail.model.actions import (
     Stray,
 )
 from hamail.model.spec import GroupSpec, ResourceSpec
+from tests.steady import at_once
 
 pytestmark = pytest.mark.root
 

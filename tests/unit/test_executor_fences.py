@@ -172,7 +172,7 @@ async def test_a_bug_leaves_no_order_without_an_answer(fences, caplog):
     done, checked = sorted(told, key=lambda x: isinstance(x, FenceChecked))
     assert (done.order, done.target, done.ok) == (7, "n1", False) and "outcome unknown" in done.detail
     assert (checked.device, checked.ok) == ("ipmi", False) and "a bug" in checked.detail
-    assert caplog.text.count("internal error") >= 2
+    assert "RunFence failed" in caplog.text and "CheckFence failed" in caplog.text
 
 
 async def test_what_this_node_does_not_allow_is_surely_not_done(fences):

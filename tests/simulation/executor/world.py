@@ -8,7 +8,6 @@ from pathlib import Path
 
 from hamail.executor import verify
 from hamail.executor.executor import Executor, Settings
-from hamail.executor.hand import at_once
 from hamail.executor.kinds import addresses_of, mount_of
 from hamail.executor.ledger import Ledger
 from hamail.executor.processes import Processes
@@ -21,6 +20,7 @@ from tests.simulation.executor.hamaild import Hamaild
 from tests.simulation.executor.judge import Judge
 from tests.simulation.executor.kernel import Kernel, Sock, Wire
 from tests.simulation.executor.loop import Agenda, Stopped, VirtualLoop
+from tests.steady import at_once
 
 CHAOS_S = 60.0
 HEAL_S = 40.0
