@@ -25,8 +25,14 @@ def decide(state: ClusterState, facts: Facts, t: Timings) -> tuple[c.AnyCommand,
     result: list[c.AnyCommand] = [*expiry.due(state, facts.at_ms)]
     if state.maintenance.on:
         return tuple(result)
+    fences: set[NodeName] = set()  # every group of a lost node asks for the same one
     for name in sorted(state.spec.groups):
-        result += _for_group(state, facts, name, t)
+        for command in _for_group(state, facts, name, t):
+            if isinstance(command, c.OrderFence):
+                if command.target in fences:
+                    continue
+                fences.add(command.target)
+            result.append(command)
     for target in sorted(state.spec.nodes):
         result += [
             *_unfinished_fence(state, facts, target),
@@ -36,14 +42,20 @@ def decide(state: ClusterState, facts: Facts, t: Timings) -> tuple[c.AnyCommand,
     return tuple(basis.with_basis(state, facts, command) for command in result)
 
 
+def decide_for(state: ClusterState, facts: Facts, name: GroupName, t: Timings) -> tuple[c.AnyCommand, ...]:
+    """The part of `decide` that concerns one group."""
+    commands = [] if state.maintenance.on else _for_group(state, facts, name, t)
+    return tuple(basis.with_basis(state, facts, command) for command in commands)
+
+
 def _for_group(state: ClusterState, facts: Facts, name: GroupName, t: Timings) -> list[c.AnyCommand]:
     g = state.group(name)
     if hands_off.from_group(state, name):
         return []
     if g.owner is None:  # idle, and only then
         return _grant(state, facts, name, g)
-    taken = alone.wanted(state, facts, name) and not alone.too_soon(state, facts, name)
-    if g.phase in HELD and facts.node(g.owner).suspected and taken:
+    silent = g.phase in HELD and facts.node(g.owner).suspected
+    if silent and alone.wanted(state, facts, name) and not alone.too_soon(state, facts, name):
         return _lost(state, facts, name, g.owner)
     if g.phase in HELD:
         hung = _hung(state, facts, name, g.owner) if lost(facts, name, g.owner) else []

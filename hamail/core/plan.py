@@ -2,7 +2,9 @@
 
 from collections.abc import Iterable
 
-from hamail.core import alone, hands_off, hypotheses, placement, plan_times
+from msgspec.structs import replace
+
+from hamail.core import alone, hands_off, hypotheses, placement, plan_times, pretence
 from hamail.core.hypotheses import Hypothesis, Suppose
 from hamail.core.proof import RUNNING
 from hamail.core.retries import pause_ms
@@ -10,18 +12,21 @@ from hamail.core.sandbox import Sandbox
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.plan import PLAN_SCHEMA, Forecast, Plan, Risk, Service, Step
 from hamail.model.situation import Situation
-from hamail.model.state import Failure, Phase, Stamp, Trigger
+from hamail.model.state import Event, Failure, Phase, Stamp, Trigger
 from hamail.wording import say
 from hamail.wording.times import about
 
-RISKS_MAX = 64  # single failures that are tried
+RISKS_MAX = 64  # single failures that are tried; beyond that, only one for each further group
 
 
 def plan(situation: Situation, supposed: Iterable[Hypothesis] = (), *, ends: bool = True) -> Plan:
     """Run it forward. Changes nothing anywhere. `ends`: what holds for a time ends when its time is over."""
     sandbox = Sandbox(situation, supposed, ends=ends)
-    sandbox.run()
-    groups = tuple(_forecast(sandbox, name) for name in sorted(sandbox.state.spec.groups))
+    pretence.run(sandbox)
+    events: dict[GroupName, list[Event]] = {}
+    for _, event in sandbox.told:
+        events.setdefault(event.group, []).append(event)
+    groups = tuple(_forecast(sandbox, name, events.get(name, [])) for name in sorted(sandbox.state.spec.groups))
     return Plan(
         schema=PLAN_SCHEMA,
         node=situation.node,
@@ -34,14 +39,14 @@ def plan(situation: Situation, supposed: Iterable[Hypothesis] = (), *, ends: boo
     )
 
 
-def _forecast(s: Sandbox, name: GroupName) -> Forecast:
+def _forecast(s: Sandbox, name: GroupName, events: list[Event]) -> Forecast:
     g, gaps = s.state.group(name), s.gaps[name]
     ended = len(gaps) % 2 == 0
     moved = {m.id: m for m in s.situation.state.moves if m.group == name}
     move = next((m for m in reversed(s.state.moves) if m.group == name and moved.get(m.id) != m), None)
     served = s.served[name]
     before = s.situation.state.group(name)
-    phases = plan_times.phases(s, name)
+    phases = plan_times.phases(s, name, events)
     usual_ms = plan_times.total(tuple(p.usual_ms for p in phases))
     outage_ms = sum(b - a for a, b in zip(gaps[::2], gaps[1::2], strict=True)) if ended else None
     trigger = str(move.trigger) if move else ""
@@ -128,10 +133,9 @@ def single_failures(situation: Situation) -> tuple[Hypothesis, ...]:
     ]
     found += [Hypothesis(suppose=Suppose.FENCE_FAILS, device=d) for d in sorted(spec.fencing)]
     for group, g in sorted(spec.groups.items()):
-        found += [
-            Hypothesis(suppose=Suppose.RESOURCE_FAILED, group=group, resource=r.name) for r in g.resources if r.critical
-        ]
-    return tuple(found[:RISKS_MAX])
+        tried = [r.name for r in g.resources if r.critical][: max(1, RISKS_MAX - len(found))]
+        found += [Hypothesis(suppose=Suppose.RESOURCE_FAILED, group=group, resource=name) for name in tried]
+    return tuple(found)
 
 
 def risks(situation: Situation) -> tuple[Risk, ...]:
@@ -141,17 +145,47 @@ def risks(situation: Situation) -> tuple[Risk, ...]:
     A node where something of a group has failed of late is no standby: there it is supposed to fail again.
     """
     lost = {n for n, heard in situation.heard.items() if heard.suspected}
-    found = [_risk(situation, h) for h in single_failures(situation) if not {h.node, h.other} & lost]
+    trials, again = _Trials(situation), _again(situation)
+    found = [_risk(trials, h, again) for h in single_failures(situation) if not {h.node, h.other} & lost]
     return tuple(sorted(found, key=lambda r: (r.continues, -(r.outage_ms or 0))))
 
 
-def _risk(situation: Situation, h: Hypothesis) -> Risk:
+class _Trials:
+    """Plans for one situation, each made only once."""
+
+    def __init__(self, situation: Situation) -> None:
+        self.situation = situation
+        self._plans: dict[tuple[Hypothesis, ...], Plan] = {}
+        groups = sorted(situation.state.groups.items())
+        self._fencing = {g.owner: name for name, g in groups if g.phase is Phase.FENCING}  # one group for each node
+
+    def plan(self, *supposed: Hypothesis) -> Plan:
+        if supposed not in self._plans:
+            self._plans[supposed] = plan(self.situation, supposed, ends=False)
+        return self._plans[supposed]
+
+    def failure(self, h: Hypothesis, *further: Hypothesis) -> Plan:
+        """A failed resource concerns only its group: the others fare as they would without it. Those that get a node
+        fenced take part all the same."""
+        state = self.situation.state
+        if not h.group or len(state.spec.groups) == 1:
+            return self.plan(h, *further)
+        names = {h.group, *self._fencing.values()}
+        spec = replace(state.spec, groups={name: state.spec.groups[name] for name in names})
+        part = replace(state, spec=spec, groups={name: state.group(name) for name in names})
+        own = plan(replace(self.situation, state=part), (h, *further), ends=False)
+        forecast = next(f for f in own.groups if f.group == h.group)
+        groups = [forecast if f.group == h.group else f for f in self.plan(*further).groups]
+        return replace(own, groups=tuple(groups), continues=Service.DOWN not in {f.service for f in groups})
+
+
+def _risk(trials: _Trials, h: Hypothesis, again: dict[Hypothesis, str]) -> Risk:
     if h.suppose is Suppose.FENCE_FAILS:
-        return _fence_risk(situation, h)
-    result, again = plan(situation, [h], ends=False), _again(situation)
+        return _fence_risk(trials, h)
+    result = trials.failure(h)
     why = "; ".join(_why_down(f) for f in result.groups if f.service is Service.DOWN)
     if result.continues and again:
-        result = plan(situation, [h, *again], ends=False)
+        result = trials.failure(h, *again)
         down = [f.group for f in result.groups if f.service is Service.DOWN]
         why = "; ".join(_why_again(a, told) for a, told in again.items() if a.group in down)
     outages = [f.outage_ms for f in result.groups]
@@ -159,7 +193,7 @@ def _risk(situation: Situation, h: Hypothesis) -> Risk:
         failure=hypotheses.words(h),
         supposed=result.supposed,
         continues=result.continues,
-        outage_ms=None if None in outages else max((ms for ms in outages if ms is not None), default=0),
+        outage_ms=None if None in outages else max(filter(None, outages), default=0),
         assumed=any(f.assumed for f in result.groups),
         why=why,
     )
@@ -196,13 +230,13 @@ def _why_down(f: Forecast) -> str:
     return f"{f.group} would be down{phase}. {kept_off}. To bring it back: {f.then}"
 
 
-def _fence_risk(situation: Situation, h: Hypothesis) -> Risk:
+def _fence_risk(trials: _Trials, h: Hypothesis) -> Risk:
     """A broken fence device alone stops nothing: does the loss of an owner then become an outage?"""
-    spec, weak = situation.state.spec, []
-    for owner in sorted({g.owner for g in situation.state.groups.values() if g.owner is not None}):
+    spec, weak = trials.situation.state.spec, []
+    for owner in sorted({g.owner for g in trials.situation.state.groups.values() if g.owner is not None}):
         loss = Hypothesis(suppose=Suppose.NODE_DOWN, node=owner)
-        helped = owner in spec.fencing[h.device].targets and plan(situation, [loss], ends=False).continues
-        if helped and not plan(situation, [h, loss], ends=False).continues:
+        helped = owner in spec.fencing[h.device].targets and trials.plan(loss).continues
+        if helped and not trials.plan(h, loss).continues:
             others = [d.name for d in spec.cutting(spec.fencing[h.device], owner) if d.name != h.device]
             why = f"nothing else could fence {owner}"
             if others:

@@ -12,11 +12,11 @@ FAILING = "failing"
 DETECT, FENCE, WAIT, STOP, GRANT, START = "detect", "fence", "wait", "stop", "grant", "start"
 
 
-def phases(s: Sandbox, group: GroupName) -> tuple[PhaseTime, ...]:
-    """In the order of time, one after the other."""
+def phases(s: Sandbox, group: GroupName, events: list[Event]) -> tuple[PhaseTime, ...]:
+    """In the order of time, one after the other. `events`: those of this group."""
     found: list[PhaseTime] = []
-    for _, event in s.told:
-        if event.group == group and event.decision is not None and (what := event_of(event.decision.rule)):
+    for event in events:
+        if event.decision is not None and (what := event_of(event.decision.rule)):
             _follow(s, group, found, what, event)
     return tuple(found)
 

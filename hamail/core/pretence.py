@@ -3,36 +3,61 @@
 It ends as supposed, and where a node has been tested, as its test did.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 from hamail.core import estimates, hands_off, node, partly
 from hamail.core.hypotheses import EVERYWHERE, Hypothesis, Suppose
 from hamail.core.placement import VERIFIED_MS, candidates, doubt
 from hamail.core.proof import HELD, expires, unclean
 from hamail.core.remains import serves_without
+from hamail.core.sandbox import Sandbox
 from hamail.core.timing import watchdog_extra_ms
 from hamail.model import commands as c
 from hamail.model.ids import Epoch, GroupName, LogIndex, NodeName, ResourceName
 from hamail.model.situation import NodeFacts
 from hamail.model.state import Phase
 
-if TYPE_CHECKING:
-    from hamail.core.sandbox import Sandbox
-
+TURNS_MAX = 2000
 SUPPOSED = "it is supposed to fail"
 VERIFY_MS = 100  # that nothing of a group that has changed is left
 
 
+def run(s: Sandbox) -> None:
+    """Run until everything is at rest.
+
+    Groups affect each other only through the nodes. So while many groups move, a step of one is followed by a look at
+    that one alone, unless a node has changed or the last group is served again. That keeps the cost linear.
+    """
+    pretence, everything = Pretence(s), sorted(s.state.spec.groups)
+    s.begin()
+    only, nodes, all_served = "", s.state.nodes, False
+    for _ in range(TURNS_MAX):
+        if s.state.nodes != nodes:
+            only, nodes = "", s.state.nodes
+        for name in [only] if only else everything:
+            s.notice_service(name, pretence.hurt)
+        if all(s.served.values()) != all_served:
+            only, all_served = "", not all_served
+        if s.decide(only) or pretence.step([only] if only else everything):
+            continue
+        if (group := s.advance()) is None:
+            return
+        only = group
+
+
 class Pretence:
-    def __init__(self, sandbox: "Sandbox") -> None:
+    def __init__(self, sandbox: Sandbox) -> None:
         self.s = sandbox
+        self._supposed: dict[tuple[Suppose, GroupName], list[Hypothesis]] = {}
+        for h in sandbox.supposed:
+            self._supposed.setdefault((h.suppose, h.group), []).append(h)
         self._begun: set[tuple[object, ...]] = set()
         self._partly: set[tuple[GroupName, Epoch]] = set()  # grants under which a group runs without what cannot start
 
-    def step(self) -> bool:
+    def step(self, groups: Iterable[GroupName]) -> bool:
         """Begin what is due in the present state. Was there anything?"""
         begun = len(self._begun)
-        for name in sorted(self.s.state.spec.groups):
+        for name in groups:
             self._owner(name)
             self._voters(name)
             self._verify(name)
@@ -54,17 +79,17 @@ class Pretence:
             return
         if g.phase in HELD and not s.majority(owner) and not maintenance:
             if self._once("lease", name, g.epoch):
-                s.after(s.t.lease_ms - s.t.stop_budget_ms, lambda: self._out_of_lease(name, owner))
+                s.after(s.t.lease_ms - s.t.stop_budget_ms, lambda: self._out_of_lease(name, owner), name)
             return
         if not s.reports(owner) or (maintenance and g.phase is not Phase.STOPPING):
             return
         took, epoch = s.estimates[name], g.epoch
         if g.phase is Phase.STARTING and self._once("start", name, epoch, g.since_ms):
             assumed = estimates.START in took.assumed
-            s.after(took.start_ms, lambda: self._started(name, owner, epoch), assumed=assumed)
+            s.after(took.start_ms, lambda: self._started(name, owner, epoch), name, assumed=assumed)
         elif g.phase is Phase.STOPPING and self._once("stop", name, epoch, g.since_ms):
             assumed = estimates.STOP in took.assumed
-            s.after(took.stop_ms, lambda: self._stopped(name, owner, epoch), assumed=assumed)
+            s.after(took.stop_ms, lambda: self._stopped(name, owner, epoch), name, assumed=assumed)
         elif g.phase is not Phase.ACTIVE or hands_off.from_group(s.state, name):
             return
         elif (
@@ -78,7 +103,7 @@ class Pretence:
 
     def broken(self, name: GroupName, owner: NodeName) -> Hypothesis | None:
         """What is supposed to fail on this node, if something is."""
-        return next((h for h in self._about(Suppose.RESOURCE_FAILED, name, owner)), None)
+        return next(iter(self._about(Suppose.RESOURCE_FAILED, name, owner)), None)
 
     def hurt(self, name: GroupName, owner: NodeName) -> bool:
         """Is service gone with it?"""
@@ -86,8 +111,10 @@ class Pretence:
         return h is not None and self._critical(name, h)
 
     def _about(self, suppose: Suppose, name: GroupName, owner: NodeName) -> list[Hypothesis]:
+        mine = self._supposed.get((suppose, name))
+        if not mine:
+            return []
         at_first = self.s.situation.state.group(name).owner
-        mine = [h for h in self.s.supposed if h.suppose is suppose and h.group == name]
         return [h for h in mine if h.node == EVERYWHERE or owner == (h.node or at_first)]
 
     def _critical(self, name: GroupName, h: Hypothesis) -> bool:
@@ -111,7 +138,7 @@ class Pretence:
         else:
             s.tell(f"{owner} restarts {h.resource} of {name} in place ({what.why}).", name, owner)
             restart_ms = s.estimates[name].restart_ms
-            s.after(restart_ms, lambda: self._repair(name, owner, epoch, h, done + 1), assumed=True)
+            s.after(restart_ms, lambda: self._repair(name, owner, epoch, h, done + 1), name, assumed=True)
 
     def _holds(self, name: GroupName, owner: NodeName, epoch: Epoch) -> bool:
         g = self.s.state.group(name)
@@ -206,7 +233,7 @@ class Pretence:
             if expires(s.state, name):
                 s.release(name, epoch)
                 dog_s = max(s.state.watchdog_timeout_s_max, s.t.watchdog_ms // 1000)
-                s.after(watchdog_extra_ms(dog_s) + 1, lambda: None)
+                s.after(watchdog_extra_ms(dog_s) + 1, lambda: None, name)
 
         silent_ms = s.silent_ms(owner)
-        s.after(max(0, s.t.wait_ms - silent_ms), release)
+        s.after(max(0, s.t.wait_ms - silent_ms), release, name)

@@ -4,6 +4,7 @@ Nothing leaves it. Only what the core does not decide is modelled, in `pretence`
 takes its time and ends as supposed. There is no chance in it: what may be lost or late is for the simulator to try.
 """
 
+import heapq
 from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
@@ -13,7 +14,6 @@ from hamail.core.apply import apply
 from hamail.core.estimates import Estimates
 from hamail.core.facts import Facts
 from hamail.core.hypotheses import Hypothesis, Suppose
-from hamail.core.pretence import Pretence
 from hamail.core.timing import derive
 from hamail.model import commands as c
 from hamail.model.ids import Epoch, GroupName, NodeName
@@ -21,7 +21,6 @@ from hamail.model.situation import NodeFacts, Situation
 from hamail.model.state import Event, Phase, Severity
 
 MS = 1_000_000
-TURNS_MAX = 2000
 HORIZON_MS = 1_800_000
 NEVER_MS = 10**9  # longer than the horizon
 
@@ -29,7 +28,7 @@ Act = Callable[[], None]
 
 
 class Sandbox:
-    """`run()` once; then `state`, `told`, `served` and `gaps` tell the rest. Times are milliseconds since the fault."""
+    """After `pretence.run`, the result is in `state`, `told`, `served` and `gaps`. Times are ms since the fault."""
 
     def __init__(self, situation: Situation, supposed: Iterable[Hypothesis] = (), *, ends: bool = True) -> None:
         self.situation = situation
@@ -48,7 +47,7 @@ class Sandbox:
         self._silent_since_ms = {n: -self._heard(n).silent_ms for n in self.off}
         self._cut = {frozenset((situation.node, n)) for n in self.state.spec.nodes if self._deaf_to(n)}
         self._cut |= {frozenset((by, n)) for n in self.state.spec.nodes for by in self._heard(n).accusers if by != n}
-        self._agenda: list[tuple[int, int, Act]] = []
+        self._agenda: list[tuple[int, int, GroupName, Act]] = []  # a heap
         self._number = 0
         self._released: dict[tuple[GroupName, Epoch], tuple[NodeName, ...]] = {}
         self._majority_ms: dict[tuple[GroupName, Epoch], int] = {}
@@ -56,7 +55,9 @@ class Sandbox:
         self.at_rest = False  # nothing is left to do, and nothing to wait for
         self.coordinator: NodeName | None = situation.coordinator
         self._elected_ms = 0
-        self._pretence = Pretence(self)
+        self._nodes_seen: dict[tuple[NodeName, int], dict[NodeName, NodeFacts]] = {}  # by whom, and when
+        self._with_majority: set[NodeName] = set()
+        self._network_changed()
 
     def _heard(self, name: NodeName) -> NodeFacts:
         return self.situation.heard.get(name, NodeFacts())
@@ -67,41 +68,39 @@ class Sandbox:
 
     # ---- the run -------------------------------------------------------------------------------------------------
 
-    def run(self) -> None:
+    def begin(self) -> None:
         for name in self.state.spec.groups:
             g = self.state.group(name)
             self.served[name] = g.owner if g.phase is Phase.ACTIVE and self.can_serve(g.owner) else None
             self.gaps[name] = [] if self.served[name] else [0]
         for h in self.supposed:
             self._suppose(h)
+        self._network_changed()
         for ms in (self.t.detection_ms, self.t.settle_ms):
             self.after(ms, lambda: None)
         for *_, until_ms in expiry.limited(self.state) if self._ends else ():
             if until_ms - self.at_ms <= HORIZON_MS:
                 self.after(max(0, until_ms - self.at_ms), lambda: None)
-        for _ in range(TURNS_MAX):
-            self._notice_service()
-            if (self._elect() and self._decide()) or self._pretence.step():
-                continue
-            if not self._next():
-                self.at_rest = not self._agenda
-                return
 
-    def after(self, ms: int, act: Act, *, assumed: bool = False) -> None:
+    def after(self, ms: int, act: Act, group: GroupName = "", *, assumed: bool = False) -> None:
+        """`group`: the only one that it concerns."""
         self._number += 1
         if assumed:
             self.assumed_from_ms = min(self.assumed_from_ms, self.now_ms + ms)
-        self._agenda.append((self.now_ms + ms, self._number, act))
+        heapq.heappush(self._agenda, (self.now_ms + ms, self._number, group, act))
 
-    def _next(self) -> bool:
-        """Let time pass until something happens."""
-        due = min(self._agenda, key=lambda x: x[:2], default=None)
-        if due is None or due[0] > HORIZON_MS:
-            return False
-        self._agenda.remove(due)
-        self.now_ms = max(self.now_ms, due[0])
-        due[2]()
-        return True
+    def advance(self) -> GroupName | None:
+        """Let time pass until something happens. Returns its group while others wait their turn, else "".
+
+        None if nothing happens any more.
+        """
+        if not self._agenda or self._agenda[0][0] > HORIZON_MS:
+            self.at_rest = not self._agenda
+            return None
+        due_ms, _, group, act = heapq.heappop(self._agenda)
+        self.now_ms = max(self.now_ms, due_ms)
+        act()
+        return group if self._agenda and self._agenda[0][2] not in ("", group) else ""
 
     def put(self, command: c.AnyCommand) -> None:
         """Into the log that is not there."""
@@ -117,10 +116,16 @@ class Sandbox:
     def at_ms(self) -> int:
         return self.situation.at_ms + self.now_ms
 
-    def _decide(self) -> bool:
-        """Let the coordinator propose. Did anything come of it?"""
-        before = replace(self.state, applied=0, requests=(), events=())
-        for command in coordinator.decide(self.state, self.facts(), self.t):
+    def decide(self, only: GroupName = "") -> bool:
+        """Let the coordinator propose, for one group or for everything. Did anything come of it?"""
+        if not self._elect():
+            return False
+        state, facts = self.state, self.facts()
+        commands = (
+            coordinator.decide_for(state, facts, only, self.t) if only else coordinator.decide(state, facts, self.t)
+        )
+        before = replace(state, applied=0, requests=(), events=())
+        for command in commands:
             if self._ends or not isinstance(command, c.Expire):
                 self.put(command)
         return replace(self.state, applied=0, requests=(), events=()) != before
@@ -151,13 +156,21 @@ class Sandbox:
     def switch_off(self, name: NodeName) -> None:
         self.off.add(name)
         self._silent_since_ms.setdefault(name, self.now_ms)
+        self._network_changed()
 
     def hears(self, a: NodeName, b: NodeName) -> bool:
-        return not {a, b} & self.off and (a == b or frozenset((a, b)) not in self._cut)
+        return a not in self.off and b not in self.off and (a == b or frozenset((a, b)) not in self._cut)
 
     def majority(self, name: NodeName) -> bool:
         """Does it hear enough voters for a lease, or to lead?"""
-        return sum(self.hears(name, voter) for voter in self.state.spec.voters()) >= self.state.spec.majority()
+        return name in self._with_majority
+
+    def _network_changed(self) -> None:
+        """Call whenever a node or a link is lost."""
+        self._nodes_seen.clear()
+        spec = self.state.spec
+        votes = {name: sum(self.hears(name, voter) for voter in spec.voters()) for name in spec.nodes}
+        self._with_majority = {name for name, count in votes.items() if count >= spec.majority()}
 
     def can_serve(self, name: NodeName | None) -> bool:
         return name is not None and name not in self.off and (self.state.maintenance.on or self.majority(name))
@@ -185,11 +198,13 @@ class Sandbox:
     def facts(self) -> Facts:
         """What the coordinator knows now."""
         me = self.coordinator or self.situation.node
+        if (me, self.now_ms) not in self._nodes_seen:
+            self._nodes_seen[me, self.now_ms] = {name: self._known(me, name) for name in self.state.spec.nodes}
         return Facts(
             now_ns=self.now_ms * MS,
             at_ms=self.at_ms,
             me=me,
-            nodes={name: self._known(me, name) for name in self.state.spec.nodes},
+            nodes=self._nodes_seen[me, self.now_ms],
             settled=True,
             released_by=self._released,
             majority_at_ns={key: ms * MS for key, ms in self._majority_ms.items()},
@@ -227,11 +242,9 @@ class Sandbox:
 
     # ---- service -------------------------------------------------------------------------------------------------
 
-    def _notice_service(self) -> None:
-        for name in self.state.spec.groups:
-            g = self.state.group(name)
-            up = g.owner is not None and g.phase is Phase.ACTIVE and self.can_serve(g.owner)
-            up = up and not (g.owner is not None and self._pretence.hurt(name, g.owner))
-            self.served[name] = g.owner if up else None
-            if up != (len(self.gaps[name]) % 2 == 0):
-                self.gaps[name].append(self.now_ms)
+    def notice_service(self, name: GroupName, hurt: Callable[[GroupName, NodeName], bool]) -> None:
+        g = self.state.group(name)
+        up = g.owner is not None and g.phase is Phase.ACTIVE and self.can_serve(g.owner) and not hurt(name, g.owner)
+        self.served[name] = g.owner if up else None
+        if up != (len(self.gaps[name]) % 2 == 0):
+            self.gaps[name].append(self.now_ms)

@@ -1,5 +1,6 @@
 """`plan` foretells what the simulated cluster then does: target, evidence, result, and whether service continues."""
 
+import cProfile
 from pathlib import Path
 
 import msgspec
@@ -20,6 +21,7 @@ from hamail.simulation.script import Script
 from hamail.simulation.spec import cluster
 from hamail.simulation.world import World
 from hamail.wording import say
+from tests.many_groups import multiplied
 
 STORIES_AT = Path(__file__).parents[1] / "scenario"
 HEALTHY_MS = 10_000
@@ -346,3 +348,47 @@ def test_whether_only_a_person_could_prove_that_the_owner_is_out():
 
     assert unprovable(pdu="") == unprovable() == "", "also when nobody has asked it yet"
     assert unprovable(pdu="login denied") == "pdu: login denied"
+
+
+def calls(function, *arguments) -> int:
+    profile = cProfile.Profile(builtins=False)
+    profile.runcall(function, *arguments)
+    return sum(entry.callcount for entry in profile.getstats())
+
+
+@pytest.mark.parametrize("supposed", ["node-down=n1", "standby=n1", "node-cut-off=n1 fence-fails=pdu"])
+def test_the_work_of_a_plan_grows_linearly_with_the_groups(supposed):
+    seen = situation(running())
+    few, many = (calls(foretold, multiplied(seen, count), *supposed.split()) for count in (8, 64))
+    assert many < 9 * few
+
+
+def test_the_work_of_the_risks_grows_linearly_with_the_groups():
+    seen = situation(running())
+    two, twelve = (calls(plan.risks, multiplied(seen, count)) for count in (2, 12))  # all their resources are tried
+    assert twelve < 6.5 * two
+
+
+def test_a_failure_is_tried_in_every_group_however_many_there_are():
+    seen = multiplied(situation(running()), 64)
+    assert {h.group for h in plan.single_failures(seen)} >= set(seen.state.spec.groups)
+
+
+def test_groups_that_move_together_fare_as_each_would_alone():
+    seen = situation(running())
+    alone = foretold(multiplied(seen, 1), "node-down=n1").groups[0].outage_ms
+    together = foretold(multiplied(seen, 5), "node-down=n1").groups
+    assert [(f.after, f.outage_ms) for f in together] == [("n2", alone + slower_ms) for slower_ms in range(5)]
+
+
+@pytest.mark.parametrize("since_the_cut_ms", [0, 1150, 10_000])
+def test_the_risk_of_a_resource_agrees_with_the_plan_for_all_groups(since_the_cut_ms):
+    world = running(cluster(groups=("mail", "lists")))
+    world.power_off("n1")
+    world.run_ms(since_the_cut_ms)
+    seen = situation(world)
+    risks = [r for r in plan.risks(seen) if r.supposed[0].startswith("resource-failed")]
+    assert risks
+    for risk in risks:
+        outages = [f.outage_ms for f in foretold(seen, *risk.supposed).groups]
+        assert (risk.continues, risk.outage_ms) == ((False, None) if None in outages else (True, max(outages)))
