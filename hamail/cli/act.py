@@ -1,6 +1,6 @@
 """Commands that change something. Each tells what it did, or why not, and ends with the matching exit code."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
@@ -335,6 +335,3 @@ def fence_trust(app: App, node: str, reason: str, request: str) -> None:
     done = app.client.trust_fence(node, reason, request)
     report(app, done, "done")
     app.say(f"Done: hamail relies on the fence devices of {node} again.")
-
-
-COMMANDS: Iterable[click.Command] = (standby, unstandby, clear, fence)

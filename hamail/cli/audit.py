@@ -131,6 +131,3 @@ def _entries(app: App, file: Path) -> "list[Entry]":
 
 def _unreadable(app: App, file: Path, error: OSError) -> None:
     app.end(Exit.REFUSED, f"{file} cannot be read: {error.strerror}", ["only root may read it: use sudo"])
-
-
-COMMANDS = (audit,)

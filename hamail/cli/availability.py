@@ -169,6 +169,3 @@ def _tell(app: App, account: "Account", percent: str, known: str) -> None:
     for i in account.interruptions[-SHOWN:]:
         why = f"planned: {i.cause}" if i.cause else ("" if known else "unplanned")
         app.say(f"  {moment(round(i.from_ms))}  {took(round(i.ms)):>10}  {', '.join(i.services)}  {why}".rstrip())
-
-
-COMMANDS = (availability,)

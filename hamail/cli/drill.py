@@ -440,6 +440,3 @@ def _settled(state: "ClusterState", node: str) -> bool:
     known = state.node(node)
     held = any(g.owner == node for g in state.groups.values())
     return known.incarnation is None and known.fence is None and not held
-
-
-COMMANDS = (drill,)

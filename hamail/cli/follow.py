@@ -12,6 +12,7 @@ from hamail.model.preflight import PhaseBudget
 from hamail.model.state import ClusterState, Event, Move, Stamp
 
 POLL_MS = 500  # stamps may come without an event
+ANSWER_POLL_MS = 20  # the first answer to a client does, and the command ends with it
 PAUSE_S = 0.2  # while hamaild does not answer
 ANSWER_GRACE_MS = 1500  # the first answer to a client may be seen just after the end of a move
 
@@ -20,7 +21,9 @@ def now_ms() -> int:
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
 
 
-def changes(client: ControlClient, after: LogIndex, timeout_ms: int) -> Iterator[tuple[Event, ...]]:
+def changes(
+    client: ControlClient, after: LogIndex, timeout_ms: int, poll_ms: Callable[[], int] = lambda: POLL_MS
+) -> Iterator[tuple[Event, ...]]:
     """New events, again and again; empty tuples are a chance to look. Bears a hamaild that restarts meanwhile."""
     deadline_ms = now_ms() + timeout_ms
     wait_ms = 0  # the first look is at what is there already
@@ -30,8 +33,8 @@ def changes(client: ControlClient, after: LogIndex, timeout_ms: int) -> Iterator
         except (Failed, SurelyNotDone):
             time.sleep(PAUSE_S)
             continue
-        after, wait_ms = max(after, page.next), POLL_MS
         yield page.events
+        after, wait_ms = max(after, page.next), poll_ms()
 
 
 def follow_move(app: App, move_id: LogIndex, timeout_ms: int, budget: Sequence[PhaseBudget] = ()) -> Move | None:
@@ -46,7 +49,11 @@ def _until_over(app: App, move_id: LogIndex, timeout_ms: int, progress: Progress
     shown: set[str] = set()
     move: Move | None = None
     ended_ms = 0
-    for _ in changes(client, move_id, timeout_ms):
+
+    def poll_ms() -> int:
+        return ANSWER_POLL_MS if ended_ms else POLL_MS
+
+    for _ in changes(client, move_id, timeout_ms, poll_ms):
         try:
             move = client.move(move_id).move
         except (Failed, SurelyNotDone):

@@ -159,6 +159,3 @@ def why(app: App, what: str) -> None:
     moves = [m for m in app.client.history().moves if m.group == answer.group]
     if moves:
         app.say(f"\nThe decisions of its last move: hamailctl why {moves[-1].id}", "dim")
-
-
-COMMANDS = (events, history, why)

@@ -202,6 +202,3 @@ def markdown(app: App, state: "ClusterState", i: "Incident", *, escape: bool = T
     for at_ms, who, text in timeline(state, i):
         lines.append(f"| {moment(at_ms, precise=True)} | {shown(app.times.convert(text))} | {shown(who)} |")
     return "\n".join(lines) + "\n"
-
-
-COMMANDS = (incident,)

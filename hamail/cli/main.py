@@ -1,50 +1,74 @@
 """hamailctl: ask and tell the hamaild of this machine."""
 
+import gc
 import os
 import sys
+from collections import UserDict
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import click
 
-from hamail.cli import (
-    act,
-    audit,
-    availability,
-    config,
-    drill,
-    history,
-    incident,
-    look,
-    metrics,
-    moves,
-    plan,
-    policy,
-    probe,
-    report,
-    revisions,
-    runbook,
-    status,
-)
 from hamail.cli.app import App, Exit, end_with, examples, silence
-from hamail.cli.dissolve import dissolve
-from hamail.cli.doctor import doctor
-from hamail.cli.importer import importer
-from hamail.cli.mailtest import tests
-from hamail.cli.maintenance import maintenance
-from hamail.cli.pki import pki
-from hamail.cli.setup import init, join
-from hamail.cli.storage import storage
-from hamail.cli.system_mail import system_mail
-from hamail.cli.token import token
 from hamail.control.api import DEFAULT_SOCKET
 
+COMMANDS = {
+    "audit": "hamail.cli.audit:audit",
+    "availability": "hamail.cli.availability:availability",
+    "ban": "hamail.cli.policy:ban",
+    "cancel": "hamail.cli.moves:cancel",
+    "clear": "hamail.cli.act:clear",
+    "config": "hamail.cli.revisions:config",  # with the commands for revisions added
+    "dissolve": "hamail.cli.dissolve:dissolve",
+    "doctor": "hamail.cli.doctor:doctor",
+    "drill": "hamail.cli.drill:drill",
+    "events": "hamail.cli.history:events",
+    "failover": "hamail.cli.moves:failover",
+    "fence": "hamail.cli.act:fence",
+    "history": "hamail.cli.history:history",
+    "import": "hamail.cli.importer:importer",
+    "incident": "hamail.cli.incident:incident",
+    "init": "hamail.cli.setup:init",
+    "join": "hamail.cli.setup:join",
+    "maintenance": "hamail.cli.maintenance:maintenance",
+    "metrics": "hamail.cli.metrics:metrics",
+    "pki": "hamail.cli.pki:pki",
+    "plan": "hamail.cli.plan:plan",
+    "probe": "hamail.cli.probe:probe",
+    "quarantine": "hamail.cli.policy:quarantine",
+    "report": "hamail.cli.report:report",
+    "restart": "hamail.cli.moves:restart",
+    "runbook": "hamail.cli.runbook:runbook",
+    "scheduled": "hamail.cli.moves:scheduled",
+    "standby": "hamail.cli.act:standby",
+    "status": "hamail.cli.status:status",
+    "storage": "hamail.cli.storage:storage",
+    "switchover": "hamail.cli.moves:switchover",
+    "system-mail": "hamail.cli.system_mail:system_mail",
+    "test": "hamail.cli.mailtest:tests",
+    "timing": "hamail.cli.look:timing",
+    "token": "hamail.cli.token:token",
+    "unban": "hamail.cli.policy:unban",
+    "unstandby": "hamail.cli.act:unstandby",
+    "version": "hamail.cli.look:version",
+    "why": "hamail.cli.history:why",
+}
+COLLECT_AFTER = 100_000  # new objects; imports alone make tens of thousands, and no garbage
 EXIT_CODES = """\b
 Exit codes:
   0 done, 1 failed, 2 wrong usage, 3 refused (with reasons), 4 surely not done,
   5 outcome unknown (the printed request id makes a retry safe),
   6 the answer is no (plan: service would stop)
 """
+
+
+class _LazyCommands(UserDict[str, Any]):
+    """Imports a command's module when the command is asked for."""
+
+    def __getitem__(self, name: str) -> Any:
+        module, attribute = self.data[name].split(":")
+        return getattr(import_module(module), attribute)
 
 
 class _Main(click.Group):
@@ -77,6 +101,7 @@ class _Main(click.Group):
 
 @click.group(
     cls=_Main,
+    commands=_LazyCommands(COMMANDS),
     context_settings={"help_option_names": ["-h", "--help"]},
     epilog=examples("hamailctl status", "hamailctl switchover mail --to n2", "hamailctl why mail")
     + "\n\n"
@@ -94,43 +119,6 @@ def cli(ctx: click.Context, socket: str) -> None:
     ctx.obj = App(socket, ctx.obj)
 
 
-for _command in (
-    init,
-    join,
-    token,
-    storage,
-    pki,
-    status.status,
-    *moves.COMMANDS,
-    *act.COMMANDS,
-    maintenance,
-    *policy.COMMANDS,
-    *history.COMMANDS,
-    plan.plan,
-    config.config,
-    look.timing,
-    look.version,
-    doctor,
-    tests,
-    importer,
-    system_mail,
-    dissolve,
-    *probe.COMMANDS,
-    *drill.COMMANDS,
-    *audit.COMMANDS,
-    *report.COMMANDS,
-    *metrics.COMMANDS,
-    *runbook.COMMANDS,
-    *availability.COMMANDS,
-    *incident.COMMANDS,
-):
-    cli.add_command(_command)
-
-
-for _command in revisions.COMMANDS:
-    config.config.add_command(_command)
-
-
 def main() -> None:
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:  # the caller has closed it: `>&-`
@@ -138,7 +126,11 @@ def main() -> None:
     for stream in (sys.stdout, sys.stderr):
         if hasattr(stream, "reconfigure"):
             stream.reconfigure(errors="replace")  # a name in a strange encoding must not end in a traceback
-    cli(prog_name="hamailctl")
+    gc.set_threshold(COLLECT_AFTER)
+    try:
+        cli(prog_name="hamailctl")
+    finally:
+        gc.freeze()  # Python would otherwise search all objects for garbage before it exits
 
 
 if __name__ == "__main__":

@@ -40,6 +40,3 @@ def _replace(app: App, file: Path, text: str) -> None:
         write_whole(RealDisk(), file, text.encode(), mode=0o644, durable=False)
     except OSError as error:
         app.end(Exit.FAILED, f"{file}: {error.strerror or error}")
-
-
-COMMANDS = (metrics,)

@@ -389,6 +389,3 @@ def finish(app: App, done: "Done", move: "Move | None", wanted: str = "done") ->
     said = move.detail.rstrip(".") or f"the move of {move.group} ended: {move.result}"
     hint = f"Steps: hamailctl history {move.id}    Reasons: hamailctl why {move.group}"
     app.end(Exit.FAILED, f"{said}{where}", story, done.request, hint)
-
-
-COMMANDS: tuple[click.Command, ...] = (switchover, failover, restart, scheduled, cancel)

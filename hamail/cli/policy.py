@@ -132,6 +132,3 @@ def _words(view: "NodeView", now_ms: int) -> str:
         f"{view.name}: IN QUARANTINE for another {left}, until {moment(view.quarantine.until_ms)}: "
         f"{view.quarantine.reason}. Earlier: hamailctl quarantine --clear {view.name}"
     )
-
-
-COMMANDS = (ban, unban, quarantine)

@@ -260,6 +260,3 @@ def _tell(app: App, plan: "Plan", prober: "Prober") -> None:
     app.say(f"unknown: {v.unknown} not there, {v.recovered} there", "dim")
     for name in v.lost:
         app.say(f"  lost: {name}", "bold red")
-
-
-COMMANDS = (probe,)

@@ -66,6 +66,3 @@ def _for_journalctl(app: App, since: str) -> str:
         if not JOURNAL_ONLY.fullmatch(since):
             app.end(Exit.USAGE, f"--since: {error}")
         return since
-
-
-COMMANDS = (report,)

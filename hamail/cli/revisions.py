@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from hamail.cli.app import App, Exit, examples, json_option, order_options, pass_app, yes_option
-from hamail.cli.config import apply_source, read_file
+from hamail.cli.config import apply_source, config, read_file
 from hamail.cli.words import moment
 from hamail.text.files import TextError, decode
 
@@ -175,4 +175,5 @@ def _find(app: App, kept: "tuple[ConfigRevision, ...]", number: int) -> "ConfigR
     return found
 
 
-COMMANDS = (diff, history, rollback, edit)
+for _command in (diff, history, rollback, edit):
+    config.add_command(_command)

@@ -46,6 +46,3 @@ def runbook(app: App, form: str, output: Path | None) -> None:
         app.say(
             f"{output}: configuration revision {state.config.revision}. Print it, and keep it where there is no power."
         )
-
-
-COMMANDS = (runbook,)

@@ -2,10 +2,8 @@
 
 import contextlib
 import errno
-import http.client
+import os
 import re
-import socket
-import uuid
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
@@ -15,15 +13,14 @@ import msgspec
 
 from hamail.control import api
 from hamail.control.api import BODY_BYTES_MAX, PREFIX, Done, Problem, ReportsAnswer
+from hamail.control.http_client import Connection
 from hamail.model.ids import GroupName, LogIndex, NodeName, RequestId
 from hamail.model.situation import Situation
 from hamail.model.state import ClusterState
 from hamail.model.status import Status
 
-CONNECT_TIMEOUT_S = 5.0
 ANSWER_TIMEOUT_MS = 30_000  # above the server's limit for an order
 WAIT_SLACK_MS = 5_000  # what an answer may take beyond the wait that was asked for
-ANSWER_BYTES_MAX = 32 * 1024 * 1024
 
 # An escaped backslash (kept), or a control character, escaped as JSON has it or as it is; \\n, \\t and line feeds stay.
 _BACKSLASH = b"\\\\"
@@ -73,25 +70,8 @@ class StateAnswer(msgspec.Struct, frozen=True, kw_only=True):
     state: ClusterState
 
 
-class _UnixConnection(http.client.HTTPConnection):
-    def __init__(self, path: Path, timeout_s: float) -> None:
-        super().__init__("localhost", timeout=timeout_s)
-        self._path = path
-        self._timeout_s = timeout_s
-
-    def connect(self) -> None:
-        self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        try:
-            self.sock.settimeout(min(CONNECT_TIMEOUT_S, self._timeout_s))
-            self.sock.connect(str(self._path))
-            self.sock.settimeout(self._timeout_s)
-        except OSError:
-            self.close()
-            raise
-
-
 def new_request() -> RequestId:
-    return f"ctl-{uuid.uuid4().hex[:16]}"
+    return f"ctl-{os.urandom(8).hex()}"
 
 
 class ControlClient:
@@ -236,7 +216,7 @@ class ControlClient:
             raise Invalid(f"{path}: the order is not UTF-8 text; it was not sent") from error
         if len(raw) > BODY_BYTES_MAX:
             raise Invalid(f"{path}: {len(raw)} bytes are more than the {BODY_BYTES_MAX} that hamaild takes")
-        connection = _UnixConnection(self._path, timeout_ms / 1000)
+        connection = Connection(self._path, timeout_ms / 1000)
         try:
             self._connect(connection)
             self._send(connection, method, f"{PREFIX}/{path}", raw, request)
@@ -251,7 +231,7 @@ class ControlClient:
             text = f"the answer of hamaild makes no sense to this hamailctl ({error}); are the versions the same?"
             raise (OutcomeUnknown if request else Failed)(text, request=request) from error
 
-    def _connect(self, connection: http.client.HTTPConnection) -> None:
+    def _connect(self, connection: Connection) -> None:
         try:
             connection.connect()
         except PermissionError as error:
@@ -262,27 +242,25 @@ class ControlClient:
         except OSError as error:
             raise DaemonDown(_down(self._path, error)) from error
 
-    def _send(
-        self, connection: http.client.HTTPConnection, method: str, path: str, raw: bytes, request: RequestId
-    ) -> None:
+    def _send(self, connection: Connection, method: str, path: str, raw: bytes, request: RequestId) -> None:
         try:
-            connection.request(method, path, body=raw or None, headers={"Content-Type": "application/json"})
+            connection.send(method, path, raw)
         except OSError as error:  # hamaild acts on whole requests only; it may have said why it takes none
-            with contextlib.suppress(OSError, http.client.HTTPException):
-                said = connection.getresponse()
-                raise _error(said.status, _tame(said.read(ANSWER_BYTES_MAX)), request) from error
+            with contextlib.suppress(OSError):
+                status, answer = connection.receive()
+                raise _error(status, _tame(answer), request) from error
             raise SurelyNotDone(
                 f"hamaild hung up before it had the whole request ({error})", request=request
             ) from error
 
-    def _receive(self, connection: http.client.HTTPConnection, request: RequestId) -> tuple[int, bytes]:
+    def _receive(self, connection: Connection, request: RequestId) -> tuple[int, bytes]:
         try:
-            response = connection.getresponse()
-            return response.status, _tame(response.read(ANSWER_BYTES_MAX))
+            status, answer = connection.receive()
+            return status, _tame(answer)
         except TimeoutError as error:
-            text = f"hamaild did not answer within {connection.timeout:g} s"
+            text = f"hamaild did not answer within {connection.timeout_s:g} s"
             raise (OutcomeUnknown if request else Failed)(text, request=request) from error
-        except (OSError, http.client.HTTPException) as error:
+        except OSError as error:
             text = f"hamaild hung up before it answered ({error or type(error).__name__})"
             raise (OutcomeUnknown if request else Failed)(text, request=request) from error
 

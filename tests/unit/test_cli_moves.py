@@ -2,6 +2,7 @@
 
 import io
 import json
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -15,7 +16,7 @@ from hamail.cli.main import cli
 from hamail.cli.progress import Progress, phase_of
 from hamail.model import commands as c
 from hamail.model.preflight import Check, PhaseBudget, Verdict
-from hamail.model.state import Move, Trigger
+from hamail.model.state import Move, Stamp, Trigger
 
 WARNING = Check(
     name="recent failure",
@@ -268,3 +269,21 @@ def test_on_a_terminal_the_line_lives_at_the_bottom():
     app.json = True
     with progress.shown(app) as live:
         assert live is None
+
+
+def test_the_command_ends_right_after_the_first_answer_although_that_is_no_event(backend, monkeypatch):
+    clock = SimpleNamespace(ms=1000)
+    answered_ms = clock.ms + 30
+
+    def events(after, wait_ms):
+        clock.ms += wait_ms
+        return SimpleNamespace(events=(), next=after)
+
+    def move(_number):
+        stamps = {Stamp.DONE: T0} | ({Stamp.ANSWERED: T0 + 30} if clock.ms >= answered_ms else {})
+        return SimpleNamespace(move=msgspec.structs.replace(backend.st.moves[-1], result="done", stamps=stamps))
+
+    monkeypatch.setattr(follow, "now_ms", lambda: clock.ms)
+    monkeypatch.setattr(App, "client", SimpleNamespace(events=events, move=move))
+    assert Stamp.ANSWERED in follow.follow_move(App(""), 1, 60_000).stamps
+    assert clock.ms - answered_ms < 50

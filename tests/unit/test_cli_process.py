@@ -13,7 +13,7 @@ import pytest
 from click.testing import CliRunner
 from control_fake import T0, FakeBackend, serving
 
-from hamail.cli.main import cli
+from hamail.cli.main import COMMANDS, cli
 from tests.steady import PATIENCE_S
 
 ROOT = Path(__file__).parents[2]
@@ -41,6 +41,25 @@ def test_start_up_loads_nothing_heavy():
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT, check=True)
     assert done.stdout.strip() == "[]"
+
+
+def test_status_loads_no_other_command_and_no_large_library(backend, path):
+    code = (
+        "import atexit, sys, hamail.cli.main\n"
+        "atexit.register(lambda: print(*sys.modules, file=sys.stderr))\n"
+        "hamail.cli.main.main()"
+    )
+    with serving(backend, path):
+        command = [sys.executable, "-c", code, "--socket", str(path), "status"]
+        done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, check=True)
+    loaded = set(done.stderr.split())
+    assert "mail is active" in done.stdout
+    assert [name for name, place in COMMANDS.items() if place.partition(":")[0] in loaded] == ["status"]
+    assert not loaded & {"http.client", "ssl", "asyncio", "cryptography", "hamail.config"}
+
+
+def test_every_command_is_listed_under_its_own_name():
+    assert [command.name for command in cli.commands.values()] == list(COMMANDS)
 
 
 def test_events_follow_prints_what_happens_and_survives_a_restart(backend, path):

@@ -19,7 +19,7 @@ from hamail.control import client as module
 sys.path.append(str(Path(__file__).parents[2] / "unit"))
 from control_fake import SCENES, FakeBackend
 
-INSTRUMENT = ("hamail.cli", "hamail.control.client")
+INSTRUMENT = ("hamail.cli", "hamail.control.client", "hamail.control.http_client")
 LENGTH_MAX = 2000
 REQUESTS_MAX = 12  # then the user loses patience and presses Ctrl-C
 INTERRUPTED = 130
@@ -36,10 +36,10 @@ def _backend(scene: str) -> FakeBackend:
 _backends = [_backend(scene) for scene in SCENES]
 # What is loaded on first use is not charged to the first input.
 _warm = [glance.look(b.situation()) for b in _backends]
-assert all((moves_view, plan_view, status_view))
+assert all((moves_view, plan_view, status_view, *cli.commands.values()))
 
 
-class _Connection(module._UnixConnection):
+class _Connection(module.Connection):
     backend = _backends[0]
     hostile: bytes | None = None
     requests = 0
@@ -48,23 +48,22 @@ class _Connection(module._UnixConnection):
         if _Connection.requests >= REQUESTS_MAX:
             raise KeyboardInterrupt
         _Connection.requests += 1
+        self.sock.close()
         self.sock, self.far = socket.socketpair()
         _ends.append(self.far)
         for end in (self.sock, self.far):
             end.settimeout(1.0)
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
 
-    def putrequest(self, method, url, *rest, **more) -> None:
-        super().putrequest(method, url, *rest, **more)
-        if self.sock is None:
-            self.connect()
+    def send(self, method, url, raw) -> None:
+        super().send(method, url, raw)
         body = self.hostile if self.hostile is not None else _answer(self.backend, url.partition("?")[0])
         head = b"" if body.startswith(b"HTTP") else b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(body)
         self.far.send(head + body)
         self.far.shutdown(socket.SHUT_WR)
 
 
-module._UnixConnection = _Connection
+module.Connection = _Connection
 
 
 def _answer(b: FakeBackend, url: str) -> bytes:

@@ -5,7 +5,7 @@ import socket
 from hamail.control import client as module
 from hamail.control.client import ControlClient, ControlError
 
-INSTRUMENT = ("hamail.control.client",)
+INSTRUMENT = ("hamail.control.client", "hamail.control.http_client")
 LENGTH_MAX = 4096
 CALLS = (
     lambda c: c.status(),
@@ -21,12 +21,13 @@ CALLS = (
 )
 
 
-class _Connection(module._UnixConnection):
+class _Connection(module.Connection):
     """The answer is there before the question."""
 
     answer = b""
 
     def connect(self) -> None:
+        self.sock.close()
         self.sock, far = socket.socketpair()
         self.sock.settimeout(1.0)
         far.setblocking(False)
@@ -43,7 +44,7 @@ class _Connection(module._UnixConnection):
             self.far.close()
 
 
-module._UnixConnection = _Connection
+module.Connection = _Connection
 
 
 def seeds() -> list[bytes]:
