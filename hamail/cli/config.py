@@ -1,5 +1,6 @@
 """`hamailctl config`: check a file, apply it, show what is applied. Revisions are in `revisions`."""
 
+from itertools import zip_longest
 from pathlib import Path
 
 import click
@@ -16,6 +17,7 @@ from hamail.cli.app import (
 )
 from hamail.cli.words import counted
 from hamail.control.api import GIVEN
+from hamail.model.reason import Reason
 
 FILE_BYTES_MAX = 512 * 1024
 
@@ -53,13 +55,14 @@ def check(app: App, file: Path) -> None:
     running = ""
     changes: tuple[str, ...] | None = None
     effects: tuple[str, ...] = ()
+    causes: tuple[Reason, ...] = ()
     unknown: tuple[str, ...] = ()
     try:
         found = app.client.check_config(source)
         if found.problems:
             _refuse(app, file, found.problems)
         changes, effects, running = found.changes, found.effects, f"revision {found.revision}"
-        unknown = found.unknown
+        unknown, causes = found.unknown, found.effect_causes
     except ControlError as error:
         from hamail.config.own_agents import check_own_agents
 
@@ -73,6 +76,7 @@ def check(app: App, file: Path) -> None:
             "warnings": warnings(spec),
             "changes": changes,
             "effects": effects,
+            "effect_causes": causes,
             "unknown": unknown,
             "running": running,
         }
@@ -88,7 +92,7 @@ def check(app: App, file: Path) -> None:
         app.say(f"Not compared with a running cluster: {running}", "dim")
     else:
         _show_changes(app, changes, running)
-        _show_effects(app, effects)
+        _show_effects(app, effects, causes)
         _show_unknown(app, unknown)
 
 
@@ -120,7 +124,7 @@ def apply_source(app: App, source: str, name: str, reason: str, request: str, ye
         if found.refusals:
             app.end(Exit.REFUSED, f"{name} cannot be applied now; nothing was changed", found.refusals)
         _show_changes(app, found.changes, f"revision {found.revision}")
-        _show_effects(app, found.effects)
+        _show_effects(app, found.effects, found.effect_causes)
         _show_unknown(app, found.unknown)
         expected = found.revision
         app.confirm("Apply this to the whole cluster?", yes)
@@ -172,8 +176,8 @@ def _show_unknown(app: App, unknown: tuple[str, ...]) -> None:
         app.say(f"! {node}", "yellow")
 
 
-def _show_effects(app: App, effects: tuple[str, ...]) -> None:
+def _show_effects(app: App, effects: tuple[str, ...], causes: tuple[Reason, ...]) -> None:
     if effects:
         app.say("What that does:")
-    for effect in effects:
-        app.say(f"  {effect}", "yellow" if effect.startswith("!") else "")
+    for effect, cause in zip_longest(effects, causes):  # hamaild 0.1.0 sends no causes
+        app.say(f"  {effect}", "yellow" if cause and cause.values.get("less_safe") else "")

@@ -20,6 +20,7 @@ from hamail.model.mailtest import MailTest
 from hamail.model.orders import ScheduledMove
 from hamail.model.plan import Plan, Risk
 from hamail.model.preflight import Preflight
+from hamail.model.reason import Reason
 from hamail.model.situation import Situation
 from hamail.model.state import ConfigRevision, Event, Evidence, Term
 from hamail.model.status import STATUS_SCHEMA, Status
@@ -144,6 +145,7 @@ class ConfigCheckDocument(Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...]
     changes: tuple[str, ...] | None  # None: not compared with a running cluster
     effects: tuple[str, ...] = ()  # what it would do to what runs
+    effect_causes: tuple[Reason, ...] = ()  # the same as codes
     unknown: tuple[str, ...] = ()  # which nodes could not be asked whether they can use it, and why
     running: str
 

@@ -21,6 +21,7 @@ from hamail.model.spec import ClusterSpec
 from hamail.model.status import NodeView
 from hamail.text.names import meant
 from hamail.text.typed import one_line
+from hamail.wording import say
 
 BODY_TIMEOUT_S = 10.0
 FORCE = "--force goes on in spite of these warnings"
@@ -209,7 +210,13 @@ class Actions:
         revision = self._backend.state().config.revision
         refusals, effects = self._backend.config_effects(spec) if spec is not None and changes else ((), ())
         found = ConfigCheck(
-            problems=problems, changes=changes, revision=revision, refusals=refusals, effects=effects, unknown=unknown
+            problems=problems,
+            changes=changes,
+            revision=revision,
+            refusals=refusals,
+            effects=tuple(map(say, effects)),
+            effect_causes=effects,
+            unknown=unknown,
         )
         return answer(found)
 

@@ -9,6 +9,7 @@ import re
 from msgspec import Struct
 
 from hamail.model.ids import GroupName, LogIndex, NodeName, RequestId
+from hamail.model.reason import Reason
 from hamail.model.report import NodeReport
 from hamail.model.state import ConfigRevision, Event, Move
 from hamail.model.timings import Timings
@@ -132,6 +133,7 @@ class ConfigCheck(Struct, frozen=True, kw_only=True):
     revision: int  # that the changes are against
     refusals: tuple[str, ...] = ()  # why it could not be applied at this moment
     effects: tuple[str, ...] = ()  # what it would do to what runs
+    effect_causes: tuple[Reason, ...] = ()  # the same as codes
     unknown: tuple[str, ...] = ()  # which nodes could not be asked whether they can use it, and why
     schema: int = API_SCHEMA
 

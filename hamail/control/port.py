@@ -7,6 +7,7 @@ from hamail.model.commands import AnyCommand, Outcome, Unknown
 from hamail.model.ids import GroupName, LogIndex, NodeName, RequestId
 from hamail.model.leaving import Leaving
 from hamail.model.preflight import Preflight, PreflightAsk
+from hamail.model.reason import Reason
 from hamail.model.report import NodeReport
 from hamail.model.situation import Situation
 from hamail.model.spec import ClusterSpec
@@ -53,7 +54,7 @@ class Backend(Protocol):
     async def check_config_elsewhere(self, source: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Why other mail nodes could not use it, and which of them cannot be asked; each sentence names its node."""
 
-    def config_effects(self, spec: ClusterSpec) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    def config_effects(self, spec: ClusterSpec) -> tuple[tuple[str, ...], tuple[Reason, ...]]:
         """Why it cannot be applied now, and what it would do to what runs. In sentences."""
 
     async def submit(self, command: AnyCommand) -> Outcome | Unknown:

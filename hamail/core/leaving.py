@@ -10,6 +10,7 @@ from hamail.core.facts import Facts
 from hamail.model import commands as c
 from hamail.model.ids import GroupName, NodeName, ResourceName
 from hamail.model.leaving import Leaving
+from hamail.model.reason import Reason, reason
 from hamail.model.state import ClusterState, Phase
 from hamail.model.timings import Timings
 from hamail.wording import say
@@ -23,19 +24,19 @@ def preview(
     """`group`, `node`: the scope that is left; neither: that of the whole cluster."""
     after = lifted(state, group, node)
     decided = coordinator.decide(after, facts, t)
-    lines: list[str] = []
+    lines: list[Reason] = []
     acts = False
     for name in sorted(state.spec.groups):
         concerned = not (group or node) or name == group or node in state.spec.groups[name].nodes
         if not concerned:
             continue
         if why := hands_off.from_group(after, name):
-            lines.append(f"{name}: still nothing is done about it: {why}.")
+            lines.append(reason("preview.still_in_maintenance", group=name, why=why))
         else:
             found, busy = _group(after, facts, name, decided, resources.get(name, {}))
             lines += found
             acts = acts or busy
-    return Leaving(sentences=tuple(lines), acts=acts)
+    return Leaving(sentences=tuple(map(say, lines)), causes=tuple(lines), acts=acts)
 
 
 def lifted(state: ClusterState, group: GroupName = "", node: NodeName = "") -> ClusterState:
@@ -53,44 +54,46 @@ def _group(
     name: GroupName,
     decided: tuple[c.AnyCommand, ...],
     resources: dict[ResourceName, str],
-) -> tuple[list[str], bool]:
-    """Sentences, and whether anything is done."""
+) -> tuple[list[Reason], bool]:
+    """What follows, and whether anything is done."""
     g = state.group(name)
     lines = []
     for command in decided:
         if isinstance(command, c.OrderFence):
             if command.target == g.owner:
-                lines.append(f"{name}: {command.by} fences {command.target} with {command.device}.")
+                lines.append(
+                    reason("preview.fence", group=name, by=command.by, target=command.target, device=command.device)
+                )
         elif getattr(command, "group", "") == name:
-            lines.append(_words(name, command))
+            lines.append(_decision(name, command))
     if lines:
         return lines, True
     if g.phase is Phase.IDLE:
-        nobody = [say(x.named) for x in placement.candidates(state, facts, name)]
+        nodes = [x.named for x in placement.candidates(state, facts, name)]
         wait = retries.words(state, facts, name)
-        down = f"{name} stays down, for no node may have it ({'; '.join(nobody)})."
-        return [down, *([f"{wait}."] if wait else [])], False
+        down = reason("preview.stays_down", group=name, nodes=tuple(nodes))
+        return [down, *([reason("preview.retry", why=wait)] if wait else [])], False
     if g.owner is not None and facts.node(g.owner).alive:
         spec = state.spec.groups[name]
         ill = [(r.name, resources.get(r.name, "unknown")) for r in spec.resources if resources.get(r.name) != "up"]
         if not resources:
-            words = f"{name}: nothing of it is known to run on {g.owner}; if so, it is started anew where it can be."
-            return [words], True
-        lines = [f"{name}: {r} is {how} on {g.owner}; it is restarted there if it has failed." for r, how in ill]
-    return lines or [f"{name} stays {g.phase} on {g.owner}: nothing has to be done."], bool(lines)
+            unknown = reason("preview.not_running", group=name, owner=g.owner)
+            return [unknown], True
+        lines = [reason("preview.restart", group=name, resource=r, state=how, owner=g.owner) for r, how in ill]
+    return lines or [reason("preview.unchanged", group=name, phase=str(g.phase), owner=g.owner)], bool(lines)
 
 
-def _words(name: GroupName, command: c.AnyCommand) -> str:
+def _decision(name: GroupName, command: c.AnyCommand) -> Reason:
     match command:
         case c.Grant(node=node):
-            return f"{name} is started on {node}."
+            return reason("preview.start", group=name, node=node)
         case c.OwnerLost(node=node, silent_ms=silent_ms):
-            return f"{name}: {node} has not been heard for {silent_ms / 1000:.1f} s and is taken for lost."
+            return reason("preview.owner_lost", group=name, node=node, silent_ms=silent_ms)
         case c.OwnerStuck(node=node):
-            return f"{name}: {node} does not follow the log, and {name} is taken from it."
+            return reason("preview.owner_stuck", group=name, node=node)
         case c.OwnerBack(node=node):
-            return f"{name}: {node} is heard again and keeps it."
+            return reason("preview.owner_back", group=name, node=node)
         case c.Retry():
-            return f"{name} is tried again on every node."
+            return reason("preview.retry_now", group=name)
         case _:
-            return f"{name}: {type(command).__name__} is decided."
+            return reason("preview.other", group=name, command=type(command).__name__)

@@ -38,6 +38,7 @@ from hamail.model.commands import Annotate, AnyCommand, Outcome, Unknown
 from hamail.model.ids import GroupName, LogIndex, NodeName, RequestId
 from hamail.model.leaving import Leaving
 from hamail.model.preflight import Preflight, PreflightAsk
+from hamail.model.reason import Reason
 from hamail.model.report import NodeReport
 from hamail.model.situation import MOVES_TOLD, SITUATION_SCHEMA, Situation
 from hamail.model.spec import ClusterSpec
@@ -135,7 +136,7 @@ class DaemonBackend:
     async def check_config_elsewhere(self, source: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
         return await self._configs.elsewhere(source)
 
-    def config_effects(self, spec: ClusterSpec) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    def config_effects(self, spec: ClusterSpec) -> tuple[tuple[str, ...], tuple[Reason, ...]]:
         state = self.state()
         return config_effects.refusals(state, spec), config_effects.effects(state, spec)
 

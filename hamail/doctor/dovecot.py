@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from hamail import wording
 from hamail.doctor.findings import Findings, differing, told
 from hamail.doctor.line import Opinions, fail, ok, unknown, warn
 from hamail.model.listeners import EVERYWHERE, is_particular, words
@@ -89,7 +90,7 @@ def mailboxes(f: Findings) -> Opinions:
 def _by_survey(node: str, surveys: dict[str, DovecotSurvey]) -> Opinions:
     """Only the node where Dovecot runs can list the users. What it knows is used for the other one."""
     own, adopt = surveys[node], f"on {node}: hamailctl storage adopt"
-    faults = [fail(node, *obstacle.rpartition(". ")[::2]) for obstacle in own.obstacles]
+    faults = [fail(node, wording.statement(obstacle), wording.remedy(obstacle)) for obstacle in own.obstacles]
     unused = {path for survey in surveys.values() for path in survey.unread} if not own.listed else set()
     if outside := [path for path in own.outside if path not in unused]:
         text = f"mail is below {_some(outside)}, on {node}'s own disk: it does not move with the group"
@@ -104,7 +105,7 @@ def _by_survey(node: str, surveys: dict[str, DovecotSurvey]) -> Opinions:
         yield warn(node, f"{_some(unread)} on {node}'s own disk holds mail that Dovecot does not serve", adopt)
     sure = [survey for survey in (own, *surveys.values()) if not survey.unknown]
     if not sure:
-        yield unknown(node, *own.unknown.rpartition(". ")[::2])
+        yield unknown(node, wording.statement(own.unknown), wording.remedy(own.unknown))
     elif not faults and (sure[0] is own or not sure[0].outside):
         below = f"are below {_some(sure[0].stored)}, on" if sure[0].stored else "are all on"
         yield ok(node, f"the mailboxes {below} the storage that moves with the group")

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from hamail.machine.host import Host
 from hamail.machine.run import text
 from hamail.model.mailboxes import MAILBOXES, Template, template, templates
+from hamail.model.reason import Reason, reason
 from hamail.ocf.doveconf import Block
 
 _ANSWERS = re.compile(r"(default|override)_fields|((userdb_)?sql_)?query|(uid|gid|home|mail_\w*path)(:default)?")
@@ -39,14 +40,10 @@ class Database:
         self.system = self.driver == "passwd" and not (self.sets_home or self.sets_mail)
         self.listed = not self.system and self.driver not in ("", "static", "prefetch")
 
-    def advice(self, problem: str) -> str:
-        start = f"the mail of the users in Dovecot's {self.driver} user database cannot be found"
+    def advice(self, problem: str) -> Reason:
         if self.driver == "static":
-            return f"{start}: their homes have no folder of their own. Keep them below one, such as /var/vmail"
-        return (
-            f"{start}: {problem or 'it lists no user'}. "
-            "Make `doveadm user '*'` list them (SQL: iterate_query, LDAP: iterate_filter)"
-        )
+            return reason("folder.no_common_home", remedy=reason("folder.use_common"))
+        return reason("folder.users_unlisted", driver=self.driver, detail=problem, remedy=reason("folder.list_users"))
 
 
 def user_templates(config: Block, fields: Mapping[str, str]) -> list[Template]:

@@ -16,6 +16,7 @@ from hamail.machine.dovecot_paths import OVERRIDES, Database, user_templates
 from hamail.machine.host import Host, User, below
 from hamail.machine.postfix import Instance
 from hamail.model.mailboxes import INBOX, MAILBOXES, Template, expand, fixed
+from hamail.model.reason import Reason, reason
 from hamail.ocf.doveconf import Block
 
 SYSTEM = re.compile(
@@ -42,8 +43,8 @@ class MailFolder:
 class Places:
     folders: list[MailFolder] = field(default_factory=list)  # none lies within another
     people: list[User] = field(default_factory=list)  # the system users who can get mail
-    obstacles: list[str] = field(default_factory=list)  # mail that cannot be linked to the storage, with the remedy
-    unknown: str = ""  # why there may be more folders, with the remedy
+    obstacles: list[Reason] = field(default_factory=list)  # mail that cannot be linked to the storage
+    unknown: Reason | None = None  # why there may be more folders
     listed: bool = True  # False: a user database could not be listed
 
 
@@ -70,8 +71,8 @@ class _Search:
     def __init__(self, host: Host, mounts: Sequence[str], owner: User) -> None:
         self._host, self._mounts, self._owner = host, mounts, owner
         self._found: dict[str, MailFolder] = {}
-        self._unmovable: dict[str, str] = {}  # path -> why, unless it turns out to lie in a folder that moves
-        self._unknown = ""
+        self._unmovable: dict[str, Reason] = {}  # path -> why, unless it turns out to lie in a folder that moves
+        self._unknown: Reason | None = None
         self._complete = True
         self._receivers: set[User] = set()
         self._people = [user for user in host.accounts if user.person and user.name not in ("vmail", owner.name)]
@@ -88,9 +89,8 @@ class _Search:
                 kept[outer.real] = replace(outer, minor=False)
         moving = {*kept, *self._mounts}
         obstacles = [why for path, why in self._unmovable.items() if moving.isdisjoint(_upwards(self._host.real(path)))]
-        return Places(
-            list(kept.values()), sorted(self._receivers), list(dict.fromkeys(obstacles)), self._unknown, self._complete
-        )
+        distinct = list({repr(why): why for why in obstacles}.values())
+        return Places(list(kept.values()), sorted(self._receivers), distinct, self._unknown, self._complete)
 
     def postfix(self, instance: Instance) -> None:
         base = instance.value("virtual_mailbox_base")
@@ -168,7 +168,7 @@ class _Search:
         path = expand(each.path, user.name, user.home, fields)
         if not path.startswith("/"):
             if path.startswith("%"):
-                self._unknown = f"hamail cannot tell which folder {each.path} is. Begin it with / or ~ in Dovecot"
+                self._unknown = reason("folder.unclear", path=each.path, remedy=reason("folder.make_absolute"))
             return
         path = os.path.normpath(fixed(path))
         if general and self._general(each.path):
@@ -181,7 +181,7 @@ class _Search:
         if not each.is_file or top != path:
             self._add(top, each.what, user if self._owner == ROOT else self._owner)
         if each.is_file:
-            self._unmovable[path] = f"the mbox file {path} cannot be replaced by a link. Move it to /var/mail"
+            self._unmovable[path] = reason("folder.mbox_file", path=path, remedy=reason("folder.move_mbox"))
         elif top in self._found and not below(self._host.real(path), self._found[top].real):
             self._linked_away(path, each.what, user)
 
@@ -191,10 +191,7 @@ class _Search:
         if not self._host.status(user.home):
             return  # nothing can be delivered
         if each.is_file:
-            self._unmovable[path] = (
-                f"{each.path} is an mbox file in each user's home, and Postfix does not deliver through a link. "
-                "Keep the inboxes in /var/mail, or convert them to Maildir"
-            )
+            self._unmovable[path] = reason("folder.mbox_in_home", path=each.path, remedy=reason("folder.convert_mbox"))
         elif path == user.home:
             for name in (*AUTODETECTED, "cur", "mailboxes"):
                 if os.path.lexists(self._host.path(f"{path}/{name}")):
@@ -210,10 +207,7 @@ class _Search:
             self._add(path, MAILBOXES, user, personal=True)
         else:
             name = PurePosixPath(path).name
-            self._unmovable[path] = (
-                f"users have mail in ~/{name}, but Dovecot's settings name no folder within the home. "
-                "Set mail_location (Dovecot 2.4: mail_driver and mail_path) to such a folder on both servers"
-            )
+            self._unmovable[path] = reason("folder.not_configured", name=name, remedy=reason("folder.set_location"))
 
     def _linked_away(self, path: str, what: str, user: User) -> None:
         """A user can make such a link, and must not get somebody else's folder moved by it."""
@@ -221,7 +215,13 @@ class _Search:
         if status and status.st_uid == user.uid:
             self._add(path, what, user)
         else:
-            why = f"{path} leads to {self._host.real(path)}, which is not a folder of {user.name}. Correct that link"
+            why = reason(
+                "folder.foreign_link",
+                path=path,
+                target=self._host.real(path),
+                user=user.name,
+                remedy=reason("folder.correct_link"),
+            )
             self._unmovable[path] = why
 
     def _top(self, home: str, path: str, user: User) -> str:
@@ -240,7 +240,7 @@ class _Search:
             return
         real, mode = self._host.real(path), 0o700
         if self._must_stay(real) or (personal and real in self._homes):
-            self._unmovable[path] = f"mail is kept directly in {real}, which has to stay. Give it a folder of its own"
+            self._unmovable[path] = reason("folder.must_stay", path=real, remedy=reason("folder.use_own"))
             return
         if path in SPOOLS:
             owner, mode = ROOT._replace(gid=(self._host.account("mail") or ROOT).gid), 0o2775

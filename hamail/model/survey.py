@@ -10,6 +10,8 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct
 
+from hamail.model.reason import Reason
+
 KEY = "hamail_survey"
 PATHS_MAX = 30
 T = TypeVar("T")
@@ -44,8 +46,8 @@ class DovecotSurvey(Struct, frozen=True, kw_only=True):
     unread: dict[str, bool] = {}  # outside, and not used by Dovecot -> whether there is mail in it
     links: dict[str, str] = {}  # to the storage, except for those of system users
     needed: tuple[str, ...] = ()  # the links through which mail is reached
-    obstacles: tuple[str, ...] = ()
-    unknown: str = ""  # why there may be more folders
+    obstacles: tuple[Reason, ...] = ()
+    unknown: Reason | None = None  # why there may be more folders
     listed: bool = True  # False: a user database could not be listed, as always on the spare
     people: dict[str, str] = {}  # system users with mail -> uid:gid
     rules: dict[str, str] = {}  # ~/.forward and the like -> digest

@@ -26,6 +26,7 @@ from hamail.setup import dovecot_plan, postfix_plan, sockets_plan
 from hamail.setup.machine import Machine
 from hamail.setup.problem import SetupError
 from hamail.setup.proposal import Proposal, content
+from hamail.wording import remedy, statement
 
 POSTFIX = "/etc/postfix"
 DOVECOT = "/etc/dovecot"
@@ -189,7 +190,7 @@ class Mail:
             return self._users
 
         found = mail_places.find(host, [host.real(self._mount)], config, instances, users)
-        proposal.blockers += filter(None, [*found.obstacles, found.unknown])
+        proposal.blockers += [f"{statement(why)}. {remedy(why)}" for why in (*found.obstacles, found.unknown) if why]
         if not found.listed and not found.unknown:
             proposal.remarks.append(
                 "`doveadm user '*'` cannot list all users, so the mail folders were taken from Dovecot's settings. "

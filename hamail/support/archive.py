@@ -21,6 +21,7 @@ class Taken:
     name: str
     size: int
     note: str = ""  # why it is missing, or what was left out
+    missing: bool = False
 
 
 def write(file: Path, parts: Iterable[Part], redactor: Redactor, say: Callable[[str], None]) -> list[Taken]:
@@ -50,14 +51,14 @@ def _take(part: Part, redactor: Redactor, left: int) -> tuple[Taken, bytes]:
     try:
         text = part.read()
     except Unavailable as error:
-        return Taken(part.name, 0, f"missing: {redactor.text(str(error))}"), b""
+        return Taken(part.name, 0, f"missing: {redactor.text(str(error))}", missing=True), b""
     # Redacted whole, then cut: a cut in the middle of a secret would leave a piece that nobody recognises.
     data = redactor.text(text).encode("utf-8", "replace")
     bound = min(PART_BYTES_MAX, left)
     if len(data) <= bound:
         return Taken(part.name, len(data), "" if data else "empty"), data
     if bound < len(CUT):
-        return Taken(part.name, 0, "missing: the archive is full"), b""
+        return Taken(part.name, 0, "missing: the archive is full", missing=True), b""
     data = CUT.encode() + data[-(bound - len(CUT)) :]
     return Taken(part.name, len(data), "the beginning was left out"), data
 

@@ -22,6 +22,7 @@ from hamail.model import commands as c
 from hamail.model.leaving import Leaving
 from hamail.model.orders import RestartOrder, ScheduledMove
 from hamail.model.preflight import Check, PhaseBudget, Preflight, Verdict
+from hamail.model.reason import reason
 from hamail.model.situation import SITUATION_SCHEMA, NodeFacts, Situation
 from hamail.model.spec import ClusterSpec, FenceDeviceSpec, GroupSpec, NodeSpec, ResourceSpec
 from hamail.model.state import (
@@ -108,7 +109,7 @@ class FakeBackend:
         self.refusals: dict[str, tuple[str, ...]] = {}
         self.problems: tuple[str, ...] = ()
         self.config_refusals: tuple[str, ...] = ()
-        self.told_effects: tuple[str, ...] = ("nothing is stopped, moved or fenced by this",)
+        self.told_effects = (reason("effect.no_interruption"),)
         self.changes: tuple[str, ...] = ("detection: 1000 ms -> 300 ms",)
         self.candidates = (
             Candidate(node="n1", eligible=True, reason="owns it"),

@@ -2,16 +2,22 @@
 
 from msgspec.structs import replace
 
+from hamail.core import config_effects
 from hamail.core.apply import apply
-from hamail.core.config_effects import effects, refusals
+from hamail.core.config_effects import refusals
 from hamail.model import commands as c
 from hamail.model.spec import Requirement
 from hamail.model.state import REVISIONS_CHARACTERS_MAX, REVISIONS_KEPT
 from hamail.simulation.spec import cluster
+from hamail.wording import say
 from tests.unit.test_core_apply import LOST, active, run
 
 SPEC = active().spec
 CALM = "nothing is stopped, moved or fenced by this"
+
+
+def effects(state, new):
+    return tuple(map(say, config_effects.effects(state, new)))
 
 
 def with_resource(name, **parameters):

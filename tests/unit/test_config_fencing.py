@@ -8,6 +8,7 @@ from hamail.config import load_cluster, parse_cluster, warnings
 from hamail.config.difference import diff
 from hamail.core.apply import empty_state
 from hamail.core.config_effects import effects
+from hamail.wording import say
 
 STRIP_B = """\
 [fencing.pdu-b]
@@ -133,9 +134,9 @@ def test_warnings(changes, warning):
 def test_a_change_of_what_feeds_a_server_says_what_it_means():
     one, two = (parse_cluster(text, "c.toml") for text in (GOOD, changed(('n1 = "1"', 'n1 = ["1", "3"]'))))
     at = empty_state()
-    more = effects(replace(at, spec=one), two)
+    more = tuple(map(say, effects(replace(at, spec=one), two)))
     assert "n1 counts as off only when plug 3 of pdu is cut as well" in more
-    less = effects(replace(at, spec=two), one)
+    less = tuple(map(say, effects(replace(at, spec=two), one)))
     assert "! n1 would count as off without plug 3 of pdu being cut: is that right?" in less
 
 

@@ -9,6 +9,7 @@ from hamail.machine import dovecot
 from hamail.machine.dovecot import Users
 from hamail.machine.mail_places import Places, find
 from hamail.machine.postfix import Instance, Service
+from hamail.wording import say
 
 PASSWD = "userdb {\ndriver = passwd\n}\n"
 SQL = "userdb {\ndriver = sql\nargs = /etc/sql.ext\n}\n"
@@ -88,7 +89,7 @@ def test_users_that_cannot_be_listed(server: Server, query: str, expected: str) 
     server.add("/etc/sql.ext", f"user_query = SELECT {query} FROM users\n")
     places = found(server, SQL + MAILDIR)
     assert " ".join(folder.path for folder in places.folders) == expected
-    assert ("iterate_query" in places.unknown) is (not expected)
+    assert ("iterate_query" in say(places.unknown)) is (not expected)
 
 
 def test_what_postfix_delivers_itself(server: Server) -> None:
@@ -96,12 +97,12 @@ def test_what_postfix_delivers_itself(server: Server) -> None:
     assert paths(found(server, config, virtual_mailbox_base="/b")) == "/a /b /var/mail"
     assert paths(found(server, config, home_mailbox="Maildir/")) == "/a /home/anna/Maildir"
     assert paths(found(server, config, mailbox_transport="lmtp:unix:x")) == "/a"
-    assert "mbox file" in found(server, config, home_mailbox="Mailbox").obstacles[0]
+    assert "mbox file" in say(found(server, config, home_mailbox="Mailbox").obstacles[0])
 
 
 def test_a_location_that_dovecot_guesses(server: Server) -> None:
     server.path("/home/anna/Maildir").mkdir()
-    assert "Set mail_location" in found(server, PASSWD).obstacles[0]
+    assert "Set mail_location" in say(found(server, PASSWD).obstacles[0])
     assert paths(found(server, PASSWD, home_mailbox="Maildir/")) == "/home/anna/Maildir"
 
 
@@ -109,4 +110,4 @@ def test_a_user_cannot_have_another_folder_moved(server: Server) -> None:
     server.path("/var/lib/mysql").mkdir(parents=True)
     server.link("/home/anna/Maildir", "/var/lib/mysql")
     places = found(server, PASSWD + MAILDIR)
-    assert not places.folders and "not a folder of anna" in places.obstacles[0]
+    assert not places.folders and "not a folder of anna" in say(places.obstacles[0])

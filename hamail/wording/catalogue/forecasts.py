@@ -1,0 +1,37 @@
+"""Forecasts: plan, the end of maintenance, a new configuration."""
+
+WORDING = {
+    "preview.still_in_maintenance": "{group}: still nothing is done about it: {why}.",
+    "preview.fence": "{group}: {by} fences {target} with {device}.",
+    "preview.stays_down": "{group} stays down, for no node may have it ({nodes:semicolons}).",
+    "preview.retry": "{why}.",
+    "preview.not_running": (
+        "{group}: nothing of it is known to run on {owner}; if so, it is started anew where it can be."
+    ),
+    "preview.restart": "{group}: {resource} is {state} on {owner}; it is restarted there if it has failed.",
+    "preview.unchanged": "{group} stays {phase} on {owner}: nothing has to be done.",
+    "preview.start": "{group} is started on {node}.",
+    "preview.owner_lost": "{group}: {node} has not been heard for {silent_ms:seconds} s and is taken for lost.",
+    "preview.owner_stuck": "{group}: {node} does not follow the log, and {group} is taken from it.",
+    "preview.owner_back": "{group}: {node} is heard again and keeps it.",
+    "preview.retry_now": "{group} is tried again on every node.",
+    "preview.other": "{group}: {command} is decided.",
+    "effect.detection": (
+        "a node is missed after {new_ms:exact_seconds} s of silence instead of {old_ms:exact_seconds} s, from now on;"
+        " what was promised under the old time is waited for"
+    ),
+    "effect.devices_checked": "{changed}: asked within a minute whether it would work; see hamailctl status",
+    "effect.no_interruption": "nothing is stopped, moved or fenced by this",
+    "effect.no_fence": "! nothing could fence {node} any more: its loss would wait for an operator",
+    "effect.less_proof": "! {group} would move without a fence, on {requires} alone: less proof that its owner is out",
+    "effect.fewer_plugs": "! {node} would count as off without {plugs:and} being cut: is that right?",
+    "effect.more_plugs": "{node} counts as off only when {plugs:and} is cut as well",
+    "effect.plug": "plug {plug} of {device}",
+    "effect.group_added": "{group} is started as soon as every node has made sure that nothing of it runs",
+    "effect.group_removed": "{group} is not looked after any more; nothing of it runs now",
+    "effect.at_start": "{changed} of {group}: takes effect when {group} starts",
+    "effect.at_next_start": (
+        "{changed} of {group}: {owner} goes on as it is; takes effect at the next start of {group}, for instance by "
+        "hamailctl switchover {group}"
+    ),
+}
