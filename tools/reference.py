@@ -193,12 +193,39 @@ def cli_page() -> str:
     return "\n".join(line.rstrip() for line in lines) + "\n"
 
 
+def in_plain(template: str) -> str:
+    """A template without its formats, and with brackets around optional parts."""
+    template = re.sub(r"\{\w+:\|[^}]*\}", "", template)
+    template = re.sub(r"\{(\w+):([^|}]*)\|([^}]*)\}", r"{\1? \2 / \3}", template)
+    return re.sub(r"\{(\w+):\w+\}", r"{\1}", template).replace("<<", "[").replace(">>", "]").strip()
+
+
+def reasons_page() -> str:
+    from hamail.wording.catalogue import TOPICS
+
+    lines = [
+        "# Reason codes",
+        "",
+        "Made by `make reference` from the code. With `--json`, a sentence comes with its reason in a field whose name",
+        "ends in `cause` or `causes`. A reason has a `code`, and may have `values` and a `remedy`, which is another",
+        "reason. Values may be reasons, too. Use the code in scripts, because the wording can change, and expect new",
+        "codes in new versions. Free text has no code, nor has history from before the last node left hamail 0.1.0.",
+        "",
+        "Below, `{name}` is a value. A part in square brackets is left out when its value is empty.",
+    ]
+    for topic in TOPICS.values():
+        lines += ["", f"## {(topic.__doc__ or '').splitlines()[0].rstrip('.')}", "", "| code | wording |", "|---|---|"]
+        lines += [f"| `{code}` | {in_plain(template)} |" for code, template in sorted(topic.WORDING.items())]
+    return "\n".join(lines) + "\n"
+
+
 def life() -> str:
     from hamail.core.transitions import ROWS
+    from hamail.wording.catalogue import TEMPLATES
 
     phases: dict[tuple[str, str, str], list[str]] = {}
     for row in ROWS:
-        phases.setdefault((str(row.event), str(row.then), row.sentence), []).append(str(row.phase))
+        phases.setdefault((str(row.event), str(row.then), in_plain(TEMPLATES[row.code])), []).append(str(row.phase))
     lines = ["![The phases of a group](diagrams/life.svg)", "", "| when | in | then | sentence |", "|---|---|---|---|"]
     lines += [f"| {event} | {', '.join(of)} | {then} | {said} |" for (event, then, said), of in phases.items()]
     return "\n".join(lines)
@@ -298,6 +325,7 @@ def pages() -> dict[str, str]:
         "node.md": config_page("node.toml", etc / "node.toml", keys_of(read_node)),
         "hamailctl.md": cli_page(),
         "alerts.md": alerts_page(),
+        "reasons.md": reasons_page(),
         "../concepts.md": filled(ROOT / "docs" / "concepts.md"),
     }
 

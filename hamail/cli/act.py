@@ -19,6 +19,7 @@ from hamail.cli.app import (
 )
 from hamail.cli.words import listed, took
 from hamail.text.names import meant
+from hamail.wording import say
 
 if TYPE_CHECKING:
     from hamail.control.api import Done
@@ -120,7 +121,7 @@ def wait_gone(
 
     def failures(state: "ClusterState") -> list[str]:
         ended = (m for m in state.moves if m.id >= done.index and m.group in owned)
-        return [m.detail or f"{m.group}: {m.result}" for m in ended if m.result in ENDED_BADLY]
+        return [say(m.detail) or f"{m.group}: {m.result}" for m in ended if m.result in ENDED_BADLY]
 
     def stranded() -> list[str]:
         """Groups that stay down: nobody has them, and nobody may."""
@@ -246,7 +247,7 @@ def fence_node(app: App, node: str, reason: str, request: str, yes: bool, no_wai
     if not follow_state(app, done.index, timeout_ms, off):
         failure = client.state().node(node).fence_failure
         hint = f"hamail keeps trying. If you switch {node} off yourself: hamailctl fence confirm {node}"
-        app.end(Exit.FAILED, f"{node} is not fenced yet", [failure] if failure else [], done.request, hint)
+        app.end(Exit.FAILED, f"{node} is not fenced yet", [say(failure)] if failure else [], done.request, hint)
     report(app, done, "done")
     app.say(f"{node} is off.", "bold green")
 
@@ -312,7 +313,7 @@ def fence_on(app: App, node: str, reason: str, request: str, no_wait: bool, time
     follow_state(app, done.index, timeout_ms, ended)
     order = client.state().node(node).power_on
     if order is None or order.since != done.index or order.result != "done":
-        why = [order.detail] if order is not None and order.detail else []
+        why = [say(order.detail)] if order is not None and order.detail else []
         app.end(Exit.FAILED, f"{node} was not switched on", why, done.request, f"Switch {node} on by hand.")
     report(app, done, "done")
     app.say(f"{node} has its power back. When it has joined: hamailctl status", "bold green")

@@ -10,6 +10,7 @@ from hamail.control.client import ControlClient, Failed, SurelyNotDone
 from hamail.model.ids import LogIndex
 from hamail.model.preflight import PhaseBudget
 from hamail.model.state import ClusterState, Event, Move, Stamp
+from hamail.wording import say
 
 POLL_MS = 500  # stamps may come without an event
 ANSWER_POLL_MS = 20  # the first answer to a client does, and the command ends with it
@@ -75,7 +76,9 @@ def _show(app: App, move: Move, shown: set[str]) -> None:
         if told not in shown:
             shown.add(told)
             app.say(f"  {'+' + str(point.at_ms - first):>7} ms  {told}")
-    trouble = [f"{node} {why}" for node, why in move.failures.items()] + ([move.cancelled] if move.cancelled else [])
+    trouble = [f"{node} {why}" for node, why in move.failures.items()] + (
+        [say(move.cancelled)] if move.cancelled else []
+    )
     for words in trouble:
         if words not in shown:
             shown.add(words)

@@ -8,6 +8,7 @@ import click
 from hamail.cli.app import App, Exit, examples, json_option, pass_app
 from hamail.cli.moments import Moment
 from hamail.text.names import meant
+from hamail.wording import say
 
 if TYPE_CHECKING:
     from hamail.model.state import Event
@@ -90,11 +91,11 @@ def _print_event(app: App, event: "Event") -> None:
     from hamail.cli.words import moment
 
     app.times.learn(event)
-    told = f"{event.sentence.rstrip('.')} "
+    told = f"{say(event.sentence).rstrip('.')} "
     asked = f"by {event.actor}" if event.actor not in ("", "hamail") and f"{event.actor} " not in told else ""
-    because = ": ".join(word for word in (asked, event.reason) if word)
+    because = ": ".join(word for word in (asked, say(event.reason)) if word)
     mark, style = MARKS.get(event.severity, ("", ""))
-    line = Text(event.sentence, style=style)
+    line = Text(say(event.sentence), style=style)
     if because:
         line.append(f" ({because})", style="dim")
     grid = Table.grid(padding=(0, 1))

@@ -8,6 +8,7 @@ import click
 
 from hamail.cli.app import JSON_SCHEMA, App, Exit, examples, json_option, pass_app
 from hamail.text.typed import markdown_text
+from hamail.wording import say
 
 if TYPE_CHECKING:
     from hamail.model.practice import Incident
@@ -171,7 +172,7 @@ def timeline(state: "ClusterState", i: "Incident") -> list[tuple[int, str, str]]
     """(when, who, what): events of the cluster and notes of people, in the order of time."""
     until = i.until or state.applied
     told = [
-        (e.at_ms, e.actor if e.actor != "hamail" else "", e.sentence)
+        (e.at_ms, e.actor if e.actor != "hamail" else "", say(e.sentence))
         for e in state.events
         if i.since <= e.index <= until
     ]

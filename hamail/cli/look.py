@@ -6,6 +6,7 @@ import click
 
 import hamail
 from hamail.cli.app import JSON_SCHEMA, App, DurationMs, Exit, examples, json_option, pass_app
+from hamail.wording import say
 
 if TYPE_CHECKING:
     from hamail.model.timings import Timings
@@ -49,7 +50,7 @@ def _derived(app: App, detection_ms: int, watchdog_ms: int) -> "Timings":
         app.end(Exit.USAGE, f"--watchdog {watchdog_ms} ms: watchdogs count whole seconds")
     found = problems(detection_ms, watchdog_ms // 1000)
     if found:
-        app.end(Exit.REFUSED, "these timings cannot be used", list(found.values()))
+        app.end(Exit.REFUSED, "these timings cannot be used", list(map(say, found.values())))
     return derive(detection_ms, watchdog_ms // 1000)
 
 

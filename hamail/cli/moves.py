@@ -18,6 +18,7 @@ from hamail.cli.app import (
 )
 from hamail.cli.moments import Moment
 from hamail.cli.words import ago, moment, took
+from hamail.wording import say
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -189,7 +190,7 @@ def restart(
         return
     ended = _follow_restart(app, done, group, what, budget, timeout_ms)
     if ended.kind != "restart done":
-        app.end(Exit.FAILED, ended.sentence, (), done.request, f"How it is now: hamailctl why {group}")
+        app.end(Exit.FAILED, say(ended.sentence), (), done.request, f"How it is now: hamailctl why {group}")
     report(app, done, "done", sentence=ended.sentence)
     app.say(f"{what} was restarted on {ended.node}", "bold green")
 
@@ -377,15 +378,15 @@ def finish(app: App, done: "Done", move: "Move | None", wanted: str = "done") ->
     elsewhere = move.result == "done" and wanted == "done" and bool(move.detail)
     if move.result == wanted and not elsewhere:
         report(app, done, "done", move=moves_view.as_json(move))
-        words = move.detail or f"{move.group} is active on {move.target}"
+        words = say(move.detail) or f"{move.group} is active on {move.target}"
         app.say(words.rstrip(".") + (f" after {took(length)}" if length else ""), "bold green")
         return
-    story = [e.sentence for e in app.client.events(move.id - 1).events if e.group == move.group][-STORY_MAX:]
+    story = [say(e.sentence) for e in app.client.events(move.id - 1).events if e.group == move.group][-STORY_MAX:]
     if app.json:
         report(app, done, move.result, move=moves_view.as_json(move), reasons=story)
         raise SystemExit(int(Exit.FAILED))
     view = next((g for g in app.client.status().groups if g.name == move.group), None)
     where = f"; it is {view.phase.value} on {view.owner or 'no node'}" if view is not None else ""
-    said = move.detail.rstrip(".") or f"the move of {move.group} ended: {move.result}"
+    said = say(move.detail).rstrip(".") or f"the move of {move.group} ended: {move.result}"
     hint = f"Steps: hamailctl history {move.id}    Reasons: hamailctl why {move.group}"
     app.end(Exit.FAILED, f"{said}{where}", story, done.request, hint)

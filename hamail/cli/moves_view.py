@@ -13,6 +13,7 @@ from hamail.cli.chart import Span
 from hamail.cli.words import clock, moment, took
 from hamail.model.ids import NodeName
 from hamail.model.state import Evidence, Move, Stamp, Trigger
+from hamail.wording import say
 
 DIM, POOR = "dim", "yellow"
 RESULT_STYLE = {
@@ -62,7 +63,7 @@ def points(move: Move) -> list[Point]:
     stamps = dict(move.stamps)
     if move.trigger in ORDERED:
         stamps.pop(Stamp.DETECTED, None)  # nothing had to be noticed: the order is the beginning
-    earlier = [Point(past.point, past.at_ms, past.node) for past in move.earlier]
+    earlier = [Point(say(past.point), past.at_ms, past.node) for past in move.earlier]
     found = [*earlier, *(Point(stamp, at_ms) for stamp, at_ms in stamps.items())]
     # After the source was out, and before the last grant.
     return sorted(found, key=lambda p: (p.at_ms, rank[Stamp.GRANTED] - 0.5 if p.node else rank.get(p.name, len(ORDER))))
@@ -190,7 +191,7 @@ def timeline(move: Move) -> RenderableType:
         before = f", of which {took(before_ms(move))} {why}" if before_ms(move) else ""
         about.append(Text(f"outage about {took(outage)}{before}", style="bold"))
     if move.detail:
-        about.append(Text(move.detail, style=POOR))
+        about.append(Text(say(move.detail), style=POOR))
     return Group(title, *about, Text(), Steps(move), Text(), Text(f"Reasons: hamailctl why {move.id}", style=DIM))
 
 
@@ -256,6 +257,8 @@ def as_json(move: Move) -> dict[str, object]:
         "started_at_ms": move.started_at_ms,
         "result": move.result,
         "detail": move.detail,
+        "reason_cause": move.reason_cause,
+        "detail_cause": move.detail_cause,
         "request": move.request,
         "evidence": move.evidence,
         "epoch": move.epoch,

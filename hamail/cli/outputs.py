@@ -69,6 +69,9 @@ class MoveTold(Struct, frozen=True, kw_only=True):
     length_ms: int | None
     outage_ms: int | None  # an estimate
     timeline: tuple[Point, ...]
+    detail: str = ""  # why it did not end as was asked
+    reason_cause: Reason | None = None
+    detail_cause: Reason | None = None
 
 
 class HistoryDocument(Struct, frozen=True, kw_only=True):
@@ -318,6 +321,7 @@ DOCUMENTS: dict[str, type[Struct]] = {
 def schema(name: str) -> dict[str, Any]:
     """The JSON schema of a document."""
     (body,), parts = msgspec.json.schema_components([DOCUMENTS[name]], ref_template="#/$defs/{name}")
+    parts = {title: part if title == "Reason" else _as_shown(part) for title, part in parts.items()}
     top = parts.pop(body["$ref"].rpartition("/")[2]) if "$ref" in body else body
     const = f"hamail/{name}/{VERSIONS.get(name, VERSION)}"
     properties = {**top.get("properties", {})}
@@ -332,3 +336,16 @@ def schema(name: str) -> dict[str, Any]:
         "required": required,
         **({"$defs": parts} if parts else {}),
     }
+
+
+def _as_shown(part: Any) -> Any:
+    """A field of the type `Text` always holds a sentence in a document."""
+    if isinstance(part, list):
+        return [_as_shown(each) for each in part]
+    if not isinstance(part, dict):
+        return part
+    found = {key: _as_shown(each) for key, each in part.items()}
+    if found.get("anyOf") == [{"type": "string"}, {"$ref": "#/$defs/Reason"}]:
+        del found["anyOf"]
+        return {"type": "string", **found}
+    return found

@@ -9,6 +9,7 @@ from rich.text import Text
 from hamail.cli.words import counted, moment, took
 from hamail.model.plan import Forecast, PhaseTime, Plan, Service, Step
 from hamail.model.state import Severity
+from hamail.wording import say
 
 DIM = "dim"
 STYLE = {Severity.WARNING: "yellow", Severity.CRITICAL: "bold red"}
@@ -42,7 +43,7 @@ def _steps(steps: tuple[Step, ...], facts: bool) -> Table:
     for step in steps:
         event = step.event
         at = "later" if step.assumed else f"+{took(step.at_ms)}"
-        grid.add_row(at, Text(event.sentence, style=STYLE.get(event.severity, "")))
+        grid.add_row(at, Text(say(event.sentence), style=STYLE.get(event.severity, "")))
         if event.decision is None:
             continue
         lines = [f"instead of {what}: {why}" for what, why in event.decision.rejected.items()]

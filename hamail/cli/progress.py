@@ -8,6 +8,7 @@ from hamail.cli.app import App
 from hamail.cli.words import took
 from hamail.model.preflight import PhaseBudget
 from hamail.model.state import Move, Stamp, Trigger
+from hamail.wording import say
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -84,4 +85,4 @@ def phase_of(move: Move) -> tuple[str, str]:
 
 
 def _troubles(move: Move) -> list[str]:
-    return [f"{node} {why}" for node, why in move.failures.items()] + ([move.cancelled] if move.cancelled else [])
+    return [f"{node} {why}" for node, why in move.failures.items()] + ([say(move.cancelled)] if move.cancelled else [])

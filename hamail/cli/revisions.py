@@ -10,6 +10,7 @@ from hamail.cli.app import App, Exit, examples, json_option, order_options, pass
 from hamail.cli.config import apply_source, config, read_file
 from hamail.cli.words import moment
 from hamail.text.files import TextError, decode
+from hamail.wording import say
 
 if TYPE_CHECKING:
     from hamail.model.state import ConfigRevision
@@ -76,7 +77,7 @@ def history(app: App) -> None:
         table.add_column(column, overflow="fold")
     for revision in kept:
         here = " (in force)" if revision is kept[-1] else ""
-        words = (f"{revision.revision}{here}", moment(revision.applied_at_ms), revision.actor, revision.reason)
+        words = (f"{revision.revision}{here}", moment(revision.applied_at_ms), revision.actor, say(revision.reason))
         table.add_row(*words)
     app.console.print(table)
     app.say("One of them: hamailctl config show --revision N. Back to it: hamailctl config rollback N", "dim")

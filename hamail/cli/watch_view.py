@@ -18,6 +18,7 @@ from hamail.core.timing import derive
 from hamail.model.situation import Situation
 from hamail.model.state import Event, Move, Phase
 from hamail.model.status import Status
+from hamail.wording import say
 
 DIM = "dim"
 RISK_LINES = 3
@@ -80,7 +81,7 @@ class Screen:
             grid.add_column(no_wrap=True, style=DIM)
             grid.add_column(no_wrap=True, style=DIM, justify="right")
             grid.add_column(overflow="fold")
-            grid.add_row(clock(event.at_ms, precise=False), str(event.index), Text(event.sentence))
+            grid.add_row(clock(event.at_ms, precise=False), str(event.index), Text(say(event.sentence)))
             lines = console.render_lines(grid, width, pad=False)
             if len(found) + len(lines) > room:
                 break

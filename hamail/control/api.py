@@ -160,6 +160,7 @@ class Why(Struct, frozen=True, kw_only=True):
 
     group: GroupName
     sentences: tuple[str, ...]
+    causes: tuple[Reason, ...] = ()  # for a group: one for each sentence
     events: tuple[Event, ...] = ()
     move: Move | None = None
     schema: int = API_SCHEMA

@@ -4,6 +4,7 @@ from hamail.control import errors, web
 from hamail.control.api import PREFIX, Why
 from hamail.control.port import Backend
 from hamail.control.views import DIGITS_MAX, answer, known_group, parameters
+from hamail.wording import say
 
 TARGET_CHARS_MAX = 80
 
@@ -26,7 +27,8 @@ class Insight:
         state = self._backend.state()
         if target in state.spec.groups or not (target.isascii() and target.isdigit() and len(target) <= DIGITS_MAX):
             group = known_group(state, target)
-            return answer(Why(group=group, sentences=self._backend.why(group)))
+            causes = self._backend.why(group)
+            return answer(Why(group=group, sentences=tuple(map(say, causes)), causes=causes))
         found = self._backend.account(int(target))
         if found is None:
             raise errors.not_found(

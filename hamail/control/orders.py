@@ -20,6 +20,7 @@ from hamail.model.commands import AnyCommand, Outcome, Unknown
 from hamail.model.ids import LogIndex, RequestId
 from hamail.model.state import ClusterState
 from hamail.tasks import Supervisor
+from hamail.wording import say
 
 SUBMIT_TIMEOUT_MS = 20_000  # well above the daemon's own limit for a proposal
 REMEMBERED_MAX = 256  # requests whose content and fate this process remembers
@@ -108,7 +109,7 @@ class Orders:
 
     def _answer(self, request: RequestId, outcome: Outcome, *, repeated: bool) -> Done:
         if not outcome.accepted:
-            raise errors.refused("refused; nothing was changed", outcome.reasons, request)
+            raise errors.refused("refused; nothing was changed", tuple(map(say, outcome.reasons)), request)
         state = self._backend.state()
         return Done(
             request=request,
@@ -120,10 +121,10 @@ class Orders:
 
 
 def _answered(state: ClusterState, request: RequestId) -> Outcome | None:
-    """The answer kept in the replicated state: empty text = accepted, else one reason per line."""
+    """The answer kept in the replicated state: the reason for a refusal, or nothing."""
     for known, index, answer in reversed(state.requests):
         if known == request:
-            reasons = tuple(line for line in answer.splitlines() if line)
+            reasons = (answer,) if answer else ()
             return Outcome(index=index, accepted=not reasons, reasons=reasons)
     return None
 

@@ -30,7 +30,7 @@ class Backend(Protocol):
     def timings(self) -> Timings:
         """All durations that follow from the applied configuration."""
 
-    def why(self, group: GroupName) -> tuple[str, ...]:
+    def why(self, group: GroupName) -> tuple[Reason, ...]:
         """Why the group is where it is, in sentences. The group exists."""
 
     def account(self, number: LogIndex) -> Why | None:

@@ -26,6 +26,7 @@ from hamail.model.state import EVENTS_KEPT, ClusterState, Phase
 from hamail.model.status import Status
 from hamail.monitoring import metrics
 from hamail.text.names import meant
+from hamail.wording import shown
 
 PAUSE_MS = 50
 DIGITS_MAX = 18  # of a number in a request: Python refuses to read thousands of them
@@ -142,7 +143,7 @@ def serves(status: Status, group: GroupName) -> bool:
 
 
 def answer(body: Any, status: HTTPStatus = HTTPStatus.OK) -> web.Response:
-    return web.Response(body=msgspec.json.encode(body), status=status, content_type="application/json")
+    return web.Response(body=msgspec.json.encode(shown(body)), status=status, content_type="application/json")
 
 
 def known_group(state: ClusterState, group: GroupName) -> GroupName:

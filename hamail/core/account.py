@@ -3,6 +3,7 @@
 from hamail.core import rules
 from hamail.model.ids import LogIndex
 from hamail.model.state import ClusterState, Event, Move
+from hamail.wording import shown
 from hamail.wording.times import clock
 
 EVENTS_TOLD = 40  # of one move
@@ -24,6 +25,7 @@ def events_of_move(state: ClusterState, move: Move) -> tuple[Event, ...]:
 
 def of_event(event: Event) -> tuple[str, ...]:
     """One entry of the history and what it stood on."""
+    event = shown(event)
     lines = [f"{clock(event.at_ms)}  [{event.index}]  {event.sentence}"]
     if event.actor not in ("", "hamail"):
         lines.append(f"  by      {event.actor}" + (f": {event.reason}" if event.reason else ""))
@@ -46,6 +48,7 @@ def of_event(event: Event) -> tuple[str, ...]:
 
 def of_move(state: ClusterState, move: Move) -> tuple[str, ...]:
     """A move as a whole, then each decision in it."""
+    move = shown(move)
     asked = f", ordered by {move.actor}" if move.actor not in ("", "hamail") else ""
     because = f": {move.reason}" if move.reason else ""
     lines = [

@@ -11,12 +11,11 @@ orders the failover. The same holds for an owner that is heard, but cannot prove
 
 from hamail.core import placement
 from hamail.core.facts import Facts
-from hamail.core.proof import HELD, asked
+from hamail.core.proof import HELD, asked, is_alone
 from hamail.model import power_commands as pc
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.reason import Reason, reason
-from hamail.model.state import ClusterState, GroupState, Phase
-from hamail.wording import say
+from hamail.model.state import ClusterState, Phase
 
 PATIENCE_MS = 30_000  # of silence, before a node that will probably fail is tried
 
@@ -85,17 +84,12 @@ def news(state: ClusterState, facts: Facts, group: GroupName) -> list[pc.OwnerAl
                 epoch=g.epoch,
                 silent_ms=owner.silent_ms,
                 voters=owner.accusers,
-                reason=say(kept_by_all(state, facts, group)),
+                reason=kept_by_all(state, facts, group),
             )
         ]
     if owner.alive and not owner.suspected and is_alone(g):
         return [pc.OwnerHeard(at_ms=facts.at_ms, group=group, node=g.owner, epoch=g.epoch)]
     return []
-
-
-def is_alone(g: GroupState) -> bool:
-    """Does the log say that the present owner is not heard, and keeps the group?"""
-    return g.alone is not None and g.alone.since > g.epoch
 
 
 def why(state: ClusterState, facts: Facts, group: GroupName) -> Reason | None:

@@ -19,13 +19,15 @@ from hamail.core import changes_policy as policy
 from hamail.core import changes_power as power
 from hamail.core import changes_practice as practice
 from hamail.core import changes_restart as restart
-from hamail.core import record
+from hamail.core import legacy, record
 from hamail.core.draft import Draft, Rejected
 from hamail.model import commands as c
 from hamail.model.edition import EDITION, Edition
 from hamail.model.ids import LogIndex
+from hamail.model.reason import Text
 from hamail.model.spec import ClusterSpec
 from hamail.model.state import REQUESTS_KEPT, ClusterState, ConfigRevision
+from hamail.model.texts import with_bounded_reasons
 
 
 def empty_state(edition: Edition = EDITION) -> ClusterState:
@@ -44,16 +46,19 @@ def apply(state: ClusterState, index: LogIndex, command: c.AnyCommand) -> tuple[
             if request == command.request:
                 outcome = c.Outcome(index=at, accepted=not refusal, reasons=(refusal,) if refusal else ())
                 return replace(state, applied=index), outcome
+    command = with_bounded_reasons(command) if state.edition else legacy.in_sentences(command)
     draft = Draft(state, index, command)
+    why: Text = ""
     try:
         HANDLERS[type(command)](draft, command)
-        result, reasons = draft.finish(), tuple[str, ...]()
+        result = draft.finish()
     except Rejected as e:
-        result, reasons = record.refused(replace(state, applied=index), command, str(e)), (str(e),)
+        result, why = record.refused(replace(state, applied=index), command, e.why), e.why
+    if not result.edition:
+        result, why = legacy.stored(state, result), legacy.sentence(why)
     if command.request:
-        answered = (command.request, index, "; ".join(reasons))
-        result = replace(result, requests=(*result.requests[1 - REQUESTS_KEPT :], answered))
-    return result, c.Outcome(index=index, accepted=not reasons, reasons=reasons)
+        result = replace(result, requests=(*result.requests[1 - REQUESTS_KEPT :], (command.request, index, why)))
+    return result, c.Outcome(index=index, accepted=not why, reasons=(why,) if why else ())
 
 
 HANDLERS: dict[type, Callable[[Draft, Any], None]] = {

@@ -7,6 +7,7 @@ from hamail.core.leave_words import ending, goes
 from hamail.core.proof import RUNNING
 from hamail.core.transitions import What
 from hamail.model import commands as c
+from hamail.model.reason import reason
 from hamail.model.state import Departure, Trigger
 
 
@@ -15,27 +16,29 @@ def leave(d: Draft, command: c.Leave) -> None:
     name = command.node
     node = known(d, name)
     if command.life not in (None, node.life):
-        raise Rejected(f"this is not about the present life of {name}")
+        raise Rejected(reason("refused.other_incarnation", node=name))
     if node.left is not None:
-        raise Rejected(f"{name} has said already that it {goes(node.left.how)}")
+        raise Rejected(reason("refused.already_leaving", node=name, how=goes(node.left.how)))
     left = Departure(since=d.index, since_ms=d.at_ms, how=command.how, actor=command.actor, reason=command.reason)
     d.set_node(name, left=left)
-    words = f"{name} {goes(command.how)}"
-    d.event("leave", f"{words}.", node=name, actor=command.actor, reason=command.reason)
+    words = reason("event.leaving", node=name, how=goes(command.how))
+    d.event("leave", words, node=name, actor=command.actor, reason=command.reason)
     for group, g in d.groups():
         if g.target == name:
             d.set_group(group, target=None)
         if g.owner == name and g.phase in RUNNING:
-            d.open_move(group, Trigger.LEFT, command, reason=ending(name, command.how), stamps=ordered(command))
+            d.open_move(group, Trigger.LEFT, command, why=ending(name, command.how), stamps=ordered(command))
             d.set_group(group, target=None, failed_on=())
-            d.step(group, What.LEFT, node=name, why=f"{words}.")
+            d.step(group, What.LEFT, node=name, why=words)
 
 
 def stay(d: Draft, command: c.Stay) -> None:
     node = known(d, command.node)
     if node.left is None:
-        raise Rejected(f"{command.node} has not left")
+        raise Rejected(reason("refused.not_left", node=command.node))
     if command.left not in (None, node.left.since):
-        raise Rejected(f"{command.node} has left again since")
+        raise Rejected(reason("refused.left_again", node=command.node))
     d.set_node(command.node, left=None)
-    d.event("leave", f"{command.node} is back.", node=command.node, actor=command.actor, reason=command.reason)
+    d.event(
+        "leave", reason("event.back", node=command.node), node=command.node, actor=command.actor, reason=command.reason
+    )

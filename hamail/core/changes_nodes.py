@@ -3,21 +3,21 @@
 from msgspec.structs import replace
 
 from hamail.core import proof, refutation
-from hamail.core.alone import is_alone
 from hamail.core.changes_groups import free, others_may
 from hamail.core.draft import Draft, Rejected
 from hamail.core.policy_notes import failure, off, returned
-from hamail.core.proof import DOUBTFUL, HELD, OWNED, no_expiry
+from hamail.core.proof import DOUBTFUL, HELD, OWNED, is_alone, no_expiry
 from hamail.core.transitions import What
 from hamail.model import commands as c
 from hamail.model.ids import NodeName
 from hamail.model.power import POWER_ONS_KEPT, Cut
+from hamail.model.reason import Reason, reason
 from hamail.model.state import Evidence, FenceOrder, NodeState, Phase, Severity, Stamp, Trigger
 
 
 def known(d: Draft, node: NodeName) -> NodeState:
     if node not in d.spec.nodes:
-        raise Rejected(f"there is no node {node}")
+        raise Rejected(reason("refused.unknown_node", node=node))
     return d.node(node)
 
 
@@ -25,11 +25,11 @@ def join(d: Draft, command: c.Join) -> None:
     """A new life of a node: it holds nothing, so what an earlier life was granted is free."""
     node = known(d, command.node)
     if d.spec.nodes[command.node].witness:
-        raise Rejected(f"{command.node} is a witness: it has nothing to join with")
+        raise Rejected(reason("refused.witness_join", node=command.node))
     if command.after != node.life:
-        raise Rejected(f"{command.node} has joined or was fenced meanwhile: this join is too old")
+        raise Rejected(reason("refused.stale_join", node=command.node))
     if node.incarnation == command.incarnation:
-        raise Rejected(f"{command.node} has joined already")
+        raise Rejected(reason("refused.already_joined", node=command.node))
     d.set_node(
         command.node,
         incarnation=command.incarnation,
@@ -45,7 +45,7 @@ def join(d: Draft, command: c.Join) -> None:
         d.set_node(command.node, power_on=came, power_ons=power_ons)
     if not d.maintenance.on:
         d.resumed(command.node)
-    d.event("node", f"{command.node} has joined with nothing left over from before.", node=command.node)
+    d.event("node", reason("event.joined", node=command.node), node=command.node)
     refutation.lives(d, command.node, command.incarnation.boot)
     if node.life and node.left is None:
         returned(d, command.node)
@@ -65,36 +65,36 @@ def join(d: Draft, command: c.Join) -> None:
 def cleaned_up(d: Draft, command: c.CleanedUp) -> None:
     node = known(d, command.node)
     if node.incarnation is None or node.incarnation != command.incarnation:
-        raise Rejected(f"this is not about the present life of {command.node}")
+        raise Rejected(reason("refused.other_incarnation", node=command.node))
     news = {name: at for name, at in command.cleaned.items() if name in d.spec.groups}
     d.set_node(command.node, cleaned={**node.cleaned, **news})
-    d.event("node", f"{command.node} holds nothing of {', '.join(sorted(news))} as configured now.", node=command.node)
+    d.event("node", reason("event.cleaned_up", node=command.node, groups=tuple(sorted(news))), node=command.node)
 
 
 def order_fence(d: Draft, command: c.OrderFence) -> None:
     node = known(d, command.target)
     device = d.spec.fencing.get(command.device)
     if device is None or command.target not in device.targets:
-        raise Rejected(f"{command.device} cannot fence {command.target}")
+        raise Rejected(reason("refused.device_cannot_fence", device=command.device, node=command.target))
     if command.by not in d.spec.fence_executors(device, command.target):
-        raise Rejected(f"{command.by} may not run {command.device} against {command.target}")
+        raise Rejected(reason("refused.may_not_fence", by=command.by, device=command.device, node=command.target))
     if why := proof.disbelief(d.spec, d.node, device, command.target):
-        raise Rejected(f"a fence with {command.device} would prove nothing: {why}")
+        raise Rejected(reason("refused.device_not_trusted", device=command.device, why=why))
     if node.fence is not None:
-        raise Rejected(f"a fence of {command.target} is already under way")
+        raise Rejected(reason("refused.fence_under_way", node=command.target))
     if d.node(command.by).fence is not None:
-        raise Rejected(f"{command.by} is being fenced itself")
+        raise Rejected(reason("refused.fencer_being_fenced", by=command.by))
     wanted = [name for name, g in d.groups() if g.owner == command.target and g.phase is Phase.FENCING]
     survives = refutation.at_large(node)  # what it may hold belongs to others already
     if not wanted and not survives:
-        raise Rejected(f"{command.target} holds nothing that must be taken from it")
-    if wanted and all(off(d, name) for name in wanted):
-        raise Rejected(off(d, wanted[0]))
+        raise Rejected(reason("refused.nothing_to_take", node=command.target))
+    if wanted and (why := off(d, wanted[0])) and all(off(d, name) for name in wanted):
+        raise Rejected(why)
     if d.maintenance.on:
-        raise Rejected("the cluster is in maintenance")
+        raise Rejected(reason("hands_off.cluster"))
     needed = survives or any(proof.asked(d.group(name)) or others_may(d, name) for name in wanted)
     if d.edition and not needed:
-        raise Rejected(f"no other node may have {' or '.join(wanted)}: {command.target} is not fenced for nothing")
+        raise Rejected(reason("refused.fence_pointless", groups=tuple(wanted), node=command.target))
     order = FenceOrder(
         id=d.index,
         target=command.target,
@@ -105,8 +105,8 @@ def order_fence(d: Draft, command: c.OrderFence) -> None:
         ordered_at_ms=command.at_ms,
     )
     d.set_node(command.target, fence=order, fence_attempts=order.attempt)
-    named = " and ".join(x.name for x in d.spec.cutting(device, command.target))
-    words = f"{command.by} is to fence {command.target} with {named} (attempt {order.attempt})."
+    devices = tuple(x.name for x in d.spec.cutting(device, command.target))
+    words = reason("event.fence_ordered", by=command.by, node=command.target, devices=devices, attempt=order.attempt)
     d.event("fence", words, node=command.target, reason=command.reason)
     for name, g in d.groups():
         if g.owner == command.target:
@@ -116,11 +116,10 @@ def order_fence(d: Draft, command: c.OrderFence) -> None:
 def fence_done(d: Draft, command: c.FenceDone) -> None:
     target, order = command.target, known(d, command.target).fence
     if order is None or order.id != command.order:
-        raise Rejected(f"fence order {command.order} of {target} is not open")
+        raise Rejected(reason("refused.fence_not_open", order=command.order, node=target))
     device = d.spec.fencing.get(order.device)
     devices = tuple(x.name for x in d.spec.cutting(device, target)) if device is not None else (order.device,)
-    named = " and ".join(devices)
-    wrong = proof.disbelief(d.spec, d.node, device, target) if device is not None else ""
+    wrong = proof.disbelief(d.spec, d.node, device, target) if device is not None else None
     asked = [g.actor for _, g in d.groups() if g.owner == target and proof.asked(g)]
     if (refuted := d.node(target).refuted) is not None and refutation.at_large(d.node(target)):
         asked.append(refuted.asked)
@@ -137,13 +136,13 @@ def fence_done(d: Draft, command: c.FenceDone) -> None:
         # Was the life before hit, or the present one? If that one is off, it will be missed soon.
         noted = cut if d.edition else None
         d.set_node(target, fence=None, fence_attempts=0, fence_failure="", cut=noted, power_on=None)
-        d.event("fence", f"{named} cut {target} off, which had restarted by itself meanwhile.", node=target)
+        d.event("fence", reason("event.fenced_after_restart", devices=devices, node=target), node=target)
     elif command.ok and not wrong:
-        why = f"{order.by} fenced it with {named}: {command.detail}".rstrip(": ")
+        why = reason("fence.done", by=order.by, devices=devices, detail=command.detail)
         out(d, target, What.FENCED, Evidence.FENCED, command, why, cut)
     else:
-        detail = f"{command.detail}, which proves nothing: {wrong}" if command.ok else command.detail
-        words = f"Fencing {target} with {named} failed: {detail}."
+        detail = reason("fence.proves_nothing", detail=command.detail, why=wrong) if command.ok else command.detail
+        words = reason("fence.failed", node=target, devices=devices, detail=detail)
         d.set_node(target, fence=None, fence_failure=words)
         d.event("fence", words, node=target, severity=Severity.WARNING)
         _all_failed(d, target)
@@ -156,10 +155,7 @@ def _all_failed(d: Draft, target: NodeName) -> None:
     down = [name for name, g in d.groups() if g.owner == target and g.phase is Phase.FENCING]
     stuck = [n for n in down if no_expiry(d.spec.groups[n].requires, d.group(n), d.node(target), d.maintenance)]
     if stuck:
-        words = (
-            f"{target} could not be fenced by any means, so {', '.join(stuck)} cannot start elsewhere; hamail keeps "
-            f"trying. If you are certain that {target} is off: hamailctl fence confirm {target}"
-        )
+        words = reason("event.all_fences_failed", node=target, groups=tuple(stuck))
         d.event("fence", words, node=target, severity=Severity.CRITICAL)
 
 
@@ -167,21 +163,21 @@ def fence_confirmed(d: Draft, command: c.FenceConfirmed) -> None:
     target = command.target
     node = known(d, target)
     if 0 <= command.life < node.life:
-        raise Rejected(f"{target} has joined again, or was fenced, since somebody vouched for it: look at it again")
+        raise Rejected(reason("refused.stale_confirmation", node=target))
     held = [(name, g) for name, g in d.groups() if g.owner == target]
     if not held and node.fence is None:
-        raise Rejected(f"{target} holds nothing and no fence of it is under way")
+        raise Rejected(reason("refused.nothing_to_confirm", node=target))
     for name, g in held:
         if is_alone(g) and g.alone is not None:
-            raise Rejected(f"nobody could take {name} over, so {target} keeps it ({g.alone.reason}): change that first")
+            raise Rejected(reason("refused.owner_alone", group=name, node=target, why=g.alone.reason))
         if g.phase not in DOUBTFUL:
-            raise Rejected(f"{name} is {g.phase} on {target}: the cluster does not take {target} for lost")
-    why = f"Reason given: {command.reason}." if command.reason else ""
+            raise Rejected(reason("refused.not_lost", group=name, phase=g.phase, node=target))
+    why = reason("fence.confirmed", actor=command.actor, note=command.reason)
     cut = Cut(since=d.index, at_ms=command.at_ms, reason=command.reason, actor=command.actor or "a person")
     out(d, target, What.CONFIRMED, Evidence.CONFIRMED, command, why, cut)
 
 
-def out(d: Draft, node: NodeName, event: What, evidence: Evidence, command: c.Command, why: str, cut: Cut) -> None:
+def out(d: Draft, node: NodeName, event: What, evidence: Evidence, command: c.Command, why: Reason, cut: Cut) -> None:
     """The node is surely off: what it held is free, and it owns nothing until it joins again."""
     if not cut.devices or refutation.powered(d, cut.devices):  # else it was never meant to end its life
         cut = replace(cut, life=d.node(node).boot)
@@ -198,8 +194,7 @@ def out(d: Draft, node: NodeName, event: What, evidence: Evidence, command: c.Co
         power_on=None,
         left=None,
     )
-    words = f"{command.actor} vouches for it. {why}".rstrip() if event is What.CONFIRMED else why
-    d.event("fence", f"{node} is off: {words}", node=node, actor=command.actor)
+    d.event("fence", reason("event.node_off", node=node, why=why), node=node, actor=command.actor)
     for name, g in d.groups():
         if g.owner == node and g.phase in OWNED:
             if not g.move:
@@ -212,21 +207,21 @@ def out(d: Draft, node: NodeName, event: What, evidence: Evidence, command: c.Co
 def request_fence(d: Draft, command: c.RequestFence) -> None:
     node = known(d, command.target)
     if not d.spec.devices_for(command.target):
-        raise Rejected(f"no fence device is configured for {command.target}")
+        raise Rejected(reason("refused.no_fence_device", node=command.target))
     if not proof.believed(d.spec, d.node, command.target):
         why = proof.no_device(d.spec, d.node, command.target)
-        raise Rejected(f"a fence of {command.target} would prove nothing: {why}")
+        raise Rejected(reason("refused.fence_no_proof", node=command.target, why=why))
     if d.maintenance.on:
-        raise Rejected("the cluster is in maintenance")
+        raise Rejected(reason("hands_off.cluster"))
     held = [(name, g) for name, g in d.groups() if g.owner == command.target and g.phase in OWNED]
     if refutation.at_large(node):
         assert node.refuted is not None
         d.set_node(command.target, refuted=replace(node.refuted, asked=command.actor), fence_attempts=0)
-        words = f"{command.actor} wants {command.target} switched off."
+        words = reason("event.fence_requested", actor=command.actor, node=command.target)
         d.event("fence", words, node=command.target, actor=command.actor, reason=command.reason)
     elif not held:
-        raise Rejected(f"{command.target} holds no group, so there is nothing to take from it")
-    why = f"{command.actor} asked for it" + (f": {command.reason}." if command.reason else ".")
+        raise Rejected(reason("refused.holds_no_group", node=command.target))
+    why = reason("move.fence_requested", actor=command.actor, note=command.reason)
     for name, _ in held:
         if why_not := off(d, name):
             raise Rejected(why_not)

@@ -4,16 +4,17 @@ from collections.abc import Hashable
 
 from msgspec.structs import replace
 
-from hamail.core import proof, refutation
+from hamail.core import proof, record, refutation
 from hamail.core.changes_groups import doubt
 from hamail.core.changes_nodes import known
 from hamail.core.draft import Draft, Rejected
-from hamail.core.power import recent, whose
+from hamail.core.power_rules import recent, whose
 from hamail.model import commands as c
 from hamail.model import power_commands as pc
 from hamail.model.fence_kinds import addressing, short
 from hamail.model.ids import DeviceName, NodeName
 from hamail.model.power import POWER_ONS_KEPT, POWER_ONS_MAX, POWER_TRIES_MAX, PowerOn, Said
+from hamail.model.reason import Reason, Text, reason
 from hamail.model.spec import ClusterSpec, FenceDeviceSpec, Requirement
 from hamail.model.state import NodeState, Phase, Severity
 
@@ -22,13 +23,13 @@ def device_said(d: Draft, command: pc.DeviceSaid) -> None:
     target, name = command.target, command.device
     node, device = known(d, target), d.spec.fencing.get(name)
     if device is None or command.node not in d.spec.fence_executors(device, target) or target not in device.targets:
-        raise Rejected(f"{command.node} does not ask {name} about {target}")
+        raise Rejected(reason("refused.may_not_ask_device", by=command.node, device=name, node=target))
     before = node.said.get(name)
     ran_on = bool(command.fence)
     same = before is not None and (before.on, before.plugs) == (command.on, command.plugs)
     nothing_new = same or proof.settled(d.spec, node, device, target)
     if before is not None and (before.ran_on or (nothing_new and not ran_on)):
-        raise Rejected(f"it is known what {name} says of {target}")
+        raise Rejected(reason("refused.device_report_known", device=name, node=target))
     said = Said(on=command.on, by=command.node, at_ms=command.at_ms, since=d.index, plugs=command.plugs, ran_on=ran_on)
     d.set_node(target, said={**node.said, name: said})
     if ran_on:
@@ -36,20 +37,14 @@ def device_said(d: Draft, command: pc.DeviceSaid) -> None:
         return
     if command.on:
         if before is not None:
-            words = f"{name} reports {target} as on again: takeovers rely on it again."
+            words = reason("event.device_right_again", device=name, node=target)
             d.event("fence", words, node=target)
         _settle(d, target)
         return
-    words = (
-        f"{name} says that {target} is off, but {target} is running: no takeover relies on it. Find out which "
-        f"plug really feeds {target}."
-    )
+    words = reason("event.device_wrong", device=name, node=target)
     some = proof.some_plugs(d.spec, device, target, said)
     if some and not proof.miswired(d.spec, d.node(target), device, target):
-        words = (
-            f"{name} reports {some} as off while {target} is running: no takeover from {target} relies on {name}. "
-            f"Switch on every plug of {target}, or take it out of `targets`."
-        )
+        words = reason("event.plugs_off", device=name, plugs=some, node=target)
     d.event("fence", words, node=target, severity=Severity.CRITICAL)
     cut = node.cut
     if node.incarnation is None and cut is not None and name in cut.devices and cut.life == command.life:
@@ -59,20 +54,17 @@ def device_said(d: Draft, command: pc.DeviceSaid) -> None:
 
 def _ran_on(d: Draft, target: NodeName, device: DeviceName) -> None:
     """A fence with the device has left the target running."""
-    words = (
-        f"{device} says that it has cut {target} off, but {target} is still heard: no takeover relies on {device}. "
-        f"{target} may have a second power supply, or {device} switches something else."
-    )
+    words = reason("event.heard_after_fence", device=device, node=target)
     d.event("fence", words, node=target, severity=Severity.CRITICAL)
     d.set_node(target, fence_attempts=0)  # there are fewer ways, and the first of them is tried at once
     for name in sorted(d.spec.nodes):
-        _settle(d, name, f"{target} is still heard after a fence with {device}." if name == target else "")
+        _settle(d, name, reason("fence.still_heard", node=target, device=device) if name == target else "")
 
 
-def _settle(d: Draft, target: NodeName, why: str = "") -> None:
+def _settle(d: Draft, target: NodeName, why: Text = "") -> None:
     """How to take groups from the target has changed: there is a way to prove that it is off, or none any more."""
     fenceable = bool(proof.believed(d.spec, d.node, target))
-    why = why or (f"what its fence devices say of {target} counts again." if fenceable else "")
+    why = why or (reason("fence.devices_trusted_again", node=target) if fenceable else "")
     for name, g in d.groups():
         if g.owner != target or g.phase not in proof.DOUBTFUL:
             continue
@@ -86,11 +78,11 @@ def watchdog_told(d: Draft, command: pc.WatchdogTold) -> None:
     target, armed = command.target, command.armed
     node = known(d, target)
     if command.life != node.life or node.incarnation is None:
-        raise Rejected(f"this is not about the present life of {target}")
+        raise Rejected(reason("refused.other_incarnation", node=target))
     if armed == node.watchdog_armed:
-        raise Rejected(f"it is known how the watchdog of {target} is")
+        raise Rejected(reason("refused.watchdog_known", node=target))
     d.set_node(target, watchdog_armed=armed)
-    words = f"{target} has an armed watchdog now." if armed else f"{target} has no armed watchdog any more."
+    words = reason("event.watchdog_armed", node=target) if armed else reason("event.watchdog_disarmed", node=target)
     needed = any(g.requires is Requirement.WATCHDOG and target in g.nodes for g in d.spec.groups.values())
     severity = Severity.WARNING if needed and not armed else Severity.INFO
     d.event("node", words, node=target, severity=severity)
@@ -100,7 +92,7 @@ def watchdog_told(d: Draft, command: pc.WatchdogTold) -> None:
 def fence_refuted(d: Draft, command: pc.FenceRefuted) -> None:
     node = known(d, command.target)
     if node.cut is None or node.cut.since != command.cut or node.cut.life != command.life:
-        raise Rejected(f"that is not the last fence of {command.target}")
+        raise Rejected(reason("refused.other_fence", node=command.target))
     refutation.lives(d, command.target, command.life)
 
 
@@ -109,9 +101,9 @@ def trust_fence(d: Draft, command: pc.TrustFence) -> None:
     node = known(d, target)
     wrong = {name: said for name, said in node.said.items() if not said.on}
     if node.refuted is None and not wrong:
-        raise Rejected(f"takeovers rely on every fence device of {target} already")
+        raise Rejected(reason("refused.already_trusted", node=target))
     d.set_node(target, refuted=None, said={n: said for n, said in node.said.items() if n not in wrong})
-    words = f"{command.actor} has corrected the fence devices of {target}: takeovers rely on them again."
+    words = reason("event.devices_trusted", actor=command.actor, node=target)
     d.event("fence", words, node=target, actor=command.actor, reason=command.reason)
     for name in sorted(d.spec.nodes):
         _settle(d, name)
@@ -155,11 +147,11 @@ def request_power_on(d: Draft, command: pc.RequestPowerOn) -> None:
     target = command.target
     node = known(d, target)
     if not d.spec.devices_for(target):
-        raise Rejected(f"no fence device is configured for {target}")
+        raise Rejected(reason("refused.no_fence_device", node=target))
     if why := _busy(d, target, node):
         raise Rejected(why)
     if node.power_on is not None and node.power_on.open:
-        raise Rejected(f"{target} is being switched on already")
+        raise Rejected(reason("refused.already_powering_on", node=target))
     wish_on(d, target, command)
 
 
@@ -169,18 +161,18 @@ def wish_on(d: Draft, target: NodeName, command: c.Command) -> None:
     if on is not None and on.open:
         return
     d.set_node(target, power_on=PowerOn(since=d.index, at_ms=command.at_ms, actor=command.actor or "a person"))
-    words = f"{command.actor} wants {target} switched on."
+    words = reason("event.power_on_requested", actor=command.actor, node=target)
     d.event("power", words, node=target, actor=command.actor, reason=command.reason)
 
 
-def _busy(d: Draft, target: NodeName, node: NodeState) -> str:
+def _busy(d: Draft, target: NodeName, node: NodeState) -> Reason | None:
     """Why it must not get its power back now."""
     if node.fence is not None:
-        return f"{target} is being fenced"
+        return reason("refused.power_on_during_fence", node=target)
     if proof.only_fences(d.spec, target):
-        return ""  # nobody else has anything of it yet, and once it is on, the next fence proves something
+        return None  # nobody else has anything of it yet, and once it is on, the next fence proves something
     taken = [name for name, g in d.groups() if g.owner == target and g.phase in proof.DOUBTFUL]
-    return f"{' and '.join(taken)} must be taken from {target} first" if taken else ""
+    return reason("refused.takeover_first", groups=tuple(taken), node=target) if taken else None
 
 
 def order_power_on(d: Draft, command: pc.OrderPowerOn) -> None:
@@ -190,28 +182,28 @@ def order_power_on(d: Draft, command: pc.OrderPowerOn) -> None:
         raise Rejected(why)
     device = d.spec.fencing.get(command.devices[0]) if command.devices else None
     if device is None or target not in device.targets or command.by not in d.spec.fence_executors(device, target):
-        raise Rejected(f"{command.by} cannot switch {target} on with {_listed(command.devices)}")
+        raise Rejected(reason("refused.cannot_power_on", by=command.by, node=target, devices=command.devices))
     wanted = node.power_on
     if wanted is None:
         if why := leave_off(d, target):
             raise Rejected(why)
         assert node.cut is not None
         if command.after != node.cut.since:
-            raise Rejected(f"{target} was fenced again meanwhile")
+            raise Rejected(reason("refused.fenced_again", node=target))
         wanted = PowerOn(since=d.index, at_ms=command.at_ms)
     elif not wanted.open or wanted.order or command.after != wanted.since:
-        raise Rejected(f"somebody is switching {target} on already, or has done so")
+        raise Rejected(reason("refused.power_on_taken", node=target))
     order = replace(wanted, order=d.index, by=command.by, devices=command.devices, tries=wanted.tries + 1)
     d.set_node(target, power_on=order)
     if order.tries == 1:
-        words = f"{command.by} is to switch {target} on again with {_listed(command.devices)}."
+        words = reason("event.power_on_ordered", by=command.by, node=target, devices=command.devices)
         d.event("power", words, node=target)
 
 
-def leave_off(d: Draft, target: NodeName) -> str:
-    """Why hamail does not switch it on by itself; empty when it does."""
+def leave_off(d: Draft, target: NodeName) -> Reason | None:
+    """Why hamail does not switch it on by itself; None when it does."""
     return whose(d.spec, d.node(target), target, d.at_ms) or (
-        f"{target} holds something" if any(g.owner == target for _, g in d.groups()) else ""
+        reason("refused.holds_group", node=target) if any(g.owner == target for _, g in d.groups()) else None
     )
 
 
@@ -220,15 +212,15 @@ def power_on_done(d: Draft, command: pc.PowerOnDone) -> None:
     node = known(d, target)
     order = node.power_on
     if order is None or not order.open or order.order != command.order:
-        raise Rejected(f"nobody waits to hear that {target} is switched on")
-    detail = command.detail[:300]
+        raise Rejected(reason("refused.power_on_not_open", node=target))
+    detail = record.head(command.detail, 300)
     if command.ok:
         done = replace(order, result="done", detail=detail, ended_ms=command.at_ms)
         ons = node.power_ons if order.actor else (*node.power_ons, command.at_ms)[-POWER_ONS_KEPT:]
         d.set_node(target, power_on=done, power_ons=ons)
-        d.event("power", f"{target} has its power back: {order.by} switched it on.", node=target)
+        d.event("power", reason("event.powered_on", node=target, by=order.by), node=target)
         if not order.actor and recent(ons, command.at_ms) >= POWER_ONS_MAX:
-            words = f"That was the third time within an hour: if {target} is fenced once more, it stays off."
+            words = reason("event.power_on_limit", node=target)
             d.event("power", words, node=target, severity=Severity.WARNING)
         return
     if not command.final and order.tries < POWER_TRIES_MAX:
@@ -236,9 +228,5 @@ def power_on_done(d: Draft, command: pc.PowerOnDone) -> None:
         return
     failed = replace(order, result="failed", detail=detail, ended_ms=command.at_ms)
     d.set_node(target, power_on=failed)
-    words = f"{target} stays off: {order.by} could not switch it on ({detail}). Do it by hand."
+    words = reason("event.power_on_failed", node=target, by=order.by, detail=detail)
     d.event("power", words, node=target, severity=Severity.WARNING)
-
-
-def _listed(devices: tuple[DeviceName, ...]) -> str:
-    return " and ".join(devices) or "nothing"

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from hamail.core import changes_power, hands_off, policy_notes
 from hamail.core.changes_nodes import known
 from hamail.core.draft import Draft, Rejected
+from hamail.core.record import head
 from hamail.model import commands as c
 from hamail.model.practice import (
     DRILL_MS_MAX,
@@ -20,6 +21,7 @@ from hamail.model.practice import (
     Incident,
     IncidentNote,
 )
+from hamail.model.reason import reason
 from hamail.model.state import Phase
 
 
@@ -27,23 +29,25 @@ def order_drill(d: Draft, command: c.OrderDrill) -> None:
     order = d.drill
     if order is not None and not order.result and command.at_ms - order.at_ms < DRILL_MS_MAX:
         raise Rejected(
-            f"{order.node} has been ordered a {order.fault} and has not answered yet; hamailctl drill --abort"
+            reason("refused.drill_unanswered", node=order.node, fault=order.fault, remedy=reason("remedy.abort_drill"))
         )
     name, g = command.group, d.group(command.group)
     if name not in d.spec.groups:
-        raise Rejected(f"there is no group {name}")
+        raise Rejected(reason("refused.unknown_group", group=name))
     if why := hands_off.why(d.maintenance, name, g, d.node):
-        raise Rejected(f"{why}: nothing would be taken over")
+        raise Rejected(reason("refused.drill_in_maintenance", why=why))
     if not DRILL_MS_MIN <= command.duration_ms <= DRILL_MS_MAX:
-        raise Rejected(f"a fault lasts {DRILL_MS_MIN} to {DRILL_MS_MAX} ms, not {command.duration_ms}")
+        raise Rejected(
+            reason("refused.drill_duration", min_ms=DRILL_MS_MIN, max_ms=DRILL_MS_MAX, duration_ms=command.duration_ms)
+        )
     known(d, command.node)
     target = command.target or command.node
     if command.fault in POWER:
         _check_power(d, command, target)
     elif command.node != g.owner or target != g.owner or g.phase is not Phase.ACTIVE:
-        raise Rejected(f"{command.node} does not run {name}: it is {g.phase} on {g.owner or 'no node'}")
+        raise Rejected(reason("refused.not_running_there", node=command.node, group=name, phase=g.phase, owner=g.owner))
     if command.epoch != g.epoch and command.fault is not Fault.POWER_ON:
-        raise Rejected(f"{name} has moved meanwhile: it is at epoch {g.epoch}, not {command.epoch}")
+        raise Rejected(reason("refused.moved_meanwhile", group=name, epoch=g.epoch, expected_epoch=command.epoch))
     if d.edition and command.fault is Fault.POWER_ON and not command.rehearse:
         changes_power.wish_on(d, target, command)  # the one way to do it; the drill waits for its end
     d.drill = DrillOrder(
@@ -63,8 +67,11 @@ def order_drill(d: Draft, command: c.OrderDrill) -> None:
     if not command.rehearse:
         if d.edition and command.fault is not Fault.POWER_ON:
             d.set_node(target, drilled_ms=d.at_ms)
-        words = f"Drill: {command.node} is to do a {command.fault}" + (
-            f" of {target}." if target != command.node else "."
+        words = reason(
+            "event.drill_ordered",
+            node=command.node,
+            fault=command.fault,
+            target=target if target != command.node else None,
         )
         d.event("drill", words, group=name, node=target, actor=command.actor, reason=command.reason)
 
@@ -73,39 +80,39 @@ def _check_power(d: Draft, command: c.OrderDrill, target: str) -> None:
     node = known(d, target)
     device = d.spec.fencing.get(command.device)
     if device is None or target not in device.targets:
-        raise Rejected(f"{command.device or 'no device'} cannot switch {target}")
+        raise Rejected(reason("refused.device_cannot_switch", device=command.device, node=target))
     if command.node not in d.spec.fence_executors(device, target):
-        raise Rejected(f"{command.node} may not run {command.device} on {target}")
+        raise Rejected(reason("refused.may_not_switch", by=command.node, device=command.device, node=target))
     if node.fence is not None:
-        raise Rejected(f"{target} is being fenced: wait until that is over")
+        raise Rejected(reason("refused.wait_for_fence", node=target))
     if command.fault is Fault.POWER_OFF and d.group(command.group).owner != target:
-        raise Rejected(f"{target} does not own {command.group}")
+        raise Rejected(reason("refused.not_owner", node=target, group=command.group))
     if command.fault is Fault.POWER_OFF and d.group(command.group).phase is not Phase.ACTIVE:
-        raise Rejected(f"{command.group} is {d.group(command.group).phase}")
+        raise Rejected(reason("refused.not_active", group=command.group, phase=d.group(command.group).phase))
     if command.fault is Fault.POWER_ON and any(g.owner == target for _, g in d.groups()):
-        raise Rejected(f"{target} may still hold a group: it is not switched on before that is settled")
+        raise Rejected(reason("refused.may_hold_group", node=target))
     if command.fault is Fault.POWER_ON and node.incarnation is not None:
-        raise Rejected(f"{target} is not known to be out: it is not switched on before that is settled")
+        raise Rejected(reason("refused.not_out", node=target))
 
 
 def drill_done(d: Draft, command: c.DrillDone) -> None:
     order = d.drill
     after = order is not None and order.result == "done" and command.result == "undone"
     if order is None or order.id != command.order or order.node != command.node or (order.result and not after):
-        raise Rejected(f"nobody waits for an answer to drill order {command.order}")
-    d.drill = replace(order, result=command.result[:TEXT_CHARS_MAX], detail=command.detail[:TEXT_CHARS_MAX])
+        raise Rejected(reason("refused.drill_not_open", order=command.order))
+    d.drill = replace(order, result=command.result[:TEXT_CHARS_MAX], detail=head(command.detail, TEXT_CHARS_MAX))
     if not order.rehearse:
-        words = f"Drill: {order.fault} by {order.node}: {command.result}" + (
-            f", {command.detail}." if command.detail else "."
+        words = reason(
+            "event.drill_done", fault=order.fault, node=order.node, result=command.result, detail=command.detail
         )
         d.event("drill", words, group=order.group, node=order.target)
 
 
 def end_drill(d: Draft, command: c.EndDrill) -> None:
     if d.drill is None:
-        raise Rejected("no drill is under way")
+        raise Rejected(reason("refused.no_drill"))
     if not d.drill.rehearse:
-        d.event("drill", "Drill: it is ended; what can be undone is undone.", group=d.drill.group, actor=command.actor)
+        d.event("drill", reason("event.drill_ended"), group=d.drill.group, actor=command.actor)
         if d.edition and d.drill.group in d.spec.groups:
             policy_notes.drill_over(d, d.drill.group, d.drill.target, d.drill.at_ms)
     d.drill = None
@@ -114,9 +121,9 @@ def end_drill(d: Draft, command: c.EndDrill) -> None:
 def record_drill(d: Draft, command: c.RecordDrill) -> None:
     record = replace(command.record, actor=command.actor, detail=command.record.detail[:TEXT_CHARS_MAX])
     if any(len(text) > TEXT_CHARS_MAX for text in (record.id, record.name, record.group, record.verdict)):
-        raise Rejected("the record has a text that is too long")
+        raise Rejected(reason("refused.record_too_long"))
     d.drills = (*d.drills[1 - DRILLS_KEPT :], record)
-    words = f"Drill {record.name} of {record.group} {record.verdict}."
+    words = reason("event.drill_recorded", drill=record.name, group=record.group, verdict=record.verdict)
     d.event("drill", words, group=record.group, actor=command.actor, reason=command.reason)
 
 
@@ -125,21 +132,21 @@ def incident(d: Draft, command: c.ChangeIncident) -> None:
     if command.what == "open":
         new = Incident(id=d.index, title=text, opened_ms=command.at_ms, actor=command.actor, since=command.since)
         d.incidents = (*d.incidents[1 - INCIDENTS_KEPT :], new)
-        d.event("incident", f"Incident {d.index} is opened: {text}", actor=command.actor)
+        d.event("incident", reason("event.incident_opened", incident=d.index, text=text), actor=command.actor)
         return
     found = next((i for i in d.incidents if i.id == command.incident), None)
     if found is None:
-        raise Rejected(f"there is no incident {command.incident}")
+        raise Rejected(reason("refused.unknown_incident", incident=command.incident))
     if found.closed_ms:
-        raise Rejected(f"incident {found.id} is closed")
+        raise Rejected(reason("refused.incident_closed", incident=found.id))
     if text:
         if len(found.notes) >= NOTES_KEPT:
-            raise Rejected(f"incident {found.id} has {NOTES_KEPT} notes already: close it and open another")
+            raise Rejected(reason("refused.too_many_notes", incident=found.id, count=NOTES_KEPT))
         note = IncidentNote(at_ms=command.at_ms, actor=command.actor, text=text)
         found = replace(found, notes=(*found.notes, note))
     if command.what == "close":
         found = replace(found, closed_ms=command.at_ms, until=d.index)
-        d.event("incident", f"Incident {found.id} is closed.", actor=command.actor, reason=text)
+        d.event("incident", reason("event.incident_closed", incident=found.id), actor=command.actor, reason=text)
     d.incidents = tuple(found if i.id == found.id else i for i in d.incidents)
 
 
@@ -148,10 +155,12 @@ def audit_head(d: Draft, command: c.ReportAudit) -> None:
     known(d, command.node)
     before = d.audit.get(command.node)
     if before is not None and command.sequence < before.sequence and not command.anew:
-        raise Rejected(f"the audit trail of {command.node} had {before.sequence} entries, now {command.sequence}")
+        raise Rejected(
+            reason("refused.audit_shrunk", node=command.node, before=before.sequence, sequence=command.sequence)
+        )
     if len(command.digest) > TEXT_CHARS_MAX:
-        raise Rejected("that is no digest")
-    head = AuditHead(sequence=command.sequence, digest=command.digest, at_ms=command.at_ms)
-    d.audit = {**d.audit, command.node: head}
+        raise Rejected(reason("refused.bad_digest"))
+    newest = AuditHead(sequence=command.sequence, digest=command.digest, at_ms=command.at_ms)
+    d.audit = {**d.audit, command.node: newest}
     if command.anew:
-        d.event("audit", f"The audit trail of {command.node} begins anew.", node=command.node)
+        d.event("audit", reason("event.audit_restarted", node=command.node), node=command.node)

@@ -4,6 +4,7 @@ from hamail.core.draft import Draft, Rejected
 from hamail.core.policy_notes import off
 from hamail.model import commands as c
 from hamail.model.orders import RestartOrder
+from hamail.model.reason import reason
 from hamail.model.state import Phase, Severity
 
 STALE_MS = 15 * 60_000  # an order that its owner has not answered for so long keeps no other one out
@@ -12,19 +13,21 @@ STALE_MS = 15 * 60_000  # an order that its owner has not answered for so long k
 def request_restart(d: Draft, command: c.RequestRestart) -> None:
     name, resource = command.group, command.resource
     if name not in d.spec.groups:
-        raise Rejected(f"there is no group {name}")
+        raise Rejected(reason("refused.unknown_group", group=name))
     g = d.group(name)
     known = [r.name for r in d.spec.groups[name].resources]
     if resource and resource not in known:
-        raise Rejected(f"{name} has no resource {resource}; it has {', '.join(known)}")
+        raise Rejected(reason("refused.unknown_resource", group=name, resource=resource, resources=tuple(known)))
     if g.epoch != command.expected_epoch:
-        raise Rejected(f"{name} has moved meanwhile: it is at epoch {g.epoch}, not {command.expected_epoch}")
+        raise Rejected(
+            reason("refused.moved_meanwhile", group=name, epoch=g.epoch, expected_epoch=command.expected_epoch)
+        )
     if why := off(d, name):
         raise Rejected(why)
     if g.phase is not Phase.ACTIVE:
-        raise Rejected(f"{name} is {g.phase}: only what is active is restarted in place")
+        raise Rejected(reason("refused.restart_not_active", group=name, phase=g.phase))
     if g.restart is not None and command.at_ms < g.restart.ordered_at_ms + STALE_MS:
-        raise Rejected(f"{g.restart.resource or name} is being restarted already (order {g.restart.id})")
+        raise Rejected(reason("refused.already_restarting", subject=g.restart.resource or name, order=g.restart.id))
     order = RestartOrder(
         id=d.index,
         resource=resource,
@@ -34,7 +37,7 @@ def request_restart(d: Draft, command: c.RequestRestart) -> None:
         ordered_at_ms=command.at_ms,
     )
     d.set_group(name, restart=order)
-    words = f"{g.owner} is to restart {resource or 'every resource'} of {name}, as {command.actor} ordered."
+    words = reason("event.restart_ordered", owner=g.owner, resource=resource, group=name, actor=command.actor)
     d.event(
         "restart ordered",
         words,
@@ -49,14 +52,19 @@ def request_restart(d: Draft, command: c.RequestRestart) -> None:
 def restart_ended(d: Draft, command: c.RestartEnded) -> None:
     name = command.group
     if name not in d.spec.groups:
-        raise Rejected(f"there is no group {name}")
+        raise Rejected(reason("refused.unknown_group", group=name))
     g = d.group(name)
     if g.restart is None or g.restart.id != command.order or g.owner != command.node:
-        raise Rejected(f"restart order {command.order} of {name} is not open")
-    what = f"{g.restart.resource} of {name}" if g.restart.resource else f"every resource of {name}"
+        raise Rejected(reason("refused.restart_not_open", order=command.order, group=name))
+    resource = g.restart.resource
     d.set_group(name, restart=None)
     if command.ok:
-        d.event("restart done", f"{command.node} has restarted {what}.", group=name, node=command.node)
+        d.event(
+            "restart done",
+            reason("event.restart_done", node=command.node, resource=resource, group=name),
+            group=name,
+            node=command.node,
+        )
         return
-    words = f"{command.node} has not restarted {what}: {command.detail.rstrip('.')}."
+    words = reason("event.restart_failed", node=command.node, resource=resource, group=name, detail=command.detail)
     d.event("restart failed", words, group=name, node=command.node, severity=Severity.WARNING)

@@ -6,6 +6,7 @@ from hamail.model.ids import DeviceName, GroupName, NodeName
 from hamail.model.reason import Reason, reason
 from hamail.model.spec import ClusterSpec, GroupSpec, Requirement
 from hamail.model.state import ClusterState
+from hamail.wording import say
 
 STRICTNESS = {Requirement.LEASE: 0, Requirement.WATCHDOG: 1, Requirement.FENCING: 2}
 
@@ -13,7 +14,7 @@ STRICTNESS = {Requirement.LEASE: 0, Requirement.WATCHDOG: 1, Requirement.FENCING
 def refusals(state: ClusterState, new: ClusterSpec) -> tuple[str, ...]:
     """Why the cluster would not take it in its present state; the very rules that would refuse it are asked."""
     command = c.ApplyConfig(at_ms=0, spec=new, source="", expected_revision=state.config.revision)
-    return apply(state, state.applied + 1, command)[1].reasons
+    return tuple(map(say, apply(state, state.applied + 1, command)[1].reasons))
 
 
 def effects(state: ClusterState, new: ClusterSpec) -> tuple[Reason, ...]:

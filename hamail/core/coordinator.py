@@ -11,10 +11,10 @@ from hamail.core.proof import HELD, expires, trusted
 from hamail.core.timing import watchdog_extra_ms
 from hamail.model import commands as c
 from hamail.model.ids import GroupName, NodeName
+from hamail.model.reason import Text, reason
 from hamail.model.spec import FenceDeviceSpec, Requirement
 from hamail.model.state import ClusterState, Evidence, GroupState, Phase, Trigger
 from hamail.model.timings import Timings
-from hamail.wording import say
 
 MS = 1_000_000
 READY_MS = 2000  # from the join of a node until its heartbeats surely say that it is ready
@@ -83,7 +83,7 @@ def _lost(state: ClusterState, facts: Facts, name: GroupName, node: NodeName) ->
         silent_ms=owner.silent_ms,
         voters=owner.accusers,
     )
-    return [lost, *_fence(state, facts, node, f"{node} is not heard")]
+    return [lost, *_fence(state, facts, node, reason("fence.not_heard", node=node))]
 
 
 def _hung(state: ClusterState, facts: Facts, name: GroupName, node: NodeName) -> list[c.AnyCommand]:
@@ -103,9 +103,9 @@ def _hung(state: ClusterState, facts: Facts, name: GroupName, node: NodeName) ->
         node=node,
         epoch=g.epoch,
         behind_ms=facts.behind_ms[node],
-        detail=facts.node(node).detail,
+        detail=facts.node(node).why or "",
     )
-    return [hung, *_fence(state, facts, node, f"{node} does not follow the log")]
+    return [hung, *_fence(state, facts, node, reason("fence.stuck", node=node))]
 
 
 def _back(facts: Facts, node: NodeName, t: Timings) -> bool:
@@ -145,9 +145,11 @@ def _granting(
     voters: tuple[NodeName, ...],
 ) -> c.Grant:
     ranked = [x for x in placement.candidates(state, facts, name) if x.node in state.spec.groups[name].nodes]
-    chosen = next(say(x.cause) for x in ranked if x.node == node)
+    chosen = next(x.cause for x in ranked if x.node == node)
     unclean = proof.unclean(state.spec.groups[name], name, state.group(name), state.node)
-    others = "; ".join(f"not {x.node}: {say(x.cause)}" for x in ranked if x.node != node and not x.could)
+    others = tuple(
+        reason("grant.passed_over", node=x.node, why=x.cause) for x in ranked if x.node != node and not x.could
+    )
     return c.Grant(
         at_ms=facts.at_ms,
         group=name,
@@ -156,7 +158,7 @@ def _granting(
         evidence=evidence,
         voters=voters,
         unheard=tuple(n for n in unclean if not placement.heard_of(facts, n)),
-        sentence=f"Why {node}: {chosen}" + (f"; {others}." if others else "."),
+        sentence=reason("grant.chosen", node=node, why=chosen, others=others),
     )
 
 
@@ -175,7 +177,7 @@ def _wait_over(state: ClusterState, facts: Facts, name: GroupName, t: Timings) -
     return [] if node is None else [_granting(state, facts, name, node, Evidence.EXPIRED, voters)]
 
 
-def _fence(state: ClusterState, facts: Facts, target: NodeName, reason: str) -> list[c.AnyCommand]:
+def _fence(state: ClusterState, facts: Facts, target: NodeName, why: Text) -> list[c.AnyCommand]:
     """Order the next attempt: devices by level, each with the nodes that can run it; then from the start again."""
     node = state.node(target)
     # The pause is between rounds of attempts; without an attempt yet this is a new case, and somebody waits for it.
@@ -187,7 +189,7 @@ def _fence(state: ClusterState, facts: Facts, target: NodeName, reason: str) -> 
         return []
     device, by = attempts[node.fence_attempts % len(attempts)]
     return [
-        c.OrderFence(at_ms=facts.at_ms, target=target, device=device.name, by=by, reason=reason),
+        c.OrderFence(at_ms=facts.at_ms, target=target, device=device.name, by=by, reason=why),
     ]
 
 
@@ -218,14 +220,14 @@ def _survivor(state: ClusterState, facts: Facts, target: NodeName) -> list[c.Any
         return []
     groups = ((name, state.group(name)) for name in facts.node(target).holds or () if name in state.spec.groups)
     taken = [
-        f"{name}, which {g.owner} runs"
+        reason("fence.held_group", group=name, owner=g.owner)
         for name, g in groups
         if g.owner not in (None, target) and g.phase in HELD and not hands_off.from_group(state, name)
     ]
     if taken and facts.node(target).alive:
-        return _fence(state, facts, target, f"{target} ran on after a fence and still holds {' and '.join(taken)}")
+        return _fence(state, facts, target, reason("fence.survivor", node=target, groups=tuple(taken)))
     asked = node.refuted.asked if node.refuted is not None else ""
-    return _fence(state, facts, target, f"{asked} asked for it") if asked else []
+    return _fence(state, facts, target, reason("fence.requested", actor=asked)) if asked else []
 
 
 def _unfinished_fence(state: ClusterState, facts: Facts, target: NodeName) -> list[c.AnyCommand]:
@@ -236,9 +238,9 @@ def _unfinished_fence(state: ClusterState, facts: Facts, target: NodeName) -> li
     device = state.spec.fencing.get(order.device)
     limit_ms = budget.order_limit_ms(device)
     if facts.node(order.by).suspected:
-        detail = f"{order.by}, which was to do it, is not heard any more"
+        detail = reason("fence.executor_lost", by=order.by)
     elif facts.fence_open_ms.get(target, 0) > limit_ms:
-        detail = f"{order.by} has not answered within {limit_ms / 1000:g} s"
+        detail = reason("fence.timed_out", by=order.by, limit_ms=limit_ms)
     else:
         return []
     return [c.FenceDone(at_ms=facts.at_ms, target=target, order=order.id, ok=False, detail=detail)]

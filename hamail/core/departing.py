@@ -12,6 +12,7 @@ from hamail.core.proof import HELD
 from hamail.model import commands as c
 from hamail.model.ids import Epoch, GroupName
 from hamail.model.state import Phase
+from hamail.wording import say
 
 ONLY_HAMAIL = "stop"  # how: the machine goes on
 FRESH_MS = 8000  # so long a hamaild that has just started may need to hear what runs here, and the other nodes
@@ -62,7 +63,7 @@ class Departing:
         if self.maintenance.suspended:
             return  # the executor was asked to take its orders again
         if any(status.state not in ("stopping", "stop_failed") for status in host.held.values()):
-            host.abandon(f"{ctx.me} {goes(self.how)}")
+            host.abandon(f"{ctx.me} {say(goes(self.how))}")
 
     def bad_disk(self) -> str:
         """Why what runs here had better go while this node can say so; empty when it may stay."""

@@ -5,10 +5,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from hamail.core import outcome, record
+from hamail.core import legacy, outcome, record
 from hamail.core.transitions import What, find
 from hamail.model.commands import Command
 from hamail.model.ids import Epoch, GroupName, LogIndex, NodeName, ResourceName
+from hamail.model.reason import Reason, Text, reason
 from hamail.model.state import (
     EARLIER_KEPT,
     EVENTS_KEPT,
@@ -30,7 +31,11 @@ ENDS = (Stamp.DETECTED, Stamp.DECIDED, Stamp.STOPPED, Stamp.FENCED)  # of whoeve
 
 
 class Rejected(Exception):
-    """The command does not fit the state; the message is a sentence for the operator."""
+    """The command does not fit the state."""
+
+    def __init__(self, why: Reason) -> None:
+        super().__init__(why)
+        self.why = why
 
 
 class Draft:
@@ -103,13 +108,13 @@ class Draft:
     def event(
         self,
         kind: str,
-        sentence: str,
+        sentence: Text,
         *,
         group: GroupName = "",
         node: NodeName = "",
         resource: ResourceName = "",
         actor: str = "",
-        reason: str = "",
+        reason: Text = "",
         severity: Severity = Severity.INFO,
         rule: str = "",
     ) -> None:
@@ -127,7 +132,7 @@ class Draft:
                 actor=actor,
                 reason=reason,
                 severity=severity,
-                decision=record.decision(self._command, about, rule, whole=first),
+                decision=record.decision(self.edition, self._command, about, rule, whole=first),
             )
         )
 
@@ -135,21 +140,23 @@ class Draft:
         """The group of this node that is on the move, if there is one."""
         return next((g for _, g in self.groups() if g.move and g.owner == node), GroupState())
 
-    def step(self, name: GroupName, what: What, **words: Any) -> None:
+    def step(self, name: GroupName, what: What, **values: Any) -> None:
         """Take the group through its row of the table. Raises Rejected when the table has none."""
         g = self.group(name)
         row = find(g.phase, what)
         if row is None:
-            raise Rejected(f"{name} is {g.phase}: it cannot be {what} now")
-        sentence = row.sentence.format_map({"group": name, "why": "", "because": "", **words}).strip()
+            raise Rejected(reason("refused.no_transition", group=name, phase=g.phase, what=what))
+        sentence = Reason(row.code, {"group": name, **values})
         since = self.at_ms if row.then is not g.phase else g.since_ms
         self.set_group(name, phase=row.then, sentence=sentence, since_ms=since)
-        node = words.get("node") or ""
+        node = values.get("node") or ""
         self.event("group", sentence, group=name, node=node, severity=row.severity, rule=row.name)
         if g.restart is not None and row.then is not Phase.ACTIVE:
             meant = g.restart.resource or name
             self.set_group(name, restart=None)
-            self.event("restart void", f"The ordered restart of {meant} is void: {name} is {row.then}.", group=name)
+            self.event(
+                "restart void", reason("event.restart_void", subject=meant, group=name, phase=row.then), group=name
+            )
 
     def open_move(
         self,
@@ -158,13 +165,15 @@ class Draft:
         command: Command,
         *,
         target: NodeName | None = None,
-        reason: str = "",
+        why: Text = "",
         stamps: dict[str, int] | None = None,
     ) -> None:
         """Begin a record for the history; one that is still open is closed as failed."""
-        g, reason = self.group(name), (reason or command.reason).removeprefix("Why: ")  # as if it followed a sentence
+        g, why = self.group(name), why or command.reason
+        if not self.edition and isinstance(why, str):
+            why = legacy.move_reason(why)
         if g.move:
-            self.mark(name, result="failed", detail=f"It was overtaken by another: {trigger}.")
+            self.mark(name, result="failed", detail=reason("move.overtaken", trigger=trigger))
         self._moves.append(
             Move(
                 id=self.index,
@@ -174,13 +183,13 @@ class Draft:
                 asked=target,
                 trigger=trigger,
                 actor=command.actor,
-                reason=reason,
+                reason=why,
                 started_at_ms=command.at_ms,
                 stamps=stamps or {},
                 request=command.request,
             )
         )
-        self.set_group(name, move=self.index, trigger=trigger, actor=command.actor, reason=reason)
+        self.set_group(name, move=self.index, trigger=trigger, actor=command.actor, reason=why)
 
     def close_move(self, name: GroupName, node: NodeName) -> None:
         """The group runs again on `node`."""
@@ -198,7 +207,9 @@ class Draft:
         move = self.open_move_of(name)
         if move is not None:
             why = outcome.blamed(move)
-            self._change_move(move, result="failed", detail=f"{name} runs nowhere: {why}." if why else "")
+            self._change_move(
+                move, result="failed", detail=reason("move.runs_nowhere", group=name, failures=why) if why else ""
+            )
         self.set_group(name, move=0, target=None)
 
     def stamp(
@@ -219,7 +230,7 @@ class Draft:
         move = self.open_move_of(name)
         return move if move is not None and move.epoch and move.epoch == self.group(name).epoch else None
 
-    def _past(self, move: Move, point: str, node: NodeName, at_ms: int) -> None:
+    def _past(self, move: Move, point: Text, node: NodeName, at_ms: int) -> None:
         known = next((m for m in self._moves if (m.id, m.group) == (move.id, move.group)), move)
         past = [*known.earlier, Past(point=point, node=node, at_ms=at_ms)]
         past.sort(key=lambda p: (p.at_ms, p.point != Stamp.GRANTED))  # its grant is put aside only by the next one
@@ -231,13 +242,14 @@ class Draft:
         if move is not None:
             self._change_move(move, **changes)
 
-    def blame(self, name: GroupName, node: NodeName, why: str, *, again: bool = True) -> None:
+    def blame(self, name: GroupName, node: NodeName, why: Reason, *, again: bool = True) -> None:
         """`node` could not have the group during the open move; `why` goes on after its name."""
         move, trying = self.open_move_of(name), self.trying(name)
         if trying is not None and node == self.group(name).owner:
-            self._past(trying, why.partition(" (")[0], node, self.at_ms)
+            self._past(trying, Reason(why.code), node, self.at_ms)
         if move is not None and (again or node not in move.failures):
-            self._change_move(move, failures={**move.failures, node: record.clip(why.rstrip("."), DETAIL_CHARS_MAX)})
+            kept = record.limited(self.edition, why, DETAIL_CHARS_MAX)
+            self._change_move(move, failures={**move.failures, node: kept})
 
     def open_move_of(self, name: GroupName) -> Move | None:
         move = self.group(name).move

@@ -7,6 +7,7 @@ from hamail.model import commands as c
 from hamail.model.ids import LogIndex
 from hamail.model.practice import ORDER_FRESH_MS, POWER, DrillOrder, Fault
 from hamail.model.state import Phase
+from hamail.wording import say
 
 
 class DrillDuty:
@@ -78,7 +79,7 @@ class DrillDuty:
         if on is None:
             self._refuse(order, f"{order.target} was fenced, or has joined meanwhile")
         elif on.result == "failed":
-            self._refuse(order, on.detail)
+            self._refuse(order, say(on.detail))
         elif on.result:
             self.practised(a.Practised(order=order.id, result="done"))
             self.step()

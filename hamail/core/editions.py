@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
+from hamail.core import legacy
 from hamail.core.membership import Membership
 from hamail.model import commands as c
 from hamail.model.edition import EDITION
@@ -43,7 +44,7 @@ Said = TypeVar("Said", bound=Struct)
 
 def plain(state: ClusterState, said: Said) -> Said:
     """Without what a node of the edition in force cannot read."""
-    return said if state.edition else replace(said, **NEWER_FIELDS.get(type(said), {}))
+    return said if state.edition else legacy.in_sentences(replace(said, **NEWER_FIELDS.get(type(said), {})))
 
 
 def refusal(state: ClusterState, command: c.AnyCommand) -> str:

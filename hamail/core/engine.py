@@ -33,6 +33,7 @@ from hamail.model.messages import (
 from hamail.model.spec import ClusterSpec
 from hamail.model.state import ClusterState
 from hamail.model.timings import Timings
+from hamail.wording import say
 
 BARRIER = "barrier"
 REFUSED_PAUSE_MS = 500  # before the log is asked again for what it has just refused
@@ -185,7 +186,7 @@ class Engine:
             self._caught_up()  # also when a snapshot has swallowed the entry itself
         if isinstance(result, c.Outcome) and not result.accepted:
             self._refused[key] = self.now_ns + REFUSED_PAUSE_MS * MS
-            self.note("info", f"the log refused {key}: {'; '.join(result.reasons)}")
+            self.note("info", f"the log refused {key}: {'; '.join(map(say, result.reasons))}")
 
     def leadership(self, leading: bool) -> None:
         """`leading`: this node leads the log and has committed an entry of its own term."""
@@ -323,7 +324,7 @@ class Engine:
                 pass
         for event in self.state.events[-8:]:
             if event.index == self.state.applied and event not in before.events[-8:]:
-                self.note("info", event.sentence)
+                self.note("info", say(event.sentence))
 
     def _reconfigure(self) -> None:
         state, spec = self.state, self.state.spec

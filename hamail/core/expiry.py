@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from hamail.model import commands as c
 from hamail.model.commands import Lapse
 from hamail.model.ids import GroupName, LogIndex, NodeName
+from hamail.model.reason import reason
 from hamail.model.state import ClusterState, Term
 
 DUE_MAX = 16  # proposed in one turn; the rest follows when these have gone
@@ -33,7 +34,7 @@ def limited(state: ClusterState) -> Iterator[tuple[Lapse, GroupName, NodeName, L
 def due(state: ClusterState, at_ms: int) -> tuple[c.Expire, ...]:
     over = (x for x in limited(state) if at_ms >= x[4])
     return tuple(
-        c.Expire(at_ms=at_ms, lapse=what, group=group, node=node, since=since, reason="its time is over")
+        c.Expire(at_ms=at_ms, lapse=what, group=group, node=node, since=since, reason=reason("term.expired"))
         for what, group, node, since, _ in list(over)[:DUE_MAX]
     )
 

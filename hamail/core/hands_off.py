@@ -7,19 +7,24 @@ hold stays in force: they withhold grants, moves, repairs and fences, so they ca
 from collections.abc import Callable
 
 from hamail.model.ids import GroupName, NodeName
+from hamail.model.reason import Reason, reason
 from hamail.model.state import ClusterState, GroupState, Maintenance, NodeState
 
 
-def why(maintenance: Maintenance, name: GroupName, g: GroupState, node: Callable[[NodeName], NodeState]) -> str:
-    """Why nothing is done about this group, whatever happens to it; empty when it is looked after."""
+def why(
+    maintenance: Maintenance, name: GroupName, g: GroupState, node: Callable[[NodeName], NodeState]
+) -> Reason | None:
+    """Why nothing is done about this group, whatever happens to it; None when it is looked after."""
     if maintenance.on:
-        return "the cluster is in maintenance"
+        return reason("hands_off.cluster")
     if g.maintenance is not None:
-        return f"{name} is in maintenance; hamailctl maintenance off --group {name} ends it"
+        return reason("hands_off.group", group=name, remedy=reason("remedy.end_group_maintenance", group=name))
     if g.owner is not None and node(g.owner).maintenance is not None:
-        return f"{g.owner}, which owns {name}, is in maintenance; hamailctl maintenance off --node {g.owner} ends it"
-    return ""
+        return reason(
+            "hands_off.owner", owner=g.owner, group=name, remedy=reason("remedy.end_node_maintenance", node=g.owner)
+        )
+    return None
 
 
-def from_group(state: ClusterState, name: GroupName) -> str:
+def from_group(state: ClusterState, name: GroupName) -> Reason | None:
     return why(state.maintenance, name, state.group(name), state.node)

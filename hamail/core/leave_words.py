@@ -1,50 +1,45 @@
-"""How a machine ends, in words. What is not known here is told as the end of hamail on that machine."""
+"""How a machine ends, as reasons. An unknown way to end counts as the end of hamail on that machine."""
 
 from hamail.model.ids import NodeName
+from hamail.model.reason import Reason, reason
 from hamail.model.state import Departure
-from hamail.wording.times import clock
 
-_GOES = {
-    "reboot": "is being restarted",
-    "kexec": "is being restarted",
-    "soft-reboot": "is being restarted",
-    "poweroff": "is being shut down",
-    "halt": "is being shut down",
-    "exit": "is being shut down",
-    "rescue": "is being taken to rescue mode",
-    "emergency": "is being taken to emergency mode",
-}
+SHUTDOWNS = frozenset({"poweroff", "halt", "exit"})
+MODES = frozenset({"rescue", "emergency"})
 RESTARTS = frozenset({"reboot", "kexec", "soft-reboot"})  # it comes back by itself
 
 
-def goes(how: str) -> str:
+def goes(how: str) -> Reason:
     """Goes on after the node's name, while it happens."""
-    return _GOES.get(how, "leaves the cluster because hamail is being stopped there")
+    if how in RESTARTS:
+        return reason("leave.restarting")
+    if how in MODES:
+        return reason("leave.changing_mode", how=how)
+    return reason("leave.shutting_down") if how in SHUTDOWNS else reason("leave.stopping")
 
 
-def ending(node: NodeName, how: str) -> str:
+def ending(node: NodeName, how: str) -> Reason:
     """As the reason of a move, which people read long after."""
     if how in RESTARTS:
-        return f"restart of {node}"
-    if how in ("rescue", "emergency"):
-        return f"{how} mode on {node}"
-    return f"shutdown of {node}" if how in _GOES else f"hamail was stopped on {node}"
+        return reason("leave.restart", node=node)
+    if how in MODES:
+        return reason("leave.mode", how=how, node=node)
+    return reason("leave.shutdown", node=node) if how in SHUTDOWNS else reason("leave.stop", node=node)
 
 
-def gone(left: Departure) -> str:
+def gone(left: Departure) -> Reason:
     """Goes on after the node's name, from then on."""
-    at = clock(left.since_ms)
     if left.how in RESTARTS:
-        return f"was restarted in order at {at}, and has not joined again yet"
-    if left.how in ("rescue", "emergency"):
-        return f"was taken to {left.how} mode in order at {at}"
-    if left.how in _GOES:
-        return f"was shut down in order at {at}"
-    return f"left the cluster in order at {at}: hamail was stopped there"
+        return reason("leave.restarted", since_ms=left.since_ms)
+    if left.how in MODES:
+        return reason("leave.changed_mode", how=left.how, since_ms=left.since_ms)
+    if left.how in SHUTDOWNS:
+        return reason("leave.powered_off", since_ms=left.since_ms)
+    return reason("leave.stopped", since_ms=left.since_ms)
 
 
-def told(left: Departure, alive: bool, back: bool = False, maintenance: bool = False) -> str:
+def told(left: Departure, alive: bool, back: bool = False, maintenance: bool = False) -> Reason:
     """As it is now: still heard, off, or heard again in a later life."""
     if alive and back:
-        return "is back, and joins when maintenance ends" if maintenance else "is back, and has not joined yet"
+        return reason("leave.back_in_maintenance") if maintenance else reason("leave.back")
     return goes(left.how) if alive else gone(left)

@@ -10,6 +10,7 @@ from hamail.model.ids import Epoch, GroupName, NodeName
 from hamail.model.spec import GroupSpec
 from hamail.model.state import ClusterState, GroupState, Phase
 from hamail.model.timings import Timings
+from hamail.wording import say
 
 MS = 1_000_000
 LEASELESS_MAX = 3  # leases' time without one, after which a grant that was never used is given back
@@ -65,7 +66,7 @@ def _step(
     if g.owner != me or (state.maintenance.on and g.phase is not Phase.STOPPING):
         return None
     if g.phase is Phase.STOPPING:
-        return Stop(name, g.epoch, g.sentence)
+        return Stop(name, g.epoch, say(g.sentence))
     if g.phase is not Phase.STARTING:  # the log says that it is here and it is not: verify, then say so
         return Stop(name, g.epoch, f"{name} is not running here any more")
     if ownership is None or ownership.epoch != g.epoch:
@@ -83,7 +84,7 @@ def _keep_or_stop(g: GroupState, me: NodeName, name: GroupName, held: GroupStatu
     if g.owner == me and (g.epoch == held.epoch or held.state == "stop_failed"):
         if held.state == "stop_failed" and not (g.stuck and g.phase is Phase.STOPPING):
             return None  # again only when an operator has done something about it
-        return Stop(name, g.epoch, g.sentence) if g.phase is Phase.STOPPING else None
+        return Stop(name, g.epoch, say(g.sentence)) if g.phase is Phase.STOPPING else None
     if held.state == "stop_failed":
         return None
     return Stop(name, held.epoch, f"epoch {held.epoch} of {name} is over: {g.owner or 'nobody'} owns epoch {g.epoch}")

@@ -6,14 +6,14 @@ from msgspec.structs import replace
 
 from hamail.core import alone, hands_off, hypotheses, placement, plan_times, pretence
 from hamail.core.hypotheses import Hypothesis, Suppose
+from hamail.core.policy_notes import pause_ms
 from hamail.core.proof import RUNNING
-from hamail.core.retries import pause_ms
 from hamail.core.sandbox import Sandbox
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.plan import PLAN_SCHEMA, Forecast, Plan, Risk, Service, Step
 from hamail.model.situation import Situation
 from hamail.model.state import Event, Failure, Phase, Stamp, Trigger
-from hamail.wording import say
+from hamail.wording import say, shown
 from hamail.wording.times import about
 
 RISKS_MAX = 64  # single failures that are tried; beyond that, only one for each further group
@@ -32,7 +32,7 @@ def plan(situation: Situation, supposed: Iterable[Hypothesis] = (), *, ends: boo
         node=situation.node,
         at_ms=situation.at_ms,
         supposed=tuple(str(h) for h in sandbox.supposed),
-        steps=tuple(Step(at_ms=at, event=e, assumed=at >= sandbox.assumed_from_ms) for at, e in sandbox.told),
+        steps=tuple(Step(at_ms=at, event=shown(e), assumed=at >= sandbox.assumed_from_ms) for at, e in sandbox.told),
         groups=groups,
         at_rest=sandbox.at_rest,
         continues=all(f.service is not Service.DOWN for f in groups),
@@ -103,7 +103,7 @@ def _then(s: Sandbox, name: GroupName) -> str:
     if s.state.maintenance.on:
         return "maintenance is on, so nothing is done about it meanwhile: hamailctl maintenance off"
     if why := hands_off.from_group(s.state, name):
-        return f"nothing is done about it meanwhile, for {why}"
+        return f"nothing is done about it meanwhile, for {say(why)}"
     if s.coordinator is None:
         return "no majority of nodes hears each other: bring one of them back"
     if left := say(alone.why(s.state, s.facts(), name)):

@@ -2,15 +2,20 @@
 
 from hamail.core import hands_off, policy
 from hamail.core.draft import Draft
-from hamail.core.leave_words import gone
+from hamail.core.vetoes import SOFT, veto
 from hamail.model.ids import GroupName, NodeName, ResourceName
+from hamail.model.reason import Reason, reason
 from hamail.model.state import FAILURES_KEPT, RETURNS_KEPT, Failure, Term
-from hamail.wording import say
-from hamail.wording.times import clock, span
 
 MOMENT_MS_MAX = 2**63 - 1  # the end of a term is part of every snapshot: whatever a clock says, it can be written
 DRILL_MS = 15 * 60_000  # so long after a drill's fault the node's losses and returns are the drill's
 ONE_RETURN_MS = 5000  # what comes closer together is one return that was seen twice
+RETRY_MS = 10_000  # before the first try; doubled for each further one
+RETRY_MS_MAX = 600_000
+
+
+def pause_ms(retries: int) -> int:
+    return min(RETRY_MS << min(retries, 8), RETRY_MS_MAX)
 
 
 def practised(d: Draft, node: NodeName) -> bool:
@@ -47,10 +52,8 @@ def granted(d: Draft, group: GroupName, former: NodeName | None, node: NodeName)
     spec = d.spec.groups[group]
     full = policy.used_up(spec, d.group(group), d.at_ms)
     if full is not None and full.limit:
-        words = f"{say(policy.exhausted(group, full))}: no failed service moves it before then, and it does not bounce"
-        d.event(
-            "policy", f"{words} between nodes that have failed it. hamailctl clear {group} forgets that.", group=group
-        )
+        words = reason("event.failovers_used_up", why=policy.exhausted(group, full), group=group)
+        d.event("policy", words, group=group)
 
 
 def returned(d: Draft, node: NodeName) -> None:
@@ -65,30 +68,15 @@ def returned(d: Draft, node: NodeName) -> None:
     if not used.up:
         return
     until_ms = min(d.at_ms + d.spec.quarantine_for_ms, MOMENT_MS_MAX)
-    why = f"it was lost and came back {used.used} times within {span(rule.window_ms)}"
+    why = reason("term.flapping", count=used.used, window_ms=rule.window_ms)
     d.set_node(node, quarantine=Term(since=d.index, since_ms=d.at_ms, until_ms=until_ms, actor="hamail", reason=why))
-    words = (
-        f"{node} is in quarantine until {clock(until_ms)}: {why}. It is given a group only if no other node can run it."
-    )
+    words = reason("event.quarantined", node=node, until_ms=until_ms, why=why)
     d.event("quarantine", words, node=node)
-
-
-def kept_from(d: Draft, group: GroupName, node: NodeName) -> str:
-    """Why an operator's word keeps the group from this node; empty when none does."""
-    ban, maintenance, left = d.group(group).bans.get(node), d.node(node).maintenance, d.node(node).left
-    if left is not None:
-        return f"{node} {gone(left)}"
-    if ban is not None:
-        return f"{group} is banned from {node} until {clock(ban.until_ms)}; hamailctl unban {group} {node} lifts it"
-    if maintenance is not None:
-        return f"{node} is in maintenance; hamailctl maintenance off --node {node} ends it"
-    return ""
 
 
 def shut(d: Draft, group: GroupName, node: NodeName) -> bool:
     """By the log alone: it could not be given the group before a person or its return changes that."""
-    n = d.node(node)
-    return n.incarnation is None or n.standby or bool(kept_from(d, group, node))
+    return veto(d, group, node, {*SOFT, "veto.being_fenced"}) is not None
 
 
 def served(d: Draft, group: GroupName, at_ms: int) -> None:
@@ -98,6 +86,6 @@ def served(d: Draft, group: GroupName, at_ms: int) -> None:
         d.mark(group, served_ms=min(at_ms, d.at_ms))
 
 
-def off(d: Draft, group: GroupName) -> str:
-    """Why nothing is done about the group; empty when it is looked after."""
+def off(d: Draft, group: GroupName) -> Reason | None:
+    """Why nothing is done about the group; None when it is looked after."""
     return hands_off.why(d.maintenance, group, d.group(group), d.node)

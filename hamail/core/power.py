@@ -1,51 +1,15 @@
 """Who gets its power back after a fence, and what people are told of it."""
 
-from hamail.core import placement, proof
+from hamail.core import placement
 from hamail.core.facts import Facts
+from hamail.core.power_rules import whose
 from hamail.model import power_commands as pc
-from hamail.model.fence_kinds import doubt, notices_refusal, switches_power
-from hamail.model.ids import DeviceName, NodeName
-from hamail.model.power import POWER_ONS_MAX, POWER_ONS_WINDOW_MS
-from hamail.model.spec import ClusterSpec
-from hamail.model.state import ClusterState, NodeState, Phase
-from hamail.wording.times import clock
+from hamail.model.ids import NodeName
+from hamail.model.reason import Reason, reason
+from hamail.model.state import ClusterState, Phase
 
 LIMIT_MS = 10_000  # more than the device is given, until nobody waits for whoever was to do it
 RETRY_MS = 10_000
-
-
-def recent(times: tuple[int, ...], at_ms: int) -> int:
-    return sum(abs(at_ms - t) < POWER_ONS_WINDOW_MS for t in times)
-
-
-def whose(spec: ClusterSpec, node: NodeState, target: NodeName, at_ms: int) -> str:
-    """Why it is a person's business to switch the node on again; empty when hamail does it."""
-    cut, hand = node.cut, f"hamailctl fence on {target} switches it on"
-    if cut is None or cut.since < node.joined_at:
-        return f"{target} is not off by a fence"
-    if not cut.devices:
-        return f"{cut.actor} has switched it off by hand"
-    if not any(name not in spec.fencing or switches_power(spec.fencing[name].agent) for name in cut.devices):
-        return f"{_listed(cut.devices)} has cut it off from its storage only, and switches no power"
-    if cut.was_off and any(name not in spec.fencing or doubt(spec.fencing[name].agent) for name in cut.devices):
-        return f"were it only suspended, it would write to storage that has a new owner. If that is impossible, {hand}"
-    if cut.actor or cut.shut_down:
-        return f"{cut.actor} wanted it off; {hand}" if cut.actor else f"it was being shut down; {hand}"
-    if asleep := _perhaps_asleep(spec, target, cut.devices):
-        return f"{asleep} may have taken a suspension for its cut: if {target} was not suspended, {hand}"
-    if not spec.power_on_after_fence:
-        return f"power_on_after_fence is off; {hand}"
-    if recent(node.power_ons, at_ms) >= POWER_ONS_MAX:
-        return f"it was switched on {POWER_ONS_MAX} times within the last hour: find out what ails it; {hand}"
-    return ""
-
-
-def _perhaps_asleep(spec: ClusterSpec, target: NodeName, devices: tuple[DeviceName, ...]) -> str:
-    """What may have taken a suspension for its cut. Where only a fence frees what the target has, that is ruled out."""
-    if proof.only_fences(spec, target):
-        return ""
-    used = [spec.fencing[name] for name in devices if name in spec.fencing]
-    return next((d.name for d in used if not d.never_suspended and not notices_refusal(d.agent)), "")
 
 
 def step(state: ClusterState, facts: Facts, target: NodeName) -> list[pc.OrderPowerOn | pc.PowerOnDone]:
@@ -101,45 +65,39 @@ def _unanswered(state: ClusterState, facts: Facts, target: NodeName) -> list[pc.
     assert order is not None
     limits = [state.spec.fencing[d].timeout_ms for d in order.devices if d in state.spec.fencing]
     if facts.node(order.by).suspected:
-        why = f"{order.by}, which was to do it, is not heard any more"
+        why = reason("fence.executor_lost", by=order.by)
     elif facts.power_open_ms.get(target, 0) > max(limits, default=0) + LIMIT_MS:
-        why = f"{order.by} has not answered"
+        why = reason("power.unanswered", by=order.by)
     else:
         return []
     return [pc.PowerOnDone(at_ms=facts.at_ms, node=order.by, target=target, order=order.order, ok=False, detail=why)]
 
 
-def words(state: ClusterState, target: NodeName, at_ms: int) -> str:
+def words(state: ClusterState, target: NodeName, at_ms: int) -> Reason | None:
     """Who cut the power of a node that has not joined again since, when and why, and what becomes of it."""
     node = state.node(target)
     cut, on = node.cut, node.power_on
     if node.incarnation is not None or cut is None:
-        return ""
-    who = (
-        f"hamail switched it off with {_listed(cut.devices)}" if cut.devices else f"{cut.actor} vouched that it is off"
-    )
+        return None
+    who = reason("power.cut", devices=cut.devices) if cut.devices else reason("power.confirmed_off", actor=cut.actor)
     if cut.was_off:
-        who = f"it was off already when hamail fenced it with {_listed(cut.devices)}"
+        who = reason("power.was_off", devices=cut.devices)
     elif cut.devices and cut.actor:
-        who = f"{cut.actor} had it switched off with {_listed(cut.devices)}"
-    why = f" ({cut.reason})" if cut.reason else ""
-    return f"{who} at {clock(cut.at_ms)}{why}; {_since(state, target, at_ms) if on is None else _on(state, target)}"
+        who = reason("power.cut_on_request", actor=cut.actor, devices=cut.devices)
+    then = _since(state, target, at_ms) if on is None else _on(state, target)
+    return reason("power.off", who=who, at_ms=cut.at_ms, why=cut.reason, then=then)
 
 
-def _since(state: ClusterState, target: NodeName, at_ms: int) -> str:
+def _since(state: ClusterState, target: NodeName, at_ms: int) -> Reason:
     why = whose(state.spec, state.node(target), target, at_ms)
-    return f"it stays off: {why}" if why else "it is switched on again after the takeover"
+    return reason("power.stays_off", why=why) if why else reason("power.on_after_takeover")
 
 
-def _on(state: ClusterState, target: NodeName) -> str:
+def _on(state: ClusterState, target: NodeName) -> Reason:
     on = state.node(target).power_on
     assert on is not None
     if on.open:
-        return "it is being switched on again"
+        return reason("power.switching_on")
     if on.result == "done":
-        return f"it was switched on again at {clock(on.ended_ms)} and has not joined yet"
-    return f"it could not be switched on again ({on.detail}): do it by hand"
-
-
-def _listed(devices: tuple[DeviceName, ...]) -> str:
-    return " and ".join(devices)
+        return reason("power.switched_on", ended_ms=on.ended_ms)
+    return reason("power.failed", detail=on.detail)

@@ -6,6 +6,7 @@ from hamail.core.transitions import What
 from hamail.model.fence_kinds import doubt, switches_power
 from hamail.model.ids import DeviceName, GroupName, NodeName
 from hamail.model.power import Said
+from hamail.model.reason import Reason, reason
 from hamail.model.spec import ClusterSpec, FenceDeviceSpec, GroupSpec, Requirement
 from hamail.model.state import ClusterState, GroupState, Maintenance, NodeState, Phase, Trigger
 
@@ -21,17 +22,17 @@ def goes_by_time(requires: Requirement) -> bool:
     return requires is not Requirement.FENCING
 
 
-def no_expiry(requires: Requirement, g: GroupState, owner: NodeState, maintenance: Maintenance) -> str:
-    """Why it proves nothing that every promise to the owner has run out; empty when that is proof enough."""
+def no_expiry(requires: Requirement, g: GroupState, owner: NodeState, maintenance: Maintenance) -> Reason | None:
+    """Why it proves nothing that every promise to the owner has run out; None when that is proof enough."""
     if not goes_by_time(requires):
-        return "only a fence would prove it"
+        return reason("proof.needs_fence")
     if g.owner in maintenance.suspended:
-        return f"the dead-man's switch of {g.owner} may still be suspended from the maintenance"
+        return reason("proof.switch_suspended", owner=g.owner)
     if requires is Requirement.WATCHDOG and not owner.watchdog_armed:
-        return f"{g.owner} has no armed watchdog"
+        return reason("proof.no_watchdog", owner=g.owner)
     if requires is Requirement.LEASE and g.stuck:
-        return "it could not be stopped there, and nothing else would stop it"
-    return ""
+        return reason("proof.not_stopped")
+    return None
 
 
 def expires(state: ClusterState, group: GroupName) -> bool:
@@ -44,28 +45,28 @@ def expires(state: ClusterState, group: GroupName) -> bool:
 
 def disbelief(
     spec: ClusterSpec, node: Callable[[NodeName], NodeState], device: FenceDeviceSpec, target: NodeName
-) -> str:
-    """Why it proves nothing when the device says that the target is off; empty when it does.
+) -> Reason | None:
+    """Why it proves nothing when the device says that the target is off; None when it does.
 
     The same for all that have to cut the target together with it: one that is wrong leaves it running.
     """
     for d in spec.cutting(device, target):
         for name in sorted(spec.nodes):
             if outlived(node(name), d.name):
-                return f"{name} ran on after a fence with {d.name}; once that is mended: hamailctl fence trust {name}"
+                return reason("proof.ran_on", node=name, device=d.name, remedy=reason("remedy.fence_trust", node=name))
         said = node(target).said.get(d.name)
         if said is not None and not said.on:
-            some = some_plugs(spec, d, target, said)
-            what = f"reported {some} as off" if some else f"said that {target} was off"
-            return f"{d.name} {what} while {target} was running"
-    return ""
+            if plugs := some_plugs(spec, d, target, said):
+                return reason("proof.plugs_off", device=d.name, plugs=plugs, node=target)
+            return reason("proof.device_wrong", device=d.name, node=target)
+    return None
 
 
-def some_plugs(spec: ClusterSpec, device: FenceDeviceSpec, target: NodeName, said: Said) -> str:
+def some_plugs(spec: ClusterSpec, device: FenceDeviceSpec, target: NodeName, said: Said) -> tuple[str, ...]:
     """Which plugs are off of a target that has others as well, so that it may well run; empty when all of them are."""
     if not said.plugs or len(said.plugs) >= sum(len(d.plugs(target)) for d in spec.cutting(device, target)):
-        return ""
-    return " and ".join(f"plug {plug}" for plug in said.plugs)
+        return ()
+    return said.plugs
 
 
 def miswired(spec: ClusterSpec, node: NodeState, device: FenceDeviceSpec, target: NodeName) -> bool:
@@ -111,10 +112,10 @@ def believed(spec: ClusterSpec, node: Callable[[NodeName], NodeState], target: N
     return tuple(d for d in spec.devices_for(target) if not disbelief(spec, node, d, target))
 
 
-def no_device(spec: ClusterSpec, node: Callable[[NodeName], NodeState], target: NodeName) -> str:
+def no_device(spec: ClusterSpec, node: Callable[[NodeName], NodeState], target: NodeName) -> Reason:
     """Why no fence of the target would prove anything, where none would."""
-    wrong = [disbelief(spec, node, device, target) for device in spec.devices_for(target)]
-    return "; ".join(wrong) or "no fence device is configured for it"
+    wrong = tuple(why for device in spec.devices_for(target) if (why := disbelief(spec, node, device, target)))
+    return reason("proof.no_trusted_device", devices=wrong) if wrong else reason("proof.no_device")
 
 
 def ways(spec: ClusterSpec, node: Callable[[NodeName], NodeState], target: NodeName) -> int:
@@ -122,7 +123,7 @@ def ways(spec: ClusterSpec, node: Callable[[NodeName], NodeState], target: NodeN
     return max(1, sum(len(spec.fence_executors(d, target)) for d in believed(spec, node, target)))
 
 
-def remedy(fenceable: bool, why_no_expiry: str) -> What:
+def remedy(fenceable: bool, why_no_expiry: Reason | None) -> What:
     """How to make certain that an owner which cannot be trusted is out."""
     if fenceable:
         return What.MUST_FENCE
@@ -151,3 +152,8 @@ def asked(g: GroupState) -> bool:
 def trusted(g: GroupState) -> bool:
     """May the owner simply keep the group if it is heard again?"""
     return not asked(g) and g.owner not in g.failed_on
+
+
+def is_alone(g: GroupState) -> bool:
+    """Does the log say that the present owner is not heard, and keeps the group?"""
+    return g.alone is not None and g.alone.since > g.epoch

@@ -9,10 +9,11 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from hamail.core import legacy
 from hamail.model.asked import asked_for
 from hamail.model.commands import Command
+from hamail.model.reason import Reason, Text, bounded, reason
 from hamail.model.state import EVENTS_KEPT, ClusterState, Decision, Event, GroupState
-from hamail.wording.times import clock
 
 FACTS_MAX = 24  # of one record, and as many rejected alternatives
 KEY_CHARS_MAX = 60
@@ -26,7 +27,7 @@ NO_FACTS = frozenset(
 )
 
 
-def decision(command: Command, about: GroupState, rule: str, *, whole: bool) -> Decision:
+def decision(edition: int, command: Command, about: GroupState, rule: str, *, whole: bool) -> Decision:
     """`about`: the group concerned. `whole`: with the facts; further events of the same entry only name their rule."""
     basis = command.basis
     return Decision(
@@ -34,8 +35,8 @@ def decision(command: Command, about: GroupState, rule: str, *, whole: bool) -> 
         trigger=str(about.trigger) if about.move else "",
         move=about.move,
         by=basis.by[:KEY_CHARS_MAX] if basis is not None and whole else "",
-        facts=facts(command) if whole else {},
-        rejected=bounded(basis.rejected) if basis is not None and whole else {},
+        facts=facts(edition, command) if whole else {},
+        rejected=few(edition, basis.rejected) if basis is not None and whole else {},
     )
 
 
@@ -43,28 +44,34 @@ def tag(command: Command) -> str:
     return str(command.__struct_config__.tag)
 
 
-def facts(command: Command) -> dict[str, str]:
+def facts(edition: int, command: Command) -> dict[str, Text]:
     """What the command says, and what its proposer went by."""
     said = {
         _key(name): words
         for name in command.__struct_fields__
-        if name not in NO_FACTS and (words := _words(name, getattr(command, name)))
+        if name not in NO_FACTS and (words := _fact(name, getattr(command, name)))
     }
-    return bounded({**said, **(command.basis.facts if command.basis is not None else {})})
+    return few(edition, {**said, **(command.basis.facts if command.basis is not None else {})})
 
 
 def _key(field: str) -> str:
     return field.removesuffix("_ms").replace("_", " ")
 
 
-def _words(field: str, value: Any) -> str:
+def _fact(field: str, value: Any) -> Text:
     """Empty for what says nothing."""
     if value in (None, "", (), {}) or (value == 0 and not isinstance(value, bool)):
         return ""
+    if isinstance(value, Reason):
+        return value
     if isinstance(value, bool):
-        return "yes" if value else "no"
+        return reason("fact.flag", value=value)
     if isinstance(value, int) and field.endswith("_ms"):
-        return clock(value) if value >= WALL_CLOCK_FROM_MS else f"{value / 1000:g} s"
+        return (
+            reason("fact.time", at_ms=value)
+            if value >= WALL_CLOCK_FROM_MS
+            else reason("fact.duration", duration_ms=value)
+        )
     if isinstance(value, tuple):
         return ", ".join(str(x) for x in value)
     if isinstance(value, dict):
@@ -74,19 +81,33 @@ def _words(field: str, value: Any) -> str:
     return str(value)
 
 
-def bounded(words: dict[str, str]) -> dict[str, str]:
-    return {clip(k, KEY_CHARS_MAX): clip(v, TEXT_CHARS_MAX) for k, v in list(words.items())[:FACTS_MAX]}
+def few(edition: int, texts: dict[str, Text]) -> dict[str, Text]:
+    if not edition:
+        texts = legacy.in_sentences(Decision(rule="", facts=texts)).facts
+    return {clip(k, KEY_CHARS_MAX): limited(edition, v, TEXT_CHARS_MAX) for k, v in list(texts.items())[:FACTS_MAX]}
+
+
+def limited(edition: int, text: Text, most: int) -> Text:
+    """As the state keeps it: no string in it is longer than `most`."""
+    if isinstance(text, str):
+        return clip(text, most)
+    return bounded(text, most) if edition else clip(legacy.sentence(text), most)
+
+
+def head(text: Text, most: int) -> Text:
+    """For a text from a command, which already has the form of its edition."""
+    return text[:most] if isinstance(text, str) else bounded(text, most)
 
 
 def clip(text: str, most: int) -> str:
     return text if len(text) <= most else f"{text[: most - 1]}…"
 
 
-def refused(state: ClusterState, command: Command, why: str) -> ClusterState:
+def refused(state: ClusterState, command: Command, why: Reason) -> ClusterState:
     """An order of a person that was refused is part of the history; nothing else of the state changes."""
     if not command.request:
         return state
-    sentence = refusal_words(command.actor, asked_for(command), why)
+    sentence = refusal(state.edition, command.actor, asked_for(command), why)
     if repeated(state, sentence):
         return state
     event = Event(
@@ -97,15 +118,15 @@ def refused(state: ClusterState, command: Command, why: str) -> ClusterState:
         group=clip(str(getattr(command, "group", "")), KEY_CHARS_MAX),
         node=clip(str(getattr(command, "node", "") or getattr(command, "target", "")), KEY_CHARS_MAX),
         actor=clip(command.actor, KEY_CHARS_MAX),
-        reason=clip(command.reason, 2 * TEXT_CHARS_MAX),
-        decision=decision(command, GroupState(), "refused", whole=True),
+        reason=limited(state.edition, command.reason, 2 * TEXT_CHARS_MAX),
+        decision=decision(state.edition, command, GroupState(), "refused", whole=True),
     )
     return replace(state, events=(*state.events, event)[-EVENTS_KEPT:])
 
 
-def refusal_words(actor: str, what: str, why: str) -> str:
-    return clip(f"{actor} asked for {what}; refused: {why}", 2 * TEXT_CHARS_MAX)
+def refusal(edition: int, actor: str, order: str, why: Text) -> Text:
+    return limited(edition, reason("event.refused", actor=actor, order=order, why=why), 2 * TEXT_CHARS_MAX)
 
 
-def repeated(state: ClusterState, sentence: str) -> bool:
+def repeated(state: ClusterState, sentence: Text) -> bool:
     return any(e.kind == "refused" and e.sentence == sentence for e in state.events[-REFUSALS_LOOKED_AT:])

@@ -4,6 +4,7 @@ from hamail.core.draft import Draft
 from hamail.model.fence_kinds import switches_power
 from hamail.model.ids import DeviceName, NodeName
 from hamail.model.power import Refuted
+from hamail.model.reason import Reason, reason
 from hamail.model.state import NodeState, Severity
 
 
@@ -36,7 +37,12 @@ def found(d: Draft, target: NodeName, *, heard: bool) -> None:
             heard=heard,
         ),
     )
-    d.event("fence", f"{words(target, d.node(target))}.", node=target, severity=Severity.CRITICAL)
+    d.event(
+        "fence",
+        reason("event.fence_refuted", why=words(target, d.node(target))),
+        node=target,
+        severity=Severity.CRITICAL,
+    )
 
 
 def at_large(node: NodeState) -> bool:
@@ -49,14 +55,10 @@ def at_large(node: NodeState) -> bool:
     )
 
 
-def words(target: NodeName, node: NodeState) -> str:
-    """What it means, without a full stop; empty when no fence of the node was refuted."""
+def words(target: NodeName, node: NodeState) -> Reason | None:
+    """What it means, without a full stop; None when no fence of the node was refuted."""
     r = node.refuted
     if r is None:
-        return ""
-    by = f"a fence with {' and '.join(r.devices)}" if r.devices else f"the word of {r.actor or 'a person'}"
-    ran = "ran on" if r.heard else "may have run on"
-    return (
-        f"{target} {ran} although {by} had counted as proof that it was off: two nodes may have written to the same "
-        f"storage. Check the file system and the mailboxes, and find out what was really switched"
-    )
+        return None
+    by = reason("proof.by_fence", devices=r.devices) if r.devices else reason("proof.by_person", actor=r.actor)
+    return reason("proof.refuted", node=target, heard=r.heard, by=by)

@@ -5,8 +5,8 @@ from msgspec import Struct
 from hamail.core import hands_off, node, placement, policy
 from hamail.core.context import Context, Host
 from hamail.core.lease import MS
+from hamail.core.policy_notes import pause_ms
 from hamail.core.reports import Reports
-from hamail.core.retries import pause_ms
 from hamail.core.served import Served
 from hamail.core.troubles import Troubles
 from hamail.model import actions as a

@@ -14,6 +14,7 @@ from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.ids import Epoch, GroupName, LogIndex, ResourceName
 from hamail.model.orders import RestartOrder
+from hamail.wording import say
 
 FORGOTTEN = "hamaild was restarted meanwhile and does not know what became of it; look at hamailctl status"
 
@@ -76,7 +77,7 @@ class RestartDuty:
             self._ended(group, running, f"{resource} had failed and is being restarted for that already")
             return
         if why := hands_off.from_group(self.ctx.state, group):
-            self._ended(group, running, f"{resource} and what comes after it were left alone, since {why}")
+            self._ended(group, running, f"{resource} and what comes after it were left alone, since {say(why)}")
             return
         self._running[group] = replace(running, broken=self.repairs.forget(group, resource))
         self.host.mark(group, running.epoch, resource, "starting")

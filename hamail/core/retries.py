@@ -9,15 +9,10 @@ from collections.abc import Callable
 from hamail.core import hands_off, placement
 from hamail.core.facts import Facts
 from hamail.core.lease import MS
+from hamail.core.policy_notes import pause_ms
 from hamail.model.ids import Epoch, GroupName
+from hamail.model.reason import Reason, reason
 from hamail.model.state import ClusterState, GroupState, Phase
-
-RETRY_MS = 10_000  # before the first try; doubled for each further one
-RETRY_MS_MAX = 600_000
-
-
-def pause_ms(retries: int) -> int:
-    return min(RETRY_MS << min(retries, 8), RETRY_MS_MAX)
 
 
 def _pause_of(g: GroupState) -> int:
@@ -29,7 +24,7 @@ def only_failures(state: ClusterState, facts: Facts, group: GroupName) -> bool:
     """May nobody have the group, and is there a node that could if it had not failed there?"""
     if not _waits(state, group) or placement.choose(state, facts, group) is not None:
         return False
-    return any(placement.unfit(state, facts, group, node) is None for node in state.group(group).failed_on)
+    return any(not placement.unfit(state, facts, group, node) for node in state.group(group).failed_on)
 
 
 def _waits(state: ClusterState, group: GroupName) -> bool:
@@ -38,13 +33,14 @@ def _waits(state: ClusterState, group: GroupName) -> bool:
     return g.phase is Phase.IDLE and bool(g.failed_on)
 
 
-def words(state: ClusterState, facts: Facts, group: GroupName) -> str:
-    """Why it waits, and when the next try comes; empty when none will."""
+def words(state: ClusterState, facts: Facts, group: GroupName) -> Reason | None:
+    """Why it waits, and when the next try comes; None when none will."""
     left_ms = facts.retry_in_ms.get(group)
     if left_ms is None:
-        return ""
-    left = f"next try in {-(-left_ms // 1000)} s; hamailctl clear {group} tries at once"
-    return f"{group} could not be started anywhere; {left}"
+        return None
+    return reason(
+        "move.awaits_retry", group=group, in_s=-(-left_ms // 1000), remedy=reason("remedy.retry_now", group=group)
+    )
 
 
 class Retries:

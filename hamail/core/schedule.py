@@ -4,6 +4,7 @@ from hamail.core import preflight
 from hamail.core.facts import Facts
 from hamail.model import commands as c
 from hamail.model.orders import ScheduledMove
+from hamail.model.reason import Text, reason
 from hamail.model.state import ClusterState
 from hamail.model.timings import Timings
 
@@ -24,15 +25,18 @@ def late(at_ms: int, order: ScheduledMove) -> bool:
 
 
 def _run(state: ClusterState, facts: Facts, t: Timings, order: ScheduledMove) -> c.RunScheduled:
-    refusal, target = "", order.target
+    refusal: Text = ""
+    target = order.target
     if late(facts.at_ms, order):
-        refusal = f"nobody could coordinate it within {WINDOW_MS // 60_000} min of its time"
+        refusal = reason("schedule.too_late", window_ms=WINDOW_MS)
     elif order.group not in state.spec.groups:
-        refusal = f"there is no group {order.group} any more"
+        refusal = reason("schedule.group_removed", group=order.group)
     else:
         found = preflight.switchover(state, facts, t, order.group, order.target)
         target = found.target
-        refusal = "; ".join(found.refusals if order.force else (*found.refusals, *found.warnings))
+        if objections := found.causes(order.force):
+            each = tuple(reason("schedule.objection", why=why, step=why.remedy) for why in objections)
+            refusal = reason("schedule.preflight", objections=each)
     return c.RunScheduled(
         at_ms=facts.at_ms,
         order=order.id,

@@ -4,11 +4,11 @@ What it finds goes with the heartbeat. It decides nothing by itself: a node that
 better is there, see `placement`.
 """
 
-from hamail.core import alone, fitness, node
+from hamail.core import fitness, node
 from hamail.core.cleaning import Cleaning
 from hamail.core.context import Context, Host
 from hamail.core.lease import MS
-from hamail.core.proof import DOUBTFUL
+from hamail.core.proof import DOUBTFUL, is_alone
 from hamail.core.record import clip
 from hamail.model.ids import GroupName, LogIndex, ResourceName
 from hamail.model.kinds import essentials
@@ -122,7 +122,7 @@ class SpareDuty:
     def _wanted(self) -> tuple[GroupName, ...]:
         """Groups that this node may have to take over from others. None while one may be about to come."""
         state, me = self.ctx.state, self.ctx.me
-        kept = {name for name, g in state.groups.items() if alone.is_alone(g)}  # until this node is able
+        kept = {name for name, g in state.groups.items() if is_alone(g)}  # until this node is able
         awaited = {name for name in self.unable if state.group(name).phase in DOUBTFUL}  # no fence until it is
         starting = any(status.state == "starting" for status in self.host.held.values())
         coming = starting or (not awaited and set(node.expected(state, me)) - kept)

@@ -9,6 +9,7 @@ that it carried when
 `problems` refuses what breaks it, so a mistake here cannot reach a cluster.
 """
 
+from hamail.model.reason import Reason, reason
 from hamail.model.timings import Timings
 
 RATE_ERROR_PERCENT = 5
@@ -77,19 +78,19 @@ def guest_watchdog_s(detection_ms: int) -> int:
     return -(-detection_ms // 1000) + GUEST_WATCHDOG_EXTRA_S
 
 
-def problems(detection_ms: int, watchdog_timeout_s: int) -> dict[str, str]:
-    """The settings that cannot be used, by their key in cluster.toml, each with its error message."""
+def problems(detection_ms: int, watchdog_timeout_s: int) -> dict[str, Reason]:
+    """The settings that cannot be used, by their key in cluster.toml, each with the reason."""
     found = {}
     if not DETECTION_MS_MIN <= detection_ms <= DETECTION_MS_MAX:
-        found["detection"] = (
-            f"detection is {detection_ms} ms; it must be between {DETECTION_MS_MIN} ms and {DETECTION_MS_MAX} ms"
+        found["detection"] = reason(
+            "refused.detection", detection_ms=detection_ms, min_ms=DETECTION_MS_MIN, max_ms=DETECTION_MS_MAX
         )
     if not WATCHDOG_S_MIN <= watchdog_timeout_s <= WATCHDOG_S_MAX:
-        found["watchdog_timeout"] = (
-            f"watchdog_timeout is {watchdog_timeout_s} s; it must be between {WATCHDOG_S_MIN} s and {WATCHDOG_S_MAX} s"
+        found["watchdog_timeout"] = reason(
+            "refused.watchdog_timeout", timeout_s=watchdog_timeout_s, min_s=WATCHDOG_S_MIN, max_s=WATCHDOG_S_MAX
         )
     if not found and (broken := check(derive(detection_ms, watchdog_timeout_s))):
-        found["detection"] = "; ".join(broken)
+        found["detection"] = reason("refused.timings", problems=broken)
     return found
 
 

@@ -1,4 +1,4 @@
-"""THE table of a group's life: (phase, event) -> phase and the sentence that goes with it.
+"""THE table of a group's life: (phase, event) -> phase.
 
 Everything that moves a group goes through a row of this table; the log line, the history entry, `hamailctl why` and the
 state diagram in the documentation are made from the row. An event without a row in the present phase is rejected.
@@ -44,7 +44,11 @@ class Row(Struct, frozen=True, kw_only=True):
     phase: Phase
     event: What
     then: Phase
-    sentence: str
+
+    @property
+    def code(self) -> str:
+        """Of the reason that the history gives for this step."""
+        return f"group.{self.event.name.lower()}"
 
     @property
     def name(self) -> str:
@@ -61,63 +65,25 @@ def _rows() -> tuple[Row, ...]:
     held = (p.STARTING, p.ACTIVE, p.STOPPING)
     doubtful = (p.FENCING, p.WAITING, p.BLOCKED)
 
-    def row(phases: tuple[Phase, ...], event: What, then: Phase, sentence: str) -> tuple[Row, ...]:
-        return tuple(Row(phase=phase, event=event, then=then, sentence=sentence) for phase in phases)
+    def row(phases: tuple[Phase, ...], event: What, then: Phase) -> tuple[Row, ...]:
+        return tuple(Row(phase=phase, event=event, then=then) for phase in phases)
 
     return (
-        *row(
-            (p.IDLE, p.WAITING, p.FENCING),
-            w.GRANTED,
-            p.STARTING,
-            "{group} goes to {node} (epoch {epoch}): {evidence}. {why}",
-        ),
-        *row((p.STARTING,), w.STARTED, p.ACTIVE, "{node} runs {group}."),
-        *row(
-            (p.STARTING, p.ACTIVE),
-            w.ORDERED_AWAY,
-            p.STOPPING,
-            "{node} stops {group}, which is to move to {target}: {why}",
-        ),
-        *row((p.STARTING, p.ACTIVE), w.LEFT, p.STOPPING, "{node} stops {group} in order: {why}"),
-        *row((p.STARTING, p.ACTIVE), w.FAILED, p.STOPPING, "{node} stops {group}, which must leave it: {why}"),
-        *row(
-            (p.STARTING, p.STOPPING, *doubtful),
-            w.START_FAILED,
-            p.IDLE,
-            "{node} could not start {group} and has stopped it again: {why}",
-        ),
-        *row(
-            (*held, *doubtful),
-            w.RELEASED,
-            p.IDLE,
-            "{node} has stopped {group} and verified that nothing is left. {why}",
-        ),
-        *row(
-            (*held, *doubtful),
-            w.MUST_FENCE,
-            p.FENCING,
-            "{node} must be fenced before {group} may start elsewhere: {why}",
-        ),
-        *row(
-            (*held, *doubtful),
-            w.MUST_WAIT,
-            p.WAITING,
-            "{group} may start elsewhere only when every promise to {node} has run out: {why}",
-        ),
-        *row(
-            (*held, *doubtful),
-            w.MUST_ASK,
-            p.BLOCKED,
-            "{group} is blocked: nothing proves that {node} is out ({because}). {why} "
-            "Make sure that {node} is off, then: hamailctl fence confirm {node}",
-        ),
-        *row(doubtful, w.OWNER_BACK, p.STARTING, "{node} is heard again and keeps {group}."),
-        *row(doubtful, w.TRY_AGAIN, p.STOPPING, "{node} tries once more to stop {group}: {why}"),
-        *row((*held, *doubtful), w.FENCED, p.IDLE, "{group} is free to start elsewhere: {node} was fenced."),
-        *row(doubtful, w.CONFIRMED, p.IDLE, "{group} is free to start elsewhere: {node} is off."),
-        *row(
-            (*held, *doubtful), w.REJOINED, p.IDLE, "{group} is free to start: {node} has restarted and holds nothing."
-        ),
+        *row((p.IDLE, p.WAITING, p.FENCING), w.GRANTED, p.STARTING),
+        *row((p.STARTING,), w.STARTED, p.ACTIVE),
+        *row((p.STARTING, p.ACTIVE), w.ORDERED_AWAY, p.STOPPING),
+        *row((p.STARTING, p.ACTIVE), w.LEFT, p.STOPPING),
+        *row((p.STARTING, p.ACTIVE), w.FAILED, p.STOPPING),
+        *row((p.STARTING, p.STOPPING, *doubtful), w.START_FAILED, p.IDLE),
+        *row((*held, *doubtful), w.RELEASED, p.IDLE),
+        *row((*held, *doubtful), w.MUST_FENCE, p.FENCING),
+        *row((*held, *doubtful), w.MUST_WAIT, p.WAITING),
+        *row((*held, *doubtful), w.MUST_ASK, p.BLOCKED),
+        *row(doubtful, w.OWNER_BACK, p.STARTING),
+        *row(doubtful, w.TRY_AGAIN, p.STOPPING),
+        *row((*held, *doubtful), w.FENCED, p.IDLE),
+        *row(doubtful, w.CONFIRMED, p.IDLE),
+        *row((*held, *doubtful), w.REJOINED, p.IDLE),
     )
 
 

@@ -13,6 +13,7 @@ from hamail.model import commands as c
 from hamail.model.commands import AnyCommand, Outcome
 from hamail.model.ids import LogIndex
 from hamail.tasks import Supervisor
+from hamail.wording import say
 
 REPORT_EVERY_S = 60.0
 SILENT = (c.Barrier, c.ReportAudit)  # they say nothing; and a report must not be a reason for the next one
@@ -46,15 +47,15 @@ class AuditKeeper:
         if isinstance(command, SILENT) or index <= self.trail.last_index:
             return
         self.trail.last_index = index
-        told = [e.sentence for e in self._shell.engine.state.events[-8:] if e.index == index]
-        result = "; ".join(outcome.reasons) if outcome.reasons else "accepted"
+        told = [say(e.sentence) for e in self._shell.engine.state.events[-8:] if e.index == index]
+        result = "; ".join(map(say, outcome.reasons)) if outcome.reasons else "accepted"
         self.trail.note(
             Fact(
                 at_ms=command.at_ms,
                 kind="decision",
                 actor=command.actor,
                 what=": ".join((type(command).__name__, " ".join(told))) if told else type(command).__name__,
-                reason=command.reason,
+                reason=say(command.reason),
                 result=result,
                 index=index,
             )
@@ -89,7 +90,9 @@ class AuditKeeper:
             if outcome.accepted:
                 self._reported = sequence
             elif not anew:
-                log.warning("the cluster knows a longer audit trail of this node", why="; ".join(outcome.reasons))
+                log.warning(
+                    "the cluster knows a longer audit trail of this node", why="; ".join(map(say, outcome.reasons))
+                )
                 self._report(sequence, digest, anew=True)
 
         me = self._shell.engine.me

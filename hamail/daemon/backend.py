@@ -83,7 +83,7 @@ class DaemonBackend:
     def timings(self) -> Timings:
         return self._engine.timings
 
-    def why(self, group: GroupName) -> tuple[str, ...]:
+    def why(self, group: GroupName) -> tuple[Reason, ...]:
         return explain.why(self.state(), self._engine.facts(), group)
 
     def account(self, number: LogIndex) -> Why | None:
@@ -129,7 +129,7 @@ class DaemonBackend:
         if unusable := self._configs.own(spec):
             return None, unusable, ()
         if state.config.revision and (spec.name, spec.nodes) != (state.spec.name, state.spec.nodes):
-            return None, (NODES_ARE_FIXED,), ()
+            return None, (say(NODES_ARE_FIXED),), ()
         changes = tuple(diff(state.spec, spec))
         return spec, (), changes or ((TEXT_ONLY,) if source != state.config.source else ())
 
@@ -159,7 +159,7 @@ class DaemonBackend:
 
     def note_refusal(self, request: RequestId, actor: str, reason: str, what: str, group: GroupName, why: str) -> None:
         state = self.state()
-        sentence = record.refusal_words(actor, what, why)
+        sentence = record.refusal(state.edition, actor, what, why)
         silent = self._engine.problem or not self._shell.health().leader or not state.config.revision
         if silent or record.repeated(state, sentence) or any(known == request for known, _, _ in state.requests):
             return
@@ -219,7 +219,9 @@ class DaemonBackend:
             reports = [facts.node(by).fence_ready.get(device.name) for by in spec.fence_executors(device, name)]
             known = [r for r in reports if r is not None]
             devices[device.name] = "" if "" in known else (known[0] if known else "not checked yet")
-        wrong = {d.name: why for d in spec.devices_for(name) if (why := proof.disbelief(spec, state.node, d, name))}
+        wrong = {
+            d.name: say(why) for d in spec.devices_for(name) if (why := proof.disbelief(spec, state.node, d, name))
+        }
         life = self._engine.local.incarnation if name == self._engine.me else (beat.incarnation if beat else None)
         back = life is not None and n.incarnation is not None and life != n.incarnation
         configured = spec.nodes[name].watchdog_device is not None
@@ -233,17 +235,17 @@ class DaemonBackend:
             joined=n.incarnation is not None,
             standby=n.standby,
             ready=heard.ready and not heard.detail,
-            detail=heard.detail if n.left is None else told(n.left, heard.alive, back, state.maintenance.on),
+            detail=heard.detail if n.left is None else say(told(n.left, heard.alive, back, state.maintenance.on)),
             watchdog="armed" if heard.watchdog_armed else ("not armed" if configured else "none"),
             fence=n.fence,
-            fence_failure=n.fence_failure,
+            fence_failure=say(n.fence_failure),
             fence_devices=devices | wrong,
             wrong_devices=wrong,
             cut=n.cut,
             power_on=n.power_on,
             refuted=n.refuted,
-            power=power.words(state, name, facts.at_ms),
-            ran_on=refutation.words(name, n),
+            power=say(power.words(state, name, facts.at_ms)),
+            ran_on=say(refutation.words(name, n)),
             restarting=heard.restarting,
             left=n.left,
             standby_term=n.standby_term,
@@ -266,12 +268,12 @@ class DaemonBackend:
             owner=g.owner,
             epoch=g.epoch,
             since_ms=g.since_ms,
-            sentence=g.sentence,
+            sentence=say(g.sentence),
             trigger=g.trigger,
             actor=g.actor,
-            reason=g.reason,
+            reason=say(g.reason),
             requires=spec.requires,
-            protection=explain.protection(state, name),
+            protection=say(explain.protection(state, name)),
             unsafe_reason=spec.unsafe_reason,
             lease_ms=self._engine.local.lease_ms(name),
             resources=self._resources(state, name),
@@ -284,7 +286,7 @@ class DaemonBackend:
             last_resorts=placement.last_resorts(state, facts, name),
             left_alone=say(left_alone),
             left_alone_cause=left_alone,
-            retry=retries.words(state, facts, name),
+            retry=say(retries.words(state, facts, name)),
             unprovable=say(unprovable),
             unprovable_cause=unprovable,
             nodes=spec.nodes,

@@ -3,19 +3,20 @@
 from msgspec import Struct
 
 from hamail.model.ids import NodeName, RequestId
+from hamail.model.reason import Text
 
 
 class Basis(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
     """What the proposer went by; kept with the event for people. Nothing is ever decided by it."""
 
     by: NodeName
-    facts: dict[str, str] = {}
-    rejected: dict[str, str] = {}  # alternative -> why not
+    facts: dict[str, Text] = {}
+    rejected: dict[str, Text] = {}  # alternative -> why not
 
 
 class Command(Struct, frozen=True, kw_only=True, tag_field="kind", forbid_unknown_fields=True):
     at_ms: int
     request: RequestId = ""
     actor: str = "hamail"
-    reason: str = ""
+    reason: Text = ""
     basis: Basis | None = None

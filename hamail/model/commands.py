@@ -40,6 +40,7 @@ from hamail.model.practice_commands import EndDrill as EndDrill
 from hamail.model.practice_commands import OrderDrill as OrderDrill
 from hamail.model.practice_commands import RecordDrill as RecordDrill
 from hamail.model.practice_commands import ReportAudit as ReportAudit
+from hamail.model.reason import Text
 from hamail.model.spec import ClusterSpec
 from hamail.model.state import Evidence, Incarnation
 
@@ -75,7 +76,7 @@ class Grant(Command, frozen=True, kw_only=True, tag="grant"):
     node: NodeName
     expected_epoch: Epoch
     evidence: Evidence
-    sentence: str = ""
+    sentence: Text = ""
     voters: tuple[NodeName, ...] = ()  # who said that their promise has run out (Evidence.EXPIRED)
     unheard: tuple[NodeName, ...] = ()  # joined, but lost: nobody can ask them what is left over there
     served_ms: int = 0  # the last moment at which the group is known to have been served; 0: not known
@@ -96,7 +97,7 @@ class StartFailed(Command, frozen=True, kw_only=True, tag="start_failed"):
     epoch: Epoch
     resource: ResourceName
     clean: bool
-    detail: str
+    detail: Text
 
 
 class Failed(Command, frozen=True, kw_only=True, tag="failed"):
@@ -106,7 +107,7 @@ class Failed(Command, frozen=True, kw_only=True, tag="failed"):
     node: NodeName
     epoch: Epoch
     resource: ResourceName
-    detail: str
+    detail: Text
     served_ms: int = 0  # the last moment at which it was served; 0: not known
 
 
@@ -117,7 +118,7 @@ class Restarted(Command, frozen=True, kw_only=True, tag="restarted"):
     node: NodeName
     epoch: Epoch
     resource: ResourceName
-    detail: str
+    detail: Text
     count: int
 
 
@@ -136,7 +137,7 @@ class StopFailed(Command, frozen=True, kw_only=True, tag="stop_failed"):
     node: NodeName
     epoch: Epoch
     resource: ResourceName
-    detail: str
+    detail: Text
 
 
 class OwnerLost(Command, frozen=True, kw_only=True, tag="owner_lost"):
@@ -156,7 +157,7 @@ class OwnerStuck(Command, frozen=True, kw_only=True, tag="owner_stuck"):
     node: NodeName
     epoch: Epoch
     behind_ms: int
-    detail: str = ""  # what it says about itself
+    detail: Text = ""  # what it says about itself
 
 
 class OwnerBack(Command, frozen=True, kw_only=True, tag="owner_back"):
@@ -196,7 +197,7 @@ class RestartEnded(Command, frozen=True, kw_only=True, tag="restart_ended"):
     node: NodeName
     order: LogIndex
     ok: bool
-    detail: str = ""
+    detail: Text = ""
 
 
 class ScheduleMove(Command, frozen=True, kw_only=True, tag="schedule_move"):
@@ -215,7 +216,7 @@ class RunScheduled(Command, frozen=True, kw_only=True, tag="run_scheduled"):
     group: GroupName
     target: NodeName | None
     expected_epoch: Epoch
-    refusal: str = ""
+    refusal: Text = ""
 
 
 class Cancel(Command, frozen=True, kw_only=True, tag="cancel"):
@@ -283,7 +284,7 @@ class Annotate(Command, frozen=True, kw_only=True, tag="annotate"):
     epoch: Epoch = 0
     node: NodeName = ""
     event: str = ""
-    sentence: str = ""
+    sentence: Text = ""
     stamps: dict[str, int] = {}
 
 
@@ -351,7 +352,7 @@ class Outcome(Struct, frozen=True, kw_only=True):
 
     index: LogIndex
     accepted: bool
-    reasons: tuple[str, ...] = ()
+    reasons: tuple[Text, ...] = ()
 
 
 class Unknown(Struct, frozen=True, kw_only=True):

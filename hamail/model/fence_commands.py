@@ -2,6 +2,7 @@
 
 from hamail.model.command import Command
 from hamail.model.ids import DeviceName, LogIndex, NodeName
+from hamail.model.reason import Text
 
 
 class OrderFence(Command, frozen=True, kw_only=True, tag="order_fence"):
@@ -16,7 +17,7 @@ class FenceDone(Command, frozen=True, kw_only=True, tag="fence_done"):
     target: NodeName
     order: LogIndex
     ok: bool
-    detail: str
+    detail: Text
     was_off: bool = False
 
 

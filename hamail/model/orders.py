@@ -5,6 +5,7 @@ from enum import StrEnum
 from msgspec import Struct
 
 from hamail.model.ids import Epoch, GroupName, LogIndex, NodeName, RequestId, ResourceName
+from hamail.model.reason import Text
 
 SCHEDULED_MAX = 20  # moves that wait for their time
 
@@ -27,7 +28,7 @@ class RestartOrder(Struct, frozen=True, kw_only=True):
     resource: ResourceName  # "": every resource, one after the other
     epoch: Epoch
     actor: str = ""
-    reason: str = ""
+    reason: Text = ""
     ordered_at_ms: int = 0
 
 
@@ -40,6 +41,6 @@ class ScheduledMove(Struct, frozen=True, kw_only=True):
     due_ms: int  # wall clock
     force: bool = False
     actor: str = ""
-    reason: str = ""
+    reason: Text = ""
     ordered_at_ms: int = 0
     request: RequestId = ""

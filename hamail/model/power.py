@@ -3,6 +3,7 @@
 from msgspec import Struct
 
 from hamail.model.ids import DeviceName, LogIndex, NodeName
+from hamail.model.reason import Reason, Text
 
 POWER_ONS_KEPT = 16  # of a node
 POWER_ONS_MAX = 3  # by hamail itself, within POWER_ONS_WINDOW_MS: after that a person looks first
@@ -28,11 +29,12 @@ class Cut(Struct, frozen=True, kw_only=True):
     at_ms: int
     devices: tuple[DeviceName, ...] = ()  # none: a person vouched for it
     by: NodeName = ""  # who ran them
-    reason: str = ""
+    reason: Text = ""
     actor: str = ""  # the person who asked for the fence, or vouched for it; "": hamail decided
     life: str = ""  # the boot that it ended
     was_off: bool = False  # it was off before the fence
     shut_down: bool = False  # it was being shut down, and not for a reboot
+    reason_cause: Reason | None = None
 
 
 class PowerOn(Struct, frozen=True, kw_only=True):
@@ -46,7 +48,7 @@ class PowerOn(Struct, frozen=True, kw_only=True):
     devices: tuple[DeviceName, ...] = ()
     tries: int = 0
     result: str = ""  # "" open | done | failed
-    detail: str = ""
+    detail: Text = ""
     ended_ms: int = 0
 
     @property

@@ -2,6 +2,7 @@
 
 from hamail.model.command import Command
 from hamail.model.ids import DeviceName, Epoch, GroupName, LogIndex, NodeName
+from hamail.model.reason import Text
 
 
 class DeviceSaid(Command, frozen=True, kw_only=True, tag="device_said"):
@@ -50,7 +51,7 @@ class PowerOnDone(Command, frozen=True, kw_only=True, tag="power_on_done"):
     order: LogIndex
     ok: bool
     final: bool = False
-    detail: str = ""
+    detail: Text = ""
 
 
 class WatchdogTold(Command, frozen=True, kw_only=True, tag="watchdog_told"):

@@ -5,6 +5,7 @@ from enum import StrEnum
 from msgspec import Struct
 
 from hamail.model.ids import DeviceName, Epoch, GroupName, LogIndex, NodeName
+from hamail.model.reason import Text
 
 DRILLS_KEPT = 50
 INCIDENTS_KEPT = 20
@@ -43,7 +44,7 @@ class DrillOrder(Struct, frozen=True, kw_only=True):
     at_ms: int = 0
     actor: str = ""
     result: str = ""  # "" not answered yet | done | refused | undone
-    detail: str = ""
+    detail: Text = ""
 
 
 class DrillRecord(Struct, frozen=True, kw_only=True):

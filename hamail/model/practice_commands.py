@@ -5,6 +5,7 @@ from typing import Literal
 from hamail.model.command import Command
 from hamail.model.ids import DeviceName, Epoch, GroupName, LogIndex, NodeName, ResourceName
 from hamail.model.practice import DrillRecord, Fault
+from hamail.model.reason import Text
 
 
 class OrderDrill(Command, frozen=True, kw_only=True, tag="order_drill"):
@@ -27,7 +28,7 @@ class DrillDone(Command, frozen=True, kw_only=True, tag="drill_done"):
     node: NodeName
     order: LogIndex
     result: str
-    detail: str = ""
+    detail: Text = ""
 
 
 class EndDrill(Command, frozen=True, kw_only=True, tag="end_drill"):

@@ -8,7 +8,7 @@ DEPTH_MAX = 12  # reasons within reasons
 ITEMS_MAX = 64  # values of one reason, and items of one list
 NAME_CHARS_MAX = 64  # of a code or the name of a value
 TEXT_CHARS_MAX = 2000
-TOTAL_CHARS_MAX = 8000
+TEXTS_MAX = 6  # a whole reason has room for about so many strings of the greatest length
 
 
 class Reason(Struct, frozen=True, omit_defaults=True):
@@ -17,6 +17,9 @@ class Reason(Struct, frozen=True, omit_defaults=True):
     code: str
     values: "dict[str, Value]" = {}
     remedy: "Reason | None" = None
+
+    def __hash__(self) -> int:
+        return hash(self.code)
 
 
 # A plain string is free text from an operator or a program, or a sentence of hamail 0.1.0. It is shown as it is.
@@ -40,7 +43,7 @@ def code_of(text: Text | None) -> str:
 
 def bounded(why: Reason, text_chars_max: int = TEXT_CHARS_MAX) -> Reason:
     """Cut to a limited size. Use it before you send or store a reason with values from a peer or a program."""
-    room = TOTAL_CHARS_MAX
+    room = TEXTS_MAX * text_chars_max
 
     def spend(text: str, chars_max: int) -> str:
         nonlocal room

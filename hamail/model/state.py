@@ -1,4 +1,8 @@
-"""The replicated state: what every node knows for certain after applying the same log."""
+"""The replicated state: what every node knows for certain after applying the same log.
+
+A `Text` holds a reason or free text. The `cause` fields are empty in the state: `hamail.wording.shown` moves the
+reasons there when it writes the sentences for a client.
+"""
 
 from enum import StrEnum
 
@@ -9,6 +13,7 @@ from hamail.model.ids import DeviceName, Epoch, GroupName, LogIndex, NodeName, R
 from hamail.model.orders import RestartOrder, ScheduledMove
 from hamail.model.power import Cut, PowerOn, Refuted, Said
 from hamail.model.practice import AuditHead, DrillOrder, DrillRecord, Incident
+from hamail.model.reason import Reason, Text
 from hamail.model.spec import ClusterSpec
 
 EVENTS_KEPT = 1000
@@ -83,8 +88,9 @@ class FenceOrder(Struct, frozen=True, kw_only=True):
     device: DeviceName
     by: NodeName
     attempt: int
-    reason: str
+    reason: Text
     ordered_at_ms: int
+    reason_cause: Reason | None = None
 
 
 class Term(Struct, frozen=True, kw_only=True):
@@ -94,7 +100,8 @@ class Term(Struct, frozen=True, kw_only=True):
     since_ms: int
     until_ms: int = 0  # wall clock; 0 = until somebody ends it
     actor: str = ""
-    reason: str = ""
+    reason: Text = ""
+    reason_cause: Reason | None = None
 
 
 class Departure(Struct, frozen=True, kw_only=True):
@@ -104,7 +111,7 @@ class Departure(Struct, frozen=True, kw_only=True):
     since_ms: int
     how: str  # reboot | poweroff | halt | kexec | soft-reboot | exit | rescue | emergency | stop
     actor: str = ""
-    reason: str = ""
+    reason: Text = ""
 
 
 class Failure(Struct, frozen=True, kw_only=True):
@@ -122,7 +129,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
     standby: bool = False
     fence: FenceOrder | None = None
     fence_attempts: int = 0
-    fence_failure: str = ""  # last failure, kept until a success or a clear
+    fence_failure: Text = ""  # last failure, kept until a success or a clear
     fenced_at: LogIndex = 0
     watchdog_armed: bool = False  # of the joined incarnation
     cleaned: dict[GroupName, LogIndex] = {}  # it holds nothing of the group as named by this configuration
@@ -160,7 +167,7 @@ class GroupState(Struct, frozen=True, kw_only=True):
     target: NodeName | None = None  # where an ordered move shall go
     trigger: Trigger = Trigger.FIRST_START
     actor: str = ""
-    reason: str = ""
+    reason: Text = ""
     move: LogIndex = 0  # id of the open move record; 0 = none
     stuck: bool = False  # the owner has said that it could not stop the group
     failed_on: tuple[NodeName, ...] = ()  # it failed here during the open move; lifted by `clear` and `retry`
@@ -174,7 +181,7 @@ class GroupState(Struct, frozen=True, kw_only=True):
     pardoned: bool = False  # as earlier versions have stored it; nothing goes by it
     restart: RestartOrder | None = None  # an operator's order that the owner carries out in place
     alone: Term | None = None  # its owner is not heard, and keeps it: nobody could take over (`reason` says why)
-    sentence: str = ""  # the last transition in words
+    sentence: Text = ""  # the last transition
     since_ms: int = 0  # wall clock, for display only
 
 
@@ -206,14 +213,16 @@ class Decision(Struct, frozen=True, kw_only=True, omit_defaults=True):
     trigger: str = ""  # of the move that it belongs to
     move: LogIndex = 0
     by: NodeName = ""  # whose facts they are
-    facts: dict[str, str] = {}
-    rejected: dict[str, str] = {}  # alternative -> why not
+    facts: dict[str, Text] = {}
+    rejected: dict[str, Text] = {}  # alternative -> why not
+    facts_causes: dict[str, Reason] = {}
+    rejected_causes: dict[str, Reason] = {}
 
 
 class Past(Struct, frozen=True, kw_only=True):
     """A point of an earlier attempt of a move: on a node that was granted the group and did not get it to run."""
 
-    point: str  # a Stamp, or why it went no further: "could not start it"
+    point: Text  # a Stamp, or why it went no further: "could not start it"
     node: NodeName
     at_ms: int
 
@@ -227,20 +236,23 @@ class Move(Struct, frozen=True, kw_only=True):
     target: NodeName | None
     trigger: Trigger
     actor: str
-    reason: str
+    reason: Text
     started_at_ms: int
     stamps: dict[str, int] = {}
     result: str = "running"  # running | done | failed | rolled back | cancelled | stopped: no node may have it
-    detail: str = ""  # why it did not end as was asked, in one sentence
+    detail: Text = ""  # why it did not end as was asked
     asked: NodeName | None = None  # where it was ordered to; `target` is where it went
-    failures: dict[NodeName, str] = {}  # who could not have the group, and why: "could not start it (...)"
-    cancelled: str = ""  # who turned it back, and why
+    failures: dict[NodeName, Text] = {}  # who could not have the group, and why: "could not start it (...)"
+    cancelled: Text = ""  # who turned it back, and why
     request: RequestId = ""
     evidence: Evidence | None = None  # of its last grant: why it was certain that nobody held the group
     epoch: Epoch = 0  # of its last grant
     silent_ms: int = 0  # for how long the owner had not been heard when that was decided
     served_ms: int = 0  # the last moment at which the group is known to have been served before; 0: not known
     earlier: tuple[Past, ...] = ()  # attempts before the last one, oldest first; `stamps` has the source and the last
+    reason_cause: Reason | None = None
+    detail_cause: Reason | None = None
+    failures_causes: dict[NodeName, Reason] = {}
 
 
 class Event(Struct, frozen=True, kw_only=True):
@@ -249,14 +261,16 @@ class Event(Struct, frozen=True, kw_only=True):
     index: LogIndex
     at_ms: int
     kind: str
-    sentence: str
+    sentence: Text
     group: GroupName = ""
     node: NodeName = ""
     resource: ResourceName = ""
     actor: str = ""
-    reason: str = ""
+    reason: Text = ""
     severity: Severity = Severity.INFO
     decision: Decision | None = None
+    cause: Reason | None = None
+    reason_cause: Reason | None = None
 
 
 class Maintenance(Struct, frozen=True, kw_only=True):
@@ -267,7 +281,7 @@ class Maintenance(Struct, frozen=True, kw_only=True):
     suspended: tuple[NodeName, ...] = ()  # their dead-man's switch may be suspended, also after maintenance was ended
     since: LogIndex = 0  # of the last switching on or off
     actor: str = ""
-    reason: str = ""
+    reason: Text = ""
     since_ms: int = 0
     until_ms: int = 0  # it ends by itself then; 0 = when somebody ends it
 
@@ -277,7 +291,7 @@ class ConfigRevision(Struct, frozen=True, kw_only=True):
     index: LogIndex
     applied_at_ms: int
     actor: str
-    reason: str
+    reason: Text
     source: str  # the TOML text as applied
 
 
@@ -315,7 +329,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     drills: tuple[DrillRecord, ...] = ()  # newest last, bounded
     incidents: tuple[Incident, ...] = ()  # newest last, bounded
     audit: dict[NodeName, AuditHead] = {}  # how far each node's own trail had grown
-    requests: tuple[tuple[RequestId, LogIndex, str], ...] = ()  # answered requests, so that a retry is safe
+    requests: tuple[tuple[RequestId, LogIndex, Text], ...] = ()  # answered requests, so that a retry is safe
 
     def group(self, name: GroupName) -> GroupState:
         return self.groups.get(name) or GroupState()

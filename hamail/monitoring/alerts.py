@@ -15,6 +15,7 @@ from hamail.model.alert import KINDS, Alert, alert
 from hamail.model.state import Maintenance, Phase, Term
 from hamail.model.status import GroupView, NodeView, Status
 from hamail.monitoring import devices, standbys, troubles
+from hamail.wording import say
 from hamail.wording.times import about, clock
 
 MINUTE_MS = 60_000
@@ -106,7 +107,7 @@ def _of_node(node: NodeView, status: Status) -> Iterator[Alert]:
         pass  # others hear it: what is broken is the link
     elif node.left is not None:
         if status.at_ms - node.left.since_ms > standbys.FORGOTTEN_MS:
-            yield alert("witness-lost" if node.witness else "node-not-heard", name, f"{name} {gone(node.left)}")
+            yield alert("witness-lost" if node.witness else "node-not-heard", name, f"{name} {say(gone(node.left))}")
     elif not node.alive and not node.restarting:
         lasted = f"{node.silent_ms / 1000:.1f} s" if node.silent_ms < MINUTE_MS else about(node.silent_ms)
         role, kind = ("witness ", "witness-lost") if node.witness else ("", "node-not-heard")
@@ -127,7 +128,7 @@ def _of_node(node: NodeView, status: Status) -> Iterator[Alert]:
         off = f"{node.clock_ms / 1000:.1f} s" if abs(node.clock_ms) < MINUTE_MS else about(node.clock_ms)
         yield alert("clock-wrong", name, f"the clock of {name} is {off.lstrip('-')} {where} that of the other nodes")
     if node.quarantine is not None:
-        text = f"{name} is in quarantine until {clock(node.quarantine.until_ms)}: {node.quarantine.reason}"
+        text = f"{name} is in quarantine until {clock(node.quarantine.until_ms)}: {say(node.quarantine.reason)}"
         yield alert("quarantined", name, text)
 
 
@@ -229,7 +230,7 @@ def _forgotten(status: Status) -> Iterator[Alert]:
             held.append((node.name, f"--node {node.name}", node.maintenance))
     for subject, scope, term in held:
         if status.at_ms - term.since_ms >= MAINTENANCE_LONG_MS:
-            because = f" ({term.reason})" if term.reason else ""
+            because = f" ({say(term.reason)})" if term.reason else ""
             text = f"{subject} is in maintenance since {clock(term.since_ms)} by {term.actor or 'somebody'}{because}"
             yield alert("maintenance-on-long", subject, text, scope=scope)
     if not status.maintenance.on:

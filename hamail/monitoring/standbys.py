@@ -10,6 +10,7 @@ from hamail.core.proof import RUNNING
 from hamail.model.alert import KINDS, Alert, alert
 from hamail.model.ids import NodeName
 from hamail.model.status import GroupView, NodeView, Status
+from hamail.wording import say
 
 FORGOTTEN_MS = 15 * 60_000  # a server that was restarted on purpose, or taken out for work on it, is back by then
 
@@ -105,7 +106,7 @@ def _order(node: NodeView, group: GroupView, status: Status) -> Order | None:
         words = goes(node.left.how) if node.left.how in RESTARTS and not node.alive else node.detail
         step = KINDS["node-not-heard"].step.format(subject=name)
         returns = node.left.how in RESTARTS
-        return Order(text=f"{name} {words}", step=step, since_ms=node.left.since_ms, returns=returns)
+        return Order(text=f"{name} {say(words)}", step=step, since_ms=node.left.since_ms, returns=returns)
     if node.restarting:
         text, step = f"hamaild restarts on {name}", f"on {name}: systemctl status hamaild"
         return Order(text=text, step=step, since_ms=status.at_ms, returns=True)
@@ -116,5 +117,5 @@ def _order(node: NodeView, group: GroupView, status: Status) -> Order | None:
         (node.maintenance, "is in maintenance", f"hamailctl maintenance off --node {name}"),
     ):
         if term is not None:
-            return Order(text=f"{name} {words}", step=step, since_ms=term.since_ms)
+            return Order(text=f"{name} {say(words)}", step=step, since_ms=term.since_ms)
     return None

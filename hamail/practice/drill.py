@@ -16,6 +16,7 @@ from hamail.practice.report import Check, DrillReport, Gap, Mails, Told
 from hamail.practice.report import Phase as Span
 from hamail.probe import records
 from hamail.probe.outages import answers, gap_at
+from hamail.wording import say
 
 POLL_S = 0.1
 ANSWER_S = 90.0  # until the node that is to make the fault has said how that went
@@ -120,7 +121,7 @@ class Drill:
             return Check(name=name, ok=False, detail="; ".join((error.error, *error.reasons)))
         if not order.result:
             return Check(name=name, ok=False, detail=f"{self.plan.node} has not answered")
-        return Check(name=name, ok=order.result == "done", detail=order.detail)
+        return Check(name=name, ok=order.result == "done", detail=say(order.detail))
 
     def _order(self, fault: Fault, *, rehearse: bool = False, node: str = "") -> DrillOrder:
         """Order it and wait for the answer; one without a result means that none came."""
@@ -194,7 +195,7 @@ class Drill:
             raise
         if order.result == "refused":
             self.fault_ms = None
-            self.fault = order.detail or "refused"
+            self.fault = say(order.detail) or "refused"
             return
         self.fault = f"{order.fault} by {order.node}" + (f": {order.detail}" if order.detail else "")
 
@@ -294,7 +295,7 @@ class Drill:
                 continue
             if order.result == "done":
                 return
-            why = order.detail
+            why = say(order.detail)
         self.notes.append(f"{self.plan.source} was not switched on ({why}): do it by hand")
 
     # -- the report ------------------------------------------------------------------------------------------------
@@ -317,7 +318,7 @@ class Drill:
             fault_ms=self.fault_ms,
             fault=self.fault,
             phases=tuple(x for m in moves for x in spans(m)),
-            told=tuple(Told(at_ms=e.at_ms, sentence=e.sentence) for e in told),
+            told=tuple(Told(at_ms=e.at_ms, sentence=say(e.sentence)) for e in told),
             gaps=() if self.fault_ms is None else gaps(lines, self.services, self.fault_ms),
             failed_checks=failed(lines, self.fault_ms),
             mails=mails(lines),

@@ -12,6 +12,7 @@ from hamail.model.state import ClusterState, Phase
 from hamail.model.status import Status
 from hamail.model.timings import Timings
 from hamail.practice.report import Check, Expectation, limit_ms
+from hamail.wording import say
 
 SWITCHOVER, SERVICE_KILL, NODE_LOSS = "switchover", "service-kill", "node-loss"
 NETWORK_LOSS, STORAGE_LOSS = "network-loss", "storage-loss"
@@ -157,7 +158,7 @@ def checks(state: ClusterState, status: Status, plan: Plan, here_only: bool) -> 
         detail=status.passive or ("" if status.quorum else f"{status.node} does not"),
     )
     hands = hands_off.from_group(state, plan.group)
-    yield Check(name="no maintenance", ok=not hands, detail=f"{hands}: nothing would be taken over")
+    yield Check(name="no maintenance", ok=not hands, detail=f"{say(hands)}: nothing would be taken over")
     if group is None:
         yield Check(name="the group runs", ok=False, detail=f"there is no group {plan.group}")
         return

@@ -25,6 +25,7 @@ from hamail.simulation.machine import Machine
 from hamail.simulation.script_policy import PolicyLines, budgets, quarantine
 from hamail.simulation.spec import cluster
 from hamail.simulation.world import WALL_START_MS, World
+from hamail.wording import say
 
 DEFAULT_LIMIT_MS = 15_000
 
@@ -279,7 +280,7 @@ class Script:
         if outcome is None:
             self._printed.append("unknown: nobody could commit it")
         elif not outcome.accepted:
-            self._printed.append(f"refused: {'; '.join(outcome.reasons)}")
+            self._printed.append(f"refused: {'; '.join(map(say, outcome.reasons))}")
 
     def _switchover(self, group: str, target: str, reason: str | None) -> None:
         epoch = self.world.state.group(group).epoch
@@ -399,8 +400,8 @@ class Script:
         self._need(lambda: self.world.state.group(group).phase == phase, limit_ms, found)
 
     def _sentence(self, words: str) -> None:
-        if not any(words in e.sentence for e in self.world.state.events):
-            said = "\n".join(f"  {e.sentence}" for e in self.world.state.events[-20:])
+        if not any(words in say(e.sentence) for e in self.world.state.events):
+            said = "\n".join(f"  {say(e.sentence)}" for e in self.world.state.events[-20:])
             raise ScriptError(f"nobody said so. What was said:\n{said}")
 
     def _outage(self, group: str, limit: str) -> None:
@@ -413,12 +414,12 @@ class Script:
         """What the cluster has said since the last time, with the seconds since the start."""
         fresh = [e for e in self.world.state.events if e.index > self._events_shown]
         for e in fresh:
-            self._printed.append(f"{(e.at_ms - WALL_START_MS) / 1000:6.1f} s  {e.sentence}")
+            self._printed.append(f"{(e.at_ms - WALL_START_MS) / 1000:6.1f} s  {say(e.sentence)}")
         self._events_shown = self.world.state.applied
 
     def _why(self, group: str) -> None:
         daemon = next(m.daemon for m in self.world.machines.values() if m.votes and m.daemon is not None)
-        self._printed += explain.why(daemon.engine.state, daemon.engine.facts(), group)
+        self._printed += map(say, explain.why(daemon.engine.state, daemon.engine.facts(), group))
 
 
 def changed(spec: ClusterSpec, given: dict[str, str]) -> ClusterSpec:

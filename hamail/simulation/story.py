@@ -6,6 +6,7 @@ from hamail.model import commands as c
 from hamail.model.state import Event
 from hamail.simulation.spec import cluster
 from hamail.simulation.world import WALL_START_MS, World
+from hamail.wording import say
 
 LIMIT_MS = 20_000
 
@@ -62,7 +63,7 @@ class Storyteller:
         fresh: list[Event] = [e for e in self._world.state.events if e.index > self._told]
         self._told = self._world.state.applied
         for e in fresh:
-            yield _line((e.at_ms - WALL_START_MS) * 1_000_000, e.sentence)
+            yield _line((e.at_ms - WALL_START_MS) * 1_000_000, say(e.sentence))
 
     def _most_active(self) -> int:
         """From the true state, which the world has checked after every event."""

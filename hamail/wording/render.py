@@ -10,8 +10,18 @@ from hamail.wording.times import about, clock, span
 
 FIELD = re.compile(r"\{(\w+)(?::([^{}]*))?\}")
 OPTIONAL = re.compile(r"<<(.*?)>>")
-JOINTS = {"": ", ", "and": " and ", "or": " or ", "semicolons": "; ", "spaces": " "}
+JOINTS: dict[str, Callable[[list[str]], str]] = {
+    "": ", ".join,
+    "and": " and ".join,
+    "or": " or ".join,
+    "semicolons": "; ".join,
+    "spaces": " ".join,
+    "series": lambda items: " and ".join(filter(None, (", ".join(items[:-1]), *items[-1:]))),
+    "plugs": lambda items: " and ".join(f"plug {item}" for item in items),
+}
 FORMATS: dict[str, Callable[[Any], str]] = {
+    "trim": str.rstrip,
+    "trim_colon": lambda text: text.rstrip(": "),
     "clock": clock,
     "span": span,
     "about": about,
@@ -47,7 +57,7 @@ def _value(value: Value, form: str, depth: int) -> str:
     if value is None:
         return ""
     if isinstance(value, tuple):
-        return JOINTS.get(form, ", ").join(_value(item, "", depth) for item in value)
+        return JOINTS.get(form, JOINTS[""])([_value(item, "", depth) for item in value])
     if isinstance(value, Reason):
         if depth >= DEPTH_MAX:
             return "…"

@@ -22,7 +22,7 @@ from hamail.model import commands as c
 from hamail.model.leaving import Leaving
 from hamail.model.orders import RestartOrder, ScheduledMove
 from hamail.model.preflight import Check, PhaseBudget, Preflight, Verdict
-from hamail.model.reason import reason
+from hamail.model.reason import Reason, reason
 from hamail.model.situation import SITUATION_SCHEMA, NodeFacts, Situation
 from hamail.model.spec import ClusterSpec, FenceDeviceSpec, GroupSpec, NodeSpec, ResourceSpec
 from hamail.model.state import (
@@ -193,7 +193,10 @@ class FakeBackend:
         return derive(self.st.spec.detection_ms, self.st.spec.watchdog_timeout_s)
 
     def why(self, group):
-        return (f"{group} runs on n1 since n2 was lost.", "n2 was fenced through ipmi, which confirmed that it is off.")
+        return (
+            Reason("group.started", {"group": group, "node": "n1"}),
+            Reason("event.node_off", {"node": "n2", "why": "n2 was fenced through ipmi"}),
+        )
 
     def note_refusal(self, request, actor, reason, what, group, why):
         self.noted.append((actor, what, why))

@@ -219,7 +219,7 @@ def test_status_json_is_the_model(run, backend):
 
 
 def test_why_and_config_show(run):
-    assert run("why", "mail")[1].splitlines()[0] == "mail runs on n1 since n2 was lost."
+    assert run("why", "mail")[1].splitlines()[0] == "n1 runs mail."
     assert read(run("why", "mail", "--json")[1])["group"] == "mail"
     assert run("config", "show")[1] == 'cluster = "mail-pair"\n'
     assert read(run("config", "show", "--json")[1])["config"]["revision"] == 3

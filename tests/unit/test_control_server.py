@@ -66,7 +66,7 @@ def test_status_and_state_arrive_typed(client, backend):
     assert client.state() == backend.state()
     assert client.timings().timings == backend.timings()
     assert client.config().config.revision == 3
-    assert client.why("mail").sentences == backend.why("mail")
+    assert client.why("mail").causes == backend.why("mail")
 
 
 def test_history_lists_moves_and_finds_one(client):

@@ -10,15 +10,19 @@ from msgspec.structs import replace
 from hamail.core import transitions
 from hamail.core.apply import HANDLERS, apply, empty_state
 from hamail.model import commands as c
+from hamail.model.reason import Reason
 from hamail.model.spec import Requirement
 from hamail.model.state import ClusterState, Evidence, Incarnation, Phase, Trigger
 from hamail.simulation.spec import cluster
+from hamail.wording import say
 
 NODES = st.sampled_from(["n1", "n2", "n3", "n9"])
 GROUPS = st.sampled_from(["mail", "lists", "none"])
 LIVES = st.sampled_from([Incarnation("b1", "x1"), Incarnation("b1", "x2"), Incarnation("b2", "x3")])
 SMALL = st.integers(0, 40)
 TEXT = st.sampled_from(["", "because", "{node} {x}", "\n\t"])
+ODD = {"why": 1, "others": ("x", Reason("y", {"node": "n2"}))}
+WHY = TEXT | st.sampled_from([Reason(code, ODD) for code in ("grant.chosen", "move.released_because", "new.code")])
 SPECS = st.sampled_from(
     [
         cluster(requires=r, levels=n, groups=g)
@@ -31,11 +35,11 @@ SPECS = st.sampled_from(
 MOMENTS = SMALL | st.sampled_from([-(2**63), 2**60, 2**60 + 1, 2**63 - 1])  # a clock may be anywhere
 BY_NAME = {
     "at_ms": MOMENTS, "until_ms": MOMENTS, "due_ms": MOMENTS,
-    "request": st.sampled_from(["", "", "r1", "r2"]), "actor": TEXT, "reason": TEXT,
+    "request": st.sampled_from(["", "", "r1", "r2"]), "actor": TEXT, "reason": WHY,
     "node": NODES, "target": NODES, "by": NODES, "group": GROUPS, "epoch": SMALL, "expected_epoch": SMALL,
     "order": SMALL, "after": SMALL, "since": SMALL, "silent_ms": SMALL, "count": SMALL, "expected_revision": SMALL,
     "behind_ms": SMALL, "unheard": st.lists(NODES, max_size=2).map(tuple), "cleaned": st.dictionaries(GROUPS, SMALL),
-    "incarnation": LIVES, "evidence": st.sampled_from(list(Evidence)), "sentence": TEXT, "detail": TEXT,
+    "incarnation": LIVES, "evidence": st.sampled_from(list(Evidence)), "sentence": WHY, "detail": TEXT,
     "resource": TEXT, "event": TEXT, "source": TEXT, "device": st.sampled_from(["pdu", "ipmi", "none"]),
     "voters": st.lists(NODES, max_size=4).map(tuple), "stamps": st.dictionaries(TEXT, SMALL, max_size=2),
     "clean": st.booleans(), "ok": st.booleans(), "standby": st.booleans(), "on": st.booleans(),
@@ -89,6 +93,8 @@ def of_type(kind):
             return st.dictionaries(of_type(kind.key_type), of_type(kind.value_type), max_size=3)
         case info.UnionType():
             return st.one_of([of_type(each) for each in kind.types])
+        case info.StructType() if kind.cls is Reason:
+            return WHY
         case info.StructType():
             return drawn_struct(kind.cls)
     raise NotImplementedError(f"the test cannot draw a {kind}")
@@ -313,7 +319,11 @@ def test_a_word_that_comes_late_says_nothing_of_a_later_life():
     life = state.node("n1").life
     assert apply(state, 30, c.FenceConfirmed(at_ms=0, target="n1", life=life))[1].accepted
     later, outcome = apply(state, 30, c.FenceConfirmed(at_ms=0, target="n1", life=life - 1))
-    assert not outcome.accepted and "joined again" in outcome.reasons[0] and later.group("mail") == state.group("mail")
+    assert (
+        not outcome.accepted
+        and "joined again" in say(outcome.reasons[0])
+        and later.group("mail") == state.group("mail")
+    )
 
 
 def test_an_end_of_maintenance_that_comes_late_does_not_end_a_later_one():
@@ -379,7 +389,7 @@ def test_diagram_has_every_phase_and_event():
 )
 def test_what_is_rejected_and_why(state, command, why):
     after, outcome = apply(state, 50, command)
-    assert not outcome.accepted and why in outcome.reasons[0]
+    assert not outcome.accepted and why in say(outcome.reasons[0])
     assert after == replace(state, applied=50)
 
 

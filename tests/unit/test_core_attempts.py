@@ -5,6 +5,7 @@ import msgspec
 from hamail.core import usual
 from hamail.model import commands as c
 from hamail.model.state import EARLIER_KEPT, ClusterState, Evidence, Move
+from hamail.wording import say
 from tests.unit.test_core_apply import active, run
 
 ORDER = c.RequestMove(at_ms=1000, group="mail", target="n2", expected_epoch=10, actor="anna")
@@ -34,7 +35,7 @@ def moving() -> ClusterState:
 
 
 def told(move: Move) -> list[tuple[str, str, int]]:
-    return [(p.point, p.node, p.at_ms) for p in move.earlier]
+    return [(say(p.point), p.node, p.at_ms) for p in move.earlier]
 
 
 def test_the_attempt_that_failed_stays_in_the_history():

@@ -8,6 +8,7 @@ from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.state import Evidence
 from hamail.simulation.spec import mail_group
+from hamail.wording import say
 from tests.unit.test_core_apply import began
 from tests.unit.test_core_engine import LIFE, Bench
 
@@ -78,7 +79,7 @@ def test_apply_grants_nothing_that_a_node_may_still_run():
     grant = c.Grant(at_ms=0, group="web", node="n1", expected_epoch=0, evidence=Evidence.NEVER_OWNED)
     mail = replace(grant, group="mail", expected_epoch=state.group("mail").epoch)
     assert apply(state, 21, mail)[1].accepted, "mail has not changed"
-    assert "n1 and n2 may still run" in apply(state, 21, grant)[1].reasons[0]
+    assert "n1 and n2 may still run" in say(apply(state, 21, grant)[1].reasons[0])
     for index, name in ((21, "n1"), (22, "n2")):
         life = state.node(name).incarnation
         stranger = c.CleanedUp(at_ms=0, node=name, incarnation=replace(LIFE, executor_id="z"), cleaned={"web": 20})

@@ -13,10 +13,12 @@ from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.machine import MachineFacts, StorageFacts
 from hamail.model.preflight import PreflightAsk, Verdict
+from hamail.model.reason import Reason
 from hamail.model.report import LinkFacts, NodeReport
 from hamail.model.spec import Requirement
 from hamail.model.state import ClusterState, Evidence, Failure, GroupState, Move, Phase, Trigger
 from hamail.simulation.spec import cluster
+from hamail.wording import say
 from tests.unit.test_core_apply import active, began, grant, run
 from tests.unit.test_core_engine import Bench
 
@@ -39,7 +41,7 @@ def refusal(state, command, index=20):
     after, told = apply(state, index, command)
     assert not told.accepted
     assert after.group("mail") == state.group("mail") and after.scheduled == state.scheduled
-    return told.reasons[0]
+    return say(told.reasons[0])
 
 
 # --- failover ---------------------------------------------------------------------------------------------------------
@@ -87,7 +89,7 @@ def test_failover_tries_a_failed_fence_again_at_once():
     assert state.node("n1").fence_attempts == 1
     assert run(state, failover(), start=30).node("n1").fence_attempts == 0
     assert state.moves[-1].trigger is Trigger.NODE_LOST
-    assert "overtaken" in run(state, failover(), start=30).moves[-2].detail
+    assert "overtaken" in say(run(state, failover(), start=30).moves[-2].detail)
 
 
 # --- restart ----------------------------------------------------------------------------------------------------------
@@ -106,7 +108,7 @@ def test_a_restart_is_open_until_its_owner_has_told_and_one_at_a_time():
     assert "is not open" in refusal(state, replace(ended, node="n2"), 21)
     state = run(state, ended, start=22)
     assert state.group("mail").restart is None
-    assert state.events[-1].sentence == "n1 has restarted postfix of mail."
+    assert say(state.events[-1].sentence) == "n1 has restarted postfix of mail."
     state = run(state, restart(), replace(ended, order=23, ok=False, detail="it exited with 1"), start=23)
     assert state.events[-1].kind == "restart failed"
 
@@ -267,7 +269,7 @@ def test_due_when_the_coordinators_clock_says_so():
     state = run(active(), later(), start=20)
     assert schedule.due(state, facts(at_ms=59_999), T) == ()
     (go,) = schedule.due(state, facts(at_ms=60_000), T)
-    assert (go.order, go.target, go.refusal) == (20, "n2", "")
+    assert (go.order, go.target, say(go.refusal)) == (20, "n2", "")
     assert "not due before" in refusal(state, replace(go, at_ms=59_999), 21)
     state = run(state, go, start=21)
     g = state.group("mail")
@@ -279,24 +281,24 @@ def test_a_coordinator_that_has_just_begun_to_listen_waits_but_not_beyond_the_wi
     state = run(active(), later(), start=20)
     assert schedule.due(state, facts(at_ms=61_000, settled=False), T) == ()
     (gone,) = schedule.due(state, facts(at_ms=60_001 + schedule.WINDOW_MS, settled=False), T)
-    assert "within 15 min" in gone.refusal
+    assert "within 15 min" in say(gone.refusal)
     state = run(state, gone, start=21)
     assert state.scheduled == () and state.group("mail").phase is Phase.ACTIVE
-    assert "will not be: nobody could coordinate" in state.events[-1].sentence
+    assert "will not be: nobody could coordinate" in say(state.events[-1].sentence)
 
 
 def test_what_has_changed_meanwhile_is_looked_at_when_it_is_time():
     state = run(active(), later(), start=20)
     (run_,) = schedule.due(state, facts(at_ms=60_000, n2=SICK), T)
-    assert "not ready" in run_.refusal
+    assert "not ready" in say(run_.refusal)
     warned = replace(
         state, groups={"mail": replace(state.group("mail"), failures=(Failure(at_ms=0, node="n2", resource="store"),))}
     )
-    assert "failed on n2" in schedule.due(warned, facts(at_ms=60_000), T)[0].refusal
+    assert "failed on n2" in say(schedule.due(warned, facts(at_ms=60_000), T)[0].refusal)
     forced = replace(warned, scheduled=(replace(state.scheduled[0], force=True),))
-    assert schedule.due(forced, facts(at_ms=60_000), T)[0].refusal == ""
+    assert say(schedule.due(forced, facts(at_ms=60_000), T)[0].refusal) == ""
     gone = replace(state, scheduled=(replace(state.scheduled[0], group="news"),))
-    assert "no group news" in schedule.due(gone, facts(at_ms=60_000), T)[0].refusal
+    assert "no group news" in say(schedule.due(gone, facts(at_ms=60_000), T)[0].refusal)
 
 
 def test_the_log_has_the_last_word_about_a_scheduled_move():
@@ -304,7 +306,7 @@ def test_the_log_has_the_last_word_about_a_scheduled_move():
     (go,) = schedule.due(state, facts(at_ms=60_000), T)
     state = run(state, c.SetStandby(at_ms=0, node="n2", standby=True), go, start=21)
     assert state.scheduled == () and state.group("mail").phase is Phase.ACTIVE
-    assert "was not made" in state.events[-1].sentence and "standby" in state.events[-1].sentence
+    assert "was not made" in say(state.events[-1].sentence) and "standby" in say(state.events[-1].sentence)
 
 
 @pytest.mark.parametrize(
@@ -349,7 +351,7 @@ def test_a_cancelled_move_says_so_and_leaves_nothing_behind():
     back = grant("n1", EPOCH, Evidence.RELEASED)
     state = run(active(), MOVE, CANCEL, RELEASED, back, c.Started(at_ms=0, group="mail", node="n1", epoch=23), start=20)
     move, g = state.moves[-1], state.group("mail")
-    assert (move.result, move.detail) == (
+    assert (move.result, say(move.detail)) == (
         "cancelled",
         "mail was turned back to n1: anna cancelled the move (wrong night).",
     )
@@ -420,7 +422,7 @@ FAILED = {"n2": "could not start it (postfix: x)"}
 )
 def test_how_a_move_ended(changes, node, result, words):
     found, detail = outcome.ended(move(**changes), "mail", node)
-    assert found == result and words in detail and bool(words) == bool(detail)
+    assert found == result and words in say(detail) and bool(words) == bool(detail)
 
 
 def test_status_does_not_say_that_a_group_is_where_it_is_since_it_was_ordered_away():
@@ -428,15 +430,13 @@ def test_status_does_not_say_that_a_group_is_where_it_is_since_it_was_ordered_aw
     d = Draft(state, 9, c.Barrier(at_ms=0, node="n1"))
     d.set_group("mail", move=7, reason="kernel")
     d.close_move("mail", "n1")
-    assert d.group("mail").reason.startswith("mail was rolled back to n1 because n2 could not start it")
+    assert say(d.group("mail").reason).startswith("mail was rolled back to n1 because n2 could not start it")
 
 
-def test_the_reason_of_a_move_stands_by_itself():
-    """History said "lease lost: Why: its lease was not renewed in time."."""
-    lost = c.Released(at_ms=0, group="mail", node="n1", epoch=10, reason="Why: its lease was not renewed in time.")
-    d = Draft(active(), 9, lost)
-    d.open_move("mail", Trigger.LEASE_LOST, lost)
-    assert d.group("mail").reason == d.finish().moves[-1].reason == "its lease was not renewed in time."
+@pytest.mark.parametrize("why", ["Why: it ran out.", Reason("move.released_because", {"why": "it ran out"})])
+def test_the_reason_of_a_move_stands_by_itself(why):
+    state = run(active(), c.Released(at_ms=0, group="mail", node="n1", epoch=10, reason=why), start=20)
+    assert say(state.group("mail").reason) == say(state.moves[-1].reason) == "it ran out."
 
 
 def test_a_state_of_before_can_be_read():

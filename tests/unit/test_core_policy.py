@@ -30,7 +30,7 @@ def refused(state, command, at=None):
     assert replace(after, applied=0, events=()) == replace(state, applied=0, events=()), (
         "a refused order changes nothing"
     )
-    return outcome.reasons[0]
+    return say(outcome.reasons[0])
 
 
 def taken(state, *commands):
@@ -166,7 +166,7 @@ def test_restarts_in_a_drill_are_forgotten_when_it_ends():
 
 def test_the_history_tells_when_the_last_failover_is_used():
     state = fails_over(active(cluster(failovers=TWO)), 1000)
-    assert any("has used up its failovers (1 in 15 min" in e.sentence for e in state.events)
+    assert any("has used up its failovers (1 in 15 min" in say(e.sentence) for e in state.events)
 
 
 # --- bans -------------------------------------------------------------------------------------------------------------
@@ -243,7 +243,7 @@ def test_the_third_return_within_ten_minutes_is_one_too_many():
         assert state.node("n2").quarantine is None
         state = comes_back(state, at_ms, number)
     term = state.node("n2").quarantine
-    assert term.until_ms == 8 * MIN_MS + HOUR_MS and "3 times within 10 min" in term.reason
+    assert term.until_ms == 8 * MIN_MS + HOUR_MS and "3 times within 10 min" in say(term.reason)
     assert "quarantine --clear n2" in say(placement.refusal(state, facts(), "mail", "n2"))
     epoch = state.group("mail").epoch
     assert "quarantine" in refused(state, c.RequestMove(at_ms=0, group="mail", target="n2", expected_epoch=epoch))
@@ -430,7 +430,7 @@ def test_a_long_word_of_a_peer_keeps_no_decision_out_of_the_log():
     long = "x" * 200_000
     found = coordinator.decide(began(), facts(n2=NodeFacts(alive=True, detail=long)), T)
     assert [type(x) for x in found] == [c.Grant]
-    assert all(len(words) < 1000 for words in found[0].basis.facts.values())
+    assert all(len(say(words)) < 1000 for words in found[0].basis.facts.values())
 
 
 @pytest.mark.parametrize("nodes", [(), ("n1", "ghost")])

@@ -10,6 +10,7 @@ from hamail.model import commands as c
 from hamail.model.power import Cut
 from hamail.model.spec import Requirement
 from hamail.model.state import Evidence, NodeState
+from hamail.wording import say
 
 
 def whose(agent="fence_x", requires=Requirement.FENCING, never_suspended=False, **cut):
@@ -18,7 +19,7 @@ def whose(agent="fence_x", requires=Requirement.FENCING, never_suspended=False, 
     pdu = replace(spec.fencing["pdu"], agent=agent, never_suspended=never_suspended)
     spec = replace(spec, groups=groups, fencing=spec.fencing | {"pdu": pdu}, power_on_after_fence=True)
     node = NodeState(cut=Cut(since=5, at_ms=0, devices=("pdu",), **cut))
-    return power.whose(spec, node, "n2", 0)
+    return say(power.whose(spec, node, "n2", 0))
 
 
 def test_hamail_gives_back_what_it_has_cut():
@@ -51,6 +52,6 @@ def test_who_was_off_already_is_left_to_a_person():
     w.notice(a.FenceResult(order=order, target="n2", ok=True, detail="off", took_ms=5, was_off=True))
     w.tick(1000)  # it is silent
     assert w.commit(w.take(c.FenceDone)[-1]).accepted and w.e.state.group("mail").owner is None, "it is taken over"
-    words = power.words(w.e.state, "n2", 0)
+    words = say(power.words(w.e.state, "n2", 0))
     assert "n2" in words and "was off already when hamail fenced it with pdu" in words
     assert "it stays off" in words and "suspended" in words and "hamailctl fence on n2" in words

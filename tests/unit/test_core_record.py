@@ -10,6 +10,7 @@ from hamail.model import commands as c
 from hamail.model.state import Evidence, Incarnation, Severity
 from hamail.simulation.spec import cluster
 from hamail.simulation.world import World
+from hamail.wording import say
 
 WITHOUT_RULE = {"barrier", "annotate", "ack_maintenance", "report_audit"}  # they decide nothing
 BY_ROW = {"started", "failed", "start_failed", "stop_failed", "released"}  # the row of the table is the rule
@@ -37,18 +38,18 @@ def test_every_event_names_its_rule_and_the_first_of_an_entry_its_facts():
     state = failed_over().state
     seen = set()
     for event in state.events:
-        assert event.decision.rule, event.sentence
+        assert event.decision.rule, say(event.sentence)
         if event.index in seen:
             assert not event.decision.facts
         seen.add(event.index)
-    lost = next(e for e in state.events if "must be fenced" in e.sentence)
+    lost = next(e for e in state.events if "must be fenced" in say(e.sentence))
     assert lost.decision.rule == "active + must fence -> fencing"
     assert lost.decision.trigger == "node lost"
-    assert lost.decision.facts["voters"] == "n2, n3"
-    assert "missed by n2, n3" in lost.decision.facts["n1"]
+    assert say(lost.decision.facts["voters"]) == "n2, n3"
+    assert "missed by n2, n3" in say(lost.decision.facts["n1"])
     assert lost.severity is Severity.WARNING
     order = next(e for e in state.events if e.kind == "fence")
-    assert (order.decision.rule, order.decision.facts["pdu by n2"]) == ("order_fence", "ready")
+    assert (order.decision.rule, say(order.decision.facts["pdu by n2"])) == ("order_fence", "ready")
     assert order.decision.by in ("n2", "n3")
     move = state.moves[-1]
     assert (move.evidence, move.epoch) == (Evidence.FENCED, state.group("mail").epoch)
@@ -68,7 +69,7 @@ def test_the_witness_explains_a_failover_from_its_log_alone():
     ):  # fmt: skip
         assert words in text, text
     one = next(e for e in state.events if e.kind == "fence")
-    assert account.of_entry(state, one.index)[0].endswith(one.sentence)
+    assert account.of_entry(state, one.index)[0].endswith(say(one.sentence))
     assert account.of_entry(state, 999_999) == ()
 
 
@@ -80,7 +81,7 @@ def test_every_node_keeps_the_same():
 
 def test_a_refused_order_is_told_as_it_was_typed_with_a_next_step():
     order = c.SetStandby(at_ms=5, node="n1", standby=False, request="order-1", actor="anna")
-    sentence = apply(began(), 10, order)[0].events[-1].sentence
+    sentence = say(apply(began(), 10, order)[0].events[-1].sentence)
     assert sentence.startswith("anna asked for unstandby n1; refused: n1 is already out of standby; hamailctl status")
 
 
@@ -91,7 +92,7 @@ def test_a_refused_order_is_kept_and_changes_nothing_else():
     assert not outcome.accepted
     event = after.events[-1]
     assert (event.kind, event.actor, event.reason, event.node) == ("refused", "anna", "disk swap", "n3")
-    assert event.sentence.startswith("anna asked for standby n3; refused: n3 is a witness")
+    assert say(event.sentence).startswith("anna asked for standby n3; refused: n3 is a witness")
     assert event.decision.rule == "refused"
     assert replace(after, events=state.events, requests=(), applied=3) == replace(state, applied=3)
     again, _ = apply(after, 11, replace(order, request="order-2"))
@@ -119,7 +120,7 @@ def test_a_refused_order_with_monstrous_names_is_bounded_too():
     order = c.SetStandby(at_ms=5, node="n" * 100_000, standby=True, request="order-1", actor="a" * 100_000)
     state, _ = apply(began(), 10, order)
     event = state.events[-1]
-    assert max(len(event.sentence), len(event.node), len(event.actor)) <= 2 * record.TEXT_CHARS_MAX
+    assert max(len(say(event.sentence)), len(event.node), len(event.actor)) <= 7 * record.TEXT_CHARS_MAX
 
 
 def test_what_the_history_says_decides_nothing():
@@ -154,8 +155,8 @@ def test_an_old_state_without_reasons_still_loads():
 
 def test_times_are_told_as_times_and_durations_as_durations():
     ban = c.SetBan(at_ms=0, group="mail", node="n1", until_ms=1_795_000_000_000)
-    assert record.facts(ban)["until"] == "2026-11-18 11:06:40 UTC"
+    assert say(record.facts(1, ban)["until"]) == "2026-11-18 11:06:40 UTC"
     lost = c.OwnerLost(at_ms=0, group="mail", node="n1", epoch=1, silent_ms=1100, voters=())
-    assert record.facts(lost)["silent"] == "1.1 s"
+    assert say(record.facts(1, lost)["silent"]) == "1.1 s"
     monstrous = c.SetBan(at_ms=0, group="mail", node="n1", until_ms=2**62)
-    assert record.facts(monstrous)["until"]
+    assert say(record.facts(1, monstrous)["until"])

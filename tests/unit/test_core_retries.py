@@ -3,7 +3,8 @@
 from msgspec.structs import replace
 
 from hamail.core.apply import apply
-from hamail.core.retries import RETRY_MS, RETRY_MS_MAX, Retries, pause_ms
+from hamail.core.policy_notes import RETRY_MS, RETRY_MS_MAX, pause_ms
+from hamail.core.retries import Retries
 from hamail.model import commands as c
 from hamail.model.state import Evidence
 from tests.unit.test_core_apply import began

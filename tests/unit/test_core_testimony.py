@@ -10,6 +10,7 @@ from hamail.model import commands as c
 from hamail.model.messages import Heartbeat
 from hamail.model.spec import Requirement
 from hamail.model.state import Evidence, Incarnation, Phase
+from hamail.wording import say
 
 LIFE, NEXT = Incarnation("boot-a", "x1"), Incarnation("boot-a", "x2")  # a container: its host has not rebooted
 
@@ -60,7 +61,7 @@ def test_a_hypervisor_that_says_off_of_a_node_that_goes_on_is_wrong_until_it_say
     (found,) = {(x.device, x.target, x.life) for x in w.accused()}
     assert found == ("pdu", "n2", "x1")
     assert w.commit(w.accused()[-1]).accepted
-    assert "said that n2 was off while n2 was running" in proof.no_device(w.e.state.spec, w.e.state.node, "n2")
+    assert "said that n2 was off while n2 was running" in say(proof.no_device(w.e.state.spec, w.e.state.node, "n2"))
     w.ask()
     w.say(on=True)
     w.tick(20_000)  # the same was proposed before, and nobody has answered that here
@@ -147,7 +148,7 @@ def test_the_word_of_a_device_found_wrong_during_the_fence_proves_nothing():
     assert w.e.state.group("mail").phase is Phase.BLOCKED
     assert w.commit(c.FenceDone(at_ms=0, target="n2", order=order, ok=True, detail="off")).accepted
     assert w.e.state.group("mail").owner == "n2" and w.e.state.group("mail").phase is Phase.BLOCKED
-    assert "proves nothing" in w.e.state.events[-1].sentence
+    assert "proves nothing" in say(w.e.state.events[-1].sentence)
 
 
 @pytest.mark.parametrize("requires", [Requirement.FENCING, Requirement.LEASE])
@@ -222,7 +223,7 @@ def test_one_plug_of_two_that_is_off_is_named():
         w.notice(a.FenceChecked(device="pdu", ok=True, detail="", off={"n2": off}))
         w.heard(times=9)
         assert w.commit(w.accused()[-1]).accepted
-        return w.e.state.events[-1].sentence, proof.no_device(spec, w.e.state.node, "n2")
+        return say(w.e.state.events[-1].sentence), say(proof.no_device(spec, w.e.state.node, "n2"))
 
     told, why = found("3")
     assert told.startswith("pdu reports plug 3 as off while n2 is running") and "Switch on every plug of n2" in told

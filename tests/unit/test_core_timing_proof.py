@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from hamail.core import timing
 from hamail.core.timing import MARGIN_MS, RATE_ERROR_PERCENT, RESET_LATENCY_MS
 from hamail.model.timings import Timings
+from hamail.wording import say
 
 Z3_TIMEOUT_MS = 60_000
 
@@ -208,7 +209,7 @@ def test_settings_are_refused_exactly_when_they_are_out_of_range(detection_ms: i
         timing.DETECTION_MS_MIN <= detection_ms <= timing.DETECTION_MS_MAX
         and timing.WATCHDOG_S_MIN <= dog_s <= timing.WATCHDOG_S_MAX
     )
-    found = tuple(timing.problems(detection_ms, dog_s).values())
+    found = tuple(map(say, timing.problems(detection_ms, dog_s).values()))
     assert (not found) == allowed, found
     assert all("must be between" in sentence for sentence in found)
 

@@ -11,6 +11,7 @@ from hamail.model import commands as c
 from hamail.model.spec import Requirement
 from hamail.model.state import ClusterState, Evidence, Incarnation, Phase
 from hamail.simulation.spec import cluster
+from hamail.wording.catalogue import TEMPLATES
 from tests.unit.test_core_apply import began, fitting
 
 WALKS, STEPS = 1200, 40
@@ -121,6 +122,6 @@ def test_every_row_can_be_reached(monkeypatch):
 
 def test_sentences_are_for_people():
     for row in ROWS:
-        assert "{group}" in row.sentence, row
-        assert "shall" not in row.sentence
-        assert row.sentence[-1] in ".}", row
+        assert "{group}" in TEMPLATES[row.code], row
+        assert "shall" not in TEMPLATES[row.code]
+        assert TEMPLATES[row.code][-1] in ".}>", row

@@ -17,6 +17,7 @@ from hamail.model.practice import (
     Fault,
 )
 from hamail.model.state import ClusterState, Incarnation, Phase
+from hamail.wording import say
 from tests.unit.test_core_engine import Bench
 
 
@@ -32,7 +33,7 @@ def order(b: Bench, fault: Fault = Fault.SERVICE_KILL, **given: object) -> c.Ord
 def refused(b: Bench, command: c.AnyCommand) -> str:
     outcome = b.commit(command)
     assert not outcome.accepted
-    return "; ".join(outcome.reasons)
+    return "; ".join(map(say, outcome.reasons))
 
 
 def test_the_owner_does_what_is_ordered_once_and_tells() -> None:
@@ -215,7 +216,7 @@ def test_an_audit_trail_only_grows() -> None:
     assert b.commit(c.ReportAudit(at_ms=0, node="n1", sequence=9, digest="a")).accepted
     assert "had 9 entries, now 8" in refused(b, c.ReportAudit(at_ms=0, node="n1", sequence=8, digest="b"))
     assert b.commit(c.ReportAudit(at_ms=0, node="n1", sequence=1, digest="b", anew=True)).accepted
-    assert "begins anew" in b.e.state.events[-1].sentence
+    assert "begins anew" in say(b.e.state.events[-1].sentence)
 
 
 def test_nothing_of_it_touches_who_owns_what() -> None:

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 import hamail
-from hamail.model.reason import TOTAL_CHARS_MAX, Reason, bounded, reason
+from hamail.model.reason import Reason, bounded, reason
 from hamail.wording import remedy, say, statement
 from hamail.wording.catalogue import TEMPLATES, TOPICS
 from hamail.wording.render import FIELD, FORMATS, JOINTS, OPTIONAL
@@ -74,6 +74,6 @@ def test_a_bounded_reason_is_small(ban):
     for _ in range(2000):
         deep, wide = reason("a.b", why=deep), reason("a.b", why=(wide,) * 100, remedy=wide)
     for why in (deep, wide, ban(note="x" * 100_000)):
-        assert len(msgspec.json.encode(bounded(why))) < 3 * TOTAL_CHARS_MAX
+        assert len(msgspec.json.encode(bounded(why))) < 24_000
     assert "…" in say(deep)
     assert bounded(ban(for_ms=1, note="short")) == ban(for_ms=1, note="short")

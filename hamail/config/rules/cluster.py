@@ -5,6 +5,7 @@ import ipaddress
 from hamail.config.problem import Problems
 from hamail.core import timing
 from hamail.model.spec import ClusterSpec
+from hamail.wording import say
 
 VOTERS_MIN = 3
 VOTERS_MAX = 7
@@ -32,7 +33,7 @@ def voters(spec: ClusterSpec, problems: Problems) -> None:
 
 def timings(spec: ClusterSpec, problems: Problems) -> None:
     for key, reason in timing.problems(spec.detection_ms, spec.watchdog_timeout_s).items():
-        problems.add(("cluster", key), reason)
+        problems.add(("cluster", key), say(reason))
 
 
 def node_addresses(spec: ClusterSpec, problems: Problems) -> None:

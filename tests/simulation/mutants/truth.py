@@ -24,6 +24,7 @@ from hamail.simulation.group import Group
 from hamail.simulation.spec import cluster
 from hamail.simulation.watchdog import Watchdog
 from hamail.simulation.world import World
+from hamail.wording import say
 from tests.simulation.mutants.mutant import Mutant
 from tests.simulation.trouble import Trouble
 
@@ -81,7 +82,7 @@ def history_written_after_the_deed(patch):
     right = Draft.event
 
     def event(self, kind, sentence, **words):
-        if " goes to " not in sentence:
+        if " goes to " not in say(sentence):
             right(self, kind, sentence, **words)
 
     patch.setattr(Draft, "event", event)
@@ -91,7 +92,7 @@ def fences_are_not_in_the_history(patch):
     right = Draft.event
 
     def event(self, kind, sentence, **words):
-        if "fence" not in sentence:
+        if "fence" not in say(sentence):
             right(self, kind, sentence, **words)
 
     patch.setattr(Draft, "event", event)

@@ -1,0 +1,68 @@
+"""Fencing, power, and the proof that a node is out."""
+
+WORDING = {
+    "proof.none": "{waiting}, and {fencing}",
+    "proof.never_owned": "nobody has held it before",
+    "proof.released": "{node} has verified its stop",
+    "proof.fenced": "{node} was fenced",
+    "proof.confirmed": "an operator vouched that {node} is off",
+    "proof.expired": "a majority of voters says that every promise to {node} has run out",
+    "proof.rejoined": "{node} has restarted and holds nothing",
+    "proof.by_fence": "a fence with {devices:and}",
+    "proof.by_person": "the word of {actor}{actor:|a person}",
+    "proof.refuted": (
+        "{node} {heard:ran on|may have run on} although {by} had counted as proof that it was off: two nodes may have"
+        " written to the same storage. Check the file system and the mailboxes, and find out what was really switched"
+    ),
+    "proof.needs_fence": "only a fence would prove it",
+    "proof.switch_suspended": "the dead-man's switch of {owner} may still be suspended from the maintenance",
+    "proof.no_watchdog": "{owner} has no armed watchdog",
+    "proof.not_stopped": "it could not be stopped there, and nothing else would stop it",
+    "proof.ran_on": "{node} ran on after a fence with {device}",
+    "proof.plugs_off": "{device} reported {plugs:plugs} as off while {node} was running",
+    "proof.device_wrong": "{device} said that {node} was off while {node} was running",
+    "proof.no_trusted_device": "{devices:semicolons}",
+    "proof.no_device": "no fence device is configured for it",
+    "fence.done": "{by} fenced it with {devices:and}<<: {detail:trim_colon}>>",
+    "fence.proves_nothing": "{detail}, which proves nothing: {why}",
+    "fence.failed": "Fencing {node} with {devices:and} failed: {detail}.",
+    "fence.confirmed": "{actor} vouches for it.<< Reason given: {note}.>>",
+    "fence.still_heard": "{node} is still heard after a fence with {device}.",
+    "fence.devices_trusted_again": "what its fence devices say of {node} counts again.",
+    "fence.executor_lost": "{by}, which was to do it, is not heard any more",
+    "fence.not_heard": "{node} is not heard",
+    "fence.stuck": "{node} does not follow the log",
+    "fence.held_group": "{group}, which {owner} runs",
+    "fence.survivor": "{node} ran on after a fence and still holds {groups:and}",
+    "fence.requested": "{actor} asked for it",
+    "fence.timed_out": "{by} has not answered within {limit_ms:exact_seconds} s",
+    "power.unanswered": "{by} has not answered",
+    "power.cut": "hamail switched it off with {devices:and}",
+    "power.confirmed_off": "{actor} vouched that it is off",
+    "power.was_off": "it was off already when hamail fenced it with {devices:and}",
+    "power.cut_on_request": "{actor} had it switched off with {devices:and}",
+    "power.off": "{who} at {at_ms:clock}<< ({why})>>; {then}",
+    "power.stays_off": "it stays off: {why}",
+    "power.on_after_takeover": "it is switched on again after the takeover",
+    "power.switching_on": "it is being switched on again",
+    "power.switched_on": "it was switched on again at {ended_ms:clock} and has not joined yet",
+    "power.failed": "it could not be switched on again ({detail}): do it by hand",
+    "power.not_fenced": "{node} is not off by a fence",
+    "power.off_by_hand": "{actor} has switched it off by hand",
+    "power.storage_only": "{devices:and} has cut it off from its storage only, and switches no power",
+    "power.off_or_suspended": (
+        "were it only suspended, it would write to storage that has a new owner. If that is impossible, {step}"
+    ),
+    "power.wanted_off": "{actor} wanted it off",
+    "power.shut_down": "it was being shut down",
+    "power.maybe_suspended": "{device} may have taken a suspension for its cut: if {node} was not suspended, {step}",
+    "power.disabled": "power_on_after_fence is off",
+    "power.too_often": "it was switched on {count} times within the last hour: find out what ails it",
+    "protection.no_device": (
+        "leases and the epoch on the storage; no fence device {configured:can be relied on now|is configured}, so "
+        "after a loss only you decide"
+    ),
+    "protection.fencing": "fencing ({devices}), leases, and the epoch on the storage",
+    "protection.watchdog": "leases and each node's watchdog",
+    "protection.lease": "leases only",
+}
