@@ -149,7 +149,7 @@ def _certificates(folder: Path, state_dir: Path) -> list[dict[str, Any]]:
 
     from hamail.pki.description import describe
     from hamail.pki.files import PkiError, read
-    from hamail.pki.revocations import KEPT
+    from hamail.pki.verifier import KEPT
 
     rows = []
     trust = read(folder / "ca.pem").decode(errors="replace")
@@ -182,7 +182,8 @@ def _certificates(folder: Path, state_dir: Path) -> list[dict[str, Any]]:
 def _revoked(name: str, serial: int, said: str, trust: str) -> bool:
     """By what this node has been told: in its own `ca.pem`, or by another node. `trust`: the authorities."""
     from hamail.model.serials import number_of
-    from hamail.pki.revocations import merged, statements
+    from hamail.pki.revocations import statements
+    from hamail.pki.verifier import merged
 
     cluster, node = name.split("/")[-2:]
     return number_of(serial) < merged(statements(said, cluster, trust).values()).get(node, 0)

@@ -17,6 +17,7 @@ from hamail.audit.trail import Trail
 from hamail.consensus.journal import JournalError, JournalMissing, Work
 from hamail.consensus.syncobj import SyncObjConsensus, Written
 from hamail.control import mailtest
+from hamail.control.departure_api import LIMIT_S
 from hamail.control.server import ControlServer
 from hamail.core.engine import Engine
 from hamail.daemon import served_file
@@ -26,7 +27,6 @@ from hamail.daemon.barred import BarredError, BarredFile
 from hamail.daemon.certificate_watch import CertificateWatch
 from hamail.daemon.config_checks import ConfigChecks
 from hamail.daemon.executor_link import ExecutorLink
-from hamail.daemon.farewell import LIMIT_S
 from hamail.daemon.mailtests import MailTests
 from hamail.daemon.prober import Prober
 from hamail.daemon.reports import Reports
@@ -206,7 +206,7 @@ class Daemon:
 
     def _on_message(self, sender: NodeName, message: AnyMessage) -> None:
         if isinstance(message, Revoked):
-            self.revocations.hear(message)
+            self.revocations.hear(sender, message)
         elif isinstance(message, ConfigAsk | ConfigTold):
             self.configs.hear(sender, message)
         elif isinstance(message, MailTestAsk | MailTestTold):

@@ -13,11 +13,10 @@ from pathlib import Path
 from hamail.config import ConfigError, load_node
 from hamail.control.api import DEFAULT_SOCKET
 from hamail.control.client import ControlClient, ControlError, DaemonDown, Refused
-from hamail.control.departure_api import DepartureAnswer, DepartureRequest
+from hamail.control.departure_api import LIMIT_S, DepartureAnswer, DepartureRequest
 from hamail.daemon.upkeep import CONFIG, EXECUTOR, HAMAILD, refused_configuration, say
 
 TARGETS = ("reboot", "poweroff", "halt", "kexec", "soft-reboot", "exit", "rescue", "emergency")
-LIMIT_S = 150.0  # a large mail store may take long to unmount; below the unit's own limit
 ASK_LIMIT_S = 7.0  # a machine that is drowning answers late; below TimeoutStopSec= of hamaild.service
 PAUSE_S = 0.2
 RESTART_S = 10.0  # hamaild may just be restarting, e.g. as an upgrade was followed by a reboot

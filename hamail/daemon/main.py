@@ -7,21 +7,25 @@ import sys
 from pathlib import Path
 from typing import NoReturn
 
-import click
-import structlog
+from hamail import memory
 
-from hamail import __version__
-from hamail.config import ConfigError, load_cluster, load_node
-from hamail.config.local import check_local, check_node, local_interfaces
-from hamail.config.node import NodeConfig
-from hamail.config.problem import Problem
-from hamail.consensus.journal import JournalError, initialise
-from hamail.daemon import protocols
-from hamail.daemon.config_checks import too_large
-from hamail.daemon.daemon import Daemon
-from hamail.executor.secrecy import forbid_core_dumps
-from hamail.model.spec import ClusterSpec
-from hamail.transport.certificates import CertificateError, Certificates, server_context
+# structlog would load rich for colours, and PySyncObj cryptography for an encryption that hamail does not use.
+with memory.without("rich", "cryptography"):
+    import click
+    import structlog
+
+    from hamail import __version__
+    from hamail.config import ConfigError, load_cluster, load_node
+    from hamail.config.local import check_local, check_node, local_interfaces
+    from hamail.config.node import NodeConfig
+    from hamail.config.problem import Problem
+    from hamail.consensus.journal import JournalError, initialise
+    from hamail.daemon import protocols
+    from hamail.daemon.config_checks import too_large
+    from hamail.daemon.daemon import Daemon
+    from hamail.executor.secrecy import forbid_core_dumps
+    from hamail.model.spec import ClusterSpec
+    from hamail.transport.certificates import CertificateError, Certificates, server_context
 
 EXIT_CONFIG = 78  # EX_CONFIG: systemd does not restart the unit
 
@@ -128,6 +132,7 @@ def main(config: Path, fresh: bool, replaced_disk: bool, check: bool) -> None:
         log.warning("a new configuration with this would be refused", place=problem.place, why=problem.reason)
     for problem in check_local(spec, local_interfaces(), node.node):
         log.warning("this machine does not fit the configuration", place=problem.place, why=problem.reason)
+    memory.compact()
     try:
         sys.exit(asyncio.run(_serve(node, spec, source)))
     except (CertificateError, ValueError, LookupError) as e:

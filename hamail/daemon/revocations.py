@@ -5,6 +5,8 @@ off hears it from any of them; root's own renewal writes it into `ca.pem` hours 
 """
 
 import asyncio
+import contextlib
+from collections import deque
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
@@ -13,7 +15,7 @@ import structlog
 from hamail.disk import RealDisk, write_whole
 from hamail.model.ids import NodeName
 from hamail.model.messages import AnyMessage, Revoked
-from hamail.pki.revocations import KEPT, STATEMENT_BYTES_MAX, STATEMENTS_MAX, certificates, merged, statements
+from hamail.pki.verifier import BEGIN, KEPT, STATEMENT_BYTES_MAX, STATEMENTS_MAX, Said, merged, verify
 from hamail.tasks import Supervisor
 from hamail.transport.certificates import FILE_BYTES_MAX, Certificates
 from hamail.transport.links import LinkStatus
@@ -46,18 +48,21 @@ class Revocations:
         self._understands = understands
         self._look_s = look_s
         self._authorities = ""
-        self._said: dict[str, dict[NodeName, int]] = {}  # statement -> what it says
+        self._seen = ""  # what `ca.pem` held at the last look, damaged or not
+        self._said: Said = {}
+        self._heard: dict[NodeName, deque[str]] = {}  # not checked yet; no sender can crowd out another
+        self._news = asyncio.Event()
         self._told: dict[NodeName, tuple[int, tuple[str, ...]]] = {}  # on the link that is up since then
         self._saved = ""
         self._tasks = Supervisor()
         self.below: dict[NodeName, int] = {}
 
     def begin(self) -> None:
-        """Before there is any link."""
-        self._authorities = _read(self._files.authority)
+        """Before there is any link. Raises OSError."""
+        self._authorities = self._seen = _read(self._files.authority)
         self._saved = _read(self._kept)
-        self._learn(self._authorities)
-        self._learn(self._saved)
+        if texts := [text for text in (self._authorities, self._saved) if BEGIN in text]:
+            self._learn(verify(texts, self._cluster, self._authorities) or {})
 
     def start(self) -> None:
         self._tasks.restart_on_failure("revocation watch", self._watch)
@@ -65,13 +70,14 @@ class Revocations:
     async def stop(self) -> None:
         await self._tasks.stop()
 
-    def hear(self, message: Revoked) -> None:
+    def hear(self, sender: NodeName, message: Revoked) -> None:
         """Another node has passed something on. It counts if one of our authorities has said it."""
         if message.statement not in self._said and len(message.statement) <= STATEMENT_BYTES_MAX:
-            self._learn(message.statement)
+            self._heard.setdefault(sender, deque(maxlen=STATEMENTS_MAX)).append(message.statement)
+            self._news.set()
 
-    def _learn(self, text: str) -> None:
-        self._said = _needed({**self._said, **statements(text, self._cluster, self._authorities)})
+    def _learn(self, said: Said) -> None:
+        self._said = _needed(self._said | said)
         below = merged((self.below, *self._said.values()))
         if below == self.below:
             return
@@ -84,15 +90,40 @@ class Revocations:
 
     async def _watch(self) -> None:
         while True:
-            text = await asyncio.to_thread(_read, self._files.authority)
-            if text != self._authorities and certificates(text):  # else it is damaged: what is known goes on to count
-                self._authorities = text
-                # What only a former authority has said is of no use to the others; for us it goes on to count.
-                self._said = {s: below for s, below in self._said.items() if statements(s, self._cluster, text)}
-                self._learn(text)
+            self._news.clear()
+            try:
+                await self._check_file()
+                await self._check_heard()
+            except OSError as error:  # in the middle of an upgrade, say
+                log.warning("checking revocations failed, trying again", reason=str(error))
             self._tell()
             await self._save()
-            await asyncio.sleep(self._look_s)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._look_s):
+                    await self._news.wait()
+
+    async def _check_file(self) -> None:
+        text = await asyncio.to_thread(_read, self._files.authority)
+        if text == self._seen:
+            return
+        said = await asyncio.to_thread(verify, [*self._said, text], self._cluster, text)
+        self._seen = text
+        if said is not None:  # else it is damaged: what is known goes on to count
+            # What only a former authority has said is of no use to the others; for us it goes on to count.
+            self._authorities, self._said = text, {}
+            self._learn(said)
+
+    async def _check_heard(self) -> None:
+        texts = [text for waiting in self._heard.values() for text in waiting]
+        if not texts:
+            return
+        said = await asyncio.to_thread(verify, texts, self._cluster, self._authorities)
+        for sender, waiting in self._heard.items():
+            self._heard[sender] = deque((text for text in waiting if text not in texts), STATEMENTS_MAX)
+        if said:
+            self._learn(said)
+        else:
+            await asyncio.sleep(self._look_s)  # a node that sends nonsense must not keep a processor busy
 
     def _tell(self) -> None:
         """Whoever has not been told yet on the link that is up now."""

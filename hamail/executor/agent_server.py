@@ -6,11 +6,13 @@ mounting, addresses, other users. Elsewhere the executor forks it.
 It is single-threaded, has no asyncio state and does one thing: fork a child per `Spawn`, which becomes a process of its
 own (session, cgroup, environment, standard streams) and then either calls the imported agent's `main` or executes
 the program. Both ways look the same from outside. The server reaps its children and reports their exit codes.
+
+An agent whose file was replaced is executed. Once the upgrade is over and nothing runs, the server turns into a fresh
+interpreter that imports the new files. It keeps its process id and its connection, so the executor notices nothing.
 """
 
 import contextlib
 import ctypes
-import gc
 import io
 import os
 import select
@@ -26,16 +28,21 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NoReturn
 
-from hamail.executor import bounds, spawn
+from hamail import memory
+from hamail.executor import bounds, spawn, units
 from hamail.executor.trust import Untrusted, trusted_executable
 
 OWN_PROVIDER = "hamail"
 EXIT_CANNOT_RUN = 126
 AGENTS_MAX = 64
+QUIET_MS = 1000  # without any action before a reload: the steps of a start or a stop follow each other sooner
+_VERDICTS = (0, 7)  # running, not running: an agent that says so could be imported
 _DESCRIPTORS_MAX = 65536
 _LISTEN_DESCRIPTOR = 3
 _PEERCRED = struct.Struct("=iII")
 _PR_SET_PDEATHSIG = 1
+_PR_SET_NAME = 15
+_prctl = ctypes.CDLL(None).prctl
 _FingerPrint = tuple[int, int, int]
 AgentMain = Callable[[list[str], Mapping[str, str]], int]
 
@@ -43,8 +50,7 @@ AgentMain = Callable[[list[str], Mapping[str, str]], int]
 def fork_server(agent_dirs: tuple[Path, ...]) -> tuple[socket.socket, int]:
     """Fork the server. Call it early: no threads, no event loop. Returns (our end of the socket pair, its pid)."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    gc.collect()
-    gc.freeze()  # the collector must not write to pages that both processes share
+    memory.compact()
     pid = os.fork()
     if pid:
         theirs.close()
@@ -63,7 +69,7 @@ def fork_server(agent_dirs: tuple[Path, ...]) -> tuple[socket.socket, int]:
         os._exit(code)  # also when the traceback could not be written
 
 
-def serve_activated(agent_dirs: tuple[Path, ...]) -> None:
+def serve_activated(agent_dirs: tuple[Path, ...]) -> NoReturn:
     """Serve the one executor that connects to the socket which systemd hands over; end when it has gone.
 
     The next executor is served by a fresh process: after an upgrade that one has the new agents. They are imported
@@ -71,15 +77,31 @@ def serve_activated(agent_dirs: tuple[Path, ...]) -> None:
     """
     if os.environ.get("LISTEN_FDS") != "1" or os.environ.get("LISTEN_PID") != str(os.getpid()):
         raise RuntimeError("systemd hands over no socket: it is started by hamail-agents.socket")
-    agents = load_agents(agent_dirs)
-    with socket.socket(fileno=_LISTEN_DESCRIPTOR) as listener:
+    _become_server(_LISTEN_DESCRIPTOR, agent_dirs)  # without what the executor's command line has imported
+
+
+def command(descriptor: int, agent_dirs: tuple[Path, ...]) -> list[str]:
+    """Runs a server on this socket. A server of one version runs that of the next with it, so it must not change."""
+    python = [sys.executable, "-I" if sys.flags.isolated else "-P", "-X", "no_debug_ranges"]
+    return [*python, "-m", "hamail.executor.agent_server", str(descriptor), *map(str, agent_dirs)]
+
+
+def _become_server(descriptor: int, agent_dirs: tuple[Path, ...]) -> NoReturn:
+    """Raises OSError."""
+    os.set_inheritable(descriptor, True)
+    os.execv(sys.executable, command(descriptor, agent_dirs))  # noqa: S606 - no shell wanted
+
+
+def _accept(listener: socket.socket) -> socket.socket:
+    with listener:
         listener.setblocking(True)
         connection, _address = listener.accept()
     refused = not_from_root(connection)
     if refused:
+        connection.close()
         raise RuntimeError(refused)
     connection.setblocking(True)
-    serve(connection, agent_dirs, agents)
+    return connection
 
 
 def not_from_root(connection: socket.socket) -> str:
@@ -89,15 +111,24 @@ def not_from_root(connection: socket.socket) -> str:
     return "" if uid == 0 else f"the other end of the agent server's socket belongs to user {uid}, not to root"
 
 
-def serve(sock: socket.socket, agent_dirs: tuple[Path, ...], agents: "dict[str, LoadedAgent] | None" = None) -> None:
+def serve(sock: socket.socket, agent_dirs: tuple[Path, ...]) -> None:
     """Serve until the executor's end closes; then kill what still runs."""
+    listens = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
+    if not listens:
+        _ignore_signals()
+    _prctl(_PR_SET_NAME, b"hamail-agents", 0, 0, 0)
+    agents = load_agents(agent_dirs)
+    memory.compact()
+    if listens:
+        sock = _accept(sock)
+        _ignore_signals()
+    _Server(sock, agent_dirs, agents).run()
+
+
+def _ignore_signals() -> None:
+    """It lives as long as the executor, also while that stops groups."""
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)  # it lives as long as the executor, also while that stops groups
-    _name_process("hamail-agents")
-    server = _Server(sock, agent_dirs, load_agents(agent_dirs) if agents is None else agents)
-    gc.collect()
-    gc.freeze()
-    server.run()
+        signal.signal(number, signal.SIG_IGN)
 
 
 class LoadedAgent:
@@ -128,7 +159,9 @@ def load_agents(agent_dirs: tuple[Path, ...]) -> dict[str, LoadedAgent]:
 
 def _load(path: Path) -> LoadedAgent:
     found = trusted_executable(path)
-    if b"python" not in path.open("rb").readline(200):
+    with path.open("rb") as file:
+        first_line = file.readline(200)
+    if b"python" not in first_line:
         raise ImportError("not a Python script; it will be executed")
     name = f"hamail_agent_{path.name.replace('-', '_')}"
     written, sys.dont_write_bytecode = sys.dont_write_bytecode, True  # no __pycache__ among the agents
@@ -157,18 +190,33 @@ class _Server:
         self._agent_dirs = agent_dirs
         self._agents = agents
         self._children: dict[int, tuple[int, int]] = {}  # pidfd -> (pid, id of the spawn)
+        self._trials: set[int] = set()  # pids of the children that execute a replaced agent
+        self._outdated = False  # agents were replaced, and the last one that was executed has worked
         self._poll = select.poll()
         self._poll.register(sock, select.POLLIN)
 
     def run(self) -> None:
         while True:
-            for descriptor, _events in self._poll.poll():
+            ready = self._poll.poll(QUIET_MS if self._outdated and not self._children else None)
+            if not ready:
+                self._reload()
+            for descriptor, _events in ready:
                 if descriptor == self._sock.fileno():
                     if not self._serve_one():
                         self._kill_all()
                         return
                 else:
                     self._reap(descriptor)
+
+    def _reload(self) -> None:
+        """Returns only if now is not the time, or if it fails."""
+        if units.packages_change() or not Path(__file__).exists():
+            return
+        self._outdated = False
+        try:
+            _become_server(self._sock.fileno(), self._agent_dirs)
+        except OSError as error:
+            print(f"the new agents cannot be loaded: {error}", file=sys.stderr, flush=True)  # noqa: T201
 
     def _serve_one(self) -> bool:
         try:
@@ -178,25 +226,34 @@ class _Server:
         if not body:
             return False
         order = spawn.decode_spawn(body)
-        refused = bounds.refuse(order, self._agent_dirs)
-        if refused:
-            _close(descriptors)
-            self._sock.send(spawn.encode(spawn.SpawnFailed(id=order.id, why=refused)))
-            return True
         try:
+            refused = bounds.refuse(order, self._agent_dirs) or self._fork(order, descriptors)
+        finally:
+            _close(descriptors)
+        if refused:
+            self._sock.send(spawn.encode(spawn.SpawnFailed(id=order.id, why=refused)))
+        return True
+
+    def _fork(self, order: spawn.Spawn, descriptors: list[int]) -> str:
+        """Returns why not, "" when it runs."""
+        if len(descriptors) != 3:  # the kernel drops those for which there is no room
+            return "the agent server has too many open files"
+        agent = self._agents.get(order.path)
+        try:
+            replaced = agent is not None and agent.fingerprint != _fingerprint(Path(order.path).stat())
             pid = os.fork()
         except OSError as error:
-            _close(descriptors)
-            self._sock.send(spawn.encode(spawn.SpawnFailed(id=order.id, why=str(error))))
-            return True
+            return str(error)
         if pid == 0:
-            self._child(order, descriptors)
-        _close(descriptors)
+            self._child(order, descriptors, None if replaced else agent)
+        _close(descriptors)  # makes room for the pidfd
+        if replaced:
+            self._trials.add(pid)
         pidfd = os.pidfd_open(pid)
         self._children[pidfd] = (pid, order.id)
         self._poll.register(pidfd, select.POLLIN)
         socket.send_fds(self._sock, [spawn.encode(spawn.Spawned(id=order.id, pid=pid))], [pidfd])
-        return True
+        return ""
 
     def _reap(self, pidfd: int) -> None:
         pid, order_id = self._children.pop(pidfd)
@@ -204,6 +261,9 @@ class _Server:
         os.close(pidfd)
         _pid, status = os.waitpid(pid, 0)
         code = os.waitstatus_to_exitcode(status)
+        if pid in self._trials:
+            self._trials.remove(pid)
+            self._outdated = code in _VERDICTS
         with contextlib.suppress(ConnectionError):  # the executor has gone: the next receive says so
             self._sock.send(spawn.encode(spawn.Exited(id=order_id, exit_code=code)))
 
@@ -214,12 +274,11 @@ class _Server:
             except OSError:
                 signal.pidfd_send_signal(pidfd, signal.SIGKILL)
 
-    def _child(self, order: spawn.Spawn, descriptors: list[int]) -> NoReturn:
+    def _child(self, order: spawn.Spawn, descriptors: list[int], agent: LoadedAgent | None) -> NoReturn:
         code = EXIT_CANNOT_RUN
         try:
             _become(order, descriptors)
-            agent = self._agents.get(order.path)
-            if agent is not None and agent.fingerprint == _fingerprint(Path(order.path).stat()):
+            if agent is not None:
                 code = _call(agent.main, order)
             else:
                 os.execve(order.path, [order.path, *order.arguments], order.environment)  # noqa: S606 - no shell wanted
@@ -242,7 +301,7 @@ def _become(order: spawn.Spawn, descriptors: list[int]) -> None:
         signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     # an action must not go on unsupervised; what it has started by then is not concerned
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     os.chdir("/")
     os.umask(0o022)
 
@@ -281,14 +340,9 @@ def _stream(descriptor: int, mode: str) -> io.TextIOWrapper:
 
 
 def _close(descriptors: list[int]) -> None:
-    for descriptor in descriptors:
-        os.close(descriptor)
+    while descriptors:
+        os.close(descriptors.pop())
 
 
-def _name_process(name: str) -> None:
-    pr_set_name = 15
-    ctypes.CDLL(None).prctl(pr_set_name, name.encode(), 0, 0, 0)
-
-
-if __name__ == "__main__":  # the executor's replacement for a server that died: python -m ... DESCRIPTOR DIR...
+if __name__ == "__main__":
     serve(socket.socket(fileno=int(sys.argv[1])), tuple(Path(d) for d in sys.argv[2:]))

@@ -1,6 +1,5 @@
 """The console script hamail-executor."""
 
-import asyncio
 import contextlib
 import ctypes
 import fcntl
@@ -14,22 +13,28 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-import click
-import msgspec
+from hamail import memory
 
-from hamail.executor import notify
-from hamail.executor.agent_server import serve_activated
-from hamail.executor.cgroups import detect
-from hamail.executor.clock import boottime_ns
-from hamail.executor.executor import Executor, Settings
-from hamail.executor.ledger import Ledger
-from hamail.executor.policy import Policy
-from hamail.executor.processes import Processes
-from hamail.executor.secrecy import forbid_core_dumps
-from hamail.executor.server import Server
-from hamail.executor.watchdog import Watchdog
-from hamail.executor.wire import PROTOCOL
-from hamail.tasks import Supervisor, on_exit
+with memory.without("ssl", "_hashlib"):  # asyncio and hashlib would load OpenSSL
+    import asyncio
+
+    import click
+    import msgspec
+
+    from hamail.config import ConfigError, load_node
+    from hamail.executor import notify
+    from hamail.executor.agent_server import serve_activated
+    from hamail.executor.cgroups import detect
+    from hamail.executor.clock import boottime_ns
+    from hamail.executor.executor import Executor, Settings
+    from hamail.executor.ledger import Ledger
+    from hamail.executor.policy import Policy
+    from hamail.executor.processes import Processes
+    from hamail.executor.secrecy import forbid_core_dumps
+    from hamail.executor.server import Server
+    from hamail.executor.watchdog import Watchdog
+    from hamail.executor.wire import PROTOCOL
+    from hamail.tasks import Supervisor, on_exit
 
 _MCL_CURRENT, _MCL_FUTURE, _MCL_ONFAULT = 1, 2, 4
 _NOTIFY_INTERVAL_MAX_S = 2.0
@@ -76,8 +81,6 @@ class Place:
 @click.option("--serve-agents", is_flag=True, help="Be that server; systemd hands over the socket.")
 def main(config: Path, no_systemd: bool, agent_server: Path | None, serve_agents: bool) -> None:
     """The root process of hamail: starts and stops resources, and is the dead-man's switch."""
-    from hamail.config import ConfigError, load_node
-
     forbid_core_dumps()
     if os.geteuid() != 0:
         raise click.ClickException("hamail-executor must run as root")
@@ -90,7 +93,6 @@ def main(config: Path, no_systemd: bool, agent_server: Path | None, serve_agents
     logging.basicConfig(level=node.log_level.upper(), handlers=[handler])
     if serve_agents:
         serve_activated(node.agent_dirs)
-        return
     settings = Settings(
         node=node.node,
         agent_dirs=node.agent_dirs,
@@ -114,6 +116,7 @@ def run(place: Place, notifier: notify.Notifier) -> int:
         # before there is an event loop, and while this process is small: the two share their pages
         address = place.agent_server
         processes = Processes.connect(address) if address else Processes.fork(place.settings.agent_dirs)
+        memory.compact()
         _lock_memory()
         return asyncio.run(_serve(place, processes, notifier))
     finally:

@@ -10,14 +10,13 @@ import re
 import signal
 import socket
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from hamail.executor import spawn
-from hamail.executor.agent_server import fork_server, not_from_root
+from hamail.executor.agent_server import command, fork_server, not_from_root
 from hamail.executor.cgroups import ProcessSet, describe
 from hamail.executor.trust import Untrusted, trusted_executable
 
@@ -321,12 +320,13 @@ class Processes:
         log.error("the agent server has died (%s): starting another one", why)
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         # A fork of this process would take the event loop along, so the replacement is a fresh interpreter.
-        self._replacement = subprocess.Popen(
-            [sys.executable, "-m", "hamail.executor.agent_server", str(theirs.fileno()), *map(str, self._agent_dirs)],
-            pass_fds=(theirs.fileno(),),
-            stdin=subprocess.DEVNULL,
-        )
-        theirs.close()
+        with theirs:
+            words = command(theirs.fileno(), self._agent_dirs)
+            try:
+                self._replacement = subprocess.Popen(words, pass_fds=(theirs.fileno(),), stdin=subprocess.DEVNULL)
+            except OSError:
+                ours.close()
+                raise
         self._server, self._server_pid = ours, self._replacement.pid
         self.attach()
 

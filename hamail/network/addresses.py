@@ -20,8 +20,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from pyroute2 import IPRoute
-from pyroute2.netlink.exceptions import NetlinkError
+from hamail import memory
+
+memory.defer_init("pyroute2")  # it would load every protocol that it knows, and SQLite
+
+from pyroute2.iproute import IPRoute  # noqa: E402
+from pyroute2.netlink.exceptions import NetlinkError  # noqa: E402
 
 Address: TypeAlias = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 

@@ -7,6 +7,7 @@ grows with what was issued, it covers what nobody has a record of, and the node'
 
 import base64
 import re
+import sys
 from collections.abc import Iterable, Mapping
 
 import msgspec
@@ -18,13 +19,10 @@ from msgspec import Struct
 
 from hamail.model.ids import NodeName
 from hamail.pki.authority import Authority
+from hamail.pki.verifier import BEGIN, END, STATEMENT_BYTES_MAX, STATEMENTS_MAX, Said
 
-KEPT = "revoked"  # in hamaild's own folder: it cannot write `ca.pem`, and must still know after a restart
 NODES_MAX = 64
-STATEMENT_BYTES_MAX = 8192
-STATEMENTS_MAX = 4  # that are looked at in one text
-_BEGIN, _END = "-----BEGIN HAMAIL REVOCATIONS-----", "-----END HAMAIL REVOCATIONS-----"
-_BLOCK = re.compile(rf"{_BEGIN}\n([A-Za-z0-9+/=\n]{{1,{STATEMENT_BYTES_MAX}}}){_END}\n")
+_BLOCK = re.compile(rf"{BEGIN}\n([A-Za-z0-9+/=\n]{{1,{STATEMENT_BYTES_MAX}}}){END}\n")
 _MEANT = b"hamail revocations\0"  # in front of what is signed: no signature under anything else passes for one
 _SIGNED_BY = ec.ECDSA(hashes.SHA256())
 
@@ -46,7 +44,7 @@ def statement(authority: Authority, below: Mapping[NodeName, int]) -> str:
     body = msgspec.json.encode(Statement(authority.cluster, dict(below)), order="deterministic")
     signature = authority.key.sign(_MEANT + body, _SIGNED_BY)
     text = base64.encodebytes(msgspec.msgpack.encode(_Signed(body, signature))).decode()
-    return f"{_BEGIN}\n{text}{_END}\n"
+    return f"{BEGIN}\n{text}{END}\n"
 
 
 def statements(text: str, cluster: str, authorities: str) -> dict[str, dict[NodeName, int]]:
@@ -60,21 +58,19 @@ def statements(text: str, cluster: str, authorities: str) -> dict[str, dict[Node
     return found
 
 
+def verified(texts: Iterable[str], cluster: str, authorities: str) -> Said | None:
+    """The answer to `hamail.pki.verifier.verify`."""
+    if not certificates(authorities):
+        return None
+    return {one: below for text in texts for one, below in statements(text, cluster, authorities).items()}
+
+
 def certificates(text: str) -> list[x509.Certificate]:
     """None where any part cannot be read: it is being written, or damaged."""
     try:
         return x509.load_pem_x509_certificates(text.encode())
     except ValueError:
         return []
-
-
-def merged(several: Iterable[Mapping[NodeName, int]]) -> dict[NodeName, int]:
-    """Nothing that was revoked comes back."""
-    below: dict[NodeName, int] = {}
-    for one in several:
-        for node, number in one.items():
-            below[node] = max(number, below.get(node, 0))
-    return below
 
 
 def _read(text: str, trusted: Iterable[x509.Certificate]) -> Statement | None:
@@ -97,3 +93,7 @@ def _by(authority: x509.Certificate, signed: _Signed) -> bool:
     except InvalidSignature:
         return False
     return True
+
+
+if __name__ == "__main__":
+    sys.stdout.buffer.write(msgspec.json.encode(verified(*msgspec.json.decode(sys.stdin.buffer.read()))))

@@ -171,7 +171,7 @@ def test_the_status_of_certificates(
     first: Path, monkeypatch: pytest.MonkeyPatch, days: int, code: int, said: str
 ) -> None:
     monkeypatch.setenv("COLUMNS", "40")
-    from hamail.pki import issue
+    from hamail.pki.authority import issue
 
     issue(first / "keep" / "1", "mail", "n1", first / "pki", days=days)
     done = run("pki", "status")

@@ -311,3 +311,37 @@ def test_a_child_that_has_no_group_of_its_own_yet_ends_with_the_server_too() -> 
         server._kill_all()
         os.close(pidfd)
     assert child.wait(PATIENCE_S) == -signal.SIGKILL
+
+
+async def test_replaced_agents_are_imported_again_by_the_same_process(activated: Activated) -> None:
+    def install(version: str) -> Path:
+        main = f"def main(*_):\n    print('{version}', __name__)\nif __name__ == '__main__':\n    main()\n"
+        return write_agent(activated.folder, "agents/hamail", "a", f"#!{sys.executable}\n{main}")
+
+    path, server, sets = install("old"), activated.start(), detect(activated.folder)
+    job = Job(path=path, arguments=("monitor",), environment={}, processes=sets.get("x"), timeout_ms=60_000)
+    processes = Processes.connect(activated.address)
+    processes.attach()
+    try:
+        assert (await processes.run(job)).stdout == "old hamail_agent_a\n"
+        words = Path(f"/proc/{server.pid}/cmdline")
+        before = words.read_bytes()  # it names the listening socket, and later the connection
+        install("newer")
+        assert (await processes.run(job)).stdout == "newer __main__\n"
+        async with asyncio.timeout(PATIENCE_S):
+            while words.read_bytes() == before:
+                await asyncio.sleep(0.05)
+        assert (await processes.run(job)).stdout == "newer hamail_agent_a\n"
+    finally:
+        processes.close()
+        _remove_cgroups(sets)
+
+
+@pytest.mark.parametrize("upgrading", [True, False])
+def test_agents_are_not_reloaded_in_the_middle_of_an_upgrade(monkeypatch: pytest.MonkeyPatch, upgrading: bool) -> None:
+    reloads = []
+    monkeypatch.setattr(agent_server.units, "packages_change", lambda: upgrading)
+    monkeypatch.setattr(agent_server, "_become_server", lambda *_: reloads.append(1))
+    with socket.socket(socket.AF_UNIX) as sock:
+        agent_server._Server(sock, (), {})._reload()
+    assert bool(reloads) != upgrading

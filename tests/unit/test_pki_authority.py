@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from hamail.pki import PkiError, create_authority, describe, issue
+from hamail.pki.authority import PkiError, create_authority, issue
+from hamail.pki.description import describe
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -14,11 +14,12 @@ from transport_kit import HOSTS, Node, message, until
 from hamail.daemon.revocations import Revocations
 from hamail.model.messages import Revoked
 from hamail.model.serials import number_of, serial_of
-from hamail.pki import create_authority
-from hamail.pki.authority import load_authority, new_key, private_pem, public_pem, sign_node
+from hamail.pki import verifier
+from hamail.pki.authority import create_authority, load_authority, new_key, private_pem, public_pem, sign_node
 from hamail.pki.files import write
 from hamail.pki.keep import Keep, Phase, Standing
-from hamail.pki.revocations import KEPT, NODES_MAX, STATEMENT_BYTES_MAX, merged, statement, statements
+from hamail.pki.revocations import NODES_MAX, statement, statements, verified
+from hamail.pki.verifier import KEPT, STATEMENT_BYTES_MAX, merged
 from hamail.transport import Certificates, Identity
 from hamail.transport.certificates import server_context
 from hamail.transport.channel import Channel
@@ -47,6 +48,11 @@ def certify(keep: Keep, folder: Path, node: str) -> None:
     write(folder / node / "ca.pem", keep.bundle().encode(), 0o644)
 
 
+@pytest.fixture(autouse=True)
+def without_child_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("hamail.daemon.revocations.verify", verified)
+
+
 class Member:
     """A node as hamaild composes it."""
 
@@ -66,7 +72,7 @@ class Member:
 
     def _message(self, sender: str, heard: object) -> None:
         if isinstance(heard, Revoked):
-            self.revocations.hear(heard)
+            self.revocations.hear(sender, heard)
         else:
             self.node.received.append((sender, heard))
 
@@ -79,6 +85,10 @@ class Member:
     async def __aexit__(self, *_: object) -> None:
         await self.revocations.stop()
         await self.node.transport.stop()
+
+    async def hear(self, text: str) -> None:
+        self.revocations.hear("n1", Revoked(statement=text))
+        await until(lambda: not any(self.revocations._heard.values()))
 
     def link(self, peer: str):
         return self.node.transport.links()[peer]
@@ -121,7 +131,7 @@ async def test_a_restarted_node_remembers_what_another_one_has_told(keep: Keep, 
     keep.revoke("n2", "stolen")
     async with Member(tmp_path, "n3") as n3:
         assert not n3.revocations.below
-        n3.revocations.hear(Revoked(statement=keep.state.statement))
+        await n3.hear(keep.state.statement)
         await until((tmp_path / "n3" / KEPT).exists)
     async with Member(tmp_path, "n3") as n3, Member(tmp_path, "n2") as n2:
         await until(lambda: SAID in n2.link("n3").why)
@@ -159,11 +169,11 @@ async def test_only_the_authority_s_word_counts(keep: Keep, tmp_path: Path) -> N
     elsewhere = statement(load_authority(tmp_path / "post"), below)
     body = msgspec.json.encode({"cluster": "mail", "below": below})
     async with Member(tmp_path, "n3") as n3:
-        n3.revocations.hear(Revoked(statement=good))
+        await n3.hear(good)
         before = n3.revocations.below
         for text in (forged, elsewhere, altered(good), "", "x", good.replace("A", "B"), good[:-40], body.decode()):
-            n3.revocations.hear(Revoked(statement=text))
-        n3.revocations.hear(Revoked(statement="\n" * STATEMENT_BYTES_MAX + good))
+            await n3.hear(text)
+        await n3.hear("\n" * STATEMENT_BYTES_MAX + good)
         assert n3.revocations.below == before and set(before) == {"n2"}
 
 
@@ -184,7 +194,7 @@ async def test_an_older_statement_takes_nothing_back(keep: Keep, tmp_path: Path)
     second = keep.state.statement
     async with Member(tmp_path, "n3") as n3:
         for text in (first, second, first):
-            n3.revocations.hear(Revoked(statement=text))
+            await n3.hear(text)
         assert set(n3.revocations.below) == {"n1", "n2"} and tuple(n3.revocations._said) == (second,)
         write(tmp_path / "n3" / "ca.pem", (keep.bundle().replace(second, "")).encode(), 0o644)
         await asyncio.sleep(0.1)
@@ -195,11 +205,11 @@ async def test_what_a_former_authority_has_revoked_stays_so_while_hamaild_runs(k
     keep.revoke("n2", "stolen")
     create_authority(tmp_path / "next", "mail")
     async with Member(tmp_path, "n3") as n3:
-        n3.revocations.hear(Revoked(statement=keep.state.statement))
+        await n3.hear(keep.state.statement)
         write(tmp_path / "n3" / "ca.pem", (tmp_path / "next" / "ca.pem").read_bytes(), 0o644)
         await until(lambda: not n3.revocations._said)
         second = statement(load_authority(tmp_path / "next"), {"n1": 5})
-        n3.revocations.hear(Revoked(statement=second))
+        await n3.hear(second)
         assert set(n3.revocations.below) == {"n1", "n2"}
 
 
@@ -322,3 +332,17 @@ async def test_a_damaged_ca_pem_forgets_nothing(keep: Keep, tmp_path: Path) -> N
     again = Member(tmp_path, "n1").revocations
     again.begin()
     assert again.below == known and "n2" in known
+
+
+async def test_a_statement_is_checked_again_after_the_child_process_failed(
+    keep: Keep, tmp_path: Path, monkeypatch
+) -> None:
+    keep.revoke("n2", "stolen")
+    monkeypatch.setattr("hamail.daemon.revocations.verify", verifier.verify)
+    async with Member(tmp_path, "n3") as n3:
+        with monkeypatch.context() as patch, capture_logs() as logs:
+            patch.setattr(verifier, "COMMAND", (verifier.COMMAND[0], "-Sc", "raise SystemExit(1)"))
+            n3.revocations.hear("n1", Revoked(statement=keep.state.statement))
+            await until(lambda: any("checking revocations failed" in line["event"] for line in logs))
+            assert not n3.revocations.below
+        await until(lambda: set(n3.revocations.below) == {"n2"})

@@ -257,7 +257,7 @@ def test_another_authority_is_followed_step_by_step(room: Room, member: Own) -> 
 def test_a_node_takes_no_trust_in_which_it_would_not_believe_itself(
     room: Room, member: Own, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, kind: str
 ) -> None:
-    from hamail.pki import create_authority
+    from hamail.pki.authority import create_authority
 
     create_authority(tmp_path / "x", "mail")
     other = (tmp_path / "x" / "ca.pem").read_text() if kind == "strangers" else "garbage"

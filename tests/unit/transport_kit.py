@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from hamail.model.messages import LeaseRequest
-from hamail.pki import create_authority, issue
+from hamail.pki.authority import create_authority, issue
 from hamail.transport import Certificates, Transport
 from hamail.transport.dialer import WELCOME
 from hamail.transport.frames import encode
