@@ -8,6 +8,8 @@ from contextlib import contextmanager
 from importlib.util import find_spec, module_from_spec
 from typing import Any
 
+ARCHIVES = ("bz2", "lzma")  # shutil loads them if it can
+
 
 @contextmanager
 def without(*names: str) -> Iterator[None]:

@@ -20,8 +20,8 @@ from hamail import __version__
 from hamail.cli.main import cli
 from hamail.config.cluster import read_cluster
 from hamail.config.node import read_node
-from hamail.daemon.main import main as hamaild
-from hamail.executor.main import main as hamail_executor
+from hamail.daemon.options import main as hamaild
+from hamail.executor.options import main as hamail_executor
 
 PAGES = ("hamailctl(1)", "hamaild(8)", "hamail-executor(8)", "cluster.toml(5)", "node.toml(5)")
 COMPLETE_VARIABLE = "_HAMAILCTL_COMPLETE"

@@ -86,10 +86,11 @@ mkdir -p "$lib" "$dest$home/bin" "$dest/usr/bin"
 cp -a --no-preserve=ownership "$site/." "$work/code/." "$lib"
 ln -s "/usr/bin/python$TARGET_PYTHON" "$dest$home/bin/python"
 printf 'home = /usr/bin\ninclude-system-site-packages = false\nversion = %s\n' "$TARGET_PYTHON" >"$dest$home/pyvenv.cfg"
-for program in hamaild:daemon hamail-executor:executor hamailctl:cli; do
+for program in hamaild:daemon.__main__ hamail-executor:executor.__main__ hamailctl:cli.main; do
     file=$dest$home/bin/${program%%:*}
     # -I: nothing that the caller's environment or folder says changes what these run
-    printf '#!%s/bin/python -I\nfrom hamail.%s.main import main\n\nmain()\n' "$home" "${program##*:}" >"$file"
+    # no_debug_ranges: tracebacks name lines but no columns, which saves memory
+    printf '#!%s/bin/python -IXno_debug_ranges\nfrom hamail.%s import main\n\nmain()\n' "$home" "${program##*:}" >"$file"
     chmod 0755 "$file"
     ln -s "../lib/hamail/bin/${program%%:*}" "$dest/usr/bin/${program%%:*}"
 done

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import os
 import sys
 from pathlib import Path
 from typing import NoReturn
@@ -10,22 +9,18 @@ from typing import NoReturn
 from hamail import memory
 
 # structlog would load rich for colours, and PySyncObj cryptography for an encryption that hamail does not use.
-with memory.without("rich", "cryptography"):
-    import click
+with memory.without("rich", "cryptography", *memory.ARCHIVES):
     import structlog
 
-    from hamail import __version__
     from hamail.config import ConfigError, load_cluster, load_node
     from hamail.config.local import check_local, check_node, local_interfaces
     from hamail.config.node import NodeConfig
     from hamail.config.problem import Problem
-    from hamail.consensus.journal import JournalError, initialise
     from hamail.daemon import protocols
-    from hamail.daemon.config_checks import too_large
     from hamail.daemon.daemon import Daemon
     from hamail.executor.secrecy import forbid_core_dumps
     from hamail.model.spec import ClusterSpec
-    from hamail.transport.certificates import CertificateError, Certificates, server_context
+    from hamail.transport.certificates import CertificateError
 
 EXIT_CONFIG = 78  # EX_CONFIG: systemd does not restart the unit
 
@@ -56,17 +51,8 @@ def logging_to_stderr(level: str) -> None:
 
 
 def fail(sentence: str) -> NoReturn:
-    click.echo(f"hamaild: {sentence}", err=True)
+    sys.stderr.write(f"hamaild: {sentence}\n")
     raise SystemExit(EXIT_CONFIG)
-
-
-def become_owner(folder: Path) -> None:
-    """Root makes the journal as the user to whom the state directory belongs: hamaild could not use root's files."""
-    if os.geteuid() == 0:
-        owner = folder.stat()
-        os.setgroups([])
-        os.setgid(owner.st_gid)
-        os.setuid(owner.st_uid)
 
 
 async def _serve(node: NodeConfig, spec: ClusterSpec, source: str) -> int:
@@ -74,33 +60,8 @@ async def _serve(node: NodeConfig, spec: ClusterSpec, source: str) -> int:
     return await Daemon(node, spec, source).run()
 
 
-@click.command()
-@click.option(
-    "--config",
-    "config",
-    type=click.Path(path_type=Path, dir_okay=False),
-    default=Path("/etc/hamail/node.toml"),
-    show_default=True,
-    help="This node's own configuration file.",
-)
-@click.option(
-    "--initialise", "fresh", is_flag=True, help="First set-up of this node: make an empty journal, then exit."
-)
-@click.option(
-    "--replaced-disk",
-    is_flag=True,
-    help="With --initialise: this node was a member and has lost its disk. It votes again when it has caught up.",
-)
-@click.option("--check", is_flag=True, help="Read configuration and certificates as at a start, then exit.")
-@click.version_option(__version__)
-def main(config: Path, fresh: bool, replaced_disk: bool, check: bool) -> None:
-    """The hamail daemon: consensus, leases, decisions, control API.
-
-    \b
-    Examples:
-      hamaild --initialise        once, when the node is set up
-      hamaild                     as the service does
-    """
+def prepare(config: Path) -> tuple[NodeConfig, ClusterSpec, str, list[Problem]]:
+    """Read the configuration and set up logging. Exits if the configuration is bad."""
     doubts: list[Problem] = []
     try:
         node = load_node(config, doubts)
@@ -111,23 +72,10 @@ def main(config: Path, fresh: bool, replaced_disk: bool, check: bool) -> None:
         fail("\n".join(f"{config}: {p}" for p in problems))
     logging_to_stderr(node.log_level)
     forbid_core_dumps()  # its private key will be in its memory
-    if fresh:
-        # As the first configuration it would be proposed for ever.
-        if not replaced_disk and (large := too_large(spec, source)):
-            fail(f"{node.cluster_file}: {large}")
-        try:
-            become_owner(node.state_dir)
-            initialise(node.state_dir / "log", spec.name, node.node, replaced_disk=replaced_disk)
-        except (JournalError, OSError) as e:
-            fail(str(e))
-        click.echo(f"{node.state_dir}: an empty journal for {node.node} in cluster {spec.name} is ready")
-        return
-    if check:
-        try:
-            server_context(Certificates.of(node.certificates))
-        except CertificateError as e:
-            fail(str(e))
-        return
+    return node, spec, source, doubts
+
+
+def run(node: NodeConfig, spec: ClusterSpec, source: str, doubts: list[Problem]) -> NoReturn:
     for problem in doubts:
         log.warning("a new configuration with this would be refused", place=problem.place, why=problem.reason)
     for problem in check_local(spec, local_interfaces(), node.node):
@@ -138,9 +86,5 @@ def main(config: Path, fresh: bool, replaced_disk: bool, check: bool) -> None:
     except (CertificateError, ValueError, LookupError) as e:
         fail(str(e))
     except OSError as e:
-        click.echo(f"hamaild: {e}", err=True)
+        sys.stderr.write(f"hamaild: {e}\n")
         raise SystemExit(1) from e  # an address that is not there yet, say: systemd tries again
-
-
-if __name__ == "__main__":
-    main()

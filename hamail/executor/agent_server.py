@@ -29,8 +29,10 @@ from types import ModuleType
 from typing import Any, NoReturn
 
 from hamail import memory
-from hamail.executor import bounds, spawn, units
-from hamail.executor.trust import Untrusted, trusted_executable
+
+with memory.without("ssl"):  # asyncio would load it; an agent that asks a TLS port does so itself
+    from hamail.executor import bounds, spawn, units
+    from hamail.executor.trust import Untrusted, trusted_executable
 
 OWN_PROVIDER = "hamail"
 EXIT_CANNOT_RUN = 126
@@ -117,7 +119,8 @@ def serve(sock: socket.socket, agent_dirs: tuple[Path, ...]) -> None:
     if not listens:
         _ignore_signals()
     _prctl(_PR_SET_NAME, b"hamail-agents", 0, 0, 0)
-    agents = load_agents(agent_dirs)
+    with memory.without(*memory.ARCHIVES):
+        agents = load_agents(agent_dirs)
     memory.compact()
     if listens:
         sock = _accept(sock)

@@ -1,4 +1,4 @@
-"""The console script hamail-executor."""
+"""The process hamail-executor, from its start to its exit."""
 
 import contextlib
 import ctypes
@@ -15,17 +15,15 @@ from pathlib import Path
 
 from hamail import memory
 
-with memory.without("ssl", "_hashlib"):  # asyncio and hashlib would load OpenSSL
+with memory.without("ssl", "_hashlib", *memory.ARCHIVES):  # asyncio and hashlib would load OpenSSL
     import asyncio
 
-    import click
     import msgspec
 
     from hamail.config import ConfigError, load_node
     from hamail.executor import notify
     from hamail.executor.agent_server import serve_activated
     from hamail.executor.cgroups import detect
-    from hamail.executor.clock import boottime_ns
     from hamail.executor.executor import Executor, Settings
     from hamail.executor.ledger import Ledger
     from hamail.executor.policy import Policy
@@ -37,8 +35,7 @@ with memory.without("ssl", "_hashlib"):  # asyncio and hashlib would load OpenSS
     from hamail.tasks import Supervisor, on_exit
 
 _MCL_CURRENT, _MCL_FUTURE, _MCL_ONFAULT = 1, 2, 4
-_NOTIFY_INTERVAL_MAX_S = 2.0
-_LOOK_INTERVAL_S = 0.25  # whether what is held has changed
+_NOTIFY_INTERVAL_MAX_S = 5.0
 _LOCK_WAIT_S = 1.0
 _BITE_SLACK_S = 3.0
 _ASK_TIMEOUT_S = 2.0
@@ -64,30 +61,14 @@ class Place:
     agent_server: Path | None = None  # the socket of the one that systemd starts; None: it is forked
 
 
-@click.command()
-@click.option(
-    "--config",
-    type=click.Path(path_type=Path, dir_okay=False),
-    default=Path("/etc/hamail/node.toml"),
-    show_default=True,
-    help="The file that describes this node.",
-)
-@click.option("--no-systemd", is_flag=True, help="Send no readiness to systemd.")
-@click.option(
-    "--agent-server",
-    type=click.Path(path_type=Path),
-    help="Have agents run by the server behind this socket, instead of a child process.",
-)
-@click.option("--serve-agents", is_flag=True, help="Be that server; systemd hands over the socket.")
-def main(config: Path, no_systemd: bool, agent_server: Path | None, serve_agents: bool) -> None:
-    """The root process of hamail: starts and stops resources, and is the dead-man's switch."""
+def start(config: Path, agent_server: Path | None, *, no_systemd: bool = False, serve_agents: bool = False) -> None:
     forbid_core_dumps()
     if os.geteuid() != 0:
-        raise click.ClickException("hamail-executor must run as root")
+        raise SystemExit("Error: hamail-executor must run as root")
     try:
         node = load_node(config)
     except ConfigError as error:
-        raise click.ClickException("\n".join(f"{p.place}: {p.reason}" for p in error.problems)) from error
+        raise SystemExit("Error: " + "\n".join(f"{p.place}: {p.reason}" for p in error.problems)) from error
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(OneLine("%(levelname)s %(message)s"))
     logging.basicConfig(level=node.log_level.upper(), handlers=[handler])
@@ -142,7 +123,7 @@ async def _serve(place: Place, processes: Processes, notifier: notify.Notifier) 
     on_exit(stopped.set)
     tasks = Supervisor()
     pulse = tasks.exit_on_failure("the executor's pulse", executor.run())  # without it the watchdog is not fed
-    tasks.restart_on_failure("notices to systemd", lambda: _keep_notifying(notifier, executor))
+    tasks.restart_on_failure("notices to systemd", lambda: _keep_notifying(notifier, executor, server.news))
     notifier.send("READY=1")
     log.info("ready: %s", place.socket)
     await stopped.wait()
@@ -180,16 +161,15 @@ def _machine_ends() -> bool:
     return done.stdout.strip() not in _GOES_ON
 
 
-async def _keep_notifying(notifier: notify.Notifier, executor: Executor) -> None:
+async def _keep_notifying(notifier: notify.Notifier, executor: Executor, news: asyncio.Event) -> None:
     """Tell systemd that the event loop turns, and what is held: an upgrade asks for it before it restarts anything."""
     interval_s = min(_NOTIFY_INTERVAL_MAX_S, int(os.environ.get("WATCHDOG_USEC", "10000000")) / 2e6)
-    told, due_ns = "", 0
     while True:
-        sentence, now_ns = executor.sentence(), boottime_ns()
-        if sentence != told or now_ns >= due_ns:
-            notifier.send("WATCHDOG=1", f"STATUS={sentence}")
-            told, due_ns = sentence, now_ns + int(interval_s * 1e9)
-        await asyncio.sleep(min(interval_s, _LOOK_INTERVAL_S))
+        news.clear()
+        notifier.send("WATCHDOG=1", f"STATUS={executor.sentence()}")
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(interval_s):
+                await news.wait()
 
 
 def _boot_id() -> str:
@@ -200,7 +180,7 @@ def _refuse_foreign(run_dir: Path) -> None:
     """Root reads and replaces files there. Who else could write it could have root believe or overwrite anything."""
     found = run_dir.lstat()
     if found.st_uid != 0 or found.st_mode & 0o022 or not stat.S_ISDIR(found.st_mode):
-        raise click.ClickException(f"{run_dir} must be a folder that only root can write")
+        raise SystemExit(f"Error: {run_dir} must be a folder that only root can write")
 
 
 def _only_one(run_dir: Path) -> int:
@@ -212,7 +192,7 @@ def _only_one(run_dir: Path) -> int:
             time.sleep(0.02)
             continue
         os.close(descriptor)
-        raise click.ClickException(f"another hamail-executor runs already ({run_dir}/executor.lock is locked)")
+        raise SystemExit(f"Error: another hamail-executor runs already ({run_dir}/executor.lock is locked)")
     return descriptor
 
 
@@ -230,7 +210,3 @@ def _lock_memory() -> None:
     # ON_FAULT: lock what is used, not every page of every library
     if libc.mlockall(_MCL_CURRENT | _MCL_FUTURE | _MCL_ONFAULT) != 0:
         log.info("memory is not locked: %s", os.strerror(ctypes.get_errno()))
-
-
-if __name__ == "__main__":
-    main()

@@ -17,6 +17,7 @@ from hamail.model.actions import (
     AnyNotice,
     Cleaned,
     DeadlinePassed,
+    Extend,
     FenceResult,
     GroupDown,
     GroupStartFailed,
@@ -61,6 +62,7 @@ class Server:
         self._server: asyncio.Server | None = None
         self._gone: asyncio.Event | None = None  # while the last notices are read
         self._tasks = Supervisor()
+        self.news = asyncio.Event()  # set when what the executor holds may have changed
         executor.listen(self.tell)
 
     async def open(self) -> None:
@@ -97,6 +99,8 @@ class Server:
 
     def tell(self, notice: AnyNotice) -> None:
         """Send a notice to hamaild, or keep it until one is there."""
+        if not isinstance(notice, Accepted):
+            self.news.set()
         writer = self._writer
         if self._gone is None and writer is not None and not writer.is_closing():
             if writer.transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
@@ -164,6 +168,8 @@ class Server:
                 continue  # the end has been told: surely not done
             if self._writer is not writer:
                 return  # replaced while this was on its way: surely not done
+            if not isinstance(request, Extend):
+                self.news.set()
             refused = self._executor.handle(request)
             self.tell(Refused(id=request.id, why=refused) if refused else Accepted(id=request.id))
 

@@ -23,6 +23,7 @@ from typing import Any, TypeAlias
 from hamail import memory
 
 memory.defer_init("pyroute2")  # it would load every protocol that it knows, and SQLite
+memory.defer_init("unittest")  # pyroute2 needs unittest.mock only
 
 from pyroute2.iproute import IPRoute  # noqa: E402
 from pyroute2.netlink.exceptions import NetlinkError  # noqa: E402

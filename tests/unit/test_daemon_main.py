@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from hamail.daemon.main import main
+from hamail.daemon.options import main
 
 SOMEBODY = 12345
 
@@ -22,7 +22,7 @@ def test_root_makes_the_journal_as_the_owner_of_the_state_directory(tmp_path: Pa
     for folder in tmp_path.parents[:2]:
         folder.chmod(0o755)
     made = (
-        "from pathlib import Path; from hamail.daemon.main import become_owner; from hamail.consensus.journal import"
+        "from pathlib import Path; from hamail.daemon.options import become_owner; from hamail.consensus.journal import"
         f" initialise; s = Path({str(state)!r}); become_owner(s); initialise(s / 'log', 'mail', 'n1')"
     )
     subprocess.run([sys.executable, "-c", made], check=True)

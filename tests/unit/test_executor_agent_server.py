@@ -42,7 +42,7 @@ class Activated:
             "os.environ |= {'LISTEN_FDS': '1', 'LISTEN_PID': str(os.getpid())}; "
             "os.execv(sys.executable, [sys.executable, *sys.argv[1:]])"
         )
-        words = ["-m", "hamail.executor.main", "--config", str(self.folder / "node.toml"), "--serve-agents"]
+        words = ["-m", "hamail.executor", "--config", str(self.folder / "node.toml"), "--serve-agents"]
         server = subprocess.Popen(
             [sys.executable, "-c", script, *words],
             pass_fds=(self.listener.fileno(),),
@@ -152,7 +152,7 @@ def test_a_folder_that_others_can_write_is_refused(spoil: Callable[[Path], None]
         (folder / "node.toml").write_text(f'node = "n1"\nrun_dir = "{folder}/run"\n')
         (folder / "run-executor").mkdir()
         spoil(folder / "run-executor")
-        words = ["-m", "hamail.executor.main", "--config", str(folder / "node.toml"), "--no-systemd"]
+        words = ["-m", "hamail.executor", "--config", str(folder / "node.toml"), "--no-systemd"]
         done = subprocess.run(
             [sys.executable, *words], capture_output=True, text=True, timeout=PATIENCE_S, check=False, cwd=os.getcwd()
         )

@@ -17,6 +17,7 @@ from click.testing import CliRunner
 from executor_world import PATIENCE_S, Client, root_folder, service_agent, write_agent
 
 from hamail.executor import main as main_module
+from hamail.executor import options
 from hamail.executor.clock import boottime_ns
 from hamail.executor.executor import Executor, Settings
 from hamail.executor.processes import Processes
@@ -48,7 +49,7 @@ class Process:
 
     def start(self) -> None:
         self.child = subprocess.Popen(
-            [sys.executable, "-m", "hamail.executor.main", "--config", str(self.folder / "node.toml")],
+            [sys.executable, "-m", "hamail.executor", "--config", str(self.folder / "node.toml")],
             env=os.environ | {"NOTIFY_SOCKET": str(self.notify_path), "PYTHONPATH": os.getcwd()},
             stderr=(self.folder / "log").open("ab"),
         )
@@ -196,7 +197,7 @@ async def test_an_executor_replaced_during_maintenance_touches_nothing(process, 
 
 async def test_only_one_executor_per_node(process):
     second = subprocess.run(
-        [sys.executable, "-m", "hamail.executor.main", "--config", str(process.folder / "node.toml"), "--no-systemd"],
+        [sys.executable, "-m", "hamail.executor", "--config", str(process.folder / "node.toml"), "--no-systemd"],
         env=os.environ | {"PYTHONPATH": os.getcwd()},
         capture_output=True,
         text=True,
@@ -216,14 +217,14 @@ async def test_size_of_executor_and_agent_server(process):
 def test_only_root_runs_it(monkeypatch):
     monkeypatch.setattr(main_module, "forbid_core_dumps", lambda: None)  # it would be for the whole test run
     monkeypatch.setattr(main_module.os, "geteuid", lambda: 65534)
-    done = CliRunner().invoke(main_module.main, ["--no-systemd"])
+    done = CliRunner().invoke(options.main, ["--no-systemd"])
     assert done.exit_code == 1 and "must run as root" in done.output
 
 
 def test_what_is_wrong_with_its_configuration_is_told(tmp_path):
     (tmp_path / "node.toml").write_text('node = "n1"\nwatchdog_timeout = "soon"\ncolour = "blue"\n')
     done = subprocess.run(
-        [sys.executable, "-m", "hamail.executor.main", "--config", str(tmp_path / "node.toml")],
+        [sys.executable, "-m", "hamail.executor", "--config", str(tmp_path / "node.toml")],
         capture_output=True,
         text=True,
         check=False,

@@ -145,7 +145,8 @@ def test_systemd_is_told_and_missed_by_nobody(tmp_path, monkeypatch):
 
 async def test_systemd_learns_at_once_what_is_held_no_more(monkeypatch):
     """An upgrade asks systemd before it restarts the executor; a word that is five seconds old would keep it."""
-    monkeypatch.delenv("WATCHDOG_USEC", raising=False)
+    monkeypatch.setenv("WATCHDOG_USEC", str(10**12))
+    monkeypatch.setattr(main, "_NOTIFY_INTERVAL_MAX_S", 3600)
     said, holding = asyncio.Queue(), ["holding mail up"]
 
     class Listens:
@@ -156,11 +157,13 @@ async def test_systemd_learns_at_once_what_is_held_no_more(monkeypatch):
         def sentence(self):
             return holding[0]
 
-    telling = asyncio.create_task(main._keep_notifying(Listens(), Holds()))
+    news = asyncio.Event()
+    telling = asyncio.create_task(main._keep_notifying(Listens(), Holds(), news))
     try:
         assert await said.get() == ("WATCHDOG=1", "STATUS=holding mail up")
         holding[0] = "holding nothing"
-        async with asyncio.timeout(main._NOTIFY_INTERVAL_MAX_S - 1):
+        news.set()
+        async with asyncio.timeout(60):
             assert await said.get() == ("WATCHDOG=1", "STATUS=holding nothing")
         assert said.empty()
     finally:

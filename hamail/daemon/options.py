@@ -1,0 +1,69 @@
+"""The command line of hamaild."""
+
+import os
+from pathlib import Path
+
+import click
+
+from hamail import __version__
+from hamail.consensus.journal import JournalError, initialise
+from hamail.daemon.config_checks import too_large
+from hamail.daemon.main import fail, prepare, run
+from hamail.transport.certificates import CertificateError, Certificates, server_context
+
+
+def become_owner(folder: Path) -> None:
+    """Root makes the journal as the user to whom the state directory belongs: hamaild could not use root's files."""
+    if os.geteuid() == 0:
+        owner = folder.stat()
+        os.setgroups([])
+        os.setgid(owner.st_gid)
+        os.setuid(owner.st_uid)
+
+
+@click.command()
+@click.option(
+    "--config",
+    "config",
+    type=click.Path(path_type=Path, dir_okay=False),
+    default=Path("/etc/hamail/node.toml"),
+    show_default=True,
+    help="This node's own configuration file.",
+)
+@click.option(
+    "--initialise", "fresh", is_flag=True, help="First set-up of this node: make an empty journal, then exit."
+)
+@click.option(
+    "--replaced-disk",
+    is_flag=True,
+    help="With --initialise: this node was a member and has lost its disk. It votes again when it has caught up.",
+)
+@click.option("--check", is_flag=True, help="Read configuration and certificates as at a start, then exit.")
+@click.version_option(__version__)
+def main(config: Path, fresh: bool, replaced_disk: bool, check: bool) -> None:
+    """The hamail daemon: consensus, leases, decisions, control API.
+
+    \b
+    Examples:
+      hamaild --initialise        once, when the node is set up
+      hamaild                     as the service does
+    """
+    node, spec, source, doubts = prepare(config)
+    if fresh:
+        # As the first configuration it would be proposed for ever.
+        if not replaced_disk and (large := too_large(spec, source)):
+            fail(f"{node.cluster_file}: {large}")
+        try:
+            become_owner(node.state_dir)
+            initialise(node.state_dir / "log", spec.name, node.node, replaced_disk=replaced_disk)
+        except (JournalError, OSError) as e:
+            fail(str(e))
+        click.echo(f"{node.state_dir}: an empty journal for {node.node} in cluster {spec.name} is ready")
+        return
+    if check:
+        try:
+            server_context(Certificates.of(node.certificates))
+        except CertificateError as e:
+            fail(str(e))
+        return
+    run(node, spec, source, doubts)

@@ -1,0 +1,20 @@
+"""The console script hamail-executor. Started as its unit does, it runs without click, which would stay in memory."""
+
+import sys
+from pathlib import Path
+
+from hamail.executor.main import start
+
+
+def main() -> None:
+    match sys.argv[1:]:
+        case ["--config", config, "--agent-server", address]:
+            start(Path(config), Path(address))
+        case _:
+            from hamail.executor import options
+
+            options.main()
+
+
+if __name__ == "__main__":
+    main()
