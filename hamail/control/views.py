@@ -20,6 +20,7 @@ from hamail.control.api import (
     Revisions,
     TimingsAnswer,
 )
+from hamail.control.history_cache import HistoryCache
 from hamail.control.port import Backend
 from hamail.model.ids import GroupName, LogIndex
 from hamail.model.state import EVENTS_KEPT, ClusterState, Phase
@@ -37,6 +38,7 @@ class Views:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._waiters = 0
+        self._history = HistoryCache()
 
     def routes(self) -> list[web.RouteDef]:
         return [
@@ -58,7 +60,7 @@ class Views:
 
     async def state(self, request: web.Request) -> web.Response:
         parameters(request, ())
-        return answer({"schema": 1, "state": self._backend.state()})
+        return answer({"schema": 1, "state": self._history.encoded(self._backend.state())})
 
     async def events(self, request: web.Request) -> web.Response:
         query = parameters(request, ("after", "wait_ms"))

@@ -6,6 +6,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from hamail.control.history_cache import HistoryCache
+from hamail.control.views import answer
 from hamail.core.apply import apply
 from hamail.model import commands as c
 from hamail.model.reason import Reason
@@ -107,3 +109,10 @@ def test_a_huge_reason_from_a_peer_is_cut():
     why = Reason("new.code", {"text": "x" * 50_000})
     after = run(active(), c.Annotate(at_ms=0, sentence=why), start=20)
     assert len(msgspec.msgpack.encode(after.events[-1])) < 3000
+
+
+def test_a_client_that_polls_the_state_sees_a_move_change():
+    cache = HistoryCache()
+    ordered = run(active(), c.RequestMove(at_ms=0, group="mail", target="n2", expected_epoch=10), start=20)
+    for each in (ordered, run(ordered, LOST, start=30), active()):
+        assert answer(cache.encoded(each)).body == msgspec.json.encode(shown(each))
