@@ -195,7 +195,7 @@ def _group(group: GroupView, status: Status) -> RenderableType:
         if away := policy_view.kept_away(group, status.at_ms):
             grid.add_row("kept away", away)
         grid.add_row("policy", policy_view.line(group.policy))
-    grid.add_row("resources", _resources(group, heard=owner is None or owner.alive))
+    grid.add_row("resources", _resources(group, heard=owner is None or (owner.alive and not owner.restarting)))
     return Group(Text(group.name, style="bold"), Padding(grid, (0, 0, 0, 2)))
 
 

@@ -15,6 +15,7 @@ from hamail.model.timings import Timings
 
 MS = 1_000_000
 DEAF_BEATS = 3  # so many heartbeats of a majority must be missing: this node hears nobody
+STALL_MS = 1000  # after so long without a tick, what this node reads may have waited for it
 
 
 class Peer(Struct, frozen=True, kw_only=True):
@@ -23,6 +24,7 @@ class Peer(Struct, frozen=True, kw_only=True):
     heard_ns: int  # when the last heartbeat came, or when this node began to listen (anew)
     spoke_ns: int  # the same, but listening anew leaves it: for how long it has truly been silent
     heartbeat: Heartbeat | None = None  # None: never heard
+    sent_ns: int = 0  # when that heartbeat was sent: earlier than it was heard, if this node stood still
     excused_until_ns: int = 0  # announced that it would be away until then, or hamaild crashed there
     awaited_until_ns: int = 0  # it is missed, but its link may still be coming back
     deaf_ns: int = 0  # of its silence: while this node heard no majority
@@ -45,10 +47,28 @@ def hear(m: Membership, sender: NodeName, beat: Heartbeat, now_ns: int) -> Membe
     """A heartbeat came. Those of nodes that are no members change nothing."""
     if sender not in m.peers:
         return m
-    excused = now_ns + beat.restarting_ms * MS if beat.restarting_ms else 0
-    crashed_ns = m.peers[sender].crashed_ns
-    peer = Peer(heard_ns=now_ns, spoke_ns=now_ns, heartbeat=beat, excused_until_ns=excused, crashed_ns=crashed_ns)
+    before = m.peers[sender]
+    sent_ns = _sent_ns(m, before, beat, now_ns)
+    peer = Peer(
+        heard_ns=now_ns,
+        spoke_ns=now_ns,
+        heartbeat=beat,
+        sent_ns=sent_ns,
+        excused_until_ns=sent_ns + beat.restarting_ms * MS if beat.restarting_ms else 0,
+        crashed_ns=before.crashed_ns,
+    )
     return msgspec.structs.replace(m, peers={**m.peers, sender: peer})
+
+
+def _sent_ns(m: Membership, before: Peer, beat: Heartbeat, now_ns: int) -> int:
+    """Heartbeats that queued up during a stall are read all at once. The sender's clock tells how far apart they were.
+
+    In doubt a heartbeat counts as new, which gives a restarting node more time rather than less.
+    """
+    last = before.heartbeat
+    if now_ns - m.ticked_ns <= STALL_MS * MS or last is None or not 0 < last.at_ms <= beat.at_ms:
+        return now_ns
+    return min(now_ns, max(m.ticked_ns, before.sent_ns + (beat.at_ms - last.at_ms) * MS))
 
 
 def regain(before: Membership, m: Membership, now_ns: int, t: Timings) -> Membership:
@@ -88,9 +108,10 @@ def refused(m: Membership, node: NodeName, t: Timings) -> Membership:
     """
     peer = m.peers[node]
     again = peer.crashed_ns and peer.spoke_ns - peer.crashed_ns < t.settle_ms * MS
-    if peer.heartbeat is None or again or missed(m, node, m.ticked_ns, t):
+    catching_up = peer.spoke_ns - m.ticked_ns > STALL_MS * MS  # its last heartbeat may still be unread
+    if peer.heartbeat is None or again or catching_up or missed(m, node, m.ticked_ns, t):
         return m
-    until_ns = max(peer.excused_until_ns, peer.spoke_ns + t.restart_grace_ms * MS)
+    until_ns = max(peer.excused_until_ns, peer.sent_ns + t.restart_grace_ms * MS)
     peer = msgspec.structs.replace(peer, excused_until_ns=until_ns, crashed_ns=peer.spoke_ns)
     return msgspec.structs.replace(m, peers={**m.peers, node: peer})
 

@@ -3,6 +3,8 @@
 import pytest
 
 from hamail.core import membership
+from hamail.model.spec import Requirement
+from hamail.simulation.checkers.violation import Violation
 from hamail.simulation.faults import KINDS
 from tests.simulation.test_checkers import clean, running
 
@@ -23,3 +25,43 @@ def test_the_owners_port_comes_up_last(for_ms, apart_ms):
 def test_a_silence_that_counted_would_end_in_a_fence(monkeypatch):
     monkeypatch.setattr(membership, "regain", lambda before, m, now_ns, t: m)
     assert fenced(3000, 1500)
+
+
+def paused_while_the_owners_hamaild_ends(how: str, pause_ms: int, ends_after_ms: int):
+    """Returns when the spare node runs again."""
+    world = running(Requirement.LEASE, detection_ms=5000)
+    KINDS["pause_node"].strike(world, node="n2", for_ms=pause_ms)
+    world.run_ms(ends_after_ms)
+    KINDS[how].strike(world, node="n1", back_ms=100_000)
+    world.run_ms(pause_ms - ends_after_ms)
+    return world
+
+
+@pytest.mark.parametrize("how", ["restart_daemon", "kill_daemon"])
+def test_a_restart_that_is_heard_of_late_is_not_excused_anew(how):
+    world = paused_while_the_owners_hamaild_ends(how, 30_000, 1000)
+    world.run_ms(15_000)
+    clean(world)
+    assert "n1" in world.machines["n2"].daemon.engine.missed()
+
+
+@pytest.mark.parametrize("how", ["restart_daemon", "kill_daemon"])
+def test_a_restart_at_the_end_of_a_pause_gets_its_time(how):
+    world = paused_while_the_owners_hamaild_ends(how, 30_000, 29_000)
+    world.run_ms(12_000)
+    assert not world.machines["n2"].daemon.engine.missed()
+
+
+def test_the_checker_notices_a_restart_that_is_excused_anew(monkeypatch):
+    monkeypatch.setattr(membership, "_sent_ns", lambda m, before, beat, now_ns: now_ns)
+    world = paused_while_the_owners_hamaild_ends("restart_daemon", 30_000, 1000)
+    with pytest.raises(Violation, match="O2: n2"):
+        world.run_ms(15_000)
+
+
+def test_a_power_cut_during_a_restart_ends_in_a_takeover():
+    world = running(detection_ms=5000)
+    KINDS["restart_daemon"].strike(world, node="n1", back_ms=9000)
+    world.run_ms(300)
+    world.power_off("n1")
+    assert world.run_until(lambda: world.active_on("mail") == "n2", 30_000)

@@ -18,6 +18,7 @@ class Hearing:
         self._world = world
         self._timings = derive(world.spec.detection_ms, 0)
         self._heard: dict[tuple[NodeName, NodeName], tuple[int, int]] = {}  # without a gap since, until (true time)
+        self._arrived_ns: dict[tuple[NodeName, NodeName], int] = {}  # the last heartbeat, by the receiver's clock
 
     def _beats_ns(self, count: float) -> int:
         detection_ms = self._world.state.spec.detection_ms
@@ -29,6 +30,13 @@ class Hearing:
         now_ns = self._world.now_ns
         since_ns, last_ns = self._heard.get((sender, receiver), (now_ns, now_ns))
         self._heard[sender, receiver] = (since_ns if now_ns - last_ns < self._beats_ns(GAP_BEATS) else now_ns, now_ns)
+        self._arrived_ns[sender, receiver] = self._world.machines[receiver].local_ns
+
+    def may_be_restarting(self, sender: NodeName, receiver: NodeName) -> bool:
+        """Is the silence no longer than a restart may take? It counts from when the last heartbeat arrived."""
+        state = self._world.state
+        grace_ms = derive(max(state.detection_ms_max, state.spec.detection_ms), 0).restart_grace_ms
+        return self._world.machines[receiver].local_ns - self._arrived_ns[sender, receiver] <= grace_ms * MS
 
     def _steady(self, sender: NodeName, receiver: NodeName) -> bool:
         """Have heartbeats been coming for a while, up to now?"""

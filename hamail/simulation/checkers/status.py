@@ -89,6 +89,8 @@ def _well(daemon: "Daemon", owner: NodeName, group: GroupName) -> bool:
     beat = e.members.peers[owner].heartbeat
     if beat is None or not beat.ready or membership.missed(e.members, owner, e.now_ns, e.timings):
         return False
+    if e.facts().node(owner).restarting and daemon.m.world.checker.hearing.may_be_restarting(owner, e.me):
+        return False
     return group in beat.resources
 
 
