@@ -2,18 +2,19 @@
 
 import pytest
 
-from hamail.model.spec import Requirement
 from hamail.simulation import daemon
-from hamail.simulation.chaos import Chaos
+from hamail.simulation.trial.draw import focused
+from hamail.simulation.trial.run import Run
+from hamail.simulation.trial.settings import Settings
 
-KINDS = ("cut_power", "isolate", "break_link", "crash_service", "switchover", "restart_daemon", "device")
+KINDS = ("power_cut", "isolate", "break_link", "crash_service", "switchover", "restart_daemon", "device")
 
 
 def history(seed, dense, monkeypatch):
     monkeypatch.setattr(daemon.Daemon, "dense", dense)
-    chaos = Chaos(seed, Requirement.FENCING, faults_ms=20_000, only=KINDS)
-    chaos.run()
-    return chaos.world.recent(), chaos.world.state, chaos.world.checker.intervals
+    run = Run(focused(Settings(seed=seed), KINDS))
+    run.go()
+    return run.world.recent(), run.world.state, run.world.checker.intervals
 
 
 @pytest.mark.parametrize("seed", range(3))

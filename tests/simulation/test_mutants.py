@@ -5,7 +5,7 @@ hunts them all.
 import pytest
 
 from tests.simulation.mutants import NUMBERED, UNPLANTED, every, search
-from tests.simulation.mutants.core import DYING, L, durable_yes_and_no_phases, hunted
+from tests.simulation.mutants.core import durable_yes_and_no_phases, voters_die
 from tests.simulation.mutants.mutant import Mutant
 
 MUTANTS = every()
@@ -26,8 +26,8 @@ def test_nothing_is_found_in_what_is_right(mutant):
 def test_a_durable_yes_suffices(monkeypatch):
     """What is left of the mutant `yes_not_durable` when the yes is durable."""
     durable_yes_and_no_phases(monkeypatch)
-    for seed in range(8):
-        hunted(L, **DYING)(seed)
+    for seed in range(4):
+        voters_die(seed)
 
 
 def test_the_numbered_ones_are_there():

@@ -6,8 +6,8 @@ from functools import partial
 
 from hamail.core.timing import derive
 from hamail.model.ids import NodeName
-from hamail.model.state import Phase
 from hamail.simulation.agenda import MS
+from hamail.simulation.checkers.liveness import served
 from hamail.simulation.checkers.mail import audit
 from hamail.simulation.checkers.violation import Violation
 from hamail.simulation.faults import KINDS, Fault
@@ -153,6 +153,7 @@ class Run:
             clients.stop()
         world.run_ms(LAST_MAIL_MS)
         self._audit_mail()
+        world.checker.audit.all_told()
         world.checker.look()
         self.tally.mails += sum(clients.acknowledged for clients in world.clients.values())
 
@@ -171,12 +172,7 @@ class Run:
                 audit(self.world, clients)
 
     def _well(self) -> bool:
-        state = self.world.state
-        for name in self.world.groups:
-            g = state.group(name)
-            if g.phase is not Phase.ACTIVE or self.world.active_on(name) != g.owner:
-                return False
-        return True
+        return all(served(self.world, name) for name in self.world.groups)
 
 
 def run(plan: Plan) -> Tally:

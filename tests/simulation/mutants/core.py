@@ -12,10 +12,9 @@ from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.messages import LeaseAnswer
 from hamail.model.spec import Requirement
-from hamail.simulation.chaos import Chaos
-from hamail.simulation.checkers.violation import Violation
 from hamail.simulation.daemon import Daemon
 from hamail.simulation.executor import Executor
+from tests.simulation.mutants.hunts import hunted
 from tests.simulation.mutants.mutant import Mutant
 
 LONG_AGO = -(10**18)
@@ -184,20 +183,8 @@ def epoch_started_twice(monkeypatch):
 
 L, F = Requirement.LEASE, Requirement.FENCING
 WORST = {"n1": -49_000, "n2": 49_000, "n3": 49_000}  # the first owner's clock is slow, the others' are fast
-SPLIT = ("active for", "still has a lease")
-
-
-def hunted(requires, **how):
-    """Chaos of the kinds that concern the rule."""
-
-    def hunt(seed):
-        try:
-            Chaos(seed, requires, **how).run()
-        except Violation as e:
-            assert any(words in str(e) for words in SPLIT), e
-            raise
-
-    return hunt
+OWNER = {"node": "owner"}
+LONG = {"node": "owner", "for_ms": 9000}
 
 
 def _mutant(plant, hunt):
@@ -205,19 +192,18 @@ def _mutant(plant, hunt):
     return Mutant(name=plant.__name__, breaks=plant.__doc__.strip(), plant=plant, hunt=hunt, quick=quick)
 
 
-ISOLATED = {"only": ("isolate_owner",), "late_share": 0.0}
-DYING = {"only": ("isolate_owner", "die_after_yes"), "late_share": 0.0}
+voters_die = hunted(L, "isolate", "die_after_yes", given=LONG | {"back_ms": 50})
 MUTANTS = [
-    _mutant(no_wait, hunted(L)),
-    _mutant(lease_from_receipt, hunted(L, only=("isolate_owner", "slow_answers"), late_share=0.0, rates_ppm=WORST)),
-    _mutant(no_margin, hunted(L, **ISOLATED, rates_ppm=WORST)),
-    _mutant(restarted_voter_does_not_hold, hunted(L, only=("isolate_owner", "kill_daemon"), late_share=0.0)),
-    _mutant(yes_bars_nothing, hunted(L, **DYING)),
-    _mutant(yes_not_durable, hunted(L, **DYING)),
-    _mutant(leader_forgets, hunted(L)),
-    _mutant(fence_assumed_on_failure, hunted(F, only=("isolate_owner", "device"), late_share=0.0)),
-    _mutant(failed_stop_taken_for_stopped, hunted(F, only=("failing_stop", "switchover"), late_share=0.0)),
-    _mutant(no_fence_at_all, hunted(F)),
-    _mutant(late_join_counts, hunted(F, only=("cut_power",), late_share=0.5)),
-    _mutant(epoch_started_twice, hunted(L, only=("isolate_owner", "kill_daemon"), late_share=0.3)),
+    _mutant(no_wait, hunted(L, "isolate", given=LONG)),
+    _mutant(lease_from_receipt, hunted(L, "isolate", "slow_answers", given=LONG | {"by_ms": 400}, rates_ppm=WORST)),
+    _mutant(no_margin, hunted(L, "isolate", given=LONG, rates_ppm=WORST)),
+    _mutant(restarted_voter_does_not_hold, hunted(L, "isolate", "rolling_restart", given=LONG | {"apart_ms": 200})),
+    _mutant(yes_bars_nothing, voters_die),
+    _mutant(yes_not_durable, voters_die),
+    _mutant(leader_forgets, hunted(L, "isolate", given=LONG)),
+    _mutant(fence_assumed_on_failure, hunted(F, "needed_fence_fails")),
+    _mutant(failed_stop_taken_for_stopped, hunted(F, "failing_stop_in_a_move")),
+    _mutant(no_fence_at_all, hunted(F, "isolate", given=OWNER)),
+    _mutant(late_join_counts, hunted(F, "power_cut", given={"back_ms": 200}, faults=24, late_share=0.5)),
+    _mutant(epoch_started_twice, hunted(L, "isolate", "kill_daemon", given=OWNER, late_share=0.3)),
 ]

@@ -25,8 +25,8 @@ from hamail.simulation.spec import cluster
 from hamail.simulation.watchdog import Watchdog
 from hamail.simulation.world import World
 from hamail.wording import say
+from tests.simulation.mutants.hunts import hunted
 from tests.simulation.mutants.mutant import Mutant
-from tests.simulation.trouble import Trouble
 
 F, W, L = Requirement.FENCING, Requirement.WATCHDOG, Requirement.LEASE
 
@@ -255,11 +255,8 @@ def restart_looks_at_nothing_else(patch):
 # ---- hunts ----------------------------------------------------------------------------------------------------------
 
 
-def trouble(requires, *only, dogs=None):
-    def hunt(seed):
-        Trouble(seed, requires, only=only, dogs=dogs).run()
-
-    return hunt
+def trouble(requires, *only):
+    return hunted(requires, *only, mail_every_ms=200)
 
 
 def _served(requires, seed, **given):
@@ -369,22 +366,26 @@ MUTANTS = [
     M(
         watchdog_fed_by_a_timer,
         "the watchdog is fed only while no group is overdue",
-        trouble(W, "unkillable", "isolate", "executor", dogs=("n1", "n2")),
+        trouble(W, "staying_service", "isolate", "kill_executor"),
     ),
     M(
         executor_takes_a_timeout_for_a_fence,
         "only a device confirms a fence",
-        trouble(F, "device", "isolate"),
+        trouble(F, "needed_fence_fails", "isolate"),
     ),
-    M(stop_is_believed, "a stop is verified, whatever the agent says", trouble(F, "agent", "move")),
+    M(stop_is_believed, "a stop is verified, whatever the agent says", trouble(F, "lying_agent", "switchover")),
     M(
         clean_up_believes_a_monitor_that_timed_out,
         "a node joins only when it truly holds nothing",
-        trouble(W, "agent", "executor", "storage"),
+        trouble(W, "lying_agent", "kill_executor", "storage_hangs"),
     ),
-    M(everything_starts_at_once, "no address before the services, no service before the mount", trouble(F, "move")),
-    M(everything_stops_at_once, "nothing is stopped before what stands on it", trouble(F, "move")),
-    M(history_written_after_the_deed, "the intent is in the history before the deed", trouble(F, "power")),
+    M(
+        everything_starts_at_once,
+        "no address before the services, no service before the mount",
+        trouble(F, "switchover"),
+    ),
+    M(everything_stops_at_once, "nothing is stopped before what stands on it", trouble(F, "switchover")),
+    M(history_written_after_the_deed, "the intent is in the history before the deed", trouble(F, "power_cut")),
     M(fences_are_not_in_the_history, "every fence is in the history", trouble(F, "isolate")),
     M(gate_lets_the_same_epoch_in, "an epoch on the storage belongs to one node", granted_twice(0)),
     M(gate_lets_an_older_epoch_in, "the claim on the storage never goes back", granted_twice(1)),
@@ -392,13 +393,17 @@ MUTANTS = [
     M(start_goes_on_after_a_stop, "a stop ends the start that is under way", stopped_while_it_starts),
     M(deadline_on_the_monotonic_clock, "deadlines count the time that the machine stood still", slept_and_cut_off),
     M(deadline_on_the_wall_clock, "a deadline does not depend on the wall clock", clock_set_back_and_cut_off),
-    M(recovery_forgets_what_was_held, "what a dead executor has left is stopped", trouble(F, "executor", "move")),
+    M(
+        recovery_forgets_what_was_held,
+        "what a dead executor has left is stopped",
+        trouble(F, "kill_executor", "switchover"),
+    ),
     M(no_dead_mans_switch, "a group is stopped when its lease ends", trouble(L, "isolate")),
     M(fence_hits_its_own_side, "a fence hits the node that the log names", trouble(F, "isolate")),
-    M(repairs_go_on_during_maintenance, "maintenance means hands off", trouble(F, "maintenance", "crash")),
-    M(half_a_stop_is_reported, "released is said of what is stopped", trouble(F, "move")),
-    M(a_start_is_reported_too_early, "the history says only what is true", trouble(F, "move")),
-    M(what_has_ended_is_not_told, "what the log must know is told until it knows", trouble(F, "move")),
+    M(repairs_go_on_during_maintenance, "maintenance means hands off", trouble(F, "maintenance", "crash_service")),
+    M(half_a_stop_is_reported, "released is said of what is stopped", trouble(F, "switchover")),
+    M(a_start_is_reported_too_early, "the history says only what is true", trouble(F, "switchover")),
+    M(what_has_ended_is_not_told, "what the log must know is told until it knows", trouble(F, "switchover")),
     M(
         restart_looks_at_nothing_else,
         "nothing is started again without what it stands on",

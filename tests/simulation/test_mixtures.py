@@ -1,0 +1,39 @@
+"""Short trials with a random mixture of faults, for each level of proof, while mail flows."""
+
+import pytest
+
+from hamail.model.spec import Requirement
+from hamail.simulation.faults import kinds_for
+from hamail.simulation.trial.draw import focused
+from hamail.simulation.trial.run import Run
+from hamail.simulation.trial.settings import Settings
+from hamail.simulation.trial.tally import Tally
+
+SEEDS = 6
+LOSSES = ("power_cut", "isolate", "switchover") * 10
+BEYOND = ("pause_guest", "pause_node", "bad_watchdog", "staying_service", "lying_agent", "kill_executor", "isolate")
+EXCUSABLE = {"S1", "S2", "S4", "S5", "S6", "S7", "S12", "O2"}
+
+
+def tried(seed, requires, kinds):
+    run = Run(focused(Settings(seed=seed, requires=requires, mail_every_ms=200), kinds, 16))
+    run.go()
+    return run
+
+
+@pytest.mark.parametrize("requires", list(Requirement))
+def test_nothing_breaks_that_is_claimed(requires):
+    total = Tally()
+    for seed in range(SEEDS):
+        total.add(tried(seed, requires, (*LOSSES, *(kind.name for kind in kinds_for(requires)))).tally)
+    assert total.failovers + total.ordered + total.returns > SEEDS, "the faults moved nothing, so nothing was proven"
+    assert total.mails > 100 * SEEDS
+
+
+@pytest.mark.parametrize("requires", list(Requirement))
+def test_faults_beyond_the_claim_cost_only_their_declared_price(requires):
+    kinds = (*BEYOND, "lying_device") if requires is Requirement.FENCING else BEYOND
+    for seed in range(2):
+        checker = tried(seed, requires, kinds).world.checker
+        assert checker.hazards
+        assert set(checker.excused) <= EXCUSABLE
