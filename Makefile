@@ -53,8 +53,8 @@ demo: packages venv ## a mail service survives the loss of its active server
 bench: packages venv ## outages and costs, measured; writes build/bench.json
 	@$(BIN)/python -m tests.lab.bench
 
-simulate: venv ## whole clusters under faults, simulated (SEEDS=n HOURS=h FROM=seed JOBS=2)
-	@$(BIN)/python -m hamail.simulation --seeds $(or $(SEEDS),200) $(if $(HOURS),--hours $(HOURS)) --from $(or $(FROM),1) --jobs $(or $(JOBS),2)
+simulate: venv ## whole clusters under faults, simulated (SEEDS=n HOURS=h FAILOVERS=n FROM=seed JOBS=2)
+	@$(BIN)/python -m hamail.simulation --seeds $(or $(SEEDS),200) $(if $(HOURS),--hours $(HOURS)) $(if $(FAILOVERS),--failovers $(FAILOVERS)) --from $(or $(FROM),1) --jobs $(or $(JOBS),2)
 
 mutants: venv ## every planted bug must be found (NAMES='a b' JOBS=2)
 	@$(BIN)/python -m tests.simulation.mutants --jobs $(or $(JOBS),2) $(NAMES)

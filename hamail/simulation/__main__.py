@@ -1,6 +1,7 @@
 """`python -m hamail.simulation`: many seeds, each a simulated cluster under faults. Ends with 1 on a violation."""
 
 import os
+import signal
 import sys
 
 from hamail.simulation.trial.command import main
@@ -9,4 +10,5 @@ if __name__ == "__main__":
     if os.environ.get("PYTHONHASHSEED") != "0":  # the real log library iterates sets
         os.environ["PYTHONHASHSEED"] = "0"
         os.execv(sys.executable, [sys.executable, "-m", "hamail.simulation", *sys.argv[1:]])  # noqa: S606
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # like Ctrl-C: the totals are still printed
     sys.exit(main(sys.argv[1:]))

@@ -12,6 +12,7 @@ from msgspec import Struct
 
 from hamail.executor.kinds import Kind
 from hamail.model.ids import GroupName, NodeName
+from hamail.simulation.premises import Thing
 from hamail.simulation.storage import DAMAGED, Mount, StorageError
 
 if TYPE_CHECKING:
@@ -59,7 +60,7 @@ class Clients:
         self._next = 1
         self._under_way: tuple[int, int] | None = None  # (mail, UID): written, not acknowledged yet
         self._waited = 0
-        self._server: tuple[Mount, int] | None = None  # whom the open connection leads to: mount and life of postfix
+        self._server: tuple[Mount, Thing] | None = None  # the mount and the Postfix behind the open connection
         self._delivered: dict[int, int] = {}  # by the server of this connection: mail -> UID
         self._stopped = False
 
@@ -82,7 +83,7 @@ class Clients:
         if not self._stopped or self._delivered or self._under_way is not None:
             self._w.agenda.after_ms(self._every_ms, self._beat)
 
-    def _find_server(self) -> tuple[Mount, int] | None:
+    def _find_server(self) -> tuple[Mount, Thing] | None:
         """Where the address leads, if somebody answers there who has the mail store."""
         world = self._w
         holders = [n for n, m in world.machines.items() if m.powered and self._has(m, Kind.ADDRESS)]
@@ -94,13 +95,13 @@ class Clients:
     def _has(self, machine: "Machine", kind: Kind) -> bool:
         return any(t.kind is kind for t in machine.premises.of(self.group).values())
 
-    def _serving(self, machine: "Machine") -> tuple[Mount, int] | None:
+    def _serving(self, machine: "Machine") -> tuple[Mount, Thing] | None:
         things = machine.premises.of(self.group)
         services = [t for t in things.values() if t.kind is Kind.SERVICE]
         mount = next((t.mount for t in things.values() if t.mount is not None), None)
         if mount is None or not services or not all(t.ready for t in services):
             return None
-        return mount, id(services[0])
+        return mount, services[0]
 
     def _broken(self) -> None:
         """The connection is lost after the final dot: whether the mail was taken is unknown."""

@@ -9,12 +9,14 @@ import pytest
 from hamail.model.spec import Requirement
 from hamail.simulation.checkers.violation import Violation
 from hamail.simulation.faults import KINDS, Fault
-from hamail.simulation.trial.command import Choice, simulate
+from hamail.simulation.trial import command
+from hamail.simulation.trial.command import Choice, Goal, Result, simulate
 from hamail.simulation.trial.draw import CORE, SWEEP_EVERY, draw
 from hamail.simulation.trial.plan import Plan, Regression, load
 from hamail.simulation.trial.run import Run
 from hamail.simulation.trial.settings import Settings
 from hamail.simulation.trial.shrink import shrink, timeline
+from hamail.simulation.trial.tally import Tally
 from tests.simulation.mutants.core import no_fence_at_all
 
 FIXED = range(1, 3)
@@ -60,10 +62,29 @@ def test_the_number_of_processes_changes_nothing(monkeypatch):
     choice = Choice(only=("power_cut", "isolate"), log="perfect")
 
     def counted(jobs):
-        total, failed = simulate(choice, 1, 3, 0.0, jobs)
+        total, failed = simulate(choice, 1, Goal(3), jobs)
         return msgspec.structs.replace(total, cpu_s=0.0), failed
 
     assert counted(1) == counted(2)
+
+
+@pytest.mark.parametrize(
+    ("goal", "seeds", "code"),
+    [("--hours 2 --failovers 25", 3, 0), ("--hours 4 --failovers 5", 4, 0), ("--seeds 2", 2, 0), ("--hours 9", 5, 130)],
+)
+def test_a_run_gives_its_totals_at_its_goal_or_when_interrupted(goal, seeds, code, monkeypatch, tmp_path, capsys):
+    def trial(choice, seed):
+        if seed == 6:
+            raise KeyboardInterrupt
+        return Result(seed, Tally(seeds=1, simulated_ms=3_600_000, failovers=10))
+
+    monkeypatch.setattr(command, "trial", trial)
+    monkeypatch.setattr(command, "quiet", lambda: None)
+    assert command.main([*goal.split(), "--jobs=1", f"--json={tmp_path}/run.json"]) == code
+    report, out = msgspec.json.decode((tmp_path / "run.json").read_bytes()), capsys.readouterr().out
+    assert report["total"]["seeds"] == seeds
+    assert f"commit {report['commit']}," in out and f"{seeds} (from 1)" in out
+    assert ("continue with --from 6" in out) == bool(code)
 
 
 def test_every_simulated_row_has_a_kind():

@@ -159,6 +159,12 @@ def test_status_of_a_fence_that_fails_names_the_next_step(run, backend):
     assert "resources    unknown, n2 is not heard; last known:" in out
 
 
+def test_status_does_not_vouch_for_the_resources_of_an_owner_whose_hamaild_restarts(run, backend):
+    backend.group_changes = {"owner": "n2"}
+    backend.node_changes = {"n2": {"restarting": True}}
+    assert "unknown, n2 is not heard; last known:" in run("status", columns=160)[1]
+
+
 def test_the_first_line_of_status_tells_of_a_failed_service_and_of_hands_that_are_off(run, backend):
     """Mail was down in maintenance, and status began with "mail is active on n1; n2 could take over"."""
     backend.group_changes = {"resources": {"storage": "up", "postfix": "failed", "dovecot": "failed"}}

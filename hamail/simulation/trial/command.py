@@ -1,17 +1,18 @@
 """The command behind `make simulate`: runs seeds in order, adds up what they show, and cuts down what fails."""
 
 import argparse
-import itertools
 import multiprocessing
+import platform
+import signal
+import subprocess
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import NoReturn
 
 import msgspec
-import structlog
 from msgspec import Struct
 
 from hamail.model.spec import Requirement
@@ -29,6 +30,7 @@ from hamail.simulation.trial.tally import Tally
 PROGRESS_S = 10.0
 SEEDS_MAX = 100_000_000
 SHRUNK_MAX = 3  # of the failing seeds of one batch
+INTERRUPTED = 130  # exit code
 BUILD = Path("build")
 
 
@@ -36,6 +38,18 @@ class Result(Struct):
     seed: int
     tally: Tally
     violation: str = ""
+
+
+class Goal(Struct, frozen=True):
+    """A run ends when it has reached all of these."""
+
+    seeds: int = 0
+    hours: float = 0.0
+    failovers: int = 0
+
+    def reached(self, total: Tally) -> bool:
+        long_enough = total.simulated_ms >= self.hours * 3_600_000
+        return long_enough and total.seeds >= self.seeds and total.failovers >= self.failovers
 
 
 class Choice(Struct, frozen=True):
@@ -60,9 +74,13 @@ def say(words: str) -> None:
     sys.stdout.flush()
 
 
-def _unsaid(*_event: object) -> NoReturn:
-    """Faults are meant here: what hamail would log about them is noise."""
-    raise structlog.DropEvent
+def commit() -> str:
+    """The commit that this code is from, with "-dirty" if files were changed since."""
+    command = ["git", "describe", "--always", "--dirty", "--exclude=*"]
+    try:
+        return subprocess.check_output(command, cwd=Path(__file__).parent, text=True).strip()  # noqa: S603
+    except (OSError, subprocess.CalledProcessError):
+        return "unknown"
 
 
 def trial(choice: Choice, seed: int) -> Result:
@@ -73,12 +91,13 @@ def trial(choice: Choice, seed: int) -> Result:
         return Result(seed, run.tally, str(violation))
 
 
-def results(choice: Choice, seeds: Iterable[int], jobs: int) -> Iterator[Result]:
+def results(choice: Choice, seeds: Iterable[int], jobs: int) -> Generator[Result, None, None]:
     """In the order of the seeds, however many processes there are: the sum is the same."""
     if jobs <= 1:
         yield from map(partial(trial, choice), seeds)
         return
-    with multiprocessing.get_context("fork").Pool(jobs) as pool:  # no renewal: a fork beside threads may hang
+    # Workers are never renewed: a fork beside threads may hang.
+    with multiprocessing.get_context("fork").Pool(jobs, _leave_signals_to_the_parent) as pool:
         waiting: list[multiprocessing.pool.AsyncResult[Result]] = []
         upcoming = iter(seeds)
         for seed in upcoming:
@@ -89,19 +108,26 @@ def results(choice: Choice, seeds: Iterable[int], jobs: int) -> Iterator[Result]
             yield rest.get()
 
 
-def simulate(choice: Choice, first: int, seeds: int, hours: float, jobs: int) -> tuple[Tally, list[Result]]:
+def _leave_signals_to_the_parent() -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+def simulate(choice: Choice, first: int, goal: Goal, jobs: int) -> tuple[Tally, list[Result]]:
+    """Until the goal is reached, or until Ctrl-C. Only seeds that were run to their end count."""
     total, failed, told_s = Tally(), [], time.monotonic()
-    numbers = itertools.count(first) if hours else iter(range(first, first + seeds))
-    for result in results(choice, itertools.islice(numbers, SEEDS_MAX), jobs):
-        total.add(result.tally)
-        if result.violation:
-            failed.append(result)
-            say(f"simulate: seed {result.seed}: {result.violation.splitlines()[0]}")
-        if time.monotonic() - told_s > PROGRESS_S:
-            told_s = time.monotonic()
-            say(progress(total))
-        if hours and total.simulated_ms >= hours * 3_600_000:
-            break
+    seeds = range(first, first + (SEEDS_MAX if goal.hours or goal.failovers else goal.seeds))
+    with suppress(KeyboardInterrupt), closing(results(choice, seeds, jobs)) as coming:
+        for result in coming:
+            total.add(result.tally)
+            if result.violation:
+                failed.append(result)
+                say(f"simulate: seed {result.seed}: {result.violation.splitlines()[0]}")
+            if time.monotonic() - told_s > PROGRESS_S:
+                told_s = time.monotonic()
+                say(progress(total))
+            if goal.reached(total):
+                break
     return total, failed
 
 
@@ -111,13 +137,14 @@ def explain(plan: Plan, name: str) -> None:
     say(timeline(shrunk, found))
     path = BUILD / "regressions" / f"{name}.json"
     found.save(path)
-    say(f"simulate: kept as {path}; move it to tests/simulation/regressions when it is mended")
+    say(f"simulate: kept as {path}; move it to tests/simulation/regressions when it is fixed")
 
 
 def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="make simulate", description=__doc__)
     parser.add_argument("--seeds", type=int, default=200)
     parser.add_argument("--hours", type=float, default=0.0, help="simulated hours, instead of a number of seeds")
+    parser.add_argument("--failovers", type=int, default=0, help="like --hours; with both, both must be reached")
     parser.add_argument("--from", type=int, default=1, dest="first", help="the first seed")
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--json", type=Path, default=BUILD / "simulate.json")
@@ -133,14 +160,19 @@ def main(arguments: list[str]) -> int:
         regression = load(given.plan)
         say(timeline(regression.plan, regression))
         return 0
-    structlog.configure(processors=[_unsaid])
     choice = Choice(tuple(given.only), given.log, given.requires, given.pace)
+    goal = Goal(hours=given.hours, failovers=given.failovers) if given.hours or given.failovers else Goal(given.seeds)
+    code = {"commit": commit(), "python": f"{platform.python_implementation()} {platform.python_version()}"}
+    say(f"simulate: commit {code['commit']}, {code['python']}, seeds from {given.first}")
     began_s = time.monotonic()
-    total, failed = simulate(choice, given.first, given.seeds, given.hours, given.jobs)
+    total, failed = simulate(choice, given.first, goal, given.jobs)
     say(table(total, given.first, time.monotonic() - began_s))
     given.json.parent.mkdir(parents=True, exist_ok=True)
-    report = {"first_seed": given.first, "total": total, "failed": failed, "choice": choice}
+    report = {**code, "first_seed": given.first, "total": total, "failed": failed, "choice": choice}
     given.json.write_bytes(msgspec.json.format(msgspec.json.encode(report), indent=1))
+    if not goal.reached(total):
+        say(f"simulate: interrupted; continue with --from {given.first + total.seeds}")
+        return 1 if failed else INTERRUPTED
     for result in failed[: 0 if given.no_shrink else SHRUNK_MAX]:
         say(f"\nsimulate: seed {result.seed} is cut down")
         explain(choice.plan(result.seed), f"seed-{result.seed}")

@@ -37,6 +37,7 @@ def table(total: Tally, first: int, wall_s: float) -> str:
             f"p50 {share(total.recovered_ms, 0.5):.1f} s, p99 {share(total.recovered_ms, 0.99):.1f} s",
         ),
         ("violations", f"{total.violations}"),
+        ("seeds with a declared price", f"{total.excused}"),
         ("CPU minutes", f"{total.cpu_s / 60:.1f} ({wall_s / 60:.1f} min by the wall clock)"),
         ("simulated hours per CPU minute", f"{per_cpu_minute(total, hours):.1f}"),
         ("failovers per CPU minute", f"{per_cpu_minute(total, total.failovers):.0f}"),

@@ -51,6 +51,7 @@ class Run:
             self._moves.look(self.world.state)
             self.tally.simulated_ms = self.world.now_ns // MS
             self.tally.events = self.world.agenda.happened
+            self.tally.excused = int(bool(self.world.checker.excused))
             self.tally.cpu_s = time.process_time() - began_s
         return self.tally
 

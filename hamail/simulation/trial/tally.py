@@ -19,6 +19,7 @@ class Tally(Struct, kw_only=True):
     mails: int = 0  # acknowledged to simulated clients, in trials that came to their last audit
     recovered_ms: list[int] = field(default_factory=list)  # a healthy core served again, since it was healed
     violations: int = 0
+    excused: int = 0  # seeds in which a rule broke under a fault that `requires` does not claim to survive
     cpu_s: float = 0.0
 
     def add(self, other: "Tally") -> None:
@@ -33,6 +34,7 @@ class Tally(Struct, kw_only=True):
         self.mails += other.mails
         self.recovered_ms += other.recovered_ms
         self.violations += other.violations
+        self.excused += other.excused
         self.cpu_s += other.cpu_s
 
 
