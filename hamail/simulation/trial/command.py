@@ -78,7 +78,7 @@ def commit() -> str:
     """The commit that this code is from, with "-dirty" if files were changed since."""
     command = ["git", "describe", "--always", "--dirty", "--exclude=*"]
     try:
-        return subprocess.check_output(command, cwd=Path(__file__).parent, text=True).strip()  # noqa: S603
+        return subprocess.check_output(command, cwd=Path(__file__).parent, text=True).strip()
     except (OSError, subprocess.CalledProcessError):
         return "unknown"
 

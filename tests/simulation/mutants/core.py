@@ -14,7 +14,7 @@ from hamail.model.messages import LeaseAnswer
 from hamail.model.spec import Requirement
 from hamail.simulation.daemon import Daemon
 from hamail.simulation.executor import Executor
-from tests.simulation.mutants.hunts import hunted
+from tests.simulation.mutants.hunts import hunted, planned
 from tests.simulation.mutants.mutant import Mutant
 
 LONG_AGO = -(10**18)
@@ -192,12 +192,27 @@ def _mutant(plant, hunt):
     return Mutant(name=plant.__name__, breaks=plant.__doc__.strip(), plant=plant, hunt=hunt, quick=quick)
 
 
-voters_die = hunted(L, "isolate", "die_after_yes", given=LONG | {"back_ms": 50})
+voters_die = planned(
+    L,
+    (0, "slow", {"pair": ["n2", "n3"], "by_ms": 800, "for_ms": 20_000}),
+    (0, "die_after_yes", {"back_ms": 50}),
+    (4000, "mail_nodes_apart", {"for_ms": 20_000}),
+    (5300, "break_link", {"pair": ["n1", "n3"], "for_ms": 12_000}),
+)
+voters_restart = planned(
+    L,
+    (0, "isolate", LONG),
+    (2000, "kill_daemon", {"node": "n2", "back_ms": 50}),
+    (2000, "kill_daemon", {"node": "n3", "back_ms": 50}),
+)
+late_answers = planned(
+    L, (0, "slow_answers", LONG | {"by_ms": 400}), (2000, "deaf_or_dumb", LONG | {"deaf": False}), rates_ppm=WORST
+)
 MUTANTS = [
     _mutant(no_wait, hunted(L, "isolate", given=LONG)),
-    _mutant(lease_from_receipt, hunted(L, "isolate", "slow_answers", given=LONG | {"by_ms": 400}, rates_ppm=WORST)),
+    _mutant(lease_from_receipt, late_answers),
     _mutant(no_margin, hunted(L, "isolate", given=LONG, rates_ppm=WORST)),
-    _mutant(restarted_voter_does_not_hold, hunted(L, "isolate", "rolling_restart", given=LONG | {"apart_ms": 200})),
+    _mutant(restarted_voter_does_not_hold, voters_restart),
     _mutant(yes_bars_nothing, voters_die),
     _mutant(yes_not_durable, voters_die),
     _mutant(leader_forgets, hunted(L, "isolate", given=LONG)),
@@ -205,5 +220,5 @@ MUTANTS = [
     _mutant(failed_stop_taken_for_stopped, hunted(F, "failing_stop_in_a_move")),
     _mutant(no_fence_at_all, hunted(F, "isolate", given=OWNER)),
     _mutant(late_join_counts, hunted(F, "power_cut", given={"back_ms": 200}, faults=24, late_share=0.5)),
-    _mutant(epoch_started_twice, hunted(L, "isolate", "kill_daemon", given=OWNER, late_share=0.3)),
+    _mutant(epoch_started_twice, planned(L, (0, "isolate", OWNER | {"for_ms": 4500}))),
 ]

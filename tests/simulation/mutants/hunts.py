@@ -1,6 +1,8 @@
 """How planted bugs are hunted: short trials of the kinds of faults that concern their rule."""
 
+from hamail.simulation.faults import Fault
 from hamail.simulation.trial.draw import focused
+from hamail.simulation.trial.plan import Plan
 from hamail.simulation.trial.run import Run
 from hamail.simulation.trial.settings import Settings
 
@@ -10,5 +12,15 @@ def hunted(requires, *only, given=None, faults=12, **settings):
 
     def hunt(seed):
         Run(focused(Settings(seed=seed, requires=requires, **settings), only, faults, **(given or {}))).go()
+
+    return hunt
+
+
+def planned(requires, *faults, chaos_ms=20_000, **settings):
+    """For a bug that only one sequence shows. `faults`: (at_ms, kind, parameters); the seed shifts their start."""
+
+    def hunt(seed):
+        series = tuple(Fault(500 + 130 * (seed % 10) + at_ms, kind, given) for at_ms, kind, given in faults)
+        Run(Plan(settings=Settings(seed=seed, requires=requires, **settings), faults=series, chaos_ms=chaos_ms)).go()
 
     return hunt

@@ -25,7 +25,7 @@ from hamail.simulation.spec import cluster
 from hamail.simulation.watchdog import Watchdog
 from hamail.simulation.world import World
 from hamail.wording import say
-from tests.simulation.mutants.hunts import hunted
+from tests.simulation.mutants.hunts import hunted, planned
 from tests.simulation.mutants.mutant import Mutant
 
 F, W, L = Requirement.FENCING, Requirement.WATCHDOG, Requirement.LEASE
@@ -259,6 +259,23 @@ def trouble(requires, *only):
     return hunted(requires, *only, mail_every_ms=200)
 
 
+def agent_fault(kind, resource, fault):
+    return (0, kind, {"node": "n1", "resource": resource, "fault": str(fault), "for_ms": 40_000})
+
+
+STUCK = agent_fault("staying_service", "store", Fault.UNKILLABLE)
+stuck_and_cut_off = planned(W, STUCK, (0, "isolate", {"node": "n1", "for_ms": 40_000}), chaos_ms=40_000)
+stuck_and_executor_killed = planned(W, STUCK, (0, "kill_executor", {"node": "n1", "back_ms": 100}))
+moved_with_a_lying_stop = planned(
+    F, agent_fault("lying_agent", "postfix", Fault.STOP_LIES), (0, "switchover", {"group": "mail", "to": "n2"})
+)
+crash_in_maintenance = planned(
+    F,
+    (0, "maintenance", {"for_ms": 15_000}),
+    (2000, "crash_service", {"group": "mail", "resource": "postfix", "times": 1, "apart_ms": 0}),
+)
+
+
 def _served(requires, seed, **given):
     world = World(cluster(requires=requires, levels=1 if requires is F else 0), seed=seed, **given)
     world.start_all()
@@ -366,18 +383,18 @@ MUTANTS = [
     M(
         watchdog_fed_by_a_timer,
         "the watchdog is fed only while no group is overdue",
-        trouble(W, "staying_service", "isolate", "kill_executor"),
+        stuck_and_cut_off,
     ),
     M(
         executor_takes_a_timeout_for_a_fence,
         "only a device confirms a fence",
         trouble(F, "needed_fence_fails", "isolate"),
     ),
-    M(stop_is_believed, "a stop is verified, whatever the agent says", trouble(F, "lying_agent", "switchover")),
+    M(stop_is_believed, "a stop is verified, whatever the agent says", moved_with_a_lying_stop),
     M(
         clean_up_believes_a_monitor_that_timed_out,
         "a node joins only when it truly holds nothing",
-        trouble(W, "lying_agent", "kill_executor", "storage_hangs"),
+        stuck_and_executor_killed,
     ),
     M(
         everything_starts_at_once,
@@ -400,7 +417,7 @@ MUTANTS = [
     ),
     M(no_dead_mans_switch, "a group is stopped when its lease ends", trouble(L, "isolate")),
     M(fence_hits_its_own_side, "a fence hits the node that the log names", trouble(F, "isolate")),
-    M(repairs_go_on_during_maintenance, "maintenance means hands off", trouble(F, "maintenance", "crash_service")),
+    M(repairs_go_on_during_maintenance, "maintenance means hands off", crash_in_maintenance),
     M(half_a_stop_is_reported, "released is said of what is stopped", trouble(F, "switchover")),
     M(a_start_is_reported_too_early, "the history says only what is true", trouble(F, "switchover")),
     M(what_has_ended_is_not_told, "what the log must know is told until it knows", trouble(F, "switchover")),
