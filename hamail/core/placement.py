@@ -109,7 +109,8 @@ def candidates(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Rat
     if g.target in order:
         order.remove(g.target)
         order.insert(0, g.target)
-    result, last = [], list[NodeName]()
+    result = []
+    last: list[NodeName] = []
     for node in order:
         why_not = refusal(state, facts, group, node)
         worse, doubted = _worse(state, group, node, facts.at_ms), doubt(facts, group, node)

@@ -47,6 +47,11 @@ def test_todays_seed():
         pytest.fail(f"seed {seed}: {violation}")
 
 
+def test_at_the_rapid_pace_nearly_every_fault_is_a_failover():
+    tally = Run(msgspec.structs.replace(Choice(pace="rapid").plan(1), chaos_ms=30_000)).go()
+    assert tally.failovers >= 0.8 * sum(tally.faults.values()) > 8
+
+
 def test_one_seed_is_one_history():
     def history(seed):
         plan = msgspec.structs.replace(draw(seed), chaos_ms=60_000)

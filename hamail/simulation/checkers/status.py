@@ -53,8 +53,9 @@ class Status:
         daemon, world = machine.daemon, self._c.world
         if daemon is None or daemon.hung or machine.paused or daemon.engine.problem or world.state.maintenance.on:
             return []
-        engine, found = daemon.engine, list[tuple[GroupName, str]]()
-        sure = engine.voter.past_barrier and not machine.disk_hangs and not engine.hindrance and _majority(daemon)
+        engine = daemon.engine
+        found: list[tuple[GroupName, str]] = []
+        sure = engine.voter.past_barrier and not machine.disk_hangs and not engine.hindrance
         for group in world.state.spec.groups:
             g = engine.state.group(group)
             owner = world.machines[g.owner] if g.owner else None
@@ -63,6 +64,7 @@ class Status:
                 and g.phase is Phase.ACTIVE
                 and owner is not None
                 and not owner.premises.of(group)
+                and _majority(daemon)
                 and not _shown_down(daemon, group)
                 and _well(daemon, owner.name, group)
                 and world.network.under_way_ns(owner.name, machine.name) < GRACE_NS // 2

@@ -30,7 +30,7 @@ COMMIT_MS = (4, 12)
 UNKNOWN_MS = 1000
 RESTARTED_MS = 20.0  # after its start a node hears what is committed
 DISK_SLOW_MS = 1000
-SNAPSHOT_EVERY = 50  # entries
+SNAPSHOT_EVERY = 5  # entries
 REPLAYED_MIN = 20  # entries that a start reads behind its snapshot
 
 
@@ -261,7 +261,7 @@ class PerfectSeat:
         if self._m.journal_problem:
             self._daemon.engine.fail(self._m.journal_problem)
         applied = self._log.applied[self._m.name]
-        from_index = max((i for i in self._log.snapshots if i <= applied - REPLAYED_MIN), default=0)
+        from_index = max(0, applied - REPLAYED_MIN) // SNAPSHOT_EVERY * SNAPSHOT_EVERY
         if from_index:
             self._daemon.engine.restore(self._log.snapshots[from_index])
         for index in range(from_index + 1, applied + 1):

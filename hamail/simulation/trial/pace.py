@@ -2,6 +2,7 @@
 
 - *swarm*: any mixture at any distance, two faults at once, a systematic sweep of pairs: what breaks rules.
 - *dense*: one takeover after the other, with other faults in the middle of some: what happens once in 100,000 moves.
+- *rapid*: quick machines lose their owner as soon as the spare node is back: the most failovers for the time.
 - *sparse*: hours of ordinary life between faults, with the detection time of a careful site: what piles up.
 """
 
@@ -18,17 +19,19 @@ from hamail.simulation.trial.draw import BLOWS, draw
 from hamail.simulation.trial.plan import Plan
 from hamail.simulation.trial.settings import takeover_ms
 
-Pace = Literal["swarm", "dense", "sparse"]
-PACES: tuple[Pace, ...] = ("swarm", "dense", "sparse")
-SHARES = (28, 35, 37)  # of the seeds
+Pace = Literal["swarm", "dense", "sparse", "rapid"]
+PACES: tuple[Pace, ...] = ("swarm", "dense", "sparse", "rapid")
+SHARES = (30, 30, 30, 10)  # of the seeds
 DENSE_FAULTS = 1000
 DENSE_DETECTION_MS = (1000, 2000)
 COMPANION_SHARE = 0.25  # of the takeovers: something else happens in the middle of it
 SPARSE_FAULTS = 120
 SPARSE_PAUSE_MS = 600_000
 SPARSE_DETECTION_MS = (10_000, 30_000, 30_000)
+RAPID_GAP_MS = (2000, 2600)
+RAPID_BLOW_MS = 1600  # long enough for the owner to be missed and fenced
 LIMITED_SHARE = 0.2  # of the dense ones: the failure policy holds most of what happens there back
-MAIL_EVERY_MS: dict[Pace, int] = {"swarm": 500, "dense": 500, "sparse": 2000}
+MAIL_EVERY_MS: dict[Pace, int] = {"swarm": 500, "dense": 500, "sparse": 2000, "rapid": 200}
 
 
 def pace_of(seed: int) -> Pace:
@@ -39,8 +42,9 @@ def plan(seed: int, pace: Pace, log: LogKind | None = None, requires: Requiremen
     """`log`, `requires`: instead of what would be drawn."""
     if pace == "swarm":
         drawn = draw(seed, (), log, requires)
+    elif pace == "rapid":
+        drawn = _rapid(draw(seed, (), log or "perfect", requires or Requirement.FENCING))
     else:
-        # The real log costs fifty times as much: it is tried at the swarm's pace.
         drawn = draw(seed, (), log or "perfect", requires)
         rng = random.Random(f"{pace} {seed}")  # noqa: S311
         detection_ms = rng.choice(DENSE_DETECTION_MS if pace == "dense" else SPARSE_DETECTION_MS)
@@ -54,6 +58,29 @@ def plan(seed: int, pace: Pace, log: LogKind | None = None, requires: Requiremen
         )
     settings = msgspec.structs.replace(drawn.settings, mail_every_ms=MAIL_EVERY_MS[pace])
     return msgspec.structs.replace(drawn, settings=settings)
+
+
+def _rapid(drawn: Plan) -> Plan:
+    s = drawn.settings
+    settings = msgspec.structs.replace(
+        s,
+        detection_ms=1000,
+        limited=False,
+        late_share=0.0,
+        returns_ms=dict.fromkeys(s.returns_ms, 200),
+        start_ms=dict.fromkeys(s.mail, 20),
+        stop_ms=dict.fromkeys(s.mail, 20),
+    )
+    dice = Dice(random.Random(f"rapid {s.seed}"), settings.spec())  # noqa: S311
+    wait_ms = takeover_ms(s.requires, dice.t) - takeover_ms(Requirement.FENCING, dice.t)
+    able = {kind.name for kind in kinds_for(s.requires)}
+    blows = [(name, key, given) for name, given in BLOWS for key in given if key.endswith("_ms") and name in able]
+    faults, at_ms = [], 0.0
+    for _ in range(DENSE_FAULTS):
+        name, lasts, given = dice.of(*blows)
+        faults.append(Fault(int(at_ms), name, {**given, lasts: RAPID_BLOW_MS + wait_ms}))
+        at_ms += wait_ms + dice.between(*RAPID_GAP_MS)
+    return msgspec.structs.replace(drawn, settings=settings, faults=tuple(faults), chaos_ms=int(at_ms), helped_ms=2000)
 
 
 def _dense(dice: Dice, requires: Requirement, gap_ms: int) -> tuple[Fault, ...]:
