@@ -21,6 +21,8 @@ class Election:
         self._rng = rng
         self._deadline_ns = 0
         self._heard_ns: int | None = None
+        self.slack_ns = 0  # how much longer than usual a leader may be silent
+        self._following = False  # the deadline counts from a word of the leader
         self._round = 0
         self._opened_ns: int | None = None
         self._granted: set[NodeName] | None = None  # None: no round is open
@@ -32,12 +34,14 @@ class Election:
     def postpone(self, now_ns: int) -> None:
         """A new full timeout: something is under way that deserves it (a vote given, a campaign begun)."""
         self._deadline_ns = now_ns + self._rng.randint(self._min_ns, self._max_ns)
+        self._following = False
         self._granted = None
 
     def hear(self, now_ns: int) -> None:
         """The leader of the current term was heard (or is this node)."""
         self._heard_ns = now_ns
         self.postpone(now_ns)
+        self._following = True
 
     def stall(self, now_ns: int) -> None:
         """This process did not run for a while: what the leader said meanwhile may still wait in a socket."""
@@ -55,13 +59,18 @@ class Election:
     def hurry(self, now_ns: int) -> None:
         """There is surely no leader: ask at once."""
         self._heard_ns = None
+        self._following = False
         self._deadline_ns = now_ns
 
+    @property
+    def due_ns(self) -> int:
+        return self._deadline_ns + (self.slack_ns if self._following else 0)
+
     def due(self, now_ns: int) -> bool:
-        return now_ns >= self._deadline_ns
+        return now_ns >= self.due_ns
 
     def leader_is_fresh(self, now_ns: int) -> bool:
-        return self._heard_ns is not None and now_ns - self._heard_ns < self._min_ns
+        return self._heard_ns is not None and now_ns - self._heard_ns < self._min_ns + self.slack_ns
 
     def open_round(self, now_ns: int) -> int:
         """Begin a PreVote; returns its number. This node is for itself."""

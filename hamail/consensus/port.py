@@ -60,7 +60,13 @@ class Consensus(Protocol):
         """Take no further part. Proposals without a result end as `Unknown`."""
 
     def tick(self, now_ns: int) -> None:
-        """Do all pending work. Call at least every 50 ms, and soon after `deliver` and `propose` (see `wake`)."""
+        """Do all pending work. Call at `due_ns`, and soon after `deliver` and `propose` (see `wake`)."""
+
+    def due_ns(self) -> int:
+        """When the next tick is due if nothing arrives. Ask after each tick."""
+
+    def allow_pause(self, pause_ms: int) -> None:
+        """A leader without work may be silent for so long; 0: as usual. All nodes should be told the same."""
 
     def deliver(self, peer: NodeName, payload: bytes) -> None:
         """A payload from an authenticated peer. Cheap; the work is done by the next `tick`."""

@@ -118,3 +118,7 @@ class Proposals:
     @property
     def has_unsent(self) -> bool:
         return bool(self._unsent)
+
+    @property
+    def has_waiting(self) -> bool:
+        return bool(self._waiting)

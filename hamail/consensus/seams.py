@@ -192,6 +192,11 @@ def set_applied(library: Any, index: LogIndex) -> None:
     library._SyncObj__raftLastApplied = index
 
 
+def next_append_ns(library: Any) -> int:
+    """A leader's first tick after this moment speaks to its followers."""
+    return round((float(library._SyncObj__newAppendEntriesTime) - CLOCK_OFFSET_S) * 1e9)
+
+
 def submit(library: Any, command: bytes, answer: Callable[[Any, int], None]) -> None:
     """Queue a complete log command (with its type byte) for the next tick."""
     library._applyCommand(command, answer)

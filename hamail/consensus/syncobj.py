@@ -17,6 +17,7 @@ from typing import Any, TypeAlias
 import structlog
 
 from hamail.consensus import codec, seams
+from hamail.consensus.appends import BrokenInvariant, keep_what_agrees
 from hamail.consensus.codec import (
     Ack,
     Append,
@@ -62,10 +63,6 @@ NOT_DONE = frozenset({1, 2, 4, 6})
 SUCCESS = 0
 
 
-class BrokenInvariant(Exception):
-    """Something that Raft rules out has happened."""
-
-
 def inline(work: Work, written: Written) -> None:
     """Write at once, in this thread: for tests and the simulator."""
     try:
@@ -105,6 +102,7 @@ class SyncObjConsensus:
         self._cluster, self._path, self._disk = cluster, path, disk
         self._machine = machine
         self._timings = timings
+        self._append_ms = (timings.raft_append_ms // timings.tick_ms + 1) * timings.tick_ms  # in whole ticks
         self._send = send
         self._clock = now_ns
         self._rng = rng
@@ -219,8 +217,24 @@ class SyncObjConsensus:
                 self._busy = False
         self._report()
 
+    def due_ns(self) -> int:
+        t, slack_ns = self._timings, self._election.slack_ns
+        working = self._library is not None and not (self._problem or self._stopped) and self._writing_since_ns is None
+        if not working or self._proposals.has_waiting or self._link.mute or self._standing.asks:
+            return self._clock() + t.tick_ms * MS
+        if self._is_leader:
+            return seams.next_append_ns(self._library) + (self._append_ms - t.raft_append_ms) * MS + slack_ns
+        # A longer sleep could not be told from a stall.
+        return min(self._election.due_ns, self._ticked_ns + t.election_min_ms * MS * 2 // 3 + slack_ns)
+
+    def allow_pause(self, pause_ms: int) -> None:
+        slack_ms = max(0, pause_ms - self._append_ms)
+        if self._library is not None and slack_ms * MS != self._election.slack_ns:
+            self._election.slack_ns = slack_ms * MS
+            self._library.conf.leaderFallbackTimeout = (self._timings.leader_fallback_ms + slack_ms) / 1000
+
     def _work(self, now_ns: int) -> None:
-        stalled = now_ns - self._ticked_ns > self._timings.election_min_ms * MS
+        stalled = now_ns - self._ticked_ns > self._timings.election_min_ms * MS + self._election.slack_ns
         self._now_ns = self._ticked_ns = now_ns
         self._seat.set_clock(now_ns)
         with seams.acting(self._seat):
@@ -406,7 +420,7 @@ class SyncObjConsensus:
             raise BrokenInvariant(f"{known.id} and {peer} both lead in term {body.term}; one of them forgot its vote")
         if isinstance(body, Append):
             self._link.ack_limit = body.previous_index + len(body.entries)
-            body = self._keep_what_agrees(body)
+            body = keep_what_agrees(self._journal, self._library.raftLastApplied, body)
         try:
             self._pass_on(peer, body)
         finally:
@@ -415,27 +429,6 @@ class SyncObjConsensus:
             raise MachineFailed(self._snapshots.failure)
         self._snapshots.applied = self._library.raftLastApplied
         self._election.hear(self._now_ns)
-
-    def _keep_what_agrees(self, body: Append) -> Append:
-        """The same message without what the log holds already.
-
-        PySyncObj deletes everything after the message's first entry even if it agrees, and so forgets entries that it
-        has acknowledged. Only what contradicts the leader may go. The part of the log after the message is not
-        vouched for: it is neither committed (`commit`) nor acknowledged (`Link.ack_limit`) by it.
-        """
-        if self._journal.term_at(body.previous_index) != body.previous_term:
-            return body  # PySyncObj asks the leader to go back
-        vouched = body.previous_index + len(body.entries)
-        commit = min(body.commit, vouched)
-        for position, entry in enumerate(body.entries):
-            held = self._journal.term_at(entry.index)
-            if held == entry.term:
-                continue
-            if held is not None and entry.index <= self._library.raftLastApplied:
-                raise BrokenInvariant(f"the leader would replace log entry {entry.index}, which is applied here")
-            previous_term = body.entries[position - 1].term if position else body.previous_term
-            return Append(body.term, commit, entry.index - 1, previous_term, body.entries[position:])
-        return Append(body.term, commit, self._journal.last_index, self._journal.last_term, [])
 
     def _handle_ack(self, peer: NodeName, sender_term: int, body: Ack) -> None:
         """An acknowledgement counts only for the leadership it was given to."""
@@ -546,7 +539,8 @@ class SyncObjConsensus:
             return self._node
         member = self._library._getLeader()
         heard_ns = self._election.heard_ns
-        if member is None or heard_ns is None or self._now_ns - heard_ns > self._timings.election_max_ms * MS:
+        limit_ns = self._timings.election_max_ms * MS + self._election.slack_ns
+        if member is None or heard_ns is None or self._now_ns - heard_ns > limit_ns:
             return None
         name: NodeName = member.id
         return name

@@ -88,6 +88,11 @@ class Cleaning:
             if me in spec.nodes and known.get(name, 0) < state.group(name).changed_at and name not in self.host.held
         )
 
+    @property
+    def busy(self) -> bool:
+        """Is there a group that has yet to be searched for?"""
+        return not self.done or bool(self._open())
+
     def step(self) -> None:
         self._configure()
         if self.host.joined:

@@ -40,6 +40,7 @@ class Departing:
         goes_on = how == ONLY_HAMAIL and self.maintenance.suspended and self.ctx.state.maintenance.on
         if not self.how and not goes_on and not self._knows_little():
             self.how, self._since_ns, self._done_ns = how, self.ctx.now_ns, None
+            self.ctx.stir()
 
     def step(self) -> None:
         host, ctx = self.host, self.ctx

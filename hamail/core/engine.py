@@ -1,19 +1,23 @@
 """One node's brain without I/O: events in, effects out. hamaild and the simulator are shells around it.
 
 Whoever drives it reads the clocks, carries out the effects in their order, and delivers what has arrived before each
-`tick`. The decisions are in the pure modules beside this one; the engine keeps what they need between events.
+`wake`. The decisions are in the pure modules beside this one; the engine keeps what they need between events.
 """
+
+from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from hamail.core import coordinator, editions, hearing, lease, leaving, membership, outdated, schedule
+from hamail.core import coordinator, editions, hearing, lease, leaving, membership, outdated, pacing, schedule
 from hamail.core.apply import apply, empty_state
 from hamail.core.clocks import Clocks
 from hamail.core.effects import Effect, Note, Propose, SaveBarred, Send
 from hamail.core.facts import Facts
+from hamail.core.heartbeats import Heartbeats, same_content
 from hamail.core.lead import Lead
 from hamail.core.lease import MS, Voter
 from hamail.core.local import Local
+from hamail.core.pacing import Pace
 from hamail.core.retries import Retries
 from hamail.core.timing import derive
 from hamail.model import commands as c
@@ -36,6 +40,7 @@ from hamail.model.timings import Timings
 from hamail.wording import say
 
 BARRIER = "barrier"
+ACCUSATION_MS = 2  # from a peer's word that it misses a node to the tick; newer heartbeats may be right behind it
 REFUSED_PAUSE_MS = 500  # before the log is asked again for what it has just refused
 
 
@@ -79,55 +84,66 @@ class Engine:
         self.hindrance = ""  # of the log, passing by itself: until then this node learns of nothing that it should do
         self.crowded = False  # its disk is full: it hands over while it can still say so
         self.stalled_ms = 0  # for how long the log has waited for the disk
-        self.leaving_until_ns = 0
+        self.due_ns = now_ns  # when the shell must call `wake`
+        self.on_sooner: Callable[[], None] = lambda: None  # tells the shell that an event has brought `due_ns` forward
+        self.pace = Pace.BUSY
+        self.log_pause_ms = 0  # for `Consensus.allow_pause`
+        self._review_ns = 0
         self._out: list[Effect] = []
         self._inflight: dict[str, int] = {}  # key of a proposal -> when to forget it
         self._refused: dict[str, int] = {}  # key of a proposal -> not again before, unless something changes
-        self._sequence = 0
-        self._beat_ns = 0
-        self._missed: frozenset[NodeName] = frozenset()  # as of the last heartbeat
         self._missed_then = (
             self.members,
             now_ns,
             self.timings,
             membership.all_missed(self.members, now_ns, self.timings),
         )
-        self._beat_body: object = None
+        self.heartbeats = Heartbeats(self, self.local, version)
         self.lead = Lead(self, self.local, self.served, self.release)
         self.retries = Retries()
 
     # ---- events -------------------------------------------------------------------------------------------------
 
-    def tick(self, now_ns: int, at_ms: int) -> list[Effect]:
-        """Time passes; call at least every `timings.tick_ms`, after delivering what has arrived."""
-        self.clocks.look(at_ms, now_ns)
-        self._clock(now_ns, at_ms)
-        self.members = membership.tick(self.members, now_ns, self.timings)
-        self._inflight = {k: until for k, until in self._inflight.items() if until > now_ns}
-        if not self.problem:
-            self._catch_up()
-            self.local.step()
-            self.retries.step(self.state, self.facts, now_ns)
-            if self.leading:
-                self._coordinate()
-        self._heartbeat()
+    def wake(self, now_ns: int, at_ms: int) -> list[Effect]:
+        """Do what is due. Call at `due_ns`, after delivering what has arrived."""
+        self._advance(now_ns, at_ms)
+        if self.pace is not Pace.IDLE or now_ns >= self._review_ns or self.missed() or self.stalled_ms:
+            self._review()
+        else:
+            self.local.renew_leases()
+            if now_ns >= self.heartbeats.due_ns:
+                self.heartbeats.repeat(at_ms)
+        self.due_ns = self._next_due_ns()
         return self._drain()
+
+    def tick(self, now_ns: int, at_ms: int) -> list[Effect]:
+        """Wake and look at everything, whether it is due or not."""
+        self.pace = Pace.BUSY
+        return self.wake(now_ns, at_ms)
+
+    @property
+    def needs_log(self) -> bool:
+        """Should the log work before `wake`, due or not? A leader's message then travels with its heartbeat."""
+        return self.leading or self.pace is Pace.BUSY
+
+    def stir(self) -> None:
+        """Something has changed: a full tick is due, one `tick_ms` after the last wake-up."""
+        self.pace = Pace.BUSY
+        self._wake_by(self.members.ticked_ns + self.timings.tick_ms * MS)
 
     def message(self, sender: NodeName, message: AnyMessage, now_ns: int, at_ms: int) -> list[Effect]:
         """A message from an authenticated peer."""
-        self._clock(now_ns, at_ms)
+        self._read_clocks(now_ns, at_ms)
         if sender not in self.members.peers:
             return self._drain()
         match message:
             case Heartbeat():
-                heard = membership.hear(self.members, sender, message, now_ns)
-                self.members = membership.regain(self.members, heard, now_ns, self.timings)
-                self.clocks.hear(sender, message.at_ms, now_ns)
-                self.served.hear(message)
-                self.emit(*outdated.news(self.state, sender, message))
+                self._hear(sender, message, now_ns)
             case LeaseRequest():
                 self.emit(*self._promise(sender, message))
             case LeaseAnswer():
+                if not message.promised:
+                    self._news(now_ns, at_ms)
                 if not self.problem:
                     self.local.lease_answer(sender, message)
             case ReleaseRequest():
@@ -144,7 +160,7 @@ class Engine:
 
     def notice(self, notice: AnyNotice, now_ns: int, at_ms: int) -> list[Effect]:
         """The executor on this node says something."""
-        self._clock(now_ns, at_ms)
+        self._news(now_ns, at_ms)
         self.served.notice(notice)
         self.local.notice(notice)
         if not self.problem:
@@ -152,12 +168,13 @@ class Engine:
         return self._drain()
 
     def executor_lost(self, now_ns: int, at_ms: int) -> list[Effect]:
-        self._clock(now_ns, at_ms)
+        self._news(now_ns, at_ms)
         self.local.disconnected()
         return self._drain()
 
     def apply(self, index: LogIndex, command: c.AnyCommand) -> c.Outcome:
         """The next entry of the log is committed. Call `react` soon, before the next tick at the latest."""
+        self.stir()
         before = self.state
         self.state, outcome = apply(before, index, command)
         if outcome.accepted:
@@ -167,12 +184,13 @@ class Engine:
 
     def restore(self, state: ClusterState) -> None:
         """A snapshot replaces the state."""
+        self.stir()
         self.state = state
         self._reconfigure()
 
     def react(self, now_ns: int, at_ms: int) -> list[Effect]:
         """Act at once on what was applied."""
-        self._clock(now_ns, at_ms)
+        self._news(now_ns, at_ms)
         if not self.problem:
             self.local.step()
             if self.leading:
@@ -181,6 +199,7 @@ class Engine:
 
     def proposed(self, key: str, result: c.Outcome | c.Unknown) -> None:
         """The answer to a Propose effect. Unknown is settled by looking at the state again, never by assuming."""
+        self.stir()
         self._inflight.pop(key, None)
         if key == BARRIER and isinstance(result, c.Outcome) and result.accepted:
             self._caught_up()  # also when a snapshot has swallowed the entry itself
@@ -191,9 +210,17 @@ class Engine:
     def leadership(self, leading: bool) -> None:
         """`leading`: this node leads the log and has committed an entry of its own term."""
         if leading != self.leading:
+            self.stir()
             self.leading = leading
             self.note("info", "this node coordinates now" if leading else "this node does not coordinate any more")
             self.lead.forget()
+
+    def log_health(self, *, hindrance: str, crowded: bool, rejoining: bool, stalled_ms: int) -> None:
+        """What hinders the log just now."""
+        health = (hindrance, crowded, rejoining, stalled_ms)
+        if health != (self.hindrance, self.crowded, self.rejoining, self.stalled_ms):
+            self.hindrance, self.crowded, self.rejoining, self.stalled_ms = health
+            self.stir()
 
     def fail(self, problem: str) -> None:
         """The journal or the log cannot be trusted any more: give everything up, and fall silent.
@@ -202,14 +229,15 @@ class Engine:
         """
         if not self.problem:
             self.note("warning", problem)
+            self.stir()
             self.problem = problem
             self.local.abandon(problem)
 
     def leave(self, now_ns: int, at_ms: int) -> list[Effect]:
         """hamaild is about to be restarted: tell the others that this is no death, as long as the lease allows it."""
-        self._clock(now_ns, at_ms)
-        self.leaving_until_ns = now_ns + self.timings.restart_grace_ms * MS
-        self._heartbeat(force=True)
+        self._news(now_ns, at_ms)
+        self.heartbeats.away_until_ns = now_ns + self.timings.restart_grace_ms * MS
+        self.heartbeats.step(at_ms, force=True)
         return self._drain()
 
     # ---- the context of the parts -------------------------------------------------------------------------------
@@ -286,10 +314,68 @@ class Engine:
 
     # ---- inside --------------------------------------------------------------------------------------------------
 
-    def _clock(self, now_ns: int, at_ms: int) -> None:
+    def _read_clocks(self, now_ns: int, at_ms: int) -> None:
         self.now_ns = max(self.now_ns, now_ns)
         self.wall_ms, self.at_ms = at_ms, self.clocks.time_ms(at_ms, now_ns)
+
+    def _news(self, now_ns: int, at_ms: int) -> None:
+        """The first step of every event that is not routine."""
+        self._read_clocks(now_ns, at_ms)
         self.served.step()
+        self.stir()
+
+    def _advance(self, now_ns: int, at_ms: int) -> None:
+        """The first step of every wake-up."""
+        self.clocks.look(at_ms, now_ns)
+        self._read_clocks(now_ns, at_ms)
+        self.served.step()
+        self.members = membership.tick(self.members, now_ns, self.timings)
+
+    def _review(self) -> None:
+        """A full tick."""
+        self._inflight = {key: until for key, until in self._inflight.items() if until > self.now_ns}
+        self._refused = {key: until for key, until in self._refused.items() if until > self.now_ns}
+        if not self.problem:
+            self._catch_up()
+            self.local.step()
+            self.retries.step(self.state, self.facts, self.now_ns)
+            if self.leading:
+                self._coordinate()
+        self.heartbeats.step(self.wall_ms)
+        self.log_pause_ms = pacing.log_pause_ms(self)
+        self.pace = Pace.BUSY if self._inflight or self._refused else pacing.choose(self, self.local)
+        if self.pace is Pace.IDLE:
+            self._review_ns = 0 if self.leading and self.lead.pending else pacing.review_ns(self, self.local)
+
+    def _next_due_ns(self) -> int:
+        if self.pace is Pace.BUSY:
+            dues = [self.now_ns + self.timings.tick_ms * MS]
+        else:
+            dues = [self.heartbeats.due_ns, *self.local.renewals_ns()]
+        return min(dues + membership.deadlines_ns(self.members, self.now_ns, self.timings))
+
+    def _wake_by(self, due_ns: int) -> None:
+        if due_ns < self.due_ns:
+            self.due_ns = due_ns
+            self.on_sooner()
+
+    def _hear(self, sender: NodeName, beat: Heartbeat, now_ns: int) -> None:
+        t, before = self.timings, self.members.peers[sender].heartbeat
+        if before is None or membership.missed(self.members, sender, now_ns, t):
+            self.stir()
+        elif membership.missed_by(beat, t) != membership.missed_by(before, t):
+            self.stir()
+            self._wake_by(now_ns + ACCUSATION_MS * MS)
+        elif not same_content(before, beat):
+            self.stir()
+        elif self.pace is not Pace.BUSY:
+            self.heartbeats.fall_in()
+            self._wake_by(self.heartbeats.due_ns)
+        self.members = membership.regain(self.members, membership.hear(self.members, sender, beat, now_ns), now_ns, t)
+        self.clocks.hear(sender, beat.at_ms, now_ns)
+        self.served.hear(beat)
+        if beat.resources:
+            self.emit(*outdated.news(self.state, sender, beat))
 
     def _drain(self) -> list[Effect]:
         out, self._out = self._out, []
@@ -384,48 +470,6 @@ class Engine:
             for command in schedule.due(self.state, self.facts(), self.timings):
                 self.propose(_key(command), command)
         self.lead.hand_over()
-
-    def _heartbeat(self, force: bool = False) -> None:
-        """On time, and at once when this node has begun to miss somebody or has something new to say."""
-        if self.problem:
-            return
-        m, now, t = self.members, self.now_ns, self.timings
-        missed = self.missed()
-        me = self.local.own_facts()
-        body = (me.ready, me.detail, me.spare, self.local.resources(), self.local.troubles.known())
-        news = bool(missed - self._missed) or body != self._beat_body
-        if not (force or news or now - self._beat_ns >= t.heartbeat_ms * MS):
-            return
-        self._beat_ns, self._missed, self._beat_body = now, missed, body
-        self._sequence += 1
-        away_ms = max(0, self.leaving_until_ns - now) // MS
-        silent = {n: membership.silent_ms(m, n, now) for n in m.peers}
-        for n in missed:  # a node that was never heard counts as missed only after the settling time
-            silent[n] = max(silent[n], t.detection_ms)
-        for n in set(silent) - missed:
-            silent[n] = min(silent[n], t.detection_ms - 1)
-        beat = Heartbeat(
-            sequence=self._sequence,
-            incarnation=self.local.incarnation,
-            silent_ms=silent,
-            applied=self.state.applied,
-            ready=me.ready,
-            fence_ready=me.fence_ready,
-            restarting_ms=away_ms,
-            stalled_ms=self.stalled_ms,
-            version=self.version,
-            detail=me.detail,
-            watchdog_armed=me.watchdog_armed,
-            resources=self.local.resources(),
-            troubles=self.local.troubles.known(),
-            spare=me.spare,
-            spare_faults=me.spare_faults,
-            unable=me.unable,
-            at_ms=self.wall_ms,
-            served_ms=dict(self.served.at_ms),
-        )
-        for peer in m.peers:
-            self.emit(Send(peer, editions.plain(self.state, beat)))
 
 
 def _key(command: c.AnyCommand) -> str:

@@ -95,12 +95,22 @@ class FenceDuty:
     def hurry(self) -> frozenset[DeviceName]:
         """Somebody wants to know: ask at the next step. Returns the devices that this node will ask then."""
         ctx, spec = self.ctx, self.ctx.state.spec
+        ctx.stir()
         enough_ns = ctx.now_ns + (ctx.timings.fence_check_ms - HURRY_MS) * MS
         due = {d.name for d in spec.fencing.values() if self._check_ns.get(d.name, 0) <= enough_ns}
         for name in due:
             self._check_ns.pop(name, None)
         mine = {d.name for d in spec.fencing.values() for n in d.targets if ctx.me in spec.fence_executors(d, n)}
         return frozenset(due & mine)
+
+    @property
+    def busy(self) -> bool:
+        """Is more under way than the periodic checks?"""
+        return self._silence.busy or self._power.busy or self._testimony.busy
+
+    def checks_ns(self) -> list[int]:
+        """When each device is asked next."""
+        return [self._check_ns.get(name, 0) for name in self.ctx.state.spec.fencing]
 
     def step(self) -> None:
         self._silence.step()

@@ -78,6 +78,11 @@ class Lead:
         self.lag.forget()
         self.returns.forget()
 
+    @property
+    def pending(self) -> bool:
+        """Does a hand-over of the lead, or news of a watchdog, wait for its time?"""
+        return self._watchdogs.pending or heir(self.ctx) is not None
+
     def step(self) -> None:
         nodes = self.ctx.state.nodes
         open_orders = {n.fence.id for n in nodes.values() if n.fence is not None}

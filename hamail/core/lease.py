@@ -48,7 +48,12 @@ class Ownership(Struct, frozen=True, kw_only=True):
 
 def due(o: Ownership, now_ns: int, t: Timings) -> bool:
     """Is it time for the next request?"""
-    return not o.asked or now_ns - o.asked[-1].nonce >= pause_ms(o, t) * MS
+    return now_ns >= next_ns(o, t)
+
+
+def next_ns(o: Ownership, t: Timings) -> int:
+    """When the next request is due."""
+    return o.asked[-1].nonce + pause_ms(o, t) * MS if o.asked else 0
 
 
 def pause_ms(o: Ownership, t: Timings) -> int:

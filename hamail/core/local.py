@@ -108,6 +108,27 @@ class Local:
         o = self.leases.get(group)
         return None if o is None else max(0, o.until_ns - self.ctx.now_ns) // MS
 
+    @property
+    def busy(self) -> bool:
+        """Is more under way on this node than lease renewals and periodic checks?"""
+        if self.departing.how or self.departing.bad_disk() or self.reports.busy:
+            return True
+        if self.witness:
+            return False
+        if not (self.connected and self.joined) or self.maintenance.suspended != self.ctx.state.maintenance.on:
+            return True
+        asked = bool(self._stopping or self._pending or self._failing)
+        running = {name: (status.epoch, status.state) for name, status in self.held.items()}
+        wanted = {name: (o.epoch, "up") for name, o in self.leases.items()}
+        return asked or running != wanted or self.cleaning.busy or self.repairs.busy or self.fences.busy
+
+    def renewals_ns(self) -> list[int]:
+        return [lease.next_ns(o, self.ctx.timings) for o in self.leases.values()]
+
+    def checks_ns(self) -> list[int]:
+        """When the periodic checks are due."""
+        return [] if self.witness else [self.preparation.spare.next_ns(), *self.fences.checks_ns()]
+
     # ---- events ------------------------------------------------------------------------------------------------------
 
     def disconnected(self) -> None:
@@ -300,6 +321,10 @@ class Local:
         ctx = self.ctx
         mine = node.owned(ctx.state, ctx.me) if ctx.caught_up else ()
         self.leases = {name: self._ownership(name) for name in mine}
+        self.renew_leases()
+
+    def renew_leases(self) -> None:
+        ctx = self.ctx
         for name in node.renewals(self.leases, ctx.now_ns, ctx.timings):
             self.leases[name], request = lease.ask(self.leases[name], ctx.now_ns, ctx.timings)
             self._ask_voters(request)

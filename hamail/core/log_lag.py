@@ -24,7 +24,9 @@ class LogLag:
             away = peer.heartbeat is None or name in ctx.missed()
             excused = ctx.now_ns < peer.excused_until_ns
             moved = self._seen.get(name, (-1, 0))[0] != applied
-            if moved or away or excused or applied >= ctx.state.applied:
+            if away or excused or applied >= ctx.state.applied:
+                self._seen.pop(name, None)
+            elif moved:
                 self._seen[name] = (applied, ctx.now_ns)
 
         for group in ctx.state.spec.groups:
@@ -38,8 +40,9 @@ class LogLag:
 
     def behind_ms(self) -> dict[NodeName, int]:
         """For how long each node that this one hears has stood still, by this node's clock or by its own word."""
+        peers = self.ctx.members.peers if self.ctx.leading else ()
         measured = {name: (self.ctx.now_ns - since_ns) // MS for name, (_, since_ns) in self._seen.items()}
-        return {name: max(ms, self._told_ms(name)) for name, ms in measured.items()}
+        return {name: max(measured.get(name, 0), self._told_ms(name)) for name in peers}
 
     def _told_ms(self, name: NodeName) -> int:
         ctx, peer = self.ctx, self.ctx.members.peers[name]

@@ -78,7 +78,7 @@ def regain(before: Membership, m: Membership, now_ns: int, t: Timings) -> Member
     outage took, once: what it is silent for while a majority is heard adds up, also when links come and go.
     """
     back_ns = _majority_ns(m)
-    stalled_ns = max(0, now_ns - m.ticked_ns - 4 * t.tick_ms * MS)  # `tick` will forgive that
+    stalled_ns = _stalled_ns(m, now_ns, t)  # `tick` will forgive that
     deaf_ns = back_ns - _majority_ns(before) - stalled_ns
     if deaf_ns < DEAF_BEATS * t.heartbeat_ms * MS:
         return m
@@ -135,9 +135,20 @@ def hurry(m: Membership, before: Timings, now_ns: int, t: Timings) -> Membership
     return msgspec.structs.replace(m, peers=peers)
 
 
+def beat_ms(t: Timings) -> int:
+    """The time between two heartbeats, and so the longest sleep of the engine: `heartbeat_ms` in whole ticks."""
+    return -(-t.heartbeat_ms // t.tick_ms) * t.tick_ms
+
+
+def _stalled_ns(m: Membership, now_ns: int, t: Timings) -> int:
+    """For how long this process could not listen. If it has overslept, it may have stood still during its sleep, too."""
+    gap_ns = now_ns - m.ticked_ns
+    return max(0, gap_ns - 4 * t.tick_ms * MS) if gap_ns > (beat_ms(t) + t.tick_ms) * MS else 0
+
+
 def tick(m: Membership, now_ns: int, t: Timings) -> Membership:
     """Time passes. After a stall of this process the time it could not listen is nobody else's silence."""
-    stalled_ns = now_ns - m.ticked_ns - 4 * t.tick_ms * MS
+    stalled_ns = _stalled_ns(m, now_ns, t)
     m = msgspec.structs.replace(m, ticked_ns=now_ns)
     if stalled_ns <= 0:
         return m
@@ -164,11 +175,31 @@ def unheard_ms(m: Membership, node: NodeName, now_ns: int) -> int:
 
 def missed(m: Membership, node: NodeName, now_ns: int, t: Timings) -> bool:
     """Does this node miss `node`? One never heard since this process began is given `settle` first."""
-    if node == m.me:
-        return False
-    peer = m.peers[node]
+    return node != m.me and now_ns >= _missed_from_ns(m.peers[node], t)
+
+
+def _missed_from_ns(peer: Peer, t: Timings) -> int:
     limit_ms = t.detection_ms if peer.heartbeat is not None else max(t.settle_ms, t.detection_ms)
-    return now_ns >= peer.excused_until_ns and now_ns - peer.heard_ns >= limit_ms * MS
+    return max(peer.excused_until_ns, peer.heard_ns + limit_ms * MS)
+
+
+def deadlines_ns(m: Membership, now_ns: int, t: Timings) -> list[int]:
+    """The coming moments at which a node's silence begins to count, unless it is heard before."""
+    return [at for p in m.peers.values() for at in (_missed_from_ns(p, t), p.awaited_until_ns) if at > now_ns]
+
+
+def silences(m: Membership, missing: frozenset[NodeName], now_ns: int, t: Timings) -> dict[NodeName, int]:
+    """For a heartbeat. Every version reads a silence of at least `detection` as "missed": see `missed_by`."""
+    told = {}
+    for name in m.peers:
+        ms = silent_ms(m, name, now_ns)
+        told[name] = max(ms, t.detection_ms) if name in missing else min(ms, t.detection_ms - 1)
+    return told
+
+
+def missed_by(beat: Heartbeat, t: Timings) -> list[NodeName]:
+    """The nodes that its sender misses."""
+    return [name for name, ms in beat.silent_ms.items() if ms >= t.detection_ms]
 
 
 def all_missed(m: Membership, now_ns: int, t: Timings) -> frozenset[NodeName]:
@@ -184,11 +215,7 @@ def accusers(m: Membership, node: NodeName, now_ns: int, t: Timings) -> tuple[No
     for name, peer in m.peers.items():
         if name == node or peer.heartbeat is None or missed(m, name, now_ns, t):
             continue
-        since_ms = (now_ns - peer.heard_ns) // MS
-        told_ms = peer.heartbeat.silent_ms.get(node, 0)
-        # What it told has grown by the age of its heartbeat, but only if it had begun to miss heartbeats at all.
-        grown_ms = told_ms + since_ms if told_ms >= t.detection_ms else told_ms
-        if grown_ms >= t.detection_ms:
+        if node in missed_by(peer.heartbeat, t):
             result.append(name)
     return tuple(sorted(result))
 

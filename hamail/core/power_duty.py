@@ -53,6 +53,11 @@ class PowerDuty:
                 self._half[fence] = replace(half, due_ns=ctx.now_ns + RETRY_MS * MS)
                 self._give(cutting.switch_on(self.host.next_id(), fence, spec, device, half.target))
 
+    @property
+    def busy(self) -> bool:
+        """Has a node yet to get a part of its power back?"""
+        return bool(self._half)
+
     def step(self) -> None:
         self._step_half()
         ctx = self.ctx

@@ -89,6 +89,11 @@ class Repairs:
         if broken is not None and broken.epoch == n.epoch:
             del self._broken[n.group, n.resource]
 
+    @property
+    def busy(self) -> bool:
+        """Does a failure wait to be acted on?"""
+        return bool(self._broken)
+
     def step(self) -> None:
         """Act on failures, as soon as the group is up and nobody works on it by hand."""
         self.troubles.step()

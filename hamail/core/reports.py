@@ -35,6 +35,11 @@ class Reports:
         failed = c.StopFailed(at_ms=ctx.at_ms, group=group, node=ctx.me, epoch=epoch, resource=resource, detail=detail)
         self.tell(f"stop failed {group} {epoch}", failed)
 
+    @property
+    def busy(self) -> bool:
+        """Has the log yet to learn something?"""
+        return bool(self._open)
+
     def step(self) -> None:
         """Forget what is no news any more; propose the rest, and what can be seen without having been told."""
         ctx = self.ctx

@@ -50,6 +50,11 @@ class Silence:
         else:
             self._tell(n)  # it was cut off from its storage or network, and may well be heard
 
+    @property
+    def busy(self) -> bool:
+        """Is a fenced node being listened for?"""
+        return bool(self._open)
+
     def step(self) -> None:
         for order, found in list(self._open.items()):
             judged = self._judge(found)

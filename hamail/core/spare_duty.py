@@ -54,6 +54,7 @@ class SpareDuty:
         The answer is that to the first request above the number; None: there is nothing to test, or no time for it.
         """
         self._hurried = True
+        self.ctx.stir()
         return self.host.next_id() if self._wanted() else None
 
     def next_ns(self) -> int:

@@ -89,6 +89,11 @@ class Testimony:
                 self._claims.pop(key, None)
                 self._news[key] = News(on=True, life=life)
 
+    @property
+    def busy(self) -> bool:
+        """Is a device's answer still being weighed or reported?"""
+        return bool(self._claims or self._news)
+
     def step(self) -> None:
         self._weigh()
         ctx = self.ctx

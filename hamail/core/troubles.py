@@ -105,6 +105,11 @@ class Troubles:
         if len(self._later) < LATER_MAX:
             self._later[f"note {group} {resource} {words}"] = (ctx.now_ns + LATER_MS * MS, said)
 
+    @property
+    def pending(self) -> bool:
+        """Does a note for the history wait for its time?"""
+        return bool(self._later)
+
     def step(self) -> None:
         for key, (due_ns, said) in list(self._later.items()):
             if self.ctx.now_ns >= due_ns:

@@ -21,6 +21,11 @@ class Watchdogs:
         self.host = host
         self._armed_ns: dict[NodeName, int] = {}  # armed, which the log does not know: since when
 
+    @property
+    def pending(self) -> bool:
+        """Has a watchdog yet to stay armed for long enough?"""
+        return bool(self._armed_ns)
+
     def step(self) -> None:
         ctx = self.ctx
         for name, known in ctx.state.nodes.items():

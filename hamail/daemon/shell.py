@@ -3,24 +3,28 @@
 import asyncio
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Protocol, TypeAlias
 
 import msgspec
 import structlog
 
+from hamail import tasks
 from hamail.consensus.port import Consensus, ConsensusHealth
+from hamail.core.barrier import WriteBarrier
 from hamail.core.effects import Ask, Effect, Note, Propose, SaveBarred, Send, Transfer
 from hamail.core.engine import Engine
 from hamail.core.provenance import refusal
 from hamail.daemon.barred import BarredError, BarredFile
-from hamail.model.actions import AnyNotice, AnyRequest, Extend
+from hamail.model.actions import AnyNotice, AnyRequest
 from hamail.model.bare import bare
-from hamail.model.commands import AnyCommand, Outcome
+from hamail.model.commands import AnyCommand, Outcome, Unknown
 from hamail.model.ids import LogIndex, NodeName
-from hamail.model.messages import AnyMessage, Aside, Heartbeat, LeaseAnswer, LeaseRequest, Raft
+from hamail.model.messages import AnyMessage, Aside, Raft
 from hamail.model.state import ClusterState
 
 MS = 1_000_000
+NEVER_NS = 1 << 63
 
 log = structlog.get_logger("hamail")
 
@@ -74,17 +78,27 @@ def at_once(work: Callable[[], None], done: Done) -> None:
         done(None)
 
 
-def never_waits(effect: Effect) -> bool:
-    """Heartbeats and leases must not wait for a disk, and promise nothing that the disk would have to know first."""
-    match effect:
-        case Send(message=Heartbeat() | LeaseRequest() | LeaseAnswer()) | Ask(request=Extend()) | Note():
-            return True
-        case _:
-            return False
+def run_log(consensus: Consensus, engine: Engine, now_ns: int, *, disk_full: bool) -> ConsensusHealth:
+    """Let the log work, and tell the engine how it is."""
+    consensus.allow_pause(engine.log_pause_ms)
+    consensus.tick(now_ns)
+    health = consensus.health()
+    if health.problem:
+        engine.fail(health.problem)
+    engine.log_health(
+        hindrance=health.hindrance,
+        crowded=health.crowded or disk_full,
+        rejoining=health.rejoining,
+        stalled_ms=health.stalled_ms,
+    )
+    engine.leadership(health.is_leader and health.caught_up_term and not health.problem)
+    return health
 
 
 class Links(Protocol):
     def send(self, peer: NodeName, message: AnyMessage) -> bool: ...
+
+    def batch(self) -> AbstractContextManager[None]: ...
 
 
 class Executor(Protocol):
@@ -105,10 +119,9 @@ class Shell:
     def __init__(
         self, engine: Engine, barred: BarredFile, alive: Callable[[], None], background: Background | None = None
     ) -> None:
-        """`alive` is called at each tick: the proof of life for systemd's watchdog. `background` waits for the disk."""
+        """`alive` is called at each wake-up: the proof of life for systemd's watchdog. `background` waits for the disk."""
         self._background = background or at_once
-        self._saving = False
-        self._behind: list[Effect] = []  # effects that wait for the disk, in their order
+        self._barrier = WriteBarrier()
         self.engine = engine
         self.machine = EngineMachine(engine, self._on_applied)
         self.consensus: Consensus | None = None  # None: the journal could not be opened; the node is passive
@@ -119,17 +132,17 @@ class Shell:
         self._alive = alive
         self._applied = asyncio.Event()
         self._news = False
-        self._pump_due = False
+        self._log_due_ns = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._next_tick_s = 0.0
+        self._timer_ns = 0  # when the timer is due; 0: none is needed, as a turn is imminent or under way
         self._disk_full = False
         self._stopped = False
 
     # ---- what comes in -----------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        self._next_tick_s = asyncio.get_running_loop().time()
-        self._tick()
+        self.engine.on_sooner = self._set_timer
+        self._turn()
 
     def stop(self) -> None:
         self._stopped = True
@@ -146,23 +159,23 @@ class Shell:
             if self.asides is not None:
                 self.asides.message(sender, message)
             return
-        self._perform(self.engine.message(sender, message, boottime_ns(), wall_ms()))
+        self.perform(self.engine.message(sender, message, boottime_ns(), wall_ms()))
 
     def on_notice(self, notice: AnyNotice) -> None:
         if self.asides is not None:
             self.asides.notice(notice)
-        self._perform(self.engine.notice(notice, boottime_ns(), wall_ms()))
+        self.perform(self.engine.notice(notice, boottime_ns(), wall_ms()))
 
     def on_disk_full(self, full: bool) -> None:
         self._disk_full = full
 
     def on_executor_lost(self) -> None:
-        self._perform(self.engine.executor_lost(boottime_ns(), wall_ms()))
+        self.perform(self.engine.executor_lost(boottime_ns(), wall_ms()))
 
     def send_raft(self, peer: NodeName, payload: bytes) -> bool:
         return self.links is not None and self.links.send(peer, Raft(payload=payload))
 
-    def propose(self, command: AnyCommand, done: Callable[[object], None]) -> None:
+    def propose(self, command: AnyCommand, done: Callable[[Outcome | Unknown], None]) -> None:
         """For the control API: a command of an operator."""
         assert self.consensus is not None
         self.consensus.propose(command, done)
@@ -196,54 +209,52 @@ class Shell:
         self._applied.set()
 
     def wake(self) -> None:
-        if not self._pump_due and not self._stopped:
-            self._pump_due = True
-            asyncio.get_running_loop().call_soon(self._pump)
+        """The log has work."""
+        self._log_due_ns = 0
+        self._set_timer()
 
-    def _pump(self) -> None:
-        """Let the log work, then let the engine react to what was applied."""
-        self._pump_due = False
-        if self._stopped:
+    def _set_timer(self) -> None:
+        """Always a timer, also for "now": asyncio delivers what has arrived on sockets before it runs due timers."""
+        due_ns = min(self.engine.due_ns, self._log_due_ns)
+        if due_ns >= self._timer_ns or self._stopped:
             return
-        self._run_log()
-        if self._news:
-            self._news = False
-            self._perform(self.engine.react(boottime_ns(), wall_ms()))
+        if self._timer is not None:
+            self._timer.cancel()
+        delay_ns = max(0, due_ns - boottime_ns())
+        self._timer_ns = due_ns if delay_ns else 0
+        self._timer = asyncio.get_running_loop().call_later(delay_ns / 1e9, self._turn)
+
+    def _turn(self) -> None:
+        self._timer, self._timer_ns = None, 0
+        try:
+            with self.links.batch() if self.links is not None else nullcontext():
+                self._work()
+        except Exception as error:  # noqa: BLE001 - without its timer the node would be silent, and look alive
+            tasks.give_up("the engine", error)
+        self._timer_ns = NEVER_NS
+        self._set_timer()
+
+    def _work(self) -> None:
+        """The log first, then the engine, which reacts to what was applied."""
+        engine, now_ns = self.engine, boottime_ns()
+        if now_ns >= self._log_due_ns or engine.needs_log:
+            self._run_log()
+        news, self._news = self._news, False
+        if now_ns >= engine.due_ns:
+            self.perform(engine.wake(boottime_ns(), wall_ms()))
+            self._alive()
+        elif news:
+            self.perform(engine.react(boottime_ns(), wall_ms()))
 
     def _run_log(self) -> None:
-        if self.consensus is None:
-            return
-        self.consensus.tick(boottime_ns())
-        health = self.consensus.health()
-        if health.problem:
-            self.engine.fail(health.problem)
-        self.engine.hindrance = health.hindrance
-        self.engine.crowded = health.crowded or self._disk_full
-        self.engine.rejoining = health.rejoining
-        self.engine.stalled_ms = health.stalled_ms
-        self.engine.leadership(health.is_leader and health.caught_up_term and not health.problem)
-
-    def _tick(self) -> None:
-        """Runs after the loop has delivered what arrived: asyncio takes ready sockets before due timers."""
-        if self._stopped:
-            return
-        loop = asyncio.get_running_loop()
-        self._run_log()
-        self._news = False
-        self._perform(self.engine.tick(boottime_ns(), wall_ms()))
-        self._alive()
-        period_s = self.engine.timings.tick_ms / 1000
-        self._next_tick_s = max(self._next_tick_s + period_s, loop.time() + period_s / 4)
-        self._timer = loop.call_at(self._next_tick_s, self._tick)
+        self._log_due_ns = NEVER_NS
+        if self.consensus is not None:
+            run_log(self.consensus, self.engine, boottime_ns(), disk_full=self._disk_full)
+            self._log_due_ns = min(self._log_due_ns, self.consensus.due_ns())  # it may have called `wake`
 
     def perform(self, effects: list[Effect]) -> None:
-        self._perform(effects)
-
-    def _perform(self, effects: list[Effect]) -> None:
         for effect in effects:
-            if self._saving and not never_waits(effect):
-                self._behind.append(effect)
-            else:
+            if self._barrier.admits(effect):
                 self._carry_out(effect)
 
     def _carry_out(self, effect: Effect) -> None:
@@ -266,18 +277,17 @@ class Shell:
 
     def _save(self, effect: SaveBarred) -> None:
         """A barrier: what comes behind it waits for the disk, except what must never wait for one."""
-        self._saving = True
+        self._barrier.close()
 
         def work() -> None:
             self._barred.save(effect.barred)
 
         def saved(error: Exception | None) -> None:
-            self._saving = False
-            behind, self._behind = self._behind, []
+            behind = self._barrier.open(durable=error is None)
             if error is not None:
-                self.engine.fail(str(error))  # what follows a failed barrier must not happen
-            elif not self._stopped:
-                self._perform(behind)
+                self.engine.fail(str(error))
+            if not self._stopped:
+                self.perform(behind)
 
         self._background(work, saved)
 
@@ -285,8 +295,8 @@ class Shell:
         if self.consensus is None:
             return
 
-        def done(result: object) -> None:
-            self.engine.proposed(effect.key, result)  # type: ignore[arg-type]
+        def done(result: Outcome | Unknown) -> None:
+            self.engine.proposed(effect.key, result)
             self._news = True
             self.wake()
 

@@ -90,10 +90,10 @@ class Dialer:
         if self._link is not None:
             self._link.close("stopping")
 
-    def send(self, frame: bytes) -> bool:
-        if self._link is None or not self._link.write(frame):
+    def send(self, frames: list[bytes]) -> bool:
+        if self._link is None or not self._link.write(b"".join(frames)):
             return False
-        self.sent += 1
+        self.sent += len(frames)
         return True
 
     def sweep(self, now_ns: int) -> None:

@@ -7,7 +7,8 @@ node dials each other one and sends only on connections that it dialled.
 
 import asyncio
 import ssl
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 
 import structlog
@@ -33,7 +34,7 @@ from hamail.transport.listener import Listener
 from hamail.transport.quiet import QuietLog
 from hamail.transport.sockets import Address, family
 
-SWEEP_S = 0.2
+SWEEP_S = 0.21  # just above the usual time between two heartbeats: see `batch`
 _WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - compared with, not bound to  # nosec B104
 
 
@@ -102,6 +103,7 @@ class Transport:
         self._listener: Listener | None = None
         self._sweeper: asyncio.TimerHandle | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._batch: dict[Dialer, list[bytes]] | None = None
         self.address = bind
 
     async def start(self) -> Identity:
@@ -200,7 +202,24 @@ class Transport:
         except FrameError as error:
             self._log.error("message not sent", peer=peer, reason=str(error))
             return False
-        return dialer.send(frame)
+        if self._batch is None:
+            return dialer.send([frame])
+        self._batch.setdefault(dialer, []).append(frame)
+        return True
+
+    @contextmanager
+    def batch(self) -> Iterator[None]:
+        """What is sent to a peer inside goes out in one write at the end, and wakes the peer once. Do not nest."""
+        self._batch = {}
+        try:
+            yield
+        finally:
+            batch, self._batch = self._batch, None
+            if batch and self._sweeper and self._loop and self._sweeper.when() - self._loop.time() < SWEEP_S / 4:
+                self._sweeper.cancel()
+                self._sweep()  # a little early, to save a wake-up
+            for dialer, frames in batch.items():
+                dialer.send(frames)
 
     def links(self) -> dict[NodeName, LinkStatus]:
         return {name: self._status(dialer, self._incoming[name]) for name, dialer in self._dialers.items()}
@@ -289,9 +308,13 @@ class Transport:
             self._dialers[peer].peer_is_there()
 
     def _receive(self, peer: NodeName, incoming: _Incoming, channel: Channel, data: bytes) -> None:
-        reader = incoming.reader
-        reader.feed(data)
+        incoming.reader.feed(data)
         incoming.last_heard_ns = self._now_ns()
+        with self.batch():
+            self._deliver(peer, incoming, channel)
+
+    def _deliver(self, peer: NodeName, incoming: _Incoming, channel: Channel) -> None:
+        reader = incoming.reader
         while not channel.closed:
             try:
                 message = reader.take()

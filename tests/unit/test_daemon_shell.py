@@ -21,6 +21,12 @@ class Log:
     def tick(self, now_ns: int) -> None:
         pass
 
+    def allow_pause(self, pause_ms: int) -> None:
+        pass
+
+    def due_ns(self) -> int:
+        return 0
+
     def health(self) -> ConsensusHealth:
         return self._health
 

@@ -1,6 +1,6 @@
 """The real log: hamail's adapter, PySyncObj and the journal, on simulated disks, clocks and links.
 
-A seat drives the adapter as the shell of hamaild does. Only ticks that would surely do nothing are left out.
+A seat drives the adapter as the shell of hamaild does.
 """
 
 from random import Random
@@ -11,11 +11,10 @@ from hamail.consensus.journal import Journal, JournalError, initialise
 from hamail.consensus.syncobj import SyncObjConsensus
 from hamail.core.effects import Effect
 from hamail.core.engine import Engine
-from hamail.daemon.shell import EngineMachine
+from hamail.daemon.shell import EngineMachine, run_log
 from hamail.model.commands import AnyCommand, Outcome, Unknown
 from hamail.model.ids import LogIndex, NodeName
 from hamail.model.messages import Raft
-from hamail.simulation.agenda import MS
 from hamail.simulation.checkers.log import LogChecker
 from hamail.simulation.disk import LOG_DIR
 from hamail.simulation.logs.port import Done
@@ -27,7 +26,6 @@ if TYPE_CHECKING:
 
 WRITE_MS = (0.2, 2.0)
 COMPACT_ENTRIES = 40
-QUIET_MS = 200  # a follower without work is ticked so often; well below what its election would take for a stall
 
 
 class RaftLog:
@@ -118,9 +116,8 @@ class RaftSeat:
         self._daemon = daemon
         self._news = False
         self._pump_due = False
-        self._began_ns = self.m.world.now_ns
         self._due_ns = 0
-        self._ran_ns = 0
+        self._timer_ns: int | None = None
         self._consensus: SyncObjConsensus | None = None
 
     def start(self) -> None:
@@ -149,7 +146,6 @@ class RaftSeat:
             return
         self.log.checker.opened(name, consensus._journal.term, consensus._journal.vote)
         self._watch(consensus._journal)
-        self._arm()
 
     def _watch(self, journal: Journal) -> None:
         right = journal.deleteEntriesFrom
@@ -184,75 +180,45 @@ class RaftSeat:
 
     def _pumped(self) -> list[Effect]:
         self._run_log()
-        self._arm()
         if not self._news:
             return []
         self._news = False
-        self._daemon.stir()
         return self.engine.react(self.m.local_ns, self.m.world.wall_ms)
 
     def look(self) -> None:
-        """The shell works on the log before each tick of the engine; left out where that has just been done."""
-        recent_ns = self.engine.timings.tick_ms * MS
-        if self._news or self._pump_due or self.m.world.now_ns - self._ran_ns >= recent_ns or self.engine.stalled_ms:
+        """Before the engine wakes, as in the shell."""
+        if self.engine.needs_log:
             self._run_log()
             self._news = False
 
     def _run_log(self) -> None:
-        consensus, engine = self._consensus, self.engine
+        consensus = self._consensus
         if consensus is None:
             return
-        self._ran_ns = self.m.world.now_ns
-        consensus.tick(self.m.local_ns)
-        health = consensus.health()
-        leads = health.is_leader and health.caught_up_term and not health.problem
+        health = run_log(consensus, self.engine, self.m.local_ns, disk_full=self.m.crowded)
         if health.is_leader:
             self.log.checker.leads(self.m.name, health)
-        news = (leads, health.hindrance, health.stalled_ms) != (engine.leading, engine.hindrance, engine.stalled_ms)
         if consensus._writing_since_ns is None and not health.problem:
             self.log.checker.holds(self.m.name, consensus._journal, health.applied)
         if health.problem:
             self.log.checker.problem(self.m.name, health.problem)
-            news = news or not engine.problem
-            engine.fail(health.problem)
-        engine.hindrance = health.hindrance
-        engine.rejoining = health.rejoining
-        engine.stalled_ms = health.stalled_ms
-        engine.leadership(leads)
         self.log.checker.report()
-        if news:
-            self._daemon.stir()
+        self._due_ns = max(self.m.world.now_ns, self.m.clock.real_ns(consensus.due_ns()))
+        self._set_timer()
 
-    # ---- when to tick -------------------------------------------------------------------------------------------
-
-    def _arm(self) -> None:
-        """The next tick, on a grid as in the shell, unless one is due before it."""
-        grid_ns = self.engine.timings.tick_ms * MS
-        now_ns = self.m.world.now_ns
-        steps = -(-(now_ns + max(grid_ns, self._calm_ns()) - self._began_ns) // grid_ns)
-        due_ns = self._began_ns + steps * grid_ns
-        if self._due_ns <= now_ns or due_ns < self._due_ns:
-            self._due_ns = due_ns
-            self.m.after_ms((due_ns - now_ns) / MS, self._timer)
+    def _set_timer(self) -> None:
+        if self._timer_ns is None or self._due_ns < self._timer_ns:
+            self._timer_ns = self._due_ns
+            self.m.world.agenda.at(self._due_ns, self._timer)
 
     def _timer(self) -> None:
-        if self.ended or self.m.world.now_ns < self._due_ns:
-            return  # another one is due later
-        if self._calm_ns() > self.engine.timings.tick_ms * MS:
-            self._arm()
+        if self.ended or self.m.world.now_ns != self._timer_ns:
+            return  # the timer was set anew
+        self._timer_ns = None
+        if self.m.world.now_ns < self._due_ns:
+            self._set_timer()
         else:
             self._daemon.run(self._pumped)
-
-    def _calm_ns(self) -> int:
-        """For how long ticks would surely do nothing: for a follower that has no work, until it misses its leader."""
-        c = self._consensus
-        if c is None or c._problem:
-            return QUIET_MS * MS
-        if c._is_leader or c._proposals._waiting or c._inbox or c._writing_since_ns is not None:
-            return 0
-        if c._journal.rejoining.pending or c._standing.asks:
-            return 0
-        return min(QUIET_MS * MS, c._election._deadline_ns - self.m.local_ns)
 
     # ---- messages and proposals ---------------------------------------------------------------------------------
 
