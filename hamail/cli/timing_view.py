@@ -11,7 +11,7 @@ from hamail.model.timings import Timings
 MEANING = {
     "detection_ms": "a node that is silent for this long counts as lost; everything else follows from it",
     "heartbeat_ms": "every node sends a heartbeat to every other this often",
-    "tick_ms": "decisions are checked this often",
+    "tick_ms": "decisions are checked this often, unless idle",
     "lease_ms": "how long the active node may go on without hearing a majority",
     "renew_ms": "how often it asks for that again",
     "stop_budget_ms": "before a lease ends, this much is kept for stopping; with requires = lease a stop must fit",

@@ -32,6 +32,7 @@ class Cleaning:
         self._configured: LogIndex | None = None
         self._hands_off: tuple[GroupName, ...] = ()  # as the executor was told
         self._asked_ns: int | None = None
+        self._repeated = False  # a search was repeated without a pause under this configuration
         self._request = 0  # the last one that told the executor of the configuration
         self._retry_ns = 0  # when a configuration that was refused is sent again
 
@@ -52,6 +53,7 @@ class Cleaning:
 
     def reconfigure(self) -> None:
         self._configured = None
+        self._repeated = False
         self._asked_ns = None
 
     def answered(self, request: int, refused: str) -> None:
@@ -66,8 +68,9 @@ class Cleaning:
         self.failed = not self._over
         self._left = n.detail or "what was left over could not be cleaned up"
         self.cleaned = {**self.cleaned, **dict.fromkeys(n.groups, n.config)}
-        if n.config != self._configured:
-            self._asked_ns = None  # the configuration has changed meanwhile: search again at once
+        if n.config != self._configured and not self._repeated:
+            # The configuration has changed meanwhile: search again at once, but only one time.
+            self._asked_ns, self._repeated = None, True
         if n.ok:
             return
         ctx.note("warning", f"cleaning up failed: {n.detail}")

@@ -30,7 +30,7 @@ class Departing:
         self.host = host
         self.maintenance = maintenance
         self.how = ""  # how the machine ends; "": it does not
-        self._since_ns = 0
+        self._since_ns: int | None = None  # the first step after `begin`
         self._done_ns: int | None = None
         self._made_way: dict[GroupName, tuple[Epoch, int]] = {}  # as its disk was bad: from which epoch on, and when
         self._late_ns: int | None = None  # when the disk was last known not to have answered for too long
@@ -39,11 +39,13 @@ class Departing:
         """Once more does nothing. Nor does a stop of hamail alone in maintenance: what runs here goes on without it."""
         goes_on = how == ONLY_HAMAIL and self.maintenance.suspended and self.ctx.state.maintenance.on
         if not self.how and not goes_on and not self._knows_little():
-            self.how, self._since_ns, self._done_ns = how, self.ctx.now_ns, None
+            self.how, self._since_ns, self._done_ns = how, None, None
             self.ctx.stir()
 
     def step(self) -> None:
         host, ctx = self.host, self.ctx
+        if self._since_ns is None:
+            self._since_ns = ctx.now_ns
         if ctx.stalled_ms >= DISK_LATE_MS:
             self._late_ns = ctx.now_ns
         if why := self.bad_disk():
@@ -135,7 +137,7 @@ class Departing:
         return bool(self.how) and self._age_ms() < limit_ms
 
     def _age_ms(self) -> int:
-        return (self.ctx.now_ns - self._since_ns) // MS
+        return 0 if self._since_ns is None else (self.ctx.now_ns - self._since_ns) // MS
 
     def _stays(self) -> bool:
         if self._done_ns is None and not self.holds_up():

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from hamail.core import coordinator, editions, hearing, lease, leaving, membership, outdated, pacing, schedule
+from hamail.core import account, coordinator, editions, hearing, lease, leaving, membership, outdated, pacing, schedule
 from hamail.core.apply import apply, empty_state
 from hamail.core.clocks import Clocks
 from hamail.core.effects import Effect, Note, Propose, SaveBarred, Send
@@ -88,6 +88,7 @@ class Engine:
         self.on_sooner: Callable[[], None] = lambda: None  # tells the shell that an event has brought `due_ns` forward
         self.pace = Pace.BUSY
         self.log_pause_ms = 0  # for `Consensus.allow_pause`
+        self.full_ticks = 0
         self._review_ns = 0
         self._out: list[Effect] = []
         self._inflight: dict[str, int] = {}  # key of a proposal -> when to forget it
@@ -175,11 +176,10 @@ class Engine:
     def apply(self, index: LogIndex, command: c.AnyCommand) -> c.Outcome:
         """The next entry of the log is committed. Call `react` soon, before the next tick at the latest."""
         self.stir()
-        before = self.state
-        self.state, outcome = apply(before, index, command)
+        self.state, outcome = apply(self.state, index, command)
         if outcome.accepted:
             self._refused.clear()
-            self._follow(before, command)
+            self._follow(command)
         return outcome
 
     def restore(self, state: ClusterState) -> None:
@@ -333,6 +333,7 @@ class Engine:
 
     def _review(self) -> None:
         """A full tick."""
+        self.full_ticks += 1
         self._inflight = {key: until for key, until in self._inflight.items() if until > self.now_ns}
         self._refused = {key: until for key, until in self._refused.items() if until > self.now_ns}
         if not self.problem:
@@ -391,7 +392,7 @@ class Engine:
             self.voter = replace(self.voter, past_barrier=True)
             self.note("info", "caught up with the log")
 
-    def _follow(self, before: ClusterState, command: c.AnyCommand) -> None:
+    def _follow(self, command: c.AnyCommand) -> None:
         match command:
             case c.Barrier(node=self.me, reason=self.life):
                 self._caught_up()
@@ -408,8 +409,8 @@ class Engine:
                 self.members = membership.listen_anew(self.members, self.now_ns)
             case _:
                 pass
-        for event in self.state.events[-8:]:
-            if event.index == self.state.applied and event not in before.events[-8:]:
+        if self.caught_up:  # until then the log replays the past
+            for event in account.events_of_entry(self.state, self.state.applied):
                 self.note("info", say(event.sentence))
 
     def _reconfigure(self) -> None:

@@ -127,7 +127,7 @@ class Local:
 
     def checks_ns(self) -> list[int]:
         """When the periodic checks are due."""
-        return [] if self.witness else [self.preparation.spare.next_ns(), *self.fences.checks_ns()]
+        return [] if self.witness else [*self.preparation.spare.checks_ns(), *self.fences.checks_ns()]
 
     # ---- events ------------------------------------------------------------------------------------------------------
 

@@ -141,7 +141,7 @@ def beat_ms(t: Timings) -> int:
 
 
 def _stalled_ns(m: Membership, now_ns: int, t: Timings) -> int:
-    """For how long this process could not listen. If it has overslept, it may have stood still during its sleep, too."""
+    """How long this process could not listen. If it has overslept, it may have stood still during its sleep, too."""
     gap_ns = now_ns - m.ticked_ns
     return max(0, gap_ns - 4 * t.tick_ms * MS) if gap_ns > (beat_ms(t) + t.tick_ms) * MS else 0
 

@@ -57,11 +57,11 @@ class SpareDuty:
         self.ctx.stir()
         return self.host.next_id() if self._wanted() else None
 
-    def next_ns(self) -> int:
-        """Until then `step` does nothing, if nothing else happens."""
-        if self._concerns != self._concerned() or self._held != frozenset(self.host.held):
-            return 0
-        return (0 if self._hurried else self._due_ns) if self._asked is None else self._asked[1] + ANSWER_MS * MS
+    def checks_ns(self) -> list[int]:
+        """After a step: when the next test is due or is given up, if there is anything to test."""
+        if self._asked is not None:
+            return [self._asked[1] + ANSWER_MS * MS]
+        return [self._due_ns] if self._wanted() else []
 
     def step(self) -> None:
         now_ns, held = self.ctx.now_ns, frozenset(self.host.held)

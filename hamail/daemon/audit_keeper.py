@@ -47,7 +47,7 @@ class AuditKeeper:
         if isinstance(command, SILENT) or index <= self.trail.last_index:
             return
         self.trail.last_index = index
-        told = [say(e.sentence) for e in self._shell.engine.state.events[-8:] if e.index == index]
+        told = [say(e.sentence) for e in self._shell.engine.state.events if e.index == index]
         result = "; ".join(map(say, outcome.reasons)) if outcome.reasons else "accepted"
         self.trail.note(
             Fact(

@@ -150,9 +150,9 @@ class DaemonBackend:
             raise NotProposed(why_not)
         result: asyncio.Future[Outcome | Unknown] = asyncio.get_running_loop().create_future()
 
-        def done(outcome: object) -> None:
+        def done(outcome: Outcome | Unknown) -> None:
             if not result.done():
-                result.set_result(outcome)  # type: ignore[arg-type]
+                result.set_result(outcome)
 
         self._shell.propose(command, done)
         return await result

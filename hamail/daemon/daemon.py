@@ -79,6 +79,7 @@ class Daemon:
         self.notifier = from_environment()
         self._disk = tasks.Worker("journal")
         self._alive_at_s = 0.0
+        self._status_at_tick = 0
         self.shell = Shell(self.engine, barred, self._alive, self._in_thread)
         self.transport = self._transport(node, spec)
         self.certificates = CertificateWatch(self.transport, Certificates.of(node.certificates))
@@ -166,7 +167,9 @@ class Daemon:
             if self.engine.local.departing.lasts(int(LIMIT_S * 1000)):
                 self.notifier.send(f"EXTEND_TIMEOUT_USEC={MORE_TIME_US}")  # of TimeoutStopSec=, which is short
             # Notes since when what is pending. Not in here: a fault in what is only told would end the ticks.
-            asyncio.get_running_loop().call_soon(self.backend.status)
+            if self.engine.full_ticks != self._status_at_tick:
+                self._status_at_tick = self.engine.full_ticks
+                asyncio.get_running_loop().call_soon(self.backend.status)
 
     def _transport(self, node: "NodeConfig", spec: ClusterSpec) -> Transport:
         me = spec.nodes[node.node]

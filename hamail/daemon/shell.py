@@ -80,6 +80,7 @@ def at_once(work: Callable[[], None], done: Done) -> None:
 
 def run_log(consensus: Consensus, engine: Engine, now_ns: int, *, disk_full: bool) -> ConsensusHealth:
     """Let the log work, and tell the engine how it is."""
+    engine.now_ns = max(engine.now_ns, now_ns)  # entries start waiting times, and the engine may have slept
     consensus.allow_pause(engine.log_pause_ms)
     consensus.tick(now_ns)
     health = consensus.health()
@@ -119,7 +120,7 @@ class Shell:
     def __init__(
         self, engine: Engine, barred: BarredFile, alive: Callable[[], None], background: Background | None = None
     ) -> None:
-        """`alive` is called at each wake-up: the proof of life for systemd's watchdog. `background` waits for the disk."""
+        """`alive` is called at each wake-up: a sign of life for systemd's watchdog. `background` writes."""
         self._background = background or at_once
         self._barrier = WriteBarrier()
         self.engine = engine
@@ -231,6 +232,7 @@ class Shell:
                 self._work()
         except Exception as error:  # noqa: BLE001 - without its timer the node would be silent, and look alive
             tasks.give_up("the engine", error)
+            return
         self._timer_ns = NEVER_NS
         self._set_timer()
 

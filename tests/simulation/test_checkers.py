@@ -398,7 +398,7 @@ def test_o2_status_does_not_know_what_runs_here():
     world.machines["n1"].daemon.hung = True  # it stays so
     world.run_ms(100)
     for _ in range(20):
-        world.machines["n1"].daemon.hung = False
+        world.machines["n1"].daemon.wake()
         world.checker.status.sample()
         world.machines["n1"].daemon.hung = True
         world.agenda.now_ns += 1_000_000_000

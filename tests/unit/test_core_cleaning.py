@@ -143,3 +143,14 @@ def test_an_executor_of_the_version_before_is_not_told():
     b.commit(c.HandsOff(at_ms=0, on=True, group="mail"))
     b.tick()
     assert not b.take(a.Configure)
+
+
+def test_answers_about_another_configuration_cause_one_search_at_once_and_then_pauses():
+    b = Bench().joined()
+    added(b)
+    b.forget()
+    for _ in range(5):
+        b.notice(a.Cleaned(ok=True, config=1, groups=("mail",)))
+    assert len(b.take(a.CleanUp)) == 1
+    b.tick(RETRY_MS)
+    assert len(b.take(a.CleanUp)) == 2

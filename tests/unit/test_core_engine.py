@@ -387,3 +387,22 @@ def test_why_a_watchdog_is_not_armed_is_told():
 def test_messages_of_the_log_are_not_for_the_engine():
     with pytest.raises(AssertionError, match="consensus adapter"):
         Bench().hear("n2", Raft(payload=b""))
+
+
+@pytest.mark.parametrize("replayed", [False, True])
+def test_all_events_of_a_new_entry_are_logged_and_none_of_a_replayed_one(replayed):
+    spec = cluster(groups=tuple(f"mail{i}" for i in range(9)))
+    b = Bench()
+    b.e = Engine(me="n3", bootstrap=spec, source="", barred={}, life="new", now_ns=0)
+    b.commit(c.ApplyConfig(at_ms=0, spec=spec, source="", expected_revision=0))
+    b.commit(c.Barrier(at_ms=0, node="n3", reason="old" if replayed else "new"))
+    for name in ("n1", "n2"):
+        b.commit(
+            c.Join(at_ms=0, node=name, incarnation=LIFE, cleaned=dict.fromkeys(spec.groups, b.e.state.config.index))
+        )
+    for group in spec.groups:
+        b.commit(c.Grant(at_ms=0, group=group, node="n1", expected_epoch=0, evidence=Evidence.NEVER_OWNED))
+        b.commit(c.OwnerLost(at_ms=0, group=group, node="n1", epoch=b.index, silent_ms=1, voters=("n2", "n3")))
+    b.forget()
+    assert b.commit(c.FenceConfirmed(at_ms=0, target="n1", actor="root", reason="looked at it")).accepted
+    assert len(b.take(fx.Note)) == (0 if replayed else 10)

@@ -149,7 +149,7 @@ def commit_index_of_a_snapshot(monkeypatch):
 
 def agreeing_append_deletes(monkeypatch):
     """An append deletes what follows it in the log, also where the log agrees with the leader's."""
-    monkeypatch.setattr(SyncObjConsensus, "_keep_what_agrees", lambda self, body: body)
+    monkeypatch.setattr("hamail.consensus.syncobj.keep_what_agrees", lambda journal, applied, body: body)
 
 
 def refusal_counts_as_success(monkeypatch):
