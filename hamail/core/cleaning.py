@@ -33,7 +33,7 @@ class Cleaning:
         self._hands_off: tuple[GroupName, ...] = ()  # as the executor was told
         self._asked_ns: int | None = None
         self._repeated = False  # a search was repeated without a pause under this configuration
-        self._request = 0  # the last one that told the executor of the configuration
+        self.request = 0  # the last one that told the executor of the configuration
         self._retry_ns = 0  # when a configuration that was refused is sent again
 
     @property
@@ -58,7 +58,7 @@ class Cleaning:
 
     def answered(self, request: int, refused: str) -> None:
         """`refused` "": the executor has accepted it."""
-        if request == self._request:  # else it is about something else, or a newer configuration is on its way to it
+        if request == self.request:  # else it is about something else, or a newer configuration is on its way to it
             self._refused = refused
 
     def notice(self, n: a.Cleaned) -> None:
@@ -117,9 +117,9 @@ class Cleaning:
             self._hands_off = by_hand
             self._configured, self._retry_ns = config, now_ns + RETRY_MS * MS
             groups = tuple(spec.groups[g] for g in sorted(spec.groups))
-            self._request = self.host.next_id()
+            self.request = self.host.next_id()
             known = a.Configure(
-                id=self._request,
+                id=self.request,
                 cluster=spec.name,
                 groups=groups,
                 config=config,

@@ -21,7 +21,7 @@ from hamail.core.pacing import Pace
 from hamail.core.retries import Retries
 from hamail.core.timing import derive
 from hamail.model import commands as c
-from hamail.model.actions import AnyNotice
+from hamail.model.actions import Accepted, AnyNotice
 from hamail.model.edition import EDITION, Edition
 from hamail.model.ids import Epoch, GroupName, LogIndex, NodeName
 from hamail.model.leaving import Leaving
@@ -161,6 +161,8 @@ class Engine:
 
     def notice(self, notice: AnyNotice, now_ns: int, at_ms: int) -> list[Effect]:
         """The executor on this node says something."""
+        if isinstance(notice, Accepted) and not self.local.awaits(notice.id):
+            return self._drain()  # routine: it follows every renewal of a lease
         self._news(now_ns, at_ms)
         self.served.notice(notice)
         self.local.notice(notice)
@@ -474,8 +476,20 @@ class Engine:
 
 
 def _key(command: c.AnyCommand) -> str:
-    """What makes two proposals the same one."""
-    about = getattr(command, "group", "") or getattr(command, "target", "") or getattr(command, "node", "")
-    epoch = getattr(command, "epoch", None) or getattr(command, "expected_epoch", None) or getattr(command, "order", "")
-    epoch = epoch or getattr(command, "since", "")
-    return f"{type(command).__name__} {about} {epoch}".strip()
+    """What makes two proposals of the coordinator the same one. Of any other kind, one is under way at a time."""
+    kind = type(command).__name__
+    match command:
+        case c.Grant() | c.Retry() | c.RunScheduled():
+            return f"{kind} {command.group} {command.expected_epoch}"
+        case c.OwnerLost() | c.OwnerBack() | c.OwnerStuck() | c.OwnerAlone() | c.OwnerHeard():
+            return f"{kind} {command.group} {command.epoch}"
+        case c.OrderFence() | c.OrderPowerOn():
+            return f"{kind} {command.target}"
+        case c.FenceDone() | c.PowerOnDone():
+            return f"{kind} {command.target} {command.order}"
+        case c.Expire():
+            return f"{kind} {command.group or command.node} {command.since}"
+        case c.NodeBack():
+            return f"{kind} {command.node}"
+        case _:
+            return kind

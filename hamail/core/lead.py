@@ -179,7 +179,8 @@ def heir(ctx: Context) -> NodeName | None:
         if ctx.state.node(name).left is not None:
             continue
         owns = any(g.owner == name for g in ctx.state.groups.values())
-        hears = any(beat.silent_ms.get(n, t.detection_ms) < t.detection_ms for n in deaf_to)
+        # Not one that is about to miss the same node: an election would only delay the takeover.
+        hears = any(beat.silent_ms.get(n, t.detection_ms) < t.detection_ms // 2 for n in deaf_to)
         if beat.applied + APPLIED_LAG_MAX < ctx.state.applied or (owns and not hears):
             continue
         if any(beat.silent_ms.get(n, 0) >= t.detection_ms for n in m.peers if n not in deaf_to):

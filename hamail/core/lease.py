@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from hamail.core.proof import HELD, expires
+from hamail.core.timing import whole_ticks
 from hamail.model.ids import Epoch, GroupName, NodeName
 from hamail.model.messages import LeaseAnswer, LeaseRequest, ReleaseAnswer, ReleaseRequest
 from hamail.model.state import ClusterState
@@ -48,12 +49,12 @@ class Ownership(Struct, frozen=True, kw_only=True):
 
 def due(o: Ownership, now_ns: int, t: Timings) -> bool:
     """Is it time for the next request?"""
-    return now_ns >= next_ns(o, t)
+    return not o.asked or now_ns - o.asked[-1].nonce >= pause_ms(o, t) * MS
 
 
 def next_ns(o: Ownership, t: Timings) -> int:
-    """When the next request is due."""
-    return o.asked[-1].nonce + pause_ms(o, t) * MS if o.asked else 0
+    """When to wake for the next request."""
+    return o.asked[-1].nonce + whole_ticks(pause_ms(o, t), t) * MS if o.asked else 0
 
 
 def pause_ms(o: Ownership, t: Timings) -> int:

@@ -226,6 +226,10 @@ class Local:
             self.being_restarted.add((request.group, request.epoch, request.resource))
         self.ctx.emit(Ask(request))
 
+    def awaits(self, request: int) -> bool:
+        """Does anything depend on the executor's accepting it?"""
+        return request in self._pending or request == self.cleaning.request
+
     def mark(self, group: GroupName, epoch: Epoch, resource: ResourceName, state: str) -> None:
         """Remember how a resource is."""
         status = self.held.get(group)

@@ -9,6 +9,7 @@ one that had heard no majority: what was broken may have been its own link, or e
 import msgspec
 from msgspec import Struct
 
+from hamail.core.timing import whole_ticks
 from hamail.model.ids import NodeName
 from hamail.model.messages import Heartbeat
 from hamail.model.timings import Timings
@@ -136,8 +137,8 @@ def hurry(m: Membership, before: Timings, now_ns: int, t: Timings) -> Membership
 
 
 def beat_ms(t: Timings) -> int:
-    """The time between two heartbeats, and so the longest sleep of the engine: `heartbeat_ms` in whole ticks."""
-    return -(-t.heartbeat_ms // t.tick_ms) * t.tick_ms
+    """The time between two heartbeats, and so the longest sleep of the engine."""
+    return whole_ticks(t.heartbeat_ms, t)
 
 
 def _stalled_ns(m: Membership, now_ns: int, t: Timings) -> int:

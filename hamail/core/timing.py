@@ -34,6 +34,11 @@ def stretched(duration_ms: int) -> int:
     return -(-duration_ms * (100 + RATE_ERROR_PERCENT) // (100 - RATE_ERROR_PERCENT))
 
 
+def whole_ticks(duration_ms: int, t: Timings) -> int:
+    """Rounded up, so that a period is the same whether the engine ticks or sleeps in between."""
+    return -(-duration_ms // t.tick_ms) * t.tick_ms
+
+
 def watchdog_extra_ms(watchdog_timeout_s: int) -> int:
     """How long a machine may live after its lease has ended, when only its watchdog can stop it."""
     return stretched(watchdog_timeout_s * 1000) + RESET_LATENCY_MS

@@ -52,10 +52,12 @@ def test_an_idle_cluster_only_beats_and_keeps_its_leader(monkeypatch):
 
 def test_a_sleeping_cluster_acts_on_a_lost_owner_without_waiting_for_a_tick():
     world = idle_world()
+    leader = world.log.leader
     world.power_off("n1")
     assert world.run_until(lambda: world.active_on("mail") == "n2", 10_000)
     lost = next(entry for entry in world.log.entries if isinstance(entry, c.OwnerLost))
     assert 1000 <= lost.silent_ms <= 1010
+    assert world.log.leader == leader, "the first to miss the owner does not hand the lead over"
 
 
 def test_an_idle_leader_is_replaced_within_the_detection_time():
