@@ -7,16 +7,27 @@ if TYPE_CHECKING:
     from hamail.ocf.parameters import Parameter
 
 STANDARD = "1.1"
+# xml.sax.saxutils would bring urllib, email and ssl into the agent server: 3 MB that every action has to fork.
+IN_TEXT = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;"})
+IN_ATTRIBUTE = IN_TEXT | str.maketrans({'"': "&quot;", "\n": "&#10;", "\r": "&#13;", "\t": "&#9;"})
+
+
+def escape(text: str) -> str:
+    return text.translate(IN_TEXT)
+
+
+def quoteattr(text: str) -> str:
+    return f'"{text.translate(IN_ATTRIBUTE)}"'
 
 
 def render(agent: "Agent") -> str:
     lines = [
         '<?xml version="1.0"?>',
         '<!DOCTYPE resource-agent SYSTEM "ra-api-1.dtd">',
-        f"<resource-agent name={_quoted(agent.name)} version={_quoted(agent.version)}>",
+        f"<resource-agent name={quoteattr(agent.name)} version={quoteattr(agent.version)}>",
         f"<version>{STANDARD}</version>",
-        f'<longdesc lang="en">{_escaped(agent.long)}</longdesc>',
-        f'<shortdesc lang="en">{_escaped(agent.short)}</shortdesc>',
+        f'<longdesc lang="en">{escape(agent.long)}</longdesc>',
+        f'<shortdesc lang="en">{escape(agent.short)}</shortdesc>',
         "<parameters>",
         *(line for p in agent.parameters for line in _parameter(p)),
         "</parameters>",
@@ -30,16 +41,16 @@ def render(agent: "Agent") -> str:
 
 def _parameter(parameter: "Parameter") -> list[str]:
     # `unique` is the 1.0 spelling; 1.1 readers accept it and 1.0 readers know nothing else
-    default = "" if parameter.default is None else f" default={_quoted(parameter.default)}"
+    default = "" if parameter.default is None else f" default={quoteattr(parameter.default)}"
     long = parameter.long or parameter.short
     if parameter.choices:
         long += f" One of: {', '.join(parameter.choices)}."
     return [
-        f"<parameter name={_quoted(parameter.name)} unique={_flag(parameter.unique)} "
+        f"<parameter name={quoteattr(parameter.name)} unique={_flag(parameter.unique)} "
         f"required={_flag(parameter.required)}>",
-        f'<longdesc lang="en">{_escaped(long)}</longdesc>',
-        f'<shortdesc lang="en">{_escaped(parameter.short)}</shortdesc>',
-        f"<content type={_quoted(parameter.kind.value)}{default}/>",
+        f'<longdesc lang="en">{escape(long)}</longdesc>',
+        f'<shortdesc lang="en">{escape(parameter.short)}</shortdesc>',
+        f"<content type={quoteattr(parameter.kind.value)}{default}/>",
         "</parameter>",
     ]
 
@@ -47,17 +58,8 @@ def _parameter(parameter: "Parameter") -> list[str]:
 def _action(name: str, action: "Action") -> str:
     depth = "" if action.depth is None else f' depth="{action.depth}"'
     interval = "" if action.interval_s is None else f' interval="{action.interval_s}s"'
-    return f'<action name={_quoted(name)}{depth} timeout="{action.timeout_s}s"{interval}/>'
+    return f'<action name={quoteattr(name)}{depth} timeout="{action.timeout_s}s"{interval}/>'
 
 
 def _flag(value: bool) -> str:
     return '"1"' if value else '"0"'
-
-
-def _escaped(text: str) -> str:
-    """Not by xml.sax.saxutils, which would load an HTTP client and a mail parser into every agent."""
-    return text.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")
-
-
-def _quoted(text: str) -> str:
-    return '"' + "".join(f"&#{ord(c)};" if c in '"\n\r\t' else c for c in _escaped(text)) + '"'

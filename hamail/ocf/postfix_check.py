@@ -4,6 +4,7 @@ Every Postfix program reads all of main.cf before it does anything, and refuses 
 postmap is the one that then needs neither queue nor lock.
 """
 
+import json
 import os
 import re
 import socket
@@ -11,9 +12,9 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from hamail.ocf import away
-from hamail.ocf.commands import named_values, need, run
-from hamail.ocf.postconf import ANY_NETWORK, items, services
+from hamail.ocf import away, prepared
+from hamail.ocf.commands import need, run
+from hamail.ocf.postconf import ANY_NETWORK, items, services, values
 
 ASK = ("-q", "x", "static:x")
 SUFFIXES = {"hash": ".db", "btree": ".db", "lmdb": ".lmdb", "cdb": ".cdb"}  # of what postmap makes
@@ -73,13 +74,21 @@ def _missing_table(folder: str, seconds: float, unmounted: Sequence[str]) -> str
 
 
 def settings_in_use(folder: str, seconds: float) -> dict[str, str]:
-    """What main.cf and master.cf set, without macros and without lists of tables that Postfix does not open."""
-    postconf = [need("postconf"), "-c", folder]
-    settings: dict[str, str] = {}
-    for way in ("-nx", "-Px"):
-        settings |= named_values([*postconf, *ANY_NETWORK, way], seconds)[0]
-    known = set(run([*postconf, "-dH"], seconds).answer.split())
-    return {name: value for name, value in settings.items() if _is_read(name.rpartition("/")[2], known, settings)}
+    """What main.cf and master.cf set, without macros and without lists of tables that Postfix does not open.
+
+    Postfix is asked again only when its configuration, its version or the host's name has changed.
+    """
+    postconf, note = need("postconf"), f"postfix-{folder}.in-use-{socket.gethostname()}"
+    if remembered := prepared.recall(note, Path(folder), Path(postconf)):
+        return dict(json.loads(remembered))
+    mark = prepared.fingerprint(Path(folder), Path(postconf))
+    ways = ((*ANY_NETWORK, "-nx"), (*ANY_NETWORK, "-Px"), ("-dH",))
+    main, master, names = (run([postconf, "-c", folder, *way], seconds) for way in ways)
+    settings, known = values(main.answer) | values(master.answer), set(names.answer.split())
+    found = {name: value for name, value in settings.items() if _is_read(name.rpartition("/")[2], known, settings)}
+    if not (main.code or master.code or names.code):
+        prepared.remember(note, json.dumps(found), mark)
+    return found
 
 
 def _is_read(name: str, known: set[str], settings: Mapping[str, str]) -> bool:

@@ -2,6 +2,7 @@
 
 hamail calls validate-all with the evidence "prepare" when a node has cleaned up, and for addresses again while the
 group waits for the proof that its former owner is out: read-only questions, and the lock on a bare mount point.
+The test of a spare node renews the answers every minute.
 Without it (and under other cluster managers) the start asks by itself.
 
 Two kinds of answer: one that is true for a moment (`keep`, `take`), and one that is true as long as the files it was
@@ -9,6 +10,7 @@ read from are the same (`remember`, `recall`).
 """
 
 import json
+from itertools import chain
 from pathlib import Path
 
 from hamail.ocf.detached import forget, note, noted
@@ -41,19 +43,19 @@ def remember(name: str, text: str, mark: str) -> None:
     note(f"{name}.remembered", json.dumps([mark, text]))
 
 
-def recall(name: str, folder: Path) -> str | None:
+def recall(name: str, folder: Path, *files: Path) -> str | None:
     try:
         print_then, text = json.loads(noted(f"{name}.remembered") or "null")
     except (ValueError, TypeError):
         return None
-    return str(text) if print_then and print_then == fingerprint(folder) else None
+    return str(text) if print_then and print_then == fingerprint(folder, *files) else None
 
 
-def fingerprint(folder: Path) -> str:
-    """Changes with any file below; empty when there are too many files, or they cannot be seen."""
+def fingerprint(folder: Path, *files: Path) -> str:
+    """Changes with any file below, and with `files`; empty when there are too many files, or they cannot be seen."""
     marks = []
     try:
-        for path in folder.rglob("*"):
+        for path in chain(files, folder.rglob("*")):
             s = path.stat()
             marks.append(f"{path} {s.st_ino} {s.st_size} {s.st_mtime_ns} {s.st_ctime_ns}")
             if len(marks) > FILES_MAX:

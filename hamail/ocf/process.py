@@ -34,10 +34,7 @@ class Process:
 
     def exe(self) -> str:
         """Path of the running program ("" when gone or not ours to see), also when the file was replaced."""
-        try:
-            return str((PROC / str(self.pid) / "exe").readlink()).removesuffix(" (deleted)")
-        except OSError:
-            return ""
+        return _link(self.pid, "exe").removesuffix(" (deleted)")
 
     def group(self) -> int:
         fields = stat_fields(self.pid)
@@ -81,9 +78,7 @@ def own() -> Process:
 
 
 def all_pids() -> Iterator[int]:
-    for entry in PROC.iterdir():
-        if entry.name.isdigit():
-            yield int(entry.name)
+    return map(int, filter(str.isdigit, os.listdir(PROC)))  # noqa: PTH208 - see _link
 
 
 def ancestors() -> frozenset[int]:
@@ -157,17 +152,15 @@ def below(folder: str, programs: frozenset[str] = frozenset(), unit: str = "", o
     that matches the pattern `other_units`.
     """
     prefix = os.path.realpath(folder) + "/"
-    here = {kind: _namespace("self", kind) for kind in ("pid", "mnt")}
+    here = {kind: _link("self", f"ns/{kind}") for kind in ("pid", "mnt")}
     found = []
     for pid in all_pids():
         exe = Process(pid, 0).exe()
         if not exe.startswith(prefix) and exe not in programs:
             continue
-        if _namespace(str(pid), "pid") != here["pid"]:
+        if _link(pid, "ns/pid") != here["pid"]:
             continue
-        if _namespace(str(pid), "mnt") == here["mnt"] or any(
-            in_unit(pid, name) for name in (unit, other_units) if name
-        ):
+        if _link(pid, "ns/mnt") == here["mnt"] or any(in_unit(pid, name) for name in (unit, other_units) if name):
             process = find(pid)
             if process is not None:
                 found.append(process)
@@ -183,19 +176,17 @@ def in_unit(pid: int, unit: str) -> bool:
     return any(fnmatchcase(part, unit) for line in lines for part in line.split(":", 2)[2].split("/"))
 
 
-def _namespace(pid: str, kind: str) -> str:
+def _link(pid: int | str, name: str) -> str:
+    """Monitors read one for every process of the machine, and pathlib would take longer than the kernel does."""
     try:
-        return str((PROC / pid / "ns" / kind).readlink())
+        return os.readlink(f"{PROC}/{pid}/{name}")  # noqa: PTH115
     except OSError:
         return ""
 
 
 def working_directory(process: Process) -> str:
     """By name, without touching the storage it lies on."""
-    try:
-        return str((PROC / str(process.pid) / "cwd").readlink())
-    except OSError:
-        return ""
+    return _link(process.pid, "cwd")
 
 
 def variable(process: Process, name: str) -> str:

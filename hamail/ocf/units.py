@@ -13,6 +13,8 @@ from hamail.ocf.codes import Code, Failure
 from hamail.ocf.process import Process, boottime_s, find
 
 BOOTED = Path("/run/systemd/system")
+INVOCATIONS = Path("/run/systemd/units")
+ALWAYS_UP = "systemd-journald.service"
 CGROUP_ROOTS = (Path("/sys/fs/cgroup/systemd"), Path("/sys/fs/cgroup/unified"), Path("/sys/fs/cgroup"))
 PROPERTIES = "LoadState,ActiveState,SubState,MainPID,ControlGroup,Result,Restart,UnitFileState,Type"
 CLEAN = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C", "HOME": "/root"}
@@ -81,6 +83,17 @@ def members(folder: Path) -> list[Process]:
             continue
         found += [p for p in (find(int(word)) for word in pids) if p is not None and p not in found]
     return found
+
+
+def surely_down(unit: str) -> bool:
+    """Saves a start the 15 ms of `show`. False if in doubt. Not a proof for a stop, which always asks systemd.
+
+    systemd keeps a link for every service from its start until it is inactive or failed, in whatever slice it runs.
+    That is no official interface, so it counts only where the journal's own link is there.
+    """
+    if not unit.endswith(".service") or not (INVOCATIONS / f"invocation:{ALWAYS_UP}").is_symlink():
+        return False
+    return not os.path.lexists(INVOCATIONS / f"invocation:{unit}")
 
 
 def show(unit: str) -> UnitState:

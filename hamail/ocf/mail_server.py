@@ -1,0 +1,138 @@
+"""What the agents for Postfix and Dovecot do alike: both run a master process with children, and greet on a port."""
+
+import signal
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from hamail.ocf import patience, tenure, units
+from hamail.ocf.agent import Call
+from hamail.ocf.codes import Code, Failure
+from hamail.ocf.greeting import NoAnswer, Silence
+from hamail.ocf.mounts import mounted_at
+from hamail.ocf.process import Process, send, wait_gone
+from hamail.ocf.search import Found
+from hamail.ocf.trouble import Trouble
+
+NO_UNIT = "none"
+DEEP_LEVEL = 10
+KILL_WAIT_S = 2.0
+REFUSED_S = 3.0  # a port may be closed for a moment while the server is restarted
+NOT_THERE = frozenset({Silence.REFUSED, Silence.BROKEN})
+NAMES_SHOWN = 10
+
+
+@dataclass(frozen=True, kw_only=True)
+class MailServer:
+    name: str
+    instance: str  # the parameter that tells its instances apart
+    data: str  # what it keeps on the storage: "its queue"
+    works: str  # "SMTP works"
+    fails: str  # "SMTP does not work"
+    degraded: str  # "serves late or not at all"
+
+    def note_name(self, call: Call) -> str:
+        return f"{self.name.lower()}-{call.text(self.instance)}"
+
+    def need_mount(self, call: Call) -> None:
+        """Before a start."""
+        if point := _unmounted(call):
+            raise Failure(Code.GENERIC, f"{point} is not mounted: {self.name} was not started ({self.data} lies there)")
+
+    def check_mount(self, call: Call) -> None:
+        """While it runs."""
+        if point := _unmounted(call):
+            raise Failure(Code.GENERIC, f"{self.name} runs, but {point} with {self.data} is not mounted any more")
+
+    def is_stray(self, call: Call, masters: Sequence[Process]) -> bool:
+        """Does it run, but not under this grant? Then it must be stopped before it is started."""
+        if not masters or tenure.began_here(call, self.note_name(call)):
+            return False
+        call.warn(f"{self.name} ran here already ({names(masters)}), though not for this group: it is started afresh")
+        return True
+
+    def kill_leftovers(self, call: Call, left: Sequence[Process]) -> None:
+        if not left:
+            return
+        call.warn(f"killing {len(left)} processes that a dead {self.name} master left behind")
+        send(left, signal.SIGKILL)
+        if still := wait_gone(left, KILL_WAIT_S):
+            reason = f"cannot kill what is left of {self.name}: {names(still)} (stuck in the kernel?)"
+            raise Failure(Code.GENERIC, reason)
+
+    def verify_stopped(self, left: Sequence[Process]) -> None:
+        if left:
+            raise Failure(Code.GENERIC, f"{self.name} still runs: {names(left)}")
+
+    def without_master(self, call: Call, left: Sequence[Process], service: str) -> Code:
+        """The monitor's answer. `service`: as hamail's drop-ins call it."""
+        if left:
+            reason = f"{self.name}'s master is dead, {len(left)} of its processes are left: {names(left)}"
+            raise Failure(Code.GENERIC, reason)
+        if call.probe:
+            tenure.absent(call, self.note_name(call), service)
+        return Code.NOT_RUNNING
+
+    def refuse_halted(self, master: Process, effect: str = "") -> None:
+        if master.halted():
+            reason = f"{self.name}'s master {master.describe()} was halted by a signal: {effect or self.fails}"
+            raise Failure(Code.GENERIC, reason)
+
+    def judged(
+        self,
+        call: Call,
+        error: NoAnswer,
+        processes: Sequence[Process],
+        search: Callable[[], Found],
+        refusal: str = "temporary-failure",
+    ) -> Failure:
+        """What it means that the server is alive but did not answer as it should.
+
+        Only a closed port is a failure at once. A restart would make anything else worse, because it throws out the
+        clients that are being served. `search` looks for a cause; `refusal` is the cause if the server said no.
+        """
+        runs = f"{self.name}'s master runs"
+        if error.kind is Silence.REFUSED:
+            return Failure(Code.GENERIC, f"{runs}, but {self.fails}: {error}")
+        cause, words = search()
+        if cause:
+            return self.explained(call, cause, f"{self.degraded}: {words}")
+        if error.kind is Silence.SAID:
+            return self.explained(call, refusal, str(error))
+        if error.kind is Silence.UNASKED:
+            return Failure(Code.UNKNOWN, f"{runs}; whether {self.works} cannot be found out: {error}")
+        return patience.judged(self.note_name(call), f"{runs}, but {error}", processes)
+
+    def explained(self, call: Call, cause: str, words: str) -> Trouble:
+        """Trouble with a known cause does not count as silence."""
+        patience.heard(self.note_name(call))
+        return Trouble(cause, f"{self.name} runs, but {words}")
+
+
+def _unmounted(call: Call) -> str:
+    point = call.text("mount").rstrip("/")
+    return point if point and mounted_at(point) is None else ""
+
+
+def names(found: Sequence[Process]) -> str:
+    return ", ".join(p.describe() for p in found[:NAMES_SHOWN])
+
+
+def chosen_unit(call: Call, automatic: Callable[[], str]) -> str:
+    """The unit to start and stop through; "" for the server's own commands."""
+    wanted = call.text("unit")
+    if wanted == NO_UNIT or not units.systemd_runs():
+        return ""
+    return automatic() if wanted == "auto" else wanted
+
+
+def report(call: Call, masters: Sequence[Process], unit: str) -> None:
+    """Tell the executor what to watch."""
+    for master in masters:
+        call.watch(master)
+    call.cgroup(unit)
+
+
+def prevent_restart(unit: str, *, alone: bool = False) -> None:
+    """Call before ending the master, or systemd may start it again."""
+    if unit and units.show(unit).restart not in {"no", ""}:
+        units.begin_stop(unit, alone=alone)
