@@ -24,7 +24,7 @@ packages: ## Debian packages that the lab needs, where they are missing
 check: venv ## style, types, import contracts, sizes
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(BIN)/mypy hamail
+	$(BIN)/mypy --scripts-are-modules $(filter-out %__pycache__,$(wildcard agents/*)) hamail
 	$(BIN)/lint-imports --no-cache
 	$(BIN)/python tools/ratchet.py
 
@@ -50,8 +50,8 @@ bench-migration: packages venv ## time and outage while a running server becomes
 demo: packages venv ## a mail service survives the loss of its active server
 	@$(BIN)/python -m tests.lab.demo
 
-bench: packages venv ## outages and costs, measured; writes build/bench.json
-	@$(BIN)/python -m tests.lab.bench
+bench: packages venv ## outages and costs, measured; writes build/bench.json (PARTS=idle,peers SETTINGS=default SCENARIOS=power_cut RUNS=5 IDLE=60)
+	@$(BIN)/python -m tests.lab.bench $(if $(PARTS),--parts $(PARTS)) $(if $(SETTINGS),--settings $(SETTINGS)) $(if $(SCENARIOS),--scenarios $(SCENARIOS)) $(if $(RUNS),--runs $(RUNS)) $(if $(IDLE),--idle $(IDLE))
 
 simulate: venv ## whole clusters under faults, simulated (SEEDS=n HOURS=h FAILOVERS=n FROM=seed JOBS=2)
 	@$(BIN)/python -m hamail.simulation --seeds $(or $(SEEDS),200) $(if $(HOURS),--hours $(HOURS)) $(if $(FAILOVERS),--failovers $(FAILOVERS)) --from $(or $(FROM),1) --jobs $(or $(JOBS),2)

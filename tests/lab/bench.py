@@ -1,4 +1,4 @@
-"""Measures hamail on the lab's real nodes: `python -m tests.lab.bench --runs 5 --settings default,fast`.
+"""Measures hamail on the lab's real nodes: `python -m tests.lab.bench --runs 5 --settings default --parts idle,faults`.
 
 Each scenario is a fault on the running cluster under a light mail load; what clients see comes from the outside probe,
 who held what from the kernel. Prints a table against the targets and writes build/bench.json (and every run, as it
@@ -12,7 +12,7 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -22,7 +22,8 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from tests.lab import fenced, footprint, instruments, mail, moves, probe
+from tests.lab import bench_costs, bench_peers, fenced, instruments, mail, moves, probe
+from tests.lab.bench_costs import SETTLE_S, Figures, Meter, steady
 from tests.lab.cluster import WITNESS
 from tests.lab.evidence import Evidence, by_component
 from tests.lab.lab import Lab, LabError, Missing
@@ -35,7 +36,6 @@ DETECTION = {"default": "1s", "fast": "300ms"}
 BUILD = Path(__file__).resolve().parents[2] / "build"
 BEFORE_S = 2.0  # of undisturbed service before each fault
 AFTER_S = 5.0  # of watching after a fault, at least
-STEADY_NS = 1_000_000_000  # so long without a failed connection counts as back
 BACK_LIMIT_S = 60.0
 HEALTHY_LIMIT_S = 120.0
 LOST_MS = BACK_LIMIT_S * 1000  # what is written down for a service that did not come back
@@ -43,7 +43,6 @@ MAIL_RATE = 5.0
 BUSY_LOOPS = 8
 LOAD_S = 60.0
 IDLE_S = 60.0
-SETTLE_S = 5.0
 PLAIN_WIDTH = 120  # where the output is no terminal
 MASTER_PID = "/srv/mail/queue/pid/master.pid"
 SPURIOUS_MS = 100.0  # an interruption shorter than this at a restart of hamaild is no more than the probe's own jitter
@@ -51,11 +50,26 @@ SPURIOUS_MS = 100.0  # an interruption shorter than this at a restart of hamaild
 # What a step of the bench may end with; everything else is a fault of the bench itself.
 FAILURES = (LabError, NodeError, RuntimeError, ValueError, LookupError, OSError, subprocess.SubprocessError)
 
+PARTS = ("faults", "load", *bench_costs.PARTS, "peers")  # in the order in which they run
+CPU, PSS = "idle active node, CPU s/min", "idle active node, PSS MB"
+ALWAYS = {
+    "switchover smtp": 1400,
+    "service_kill smtp": 800,
+    PSS: 60,
+    "idle spare node, PSS MB": 60,
+    "status command, ms": 150,
+    "switchover command ends after service is back, ms": 250,
+    "restart of hamaild, longest gap, ms": SPURIOUS_MS,
+    "restart of hamaild, moves": 0,
+    "restart of hamaild, old events logged": 0,
+    "restart of the executor, shown as a lost lease": 0,
+    "plan, time per group with 64 groups / with 8": 1.5,
+    "64 groups: status command, ms": 1000,
+}
 TARGETS: dict[str, dict[str, float]] = {
-    "default": {"power_cut smtp": 1800, "power_cut imap": 1500, "switchover smtp": 1400, "service_kill smtp": 800,
-                "silent_partition smtp": 2000, "cpu": 2.0, "pss": 90},
-    "fast": {"power_cut smtp": 1100, "power_cut imap": 800, "switchover smtp": 1400, "service_kill smtp": 800,
-             "silent_partition smtp": 1200, "cpu": 3.0, "pss": 90},
+    "default": {**ALWAYS, "power_cut smtp": 1800, "power_cut imap": 1500, "silent_partition smtp": 2000,
+                CPU: 1.0, "idle spare node, CPU s/min": 0.6},
+    "fast": {**ALWAYS, "power_cut smtp": 787, "power_cut imap": 740, "silent_partition smtp": 1200, CPU: 3.0},
 }  # fmt: skip
 
 
@@ -142,17 +156,13 @@ class Run:
 
 @dataclass
 class Results:
-    """All of one setting."""
+    """All of one setting, or of one other cluster manager."""
 
     setting: str
     runs: list[Run] = field(default_factory=list)
     spurious_moves: int | None = None
     load_note: str = ""
-    cpu_s_per_min: float = math.nan
-    node_cpu_s_per_min: float = math.nan
-    pss_mb: float = math.nan
-    restart_ms: float = math.nan
-    restart_moves: int | None = None
+    figures: dict[str, float] = field(default_factory=dict)
     mail: Verdict | None = None
     recorder_percent: float = 0.0
     problems: list[str] = field(default_factory=list)
@@ -165,26 +175,56 @@ class Results:
         keys = ("smtp_ms", "imap_ms", "double_active_ms")
         measured = {name: self.of(name) for name in SCENARIOS if self.of(name)}
         scenarios = {n: {k: [round(getattr(run, k), 1) for run in runs] for k in keys} for n, runs in measured.items()}
-        idle = {"cpu_s_per_min": _number(self.cpu_s_per_min), "pss_mb": _number(self.pss_mb)}
-        return {"scenarios": scenarios, "load": {"spurious_moves": self.spurious_moves}, "idle": idle}
+        idle = {"cpu_s_per_min": self.figures.get(CPU), "pss_mb": self.figures.get(PSS)}
+        load = {"spurious_moves": self.spurious_moves}
+        return {"scenarios": scenarios, "load": load, "idle": idle, "figures": self.figures}
 
 
 class Bench:
-    def __init__(self, lab: Lab, console: Console, build: Path) -> None:
-        self.lab, self.console, self.build = lab, console, build
-        self.log = open(build / "bench-runs.jsonl", "a")
+    def __init__(self, meter: Meter, console: Console) -> None:
+        self.meter, self.lab, self.console, self.build = meter, meter.lab, console, meter.build
+        self.log = open(self.build / "bench-runs.jsonl", "a")
 
-    def measure(self, setting: str, runs: int, scenarios: list[str], extras: bool) -> Results:
+    def measure(self, setting: str, scenarios: list[str], parts: list[str]) -> Results:
         results = Results(setting)
         self._fresh(setting)
+        if scenarios or "load" in parts:
+            self._with_mail(results, scenarios, "load" in parts)
+        for name, part in bench_costs.PARTS.items():
+            if name in parts:
+                self._collect(results, name, part(self.meter))
+        return results
+
+    def peers(self) -> list[Results]:
+        """None where their packages cannot be installed."""
+        try:
+            self.lab.build(packages=bench_peers.PACKAGES)
+        except RuntimeError as error:
+            self.console.print(f"Keepalived and Pacemaker are left out: {error}", markup=False)
+            return []
+        found = [Results(name) for name in bench_peers.PEERS]
+        for results, peer in zip(found, bench_peers.PEERS.values(), strict=True):
+            self._collect(results, "idle cost and power cuts", bench_peers.measure(peer, self.meter))
+        return found
+
+    def _collect(self, results: Results, what: str, figures: Figures) -> None:
+        def take(results: Results) -> None:
+            for name, value in figures:
+                results.figures[name] = round(value, 2)
+                self.console.print(f"{results.setting}: {name}: {_number(value)}")
+
+        with self._doing(f"{results.setting}: {what}"):
+            self._attempt(results, what, take)
+
+    def _with_mail(self, results: Results, scenarios: list[str], busy: bool) -> None:
+        setting, runs = results.setting, self.meter.runs
         with ExitStack() as stack:
             recorder = stack.enter_context(instruments.recorder(self.lab, self.build / f"evidence-{setting}.jsonl"))
             path = self.build / f"mail-{setting}.jsonl"
             load = stack.enter_context(instruments.mail_load(self.lab, path, MAIL_RATE))
             self._attempt(results, "scenarios", lambda r: self._all(r, runs, scenarios))
-            if extras:
+            if busy:
                 self._attempt(results, "load", self._under_load)
-                self._attempt(results, "restart of hamaild", self._restart)
             with self._doing(f"{setting}: reading all mail back"):
                 self._attempt(results, "mail", lambda r: self._judge(r, load))
             evidence = recorder.stop()
@@ -192,9 +232,6 @@ class Bench:
         results.recorder_percent = 100 * evidence.cpu_s / max(evidence.lasted_s, 1e-9)
         if total := evidence.double_active_ms():
             results.problems.append(f"two nodes active for {total:.0f} ms in all: {by_component(evidence)}")
-        if extras:  # nothing of the measuring runs beside it
-            self._attempt(results, "idle", self._idle)
-        return results
 
     def _all(self, results: Results, runs: int, scenarios: list[str]) -> None:
         for number in range(runs):
@@ -270,11 +307,7 @@ class Bench:
         end = time.monotonic() + BACK_LIMIT_S
         time.sleep(AFTER_S)
         while time.monotonic() < end:
-            now = time.monotonic_ns()
-            latest = [a for a in watch.attempts() if a.done > max(start, now - STEADY_NS)]
-            if all(any(a.ok for a in latest if a.service == s) for s in instruments.SERVICES) and all(
-                a.ok for a in latest
-            ):
+            if steady(watch, start):
                 return True
             time.sleep(0.3)
         return False
@@ -304,23 +337,6 @@ class Bench:
         self.lab.wait_healthy(HEALTHY_LIMIT_S)
         self.console.print(f"{results.setting}: {len(made)} spurious moves under load {results.load_note}")
 
-    def _restart(self, results: Results) -> None:
-        """A restart of hamaild on the active node, as an upgrade does it."""
-        active = self.lab.wait_healthy(HEALTHY_LIMIT_S)
-        before = moves.latest(self.lab)
-        with instruments.probe(self.lab, self.build / f"probe-{results.setting}-restart.txt") as watch:
-            self._undisturbed(watch)
-            start = time.monotonic_ns()
-            self.lab.run(active, "systemctl restart hamaild")
-            back = self._back(watch, start)
-            attempts = watch.stop()
-        outages = [probe.outage(attempts, s, start).ms for s in instruments.SERVICES]
-        results.restart_ms = max(outages) if back else LOST_MS
-        self.lab.restore()  # it may have been fenced
-        self._active(results)
-        results.restart_moves = len(moves.since(self.lab, before))
-        self.console.print(f"{results.setting}: restart of hamaild: longest gap {seconds(results.restart_ms)}")
-
     def _active(self, results: Results) -> str:
         """The active node, also of a cluster that is not healthy: then that is noted, and the measuring goes on."""
         try:
@@ -335,19 +351,6 @@ class Bench:
         active = self._active(results)
         sent = load.stop()
         results.mail = mail.verdict(load, sent, lambda script: self.lab.run(active, script).stdout)
-
-    def _idle(self, results: Results) -> None:
-        active = self.lab.nodes[self._active(results)]
-        self._wait(f"{results.setting}: settling", SETTLE_S)
-        before = footprint.cpu(active)
-        self._wait(f"{results.setting}: idle", IDLE_S)
-        after = footprint.cpu(active)
-        results.cpu_s_per_min, results.node_cpu_s_per_min = footprint.per_minute(before, after)
-        results.pss_mb = footprint.pss_mb(active)
-        self.console.print(
-            f"{results.setting}: idle on {active.name}: {results.cpu_s_per_min:.2f} CPU s/min "
-            f"(whole node {results.node_cpu_s_per_min:.2f}), {results.pss_mb:.0f} MB"
-        )
 
     def _attempt(self, results: Results, what: str, step: Callable[[Results], None]) -> None:
         try:
@@ -388,8 +391,18 @@ class Check:
     passed: bool
 
 
-def checks(results: Results, scenarios: list[str], extras: bool) -> list[Check]:
-    """Every line of the table for one setting."""
+def checks(results: Results, scenarios: list[str], load: bool) -> list[Check]:
+    """Every line of the table for one setting. A part that could not be measured is among the problems."""
+    found = _checks_with_mail(results, scenarios, load) if scenarios or load else []
+    for name, value in results.figures.items():
+        target = TARGETS[results.setting].get(name, math.inf)
+        found.append(Check(name, _number(value), f"≤ {target:g}" if target < math.inf else "", value <= target))
+    if results.problems:
+        found.append(Check("problems", str(len(results.problems)), "0", False))
+    return found
+
+
+def _checks_with_mail(results: Results, scenarios: list[str], load: bool) -> list[Check]:
     targets, found = TARGETS[results.setting], []
     double = max((run.double_active_ms for run in results.runs), default=0.0)
     blind = sum(not run.conclusive for run in results.runs)
@@ -414,22 +427,11 @@ def checks(results: Results, scenarios: list[str], extras: bool) -> list[Check]:
             )
             bound = f"≤ {seconds(target)}" if target < math.inf else ""
             found.append(Check(f"{scenario}, {service.upper()} outage", spread, bound, median <= target))
-    if extras:
+    if load:
         moved = "not measured" if results.spurious_moves is None else str(results.spurious_moves)
         found.append(
             Check(f"spurious moves, {LOAD_S:.0f} s of {BUSY_LOOPS} busy loops", moved, "0", results.spurious_moves == 0)
         )
-        moved = "?" if results.restart_moves is None else str(results.restart_moves)
-        restart = f"{seconds(results.restart_ms)}, {moved} moves"
-        unhurt = results.restart_ms < SPURIOUS_MS and results.restart_moves == 0
-        cheap, small = results.cpu_s_per_min <= targets["cpu"], results.pss_mb <= targets["pss"]
-        found += [
-            Check("idle CPU s/min incl. checks", f"{results.cpu_s_per_min:.2f}", f"≤ {targets['cpu']}", cheap),
-            Check("idle PSS", f"{results.pss_mb:.0f} MB", f"≤ {targets['pss']} MB", small),
-            Check("restart of hamaild, longest gap", restart, "no interruption", unhurt),
-        ]
-    if results.problems:
-        found.append(Check("problems", str(len(results.problems)), "0", False))
     return found
 
 
@@ -438,14 +440,25 @@ def table(setting: str, found: list[Check]) -> Table:
     for column in ("what", "measured: median (range)", "target", ""):
         result.add_column(column, justify="left")
     for check in found:
-        result.add_row(
-            check.what, check.measured, check.target, "[green]pass[/]" if check.passed else "[bold red]FAIL[/]"
-        )
+        verdict = "[bold red]FAIL[/]" if not check.passed else "[green]pass[/]" if check.target else ""
+        result.add_row(check.what, check.measured, check.target, verdict)
     return result
 
 
-def _number(value: float) -> float | None:
-    return None if math.isnan(value) else round(value, 2)
+def comparison(own: Results, peers: list[Results]) -> Table:
+    ours = dict(own.figures)
+    for service in instruments.SERVICES if own.of("power_cut") else ():
+        outages = [getattr(run, f"{service}_ms") for run in own.of("power_cut")]
+        ours[f"power cut, {service.upper()} outage, ms"] = statistics.median(outages)
+    columns = {"hamail": ours} | {peer.setting: peer.figures for peer in peers}
+    result = Table("what", *columns, title="all with their default timings", box=box.SIMPLE, title_justify="left")
+    for name in dict.fromkeys(name for peer in peers for name in peer.figures):
+        result.add_row(name, *(_number(figures[name]) if name in figures else "-" for figures in columns.values()))
+    return result
+
+
+def _number(value: float) -> str:
+    return f"{value:.0f}" if abs(value) >= 100 else f"{value:.3g}"
 
 
 def main() -> int:
@@ -454,20 +467,30 @@ def main() -> int:
     build = options.out.resolve().parent
     build.mkdir(parents=True, exist_ok=True)
     lab = Lab(options.lab, lambda line: console.print(f"lab: {line}"))
-    document: dict[str, Any] = {}
+    measured: dict[str, Results] = {}
+    scenarios = options.scenarios if "faults" in options.parts else []
     passed = True
+
+    def save(*more: Results) -> None:
+        measured.update({results.setting: results for results in more})
+        options.out.write_text(json.dumps({name: r.document() for name, r in measured.items()}, indent=2) + "\n")
+
     try:
-        bench = Bench(lab, console, build)
-        for setting in options.settings:
-            results = bench.measure(setting, options.runs, options.scenarios, options.extras)
-            document[setting] = results.document()
-            options.out.write_text(json.dumps(document, indent=2) + "\n")
-            found = checks(results, options.scenarios, options.extras)
+        bench = Bench(Meter(lab, build, options.runs, options.idle), console)
+        for setting in options.settings if options.parts != ["peers"] else ():
+            results = bench.measure(setting, scenarios, options.parts)
+            save(results)
+            found = checks(results, scenarios, "load" in options.parts)
             passed = passed and all(check.passed for check in found)
             console.print(table(setting, found))
-            console.print(f"recording the evidence took {results.recorder_percent:.1f} % of one core")
+            if results.recorder_percent:
+                console.print(f"recording the evidence took {results.recorder_percent:.1f} % of one core")
             for problem in results.problems:
                 console.print(f"[red]  {problem}[/]")
+        if "peers" in options.parts and (peers := bench.peers()):
+            save(*peers)
+            passed = passed and not any(peer.problems for peer in peers)
+            console.print(comparison(measured.get("default", Results("default")), peers))
     except Missing as error:
         console.print(f"[red]{error}[/]")
         return 1
@@ -483,16 +506,16 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--runs", type=int, default=5, help="of each scenario (default: %(default)s)")
     parser.add_argument("--settings", type=_one_of(DETECTION), default=list(DETECTION), help="default,fast")
     parser.add_argument("--scenarios", type=_one_of(SCENARIOS), default=list(FAULTS), help=",".join(SCENARIOS))
-    parser.add_argument(
-        "--no-extras", dest="extras", action="store_false", help="only the scenarios: no load, idle, restart"
-    )
+    parser.add_argument("--parts", type=_one_of(PARTS), default=list(PARTS), help=",".join(PARTS))
+    parser.add_argument("--no-extras", dest="parts", action="store_const", const=["faults"], help="--parts faults")
+    parser.add_argument("--idle", type=float, default=IDLE_S, metavar="SECONDS", help="(default: %(default)s)")
     parser.add_argument("--lab", default="bench", help="name of the lab (default: %(default)s)")
     parser.add_argument("--out", type=Path, default=BUILD / "bench.json")
     parser.add_argument("--keep", action="store_true", help="leave the lab running")
     return parser.parse_args()
 
 
-def _one_of(known: dict[str, Any]) -> Callable[[str], list[str]]:
+def _one_of(known: Collection[str]) -> Callable[[str], list[str]]:
     def split(text: str) -> list[str]:
         names = text.split(",")
         if unknown := [name for name in names if name not in known]:

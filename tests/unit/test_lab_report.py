@@ -91,7 +91,7 @@ def run(scenario, smtp, imap, double=0.0, number=0, conclusive=True):
 
 
 def good():
-    results = Results("default", cpu_s_per_min=1.5, pss_mb=80.0, spurious_moves=0, restart_ms=20.0, restart_moves=0)
+    results = Results("default", spurious_moves=0, figures={bench.CPU: 0.9, bench.PSS: 55.0})
     for number in range(3):
         results.runs += [run("power_cut", 1000.0 + number, 900.0), run("switchover", 700, 300)]
         results.runs += [run("service_kill", 500, 10), run("silent_partition", 1500, 1400)]
@@ -113,7 +113,22 @@ def test_figures_have_the_agreed_shape():
     }
     assert set(document["scenarios"]) == set(bench.SCENARIOS)
     assert document["load"] == {"spurious_moves": 0}
-    assert document["idle"] == {"cpu_s_per_min": 1.5, "pss_mb": 80.0}
+    assert document["idle"] == {"cpu_s_per_min": 0.9, "pss_mb": 55.0}
+
+
+def figure(name, value):
+    return lambda results: results.figures.update({name: value}), name
+
+
+def test_only_the_chosen_parts_are_judged():
+    found = bench.checks(Results("default", figures={bench.CPU: 0.9}), [], False)
+    assert [(check.what, check.passed) for check in found] == [(bench.CPU, True)]
+
+
+def test_other_cluster_managers_stand_beside_hamail():
+    peers = [Results("A", figures={bench.PSS: 7}), Results("B", figures={"power cut, SMTP outage, ms": 9000})]
+    words = " ".join(text_of(bench.comparison(good(), peers)).split())
+    assert "PSS MB 55 7 - power cut, SMTP outage, ms 1001 - 9000" in words
 
 
 def test_a_good_bench_passes():
@@ -128,10 +143,12 @@ def test_a_good_bench_passes():
         (lambda r: r.runs.extend(run("power_cut", 5000, 900) for _ in range(4)), "power_cut, SMTP outage"),
         (lambda r: setattr(r, "spurious_moves", 1), "spurious moves, 60 s of 8 busy loops"),
         (lambda r: setattr(r, "spurious_moves", None), "spurious moves, 60 s of 8 busy loops"),
-        (lambda r: setattr(r, "cpu_s_per_min", 2.5), "idle CPU s/min incl. checks"),
-        (lambda r: setattr(r, "cpu_s_per_min", math.nan), "idle CPU s/min incl. checks"),
-        (lambda r: setattr(r, "restart_moves", 1), "restart of hamaild, longest gap"),
-        (lambda r: setattr(r, "restart_ms", 400.0), "restart of hamaild, longest gap"),
+        figure(bench.CPU, 1.1),
+        figure(bench.CPU, math.nan),
+        figure("idle spare node, CPU s/min", 0.7),
+        figure("status command, ms", 160),
+        figure("restart of hamaild, moves", 1),
+        figure("restart of hamaild, longest gap, ms", 400),
         (lambda r: setattr(r, "mail", None), "acknowledged messages lost"),
         (lambda r: setattr(r, "mail", judge([Sent("a", "x", Outcome.OK)], [])), "acknowledged messages lost"),
         (lambda r: r.problems.append("power_cut 1: not back"), "problems"),

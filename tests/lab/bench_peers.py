@@ -1,0 +1,195 @@
+"""Keepalived and Pacemaker on the lab's nodes, with the same mail service and with their default timings.
+
+Debian's packages are installed into the nodes' image. Nothing is installed or started on the host.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from statistics import median
+
+from tests.lab import cluster, instruments, pdu
+from tests.lab.bench_costs import Figures, Meter, until
+from tests.lab.image import POSTFIX_UNIT
+from tests.lab.lab import Lab
+from tests.lab.node import Node
+
+PACKAGES = ("corosync", "keepalived", "kmod", "pacemaker", "pacemaker-cli-utils")  # the Filesystem agent wants kmod
+
+KEEPALIVED = """\
+global_defs {{
+    script_user root
+    enable_script_security
+}}
+vrrp_script services {{
+    script "/etc/keepalived/mail check"
+    interval 10
+}}
+vrrp_instance mail {{
+    state BACKUP
+    nopreempt
+    interface eth0
+    virtual_router_id 25
+    priority {priority}
+    unicast_src_ip {own}
+    unicast_peer {{
+        {other}
+    }}
+    virtual_ipaddress {{
+        {vip}/24
+    }}
+    track_script {{
+        services
+    }}
+    notify_master "/etc/keepalived/mail start"
+    notify_backup "/etc/keepalived/mail stop"
+    notify_fault "/etc/keepalived/mail stop"
+}}
+"""
+MAIL_SCRIPT = f"""#!/bin/sh
+case $1 in
+start) mount /dev/lun /srv/mail && systemctl start dovecot {POSTFIX_UNIT} && touch /run/mail-active ;;
+stop) rm -f /run/mail-active; systemctl stop dovecot {POSTFIX_UNIT}; umount /srv/mail; touch /run/mail-spare ;;
+check) [ ! -e /run/mail-active ] || {{ systemctl is-active dovecot && systemctl is-active {POSTFIX_UNIT}; }} ;;
+esac
+"""
+COROSYNC = """\
+totem {{
+    version: 2
+    cluster_name: lab
+    crypto_cipher: aes256
+    crypto_hash: sha256
+}}
+# A container may not change its scheduling class, its control group or the kernel's socket buffers.
+system {{
+    sched_rr: no
+    move_to_root_cgroup: no
+    allow_knet_handle_fallback: yes
+}}
+quorum {{
+    provider: corosync_votequorum
+}}
+logging {{
+    to_syslog: yes
+}}
+nodelist {{
+{nodes}}}
+"""
+COROSYNC_NODE = "node {{\nname: {name}\nnodeid: {number}\nring0_addr: {address}\n}}\n"
+CIB = """\
+<configuration>
+<crm_config><cluster_property_set id="options">
+  <nvpair id="fence-action" name="stonith-action" value="off"/>
+</cluster_property_set></crm_config>
+<nodes>{nodes}</nodes>
+<resources>{fence}<group id="mail">{mail}</group></resources>
+<constraints>
+  <rsc_location id="witness" rsc="mail" node="{witness}" score="-INFINITY" resource-discovery="never"/>
+</constraints>
+<rsc_defaults><meta_attributes id="defaults">
+  <nvpair id="stay" name="resource-stickiness" value="100"/>
+</meta_attributes></rsc_defaults>
+</configuration>
+"""
+
+
+@dataclass(frozen=True)
+class Peer:
+    units: tuple[str, ...]  # the one that sends the heartbeats first
+    set_up: Callable[[Lab], None]
+    ready: str  # a shell command that succeeds on a spare node that could take over
+    status: str = ""
+
+
+def set_up_keepalived(lab: Lab) -> None:
+    for name, priority in zip(cluster.MAIL_NODES, (150, 100), strict=True):
+        own, other = (lab.addresses.v4(host) for host in (name, instruments.other(name)))
+        node = lab.nodes[name]
+        node.run("cat >/etc/keepalived/mail; chmod 755 /etc/keepalived/mail", input=MAIL_SCRIPT)
+        text = KEEPALIVED.format(priority=priority, own=own, other=other, vip=lab.addresses.vip)
+        node.run("cat >/etc/keepalived/keepalived.conf; systemctl enable --now keepalived", input=text)
+
+
+def set_up_pacemaker(lab: Lab) -> None:
+    numbered = list(enumerate(cluster.NODES, 1))
+    nodes = "".join(COROSYNC_NODE.format(name=n, number=i, address=lab.addresses.v4(n)) for i, n in numbered)
+    first = lab.nodes[cluster.NODES[0]]
+    key = first.run("corosync-keygen >&2; base64 /etc/corosync/authkey").stdout
+    for node in lab.nodes.values():
+        node.run("umask 077; base64 -d >/etc/corosync/authkey", input=key)
+        node.run("cat >/etc/corosync/corosync.conf", input=COROSYNC.format(nodes=nodes))
+        node.run("systemctl enable --now corosync pacemaker")
+    until(lambda: "with quorum" in first.run("crm_mon -1", check=False).stdout, "Pacemaker has a quorum")
+    login = {"ip": lab.addresses.v4("pdu"), "username": pdu.USER, "password": lab.pdu_password_file.read_text().strip()}
+    plugs = {"pcmk_host_list": " ".join(cluster.MAIL_NODES), "pcmk_host_argument": "plug"}
+    mail = (
+        primitive("storage", "ocf", "Filesystem", device="/dev/lun", directory="/srv/mail", fstype="ext4"),
+        primitive("dovecot", "systemd", "dovecot"),
+        primitive("postfix", "systemd", POSTFIX_UNIT),
+        primitive("vip", "ocf", "IPaddr2", ip=lab.addresses.vip, cidr_netmask="24", nic="eth0"),
+    )
+    text = CIB.format(
+        nodes="".join(f'<node id="{number}" uname="{name}"/>' for number, name in numbered),
+        fence=primitive("pdu", "stonith", "fence_lab", **login, **plugs),
+        mail="".join(mail),
+        witness=cluster.WITNESS,
+    )
+    first.run("cibadmin --replace --scope configuration --xml-pipe", input=text)
+
+
+def primitive(name: str, kind: str, agent: str, **parameters: str) -> str:
+    provider = ' provider="heartbeat"' if kind == "ocf" else ""
+    values = "".join(f'<nvpair id="{name}-{key}" name="{key}" value="{value}"/>' for key, value in parameters.items())
+    interval = "60s" if kind == "stonith" else "10s"
+    return (
+        f'<primitive id="{name}" class="{kind}"{provider} type="{agent}">'
+        f'<instance_attributes id="{name}-parameters">{values}</instance_attributes>'
+        f'<operations><op id="{name}-monitor" name="monitor" interval="{interval}"/></operations></primitive>'
+    )
+
+
+PEERS = {
+    "Keepalived": Peer(("keepalived.service",), set_up_keepalived, "test -e /run/mail-spare"),
+    "Pacemaker": Peer(
+        ("corosync.service", "pacemaker.service"),
+        set_up_pacemaker,
+        f"crm_mon -1 | grep -F 'Online: [ {' '.join(cluster.NODES)} ]' && crm_resource --wait --timeout 30s",
+        "crm_mon -1",
+    ),
+}
+
+
+def measure(peer: Peer, meter: Meter) -> Figures:
+    """Boots the lab anew, without hamail."""
+    lab = meter.lab
+    lab.up(hamail=False, furnish=_disable_all, packages=PACKAGES)
+    peer.set_up(lab)
+    active = _settled(peer, lab)
+    yield from meter.idle(active, peer.units)
+    if peer.status:
+        yield from meter.status(active, peer.status)
+    outages = []
+    for _ in range(meter.runs):
+        lab.restore()
+        outages.append(meter.outage(partial(lab.cut, _settled(peer, lab))))
+    yield "power cut, SMTP outage, ms", median(smtp for smtp, _, _ in outages)
+    yield "power cut, IMAP outage, ms", median(imap for _, imap, _ in outages)
+
+
+def _disable_all(node: Node) -> None:
+    for peer in PEERS.values():
+        for unit in peer.units:
+            (node.root / "etc/systemd/system/multi-user.target.wants" / unit).unlink(missing_ok=True)
+
+
+def _settled(peer: Peer, lab: Lab) -> str:
+    """The active node, once the other one could take over."""
+
+    def serving() -> list[str]:
+        test = f"systemctl is-active {POSTFIX_UNIT} && ip address | grep -F ' {lab.addresses.vip}/'"
+        return [name for name in cluster.MAIL_NODES if not lab.run(name, test, check=False).returncode]
+
+    until(lambda: len(serving()) == 1, "one node serves mail")
+    active = serving()[0]
+    until(lambda: not lab.run(instruments.other(active), peer.ready, check=False).returncode, "the spare is ready")
+    return active
