@@ -31,4 +31,6 @@ class Clock:
 
     def real_ns(self, local_ns: int) -> int:
         """The first true time at which this node reads at least `local_ns`, if its rate stays as it is."""
-        return self._since_ns - (-(local_ns - self._read_ns) * MILLION // (MILLION + self.rate_ppm))
+        speed = MILLION + self.rate_ppm
+        whole, rest = divmod(local_ns - self._read_ns, speed)  # keeps the products within 64 bits, which is faster
+        return self._since_ns + whole * MILLION - (-rest * MILLION // speed)
