@@ -9,6 +9,7 @@ from pathlib import Path
 from hamail.ocf.codes import NO_ROOM
 from hamail.ocf.process import Process, boottime_s, find, send, wait_gone
 
+_UNSAFE = re.compile(r"[^A-Za-z0-9_.:-]")
 RUN = Path("/run/hamail-agents")
 KILL_WAIT_S = 1.0
 DESCRIPTORS_MAX = 4096
@@ -16,7 +17,7 @@ DESCRIPTORS_MAX = 4096
 
 def note_path(name: str) -> Path:
     RUN.mkdir(mode=0o700, exist_ok=True)
-    return RUN / re.sub(r"[^A-Za-z0-9_.:-]", "_", name)
+    return RUN / _UNSAFE.sub("_", name)
 
 
 def note(name: str, text: str = "") -> None:

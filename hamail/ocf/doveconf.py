@@ -4,6 +4,10 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+_SETTING = re.compile(r"([^\s#]+) =(.*)")
+_QUOTED = re.compile(r'".*"')
+_OPENING = re.compile(r"(\w+) ?(.*) \{")
+
 
 @dataclass(frozen=True)
 class Block:
@@ -50,10 +54,10 @@ def parse(output: str) -> Block:
     """Give it standard output only: warnings are not values."""
     stack = [Block()]
     for line in map(str.strip, output.splitlines()):
-        if setting := re.fullmatch(r"([^\s#]+) =(.*)", line):
+        if setting := _SETTING.fullmatch(line):
             value = setting[2].strip()
-            stack[-1].values[setting[1]] = value[1:-1] if re.fullmatch(r'".*"', value) else value
-        elif opened := re.fullmatch(r"(\w+) ?(.*) \{", line):
+            stack[-1].values[setting[1]] = value[1:-1] if _QUOTED.fullmatch(value) else value
+        elif opened := _OPENING.fullmatch(line):
             stack[-1].blocks.append(Block(opened[1], opened[2].strip('"')))
             stack.append(stack[-1].blocks[-1])
         elif line == "}" and len(stack) > 1:

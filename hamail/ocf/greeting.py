@@ -1,6 +1,7 @@
 """Short conversations with mail services, each under one deadline."""
 
 import contextlib
+import encodings.idna  # noqa: F401 - every connection needs it: the agent server loads it once for all monitors
 import ipaddress
 import socket
 import time
@@ -96,8 +97,11 @@ class Dialogue:
         try:
             if self.endpoint.startswith("/"):
                 wire = socket.socket(socket.AF_UNIX)
-                wire.settimeout(self._left_s())
-                wire.connect(self.endpoint)
+                with contextlib.ExitStack() as undo:
+                    undo.callback(wire.close)
+                    wire.settimeout(self._left_s())
+                    wire.connect(self.endpoint)
+                    undo.pop_all()
                 return wire
             return socket.create_connection(split_endpoint(self.endpoint), self._left_s())
         except (TimeoutError, BlockingIOError):  # a full queue of those that wait to be accepted
@@ -238,14 +242,16 @@ def port_is_free(endpoint: str, service: str) -> None:
 
 def is_here(host: str) -> bool:
     """Does this node have an address of that name?"""
-    import psutil
-
     try:
         wanted = {ipaddress.ip_address(found[4][0]) for found in socket.getaddrinfo(host, None)}
     except OSError:
         return False
-    entries = (entry.address.partition("%")[0] for found in psutil.net_if_addrs().values() for entry in found)
-    return any(ip.is_loopback for ip in wanted) or not {str(ip) for ip in wanted}.isdisjoint(entries)
+    if any(ip.is_loopback for ip in wanted):
+        return True
+    from hamail.network.addresses import opened  # slow to import, but the agent server has it already
+
+    with opened() as netlink:
+        return any(present.address.ip in wanted for present in netlink.addresses())
 
 
 def imap_greeting(endpoint: str, seconds: float) -> None:

@@ -48,18 +48,22 @@ def _plain(text: str) -> str:
     return ESCAPE.sub(lambda match: chr(int(match[1], 8)), text)
 
 
-def mounts(pid: str = "self") -> list[Mount]:
-    """In mount order: a later entry hides an earlier one on the same point. Empty when the process has gone."""
+def mounts(pid: str = "self", *, naming: str = "") -> list[Mount]:
+    """In mount order: a later entry hides an earlier one on the same point. Empty when the process has gone.
+
+    `naming`: entries that cannot contain this path are left out, because parsing them all is slow.
+    """
     try:
         text = (PROC / pid / "mountinfo").read_text()
     except OSError:
         return []
-    return [m for m in map(parse_line, text.splitlines()) if m is not None]
+    lines = [line for line in text.splitlines() if naming in line or "\\" in line]
+    return [m for m in map(parse_line, lines) if m is not None]
 
 
 def mounted_at(point: str) -> Mount | None:
     """The file system one sees at `point`, if it is a mount point."""
-    found = [m for m in mounts() if m.point == point.rstrip("/")]
+    found = [m for m in mounts(naming=point.rstrip("/")) if m.point == point.rstrip("/")]
     return found[-1] if found else None
 
 
