@@ -2,13 +2,19 @@
 
 import ctypes
 import gc
+import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from importlib import import_module
 from importlib.util import find_spec, module_from_spec
+from types import ModuleType
 from typing import Any
 
 ARCHIVES = ("bz2", "lzma")  # shutil loads them if it can
+RARELY_USED = ("difflib", "gzip", "pprint", "tempfile")
+PYTHON = (sys.executable, "-I" if sys.flags.isolated else "-P")  # never with modules from the working directory
+CHILD_TIMEOUT_S = 30.0
 
 
 @contextmanager
@@ -22,6 +28,32 @@ def without(*names: str) -> Iterator[None]:
     finally:
         for name in hidden:
             del modules[name]
+
+
+class _Lazy(ModuleType):
+    def __getattr__(self, attribute: str) -> Any:
+        self.withdraw()
+        return getattr(import_module(self.__name__), attribute)
+
+    def withdraw(self) -> None:
+        if sys.modules.get(self.__name__) is self:
+            del sys.modules[self.__name__]
+
+
+@contextmanager
+def lazily(*names: str) -> Iterator[None]:
+    """An `import name` in this block loads the module only when it is used.
+
+    For the standard library only: an upgrade of hamail replaces all other files under the running daemons.
+    """
+    assert sys.stdlib_module_names.issuperset(names)
+    placeholders = {name: _Lazy(name) for name in names if name not in sys.modules}
+    sys.modules.update(placeholders)
+    try:
+        yield
+    finally:
+        for placeholder in placeholders.values():
+            placeholder.withdraw()
 
 
 def defer_init(name: str) -> None:
@@ -40,6 +72,17 @@ def defer_init(name: str) -> None:
 
     vars(package)["__getattr__"] = complete
     sys.modules[name] = package
+
+
+def ask_child(module: str, question: bytes = b"") -> bytes:
+    """What a module prints when it runs in a new interpreter. For rare work with a large library.
+
+    Unlike a late import, this never mixes two versions after an upgrade. Blocks. Raises OSError.
+    """
+    try:
+        return subprocess.check_output([*PYTHON, "-m", module], input=question, timeout=CHILD_TIMEOUT_S)
+    except subprocess.SubprocessError as error:
+        raise OSError(str(error)) from error
 
 
 def compact() -> None:

@@ -3,8 +3,6 @@
 import ipaddress
 from collections.abc import Mapping
 
-import psutil
-
 from hamail.config.node import NodeConfig
 from hamail.config.problem import Problem, dotted
 from hamail.config.rules.addresses import Interface, floating_addresses, parse
@@ -19,6 +17,8 @@ Interfaces = Mapping[str, tuple[Interface, ...]]
 
 def local_interfaces() -> Interfaces:
     """Name -> addresses with their networks."""
+    import psutil  # hamaild uses the rest of this module
+
     found: dict[str, tuple[Interface, ...]] = {}
     for label, entries in psutil.net_if_addrs().items():
         name = label.partition(":")[0]  # eth0:1 is a label of eth0

@@ -4,6 +4,7 @@ A reading method never raises: it notes the problem and returns a harmless stand
 problems. The result is used only when there were none.
 """
 
+import difflib
 import re
 from collections.abc import Iterator
 from pathlib import PurePosixPath
@@ -284,8 +285,6 @@ def described(value: Any) -> str:
 
 def nearest(word: str, known: tuple[str, ...]) -> str:
     """ " (did you mean ...?)" when something like it is known."""
-    import difflib  # only a mistake needs it
-
     found = [suggest(word)] if suggest(word) in known else difflib.get_close_matches(word, known, n=1, cutoff=0.6)
     found = found or [one for one in known if one == word.lower()]
     return f" (did you mean {str(found[0])!r}?)" if found else ""

@@ -12,11 +12,13 @@ import structlog
 from msgspec.structs import replace
 
 from hamail.config import ConfigError, parse_cluster
-from hamail.config.local import check_local, local_interfaces
+from hamail.config.local import check_local
+from hamail.config.rules.addresses import floating_addresses
 from hamail.consensus.codec import MAX_COMMAND_BYTES
 from hamail.control.api import GIVEN
 from hamail.core.engine import Engine
 from hamail.daemon import agent_check
+from hamail.daemon.interfaces import local_interfaces
 from hamail.daemon.questions import Questions
 from hamail.daemon.trials import Trials
 from hamail.executor.policy import ANYTHING, Policy
@@ -63,7 +65,11 @@ class ConfigChecks:
         """Why this node could not take it. Blocks: call it in a thread. `given_only`: agents of other nodes' groups do
         not count."""
         me = self._engine.me
-        if misfits := check_local(spec, local_interfaces(), me if me in spec.nodes else None):
+        try:
+            interfaces = local_interfaces() if any(floating_addresses(spec)) else {}
+        except OSError as error:
+            return (f"the interfaces of {me} cannot be read: {error}",)
+        if misfits := check_local(spec, interfaces, me if me in spec.nodes else None):
             return tuple(f"{p.place}: {p.reason}" for p in misfits)
         if not self._agent_dirs:
             return ()

@@ -1,28 +1,33 @@
 """hamaild: one per node, as user hamail, with no privileges."""
 
-import asyncio
-import logging
 import sys
+import time
 from pathlib import Path
 from typing import NoReturn
 
 from hamail import memory
 
 # structlog would load rich for colours, and PySyncObj cryptography for an encryption that hamail does not use.
-with memory.without("rich", "cryptography", *memory.ARCHIVES):
+with memory.without("rich", "cryptography", *memory.ARCHIVES), memory.lazily(*memory.RARELY_USED):
+    import asyncio
+    import logging
+
     import structlog
 
     from hamail.config import ConfigError, load_cluster, load_node
-    from hamail.config.local import check_local, check_node, local_interfaces
+    from hamail.config.local import check_local, check_node
     from hamail.config.node import NodeConfig
     from hamail.config.problem import Problem
     from hamail.daemon import protocols
     from hamail.daemon.daemon import Daemon
+    from hamail.daemon.interfaces import local_interfaces
     from hamail.executor.secrecy import forbid_core_dumps
     from hamail.model.spec import ClusterSpec
+    from hamail.tasks import in_thread
     from hamail.transport.certificates import CertificateError
 
 EXIT_CONFIG = 78  # EX_CONFIG: systemd does not restart the unit
+SETTLE_S = 3.0  # after a restart, renewing the leases comes before advice
 
 log = structlog.get_logger("hamail")
 
@@ -78,8 +83,7 @@ def prepare(config: Path) -> tuple[NodeConfig, ClusterSpec, str, list[Problem]]:
 def run(node: NodeConfig, spec: ClusterSpec, source: str, doubts: list[Problem]) -> NoReturn:
     for problem in doubts:
         log.warning("a new configuration with this would be refused", place=problem.place, why=problem.reason)
-    for problem in check_local(spec, local_interfaces(), node.node):
-        log.warning("this machine does not fit the configuration", place=problem.place, why=problem.reason)
+    in_thread("check of the interfaces", lambda: _warn_of_misfits(node, spec))
     memory.compact()
     try:
         sys.exit(asyncio.run(_serve(node, spec, source)))
@@ -88,3 +92,9 @@ def run(node: NodeConfig, spec: ClusterSpec, source: str, doubts: list[Problem])
     except OSError as e:
         sys.stderr.write(f"hamaild: {e}\n")
         raise SystemExit(1) from e  # an address that is not there yet, say: systemd tries again
+
+
+def _warn_of_misfits(node: NodeConfig, spec: ClusterSpec) -> None:
+    time.sleep(SETTLE_S)
+    for problem in check_local(spec, local_interfaces(), node.node):
+        log.warning("this machine does not fit the configuration", place=problem.place, why=problem.reason)

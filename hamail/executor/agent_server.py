@@ -30,7 +30,8 @@ from typing import Any, NoReturn
 
 from hamail import memory
 
-with memory.without("ssl"):  # asyncio would load it; an agent that asks a TLS port does so itself
+# asyncio would load OpenSSL; an agent that asks a TLS port does so itself.
+with memory.without("ssl"):
     from hamail.executor import bounds, spawn, units
     from hamail.executor.trust import Untrusted, trusted_executable
 
@@ -84,7 +85,7 @@ def serve_activated(agent_dirs: tuple[Path, ...]) -> NoReturn:
 
 def command(descriptor: int, agent_dirs: tuple[Path, ...]) -> list[str]:
     """Runs a server on this socket. A server of one version runs that of the next with it, so it must not change."""
-    python = [sys.executable, "-I" if sys.flags.isolated else "-P", "-X", "no_debug_ranges"]
+    python = [*memory.PYTHON, "-X", "no_debug_ranges"]
     return [*python, "-m", "hamail.executor.agent_server", str(descriptor), *map(str, agent_dirs)]
 
 
@@ -119,8 +120,7 @@ def serve(sock: socket.socket, agent_dirs: tuple[Path, ...]) -> None:
     if not listens:
         _ignore_signals()
     _prctl(_PR_SET_NAME, b"hamail-agents", 0, 0, 0)
-    with memory.without(*memory.ARCHIVES):
-        agents = load_agents(agent_dirs)
+    agents = load_agents(agent_dirs)
     memory.compact()
     if listens:
         sock = _accept(sock)
@@ -174,7 +174,8 @@ def _load(path: Path) -> LoadedAgent:
         assert module_spec is not None
         module: ModuleType = module_from_spec(module_spec)
         sys.modules[name] = module  # dataclasses and typing look a module up by its name
-        loader.exec_module(module)
+        with memory.without(*memory.ARCHIVES), memory.lazily("ssl", *memory.RARELY_USED):
+            loader.exec_module(module)
     finally:
         sys.dont_write_bytecode = written
     main = getattr(module, "main", None)

@@ -3,20 +3,21 @@
 import contextlib
 import ctypes
 import fcntl
-import logging
 import os
 import signal
 import stat
 import subprocess
 import sys
 import time
-from dataclasses import dataclass
 from pathlib import Path
 
 from hamail import memory
 
-with memory.without("ssl", "_hashlib", *memory.ARCHIVES):  # asyncio and hashlib would load OpenSSL
+# asyncio and hashlib would load OpenSSL.
+with memory.without("ssl", "_hashlib", *memory.ARCHIVES), memory.lazily(*memory.RARELY_USED):
     import asyncio
+    import logging
+    from dataclasses import dataclass
 
     import msgspec
 

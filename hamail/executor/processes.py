@@ -320,7 +320,7 @@ class Processes:
         log.error("the agent server has died (%s): starting another one", why)
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         # A fork of this process would take the event loop along, so the replacement is a fresh interpreter.
-        with theirs:
+        with contextlib.closing(theirs):
             words = command(theirs.fileno(), self._agent_dirs)
             try:
                 self._replacement = subprocess.Popen(words, pass_fds=(theirs.fileno(),), stdin=subprocess.DEVNULL)

@@ -1,23 +1,16 @@
-"""Checks the signatures of revocations in a child process.
+"""Checks the signatures of revocations in a child process, so that hamaild need not load cryptography."""
 
-hamaild needs this a few times in its life, and cryptography would take a quarter of its memory. It cannot import it
-when the time comes either: an upgrade may have replaced the files by then.
-"""
-
-import subprocess
-import sys
 from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
+from hamail import memory
 from hamail.model.ids import NodeName
 
 KEPT = "revoked"  # in hamaild's own folder: it cannot write `ca.pem`, and must still know after a restart
 STATEMENT_BYTES_MAX = 8192
 STATEMENTS_MAX = 4  # that are looked at in one text
 BEGIN, END = "-----BEGIN HAMAIL REVOCATIONS-----", "-----END HAMAIL REVOCATIONS-----"
-COMMAND = (sys.executable, "-I" if sys.flags.isolated else "-P", "-m", "hamail.pki.revocations")
-TIMEOUT_S = 30.0
 
 Said = dict[str, dict[NodeName, int]]  # statement -> what it says
 
@@ -27,12 +20,8 @@ def verify(texts: Sequence[str], cluster: str, authorities: str) -> Said | None:
 
     Blocks. Raises OSError when there is no answer.
     """
-    question = msgspec.json.encode((texts, cluster, authorities))
-    try:
-        done = subprocess.run(COMMAND, input=question, stdout=subprocess.PIPE, timeout=TIMEOUT_S, check=True)
-        said: Said | None = msgspec.json.decode(done.stdout, type=Said | None)
-    except (subprocess.SubprocessError, msgspec.DecodeError) as error:
-        raise OSError(f"revocations cannot be checked: {error}") from error
+    answer = memory.ask_child("hamail.pki.revocations", msgspec.json.encode((texts, cluster, authorities)))
+    said: Said | None = msgspec.json.decode(answer, type=Said | None)
     return said
 
 

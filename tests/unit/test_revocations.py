@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import sys
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -341,7 +342,7 @@ async def test_a_statement_is_checked_again_after_the_child_process_failed(
     monkeypatch.setattr("hamail.daemon.revocations.verify", verifier.verify)
     async with Member(tmp_path, "n3") as n3:
         with monkeypatch.context() as patch, capture_logs() as logs:
-            patch.setattr(verifier, "COMMAND", (verifier.COMMAND[0], "-Sc", "raise SystemExit(1)"))
+            patch.setattr("hamail.memory.PYTHON", (sys.executable, "-Sc", "raise SystemExit(1)"))
             n3.revocations.hear("n1", Revoked(statement=keep.state.statement))
             await until(lambda: any("checking revocations failed" in line["event"] for line in logs))
             assert not n3.revocations.below

@@ -1,0 +1,19 @@
+"""This machine's interfaces, read by a child process: hamaild needs them too rarely to keep psutil in memory."""
+
+import ipaddress
+import sys
+
+import msgspec
+
+from hamail import memory
+from hamail.config import local
+
+
+def local_interfaces() -> local.Interfaces:
+    """Blocks. Raises OSError."""
+    found = msgspec.json.decode(memory.ask_child(__name__), type=dict[str, list[str]])
+    return {name: tuple(map(ipaddress.ip_interface, addresses)) for name, addresses in found.items()}
+
+
+if __name__ == "__main__":
+    sys.stdout.buffer.write(msgspec.json.encode(local.local_interfaces(), enc_hook=str))
