@@ -158,7 +158,7 @@ class Connection(asyncio.Protocol):
 
     async def next_part(self) -> bytes | None:
         """Of the current request's body; None at its end. Raises ApiError, ConnectionError."""
-        if self._http.their_state in (h11.DONE, h11.MUST_CLOSE, h11.MIGHT_SWITCH_PROTOCOL):
+        if self._http.their_state not in (h11.SEND_BODY, h11.ERROR):
             return None
         if self._http.they_are_waiting_for_100_continue:
             self._write(h11.InformationalResponse(status_code=HTTPStatus.CONTINUE, headers=[], reason="Continue"))

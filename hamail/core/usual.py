@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator
 from itertools import islice
-from statistics import median_low
 
 from msgspec import Struct
 
@@ -71,7 +70,7 @@ def _done(state: ClusterState, group: GroupName) -> Iterator[Move]:
 
 def _usual(state: ClusterState, group: GroupName, took: Took) -> Usual:
     spans = list(islice((ms for m in _done(state, group) if (ms := took(m)) is not None), MOVES_LOOKED_AT))
-    return Usual(ms=median_low(spans), seen=len(spans)) if spans else Usual()
+    return Usual(ms=sorted(spans)[(len(spans) - 1) // 2], seen=len(spans)) if spans else Usual()
 
 
 def _start(m: Move) -> int | None:

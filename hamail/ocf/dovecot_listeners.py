@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hamail.ocf.doveconf import Block
-from hamail.ocf.greeting import Dialogue, NoAnswer, expect_220, expect_imap_ok, is_here, join_endpoint, split_endpoint
+from hamail.ocf.greeting import Dialogue, NoAnswer, expect_220, expect_imap_ok, join_endpoint, split_endpoint
+from hamail.ocf.local_ports import is_here
 
 SETTINGS = ("base_dir", "protocols", "listen", "ssl", "haproxy_trusted_networks", "service")
 # By program, in order of preference.

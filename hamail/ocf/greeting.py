@@ -2,7 +2,6 @@
 
 import contextlib
 import encodings.idna  # noqa: F401 - every connection needs it: the agent server loads it once for all monitors
-import ipaddress
 import socket
 import time
 from collections.abc import Callable
@@ -10,7 +9,6 @@ from enum import Enum
 from types import TracebackType
 from typing import Self
 
-from hamail.ocf.codes import Code, Failure
 from hamail.ocf.process import boottime_s
 
 LINE_BYTES = 4096
@@ -223,35 +221,6 @@ def expect_220(talk: Dialogue) -> None:
     code, line = talk.smtp()
     if code != 220:
         raise NoAnswer(f"{talk.endpoint} greets with {line[:120]!r} instead of 220", code=code)
-
-
-def port_is_free(endpoint: str, service: str) -> None:
-    """Raises Failure where another program listens on this node: the service could not start here.
-
-    Whoever answers at an address that is not here is the node which has the group.
-    """
-    if not endpoint.startswith("/") and not is_here(split_endpoint(endpoint)[0]):
-        return
-    try:
-        Dialogue(endpoint, POLITE_S).close()
-    except NoAnswer as error:
-        if error.kind is not Silence.LATE:
-            return
-    raise Failure(Code.ARGUMENTS, f"{service} could not start here: another program listens at {endpoint}. Disable it")
-
-
-def is_here(host: str) -> bool:
-    """Does this node have an address of that name?"""
-    try:
-        wanted = {ipaddress.ip_address(found[4][0]) for found in socket.getaddrinfo(host, None)}
-    except OSError:
-        return False
-    if any(ip.is_loopback for ip in wanted):
-        return True
-    from hamail.network.addresses import opened  # slow to import, but the agent server has it already
-
-    with opened() as netlink:
-        return any(present.address.ip in wanted for present in netlink.addresses())
 
 
 def imap_greeting(endpoint: str, seconds: float) -> None:

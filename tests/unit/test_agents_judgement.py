@@ -13,7 +13,7 @@ from types import ModuleType
 import pytest
 from agents_support import PATIENCE_S, Answer, call, load, meta, on_an_idle_machine, sh, without_hurry
 
-from hamail.ocf import clues, detached, greeting, helpers, space, why_dovecot, why_postfix
+from hamail.ocf import clues, detached, greeting, helpers, local_ports, space, why_dovecot, why_postfix
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.commands import run
 from hamail.ocf.process import own
@@ -331,9 +331,9 @@ def test_a_helper_that_never_ends_is_not_waited_for() -> None:
 def test_only_a_program_of_this_node_is_in_the_way(monkeypatch: pytest.MonkeyPatch) -> None:
     with serving(smtp) as endpoint:
         with pytest.raises(Failure, match="another program listens"):
-            greeting.port_is_free(endpoint, "Postfix")
-    greeting.port_is_free(f"127.0.0.1:{CLOSED}", "Postfix")
+            local_ports.port_is_free(endpoint, "Postfix")
+    local_ports.port_is_free(f"127.0.0.1:{CLOSED}", "Postfix")
     asked: list[str] = []
-    monkeypatch.setattr(greeting, "Dialogue", lambda endpoint, _seconds: asked.append(endpoint))
-    greeting.port_is_free("192.0.2.10:25", "Postfix")  # an address of the group: the active node would answer
+    monkeypatch.setattr(local_ports, "Dialogue", lambda endpoint, _seconds: asked.append(endpoint))
+    local_ports.port_is_free("192.0.2.10:25", "Postfix")  # an address of the group: the active node would answer
     assert not asked
