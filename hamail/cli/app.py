@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from rich.console import Console
 
     from hamail.control.client import ControlClient, ControlError
+    from hamail.model.reason import Reason
 
 JSON_SCHEMA = 1  # of an output that names no other version: see `outputs`
 COLUMNS_UNKNOWN = 120  # width when the output is not a terminal
@@ -118,10 +119,24 @@ class App:
         except BrokenPipeError:
             silence(sys.stderr)
 
-    def end(self, code: Exit, error: str, reasons: Sequence[str] = (), request: str = "", hint: str = "") -> NoReturn:
+    def end(
+        self,
+        code: Exit,
+        error: str,
+        reasons: Sequence[str] = (),
+        request: str = "",
+        hint: str = "",
+        causes: "Sequence[Reason]" = (),
+    ) -> NoReturn:
         """Say what went wrong, why and what to do, and leave."""
         if self.json:
-            body = {"error": error, "reasons": list(reasons), "request": request, "exit_code": int(code)}
+            body = {
+                "error": error,
+                "reasons": list(reasons),
+                "causes": list(causes),
+                "request": request,
+                "exit_code": int(code),
+            }
             self.emit(body, "error")
         else:
             self.times.keep(*self.words)
@@ -210,7 +225,7 @@ def end_with(app: App, error: "ControlError") -> NoReturn:
         app.end(Exit.UNKNOWN, f"outcome unknown: {error.error}", error.reasons, error.request, hint)
     codes = {Refused: Exit.REFUSED, SurelyNotDone: Exit.NOT_DONE, Invalid: Exit.USAGE}
     code = next((code for kind, code in codes.items() if isinstance(error, kind)), Exit.FAILED)
-    app.end(code, error.error, error.reasons, error.request)
+    app.end(code, error.error, error.reasons, error.request, causes=error.causes)
 
 
 def again(app: App, request: str) -> str:

@@ -108,8 +108,8 @@ def _risks(found: Sequence[Risk], lines_max: int) -> Iterator[RenderableType]:
 def worst(found: Sequence[Risk]) -> list[Risk]:
     """Those that end in an outage; a node that is cut off is not told beside its loss."""
     bad = [r for r in found if not r.continues]
-    lost = {r.supposed[0].partition("=")[2] for r in bad if r.supposed[0].startswith("node-down=")}
-    return [r for r in bad if not (r.supposed[0].startswith("node-cut-off=") and r.supposed[0][13:] in lost)]
+    lost = {r.node for r in bad if r.kind == "node-down"}
+    return [r for r in bad if not (r.kind == "node-cut-off" and r.node in lost)]
 
 
 def limit_words(limit: Limit) -> str:

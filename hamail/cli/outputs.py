@@ -111,6 +111,7 @@ class ErrorDocument(Struct, frozen=True, kw_only=True):
     reasons: tuple[str, ...]
     request: RequestId
     exit_code: int
+    causes: tuple[Reason, ...] = ()  # the reasons as codes, where they have one
 
 
 class QuarantineLine(Struct, frozen=True, kw_only=True):

@@ -28,9 +28,9 @@ def decide(app: App, found: Preflight, error: str, question: str, *, yes: bool, 
     if not app.json and (dry_run or not yes or found.warnings):
         app.console.print(render(found))
     if found.refusals:
-        app.end(Exit.REFUSED, error, found.refusals)
+        app.end(Exit.REFUSED, error, found.refusals, causes=found.causes(force=True))
     if refused:
-        app.end(Exit.REFUSED, error, found.warnings, hint=FORCE_HINT)
+        app.end(Exit.REFUSED, error, found.warnings, hint=FORCE_HINT, causes=found.causes())
     if dry_run:
         app.say("Nothing was done (--dry-run): it would be carried out.", "green")
         raise SystemExit(int(Exit.DONE))

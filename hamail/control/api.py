@@ -105,11 +105,12 @@ class Done(Struct, frozen=True, kw_only=True):
 
 
 class Problem(Struct, frozen=True, kw_only=True):
-    """Body of every answer that is not 200. `code` is for programs, the rest for people."""
+    """Body of every answer that is not 200. `code` and `causes` are for programs, the rest for people."""
 
     code: str  # bad_request | forbidden | not_found | refused | not_done | unknown_outcome | busy | internal
     error: str
     reasons: tuple[str, ...] = ()
+    causes: tuple[Reason, ...] = ()  # the reasons as codes, where they have one
     request: RequestId = ""
     schema: int = API_SCHEMA
 

@@ -15,6 +15,7 @@ from hamail.control import api
 from hamail.control.api import BODY_BYTES_MAX, PREFIX, Done, Problem, ReportsAnswer
 from hamail.control.http_client import Connection
 from hamail.model.ids import GroupName, LogIndex, NodeName, RequestId
+from hamail.model.reason import Reason
 from hamail.model.situation import Situation
 from hamail.model.state import ClusterState
 from hamail.model.status import Status
@@ -32,12 +33,15 @@ T = TypeVar("T")
 
 
 class ControlError(Exception):
-    """`reasons` are sentences; `request` is the id of the order that failed, if it was one."""
+    """`reasons` are sentences, `causes` their codes; `request` is the id of the order that failed, if it was one."""
 
-    def __init__(self, error: str, reasons: tuple[str, ...] = (), request: RequestId = "") -> None:
+    def __init__(
+        self, error: str, reasons: tuple[str, ...] = (), request: RequestId = "", causes: tuple[Reason, ...] = ()
+    ) -> None:
         super().__init__(error)
         self.error = error
         self.reasons = reasons
+        self.causes = causes
         self.request = request
 
 
@@ -296,7 +300,7 @@ def _error(status: int, answer: bytes, request: RequestId) -> ControlError:
         "unknown_outcome": OutcomeUnknown,
     }
     kind = kinds.get(problem.code, OutcomeUnknown if request else Failed)
-    return kind(problem.error, problem.reasons, problem.request or request)
+    return kind(problem.error, problem.reasons, problem.request or request, problem.causes)
 
 
 def _typed(answer: type[T]) -> Callable[[bytes], T]:

@@ -4,17 +4,25 @@ from http import HTTPStatus
 
 from hamail.control.api import Problem
 from hamail.model.ids import RequestId
+from hamail.model.reason import Reason, Text
+from hamail.wording import say
 
 
 class ApiError(Exception):
     """Carries what the client gets to see."""
 
     def __init__(
-        self, status: HTTPStatus, code: str, error: str, reasons: tuple[str, ...] = (), request: RequestId = ""
+        self,
+        status: HTTPStatus,
+        code: str,
+        error: str,
+        reasons: tuple[str, ...] = (),
+        request: RequestId = "",
+        causes: tuple[Reason, ...] = (),
     ) -> None:
         super().__init__(error)
         self.status = status
-        self.problem = Problem(code=code, error=error, reasons=reasons, request=request)
+        self.problem = Problem(code=code, error=error, reasons=reasons, causes=causes, request=request)
 
 
 def bad_request(error: str, request: RequestId = "") -> ApiError:
@@ -29,9 +37,12 @@ def not_found(error: str) -> ApiError:
     return ApiError(HTTPStatus.NOT_FOUND, "not_found", error)
 
 
-def refused(error: str, reasons: tuple[str, ...], request: RequestId = "") -> ApiError:
-    """Nothing was changed."""
-    return ApiError(HTTPStatus.CONFLICT, "refused", error, reasons, request)
+def refused(
+    error: str, reasons: tuple[Text, ...], request: RequestId = "", causes: tuple[Reason, ...] = ()
+) -> ApiError:
+    """Nothing was changed. `causes` are the codes of reasons that are sentences already."""
+    causes = causes or tuple(why for why in reasons if isinstance(why, Reason))
+    return ApiError(HTTPStatus.CONFLICT, "refused", error, tuple(map(say, reasons)), request, causes)
 
 
 def not_done(error: str, request: RequestId = "") -> ApiError:

@@ -20,7 +20,6 @@ from hamail.model.commands import AnyCommand, Outcome, Unknown
 from hamail.model.ids import LogIndex, RequestId
 from hamail.model.state import ClusterState
 from hamail.tasks import Supervisor
-from hamail.wording import say
 
 SUBMIT_TIMEOUT_MS = 20_000  # well above the daemon's own limit for a proposal
 REMEMBERED_MAX = 256  # requests whose content and fate this process remembers
@@ -109,7 +108,7 @@ class Orders:
 
     def _answer(self, request: RequestId, outcome: Outcome, *, repeated: bool) -> Done:
         if not outcome.accepted:
-            raise errors.refused("refused; nothing was changed", tuple(map(say, outcome.reasons)), request)
+            raise errors.refused("refused; nothing was changed", outcome.reasons, request)
         state = self._backend.state()
         return Done(
             request=request,

@@ -11,10 +11,10 @@ from hamail.core.proof import RUNNING
 from hamail.core.sandbox import Sandbox
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.plan import PLAN_SCHEMA, Forecast, Plan, Risk, Service, Step
+from hamail.model.reason import Reason, reason
 from hamail.model.situation import Situation
 from hamail.model.state import Event, Failure, Phase, Stamp, Trigger
 from hamail.wording import say, shown
-from hamail.wording.times import about
 
 RISKS_MAX = 64  # single failures that are tried; beyond that, only one for each further group
 
@@ -52,6 +52,7 @@ def _forecast(s: Sandbox, name: GroupName, events: list[Event]) -> Forecast:
     trigger = str(move.trigger) if move else ""
     if outage_ms and usual_ms is not None and trigger != Trigger.SERVICE_FAILED:  # there the repairs come before
         outage_ms = usual_ms
+    nodes, then = _nodes(s, name, served), None if ended else _then(s, name)
     return Forecast(
         group=name,
         before=before.owner if before.phase is Phase.ACTIVE else None,
@@ -67,59 +68,61 @@ def _forecast(s: Sandbox, name: GroupName, events: list[Event]) -> Forecast:
         trigger=trigger,
         result=move.result if move else "",
         evidence=move.evidence if move else None,
-        nodes=_nodes(s, name, served),
-        then="" if ended else _then(s, name),
+        nodes={node: say(why) for node, why in nodes.items()},
+        node_causes=nodes,
+        then=say(then),
+        then_cause=then,
         estimated_from=s.estimates[name].seen,
     )
 
 
-def _nodes(s: Sandbox, name: GroupName, served: NodeName | None) -> dict[NodeName, str]:
+def _nodes(s: Sandbox, name: GroupName, served: NodeName | None) -> dict[NodeName, Reason]:
     g, found = s.state.group(name), {}
     for c in placement.candidates(s.state, s.facts(), name):
         if c.node == served:
-            found[c.node] = "runs it"
+            found[c.node] = reason("plan.runs")
         elif c.node in s.off:
-            found[c.node] = "it is off"
+            found[c.node] = reason("plan.off")
         elif s.coordinator is None:
-            found[c.node] = "hears no majority, so it may not run it"
+            found[c.node] = reason("plan.isolated")
         elif c.node == g.owner and g.phase not in RUNNING:
-            found[c.node] = f"may still hold it ({g.phase})"
+            found[c.node] = reason("plan.may_hold", phase=str(g.phase))
         elif c.node == g.owner:
-            found[c.node] = "has it, but does not serve it"
+            found[c.node] = reason("plan.not_serving")
         elif c.eligible and hands_off.from_group(s.state, name):
-            found[c.node] = "could take over, but nothing is done now"
+            found[c.node] = reason("plan.able_after_maintenance")
         elif c.could:
-            found[c.node] = "could take over"
+            found[c.node] = reason("plan.able")
         elif why := placement.doubt(s.facts(), name, c.node):
-            found[c.node] = f"could not start it: {why}"
+            found[c.node] = reason("plan.test_failed", why=why)
         else:
-            found[c.node] = f"could not take over: {say(c.cause)}"
+            found[c.node] = reason("plan.refused", why=c.cause)
     return found
 
 
-def _then(s: Sandbox, name: GroupName) -> str:
+def _then(s: Sandbox, name: GroupName) -> Reason:
     """What would bring it back."""
     g = s.state.group(name)
     if s.state.maintenance.on:
-        return "maintenance is on, so nothing is done about it meanwhile: hamailctl maintenance off"
+        return reason("plan.cluster_maintenance")
     if why := hands_off.from_group(s.state, name):
-        return f"nothing is done about it meanwhile, for {say(why)}"
+        return reason("plan.maintenance", why=why)
     if s.coordinator is None:
-        return "no majority of nodes hears each other: bring one of them back"
-    if left := say(alone.why(s.state, s.facts(), name)):
-        return f"bring {g.owner} back, or lift what keeps the others away: {left}"
+        return reason("plan.no_majority")
+    if left := alone.why(s.state, s.facts(), name):
+        return reason("plan.owner_alone", owner=g.owner, why=left)
     if g.phase is Phase.FENCING:
-        return f"fencing is tried again and again; if {g.owner} is surely off: hamailctl fence confirm {g.owner}"
+        return reason("plan.fence_failing", owner=g.owner)
     if g.phase is Phase.BLOCKED:
-        return f"make sure that {g.owner} is off, then: hamailctl fence confirm {g.owner}"
+        return reason("plan.blocked", owner=g.owner)
     if g.phase is Phase.IDLE and g.failed_on:
         seconds = pause_ms(g.retries) // 1000
-        return f"it is tried again after {seconds} s; find out why it failed, then: hamailctl clear {name}"
+        return reason("plan.retry", seconds=seconds, group=name)
     if g.phase is Phase.IDLE:
-        return "no node may have it: bring one back, or lift what keeps it away"
+        return reason("plan.no_node")
     if g.phase is Phase.ACTIVE and g.owner not in s.off:
-        return "it is restarted in place again and again: find out why it fails"
-    return f"bring {g.owner} back"
+        return reason("plan.restarting")
+    return reason("plan.bring_owner_back", owner=g.owner)
 
 
 def single_failures(situation: Situation) -> tuple[Hypothesis, ...]:
@@ -179,28 +182,31 @@ class _Trials:
         return replace(own, groups=tuple(groups), continues=Service.DOWN not in {f.service for f in groups})
 
 
-def _risk(trials: _Trials, h: Hypothesis, again: dict[Hypothesis, str]) -> Risk:
+def _risk(trials: _Trials, h: Hypothesis, again: dict[Hypothesis, int]) -> Risk:
     if h.suppose is Suppose.FENCE_FAILS:
         return _fence_risk(trials, h)
     result = trials.failure(h)
-    why = "; ".join(_why_down(f) for f in result.groups if f.service is Service.DOWN)
+    why = tuple(_why_down(f) for f in result.groups if f.service is Service.DOWN)
     if result.continues and again:
         result = trials.failure(h, *again)
         down = [f.group for f in result.groups if f.service is Service.DOWN]
-        why = "; ".join(_why_again(a, told) for a, told in again.items() if a.group in down)
+        why = tuple(_why_again(a, ago_ms) for a, ago_ms in again.items() if a.group in down)
     outages = [f.outage_ms for f in result.groups]
     return Risk(
         failure=hypotheses.words(h),
+        kind=str(h.suppose),
+        node=h.node,
         supposed=result.supposed,
         continues=result.continues,
         outage_ms=None if None in outages else max(filter(None, outages), default=0),
         assumed=any(f.assumed for f in result.groups),
-        why=why,
+        why="; ".join(map(say, why)),
+        causes=why,
     )
 
 
-def _again(situation: Situation) -> dict[Hypothesis, str]:
-    """What has failed of late on a node that does not run it now, and has not run there since -> when that was."""
+def _again(situation: Situation) -> dict[Hypothesis, int]:
+    """What has failed of late on a node that does not run it now, and has not run there since -> how long ago."""
     state, found = situation.state, {}
     for name, spec in sorted(state.spec.groups.items()):
         critical, owner = {r.name for r in spec.resources if r.critical}, state.group(name).owner
@@ -208,7 +214,7 @@ def _again(situation: Situation) -> dict[Hypothesis, str]:
             failure = placement.failed_lately(state, name, node, situation.at_ms)
             if node != owner and failure and failure.resource in critical and not _ran_since(situation, name, failure):
                 again = Hypothesis(suppose=Suppose.RESOURCE_FAILED, group=name, resource=failure.resource, node=node)
-                found[again] = about(max(0, situation.at_ms - failure.at_ms))
+                found[again] = max(0, situation.at_ms - failure.at_ms)
     return found
 
 
@@ -217,17 +223,17 @@ def _ran_since(situation: Situation, group: GroupName, failure: Failure) -> bool
     return any(m.stamps.get(Stamp.DONE, 0) > failure.at_ms for m in moves)
 
 
-def _why_again(a: Hypothesis, ago: str) -> str:
-    return (
-        f"{a.group} would be down if {a.resource} failed on {a.node} again, as it did {ago} ago. "
-        f"If its cause is mended: hamailctl clear {a.group}"
+def _why_again(a: Hypothesis, ago_ms: int) -> Reason:
+    return reason("plan.fails_again", group=a.group, resource=a.resource, node=a.node, ago_ms=ago_ms)
+
+
+def _why_down(f: Forecast) -> Reason:
+    nodes = tuple(
+        reason("list.item", name=name, why=why.values["why"] if why.code == "plan.refused" else why)
+        for name, why in f.node_causes.items()
     )
-
-
-def _why_down(f: Forecast) -> str:
-    kept_off = "; ".join(f"{n}: {why.removeprefix('could not take over: ')}" for n, why in f.nodes.items())
-    phase = "" if f.phase is Phase.ACTIVE else f" ({f.phase})"
-    return f"{f.group} would be down{phase}. {kept_off}. To bring it back: {f.then}"
+    phase = "" if f.phase is Phase.ACTIVE else str(f.phase)
+    return reason("plan.down", group=f.group, phase=phase, nodes=nodes, then=f.then_cause)
 
 
 def _fence_risk(trials: _Trials, h: Hypothesis) -> Risk:
@@ -238,10 +244,18 @@ def _fence_risk(trials: _Trials, h: Hypothesis) -> Risk:
         helped = owner in spec.fencing[h.device].targets and trials.plan(loss).continues
         if helped and not trials.plan(h, loss).continues:
             others = [d.name for d in spec.cutting(spec.fencing[h.device], owner) if d.name != h.device]
-            why = f"nothing else could fence {owner}"
+            why = reason("plan.only_device", owner=owner)
             if others:
-                why = f"{' and '.join(others)} would cut one power supply only, and {owner} might run on with the other"
-            weak.append(f"without it the loss of {owner} would be an outage: {why}")
+                why = reason("plan.one_supply", others=tuple(others), owner=owner)
+            weak.append(reason("plan.device_needed", owner=owner, why=why))
     return Risk(
-        failure=hypotheses.words(h), supposed=(str(h),), continues=True, outage_ms=0, assumed=False, why="; ".join(weak)
+        failure=hypotheses.words(h),
+        kind=str(h.suppose),
+        node=h.node,
+        supposed=(str(h),),
+        continues=True,
+        outage_ms=0,
+        assumed=False,
+        why="; ".join(map(say, weak)),
+        causes=tuple(weak),
     )

@@ -2,11 +2,11 @@
 
 from hamail.core import budget, usual
 from hamail.core.sandbox import Sandbox
-from hamail.core.transitions import What, event_of
+from hamail.core.transitions import Row, What, row_of
 from hamail.core.usual import Usual
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.plan import PhaseTime
-from hamail.model.state import Event, Trigger
+from hamail.model.state import Event, Phase, Trigger
 
 FAILING = "failing"
 DETECT, FENCE, WAIT, STOP, GRANT, START = "detect", "fence", "wait", "stop", "grant", "start"
@@ -16,15 +16,15 @@ def phases(s: Sandbox, group: GroupName, events: list[Event]) -> tuple[PhaseTime
     """In the order of time, one after the other. `events`: those of this group."""
     found: list[PhaseTime] = []
     for event in events:
-        if event.decision is not None and (what := event_of(event.decision.rule)):
-            _follow(s, group, found, what, event)
+        if event.decision is not None and (row := row_of(event.decision.rule)):
+            _follow(s, group, found, row, event)
     return tuple(found)
 
 
-def _follow(s: Sandbox, group: GroupName, found: list[PhaseTime], what: What, event: Event) -> None:
+def _follow(s: Sandbox, group: GroupName, found: list[PhaseTime], row: Row, event: Event) -> None:
     state, node = s.situation.state, event.node
     assert event.decision is not None
-    match what:
+    match row.event:
         case What.ORDERED_AWAY | What.FAILED:
             found.append(_phase(STOP, node, usual.stop(state, group), budget.stop_limit_ms(state, group)))
         case What.MUST_FENCE | What.MUST_WAIT | What.MUST_ASK:
@@ -32,12 +32,12 @@ def _follow(s: Sandbox, group: GroupName, found: list[PhaseTime], what: What, ev
                 found.append(_phase(DETECT, node, usual.detect(state, group), budget.detect_limit_ms(s.t)))
             elif found and found[-1].phase == STOP:
                 found[-1] = _phase(f"{FAILING} {STOP}", node, Usual(), found[-1].limit_ms)
-            if what is What.MUST_FENCE:
+            if row.event is What.MUST_FENCE:
                 found.append(_phase(FENCE, node, usual.fence(state, group), budget.fence_limit_ms(state.spec, node)))
-            elif what is What.MUST_WAIT:
+            elif row.event is What.MUST_WAIT:
                 found.append(_wait(s, group, node))
         case What.GRANTED:
-            if event.decision.rule.startswith(FENCE) and found and found[-1].phase == FENCE:
+            if row.phase is Phase.FENCING and found and found[-1].phase == FENCE:
                 found[-1] = _wait(s, group, found[-1].node)  # its promises had run out before it was fenced
             found.append(_phase(GRANT, node, usual.grant(state, group), s.t.propose_ms))
             found.append(_start(s, group, node))

@@ -5,7 +5,6 @@ from msgspec.structs import asdict
 from hamail.core import hands_off, placement, policy
 from hamail.core.facts import Facts
 from hamail.model.ids import GroupName
-from hamail.model.reason import cause_of
 from hamail.model.spec import Budget
 from hamail.model.state import ClusterState
 from hamail.model.status import BudgetView, Candidate, PolicyView
@@ -32,5 +31,5 @@ def view(state: ClusterState, name: GroupName, at_ms: int) -> PolicyView:
         bans=g.bans,
         maintenance=g.maintenance,
         hands_off=say(off),
-        hands_off_cause=cause_of(off),
+        hands_off_cause=off,
     )

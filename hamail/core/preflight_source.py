@@ -7,7 +7,7 @@ from hamail.core.facts import Facts
 from hamail.core.proof import DOUBTFUL, RUNNING, believed, no_device, no_expiry
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.preflight import Check, Verdict
-from hamail.model.reason import Reason, cause_of, reason
+from hamail.model.reason import Reason, reason
 from hamail.model.state import ClusterState, Phase
 from hamail.model.timings import Timings
 
@@ -17,7 +17,7 @@ def maintenance(state: ClusterState, group: GroupName, name: str = "maintenance"
     if not why:
         return check(name, Verdict.GOOD, reason("check.no_maintenance"))
     step = reason("advice.end_maintenance") if state.maintenance.on else None
-    return check(name, Verdict.BAD, cause_of(why) or reason("list.all", items=(why,)), step)
+    return check(name, Verdict.BAD, why, step)
 
 
 def at_rest(state: ClusterState, group: GroupName) -> Check:
@@ -105,7 +105,7 @@ def _no_way(state: ClusterState, target: NodeName) -> Reason:
     """Why nobody could fence it now, where that is so whatever the devices last answered."""
     if believed(state.spec, state.node, target):
         return reason("check.nobody_can_fence")
-    return reason("check.no_trusted_device", why=no_device(state.spec, state.node, target))
+    return no_device(state.spec, state.node, target)
 
 
 def provable(state: ClusterState, facts: Facts, group: GroupName, owner: NodeName) -> Check:

@@ -38,7 +38,7 @@ from hamail.model.commands import Annotate, AnyCommand, Outcome, Unknown
 from hamail.model.ids import GroupName, LogIndex, NodeName, RequestId
 from hamail.model.leaving import Leaving
 from hamail.model.preflight import Preflight, PreflightAsk
-from hamail.model.reason import Reason
+from hamail.model.reason import Reason, cause_of
 from hamail.model.report import NodeReport
 from hamail.model.situation import MOVES_TOLD, SITUATION_SCHEMA, Situation
 from hamail.model.spec import ClusterSpec
@@ -219,12 +219,13 @@ class DaemonBackend:
             reports = [facts.node(by).fence_ready.get(device.name) for by in spec.fence_executors(device, name)]
             known = [r for r in reports if r is not None]
             devices[device.name] = "" if "" in known else (known[0] if known else "not checked yet")
-        wrong = {
-            d.name: say(why) for d in spec.devices_for(name) if (why := proof.disbelief(spec, state.node, d, name))
-        }
+        distrust = {d.name: why for d in spec.devices_for(name) if (why := proof.disbelief(spec, state.node, d, name))}
         life = self._engine.local.incarnation if name == self._engine.me else (beat.incarnation if beat else None)
         back = life is not None and n.incarnation is not None and life != n.incarnation
         configured = spec.nodes[name].watchdog_device is not None
+        wrong = {device: say(why) for device, why in distrust.items()}
+        detail = heard.why if n.left is None else told(n.left, heard.alive, back, state.maintenance.on)
+        off, ran_on = power.words(state, name, facts.at_ms), refutation.words(name, n)
         return NodeView(
             name=name,
             address=spec.nodes[name].address,
@@ -235,17 +236,22 @@ class DaemonBackend:
             joined=n.incarnation is not None,
             standby=n.standby,
             ready=heard.ready and not heard.detail,
-            detail=heard.detail if n.left is None else say(told(n.left, heard.alive, back, state.maintenance.on)),
+            detail=say(detail),
+            cause=cause_of(detail),
             watchdog="armed" if heard.watchdog_armed else ("not armed" if configured else "none"),
             fence=n.fence,
             fence_failure=say(n.fence_failure),
+            fence_failure_cause=cause_of(n.fence_failure),
             fence_devices=devices | wrong,
             wrong_devices=wrong,
+            wrong_devices_causes=distrust,
             cut=n.cut,
             power_on=n.power_on,
             refuted=n.refuted,
-            power=say(power.words(state, name, facts.at_ms)),
-            ran_on=say(refutation.words(name, n)),
+            power=say(off),
+            power_cause=off,
+            ran_on=say(ran_on),
+            ran_on_cause=ran_on,
             restarting=heard.restarting,
             left=n.left,
             standby_term=n.standby_term,
@@ -262,6 +268,7 @@ class DaemonBackend:
     def _group(self, state: ClusterState, facts: Facts, name: GroupName) -> GroupView:
         g, spec = state.group(name), state.spec.groups[name]
         left_alone, unprovable = alone.why(state, facts, name), preflight_source.unprovable(state, facts, name)
+        protection, retry = explain.protection(state, name), retries.words(state, facts, name)
         return GroupView(
             name=name,
             phase=g.phase,
@@ -269,11 +276,14 @@ class DaemonBackend:
             epoch=g.epoch,
             since_ms=g.since_ms,
             sentence=say(g.sentence),
+            cause=cause_of(g.sentence),
             trigger=g.trigger,
             actor=g.actor,
             reason=say(g.reason),
+            reason_cause=cause_of(g.reason),
             requires=spec.requires,
-            protection=say(explain.protection(state, name)),
+            protection=say(protection),
+            protection_cause=protection,
             unsafe_reason=spec.unsafe_reason,
             lease_ms=self._engine.local.lease_ms(name),
             resources=self._resources(state, name),
@@ -286,7 +296,8 @@ class DaemonBackend:
             last_resorts=placement.last_resorts(state, facts, name),
             left_alone=say(left_alone),
             left_alone_cause=left_alone,
-            retry=say(retries.words(state, facts, name)),
+            retry=say(retry),
+            retry_cause=retry,
             unprovable=say(unprovable),
             unprovable_cause=unprovable,
             nodes=spec.nodes,

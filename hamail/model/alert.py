@@ -2,6 +2,7 @@
 
 from msgspec import Struct
 
+from hamail.model.reason import Reason
 from hamail.model.state import Severity
 
 
@@ -21,6 +22,7 @@ class Alert(Struct, frozen=True, kw_only=True):
     text: str
     next_step: str
     since_ms: int = 0  # wall clock, when the node that tells saw it first; 0: it has just come up
+    causes: tuple[Reason, ...] = ()  # `name` is the alert's code; these tell its possible causes apart
 
 
 def _critical(about: str, meaning: str, step: str) -> Kind:
@@ -30,6 +32,10 @@ def _critical(about: str, meaning: str, step: str) -> Kind:
 def _warning(about: str, meaning: str, step: str) -> Kind:
     return Kind(severity=Severity.WARNING, about=about, meaning=meaning, step=step)
 
+
+AFTER_REFUTED_FENCE = (
+    "check the mailboxes, and find out what the device really switches; then: hamailctl fence trust {subject}"
+)
 
 # In the order in which they are told. A name never changes: others' rules are written with it.
 KINDS: dict[str, Kind] = {
@@ -79,8 +85,7 @@ KINDS: dict[str, Kind] = {
     "fence-refuted": _critical(
         "node",
         "it kept running after a fence had reported it off: two nodes may have written to the same storage",
-        "switch {subject} off at once; then check the mailboxes, and find out what the device really switches; "
-        "then: hamailctl fence trust {subject}",
+        "switch {subject} off at once; then " + AFTER_REFUTED_FENCE,
     ),
     "fence-wrong": _critical(
         "node or nodes",
@@ -182,8 +187,15 @@ KINDS: dict[str, Kind] = {
 }
 
 
-def alert(name: str, subject: str, text: str, **words: str) -> Alert:
+def alert(name: str, subject: str, text: str, *causes: Reason | None, **words: str) -> Alert:
     """`words`: what the next step names besides the subject."""
     kind = KINDS[name]
     step = kind.step.format(subject=subject, **words).strip()
-    return Alert(name=name, severity=kind.severity, subject=subject, text=text, next_step=step)
+    return Alert(
+        name=name,
+        severity=kind.severity,
+        subject=subject,
+        text=text,
+        next_step=step,
+        causes=tuple(filter(None, causes)),
+    )

@@ -5,6 +5,7 @@ from enum import StrEnum
 from msgspec import Struct
 
 from hamail.model.ids import GroupName, NodeName
+from hamail.model.reason import Reason
 from hamail.model.state import Event, Evidence, Phase
 
 PLAN_SCHEMA = "hamail/plan/1"
@@ -53,6 +54,8 @@ class Forecast(Struct, frozen=True, kw_only=True):
     nodes: dict[NodeName, str]  # why each node has it, could have it, or could not, in the end
     then: str  # what a person has to do; "" when nothing
     estimated_from: int  # starts of the past that are in the records
+    node_causes: dict[NodeName, Reason] = {}  # `nodes` as codes
+    then_cause: Reason | None = None
 
 
 class Plan(Struct, frozen=True, kw_only=True):
@@ -70,8 +73,11 @@ class Risk(Struct, frozen=True, kw_only=True):
     """One single failure, and what it would mean."""
 
     failure: str  # in words
+    kind: str = ""  # node-down | node-cut-off | link-down | fence-fails | resource-failed
+    node: NodeName = ""  # the node that fails, or one end of the link
     supposed: tuple[str, ...]  # as `plan --if` takes it
     continues: bool
     outage_ms: int | None  # the longest of any group; 0: none; None: it does not end by itself
     assumed: bool  # it rests upon durations that no record has shown
     why: str  # why service would not continue, or what it would rest upon
+    causes: tuple[Reason, ...] = ()  # the same as codes

@@ -31,6 +31,7 @@ class NodeView(Struct, frozen=True, kw_only=True):
     watchdog: str = "none"  # armed | not armed | none
     fence: FenceOrder | None = None
     fence_failure: str = ""
+    fence_failure_cause: Reason | None = None
     fence_devices: dict[DeviceName, str] = {}  # devices that can fence this node -> "" ready, else why not
     restarting: bool = False
     left: Departure | None = None  # it was ended in order, and is not back yet
@@ -47,8 +48,11 @@ class NodeView(Struct, frozen=True, kw_only=True):
     power_on: PowerOn | None = None  # the last order to switch it on again
     refuted: Refuted | None = None  # a fence of it proved nothing: it ran on
     wrong_devices: dict[DeviceName, str] = {}  # devices whose word on this node is not believed -> why
+    wrong_devices_causes: dict[DeviceName, Reason] = {}
     power: str = ""  # while it is off: who cut its power, when and why, and whether it comes back, in words
+    power_cause: Reason | None = None
     ran_on: str = ""  # what it means that a fence of it proved nothing, in words
+    ran_on_cause: Reason | None = None
 
 
 class BudgetView(Struct, frozen=True, kw_only=True):
@@ -95,11 +99,14 @@ class GroupView(Struct, frozen=True, kw_only=True):
     epoch: Epoch
     since_ms: int
     sentence: str
+    cause: Reason | None = None  # the same as a code
     trigger: str
     actor: str
     reason: str
+    reason_cause: Reason | None = None  # None if an operator wrote it
     requires: str
     protection: str  # what keeps a second node from being active, in words
+    protection_cause: Reason | None = None
     unsafe_reason: str | None
     lease_ms: int | None  # what is left of the owner's lease; None where this node is not the owner
     resources: dict[ResourceName, str] = {}  # up | degraded | starting | failed | stopping | down | unknown

@@ -11,11 +11,12 @@ from msgspec.structs import replace
 from hamail.core.leave_words import gone
 from hamail.core.proof import DOUBTFUL
 from hamail.model import dissolving
-from hamail.model.alert import KINDS, Alert, alert
+from hamail.model.alert import AFTER_REFUTED_FENCE, KINDS, Alert, alert
+from hamail.model.reason import Text, cause_of
 from hamail.model.state import Maintenance, Phase, Term
 from hamail.model.status import GroupView, NodeView, Status
 from hamail.monitoring import devices, standbys, troubles
-from hamail.wording import say
+from hamail.wording import say, statement
 from hamail.wording.times import about, clock
 
 MINUTE_MS = 60_000
@@ -113,13 +114,13 @@ def _of_node(node: NodeView, status: Status) -> Iterator[Alert]:
         role, kind = ("witness ", "witness-lost") if node.witness else ("", "node-not-heard")
         yield alert(kind, name, f"{role}{name} has not been heard for {lasted}")
     elif node.alive and not node.ready:
-        yield alert("node-not-ready", name, f"{name} is not ready: {node.detail or 'no reason given'}")
+        yield alert("node-not-ready", name, f"{name} is not ready: {node.detail or 'no reason given'}", node.cause)
     if node.fence_failure:
         text = f"{name} could not be fenced, and is tried again: {node.fence_failure}"
-        yield alert("fence-failed", name, text)
+        yield alert("fence-failed", name, text, node.fence_failure_cause)
     if node.ran_on:
-        refuted = alert("fence-refuted", name, node.ran_on)
-        yield _with_step(refuted, refuted.next_step.partition("; then ")[2]) if _holds_nothing(node) else refuted
+        refuted = alert("fence-refuted", name, node.ran_on, node.ran_on_cause)
+        yield _with_step(refuted, AFTER_REFUTED_FENCE.format(subject=name)) if _holds_nothing(node) else refuted
     if node.alive and node.ready and node.watchdog == "not armed":
         whose = "this node's watchdog" if here else f"the watchdog of {name}"
         yield alert("watchdog-not-armed", name, f"{whose} is not armed: it would not reset {name} in time")
@@ -145,37 +146,52 @@ def _of_group(group: GroupView, status: Status) -> Iterator[Alert]:
     elif why := neglected(group, status):
         keep = dissolving.survivor(status)
         step = dissolving.command(keep) if keep else f"hamailctl maintenance off {_scope(group, status)}"
-        yield _with_step(alert("group-not-active", name, why), step)
+        yield _with_step(alert("group-not-active", name, why, cause_of(_hands_off(group))), step)
     elif group.left_alone:
         ways = [order.step for order in standbys.orders(group, status)]
         if any(c.doubt for c in group.candidates):
             ways += ["correct what the text names", f"try it all the same: hamailctl failover {name} --force"]
         ways = ways or [f"hamailctl why {name}"]
         text = f"{name} is probably down: {group.left_alone}"
-        yield _with_step(alert("group-not-active", name, text), f"bring {owner} back, or: {'; or: '.join(ways)}")
+        yield _with_step(
+            alert("group-not-active", name, text, group.left_alone_cause),
+            f"bring {owner} back, or: {'; or: '.join(ways)}",
+        )
     elif failure := unfenced(group, status):
         text = f"{name} is down: {owner} could not be fenced, and is tried again ({failure.rstrip('.')})"
         yield _with_step(alert("group-not-active", name, text), KINDS["fence-failed"].step.format(subject=owner))
     elif group.phase is not Phase.ACTIVE:
-        yield alert("group-not-active", name, group.retry or f"{name} is down: {DOWN[group.phase].format(owner=owner)}")
+        yield alert(
+            "group-not-active",
+            name,
+            group.retry or f"{name} is down: {DOWN[group.phase].format(owner=owner)}",
+            group.retry_cause or group.cause,
+        )
     elif group.denied:
         text = f"{name} does not run on {owner} any more, which cannot report its stop yet"
         yield alert("group-gone", name, text)
     policy = group.policy
     if policy is not None and policy.used_up and all(b.limit for b in policy.failovers):
-        yield alert("failovers-used-up", name, f"{policy.used_up}: it moves for no failed service")
+        yield alert(
+            "failovers-used-up", name, f"{policy.used_up}: it moves for no failed service", policy.used_up_cause
+        )
 
 
 def neglected(group: GroupView, status: Status) -> str:
     """That a group is down, or its owner lost, and nothing is done about it: maintenance. Empty otherwise."""
-    hands_off = group.policy.hands_off.partition(";")[0] if group.policy is not None else ""
+    hands_off = _hands_off(group)
     lost = any(node.name == group.owner and node.suspected and not node.alive for node in status.nodes)
     if not hands_off or (group.phase is Phase.ACTIVE and not lost):
         return ""
     if keep := dissolving.survivor(status):
         return f"{group.name} is no longer watched: {keep} has left the cluster to run it alone"
     what = f"probably down: {group.owner} is not heard" if group.phase is Phase.ACTIVE else "down"
-    return f"{group.name} is {what}, and nothing is done about it: {hands_off}"
+    return f"{group.name} is {what}, and nothing is done about it: {statement(hands_off)}"
+
+
+def _hands_off(group: GroupView) -> Text:
+    """Why nothing is done about it. hamaild 0.1.0 sends only the sentence."""
+    return (group.policy.hands_off_cause or group.policy.hands_off) if group.policy is not None else ""
 
 
 def _scope(group: GroupView, status: Status) -> str:
@@ -201,7 +217,7 @@ def _of_resources(group: GroupView, status: Status) -> Iterator[Alert]:
     heard = any(node.name == owner and node.alive for node in status.nodes)
     if group.phase is not Phase.ACTIVE or owner is None or not heard or group.denied:
         return
-    hands_off = group.policy.hands_off if group.policy is not None else ""
+    hands_off = _hands_off(group)
     yield from troubles.of_group(group, owner)
     told = () if hands_off else troubles.missing(group)
     broken = [resource for resource, state in group.resources.items() if state in BROKEN and resource not in told]
@@ -211,11 +227,11 @@ def _of_resources(group: GroupView, status: Status) -> Iterator[Alert]:
     if not hands_off:
         yield alert("service-failed", name, f"{text}, and hamail is at it", node=owner)
         return
-    text = f"{text}, and nothing is done about it: {hands_off.partition(';')[0]}"
+    text = f"{text}, and nothing is done about it: {statement(hands_off)}"
     if set(broken) <= set(group.optional):
         yield alert("service-failed", name, text, node=owner)
         return
-    yield alert("service-down", name, text, node=owner, scope=_scope(group, status))
+    yield alert("service-down", name, text, cause_of(hands_off), node=owner, scope=_scope(group, status))
 
 
 def _forgotten(status: Status) -> Iterator[Alert]:

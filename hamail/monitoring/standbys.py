@@ -9,8 +9,9 @@ from hamail.core.leave_words import RESTARTS, goes
 from hamail.core.proof import RUNNING
 from hamail.model.alert import KINDS, Alert, alert
 from hamail.model.ids import NodeName
+from hamail.model.reason import reason
 from hamail.model.status import GroupView, NodeView, Status
-from hamail.wording import say
+from hamail.wording import say, statement
 
 FORGOTTEN_MS = 15 * 60_000  # a server that was restarted on purpose, or taken out for work on it, is back by then
 
@@ -68,7 +69,8 @@ def of_group(group: GroupView, status: Status, ailing: Mapping[NodeName, Alert])
         then = f"if {group.owner} fails, {' or '.join(group.last_resorts)} is used all the same"
     whys, steps = _causes(group, status, ailing)
     text = f"{name} has no standby: {'; '.join([*whys, *doubts, *([] if doubts else [then])])}"
-    found = alert("no-standby", name, text)
+    causes = (reason("candidate.refused", node=c.node, why=c.cause) for c in others if c.node in group.nodes)
+    found = alert("no-standby", name, text, *causes)
     if doubts:
         steps = [KINDS["standby-unfit"].step, *steps]
     yield replace(found, next_step="; ".join(dict.fromkeys(steps))) if steps else found
@@ -82,7 +84,7 @@ def told_with(group: GroupView, status: Status) -> frozenset[NodeName]:
 def _causes(group: GroupView, status: Status, ailing: Mapping[NodeName, Alert]) -> tuple[list[str], list[str]]:
     """Why each of the other nodes could not, and what helps."""
     whys, steps = [], []
-    reasons = {c.node: c.reason for c in group.candidates if not c.doubt}
+    reasons = {c.node: c.cause or c.reason for c in group.candidates if not c.doubt}
     for node in _unable(group, status):
         if (known := ailing.get(node.name)) is not None:
             whys.append(known.text)
@@ -90,8 +92,8 @@ def _causes(group: GroupView, status: Status, ailing: Mapping[NodeName, Alert]) 
         elif (order := _order(node, group, status)) is not None:
             whys.append(order.text)
             steps.append(order.step)
-        elif reason := reasons.get(node.name):
-            whys.append(f"{node.name} could not take over ({reason.partition('; ')[0]})")
+        elif why := reasons.get(node.name):
+            whys.append(f"{node.name} could not take over ({statement(why)})")
     return whys, steps
 
 

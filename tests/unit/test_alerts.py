@@ -95,7 +95,7 @@ def test_a_healthy_cluster_has_none():
         ({"group": {"phase": Phase.FENCING}}, "group-not-active", "mail", "n1 may still hold it and is being fenced"),
         ({"group": {"denied": True}}, "group-gone", "mail", "does not run on n1 any more"),
         ({"group": {"resources": FAILED}}, "service-failed", "mail", "postfix of mail has failed on n1, and hamail is"),
-        ({"group": {"resources": FAILED, "policy": policy(hands_off="mail is in maintenance; off", maintenance=SHORT)}},
+        ({"group": {"resources": FAILED, "policy": policy(hands_off="mail is in maintenance", maintenance=SHORT)}},
          "service-down", "mail", "postfix of mail has failed on n1, and nothing is done about it: mail is in maint"),
         ({"group": {"resources": FAILED, "optional": ("postfix",), "policy": policy(hands_off="why")}},
          "service-failed", "mail", "nothing is done about it: why"),

@@ -1,6 +1,35 @@
 """Forecasts: plan, the end of maintenance, a new configuration."""
 
 WORDING = {
+    "plan.runs": "runs it",
+    "plan.off": "it is off",
+    "plan.isolated": "hears no majority, so it may not run it",
+    "plan.may_hold": "may still hold it ({phase})",
+    "plan.not_serving": "has it, but does not serve it",
+    "plan.able_after_maintenance": "could take over, but nothing is done now",
+    "plan.able": "could take over",
+    "plan.test_failed": "could not start it: {why}",
+    "plan.refused": "could not take over: {why}",
+    "plan.cluster_maintenance": "maintenance is on, so nothing is done about it meanwhile: hamailctl maintenance off",
+    "plan.maintenance": "nothing is done about it meanwhile, for {why}",
+    "plan.no_majority": "no majority of nodes hears each other: bring one of them back",
+    "plan.owner_alone": "bring {owner} back, or lift what keeps the others away: {why}",
+    "plan.fence_failing": (
+        "fencing is tried again and again; if {owner} is surely off: hamailctl fence confirm {owner}"
+    ),
+    "plan.blocked": "make sure that {owner} is off, then: hamailctl fence confirm {owner}",
+    "plan.retry": "it is tried again after {seconds} s; find out why it failed, then: hamailctl clear {group}",
+    "plan.no_node": "no node may have it: bring one back, or lift what keeps it away",
+    "plan.restarting": "it is restarted in place again and again: find out why it fails",
+    "plan.bring_owner_back": "bring {owner} back",
+    "plan.fails_again": (
+        "{group} would be down if {resource} failed on {node} again, as it did {ago_ms:about} ago. If its cause is "
+        "mended: hamailctl clear {group}"
+    ),
+    "plan.down": "{group} would be down<< ({phase})>>. {nodes:semicolons}. To bring it back: {then}",
+    "plan.only_device": "nothing else could fence {owner}",
+    "plan.one_supply": "{others:and} would cut one power supply only, and {owner} might run on with the other",
+    "plan.device_needed": "without it the loss of {owner} would be an outage: {why}",
     "preview.still_in_maintenance": "{group}: still nothing is done about it: {why}.",
     "preview.fence": "{group}: {by} fences {target} with {device}.",
     "preview.stays_down": "{group} stays down, for no node may have it ({nodes:semicolons}).",

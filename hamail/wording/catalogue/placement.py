@@ -32,7 +32,6 @@ WORDING = {
     "remedy.clear_quarantine": "hamailctl quarantine --clear {node} lifts it",
     "remedy.see_events": "if it cannot: hamailctl events --node {node}",
     "list.item": "{name}: {why}",
-    "list.all": "{items:semicolons}",
     "alone.only_node": "it has no other node",
     "alone.others_unable": "{nodes:semicolons}<<. After {tried_after_ms:span} it is tried all the same>>",
     "alone.test_failed": "{node}: when it was last tested it could not start {group}: {detail}",

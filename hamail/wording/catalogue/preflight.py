@@ -36,7 +36,6 @@ WORDING = {
     "check.owner_stopping": "{owner} is stopping {group}; if that fails it is taken out by itself",
     "check.devices_not_ready": "{devices:semicolons}",
     "check.nobody_can_fence": "no node that is heard could fence it",
-    "check.no_trusted_device": "{why}",
     "check.owner_no_device": "nothing can prove that {owner} is out: no fence device is configured for it",
     "check.expiry": "every promise to {owner} runs out by itself",
     "check.owner_fenceable": "{owner} can be fenced with {devices}",

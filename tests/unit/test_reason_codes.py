@@ -1,0 +1,74 @@
+"""Programs can tell reasons apart by their codes, and no name or free text changes a decision."""
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from hamail.core import policy_view, preflight
+from hamail.core.draft import Draft
+from hamail.core.vetoes import veto, vetoes
+from hamail.model import commands as c
+from hamail.model.spec import Requirement, ResourceSpec
+from hamail.model.state import Evidence
+from hamail.monitoring.alerts import pending
+from hamail.simulation.spec import cluster
+from tests.unit.test_alerts import status
+from tests.unit.test_core_apply import active, run
+from tests.unit.test_core_orders import T, facts
+from tests.unit.test_core_plan import foretold, running, situation
+
+NOTE = "disk swap; do not touch the cables"
+BAN = c.SetBan(at_ms=1, group="mail", node="n2", until_ms=10**6, actor="root", reason=NOTE)
+STANDBY = c.SetStandby(at_ms=1, node="n2", standby=True)
+FENCE = c.OrderFence(at_ms=1, target="n2", device="pdu", by="n1", actor="root", request="fence")
+
+
+@pytest.mark.parametrize(
+    ("order", "code"), [(STANDBY, "veto.standby"), (FENCE, "veto.being_fenced"), (BAN, "veto.banned")]
+)
+def test_status_preflight_and_alert_have_the_code(order, code):
+    state = run(active(), order, start=20)
+    candidates = policy_view.candidates(state, facts(), "mail")
+    assert msgspec.to_builtins(candidates)[1]["cause"]["code"] == code
+    (alert,) = pending(status(group={"candidates": candidates, "nodes": ("n1", "n2")}))
+    for (cause,) in (alert.causes, preflight.switchover(state, facts(), T, "mail").causes()):
+        assert (cause.values["node"], cause.values["why"].code) == ("n2", code)
+
+
+def test_a_draft_has_the_same_vetoes_as_the_state():
+    state = run(active(), BAN, STANDBY, start=20)
+    for view in (state, Draft(state, 30, BAN)):
+        assert [why.code for why in vetoes(view, "mail", "n2")] == ["veto.standby", "veto.banned"]
+        assert veto(view, "mail", "n2", ignoring={"veto.standby"}).code == "veto.banned"
+        assert veto(view, "mail", "n1") is None
+
+
+def test_the_reason_of_a_ban_is_not_cut_at_a_semicolon():
+    state = run(active(), BAN, start=20)
+    (found,) = [x for x in preflight.switchover(state, facts(), T, "mail", "n2").checks if x.name == "target"]
+    assert found.reason.endswith(NOTE)
+    assert found.next_step == "hamailctl unban mail n2 lifts it"
+
+
+def test_plan_shows_a_wait_if_expiry_frees_the_group_before_a_fence_does():
+    seen = situation(running(cluster(requires=Requirement.LEASE, levels=1)))
+    (expired,) = foretold(seen, "node-down=n1", "fence-fails=pdu").groups
+    assert expired.evidence is Evidence.EXPIRED
+    assert [p.phase for p in expired.phases] == ["detect", "wait", "grant", "start"]
+    assert [expired.node_causes[node].code for node in ("n1", "n2")] == ["plan.off", "plan.runs"]
+    (fenced,) = foretold(seen, "node-down=n1").groups
+    assert [p.phase for p in fenced.phases] == ["detect", "fence", "grant", "start"]
+
+
+def test_an_optional_resource_named_like_its_group_announces_no_move():
+    spec = cluster()
+    mail = spec.groups["mail"]
+    extra = ResourceSpec(name="mailman", agent="hamail:systemd", after=("store",), critical=False)
+    world = running(replace(spec, groups={"mail": replace(mail, resources=(*mail.resources, extra))}))
+    n1 = world.machines["n1"]
+    n1.start_fails.add("mailman")
+    n1.executor.crash_resource("mail", "mailman")
+    world.run_ms(15_000)
+    assert n1.daemon.engine.local.troubles.known()["mail"]["mailman"].down
+    assert world.state.group("mail").owner == "n1"
+    assert not [event for event in world.state.events if event.kind == "policy"]
