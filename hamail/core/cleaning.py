@@ -14,6 +14,7 @@ from hamail.core.maintenance_duty import MaintenanceDuty
 from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.ids import GroupName, LogIndex
+from hamail.model.reason import Reason, reason
 
 RETRY_MS = 5000
 
@@ -25,7 +26,7 @@ class Cleaning:
         self.maintenance = maintenance
         self._over = False  # the boot hold
         self.failed = False
-        self._left = "its executor has not said yet that nothing is left over"
+        self._left = reason("unready.cleaning")
         self._refused = ""  # why the executor does not take the configuration
         self.cleaned: dict[GroupName, LogIndex] = {}  # under which configuration
         self._told: LogIndex = 0  # the configuration under which a failure was told
@@ -42,9 +43,9 @@ class Cleaning:
         return self._over and not self._refused
 
     @property
-    def detail(self) -> str:
+    def why(self) -> Reason:
         """Why it is not done."""
-        return f"its executor refuses the configuration: {self._refused}" if self._refused else self._left
+        return reason("unready.config_refused", detail=self._refused) if self._refused else self._left
 
     def reconnected(self, done: bool) -> None:
         self._over, self.failed, self._refused = done, False, ""
@@ -66,7 +67,7 @@ class Cleaning:
         # What a later search has found concerns the groups that it was for; this node could take the others before.
         self._over = n.ok or (self._over and n.config != 0)
         self.failed = not self._over
-        self._left = n.detail or "what was left over could not be cleaned up"
+        self._left = reason("unready.leftovers", detail=n.detail)
         self.cleaned = {**self.cleaned, **dict.fromkeys(n.groups, n.config)}
         if n.config != self._configured and not self._repeated:
             # The configuration has changed meanwhile: search again at once, but only one time.
@@ -76,7 +77,7 @@ class Cleaning:
         ctx.note("warning", f"cleaning up failed: {n.detail}")
         if self._over and self._told != n.config and self._open():
             self._told = n.config
-            sentence = f"{ctx.me} cannot clean up what is left over of a group that has changed: {n.detail}"
+            sentence = reason("duty.cleaning_failed", node=ctx.me, detail=n.detail)
             ctx.propose(
                 f"unclean {n.config}", c.Annotate(at_ms=ctx.at_ms, node=ctx.me, event="node", sentence=sentence)
             )

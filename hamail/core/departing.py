@@ -11,8 +11,8 @@ from hamail.core.maintenance_duty import MaintenanceDuty
 from hamail.core.proof import HELD
 from hamail.model import commands as c
 from hamail.model.ids import Epoch, GroupName
+from hamail.model.reason import Reason, reason
 from hamail.model.state import Phase
-from hamail.wording import say
 
 ONLY_HAMAIL = "stop"  # how: the machine goes on
 FRESH_MS = 8000  # so long a hamaild that has just started may need to hear what runs here, and the other nodes
@@ -66,16 +66,16 @@ class Departing:
         if self.maintenance.suspended:
             return  # the executor was asked to take its orders again
         if any(status.state not in ("stopping", "stop_failed") for status in host.held.values()):
-            host.abandon(f"{ctx.me} {say(goes(self.how))}")
+            host.abandon(reason("stop.leaving", node=ctx.me, how=goes(self.how)))
 
-    def bad_disk(self) -> str:
-        """Why what runs here had better go while this node can say so; empty when it may stay."""
+    def bad_disk(self) -> Reason | None:
+        """Why what runs here had better go while this node can say so."""
         if self.ctx.crowded:
-            return "is full"
+            return reason("duty.disk_full", node=self.ctx.me)
         late = self._late_ns is not None and self.ctx.now_ns - self._late_ns < DISK_ANSWERS_MS * MS
-        return f"had not answered for {DISK_LATE_MS // 1000} s" if late else ""
+        return reason("duty.disk_slow", late_ms=DISK_LATE_MS, node=self.ctx.me) if late else None
 
-    def _make_way(self, bad: str) -> None:
+    def _make_way(self, why: Reason) -> None:
         """The node lives on, so what no other node could start stays here for as long as it goes."""
         ctx = self.ctx
         facts = ctx.facts()
@@ -93,7 +93,6 @@ class Departing:
             ]
             if able:
                 self._made_way[name] = (g.epoch, asked_ns if epoch == g.epoch else ctx.now_ns)
-                why = f"the disk with hamail's state {bad} on {ctx.me}"
                 move = c.RequestMove(
                     at_ms=ctx.at_ms, group=name, target=able[0], expected_epoch=g.epoch, actor="hamail", reason=why
                 )

@@ -6,6 +6,7 @@ from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.ids import LogIndex
 from hamail.model.practice import ORDER_FRESH_MS, POWER, DrillOrder, Fault
+from hamail.model.reason import Text, reason
 from hamail.model.state import Phase
 from hamail.wording import say
 
@@ -22,9 +23,9 @@ class DrillDuty:
         """An answer may be lost. Asked again, the executor does nothing twice and says so."""
         self._asked = 0
 
-    def practised(self, n: a.Practised) -> None:
+    def practised(self, n: a.Practised, why: Text = "") -> None:
         ctx = self.ctx
-        self._answer = c.DrillDone(at_ms=ctx.at_ms, node=ctx.me, order=n.order, result=n.result, detail=n.detail)
+        self._answer = c.DrillDone(at_ms=ctx.at_ms, node=ctx.me, order=n.order, result=n.result, detail=why or n.detail)
         if n.result == "undone" and n.order == self._at_work:
             self._at_work = 0
 
@@ -53,11 +54,11 @@ class DrillDuty:
     def _begin(self, order: DrillOrder) -> None:
         ctx, g = self.ctx, self.ctx.state.group(order.group)
         if abs(ctx.at_ms - order.at_ms) > ORDER_FRESH_MS:
-            self._refuse(order, "the order came too late, or the clocks of the nodes differ: nothing was done")
+            self._refuse(order, reason("duty.drill_late"))
         elif order.fault in POWER:
             self._switch(order)
         elif g.owner != ctx.me or g.epoch != order.epoch or g.phase is not Phase.ACTIVE:
-            self._refuse(order, f"{order.group} does not run here any more: nothing was done")
+            self._refuse(order, reason("duty.drill_group_gone", group=order.group))
         else:
             self._at_work = 0 if order.rehearse else order.id
             self.host.ask(
@@ -77,9 +78,9 @@ class DrillDuty:
         """Power comes back as after any fence, by whoever the coordinator has chosen."""
         on = self.ctx.state.node(order.target).power_on
         if on is None:
-            self._refuse(order, f"{order.target} was fenced, or has joined meanwhile")
+            self._refuse(order, reason("duty.drill_overtaken", target=order.target))
         elif on.result == "failed":
-            self._refuse(order, say(on.detail))
+            self._refuse(order, on.detail)
         elif on.result:
             self.practised(a.Practised(order=order.id, result="done"))
             self.step()
@@ -87,7 +88,7 @@ class DrillDuty:
     def _switch(self, order: DrillOrder) -> None:
         device = self.ctx.state.spec.fencing.get(order.device)
         if device is None or order.target not in device.targets:
-            self._refuse(order, f"{order.device} is not configured for {order.target} any more")
+            self._refuse(order, reason("duty.drill_no_device", device=order.device, target=order.target))
             return
         request = cutting.practise(
             self.host.next_id(),
@@ -103,6 +104,6 @@ class DrillDuty:
             return
         self.host.ask(request)
 
-    def _refuse(self, order: DrillOrder, why: str) -> None:
-        self.practised(a.Practised(order=order.id, result="refused", detail=why))
+    def _refuse(self, order: DrillOrder, why: Text) -> None:
+        self.practised(a.Practised(order=order.id, result="refused", detail=say(why)), why)
         self.step()

@@ -4,38 +4,42 @@ from hamail.core import membership
 from hamail.core.cleaning import Cleaning
 from hamail.core.context import Context, Host
 from hamail.model.actions import WatchdogStatus
+from hamail.model.reason import Reason, reason
+from hamail.wording import say
 
-FULL = "the disk with hamail's state is full: soon it can take no part any more"
+FULL = reason("unready.disk_full")
 
 
-def why_passive(ctx: Context, host: Host, cleaning: Cleaning) -> str:
-    """Why this node could not take a group now; empty when it could."""
-    if ctx.problem or ctx.hindrance:
-        return ctx.problem or ctx.hindrance
+def why_passive(ctx: Context, host: Host, cleaning: Cleaning) -> Reason | None:
+    """Why this node could not take a group now."""
+    if ctx.problem:
+        return reason("unready.fault", detail=ctx.problem)
+    if ctx.hindrance:
+        return reason("unready.log_stalled", detail=ctx.hindrance)
     if not ctx.caught_up:
-        return "it has not caught up with the log since it started"
+        return reason("unready.behind")
     if not membership.hears_majority(ctx.members, ctx.missed()):
-        return "it does not hear a majority of the nodes"
+        return reason("unready.no_majority")
     if host.witness:
-        return ""
+        return None
     if not host.connected:
-        return "its executor is not running (systemctl status hamail-executor)"
+        return reason("unready.no_executor")
     if not cleaning.done:
-        return cleaning.detail
+        return cleaning.why
     for name, status in sorted(host.held.items()):
         if status.state == "stop_failed":
-            return f"it could not stop {name}"
+            return reason("unready.stop_failed", group=name)
         g = ctx.state.group(name)
         if (g.owner, g.epoch) != (ctx.me, status.epoch):  # nothing can be started on what has yet to go
-            return f"it still has {name} from epoch {status.epoch}, which is over"
-    return "" if host.joined else "it has not joined the cluster yet"
+            return reason("unready.old_epoch", group=name, epoch=status.epoch)
+    return None if host.joined else reason("unready.not_joined")
 
 
 def watchdog_told(ctx: Context, host: Host, watchdog: WatchdogStatus) -> None:
     """The executor has said how its watchdog is."""
     host.watchdog = watchdog
     if wrong := (not watchdog.armed and watchdog.detail) or watchdog_too_slow(ctx, host):
-        ctx.note("warning", wrong)
+        ctx.note("warning", say(wrong))
 
 
 def watchdog_armed(ctx: Context, host: Host) -> bool:
@@ -46,12 +50,9 @@ def watchdog_armed(ctx: Context, host: Host) -> bool:
     return (host.watchdog.armed or host.watchdog.starved) and not watchdog_too_slow(ctx, host)
 
 
-def watchdog_too_slow(ctx: Context, host: Host) -> str:
-    """A sentence when the watchdog takes longer than the others wait; empty when it does not, or is not armed."""
+def watchdog_too_slow(ctx: Context, host: Host) -> Reason | None:
+    """Is the watchdog armed with a longer timeout than the others wait for?"""
     waited_s = max(ctx.state.watchdog_timeout_s_max, ctx.spec.watchdog_timeout_s)
     if not (host.watchdog.armed or host.watchdog.starved) or host.watchdog.timeout_s <= waited_s:
-        return ""
-    return (
-        f"the watchdog takes {host.watchdog.timeout_s} s, but the others wait for {waited_s} s: it does not count as "
-        "armed. Make watchdog_timeout what the driver takes"
-    )
+        return None
+    return reason("unready.watchdog_slow", timeout_s=host.watchdog.timeout_s, waited_s=waited_s)

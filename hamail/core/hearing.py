@@ -5,9 +5,12 @@ from hamail.core.clocks import Clocks
 from hamail.core.context import Context
 from hamail.core.facts import NodeFacts
 from hamail.model.ids import NodeName
+from hamail.model.reason import bounded, reason
 from hamail.model.trouble import mail_outside
+from hamail.wording import say
 
 DETAIL_CHARS_MAX = 500  # of what a peer says of itself: it goes into commands, which have a limit
+NEVER_HEARD = reason("unready.never_heard")
 
 
 def of_peer(ctx: Context, clocks: Clocks, name: NodeName) -> NodeFacts:
@@ -20,7 +23,8 @@ def of_peer(ctx: Context, clocks: Clocks, name: NodeName) -> NodeFacts:
         accusers=accusers,
         silent_ms=membership.unheard_ms(ctx.members, name, ctx.now_ns),
         ready=beat is not None and beat.ready,
-        detail=record.clip(beat.detail, DETAIL_CHARS_MAX) if beat else "never heard since this node started",
+        detail=record.clip(beat.detail, DETAIL_CHARS_MAX) if beat else say(NEVER_HEARD),
+        cause=(beat.cause and bounded(beat.cause, DETAIL_CHARS_MAX)) if beat else NEVER_HEARD,
         watchdog_armed=beat is not None and beat.watchdog_armed,
         fence_ready=beat.fence_ready if beat else {},
         restarting=ctx.now_ns < peer.excused_until_ns,
@@ -28,6 +32,7 @@ def of_peer(ctx: Context, clocks: Clocks, name: NodeName) -> NodeFacts:
         holds=tuple(sorted(beat.resources)) if beat else None,
         spare=beat.spare if beat else {},
         spare_faults=beat.spare_faults if beat else {},
+        unlinked=beat.unlinked if beat else {},
         unable=beat.unable if beat else (),
         outside=mail_outside(beat.troubles) if beat and beat.troubles else {},
     )

@@ -73,12 +73,14 @@ class Heartbeats:
             stalled_ms=self.ctx.stalled_ms,
             version=self._version,
             detail=me.detail,
+            cause=me.cause,
             watchdog_armed=me.watchdog_armed,
             resources=self._local.resources(),
             troubles=self._local.troubles.known(),
             spare=me.spare,
             spare_faults=me.spare_faults,
             unable=me.unable,
+            unlinked=me.unlinked,
         )
 
 

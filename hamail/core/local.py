@@ -26,9 +26,11 @@ from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.ids import Epoch, GroupName, NodeName, ResourceName
 from hamail.model.messages import LeaseAnswer, LeaseRequest
+from hamail.model.reason import Reason, Text, reason
 from hamail.model.spare import SpareChecked
 from hamail.model.state import Incarnation, Phase, Stamp
 from hamail.model.trouble import mail_outside
+from hamail.wording import say
 
 STOP_RETRY_MS = 1000  # after the executor refused to stop a group
 ANSWERED = (a.StartGroup, a.StopGroup, a.RestartResource, a.Maintain, a.Practise, a.SwitchPower)
@@ -66,7 +68,7 @@ class Local:
         self._stopping: set[tuple[GroupName, Epoch]] = set()  # asked for, not answered yet
         self._stop_retry_ns: dict[GroupName, int] = {}
         self._failing: dict[tuple[GroupName, Epoch], str] = {}  # refused starts, until it is verified that nothing runs
-        self._why_down: dict[tuple[GroupName, Epoch], str] = {}
+        self._why_down: dict[tuple[GroupName, Epoch], Text] = {}
 
     # ---- what is known ---------------------------------------------------------------------------------------------
 
@@ -80,23 +82,25 @@ class Local:
         """Does the log know this life of this node? What an earlier life was granted must not be touched."""
         return self.incarnation is not None and self.ctx.state.node(self.ctx.me).incarnation == self.incarnation
 
-    def why_passive(self) -> str:
-        """Why this node could not take a group now; empty when it could."""
+    def why_passive(self) -> Reason | None:
+        """Why this node could not take a group now."""
         return fitness.why_passive(self.ctx, self, self.cleaning)
 
     def own_facts(self) -> NodeFacts:
         """What this node says of itself."""
         why = self.why_passive()
-        full = fitness.FULL if self.ctx.crowded else ""  # it can take what nobody else can, and fence
+        full = fitness.FULL if self.ctx.crowded else None  # it can take what nobody else can, and fence
         return NodeFacts(
             alive=True,
             ready=not why,
-            detail=why or full,
+            detail=say(why or full),
+            cause=why or full,
             watchdog_armed=fitness.watchdog_armed(self.ctx, self),
             fence_ready=self.fences.ready,
             holds=tuple(sorted(self.held)) if self.connected else None,
             spare=self.preparation.spare.told,
             spare_faults=self.preparation.spare.faults,
+            unlinked=self.preparation.spare.unlinked,
             unable=self.preparation.spare.unable,
             outside=mail_outside(self.troubles.known()),
         )
@@ -135,7 +139,7 @@ class Local:
         self.lost_ns = self.ctx.now_ns if self.connected else self.lost_ns
         self.connected = False
 
-    def abandon(self, why: str) -> None:
+    def abandon(self, why: Text) -> None:
         """This node is passive from now on: stop what it holds."""
         for name, status in list(self.held.items()):
             self._stop(node.Stop(name, status.epoch, why))
@@ -286,7 +290,7 @@ class Local:
                 # Not started, but is nothing of it here either? Only a verified stop may say so.
                 self.held.pop(spec.name, None)
                 self._failing[spec.name, epoch] = n.why
-                self._stop(node.Stop(spec.name, epoch, "its start was refused"))
+                self._stop(node.Stop(spec.name, epoch, reason("stop.start_refused")))
             case a.StopGroup(group=group, epoch=epoch):
                 self._stopping.discard((group, epoch))
                 self._stop_retry_ns[group] = self.ctx.now_ns + STOP_RETRY_MS * MS
@@ -345,7 +349,7 @@ class Local:
             return  # it has ended: the log does not know yet
         if key in self._begun:
             if key not in self._failing:  # nobody has said how it ended
-                self._stop(node.Stop(step.group, step.epoch, "nothing is known of its start any more"))
+                self._stop(node.Stop(step.group, step.epoch, reason("stop.start_unknown")))
             return
         self._begun.add(key)
         spec, g = self.ctx.state.spec.groups[step.group], self.ctx.state.group(step.group)
@@ -379,7 +383,7 @@ class Local:
         self._why_down.setdefault(key, "" if self.ctx.state.group(step.group).phase is Phase.STOPPING else step.why)
         if (status := self.held.get(step.group)) is not None:
             self.held[step.group] = replace(status, state="stopping")
-        self.ask(a.StopGroup(id=self.next_id(), group=step.group, epoch=step.epoch, why=step.why))
+        self.ask(a.StopGroup(id=self.next_id(), group=step.group, epoch=step.epoch, why=say(step.why)))
 
     def _turned(self, group: GroupName, epoch: Epoch, state: str) -> None:
         """`state` "": it is gone. A late word about an earlier epoch says nothing about the present one.
@@ -437,7 +441,7 @@ class Local:
                 node=self.ctx.me,
                 epoch=n.epoch,
                 stamps=self._clocks.shifted(n.stamps) or {Stamp.STOPPED: self.ctx.at_ms},
-                reason=f"Why: {why}." if why else "",
+                reason=reason("move.released_because", why=why) if why else "",
                 served_ms=self.served.until_ms(n.group, n.epoch),
             )
             self.reports.tell(f"released {n.group} {n.epoch}", released)
@@ -456,5 +460,5 @@ class Local:
 
     def _deadline_passed(self, n: a.DeadlinePassed) -> None:
         self.ctx.note("warning", f"the lease of {n.group} was not renewed in time: the dead-man's switch stops it")
-        self._why_down[n.group, n.epoch] = "its lease was not renewed in time"
+        self._why_down[n.group, n.epoch] = reason("stop.lease_expired")
         self._turned(n.group, n.epoch, "stopping")

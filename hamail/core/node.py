@@ -7,10 +7,10 @@ from hamail.core.lease import Ownership
 from hamail.core.proof import HELD
 from hamail.model.actions import GroupStatus
 from hamail.model.ids import Epoch, GroupName, NodeName
+from hamail.model.reason import Reason, Text, reason
 from hamail.model.spec import GroupSpec
 from hamail.model.state import ClusterState, GroupState, Phase
 from hamail.model.timings import Timings
-from hamail.wording import say
 
 MS = 1_000_000
 LEASELESS_MAX = 3  # leases' time without one, after which a grant that was never used is given back
@@ -24,7 +24,7 @@ class Start(Struct, frozen=True):
 class Stop(Struct, frozen=True):
     group: GroupName
     epoch: Epoch
-    why: str
+    why: Text
 
 
 def owned(state: ClusterState, me: NodeName) -> tuple[GroupName, ...]:
@@ -66,15 +66,15 @@ def _step(
     if g.owner != me or (state.maintenance.on and g.phase is not Phase.STOPPING):
         return None
     if g.phase is Phase.STOPPING:
-        return Stop(name, g.epoch, say(g.sentence))
+        return Stop(name, g.epoch, g.sentence)
     if g.phase is not Phase.STARTING:  # the log says that it is here and it is not: verify, then say so
-        return Stop(name, g.epoch, f"{name} is not running here any more")
+        return Stop(name, g.epoch, reason("stop.not_running", group=name))
     if ownership is None or ownership.epoch != g.epoch:
         return None
     if enough(ownership, now_ns, t):
         return Start(name, g.epoch)
     if not lease.alive(ownership, now_ns) and now_ns - ownership.since_ns > LEASELESS_MAX * t.lease_ms * MS:
-        return Stop(name, g.epoch, f"no majority of voters has promised {me} a lease for {name}")
+        return Stop(name, g.epoch, reason("stop.no_lease", node=me, group=name))
     return None
 
 
@@ -84,10 +84,12 @@ def _keep_or_stop(g: GroupState, me: NodeName, name: GroupName, held: GroupStatu
     if g.owner == me and (g.epoch == held.epoch or held.state == "stop_failed"):
         if held.state == "stop_failed" and not (g.stuck and g.phase is Phase.STOPPING):
             return None  # again only when an operator has done something about it
-        return Stop(name, g.epoch, say(g.sentence)) if g.phase is Phase.STOPPING else None
+        return Stop(name, g.epoch, g.sentence) if g.phase is Phase.STOPPING else None
     if held.state == "stop_failed":
         return None
-    return Stop(name, held.epoch, f"epoch {held.epoch} of {name} is over: {g.owner or 'nobody'} owns epoch {g.epoch}")
+    return Stop(
+        name, held.epoch, reason("stop.old_epoch", old_epoch=held.epoch, group=name, owner=g.owner, epoch=g.epoch)
+    )
 
 
 def expected(state: ClusterState, me: NodeName) -> tuple[GroupName, ...]:
@@ -118,16 +120,15 @@ class Repair(Struct, frozen=True):
     """What to do about a failed resource: restart it here, or let the group move."""
 
     move: bool
-    why: str
+    why: Reason
 
 
 def repair(spec: GroupSpec, recent: int, fatal: bool, elsewhere: bool) -> Repair:
     """`recent`: local restarts within the window. `elsewhere`: another node could take the group."""
     if fatal and elsewhere:
-        return Repair(True, "no restart on this node can help")
+        return Repair(True, reason("repair.fatal"))
     if recent >= spec.restarts and elsewhere:
-        minutes = spec.restarts_window_ms / 60_000
-        return Repair(True, f"it was restarted {recent} times within {minutes:g} minutes, the most that is allowed")
+        return Repair(True, reason("repair.limit_reached", restarts=recent, window_ms=spec.restarts_window_ms))
     if recent >= spec.restarts or fatal:
-        return Repair(False, "the group does not move for it, so it is restarted here again")
-    return Repair(False, f"restart {recent + 1} of {spec.restarts}")
+        return Repair(False, reason("repair.stays"))
+    return Repair(False, reason("repair.restart", count=recent + 1, limit=spec.restarts))

@@ -9,7 +9,6 @@ from hamail.core.proof import RUNNING
 from hamail.core.record import clip
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.reason import Reason, Text, code_of, reason
-from hamail.model.spare import only_folders
 from hamail.model.state import ClusterState, Failure, Trigger
 
 DOUBT_CHARS_MAX = 400  # of what a node says of itself: it goes into commands, which have a limit
@@ -120,7 +119,7 @@ def candidates(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Rat
         cause = why_not or _good(state, group, node, worse, doubted, ailing)
         soon = bool(why_not) and _soon(state, facts, group, node)
         told_doubt = doubted if soon or not why_not else ""
-        unlinked = only_folders(facts.node(node).spare.get(group, ""))
+        unlinked = facts.node(node).unlinked.get(group, "")
         if unlinked and node != g.target:
             last.append(node)
         result.append(
@@ -134,8 +133,7 @@ def doubt(facts: Facts, group: GroupName, node: NodeName) -> str:
 
     No veto: a test that is wrong must not keep mail down. Whoever passed is taken first.
     """
-    told = facts.node(node).spare.get(group, "")
-    return "" if only_folders(told) else clip(told, DOUBT_CHARS_MAX)
+    return clip(facts.node(node).spare.get(group, ""), DOUBT_CHARS_MAX)
 
 
 def lacks(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> bool:

@@ -8,7 +8,6 @@ from hamail.model.ids import GroupName, NodeName
 from hamail.model.preflight import Check, Verdict
 from hamail.model.reason import Reason, reason
 from hamail.model.report import NodeReport
-from hamail.model.spare import only_folders
 from hamail.model.spec import Requirement
 from hamail.model.state import ClusterState
 
@@ -71,14 +70,15 @@ def _able(state: ClusterState, facts: Facts, group: GroupName, target: NodeName)
 def _tested(facts: Facts, group: GroupName, target: NodeName, report: NodeReport | None) -> Check:
     """By the target itself, a moment ago if it was asked: services' configurations, storage, room on its disks."""
     name = "tested"
-    told = {**facts.node(target).spare, **(report.spare if report is not None else {})}.get(group)
+    newest = report if report is not None and group in report.spare else facts.node(target)
+    told, folders = newest.spare.get(group), newest.unlinked.get(group)
     if told is None:
         cause = reason("check.untested", target=target, group=group)
         return check(name, Verdict.UNKNOWN, cause)
-    if not told:
+    if not told and not folders:
         return check(name, Verdict.GOOD, reason("check.test_passed", target=target, group=group))
     step = reason("advice.correct_target", target=target)
-    if folders := only_folders(told):
+    if not told:
         cause = reason("check.mail_not_linked", target=target, folders=folders)
         return check(name, Verdict.WARNING, cause, step)
     return check(name, Verdict.WARNING, reason("check.test_failed", group=group, target=target, detail=told), step)

@@ -14,8 +14,10 @@ from hamail.core.sandbox import Sandbox
 from hamail.core.timing import watchdog_extra_ms
 from hamail.model import commands as c
 from hamail.model.ids import Epoch, GroupName, LogIndex, NodeName, ResourceName
+from hamail.model.reason import reason
 from hamail.model.situation import NodeFacts
 from hamail.model.state import Phase
+from hamail.wording import say
 
 TURNS_MAX = 2000
 SUPPOSED = "it is supposed to fail"
@@ -129,14 +131,14 @@ class Pretence:
         elsewhere = self._critical(name, h) and any(x.could and x.node != owner for x in ranked)
         what = node.repair(s.state.spec.groups[name], done, False, elsewhere)
         if what.move:
-            detail = f"{SUPPOSED}; {what.why}"
+            detail = reason("repair.given_up", failure=SUPPOSED, why=what.why)
             s.put(
                 c.Failed(at_ms=s.at_ms, group=name, node=owner, epoch=epoch, resource=h.resource, detail=detail),
             )
         elif done > s.state.spec.groups[name].restarts:
-            s.tell(f"{h.resource} keeps failing on {owner}: {what.why}.", name, owner)
+            s.tell(f"{h.resource} keeps failing on {owner}: {say(what.why)}.", name, owner)
         else:
-            s.tell(f"{owner} restarts {h.resource} of {name} in place ({what.why}).", name, owner)
+            s.tell(f"{owner} restarts {h.resource} of {name} in place ({say(what.why)}).", name, owner)
             restart_ms = s.estimates[name].restart_ms
             s.after(restart_ms, lambda: self._repair(name, owner, epoch, h, done + 1), name, assumed=True)
 

@@ -13,12 +13,10 @@ from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.ids import GroupName, NodeName, ResourceName
 from hamail.model.kinds import Kind, essentials, kind_of, services
-from hamail.model.reason import Reason, reason
+from hamail.model.reason import Reason, Text, reason
 from hamail.model.trouble import Trouble
 from hamail.wording import say
-from hamail.wording.times import about
 
-RESTART_FAILED = "; restart failed: "
 PAUSE_MS = 5000  # between restarts beyond the allowed number, when no other node could take the group
 HOPELESS_MS = 60_000  # what has not come back for so long is restarted less often
 HOPELESS_PAUSE_MS = 30_000
@@ -35,6 +33,16 @@ class Stay(Struct, frozen=True):
     patient: bool = False  # for a while only
 
 
+class RestartFailed(a.ResourceFailed, frozen=True, kw_only=True):
+    """A failure that a restart did not cure. `detail` is what the restart said."""
+
+    first: Text  # why it was restarted
+
+
+def _why_failed(n: a.ResourceFailed) -> Text:
+    return reason("repair.restart_failed", first=n.first, detail=n.detail) if isinstance(n, RestartFailed) else n.detail
+
+
 class Repairs:
     def __init__(self, ctx: Context, host: Host, reports: Reports, troubles: Troubles, served: Served) -> None:
         self.ctx = ctx
@@ -44,7 +52,7 @@ class Repairs:
         self.served = served
         self._broken: dict[tuple[GroupName, ResourceName], a.ResourceFailed] = {}  # to be acted upon
         self._restarts: dict[tuple[GroupName, ResourceName], list[int]] = {}
-        self._why: dict[tuple[GroupName, ResourceName], str] = {}
+        self._why: dict[tuple[GroupName, ResourceName], Text] = {}
         self._held_ns: dict[tuple[GroupName, ResourceName], int] = {}  # failed for good, but kept here: since when
         self._down_ns: dict[tuple[GroupName, ResourceName], int] = {}  # since when no restart has helped
         self._told: dict[tuple[GroupName, ResourceName], str] = {}  # why it stays, as the history was told
@@ -59,8 +67,7 @@ class Repairs:
                     detail = "it had failed before hamaild was restarted"
                     self.failed(a.ResourceFailed(group=group, epoch=status.epoch, resource=resource, detail=detail))
 
-    def failed(self, n: a.ResourceFailed, last_words: str = "") -> None:
-        """`last_words`: of the restart, where one has failed."""
+    def failed(self, n: a.ResourceFailed) -> None:
         status = self.host.held.get(n.group)
         if status is None or status.epoch != n.epoch or status.state not in ("starting", "up"):
             return
@@ -68,11 +75,11 @@ class Repairs:
             return  # it is being restarted: its end will be told
         self._broken.setdefault((n.group, n.resource), n)
         self.host.mark(n.group, n.epoch, n.resource, "failed")
-        if n.fatal and self._stays(n) is not None:
+        if n.fatal and self._hold_back(n) is not None:
             if self.troubles.of(n.group, n.epoch, n.resource) is None:
                 self._down_ns[n.group, n.resource] = self.ctx.now_ns
             trouble = Trouble(
-                text=last_words or n.detail, cause=n.cause, shared=n.shared, down=True, since_ms=self.ctx.at_ms
+                text=n.detail or say(_why_failed(n)), cause=n.cause, shared=n.shared, down=True, since_ms=self.ctx.at_ms
             )
             self.troubles.set(n.group, n.epoch, n.resource, trouble)
         else:
@@ -118,8 +125,8 @@ class Repairs:
         spec, g = ctx.state.spec.groups[key[0]], ctx.state.group(key[0])
         return max(len(self._recent(key)), policy.restarts(spec, g, ctx.me, ctx.at_ms).get(key[1], 0))
 
-    def _stays(self, n: a.ResourceFailed) -> Stay | None:
-        """Why the group does not move for this; None when it may."""
+    def _hold_back(self, n: a.ResourceFailed) -> Stay | None:
+        """Why the group does not move for this; None when it may. The first call starts a limited wait."""
         ctx = self.ctx
         if n.group not in ctx.state.spec.groups:
             return Stay(reason("stay.behind"))
@@ -201,11 +208,14 @@ class Repairs:
         if not stay.kind or self._told.get(key) == stay.kind:
             return
         self._told[key] = stay.kind
-        patience = about(self._patience_ms(n))
-        until = f"; if that does not help within {patience}, it moves all the same" if stay.patient else ""
-        sentence = (
-            f"{n.group} stays on {ctx.me} although {n.resource} fails there: {say(stay.why)}. It is restarted in place "
-            f"every {PAUSE_MS // 1000} s{until}. hamailctl clear {n.group} forgets that; switchover moves it."
+        sentence = reason(
+            "repair.held",
+            group=n.group,
+            node=ctx.me,
+            resource=n.resource,
+            why=stay.why,
+            pause_ms=PAUSE_MS,
+            patience_ms=self._patience_ms(n) if stay.patient else 0,
         )
         ctx.propose(
             f"held {n.group} {n.resource}",
@@ -221,7 +231,7 @@ class Repairs:
     def _pause_over(self, key: tuple[GroupName, ResourceName], n: a.ResourceFailed) -> bool:
         spec, recent = self.ctx.state.spec.groups.get(n.group), self._recent(key)
         few = spec is not None and self._count(key) < spec.restarts and not n.fatal
-        if spec is None or not recent or few or _stopped_by_others(n) or not self._stays(n):
+        if spec is None or not recent or few or _stopped_by_others(n) or not self._hold_back(n):
             return True
         now_ns = self.ctx.now_ns
         hopeless = now_ns - self._down_ns.get(key, now_ns) > HOPELESS_MS * MS
@@ -238,14 +248,14 @@ class Repairs:
             self._uncounted.add(key)
             self._restart(n)
             return
-        recent, count, stays = self._recent(key), self._count(key), self._stays(n)
+        recent, count, stays = self._recent(key), self._count(key), self._hold_back(n)
         what = node.repair(spec, count, n.fatal, stays is None)
         if stays is not None and (n.fatal or count >= spec.restarts):
             self._tell_held(n, stays)
         else:
             self._told.pop(key, None)
-        ctx.note("warning", f"{n.resource} of {n.group} failed: {n.detail}; {what.why}")
-        self._why[key] = n.detail
+        ctx.note("warning", f"{n.resource} of {n.group} failed: {say(_why_failed(n))}; {say(what.why)}")
+        self._why[key] = _why_failed(n)
         if what.move:
             self._move(n, what.why)
             return
@@ -256,8 +266,8 @@ class Repairs:
         self.host.mark(n.group, n.epoch, n.resource, "starting")
         self.host.ask(a.RestartResource(id=self.host.next_id(), group=n.group, epoch=n.epoch, resource=n.resource))
 
-    def _move(self, n: a.ResourceFailed, why: str) -> None:
-        ctx, detail = self.ctx, f"{n.detail}; {why}"
+    def _move(self, n: a.ResourceFailed, why: Reason) -> None:
+        ctx, detail = self.ctx, reason("repair.given_up", failure=_why_failed(n), why=why)
         failed = c.Failed(
             at_ms=ctx.at_ms,
             group=n.group,
@@ -277,9 +287,9 @@ class Repairs:
         if spec is None or status is None or (status.epoch, status.state) != (n.epoch, "up"):
             return
         failure = a.ResourceFailed(group=n.group, epoch=n.epoch, resource=n.resource, detail=n.detail)
-        what = node.repair(spec, self._count(key), fatal=False, elsewhere=self._stays(failure) is None)
+        what = node.repair(spec, self._count(key), fatal=False, elsewhere=self._hold_back(failure) is None)
         if what.move and not hands_off.from_group(ctx.state, n.group):
-            ctx.note("warning", f"{n.resource} of {n.group} failed: {n.detail}; {what.why}")
+            ctx.note("warning", f"{n.resource} of {n.group} failed: {n.detail}; {say(what.why)}")
             self._move(failure, what.why)
             return
         self._why[key] = n.detail
@@ -293,23 +303,25 @@ class Repairs:
             return
         key = (n.group, n.resource)
         if ordered:
-            self._why[key] = "its restart was ordered"
+            self._why[key] = reason("repair.ordered")
         if not n.ok:
-            first = self._why.get(key, "").partition(RESTART_FAILED)[0]  # the cause, not only what it led to
-            detail = f"{first}{RESTART_FAILED}{n.detail}"
+            first = self._why.get(key, "")
+            match first:
+                case Reason("repair.restart_failed", {"first": Reason() | str() as earlier}):
+                    first = earlier  # the cause, not only what it led to
             self.host.mark(n.group, n.epoch, n.resource, "up")  # so that the failure is looked at afresh
             self._uncounted.discard(key)
             self.failed(
-                a.ResourceFailed(
+                RestartFailed(
                     group=n.group,
                     epoch=n.epoch,
                     resource=n.resource,
-                    detail=detail,
+                    first=first,
+                    detail=n.detail,
                     fatal=True,
                     cause=n.cause,
                     shared=n.shared,
-                ),
-                n.detail,
+                )
             )
             return
         self._broken.pop(key, None)
@@ -319,8 +331,8 @@ class Repairs:
         self.troubles.over(n.group, n.epoch, n.resource)
         if key in self._uncounted:
             self._uncounted.discard(key)
-            words = f"{n.resource} was started by hamail: {self._why.get(key, '')}"
-            self.troubles.remark(a.Remark(group=n.group, epoch=n.epoch, resource=n.resource, text=words))
+            why = reason("repair.started_again", resource=n.resource, why=self._why.get(key, ""))
+            self.troubles.annotate(n.group, n.resource, why, warning=True)
             return
         self._tell_restarted(n)
 

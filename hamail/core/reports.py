@@ -7,6 +7,7 @@ from hamail.core.lease import MS
 from hamail.core.proof import DOUBTFUL, HELD, RUNNING
 from hamail.model import commands as c
 from hamail.model.ids import Epoch, GroupName, NodeName, ResourceName
+from hamail.model.reason import Text, reason
 from hamail.model.state import ClusterState, Phase
 
 Report = c.Started | c.Failed | c.StartFailed | c.StopFailed | c.Released | c.FenceDone | c.PowerOnDone
@@ -30,7 +31,7 @@ class Reports:
             getattr(x, "group", None) == group and getattr(x, "epoch", None) == epoch for x in self._open.values()
         )
 
-    def stop_failed(self, group: GroupName, epoch: Epoch, resource: ResourceName, detail: str) -> None:
+    def stop_failed(self, group: GroupName, epoch: Epoch, resource: ResourceName, detail: Text) -> None:
         ctx = self.ctx
         failed = c.StopFailed(at_ms=ctx.at_ms, group=group, node=ctx.me, epoch=epoch, resource=resource, detail=detail)
         self.tell(f"stop failed {group} {epoch}", failed)
@@ -60,16 +61,16 @@ class Reports:
                 ctx.propose(f"started {name} {g.epoch}", started)
             elif g.phase in HELD and status.state == "stop_failed" and not g.stuck and not self.about(name, g.epoch):
                 # Also after an earlier grant: until that is gone nothing of this one can be started.
-                self.stop_failed(name, g.epoch, "", "its executor holds it after a failed stop")
+                self.stop_failed(name, g.epoch, "", reason("stop.failed_before"))
 
     def _doubt(self) -> None:
         """Nobody on this node can stop what it owns, or say that it is stopped: that counts as a failed stop."""
         host, ctx = self.host, self.ctx
-        why = ""
+        why = None
         if not host.connected and ctx.now_ns - host.lost_ns > ctx.timings.lease_ms * MS:
-            why = "the executor is not running, so nothing can be stopped or verified"
+            why = reason("stop.no_executor")
         elif self.cleaning.failed and not host.joined:
-            why = self.cleaning.detail
+            why = self.cleaning.why
         if not why or ctx.state.maintenance.on or host.witness:
             return
         for name in sorted(ctx.state.spec.groups):

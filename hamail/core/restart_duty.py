@@ -14,9 +14,9 @@ from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.ids import Epoch, GroupName, LogIndex, ResourceName
 from hamail.model.orders import RestartOrder
-from hamail.wording import say
+from hamail.model.reason import Text, reason
 
-FORGOTTEN = "hamaild was restarted meanwhile and does not know what became of it; look at hamailctl status"
+FORGOTTEN = reason("duty.restart_forgotten")
 
 
 class Running(Struct, frozen=True, kw_only=True):
@@ -39,7 +39,7 @@ class RestartDuty:
         """The executor is another one, or may have lost a word: nobody will tell how it ended."""
         for group, r in list(self._running.items()):
             if r.end is None:
-                self._ended(group, r, "the executor was not connected all the while; look at hamailctl status")
+                self._ended(group, r, reason("duty.restart_disconnected"))
 
     def step(self) -> None:
         ctx = self.ctx
@@ -67,17 +67,17 @@ class RestartDuty:
         if order.id <= self._before:
             self._ended(group, running, FORGOTTEN)
         elif status is None or status.epoch != order.epoch or status.state != "up":
-            self._ended(group, running, f"{group} is not up on {ctx.me}")
+            self._ended(group, running, reason("duty.restart_not_up", group=group, node=ctx.me))
         else:
             self._next(group, running)
 
     def _next(self, group: GroupName, running: Running) -> None:
         status, resource = self.host.held[group], running.left[0]
         if status.resources.get(resource) == "starting":
-            self._ended(group, running, f"{resource} had failed and is being restarted for that already")
+            self._ended(group, running, reason("duty.restart_under_way", resource=resource))
             return
         if why := hands_off.from_group(self.ctx.state, group):
-            self._ended(group, running, f"{resource} and what comes after it were left alone, since {say(why)}")
+            self._ended(group, running, reason("duty.restart_left_alone", resource=resource, why=why))
             return
         self._running[group] = replace(running, broken=self.repairs.forget(group, resource))
         self.host.mark(group, running.epoch, resource, "starting")
@@ -114,7 +114,7 @@ class RestartDuty:
             self.repairs.failed(running.broken)
         self._ended(n.group, running, why)
 
-    def _ended(self, group: GroupName, running: Running, why_not: str) -> None:
+    def _ended(self, group: GroupName, running: Running, why_not: Text) -> None:
         ctx = self.ctx
         end = c.RestartEnded(
             at_ms=ctx.at_ms, group=group, node=ctx.me, order=running.order, ok=not why_not, detail=why_not

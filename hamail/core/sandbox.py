@@ -17,8 +17,10 @@ from hamail.core.hypotheses import Hypothesis, Suppose
 from hamail.core.timing import derive
 from hamail.model import commands as c
 from hamail.model.ids import Epoch, GroupName, NodeName
+from hamail.model.reason import reason
 from hamail.model.situation import NodeFacts, Situation
 from hamail.model.state import Event, Phase, Severity
+from hamail.wording import say
 
 MS = 1_000_000
 HORIZON_MS = 1_800_000
@@ -226,7 +228,8 @@ class Sandbox:
             accusers=accusers,
             suspected=len(accusers) >= spec.majority(),
             ready=heard.ready and not deaf,
-            detail="it does not hear a majority of the nodes" if deaf else heard.detail,
+            detail=say(reason("unready.no_majority")) if deaf else heard.detail,
+            cause=reason("unready.no_majority") if deaf else heard.cause,
         )
 
     def _all_tried(self, name: NodeName) -> bool:

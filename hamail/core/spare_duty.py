@@ -12,8 +12,9 @@ from hamail.core.proof import DOUBTFUL, is_alone
 from hamail.core.record import clip
 from hamail.model.ids import GroupName, LogIndex, ResourceName
 from hamail.model.kinds import essentials
-from hamail.model.spare import CheckSpare, SpareChecked, SpareFault, only_folders
+from hamail.model.spare import FOLDERS, CheckSpare, SpareChecked, SpareFault
 from hamail.model.state import Incarnation, Phase
+from hamail.wording import say
 
 EVERY_MS = 60_000
 AGAIN_MS = 20_000  # while something is wrong: whoever mends it wants to see that
@@ -31,6 +32,7 @@ class SpareDuty:
         self.cleaning = cleaning
         self._found: dict[GroupName, str] = {}  # tested groups -> "" when they could be started here, else why not
         self.faults: dict[GroupName, tuple[ResourceName, ...]] = {}  # the resources that are wrong; "": the node
+        self.unlinked: dict[GroupName, str] = {}  # groups whose only fault is a missing link to the storage
         self.unable: tuple[GroupName, ...] = ()  # groups of which no retry would change that
         self._due_ns = 0
         self._hurried = False
@@ -45,8 +47,8 @@ class SpareDuty:
         if not self.ctx.crowded:
             return self._found
         mine = (name for name, spec in self.ctx.state.spec.groups.items() if self.ctx.me in spec.nodes)
-        worse = {name: why for name, why in self._found.items() if why and not only_folders(why)}
-        return {**dict.fromkeys(mine, fitness.FULL), **worse}
+        worse = {name: why for name, why in self._found.items() if why}
+        return {**dict.fromkeys(mine, say(fitness.FULL)), **worse}
 
     def hurry(self) -> int | None:
         """Somebody wants to know how it is now: test at the next step, or once the test that is under way has ended.
@@ -73,6 +75,7 @@ class SpareDuty:
             self._held = held
             self._found = {name: why for name, why in self._found.items() if name not in held}
             self.faults = {name: which for name, which in self.faults.items() if name not in held}
+            self.unlinked = {name: why for name, why in self.unlinked.items() if name not in held}
             self.unable = tuple(name for name in self.unable if name not in held)
         if self._asked is not None and now_ns - self._asked[1] >= ANSWER_MS * MS:
             self._asked = None
@@ -97,24 +100,29 @@ class SpareDuty:
         first = late - self._late  # a busy machine explains one late answer, but not two
         self._late = late
         known = self.ctx.state.spec.groups
-        self._found = _short(
+        found = {
+            group: [f for f in faults if (group, f.resource) not in first]
+            for group, faults in n.faults.items()
+            if group in known and group not in self.host.held
+        }
+        unlinked = [group for group, faults in found.items() if {f.resource for f in faults} == {FOLDERS}]
+        words = _short(
             {
-                group: "; ".join(_words(f) for f in faults if (group, f.resource) not in first)
-                for group, faults in n.faults.items()
-                if group in known and group not in self.host.held
+                group: "; ".join(f.detail if group in unlinked else _words(f) for f in faults)
+                for group, faults in found.items()
             }
         )
+        self.unlinked = {group: words[group] for group in unlinked}
+        self._found = words | dict.fromkeys(unlinked, "")
         self.faults = {
-            group: tuple(sorted({f.resource for f in n.faults[group] if (group, f.resource) not in first}))
-            for group, why in self._found.items()
-            if why
+            group: tuple(sorted({f.resource for f in found[group]})) for group, why in self._found.items() if why
         }
         self.unable = tuple(
             group
             for group, why in self._found.items()
             if why and essentials(known[group].resources) & {f.resource for f in n.faults[group] if f.lasting}
         )
-        pause_ms = SOON_MS if first else AGAIN_MS if any(self._found.values()) else EVERY_MS
+        pause_ms = SOON_MS if first else AGAIN_MS if any(found.values()) else EVERY_MS
         self._due_ns = now_ns + pause_ms * MS
 
     def _concerned(self) -> tuple[LogIndex, Incarnation | None]:

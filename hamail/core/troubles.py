@@ -8,7 +8,9 @@ from hamail.core.record import clip
 from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.ids import Epoch, GroupName, ResourceName
+from hamail.model.reason import Reason, bounded, reason
 from hamail.model.trouble import Trouble
+from hamail.wording import say
 
 WORDS_CHARS_MAX = 300  # of one resource: they travel with every heartbeat
 LATER_MS = 1500  # nobody waits for the history, but the log has better to do while a group moves
@@ -40,16 +42,26 @@ class Troubles:
                 self.over(n.group, n.epoch, n.resource)
                 if status.resources.get(n.resource) == "degraded":
                     self.host.mark(n.group, n.epoch, n.resource, "up")
-                words = f"{n.resource} of {n.group} on {self.ctx.me} is well again"
-                self._tell(n, before.cause, words, over=True)
+                why = reason("trouble.over", resource=n.resource, group=n.group, node=self.ctx.me)
+                self._tell(n, before.cause, why, over=True)
             return
         self.set(n.group, n.epoch, n.resource, n.trouble)
         starting = n.trouble.cause == "starting"  # the progress of a long start
         self.host.mark(n.group, n.epoch, n.resource, "starting" if starting else "degraded")
         if before is None or before.down or before.cause != n.trouble.cause:
-            how = f"is still starting on {self.ctx.me}" if starting else f"runs on {self.ctx.me}, but not as it should"
-            words = f"{n.resource} of {n.group} {how}: {n.trouble.text}"
-            self._tell(n, n.trouble.cause, words, over=False)
+            me, detail = self.ctx.me, n.trouble.text
+            if starting:
+                why = reason("trouble.slow_start", resource=n.resource, group=n.group, node=me, detail=detail)
+            else:
+                why = reason(
+                    "trouble.degraded",
+                    resource=n.resource,
+                    group=n.group,
+                    node=me,
+                    detail=detail,
+                    cause=n.trouble.cause,
+                )
+            self._tell(n, n.trouble.cause, why, over=False)
 
     def set(self, group: GroupName, epoch: Epoch, resource: ResourceName, trouble: Trouble) -> None:
         """Since when the same has ailed it is kept."""
@@ -72,19 +84,17 @@ class Troubles:
         ctx = self.ctx
         ctx.note("warning", f"{n.what} of {n.group} was found here{'' if n.removed else ', and stays'}")
         if self._is_news((n.group, n.what, "stray", n.removed)):
-            then = "was stopped or removed" if n.removed else "cannot be removed"
-            self._record(
-                n.group, "", f"{n.what} of {n.group} was found on {ctx.me}, which does not have it, and {then}"
-            )
+            why = reason("trouble.stray", what=n.what, group=n.group, node=ctx.me, removed=n.removed)
+            self._record(n.group, "", why)
 
     def remark(self, n: a.Remark) -> None:
         """Also of a group that is gone by now: what its stop had to do is worth knowing."""
-        self._annotate(n.group, n.resource, clip(n.text, 2 * WORDS_CHARS_MAX), warning=n.warning)
+        self.annotate(n.group, n.resource, reason("trouble.remark", detail=n.text), warning=n.warning)
 
-    def _tell(self, n: a.ResourceDegraded, cause: str, words: str, *, over: bool) -> None:
+    def _tell(self, n: a.ResourceDegraded, cause: str, why: Reason, *, over: bool) -> None:
         """Its beginning and its end, each once in a while."""
         if self._is_news((n.group, n.resource, cause, over)):
-            self._annotate(n.group, n.resource, clip(words, 2 * WORDS_CHARS_MAX), warning=not over)
+            self.annotate(n.group, n.resource, why, warning=not over)
 
     def _is_news(self, what: tuple[GroupName, str, str, bool]) -> bool:
         """It was not told of late."""
@@ -95,15 +105,17 @@ class Troubles:
         self._told_ns[what] = now_ns
         return True
 
-    def _annotate(self, group: GroupName, resource: ResourceName, words: str, *, warning: bool) -> None:
-        self.ctx.note("warning" if warning else "info", words)
-        self._record(group, resource, words, warning=warning)
+    def annotate(self, group: GroupName, resource: ResourceName, why: Reason, *, warning: bool) -> None:
+        """For the journal and the history."""
+        why = bounded(why, 2 * WORDS_CHARS_MAX)
+        self.ctx.note("warning" if warning else "info", say(why).rstrip("."))
+        self._record(group, resource, why, warning=warning)
 
-    def _record(self, group: GroupName, resource: ResourceName, words: str, *, warning: bool = True) -> None:
+    def _record(self, group: GroupName, resource: ResourceName, why: Reason, *, warning: bool = True) -> None:
         ctx, event = self.ctx, "trouble" if warning else "note"
-        said = c.Annotate(at_ms=ctx.at_ms, group=group, node=ctx.me, event=event, sentence=f"{words.rstrip('.')}.")
+        said = c.Annotate(at_ms=ctx.at_ms, group=group, node=ctx.me, event=event, sentence=why)
         if len(self._later) < LATER_MAX:
-            self._later[f"note {group} {resource} {words}"] = (ctx.now_ns + LATER_MS * MS, said)
+            self._later[f"note {group} {resource} {why}"] = (ctx.now_ns + LATER_MS * MS, said)
 
     @property
     def pending(self) -> bool:

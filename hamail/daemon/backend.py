@@ -214,11 +214,13 @@ class DaemonBackend:
         n, heard = state.node(name), facts.node(name)
         peer = self._engine.members.peers.get(name)
         beat = peer.heartbeat if peer else None
-        devices = {}
+        devices, unchecked = {}, []
         for device in spec.devices_for(name):
             reports = [facts.node(by).fence_ready.get(device.name) for by in spec.fence_executors(device, name)]
             known = [r for r in reports if r is not None]
             devices[device.name] = "" if "" in known else (known[0] if known else "not checked yet")
+            if not known:
+                unchecked.append(device.name)
         distrust = {d.name: why for d in spec.devices_for(name) if (why := proof.disbelief(spec, state.node, d, name))}
         life = self._engine.local.incarnation if name == self._engine.me else (beat.incarnation if beat else None)
         back = life is not None and n.incarnation is not None and life != n.incarnation
@@ -244,6 +246,7 @@ class DaemonBackend:
             fence_failure_cause=cause_of(n.fence_failure),
             fence_devices=devices | wrong,
             wrong_devices=wrong,
+            unchecked_devices=tuple(d for d in unchecked if d not in wrong),
             wrong_devices_causes=distrust,
             cut=n.cut,
             power_on=n.power_on,

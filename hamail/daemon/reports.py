@@ -140,6 +140,7 @@ class Reports:
             watchdog=None if witness or not self._engine.local.connected else self._engine.local.watchdog,
             fence_ready=dict(self._engine.local.fences.ready),
             spare=dict(self._engine.local.preparation.spare.told),
+            unlinked=dict(self._engine.local.preparation.spare.unlinked),
             machine=gathered.facts,
             machine_problem=gathered.problem,
         )

@@ -20,7 +20,6 @@ from hamail.model.ids import NodeName
 from hamail.model.spec import ClusterSpec, FenceDeviceSpec, Requirement
 
 ADDRESS_KEYS = ("ip", "ipaddr", "host")
-NOT_ASKED = "not checked yet"
 SECOND_WAY = "add a device of another kind with level = 2, as [fencing.NAME] in cluster.toml"
 
 
@@ -96,7 +95,7 @@ def ready(f: Findings) -> Opinions:
             elif said == "":
                 what = f"plug {plugs[0]}" if len(plugs) == 1 else f"plugs {' and '.join(plugs)}"
                 yield ok(subject, f"answers {by}, and reports the state of {what}")
-            elif said == NOT_ASKED:
+            elif said is None:
                 when = "asked once hamaild runs" if f.before_start else f"{by or 'no node'} has not asked it yet"
                 yield unknown(subject, when, "hamailctl doctor again in a few minutes")
             else:
@@ -112,15 +111,15 @@ def _wrong(f: Findings, device: FenceDeviceSpec, node: NodeName) -> str:
     return view.wrong_devices.get(device.name, "") if view else ""
 
 
-def _said(f: Findings, device: FenceDeviceSpec, way: FenceDeviceSpec, node: NodeName) -> str:
-    """ "" when the device answers one of those who would use it: as they say just now, else as they last said."""
+def _said(f: Findings, device: FenceDeviceSpec, way: FenceDeviceSpec, node: NodeName) -> str | None:
+    """The newest result of the device's check: "" if it works from some node, None if nobody has asked it."""
     fresh = [f.reports[by].fence_ready for by in f.spec.fence_executors(device, node) if by in f.reports]
     answers = [known[device.name] for known in fresh if device.name in known]
     if answers:
         return "" if "" in answers else answers[0]
     view = next((v for v in f.status.nodes if v.name == node), None) if f.status else None
-    known = view.fence_devices if view else {}
-    return known.get(device.name, known.get(way.name, NOT_ASKED))  # status names one device for each way
+    known = {d: why for d, why in view.fence_devices.items() if d not in view.unchecked_devices} if view else {}
+    return known.get(device.name, known.get(way.name))  # status names one device for each way
 
 
 def fate(f: Findings) -> Opinions:

@@ -2,7 +2,6 @@
 
 from hamail.doctor.findings import Findings
 from hamail.doctor.line import Opinions, fail, ok, unknown
-from hamail.model.spare import only_folders
 
 
 def tested(f: Findings) -> Opinions:
@@ -12,13 +11,12 @@ def tested(f: Findings) -> Opinions:
             yield unknown(node, f.why_unknown(node))
             continue
         faults = {group: why for group, why in sorted(report.spare.items()) if why}
+        for group, folders in sorted(report.unlinked.items()):
+            yield fail(node, f"could start {group}, but some mail would be out of sight", folders)
         for group, why in faults.items():
-            if folders := only_folders(why):
-                yield fail(node, f"could start {group}, but some mail would be out of sight", folders)
-                continue
             yield fail(
                 node, f"could not start {group}: {why}", f"correct that on {node}; until then it is not a standby"
             )
-        if not faults:
+        if not faults and not report.unlinked:
             able = ", ".join(sorted(report.spare))
             yield ok(node, f"was tested: it could start {able}" if able else "has nothing to take over now")

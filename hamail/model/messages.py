@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from hamail.model.ids import DeviceName, Epoch, GroupName, LogIndex, NodeName, ResourceName
 from hamail.model.mailtest import MailTest, MailTestRequest
+from hamail.model.reason import Reason
 from hamail.model.report import NodeReport
 from hamail.model.state import Incarnation
 from hamail.model.trouble import Trouble
@@ -33,11 +34,13 @@ class Heartbeat(Message, frozen=True, kw_only=True, tag="heartbeat"):
     stalled_ms: int = 0  # for how long my log has waited for the disk: I learn of nothing, and can report nothing
     version: str = ""
     detail: str = ""  # why not ready; of one that is, what may soon keep it from taking part
+    cause: Reason | None = None  # the same as a code
     watchdog_armed: bool = False
     resources: dict[GroupName, dict[ResourceName, str]] = {}  # what the sender's executor holds
     troubles: dict[GroupName, dict[ResourceName, Trouble]] = {}  # what ails it
     spare: dict[GroupName, str] = {}  # groups that it could take over -> "" when its last test went well, else why not
     spare_faults: dict[GroupName, tuple[ResourceName, ...]] = {}  # the resources that this is about
+    unlinked: dict[GroupName, str] = {}  # groups that it could start, but with mail out of sight -> which mail
     unable: tuple[GroupName, ...] = ()  # groups of which no retry would change that
 
 

@@ -22,5 +22,6 @@ class NodeReport(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     watchdog: WatchdogStatus | None = None  # None: no executor here
     fence_ready: dict[DeviceName, str] = {}  # as in a heartbeat, but asked for just now
     spare: dict[GroupName, str] = {}  # the same
+    unlinked: dict[GroupName, str] = {}  # groups that it could start, but with mail out of sight -> which mail
     machine: MachineFacts | None = None
     machine_problem: str = ""  # why there is none

@@ -27,6 +27,7 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     holds: tuple[GroupName, ...] | None = None  # groups of which something runs there, by its own word; None: unknown
     spare: dict[GroupName, str] = {}  # groups it was tested for -> "" when it could start them, else why not
     spare_faults: dict[GroupName, tuple[ResourceName, ...]] = {}  # the resources that this is about
+    unlinked: dict[GroupName, str] = {}  # groups that it could start, but with mail out of sight -> which mail
     unable: tuple[GroupName, ...] = ()  # groups of which no retry would change that
     outside: dict[GroupName, str] = {}  # groups that it runs with mail folders outside the storage -> which
 

@@ -13,11 +13,6 @@ OUTSIDE = "mail-outside"  # an agent's cause: a mail folder does not lead to the
 FOLDERS = "mail folders"  # stands for the resource in such a fault, which is listed last and hinders no start
 
 
-def only_folders(told: str) -> str:
-    """What a test says about mail folders, if it found nothing else."""
-    return told.removeprefix(f"{FOLDERS}: ") if told.startswith(f"{FOLDERS}: ") else ""
-
-
 class CheckSpare(Request, frozen=True, kw_only=True, tag="check_spare"):
     """Could these groups be started here? Their agents are asked with the evidence `spare`, and the disks of this node
     are looked at. Starts and holds nothing, and gives way to whatever does. Ends with `SpareChecked`.

@@ -33,6 +33,7 @@ class NodeView(Struct, frozen=True, kw_only=True):
     fence_failure: str = ""
     fence_failure_cause: Reason | None = None
     fence_devices: dict[DeviceName, str] = {}  # devices that can fence this node -> "" ready, else why not
+    unchecked_devices: tuple[DeviceName, ...] = ()  # those of `fence_devices` that nobody has asked yet
     restarting: bool = False
     left: Departure | None = None  # it was ended in order, and is not back yet
     standby_term: Term | None = None

@@ -27,6 +27,7 @@ FORMATS: dict[str, Callable[[Any], str]] = {
     "about": about,
     "seconds": lambda duration_ms: f"{duration_ms / 1000:.1f}",
     "exact_seconds": lambda duration_ms: f"{duration_ms / 1000:g}",
+    "minutes": lambda duration_ms: f"{duration_ms / 60_000:g}",
     "micro": lambda duration_us: f"{duration_us / 1e6:.3f}",
     "s": lambda count: "" if count == 1 else "s",
     "repr": repr,

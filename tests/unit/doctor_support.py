@@ -137,6 +137,7 @@ def status(**devices: str) -> Status:
         known = {d.name: devices.get(d.name.replace("-", "_"), "") for d in SPEC.devices_for(name)}
         spec = SPEC.nodes[name]
         return NodeView(
+            unchecked_devices=tuple(name for name, why in known.items() if why == "not checked yet"),
             name=name, address=spec.address, witness=spec.witness, alive=True, suspected=False, silent_ms=0,
             joined=True, standby=False, ready=True, fence_devices=known,
         )  # fmt: skip

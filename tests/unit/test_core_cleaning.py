@@ -50,8 +50,8 @@ def test_a_restarted_hamaild_searches_again():
     b.tick()
     b.notice(a.Cleaned(ok=False, config=config, groups=("mail",), detail="web: still mounted"))
     b.tick()
-    assert b.e.local.why_passive() == "", "it can still take mail"
-    assert "still mounted" in b.take(c.Annotate)[-1].sentence
+    assert say(b.e.local.why_passive()) == "", "it can still take mail"
+    assert "still mounted" in say(b.take(c.Annotate)[-1].sentence)
     b.forget()
     b.tick(RETRY_MS)
     assert b.take(a.CleanUp)
@@ -95,11 +95,11 @@ def test_a_node_whose_executor_refuses_the_configuration_is_not_ready_and_says_w
     b = Bench().joined()
     config = added(b)
     b.tick()
-    assert b.e.local.why_passive() == ""
+    assert say(b.e.local.why_passive()) == ""
     b.notice(a.Refused(id=b.take(a.Configure)[-1].id, why="65 groups are more than 64"))
-    assert b.e.local.why_passive() == "its executor refuses the configuration: 65 groups are more than 64"
+    assert say(b.e.local.why_passive()) == "its executor refuses the configuration: 65 groups are more than 64"
     b.notice(a.Cleaned(ok=True, config=1, groups=("mail",)))  # of the groups that it has known before
-    assert "65 groups" in b.e.local.why_passive()
+    assert "65 groups" in say(b.e.local.why_passive())
     b.forget()
     b.tick()
     assert not b.take(a.CleanUp), "it does not know what to look for"
@@ -108,7 +108,7 @@ def test_a_node_whose_executor_refuses_the_configuration_is_not_ready_and_says_w
     again = b.take(a.Configure)[-1]
     assert again.config == config, "tried again, but not at every tick"
     b.notice(a.Accepted(id=again.id))
-    assert b.e.local.why_passive() == ""
+    assert say(b.e.local.why_passive()) == ""
 
 
 def test_an_executor_that_never_took_the_configuration_does_not_join():

@@ -13,6 +13,7 @@ from hamail.model.messages import Heartbeat, LeaseAnswer, LeaseRequest, Raft, Re
 from hamail.model.spec import Requirement
 from hamail.model.state import Evidence, Incarnation
 from hamail.simulation.spec import cluster
+from hamail.wording import say
 
 MS = 1_000_000
 LIFE = Incarnation("boot-1", "x1")
@@ -188,7 +189,7 @@ def test_a_silent_executor_counts_as_a_failed_stop():
     b.tick(b.e.timings.lease_ms - 100)
     assert not b.take(c.StopFailed)
     b.tick(300)
-    assert "executor" in b.take(c.StopFailed)[-1].detail
+    assert "executor" in say(b.take(c.StopFailed)[-1].detail)
 
 
 def test_a_lost_report_of_a_failed_stop_is_made_up_for():

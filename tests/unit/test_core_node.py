@@ -7,9 +7,11 @@ from hamail.core import node
 from hamail.core.lease import Asked, Ownership
 from hamail.core.timing import derive
 from hamail.model import actions as a
+from hamail.model.reason import reason
 from hamail.model.spec import Requirement
 from hamail.model.state import ClusterState, ConfigRevision, GroupState, Maintenance, Phase
 from hamail.simulation.spec import cluster, mail_group
+from hamail.wording import say
 
 MS = 1_000_000
 T = derive(1000, 5)
@@ -42,7 +44,7 @@ def steps(s, holds=None, ownership=None):
         (Phase.STARTING, replace(LONG, epoch=6), ()),
         (Phase.STARTING, replace(LONG, until_ns=NOW + MS), ()),
         (Phase.STOPPING, LONG, (node.Stop("mail", 7, "an order"),)),
-        (Phase.ACTIVE, LONG, (node.Stop("mail", 7, "mail is not running here any more"),)),
+        (Phase.ACTIVE, LONG, (node.Stop("mail", 7, reason("stop.not_running", group="mail")),)),
     ],
 )
 def test_a_group_that_is_not_held(phase, ownership, expected):
@@ -51,7 +53,7 @@ def test_a_group_that_is_not_held(phase, ownership, expected):
 
 def test_a_grant_that_never_got_a_lease_is_given_back():
     (step,) = steps(state(Phase.STARTING), ownership=GONE)
-    assert step == node.Stop("mail", 7, "no majority of voters has promised n1 a lease for mail")
+    assert step == node.Stop("mail", 7, reason("stop.no_lease", node="n1", group="mail"))
 
 
 def test_nothing_is_started_in_maintenance_and_what_was_being_stopped_is():
@@ -82,7 +84,9 @@ def test_a_failed_stop_is_tried_again_only_when_somebody_has_seen_to_it():
 @pytest.mark.parametrize(("owner", "epoch"), [("n2", 7), ("n1", 6), (None, 7)])
 def test_what_it_holds_without_right_it_stops(owner, epoch):
     (step,) = steps(state(Phase.ACTIVE, owner=owner), held("up", epoch))
-    assert step == node.Stop("mail", epoch, f"epoch {epoch} of mail is over: {owner or 'nobody'} owns epoch 7")
+    assert step == node.Stop(
+        "mail", epoch, reason("stop.old_epoch", old_epoch=epoch, group="mail", owner=owner, epoch=7)
+    )
 
 
 def test_a_group_that_left_the_configuration_is_stopped():
@@ -95,12 +99,12 @@ def repair(recent, fatal=False, elsewhere=True):
 
 
 def test_a_failed_resource_is_restarted_so_often_and_then_the_group_moves():
-    assert repair(0) == node.Repair(False, "restart 1 of 3")
-    assert repair(2) == node.Repair(False, "restart 3 of 3")
-    assert repair(3).move and "restarted 3 times" in repair(3).why
-    assert repair(0, fatal=True) == node.Repair(True, "no restart on this node can help")
+    assert repair(0) == node.Repair(False, reason("repair.restart", count=1, limit=3))
+    assert repair(2) == node.Repair(False, reason("repair.restart", count=3, limit=3))
+    assert repair(3).move and "restarted 3 times" in say(repair(3).why)
+    assert repair(0, fatal=True) == node.Repair(True, reason("repair.fatal"))
 
 
 def test_a_group_that_could_go_nowhere_is_restarted_for_ever():
-    again = "the group does not move for it, so it is restarted here again"
+    again = reason("repair.stays")
     assert repair(3, elsewhere=False) == repair(0, fatal=True, elsewhere=False) == node.Repair(False, again)

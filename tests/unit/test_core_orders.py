@@ -196,7 +196,7 @@ def test_maintenance_that_begins_meanwhile_leaves_the_rest_alone():
     assert b.commit(on).accepted
     restarted(b, "store")
     (told,) = b.take(c.RestartEnded)
-    assert asked(b) == [] and not told.ok and "mail is in maintenance" in told.detail
+    assert asked(b) == [] and not told.ok and "mail is in maintenance" in say(told.detail)
 
 
 def test_what_cannot_start_again_is_told_and_is_then_a_failure():
@@ -239,7 +239,7 @@ def test_orders_of_an_earlier_life_are_not_carried_out_again():
     b.forget()
     b.tick()
     (told,) = b.take(c.RestartEnded)
-    assert not told.ok and "does not know what became of it" in told.detail and asked(b) == []
+    assert not told.ok and "does not know what became of it" in say(told.detail) and asked(b) == []
 
 
 def test_an_executor_that_was_away_has_forgotten():
@@ -247,7 +247,7 @@ def test_an_executor_that_was_away_has_forgotten():
     b.forget()
     held = a.GroupStatus(epoch=b.epoch, state="up", resources={"postfix": "up"})
     b.welcome(groups={"mail": held})
-    assert "was not connected" in b.take(c.RestartEnded)[0].detail
+    assert "was not connected" in say(b.take(c.RestartEnded)[0].detail)
 
 
 def test_what_is_being_repaired_is_not_restarted_beside_that():
@@ -255,7 +255,7 @@ def test_what_is_being_repaired_is_not_restarted_beside_that():
     b.notice(a.ResourceFailed(group="mail", epoch=b.epoch, resource="postfix", detail="x"))
     assert asked(b) == ["postfix"]
     ordered(b)
-    assert "restarted for that already" in b.take(c.RestartEnded)[0].detail and asked(b) == []
+    assert "restarted for that already" in say(b.take(c.RestartEnded)[0].detail) and asked(b) == []
 
 
 # --- for later --------------------------------------------------------------------------------------------------------

@@ -8,6 +8,7 @@ from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.messages import Heartbeat
 from hamail.model.state import Failure, Incarnation
+from hamail.wording import say
 from tests.unit.test_core_engine import LIFE, Bench
 
 
@@ -41,7 +42,7 @@ def test_restarted_in_place_and_told():
     assert asked(b) == []
     restarted(b, ok=True)
     (told,) = b.take(c.Restarted)
-    assert told.detail == "it ended by signal 9" and told.count == 1
+    assert say(told.detail) == "it ended by signal 9" and told.count == 1
 
 
 def test_a_restart_that_fails_keeps_the_first_cause():
@@ -54,7 +55,7 @@ def test_a_restart_that_fails_keeps_the_first_cause():
     b.forget()
     restarted(b, ok=False, detail="it exited with code 2")
     b.tick(PAUSE_MS)
-    assert b.e.local.repairs._why["mail", "postfix"] == "it ended by signal 9; restart failed: it exited with code 2"
+    assert say(b.e.local.repairs._why["mail", "postfix"]) == "it ended by signal 9; restart failed: it exited with code 2"
 
 
 def test_it_pauses_between_restarts_when_nobody_else_could_take_the_group():
@@ -81,7 +82,7 @@ def test_the_group_moves_after_the_allowed_restarts():
     fails(b)
     assert asked(b) == []
     (failed,) = b.take(c.Failed)
-    assert failed.node == "n1" and "restarted 3 times" in failed.detail
+    assert failed.node == "n1" and "restarted 3 times" in say(failed.detail)
 
 
 def test_it_does_not_move_at_once_to_a_node_that_was_tested_and_could_not_start_it():
@@ -156,7 +157,7 @@ def test_a_failure_that_an_earlier_hamaild_was_told_of_is_still_one():
     b.welcome(LIFE, groups={"mail": found})
     assert asked(b) == ["postfix"]
     restarted(b, ok=True)
-    assert b.take(c.Restarted)[-1].detail == "it had failed before hamaild was restarted"
+    assert say(b.take(c.Restarted)[-1].detail) == "it had failed before hamaild was restarted"
 
 
 def test_a_refused_restart_counts_as_a_failed_one():
@@ -167,7 +168,7 @@ def test_a_refused_restart_counts_as_a_failed_one():
     b.notice(a.Refused(id=request.id, why="the group is being stopped"))
     b.tick(PAUSE_MS)
     assert asked(b) == ["postfix"]
-    assert b.e.local.repairs._why["mail", "postfix"].endswith("the group is being stopped")
+    assert say(b.e.local.repairs._why["mail", "postfix"]).endswith("the group is being stopped")
 
 
 def test_what_fails_of_a_group_that_has_left_the_configuration_is_not_repaired():
@@ -232,7 +233,7 @@ def test_a_cause_that_every_node_shares_moves_nothing():
     assert asked(b) == ["postfix"] and not b.take(c.Failed)
     assert trouble(b).down and trouble(b).cause == "storage-full"
     (told,) = b.take(c.Annotate)
-    assert "every node has the same trouble" in told.sentence
+    assert "every node has the same trouble" in say(told.sentence)
 
 
 def test_a_service_that_cannot_start_anywhere_does_not_take_the_others_along():
@@ -305,7 +306,7 @@ def test_what_others_have_stopped_is_started_and_not_counted():
         restarted(b, ok=True)
     assert not b.take(c.Failed) and not b.take(c.Restarted)
     b.tick(LATER_MS)
-    assert "postfix was started by hamail" in b.take(c.Annotate)[0].sentence
+    assert "postfix was started by hamail" in say(b.take(c.Annotate)[0].sentence)
 
 
 def test_after_crashes_an_ordered_stop_is_still_none():
@@ -334,11 +335,11 @@ def test_crashes_that_systemd_has_mended_count_like_any_other():
     for count in range(1, 4):
         crashes(b)
         (told,) = b.take(c.Restarted)
-        assert told.count == count and "systemd" in told.detail
+        assert told.count == count and "systemd" in say(told.detail)
         assert not b.take(c.Failed) and asked(b) == []
     crashes(b)
     (failed,) = b.take(c.Failed)
-    assert "restarted 3 times" in failed.detail and asked(b) == []
+    assert "restarted 3 times" in say(failed.detail) and asked(b) == []
 
 
 def test_where_nobody_else_could_take_the_group_they_are_told_and_it_runs_on():

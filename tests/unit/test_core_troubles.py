@@ -8,6 +8,7 @@ from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.messages import Heartbeat
 from hamail.model.trouble import Trouble
+from hamail.wording import say
 from tests.unit.test_core_engine import LIFE, Bench
 from tests.unit.test_core_repairs import n2_joins, up
 
@@ -20,7 +21,7 @@ def ails(b, trouble):
 
 def sentences(b):
     b.tick(LATER_MS)
-    told = [note.sentence for note in b.take(c.Annotate)]
+    told = [say(note.sentence) for note in b.take(c.Annotate)]
     b.forget()
     return told
 
@@ -82,7 +83,7 @@ def test_a_remark_goes_into_the_history_also_when_the_group_has_gone():
     assert not b.take(c.Annotate), "the log has better to do while a group moves"
     b.tick(LATER_MS)
     (told,) = b.take(c.Annotate)
-    assert (told.sentence, told.event, told.node) == (f"{words}.", "trouble", "n1")
+    assert (say(told.sentence), told.event, told.node) == (f"{words}.", "trouble", "n1")
 
 
 def test_a_group_may_run_in_part_only_where_no_other_node_could_run_all():

@@ -20,14 +20,21 @@ from tests.unit.test_core_plan import foretold, running, situation
 NOTE = "disk swap; do not touch the cables"
 BAN = c.SetBan(at_ms=1, group="mail", node="n2", until_ms=10**6, actor="root", reason=NOTE)
 STANDBY = c.SetStandby(at_ms=1, node="n2", standby=True)
-FENCE = c.OrderFence(at_ms=1, target="n2", device="pdu", by="n1", actor="root", request="fence")
+
+
+def fencing_n2():
+    state = active()
+    being_fenced = run(
+        state, c.RequestFence(at_ms=1, target="n1"), c.OrderFence(at_ms=1, target="n1", device="pdu", by="n2"), start=20
+    ).node("n1")
+    return replace(state, nodes={**state.nodes, "n2": being_fenced})
 
 
 @pytest.mark.parametrize(
-    ("order", "code"), [(STANDBY, "veto.standby"), (FENCE, "veto.being_fenced"), (BAN, "veto.banned")]
+    ("order", "code"), [(STANDBY, "veto.standby"), (None, "veto.being_fenced"), (BAN, "veto.banned")]
 )
 def test_status_preflight_and_alert_have_the_code(order, code):
-    state = run(active(), order, start=20)
+    state = run(active(), order, start=20) if order else fencing_n2()
     candidates = policy_view.candidates(state, facts(), "mail")
     assert msgspec.to_builtins(candidates)[1]["cause"]["code"] == code
     (alert,) = pending(status(group={"candidates": candidates, "nodes": ("n1", "n2")}))

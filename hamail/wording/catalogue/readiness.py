@@ -1,0 +1,21 @@
+"""Why a node is not ready."""
+
+WORDING = {
+    "unready.cleaning": "its executor has not said yet that nothing is left over",
+    "unready.config_refused": "its executor refuses the configuration: {detail}",
+    "unready.leftovers": "{detail}{detail:|what was left over could not be cleaned up}",
+    "unready.disk_full": "the disk with hamail's state is full: soon it can take no part any more",
+    "unready.fault": "{detail}",
+    "unready.log_stalled": "{detail}",
+    "unready.behind": "it has not caught up with the log since it started",
+    "unready.no_majority": "it does not hear a majority of the nodes",
+    "unready.no_executor": "its executor is not running (systemctl status hamail-executor)",
+    "unready.stop_failed": "it could not stop {group}",
+    "unready.old_epoch": "it still has {group} from epoch {epoch}, which is over",
+    "unready.not_joined": "it has not joined the cluster yet",
+    "unready.watchdog_slow": (
+        "the watchdog takes {timeout_s} s, but the others wait for {waited_s} s: it does not count as armed. Make "
+        "watchdog_timeout what the driver takes"
+    ),
+    "unready.never_heard": "never heard since this node started",
+}
