@@ -32,7 +32,16 @@ NEWER = (
     c.PowerOnDone,
 )  # kinds that edition 0 has not
 NEWER_FIELDS: dict[type, dict[str, Any]] = {
-    Heartbeat: {"at_ms": 0, "served_ms": {}, "troubles": {}, "spare": {}, "spare_faults": {}, "unable": ()},
+    Heartbeat: {
+        "at_ms": 0,
+        "served_ms": {},
+        "troubles": {},
+        "spare": {},
+        "spare_faults": {},
+        "unable": (),
+        "unlinked": {},
+        "cause": None,
+    },
     c.Grant: {"served_ms": 0},
     c.Failed: {"served_ms": 0},
     c.Released: {"served_ms": 0},
