@@ -14,8 +14,10 @@ from hamail.cli import follow
 from hamail.cli.app import App
 from hamail.cli.main import cli
 from hamail.cli.progress import Progress, phase_of
+from hamail.core.checks import check
 from hamail.model import commands as c
 from hamail.model.preflight import Check, PhaseBudget, Verdict
+from hamail.model.reason import reason
 from hamail.model.state import Move, Stamp, Trigger
 
 WARNING = Check(
@@ -287,3 +289,9 @@ def test_the_command_ends_right_after_the_first_answer_although_that_is_no_event
     monkeypatch.setattr(App, "client", SimpleNamespace(events=events, move=move))
     assert Stamp.ANSWERED in follow.follow_move(App(""), 1, 60_000).stamps
     assert clock.ms - answered_ms < 50
+
+
+def test_a_refusal_has_its_code_in_json(run, backend):
+    backend.checks = (check("target", Verdict.BAD, reason("veto.standby")),)
+    shown = json.loads(run("switchover", "mail", "--yes", "--json")[1])
+    assert (shown["reasons"], shown["causes"]) == (["it is in standby"], [{"code": "veto.standby"}])

@@ -55,7 +55,9 @@ def test_a_restart_that_fails_keeps_the_first_cause():
     b.forget()
     restarted(b, ok=False, detail="it exited with code 2")
     b.tick(PAUSE_MS)
-    assert say(b.e.local.repairs._why["mail", "postfix"]) == "it ended by signal 9; restart failed: it exited with code 2"
+    assert (
+        say(b.e.local.repairs._why["mail", "postfix"]) == "it ended by signal 9; restart failed: it exited with code 2"
+    )
 
 
 def test_it_pauses_between_restarts_when_nobody_else_could_take_the_group():
