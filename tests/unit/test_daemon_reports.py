@@ -80,7 +80,7 @@ class Desk:
         self.asked: list[a.AnyRequest] = []
         members = type("M", (), {"peers": {}})()
         fences = type("F", (), {"ready": {"pdu": ""}, "hurry": lambda _: frozenset()})()
-        spare = type("S", (), {"told": {}, "hurry": lambda _: None})()
+        spare = type("S", (), {"told": {}, "unlinked": {}, "hurry": lambda _: None})()
         preparation = type("P", (), {"spare": spare})()
         known = {"connected": False, "watchdog": None, "fences": fences, "preparation": preparation}
         local = type("L", (), known)()
