@@ -372,7 +372,7 @@ BAD = [
 def test_bad_input_names_place_and_reason(client, backend, path, method, url, body, status, text):
     got, answer = raw(path, method, url, body)
     problem = json.loads(answer)
-    assert (got, sorted(problem)) == (status, ["code", "error", "reasons", "request", "schema"])
+    assert (got, sorted(problem)) == (status, ["causes", "code", "error", "reasons", "request", "schema"])
     assert text in problem["error"]
     assert backend.submitted == []
 

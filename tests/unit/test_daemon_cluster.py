@@ -246,13 +246,14 @@ async def test_an_owner_whose_certificate_is_revoked_is_fenced_and_comes_back_wi
     assert "n1" in world.daemons["n3"].backend._revoked() or not world.daemons["n3"].transport.links()["n1"].up
     await world.daemons["n1"].stop()
     await world.boot("n1")
-    await asyncio.sleep(1.0)
+    await world.until(lambda: all("n1" in world.daemons[n].backend._revoked() for n in ("n2", "n3")))
     assert not any(world.daemons[n].transport.links()["n1"].up for n in ("n2", "n3")), "also after its restart"
     await world.daemons["n1"].stop()
     later = sign_node(authority, "n1", (key := new_key()).public_key(), days=9, number=1 << 33)
     write(pki / "n1" / "node.pem", private_pem(key) + public_pem(later), 0o600)
     await world.boot("n1")
     await world.until(lambda: not refusal((d := world.daemons["n2"]).engine.state, d.engine.facts(), "mail", "n1"))
+    await world.until(lambda: not world.daemons["n3"].backend._revoked())
     assert world.on("n2", "n3")
 
 

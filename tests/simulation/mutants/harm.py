@@ -36,10 +36,10 @@ def leaves_with_its_groups(monkeypatch):
 
 def a_failed_test_is_a_veto(monkeypatch):
     """The only node left is not given a group because its test has failed."""
-    right = placement._besides_quarantine
+    right = placement.refusal
     monkeypatch.setattr(
         placement,
-        "_besides_quarantine",
+        "refusal",
         lambda s, facts, group, node: (
             right(s, facts, group, node)
             or (reason("veto.not_ready", why="") if placement.doubt(facts, group, node) else None)
