@@ -280,7 +280,7 @@ def _replacements(world):
         yield module, "psutil", net
     yield presence, "Path", lambda *parts: KernelPath(kernel, *parts)
     yield presence, "claims", SimpleNamespace(load=kernel.claim_at)
-    yield verify, "threading", SimpleNamespace(Thread=lambda target, daemon: _Thread(world, target))
+    yield verify, "in_thread", lambda _name, job: _Thread(world, job).start()
     yield verify, "pids_below", pids_below
     for module in (verify, resource):
         yield module, "cgroup_dirs", cgroup_dirs
