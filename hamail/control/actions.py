@@ -280,9 +280,9 @@ class Actions:
 def refuse(found: Preflight, force: bool, error: str, head: Head) -> None:
     """Raises ApiError when the preflight forbids it. Only warnings can be overruled."""
     if found.refusals:
-        raise errors.refused(error, found.refusals, head["request"])
+        raise errors.refused(error, found.refusals, head["request"], found.causes(force=True))
     if found.warnings and not force:
-        raise errors.refused(f"{error}; {FORCE}", found.warnings, head["request"])
+        raise errors.refused(f"{error}; {FORCE}", found.warnings, head["request"], found.causes())
 
 
 def end_ms(now_ms: int, for_ms: int, *, needed: bool = False) -> int:
