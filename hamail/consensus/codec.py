@@ -1,4 +1,4 @@
-"""Strict typed msgpack for what crosses the wire and what stands in the log. No pickle, no unknown fields, hard caps.
+"""Typed msgpack for the wire and the log: no pickle, hard caps. Fields that a later version adds are ignored.
 
 Raft messages are structs on the wire and the dicts of PySyncObj inside; `to_library` and `from_library` are the only
 places that know both. Every payload carries its sender's incarnation, sequence and term.
@@ -31,7 +31,7 @@ class CodecError(Exception):
     """Not something that a node of this cluster says. The message names what is wrong."""
 
 
-class Wire(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Wire(Struct, frozen=True, array_like=True):
     pass
 
 
@@ -136,7 +136,7 @@ Body: TypeAlias = (
 )
 
 
-class Envelope(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Envelope(Struct, frozen=True, array_like=True):
     incarnation: int  # of the sender's daemon: another one with every start
     position: int  # of the sender's journal: how much was durable when this left
     sequence: int  # grows with every payload to this peer
@@ -144,7 +144,7 @@ class Envelope(Struct, frozen=True, array_like=True, forbid_unknown_fields=True)
     body: Body
 
 
-class Proposal(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Proposal(Struct, frozen=True, array_like=True):
     """A command in the log, with the mark by which its proposer knows it again."""
 
     proposer: NodeName

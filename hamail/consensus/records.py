@@ -70,7 +70,7 @@ class Ballot(Struct, frozen=True, array_like=True, tag="ballot", forbid_unknown_
     vote: NodeName | None
 
 
-class Entry(Struct, frozen=True, array_like=True, tag="entry", forbid_unknown_fields=True):
+class Entry(Struct, frozen=True, array_like=True, tag="entry"):
     command: bytes
     index: LogIndex
     term: int
@@ -89,7 +89,7 @@ class Rejoining(Struct, frozen=True, array_like=True, tag="rejoining", forbid_un
     above_term: int
 
 
-class Snapshot(Struct, frozen=True, array_like=True, tag="snapshot", forbid_unknown_fields=True):
+class Snapshot(Struct, frozen=True, array_like=True, tag="snapshot"):
     """State after `last` was applied. The two entries anchor the log that follows."""
 
     previous: Entry

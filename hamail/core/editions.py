@@ -14,6 +14,7 @@ from hamail.core.membership import Membership
 from hamail.model import commands as c
 from hamail.model.edition import EDITION
 from hamail.model.messages import Heartbeat
+from hamail.model.released import without_new_fields
 from hamail.model.spec import ClusterSpec
 from hamail.model.state import ClusterState
 
@@ -32,16 +33,6 @@ NEWER = (
     c.PowerOnDone,
 )  # kinds that edition 0 has not
 NEWER_FIELDS: dict[type, dict[str, Any]] = {
-    Heartbeat: {
-        "at_ms": 0,
-        "served_ms": {},
-        "troubles": {},
-        "spare": {},
-        "spare_faults": {},
-        "unable": (),
-        "unlinked": {},
-        "cause": None,
-    },
     c.Grant: {"served_ms": 0},
     c.Failed: {"served_ms": 0},
     c.Released: {"served_ms": 0},
@@ -53,7 +44,9 @@ Said = TypeVar("Said", bound=Struct)
 
 def plain(state: ClusterState, said: Said) -> Said:
     """Without what a node of the edition in force cannot read."""
-    return said if state.edition else legacy.in_sentences(replace(said, **NEWER_FIELDS.get(type(said), {})))
+    if state.edition:
+        return said
+    return legacy.in_sentences(replace(without_new_fields(said), **NEWER_FIELDS.get(type(said), {})))
 
 
 def refusal(state: ClusterState, command: c.AnyCommand) -> str:
@@ -75,9 +68,14 @@ def _news(spec: ClusterSpec) -> bool:
     )
 
 
+def known_by(beat: Heartbeat | None) -> int:
+    """The newest edition that the sender of this heartbeat knows."""
+    return 0 if beat is None or beat.version in OLD else beat.edition
+
+
 def next_one(state: ClusterState, members: Membership, at_ms: int) -> tuple[c.Adopt, ...]:
-    """For the coordinator: go over to the newest edition once every other node is known to know it."""
-    beats = [peer.heartbeat for peer in members.peers.values()]
-    if state.edition == EDITION or any(beat is None or beat.version in OLD for beat in beats):
+    """For the coordinator: adopt the newest edition that every node knows."""
+    if state.edition >= EDITION:
         return ()
-    return (c.Adopt(at_ms=at_ms, edition=EDITION),)
+    common = min((EDITION, *(known_by(peer.heartbeat) for peer in members.peers.values())))
+    return (c.Adopt(at_ms=at_ms, edition=common),) if common > state.edition else ()

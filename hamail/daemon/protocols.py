@@ -8,18 +8,14 @@ import os
 import stat
 from pathlib import Path
 
-from hamail.consensus.codec import Envelope, Proposal
-from hamail.consensus.records import Snapshot
 from hamail.executor.wire import PROTOCOL as EXECUTOR_PROTOCOL
-from hamail.model.fingerprint import fingerprint
-from hamail.model.messages import AnyMessage
-from hamail.model.state import ClusterState
+from hamail.model.edition import EDITION
 
 FILE = "protocol"
 BYTES_MAX = 4096
-PEERS_PROTOCOL = fingerprint(AnyMessage, Envelope, Proposal, Snapshot, ClusterState)
+PEERS_PROTOCOL = f"edition {EDITION}"
 # Earlier ones that this version gets along with: see hamail.core.editions, and `knows_outlets` in hamail.core.local.
-PEERS_KNOWN = frozenset({PEERS_PROTOCOL, "b1f388c1cd6afe76.1"})  # 0.1.0
+PEERS_KNOWN = frozenset({*(f"edition {n}" for n in range(1, EDITION + 1)), "b1f388c1cd6afe76.1"})  # 0.1.0
 EXECUTORS_KNOWN = frozenset({EXECUTOR_PROTOCOL, "36d88e4e3e4ed496"})  # 0.1.0
 
 

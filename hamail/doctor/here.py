@@ -22,7 +22,7 @@ def look(spec: ClusterSpec) -> NodeReport:
     facts, problem = None, ""
     try:
         done = subprocess.run(
-            [sys.executable, "-I", "-m", "hamail.machine"],
+            [sys.executable, "-I", "-m", "hamail.machine", "--all"],
             input=question,
             capture_output=True,
             timeout=LOOK_TIMEOUT_S,

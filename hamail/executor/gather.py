@@ -24,7 +24,7 @@ from hamail.tasks import Supervisor
 
 TIMEOUT_S = 8.0
 FRESH_S = 2.0  # asked again within this time, the same facts are told again
-COMMAND = (sys.executable, "-I", "-m", "hamail.machine")  # -I: no folder and no variable of anybody else's
+COMMAND = (sys.executable, "-I", "-m", "hamail.machine", "--all")  # -I: ignore the caller's folder and variables
 _ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C", "HOME": "/"}
 
 log = logging.getLogger("hamail.executor.gather")

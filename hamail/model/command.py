@@ -6,7 +6,7 @@ from hamail.model.ids import NodeName, RequestId
 from hamail.model.reason import Text
 
 
-class Basis(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+class Basis(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What the proposer went by; kept with the event for people. Nothing is ever decided by it."""
 
     by: NodeName
@@ -14,7 +14,7 @@ class Basis(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknow
     rejected: dict[str, Text] = {}  # alternative -> why not
 
 
-class Command(Struct, frozen=True, kw_only=True, tag_field="kind", forbid_unknown_fields=True):
+class Command(Struct, frozen=True, kw_only=True, tag_field="kind"):
     at_ms: int
     request: RequestId = ""
     actor: str = "hamail"

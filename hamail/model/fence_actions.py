@@ -17,7 +17,7 @@ class Outlets(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     never_suspended: bool = False  # what the device calls off has lost its memory: an administrator vouches for that
 
 
-class RunFence(Request, frozen=True, kw_only=True, tag="run_fence"):
+class RunFence(Request, frozen=True, kw_only=True, tag="run_fence", forbid_unknown_fields=True):
     """Cut a node off: `off` for every plug that feeds it, then each must report off. Ends with `FenceResult`.
 
     `timeout_ms` is for all of it. What has a default is sent only to an executor that knows it (see `Welcome`).
@@ -49,7 +49,7 @@ class CheckFence(Request, frozen=True, kw_only=True, tag="check_fence"):
     timeout_ms: int
 
 
-class SwitchPower(Request, frozen=True, kw_only=True, tag="switch_power"):
+class SwitchPower(Request, frozen=True, kw_only=True, tag="switch_power", forbid_unknown_fields=True):
     """Switch a node's power for practice, where root allows drills. It proves nothing. Ends with `Practised`."""
 
     order: LogIndex

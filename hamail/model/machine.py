@@ -13,19 +13,19 @@ CERTIFICATE_BYTES_MAX = 6000
 FACTS_BYTES_MAX = 40 << 10  # of all of it, on the wire: it shares the links with heartbeats, and must not hold them up
 
 
-class Account(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Account(Struct, frozen=True, kw_only=True):
     uid: int
     gid: int
 
 
-class ProgramFacts(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ProgramFacts(Struct, frozen=True, kw_only=True):
     """The settings of Postfix or Dovecot that matter here. `problem`: why they cannot be read."""
 
     settings: dict[str, str] = {}
     problem: str = ""
 
 
-class CertificateFacts(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class CertificateFacts(Struct, frozen=True, kw_only=True):
     """The first certificate of the file that a service is configured with (DER); keys are never read out."""
 
     path: str
@@ -33,7 +33,7 @@ class CertificateFacts(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     problem: str = ""
 
 
-class StorageFacts(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class StorageFacts(Struct, frozen=True, kw_only=True):
     """A file system that a group mounts, as this machine sees it.
 
     `bare`: what is under the mount point while nothing is mounted: immutable | unwritable | open | filled | missing |
@@ -51,7 +51,7 @@ class StorageFacts(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     problem: str = ""
 
 
-class DkimKey(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class DkimKey(Struct, frozen=True, kw_only=True):
     """A signing key of this machine: its public half only (base64 of the DER form, as DNS has it)."""
 
     domain: str
@@ -60,7 +60,7 @@ class DkimKey(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     problem: str = ""
 
 
-class UpgradeFacts(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class UpgradeFacts(Struct, frozen=True, kw_only=True):
     """What the machine does by itself."""
 
     automatic: bool = False  # packages are upgraded without anybody
@@ -68,7 +68,7 @@ class UpgradeFacts(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     reboots: str = ""  # it restarts for that: "now", or a time of day; "": it does not
 
 
-class MachineFacts(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class MachineFacts(Struct, frozen=True, kw_only=True):
     hostname: str = ""
     virtual: str = ""  # "none" on real hardware, else the hypervisor's name; "" when nobody can tell
     networks: dict[str, tuple[str, ...]] = {}  # interface -> addresses with prefix

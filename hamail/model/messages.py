@@ -15,8 +15,8 @@ from hamail.model.state import Incarnation
 from hamail.model.trouble import Trouble
 
 
-class Message(Struct, frozen=True, kw_only=True, tag_field="type", forbid_unknown_fields=True, omit_defaults=True):
-    """What is at its default is not sent: another version, which may not know the field, reads the rest."""
+class Message(Struct, frozen=True, kw_only=True, tag_field="type", omit_defaults=True):
+    """Unknown fields are ignored. Fields with their default are not sent, because 0.1.0 refuses unknown ones."""
 
 
 class Heartbeat(Message, frozen=True, kw_only=True, tag="heartbeat"):
@@ -33,6 +33,7 @@ class Heartbeat(Message, frozen=True, kw_only=True, tag="heartbeat"):
     restarting_ms: int = 0  # I shall be away for at most this long: a restart of hamaild, not a death
     stalled_ms: int = 0  # for how long my log has waited for the disk: I learn of nothing, and can report nothing
     version: str = ""
+    edition: int = 1  # the newest one that the sender knows; see `editions.known_by` for 0.1.0
     detail: str = ""  # why not ready; of one that is, what may soon keep it from taking part
     cause: Reason | None = None  # the same as a code
     watchdog_armed: bool = False

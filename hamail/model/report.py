@@ -7,7 +7,7 @@ from hamail.model.ids import DeviceName, GroupName, NodeName
 from hamail.model.machine import MachineFacts
 
 
-class LinkFacts(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class LinkFacts(Struct, frozen=True, kw_only=True):
     """The way from the reporting node to another and back, measured through hamail's own links."""
 
     silent_ms: int  # since the last heartbeat from there
@@ -15,7 +15,7 @@ class LinkFacts(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     offset_us: int | None = None  # its wall clock less ours; the true value is at most rtt / 2 away
 
 
-class NodeReport(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class NodeReport(Struct, frozen=True, kw_only=True):
     at_ms: int  # wall clock of the reporting node
     version: str = ""
     links: dict[NodeName, LinkFacts] = {}

@@ -19,7 +19,7 @@ class Requirement(StrEnum):
     LEASE = "lease"  # or: promises run out
 
 
-class Budget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Budget(Struct, frozen=True, kw_only=True):
     """At most so many within any window of this length."""
 
     limit: int
@@ -36,7 +36,7 @@ DEFAULT_FAILOVERS = (Budget(limit=3, window_ms=3_600_000),)
 DEFAULT_QUARANTINE = Budget(limit=3, window_ms=600_000)
 
 
-class NodeSpec(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class NodeSpec(Struct, frozen=True, kw_only=True):
     """A machine that runs hamaild. A witness votes and may never own a group."""
 
     name: NodeName
@@ -47,7 +47,7 @@ class NodeSpec(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     watchdog_device: str | None = None
 
 
-class ResourceSpec(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ResourceSpec(Struct, frozen=True, kw_only=True):
     """One thing started and stopped by a resource agent (OCF)."""
 
     name: ResourceName
@@ -62,7 +62,7 @@ class ResourceSpec(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     network_check: bool = True  # False: the operator means it when a floating IP is outside the nodes' networks
 
 
-class GroupSpec(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class GroupSpec(Struct, frozen=True, kw_only=True):
     """Resources that live together on one node: the unit of failover."""
 
     name: GroupName
@@ -76,7 +76,7 @@ class GroupSpec(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     failovers: tuple[Budget, ...] = DEFAULT_FAILOVERS  # moves that failures may cause; shortest window first
 
 
-class FenceDeviceSpec(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class FenceDeviceSpec(Struct, frozen=True, kw_only=True):
     """A device that can cut a node off, driven by a fence agent with the standard stdin protocol."""
 
     name: DeviceName
@@ -96,7 +96,7 @@ class FenceDeviceSpec(Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         return (found,) if isinstance(found, str) else found
 
 
-class Objectives(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Objectives(Struct, frozen=True, kw_only=True):
     """What the service has promised. Drills pass or fail by it; nothing in the cluster acts on it."""
 
     rto_ms: int | None = None  # the longest outage of one failure
@@ -104,7 +104,7 @@ class Objectives(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     availability: str = ""  # in per cent, as written: "99.999"
 
 
-class ClusterSpec(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ClusterSpec(Struct, frozen=True, kw_only=True):
     name: str
     nodes: dict[NodeName, NodeSpec]
     groups: dict[GroupName, GroupSpec]

@@ -1,4 +1,4 @@
-"""A lab that runs hamail 0.1.0, built from the repository's history, on the stored data of a cluster of that version."""
+"""A lab that runs hamail 0.1.0, built from the git history, on the stored data of a cluster of that version."""
 
 import shutil
 import subprocess
@@ -41,6 +41,10 @@ class ReleasedImages(Images):
 class ReleasedLab(Lab):
     def up(self, **options: Any) -> None:
         super().up(**options, hamail=False, furnish=self._restore_data)
+        # The data was saved during maintenance, in which nothing starts.
+        for node in self.nodes.values():
+            node.run("until hamailctl status --json | grep -q '\"quorum\": *true'; do sleep 0.2; done", timeout_s=60)
+        self.nodes["n2"].run("hamailctl maintenance off --yes", timeout_s=120)
 
     def build(self, profile: Profile | None = None, packages: Sequence[str] = ()) -> list[Path]:
         if lacks := features.missing(top_folder()):

@@ -1,12 +1,12 @@
-"""Record what a released version makes of its own scenarios, so that later versions can be held to it.
+"""Record the golden logs of the newest edition, VERSION.jsonl.xz. Do that only while the edition is unreleased.
 
-    cd CHECKOUT_OF_THE_RELEASE && PYTHONPATH=. python .../tests/released/record.py > .../tests/released/VERSION.jsonl
-    xz -9e .../tests/released/VERSION.jsonl
+    python -m tests.released.record                          the same commands, with today's results
+    python -m tests.released.record tests/scenario/X.txt     also take the commands of these scenarios anew
 
-One line for each log: its name, and its entries, each with its index, the command, whether it was accepted, and the
-state after it without the history. `test_released_log.py` replays them.
+One log per line. Each entry has its index, the command, whether it was accepted, and the state after it.
 """
 
+import lzma
 import sys
 from pathlib import Path
 from typing import Any
@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from hamail import __version__
 from hamail.core import apply as machine
 from hamail.core import engine
 from hamail.model import commands as c
@@ -22,26 +23,16 @@ from hamail.model.state import ClusterState
 from hamail.simulation import world
 from hamail.simulation.script import Script
 
-TAKEN_BACK = """
-cluster nodes=n1,n2 witness=n3
-start
-run until mail active on n1
-standby n2
-wait 2s
-cut n1
-wait 10s
-unstandby n2
-expect mail active on n2 within 20s
-power on n1
-wait 10s
-maintenance on
-wait 2s
-"""
 ACTIVE = """
 cluster nodes=n1,n2 witness=n3
 start
 run until mail active on n1
 """
+
+
+def without_old_history(state: ClusterState) -> ClusterState:
+    """Earlier events and moves were compared after the entries that made them."""
+    return replace(state, events=tuple(e for e in state.events if e.index == state.applied), moves=state.moves[-2:])
 
 
 class Recorder:
@@ -50,6 +41,7 @@ class Recorder:
     def __init__(self) -> None:
         self.entries: dict[int, dict[str, Any]] = {}
         self.state: ClusterState | None = None
+        self.lines: dict[str, bytes] = {}
         self._apply = machine.apply
         for module in (machine, engine, world):
             module.apply = self.apply  # type: ignore[attr-defined]
@@ -58,7 +50,7 @@ class Recorder:
         after, outcome = self._apply(state, index, command)
         if index not in self.entries:
             self.state = after
-            bare = replace(after, events=(), moves=())
+            bare = without_old_history(after)
             self.entries[index] = {"command": command, "accepted": outcome.accepted, "after": bare}
         return after, outcome
 
@@ -66,9 +58,14 @@ class Recorder:
         self.entries = {}
         Script().run(text)
 
+    def replay(self, entries: list[dict[str, Any]]) -> None:
+        self.entries, state = {}, machine.empty_state()
+        for entry in entries:
+            state, _ = self.apply(state, entry["index"], msgspec.convert(entry["command"], c.AnyCommand))
+
     def write(self, name: str) -> None:
         line = {"name": name, "entries": [{"index": i, **entry} for i, entry in sorted(self.entries.items())]}
-        sys.stdout.write(msgspec.json.encode(line).decode() + "\n")
+        self.lines[name] = msgspec.json.encode(line) + b"\n"
 
 
 def people(recorder: Recorder) -> None:
@@ -85,6 +82,9 @@ def people(recorder: Recorder) -> None:
         at_ms=1, group="mail", epoch=epoch, node="n1", fault=Fault.SERVICE_KILL, resource="service", duration_ms=60_000
     )
     power = replace(kill, node="n2", target="n1", device="pdu", fault=Fault.POWER_OFF)
+    enter(c.Adopt(at_ms=1, edition=recorder.state.edition))
+    for armed in (False, True):
+        enter(c.WatchdogTold(at_ms=1, target="n1", life=recorder.state.node("n1").life, armed=armed))
     order = enter(kill)
     enter(c.DrillDone(at_ms=2, node="n2", order=order, result="done"))
     enter(c.DrillDone(at_ms=2, node="n1", order=order, result="done"))
@@ -109,15 +109,20 @@ def people(recorder: Recorder) -> None:
 
 def main() -> None:
     recorder = Recorder()
-    for path in sorted(Path("tests/scenario").glob("*.txt")):
+    file = Path(__file__).with_name(f"{__version__}.jsonl.xz")
+    scenarios = {Path(name).stem: Path(name) for name in sys.argv[1:]}
+    for log in map(msgspec.json.decode, lzma.decompress(file.read_bytes()).splitlines() if file.exists() else ()):
+        if log["name"] not in scenarios:
+            recorder.replay(log["entries"])
+            recorder.write(log["name"])
+    for path in scenarios.values():
         recorder.play(path.read_text())
         if recorder.entries:
             recorder.write(path.stem)
-    recorder.play(TAKEN_BACK)
-    recorder.write("taken back")
     recorder.play(ACTIVE)
     people(recorder)
     recorder.write("people")
+    file.write_bytes(lzma.compress(b"".join(line for _, line in sorted(recorder.lines.items()))))
 
 
 if __name__ == "__main__":

@@ -20,7 +20,6 @@ from hamail.daemon.shell import EngineMachine
 from hamail.executor import wire
 from hamail.model import actions as a
 from hamail.model import commands as c
-from hamail.model.messages import Heartbeat
 from hamail.model.spec import ResourceSpec
 from hamail.simulation import daemon, world
 from hamail.simulation.checkers.checker import Checker
@@ -33,7 +32,7 @@ READS = Path(__file__).parents[1] / "released" / "0.1.0-reads.json.xz"
 def test_all_that_0_1_0_does_not_know_is_held_back() -> None:
     """A new command belongs into NEWER, a new field of an old one into NEWER_FIELDS."""
     parts = json.loads(lzma.decompress(READS.read_bytes()))["$defs"]
-    kinds = {kind: set(kind.__struct_fields__) for kind in (*c.AnyCommand.__args__, Heartbeat)}
+    kinds = {kind: set(kind.__struct_fields__) for kind in c.AnyCommand.__args__}
     known = {kind: set(parts[kind.__name__]["properties"]) for kind in kinds if kind.__name__ in parts}
     assert kinds.keys() - known.keys() == {*editions.NEWER, c.Adopt}
     newer = {kind: kinds[kind] - fields for kind, fields in known.items() if kinds[kind] - fields}

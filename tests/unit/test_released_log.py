@@ -13,9 +13,11 @@ from hamail.core.editions import NEWER
 from hamail.model.commands import Adopt, AnyCommand
 from hamail.model.edition import EDITION
 from hamail.model.state import ClusterState
+from tests.released.record import without_old_history
 
 RELEASED = Path(__file__).parents[1] / "released"
-WORDS = {"sentence", "detail", "reason", "fence_failure", "events", "moves"}  # nothing is decided by them
+VERSIONS = ("0.1.0", "0.2.0")  # by edition
+WORDS = {"sentence", "detail", "reason", "fence_failure"}  # edition 0 stores sentences; nothing is decided by them
 
 
 class Entry(Struct):
@@ -30,9 +32,14 @@ class Log(Struct):
     entries: list[Entry]
 
 
+@pytest.fixture(scope="module", params=range(EDITION + 1))
+def edition(request: pytest.FixtureRequest) -> int:
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def logs() -> list[Log]:
-    lines = lzma.decompress((RELEASED / "0.1.0.jsonl.xz").read_bytes()).splitlines()
+def logs(edition: int) -> list[Log]:
+    lines = lzma.decompress((RELEASED / f"{VERSIONS[edition]}.jsonl.xz").read_bytes()).splitlines()
     return [msgspec.json.decode(line, type=Log) for line in lines]
 
 
@@ -43,21 +50,23 @@ def decided(value: Any) -> Any:
     return [decided(v) for v in value] if isinstance(value, tuple | list) else value
 
 
-def test_every_entry_has_the_result_that_it_had(logs: list[Log]) -> None:
-    """If this fails: what has changed is for the next edition only, see hamail/model/edition.py."""
+def test_every_entry_has_the_result_that_it_had(edition: int, logs: list[Log]) -> None:
+    """If this fails, make the change for a new edition (ADR 27). An unreleased one: python -m tests.released.record"""
     for log in logs:
-        state = empty_state(edition=0)
+        state = empty_state(edition=edition)
         for entry in log.entries:
             state, outcome = apply(state, entry.index, entry.command)
             where = f"{log.name}, entry {entry.index}, {type(entry.command).__name__}"
             assert outcome.accepted == entry.accepted, f"{where}: {outcome.reasons or 'accepted'}"
-            then, today = (decided(msgspec.to_builtins(s)) for s in (entry.after, state))
+            then, today = entry.after, without_old_history(state)
+            if edition == 0 and today != then:
+                then, today = (decided(msgspec.to_builtins(s)) for s in (then, today))
             assert today == then, where
 
 
-def test_all_that_the_release_could_say_is_recorded(logs: list[Log]) -> None:
+def test_all_that_the_release_could_say_is_recorded(edition: int, logs: list[Log]) -> None:
     recorded = {type(entry.command) for log in logs for entry in log.entries}
-    assert recorded == set(HANDLERS) - {*NEWER, Adopt}
+    assert recorded == set(HANDLERS) - ({*NEWER, Adopt} if edition == 0 else set())
 
 
 def test_a_cluster_goes_over_to_the_newest_edition_once_and_never_back() -> None:

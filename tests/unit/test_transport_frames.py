@@ -52,7 +52,6 @@ BODIES = {
     "garbage": b"\xc1\xff\x00garbage",
     "pickle": b"\x80\x04\x95\x10\x00\x00\x00\x00\x00\x00\x00\x8c\x05posix\x94.",
     "unknown type": msgspec.msgpack.encode({"type": "launch", "group": "mail"}),
-    "unknown field": msgspec.msgpack.encode({"type": "release_request", "group": "mail", "epoch": 1, "x": 1}),
     "missing field": msgspec.msgpack.encode({"type": "release_request", "group": "mail"}),
     "wrong type of a field": msgspec.msgpack.encode({"type": "release_request", "group": "mail", "epoch": "1"}),
     "two messages in one frame": encode(MESSAGES[0])[HEADER_BYTES:] * 2,

@@ -145,7 +145,6 @@ MISBEHAVIOUR = {
     "garbage": (b"\xff" * 64, "is over the limit"),
     "oversize": ((FRAME_BYTES_MAX + 1).to_bytes(4, "big"), "is over the limit"),
     "wrong type": (framed(msgspec.msgpack.encode({"type": "launch"})), "not a message"),
-    "unknown field": (framed(msgspec.msgpack.encode({"type": "raft", "payload": b"", "x": 1})), "not a message"),
     "pickle": (framed(pickle.dumps({"type": "append_entries", "term": 10**9})), "not a message"),
 }
 

@@ -11,7 +11,6 @@ import pytest
 from hamail.daemon import protocols, upkeep
 from hamail.daemon.upkeep import EXECUTOR, HAMAILD, UNKNOWN, Running
 from hamail.executor.ledger import Held, Page
-from hamail.model.fingerprint import fingerprint
 from hamail.model.spec import GroupSpec
 
 ACTIVE = Running(node="n1", hamaild=True, executor=True, held=("mail",))
@@ -170,20 +169,3 @@ def test_what_hamaild_puts_there_instead_does_not_hold_root_up(tmp_path: Path, w
     else:
         place.mkdir()
     assert protocols.left(tmp_path) == ""
-
-
-class Said(msgspec.Struct, tag=True):
-    """One sentence."""
-
-    count: int
-    description: str = ""
-
-
-def test_a_fingerprint_is_of_what_is_said_and_not_of_how_it_is_described() -> None:
-    described = msgspec.defstruct("Said", [("count", int), ("description", str, "")], tag=True)
-    described.__doc__ = "Quite another sentence."
-    fewer = msgspec.defstruct("Said", [("count", int)], tag=True)
-    other = msgspec.defstruct("Said", [("count", float), ("description", str, "")], tag=True)
-    new = msgspec.defstruct("Said", [("count", int), ("description", str, ""), ("new", int, 0)], tag=True)
-    assert fingerprint(Said) == fingerprint(described)
-    assert len({fingerprint(kind) for kind in (Said, fewer, other, new)}) == 4

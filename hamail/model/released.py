@@ -1,0 +1,25 @@
+"""The fields that hamail 0.1.0 knows. Unlike later versions, it refuses a message that has any other field."""
+
+from typing import TypeVar
+
+from msgspec import Struct
+
+from hamail.model.machine import MachineFacts
+from hamail.model.messages import Heartbeat
+
+# The structs that it gets from this version and that have gained fields. These lists never change.
+FIELDS: dict[type[Struct], str] = {
+    Heartbeat: "sequence incarnation silent_ms applied ready fence_ready restarting_ms stalled_ms version detail "
+    "watchdog_armed resources",
+    MachineFacts: "certificates dkim dovecot files files_left_out fstab groups hostname networks postfix problems "
+    "rivals storage units users virtual",
+}
+
+T = TypeVar("T", bound=Struct)
+
+
+def without_new_fields(value: T) -> T:
+    """A copy in which the fields that 0.1.0 does not know have their defaults, which are not sent."""
+    if type(value) not in FIELDS:
+        return value
+    return type(value)(**{name: getattr(value, name) for name in FIELDS[type(value)].split()})
