@@ -30,7 +30,7 @@ def free(d: Draft, group: GroupName, evidence: Evidence) -> None:
     assert g.owner is not None
     d.set_group(group, owner=None, former=g.owner, evidence=evidence, released_epoch=g.epoch, stuck=False, alone=None)
     _fence_over(d, g.owner)
-    if all(policy_notes.shut(d, group, node) for node in d.spec.groups[group].nodes):
+    if d.edition and all(policy_notes.shut(d, group, node) for node in d.spec.groups[group].nodes):
         d.mark(group, result="stopped")  # until somebody may have it again
 
 
