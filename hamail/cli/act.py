@@ -91,20 +91,23 @@ def standby(
     timeout_ms: int,
 ) -> None:
     """Move everything away from NODE and let it take over nothing, until `unstandby` or the end of --for."""
+    from hamail.model.order_requests import StandbyRequest
+
     client = app.client
     state = client.state()
     owned = [name for name in sorted(state.groups) if state.group(name).owner == node]
     budget: Sequence[PhaseBudget] = ()
     if not request or dry_run:
         from hamail.cli.preflight_view import decide
-        from hamail.control.moves_client import MovesClient
 
-        found = MovesClient(client).preflight("standby", node)
+        found = client.preflight("standby", node)
         budget = found.budget
         question = f"{node} owns {listed(owned)}. Move {'it' if len(owned) == 1 else 'them'} away?" if owned else ""
         error = f"{node} cannot be put into standby now"
         decide(app, found, error, question, yes=yes or not owned, force=force, dry_run=dry_run)
-    done = client.set_standby(node, True, reason, force, request, for_ms)
+    done = client.order(
+        StandbyRequest(node=node, standby=True, reason=reason, force=force, request=request, for_ms=for_ms)
+    )
     app.say(f"{node} is on standby" + (f" for {took(for_ms)}." if for_ms else "."))
     if state.maintenance.on and owned:
         app.say("Maintenance is on: nothing moves before it ends.", "yellow")
@@ -162,7 +165,9 @@ def wait_gone(
 @pass_app
 def unstandby(app: App, node: str, reason: str, request: str) -> None:
     """Let NODE take over again. Nothing moves back automatically."""
-    done = app.client.set_standby(node, False, reason, False, request)
+    from hamail.model.order_requests import StandbyRequest
+
+    done = app.client.order(StandbyRequest(node=node, standby=False, reason=reason, force=False, request=request))
     report(app, done, "done")
     app.say(f"{node} may take over again; nothing moves back automatically.")
 
@@ -174,7 +179,9 @@ def unstandby(app: App, node: str, reason: str, request: str) -> None:
 @pass_app
 def clear(app: App, group: str, reason: str, request: str) -> None:
     """Forget the failures of GROUP, its used-up limits and the failed fences of its owner, and try again."""
-    done = app.client.clear(group, reason, request)
+    from hamail.model.order_requests import ClearRequest
+
+    done = app.client.order(ClearRequest(group=group, reason=reason, request=request))
     report(app, done, "done")
     app.say(f"Failures of {group} are forgotten. What follows: hamailctl events -f")
 
@@ -227,6 +234,7 @@ def fence() -> None:
 def fence_node(app: App, node: str, reason: str, request: str, yes: bool, no_wait: bool, timeout_ms: int) -> None:
     """Cut the power of NODE with its fence devices. Its groups then start elsewhere."""
     from hamail.cli.follow import follow_state
+    from hamail.model.order_requests import FenceRequest
 
     client = app.client
     if not request:
@@ -235,7 +243,7 @@ def fence_node(app: App, node: str, reason: str, request: str, yes: bool, no_wai
         held = [g.name for g in view.groups if g.owner == node]
         holds = f"It holds {listed(held)}, which will be interrupted. " if held else ""
         app.confirm(f"{holds}Cut the power of {node}?", yes)
-    done = client.fence(node, reason, request)
+    done = client.order(FenceRequest(node=node, reason=reason, request=request))
     if no_wait:
         report(app, done, "accepted")
         app.say(f"Accepted: {node} will be fenced. Watch: hamailctl events -f")
@@ -266,6 +274,8 @@ def fence_node(app: App, node: str, reason: str, request: str, yes: bool, no_wai
 @pass_app
 def fence_confirm(app: App, node: str, typed: str | None, reason: str, request: str) -> None:
     """Confirm that NODE is off. If it is not, two nodes write to the same mailboxes, and mail is destroyed."""
+    from hamail.model.order_requests import FenceConfirmRequest
+
     if typed is None:
         view = _known(app, app.client.status(), node)
         if view.alive:
@@ -281,7 +291,7 @@ def fence_confirm(app: App, node: str, typed: str | None, reason: str, request: 
             click.echo(err=True)
     if typed != node:
         app.end(Exit.USAGE, f"'{typed or ''}' is not '{node}': nothing was confirmed")
-    done = app.client.confirm_fence(node, node, reason, request)
+    done = app.client.order(FenceConfirmRequest(node=node, typed=node, reason=reason, request=request))
     report(app, done, "done")
     app.say(f"Noted: {node} is off. What it held may start elsewhere. See: hamailctl events -f")
 
@@ -298,9 +308,10 @@ def fence_confirm(app: App, node: str, typed: str | None, reason: str, request: 
 def fence_on(app: App, node: str, reason: str, request: str, no_wait: bool, timeout_ms: int) -> None:
     """Switch NODE on with its fence devices. It joins the cluster again. Nothing moves back automatically."""
     from hamail.cli.follow import follow_state
+    from hamail.model.order_requests import PowerOnRequest
 
     client = app.client
-    done = client.power_on(node, reason, request)
+    done = client.order(PowerOnRequest(node=node, reason=reason, request=request))
     if no_wait:
         report(app, done, "accepted")
         app.say(f"Accepted: {node} will be switched on. Watch: hamailctl events -f")
@@ -333,6 +344,8 @@ def fence_trust(app: App, node: str, reason: str, request: str) -> None:
 
     If it is not correct, two nodes may write to the same mailboxes, and mail is destroyed.
     """
-    done = app.client.trust_fence(node, reason, request)
+    from hamail.model.order_requests import TrustFenceRequest
+
+    done = app.client.order(TrustFenceRequest(node=node, reason=reason, request=request))
     report(app, done, "done")
     app.say(f"Done: hamail relies on the fence devices of {node} again.")

@@ -109,6 +109,8 @@ def apply(app: App, file: Path, reason: str, request: str, yes: bool) -> None:
 
 def apply_source(app: App, source: str, name: str, reason: str, request: str, yes: bool) -> None:
     """`name`: of the text, for people. All nodes take it, or none. Of apply, rollback and edit."""
+    from hamail.model.order_requests import ConfigRequest
+
     client = app.client
     expected: int | None = None  # a retry is not compared again: it may have been carried out already
     if not request:
@@ -128,7 +130,7 @@ def apply_source(app: App, source: str, name: str, reason: str, request: str, ye
         _show_unknown(app, found.unknown)
         expected = found.revision
         app.confirm("Apply this to the whole cluster?", yes)
-    done = client.apply_config(source, expected, reason, request)
+    done = client.order(ConfigRequest(source=source, expected_revision=expected, reason=reason, request=request))
     if app.json:
         body = {"result": "done", "request": done.request, "revision": done.revision}
         app.emit({"schema": JSON_SCHEMA, **body})

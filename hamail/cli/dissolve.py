@@ -106,29 +106,29 @@ def _planned(look: Callable[[], "Order"], machine: "Machine") -> "Record":
 
 def _withdraw(app: App, look: Callable[[], "Order"], machine: "Machine", record: "Record") -> bool:
     """Tell the cluster. Returns whether hamaild may be stopped now."""
-    from hamail.control.policies_client import PolicyClient
+    from hamail.model.order_requests import HandsOffRequest, MaintenanceRequest, StandbyRequest
     from hamail.setup.dissolve import steps
 
     if _planned(look, machine) != record:  # the question may have been open for a long time
         raise SetupError("the configuration has changed since the plan was shown")
-    order, policy, me = look(), PolicyClient(app.client), record.node
+    order, me = look(), record.node
     if order.over:
         return True
     if me == order.keep:
         if not order.state.maintenance.on or order.state.maintenance.until_ms:
-            policy.maintenance(True, reason=order.command)
+            app.client.order(MaintenanceRequest(on=True, reason=order.command))
         _wait(
             look, lambda now: me in now.state.maintenance.acknowledged, "the executor did not confirm maintenance"
         ).check()
     else:
         if not order.state.node(me).standby:
-            app.client.set_standby(me, True, order.command, force=True)
+            app.client.order(StandbyRequest(node=me, standby=True, reason=order.command, force=True))
         _wait(look, lambda now: now.state.node(me).standby, "the standby did not take effect").check()
         steps.disarm(machine, record)
     if not order.has_left(me):
         if order.state.node(me).maintenance is not None:
-            policy.maintenance(False, node=me, reason=order.command)
-        policy.maintenance(True, node=me, reason=order.command)
+            app.client.order(HandsOffRequest(on=False, node=me, reason=order.command))
+        app.client.order(HandsOffRequest(on=True, node=me, reason=order.command))
     order = _wait(look, lambda now: now.has_left(me), "the cluster did not record that this node leaves")
     return me == order.keep or not order.vote_needed
 

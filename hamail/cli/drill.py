@@ -347,7 +347,7 @@ def as_json(report: "DrillReport") -> dict[str, Any]:
 def _record(app: App, client: "ControlClient", report: "DrillReport") -> None:
     """Kept by the cluster, so that status can tell of the last drill. Its loss does not make the drill undone."""
     from hamail.control.client import ControlError
-    from hamail.control.practice_api import DrillRecordRequest
+    from hamail.model.order_requests import DrillRecordRequest
     from hamail.model.practice import TEXT_CHARS_MAX, DrillRecord
 
     record = DrillRecord(
@@ -362,7 +362,7 @@ def _record(app: App, client: "ControlClient", report: "DrillReport") -> None:
         detail="; ".join(report.failures())[:TEXT_CHARS_MAX],
     )
     try:
-        client.order("drills/record", DrillRecordRequest(record=record))
+        client.order(DrillRecordRequest(record=record))
     except ControlError as error:
         click.echo(f"hamailctl: the cluster has not kept the record: {error.error}", err=True)
 
@@ -387,14 +387,14 @@ def _tell(app: App, report: "DrillReport", folder: Path) -> None:
 
 def _abort(app: App) -> None:
     """End the fault, and give a node its power back that a drill has taken."""
-    from hamail.control.practice_api import EndDrillRequest
+    from hamail.model.order_requests import EndDrillRequest
     from hamail.model.practice import Fault
 
     client = app.client
     order = client.state().drill
     if order is None:
         app.end(Exit.REFUSED, "no drill is under way", hint="A move, of a drill switchover too: hamailctl cancel")
-    client.order("drills/end", EndDrillRequest(reason="drill --abort"))
+    client.order(EndDrillRequest(reason="drill --abort"))
     app.say(f"Drill {order.fault} of {order.target} is ended: what can be undone is undone.")
     if order.fault is Fault.POWER_OFF and not order.rehearse:
         _give_power_back(app, client, order)
@@ -405,7 +405,7 @@ def _abort(app: App) -> None:
 def _give_power_back(app: App, client: "ControlClient", order: "DrillOrder") -> None:
     """Only when the cluster has settled that the node is out: before that it must not come back."""
     from hamail.control.client import ControlError
-    from hamail.control.practice_api import DrillRequest, EndDrillRequest
+    from hamail.model.order_requests import DrillRequest, EndDrillRequest
     from hamail.model.practice import DRILL_MS_MIN, Fault
 
     app.say(f"Waiting until the cluster has settled that {order.target} is out.", "dim")
@@ -426,12 +426,12 @@ def _give_power_back(app: App, client: "ControlClient", order: "DrillOrder") -> 
         reason="drill --abort",
     )
     try:
-        client.order("drills/order", body)
+        client.order(body)
         app.say(f"{order.target} is being switched on again by {order.node}.")
         until_s = time.monotonic() + SETTLED_S
         while (now := client.state().drill) is not None and not now.result and time.monotonic() < until_s:
             time.sleep(0.2)
-        client.order("drills/end", EndDrillRequest(reason="drill --abort"))
+        client.order(EndDrillRequest(reason="drill --abort"))
     except ControlError as error:
         app.say(f"{order.target} was not switched on ({error.error}): do it by hand.", "bold red")
 

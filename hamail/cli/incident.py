@@ -44,7 +44,7 @@ def _text(app: App, text: str) -> str:
 @pass_app
 def open_(app: App, title: str) -> None:
     """Open an incident."""
-    from hamail.control.practice_api import IncidentRequest
+    from hamail.model.order_requests import IncidentRequest
 
     client, text = app.client, _text(app, title)
     state = client.state()
@@ -52,7 +52,7 @@ def open_(app: App, title: str) -> None:
         number = running[-1].id
         app.end(Exit.REFUSED, f"incident {number} is open already", hint=f"hamailctl incident close {number}")
     since = _since(state, client.status().at_ms)
-    done = client.order("incidents", IncidentRequest(what="open", text=text, since=since))
+    done = client.order(IncidentRequest(what="open", text=text, since=since))
     if app.json:
         app.emit({"schema": JSON_SCHEMA, "result": "done", "incident": done.index})
     app.say(f'Incident {done.index} is open. Add to it: hamailctl incident note "…"', "bold")
@@ -70,10 +70,10 @@ def _since(state: "ClusterState", now_ms: int) -> int:
 @pass_app
 def note(app: App, text: str, number: int | None) -> None:
     """Add a line to the open incident."""
-    from hamail.control.practice_api import IncidentRequest
+    from hamail.model.order_requests import IncidentRequest
 
     found = _chosen(app, app.client.state(), number, still_open=True)
-    done = app.client.order("incidents", IncidentRequest(what="note", incident=found.id, text=_text(app, text)))
+    done = app.client.order(IncidentRequest(what="note", incident=found.id, text=_text(app, text)))
     if app.json:
         app.emit({"schema": JSON_SCHEMA, "result": "done", "incident": found.id, "index": done.index})
     app.say(f"Noted in incident {found.id}.")
@@ -86,11 +86,11 @@ def note(app: App, text: str, number: int | None) -> None:
 @pass_app
 def close(app: App, number: int | None, text: str) -> None:
     """Close the open incident."""
-    from hamail.control.practice_api import IncidentRequest
+    from hamail.model.order_requests import IncidentRequest
 
     found = _chosen(app, app.client.state(), number, still_open=True)
     words = _text(app, text) if text else ""
-    app.client.order("incidents", IncidentRequest(what="close", incident=found.id, text=words))
+    app.client.order(IncidentRequest(what="close", incident=found.id, text=words))
     if app.json:
         app.emit({"schema": JSON_SCHEMA, "result": "done", "incident": found.id})
     app.say(f"Incident {found.id} is closed. Keep it: hamailctl incident export {found.id} -o incident-{found.id}.md")

@@ -59,7 +59,7 @@ def maintenance(
     Maintenance of the whole cluster also suspends the dead-man's switches. With --group or --node they stay in force: a
     node that loses the majority still stops what it runs.
     """
-    from hamail.control.policies_client import PolicyClient
+    from hamail.model.order_requests import HandsOffRequest, MaintenanceRequest
 
     on = state == "on"
     if group and node:
@@ -68,11 +68,15 @@ def maintenance(
         app.end(Exit.USAGE, "--for says when maintenance ends by itself; it goes with `on`")
     if on and dry_run:
         app.end(Exit.USAGE, "--dry-run shows what follows when maintenance ends; it goes with `off`")
-    client = PolicyClient(app.client)
+    client = app.client
     if not on and not request and _is_on(app, group, node):
         _show_leaving(app, client.leaving(group, node), yes, dry_run)
-    done = client.maintenance(on, group, node, for_ms, reason, request)
-    if not group and not node:
+    if group or node:
+        done = client.order(
+            HandsOffRequest(on=on, group=group, node=node, for_ms=for_ms, reason=reason, request=request)
+        )
+    else:
+        done = client.order(MaintenanceRequest(on=on, for_ms=for_ms, reason=reason, request=request))
         _acknowledged(app, done, on, timeout_ms)
     report(app, done, "done")
     _told(app, on, group, node)

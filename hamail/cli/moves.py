@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from hamail.control.api import Done
-    from hamail.control.moves_client import MovesClient
     from hamail.model.orders import ScheduledMove
     from hamail.model.preflight import PhaseBudget
     from hamail.model.state import ClusterState, Event, Move
@@ -33,12 +32,6 @@ FAILOVER_TIMEOUT_MS = 300_000  # fence devices are slow
 RESTART_TIMEOUT_MS = 180_000
 STORY_MAX = 10  # sentences that tell how a move failed
 ENDED = ("restart done", "restart failed", "restart void")
-
-
-def _moves(app: App) -> "MovesClient":
-    from hamail.control.moves_client import MovesClient
-
-    return MovesClient(app.client)
 
 
 def preflight_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -85,6 +78,7 @@ def switchover(
     With --at or --in the cluster does it later. It repeats the checks then, and does nothing if they fail.
     """
     from hamail.cli.preflight_view import decide
+    from hamail.model.order_requests import MoveRequest
 
     if at_ms is not None or in_ms is not None:
         if at_ms is not None and in_ms is not None:
@@ -94,12 +88,12 @@ def switchover(
         return
     budget: Sequence[PhaseBudget] = ()
     if not request or dry_run:  # a retry is not checked again: it may have been carried out already
-        found = _moves(app).preflight("switchover", group, to)
+        found = app.client.preflight("switchover", group, to)
         source, budget = found.source or "nowhere", found.budget
         question = f"Stop {group} on {source} and start it on {found.target}?"
         decide(app, found, f"{group} cannot be moved now", question, yes=yes, force=force, dry_run=dry_run)
         app.say(f"{group}: {source} -> {found.target}")
-    done = app.client.request_move(group, to, reason, request, force)
+    done = app.client.order(MoveRequest(group=group, to=to, reason=reason, request=request, force=force))
     _follow(app, done, group, budget, timeout_ms, no_wait=no_wait)
 
 
@@ -134,16 +128,17 @@ def failover(
     For a healthy owner use switchover.
     """
     from hamail.cli.preflight_view import decide
+    from hamail.model.order_requests import FailoverRequest
 
     budget: Sequence[PhaseBudget] = ()
     if not request or dry_run:
-        found = _moves(app).preflight("failover", group, to)
+        found = app.client.preflight("failover", group, to)
         budget = found.budget
         question = f"Take {group} from {found.source} by force and start it on {found.target}?"
         error = f"{group} cannot be taken from {found.source or 'nobody'} now"
         decide(app, found, error, question, yes=yes, force=force, dry_run=dry_run)
         app.say(f"{group}: {found.source} -> {found.target}, once it is proven that {found.source} is out")
-    done = _moves(app).failover(group, to, reason, request, force)
+    done = app.client.order(FailoverRequest(group=group, to=to, reason=reason, request=request, force=force))
     _follow(app, done, group, budget, timeout_ms, no_wait=no_wait)
 
 
@@ -177,14 +172,15 @@ def restart(
     This does not count as a failure. If something does not start again, GROUP moves as after any failure.
     """
     from hamail.cli.preflight_view import decide
+    from hamail.model.order_requests import RestartRequest
 
     what = f"{resource} of {group}" if resource else f"every resource of {group}"
     budget: Sequence[PhaseBudget] = ()
     if not request or dry_run:
-        found = _moves(app).preflight("restart", group, resource=resource)
+        found = app.client.preflight("restart", group, resource=resource)
         budget, question = found.budget, f"Restart {what} on {found.source}?"
         decide(app, found, f"{what} cannot be restarted now", question, yes=yes, force=force, dry_run=dry_run)
-    done = _moves(app).restart(group, resource, reason, request, force)
+    done = app.client.order(RestartRequest(group=group, resource=resource, reason=reason, request=request, force=force))
     if no_wait:
         _accepted(app, done, f"{what} will be restarted")
         return
@@ -234,11 +230,11 @@ class Later(NamedTuple):
 def _schedule(app: App, group: str, to: str | None, later: Later, reason: str, request: str) -> None:
     """The preflight of today is shown, but only that of its own time decides."""
     from hamail.cli.preflight_view import decide, render
-    from hamail.control.moves_api import ScheduleRequest
+    from hamail.model.order_requests import ScheduleRequest
 
     when = f"at {moment(later.at_ms)}" if later.at_ms else f"in {took(later.in_ms)}"
     if not request or later.dry_run:
-        found = _moves(app).preflight("switchover", group, to)
+        found = app.client.preflight("switchover", group, to)
         if later.dry_run:
             error = f"{group} could not be moved as things are today; it is looked at again when its time has come"
             decide(app, found, error, "", yes=True, force=later.force, dry_run=True)
@@ -255,8 +251,8 @@ def _schedule(app: App, group: str, to: str | None, later: Later, reason: str, r
         reason=reason,
         request=request,
     )
-    done = _moves(app).schedule(body)
-    known = next((s for s in _moves(app).scheduled().scheduled if s.id == done.index), None)
+    done = app.client.order(body)
+    known = next((s for s in app.client.scheduled().scheduled if s.id == done.index), None)
     report(app, done, "scheduled", scheduled=known)
     app.say(f"Scheduled: {group} moves to {to or 'the best node'} {when} (number {done.index}).")
     app.say(f"See: hamailctl scheduled    Call it off: hamailctl cancel {done.index}")
@@ -270,7 +266,7 @@ def _schedule(app: App, group: str, to: str | None, later: Later, reason: str, r
 @pass_app
 def scheduled(app: App) -> None:
     """Moves that were ordered for later. Each is checked again at its time, and dropped if the checks fail."""
-    known = _moves(app).scheduled()
+    known = app.client.scheduled()
     if app.json:
         app.emit(known)
     elif not known.scheduled:
@@ -308,8 +304,10 @@ def cancel(app: App, number: int, reason: str, request: str, timeout_ms: int) ->
 
     A failover cannot be turned back, because the old owner is being fenced.
     """
-    waiting = next((s for s in _moves(app).scheduled().scheduled if s.id == number), None)
-    done = _moves(app).cancel(number, reason, request)
+    from hamail.model.order_requests import CancelRequest
+
+    waiting = next((s for s in app.client.scheduled().scheduled if s.id == number), None)
+    done = app.client.order(CancelRequest(order=number, reason=reason, request=request))
     if waiting is not None:
         _called_off(app, done, waiting)
         return

@@ -11,8 +11,7 @@ from msgspec import Struct
 
 from hamail.cli import outputs_practice
 from hamail.cli.glance import Limit
-from hamail.control.api import Why
-from hamail.control.moves_api import Scheduled
+from hamail.control.api import Scheduled, Why
 from hamail.doctor.line import Line
 from hamail.model.ids import GroupName, LogIndex, NodeName, RequestId
 from hamail.model.leaving import Leaving

@@ -48,8 +48,7 @@ def ban(
 ) -> None:
     """Keep GROUP away from NODE for a while. If NODE runs it, it moves away in order, and does not come back."""
     from hamail.cli.preflight_view import decide
-    from hamail.control.moves_client import MovesClient
-    from hamail.control.policies_client import PolicyClient
+    from hamail.model.order_requests import BanRequest
 
     if not for_ms:
         app.end(Exit.USAGE, "a ban always ends: say for how long with --for, as in --for 2h")
@@ -60,12 +59,12 @@ def ban(
     owner = client.state().group(group).owner
     budget: Sequence[PhaseBudget] = ()
     if not request or dry_run:
-        found = MovesClient(client).preflight("ban", group, to=node)
+        found = client.preflight("ban", group, to=node)
         budget = found.budget
         question = f"{node} runs {group}. Move it away, and keep it away for {took(for_ms)}?"
         error = f"{group} cannot be banned from {node} now"
         decide(app, found, error, question, yes=yes or owner != node, force=force, dry_run=dry_run)
-    done = PolicyClient(client).ban(group, node, for_ms, reason, request, force)
+    done = client.order(BanRequest(group=group, node=node, for_ms=for_ms, reason=reason, request=request, force=force))
     term = client.state().group(group).bans.get(node)
     until = f" until {moment(term.until_ms)}" if term is not None else ""
     app.say(f"{group} is banned from {node}{until}. Earlier: hamailctl unban {group} {node}")
@@ -82,9 +81,10 @@ def ban(
 @pass_app
 def unban(app: App, group: str, node: str, reason: str, request: str) -> None:
     """Let NODE have GROUP again. Nothing moves back automatically."""
-    from hamail.control.policies_client import PolicyClient
 
-    done = PolicyClient(app.client).unban(group, node, reason, request)
+    from hamail.model.order_requests import UnbanRequest
+
+    done = app.client.order(UnbanRequest(group=group, node=node, reason=reason, request=request))
     report(app, done, "done")
     app.say(f"{node} may have {group} again; nothing moves back automatically.")
 
@@ -103,11 +103,12 @@ def quarantine(app: App, node: str, reason: str, request: str) -> None:
     A node that is lost and comes back too often (`quarantine` in cluster.toml, "3 in 10m" by default) is in quarantine
     for an hour: nothing moves to it, unless a group is down and no other node can have it.
     """
-    from hamail.control.policies_client import PolicyClient
+
+    from hamail.model.order_requests import QuarantineRequest
 
     client = app.client
     if node:
-        done = PolicyClient(client).lift_quarantine(node, reason, request)
+        done = client.order(QuarantineRequest(node=node, reason=reason, request=request))
         report(app, done, "done")
         app.say(f"{node} is out of quarantine, and its returns are forgotten.")
         return

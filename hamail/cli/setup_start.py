@@ -14,6 +14,8 @@ LONGEST_S = 300
 
 def failure(client: ControlClient, detection_ms: int) -> str:
     """Waits until mail is served, or returns why it is not. A failed start gets a second try."""
+    from hamail.model.order_requests import ClearRequest
+
     began_s = moved_s = time.monotonic()
     patience_s = STALLED_S + DETECTIONS * detection_ms / 1000
     why, forgiven = "hamaild does not answer (journalctl -u hamaild)", None
@@ -30,7 +32,7 @@ def failure(client: ControlClient, detection_ms: int) -> str:
                 elif view.phase is group.phase is Phase.IDLE and group.failed_on and group.epoch != forgiven:
                     if forgiven is not None:
                         return view.retry or view.sentence
-                    client.clear(view.name, "hamailctl init tries again")
+                    client.order(ClearRequest(group=view.name, reason="hamailctl init tries again"))
                     forgiven = group.epoch
         time.sleep(POLL_S)
     return why

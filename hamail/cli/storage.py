@@ -127,13 +127,13 @@ def _stopped(app: App, machine: "Machine", group: str, disk: "Storage", lock: st
 
     A temporary unit waits for our lock, and brings mail back if hamailctl is killed.
     """
-    from hamail.control.policies_client import PolicyClient
+    from hamail.model.order_requests import HandsOffRequest
     from hamail.setup.migration import services
     from hamail.setup.migration.steps import undisturbed
     from hamail.setup.problem import SetupError
     from hamail.setup.storage import is_mounted
 
-    client, running = PolicyClient(app.client), services.running(machine)
+    client, running = app.client, services.running(machine)
     ours = app.client.state().group(group).maintenance is None
     rescue = f"mountpoint -q {shlex.quote(disk.mount)} && systemctl start {shlex.join(running)}"
     rescue += f"; hamailctl maintenance off --group {group} --yes" if ours else ""
@@ -143,8 +143,8 @@ def _stopped(app: App, machine: "Machine", group: str, disk: "Storage", lock: st
             raise SetupError(f"{GUARD} could not be started, so mail was not stopped: {guard.stderr.strip()}")
         afterwards.callback(machine.run, ["systemctl", "stop", GUARD])
         if ours:
-            client.maintenance(True, group, "", MAINTENANCE_MS, REASON, "")
-            afterwards.callback(client.maintenance, False, group, "", 0, REASON, "")
+            client.order(HandsOffRequest(on=True, group=group, for_ms=MAINTENANCE_MS, reason=REASON))
+            afterwards.callback(client.order, HandsOffRequest(on=False, group=group, reason=REASON))
         try:
             services.stop(machine)
             yield

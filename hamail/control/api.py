@@ -1,7 +1,7 @@
-"""The wire form of the control API: paths, limits, and one struct per request and answer. JSON over a unix socket.
+"""The wire form of the control API: limits, questions and answers. JSON over a unix socket.
 
 `schema` grows when a field changes its meaning or goes away; fields may be added at any time, so clients ignore what
-they do not know. Requests are strict: an unknown field is refused.
+they do not know. Requests are strict: an unknown field is refused. Orders are in `hamail.model.order_table`.
 """
 
 import re
@@ -9,6 +9,9 @@ import re
 from msgspec import Struct
 
 from hamail.model.ids import GroupName, LogIndex, NodeName, RequestId
+from hamail.model.leaving import Leaving
+from hamail.model.orders import ScheduledMove
+from hamail.model.preflight import Preflight
 from hamail.model.reason import Reason
 from hamail.model.report import NodeReport
 from hamail.model.state import ConfigRevision, Event, Move
@@ -24,64 +27,8 @@ BODY_BYTES_MAX = 1024 * 1024
 REASON_CHARS_MAX = 500
 FOR_MS_MAX = 30 * 86_400_000  # of standby, maintenance, bans: what is to last longer belongs into the configuration
 WAIT_MS_MAX = 30_000  # the longest long poll
+DEPARTURE_LIMIT_S = 150.0  # a large mail store may take long to unmount; below the limit of hamail-leave.service
 REQUEST_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:-]{7,63}")
-
-
-class Request(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Everything that acts. `request` makes a retry safe: the same id is carried out once and answered the same."""
-
-    request: RequestId = ""
-    reason: str = ""
-
-
-class MoveRequest(Request, frozen=True, kw_only=True):
-    group: GroupName
-    to: NodeName | None = None  # None: the best node
-    force: bool = False  # also when the preflight warns
-
-
-class StandbyRequest(Request, frozen=True, kw_only=True):
-    node: NodeName
-    standby: bool
-    for_ms: int = 0  # 0: until somebody takes it out
-    force: bool = False  # also when a group of the node has nowhere to go
-
-
-class MaintenanceRequest(Request, frozen=True, kw_only=True):
-    on: bool
-    for_ms: int = 0  # 0: until somebody ends it
-
-
-class ClearRequest(Request, frozen=True, kw_only=True):
-    group: GroupName
-
-
-class FenceRequest(Request, frozen=True, kw_only=True):
-    node: NodeName
-
-
-class FenceConfirmRequest(Request, frozen=True, kw_only=True):
-    """An operator vouches that the node is off; `typed` is its name as he typed it a second time."""
-
-    node: NodeName
-    typed: NodeName
-
-
-class PowerOnRequest(Request, frozen=True, kw_only=True):
-    """Give a node its power back."""
-
-    node: NodeName
-
-
-class TrustFenceRequest(Request, frozen=True, kw_only=True):
-    """An operator has mended what had made a fence of the node prove nothing."""
-
-    node: NodeName
-
-
-class ConfigRequest(Request, frozen=True, kw_only=True):
-    source: str
-    expected_revision: int | None = None  # None: whatever is applied now
 
 
 class ConfigCheckRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -189,4 +136,29 @@ class ReportsAnswer(Struct, frozen=True, kw_only=True):
     node: NodeName  # who asked the others
     reports: dict[NodeName, NodeReport]
     silent: dict[NodeName, str]  # node -> why there is no report of it
+    schema: int = API_SCHEMA
+
+
+class PreflightAnswer(Struct, frozen=True, kw_only=True):
+    preflight: Preflight
+    schema: int = API_SCHEMA
+
+
+class Scheduled(Struct, frozen=True, kw_only=True):
+    scheduled: tuple[ScheduledMove, ...]
+    at_ms: int  # wall clock of the node that answers
+    schema: int = API_SCHEMA
+
+
+class LeavingAnswer(Struct, frozen=True, kw_only=True):
+    leaving: Leaving
+    schema: int = API_SCHEMA
+
+
+class DepartureRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    how: str  # see `hamail.model.state.Departure`
+
+
+class DepartureAnswer(Struct, frozen=True, kw_only=True):
+    waits_for: str  # empty: the machine may end
     schema: int = API_SCHEMA

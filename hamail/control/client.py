@@ -6,19 +6,24 @@ import os
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
-from urllib.parse import quote
+from typing import TYPE_CHECKING, TypeVar
+from urllib.parse import quote, urlencode
 
 import msgspec
 
 from hamail.control import api
 from hamail.control.api import BODY_BYTES_MAX, PREFIX, Done, Problem, ReportsAnswer
 from hamail.control.http_client import Connection
-from hamail.model.ids import GroupName, LogIndex, NodeName, RequestId
+from hamail.model.ids import GroupName, LogIndex, NodeName, RequestId, ResourceName
+from hamail.model.leaving import Leaving
+from hamail.model.preflight import Preflight
 from hamail.model.reason import Reason
 from hamail.model.situation import Situation
 from hamail.model.state import ClusterState
 from hamail.model.status import Status
+
+if TYPE_CHECKING:
+    from hamail.model.order_requests import AnyOrder
 
 ANSWER_TIMEOUT_MS = 30_000  # above the server's limit for an order
 WAIT_SLACK_MS = 5_000  # what an answer may take beyond the wait that was asked for
@@ -126,70 +131,40 @@ class ControlClient:
     def metrics(self) -> str:
         return self._call("GET", "metrics", None, "", self._timeout_ms, _text)
 
-    def check_move(self, group: GroupName, to: NodeName | None = None) -> api.MoveCheck:
-        """What `request_move` would do, without doing it."""
-        return self._check("moves/check", api.MoveCheckRequest(group=group, to=to), api.MoveCheck)
+    def preflight(
+        self, order: str, subject: str, to: NodeName | None = None, resource: ResourceName = "", *, examine: bool = True
+    ) -> Preflight:
+        """`subject`: a group; for standby a node. `examine`: the target of a move tests itself first."""
+        options = {"to": to, "resource": resource, "examine": "" if examine else "no"}
+        given = {key: value for key, value in options.items() if value}
+        query = f"?{urlencode(given, errors='replace')}" if given else ""
+        return self._get(f"preflight/{order}/{part(subject)}{query}", api.PreflightAnswer).preflight
+
+    def scheduled(self) -> api.Scheduled:
+        return self._get("scheduled", api.Scheduled)
+
+    def leaving(self, group: GroupName = "", node: NodeName = "") -> Leaving:
+        """What would follow if this maintenance ended now; neither named: that of the whole cluster."""
+        given = {key: value for key, value in (("group", group), ("node", node)) if value}
+        query = f"?{urlencode(given, errors='replace')}" if given else ""
+        return self._get(f"maintenance/leaving{query}", api.LeavingAnswer).leaving
 
     def check_config(self, source: str) -> api.ConfigCheck:
         return self._check("config/check", api.ConfigCheckRequest(source=source), api.ConfigCheck)
 
     # --- acting --------------------------------------------------------------------------------------------------
 
-    def order(self, path: str, body: api.Request) -> Done:
-        """POST to `path` (below the version). An empty request id is filled in; errors carry it."""
+    def order(self, body: "AnyOrder") -> Done:
+        """An empty request id is filled in; errors carry it."""
+        from hamail.model.order_table import ORDER_OF  # commands that only look start faster without it
+
+        path = ORDER_OF[type(body)].path
         if not body.request:
             body = msgspec.structs.replace(body, request=new_request())
         return self._call("POST", path, body, body.request, self._timeout_ms, _typed(Done))
 
-    def request_move(
-        self,
-        group: GroupName,
-        to: NodeName | None = None,
-        reason: str = "",
-        request: RequestId = "",
-        force: bool = False,
-    ) -> Done:
-        return self.order("moves", api.MoveRequest(group=group, to=to, reason=reason, request=request, force=force))
-
-    def set_standby(
-        self,
-        node: NodeName,
-        standby: bool,
-        reason: str = "",
-        force: bool = False,
-        request: RequestId = "",
-        for_ms: int = 0,
-    ) -> Done:
-        body = api.StandbyRequest(
-            node=node, standby=standby, for_ms=for_ms, force=force, reason=reason, request=request
-        )
-        return self.order("standby", body)
-
-    def clear(self, group: GroupName, reason: str = "", request: RequestId = "") -> Done:
-        return self.order("clear", api.ClearRequest(group=group, reason=reason, request=request))
-
-    def fence(self, node: NodeName, reason: str = "", request: RequestId = "") -> Done:
-        return self.order("fence", api.FenceRequest(node=node, reason=reason, request=request))
-
-    def confirm_fence(self, node: NodeName, typed: NodeName, reason: str = "", request: RequestId = "") -> Done:
-        """`typed`: the node's name as the operator typed it again."""
-        body = api.FenceConfirmRequest(node=node, typed=typed, reason=reason, request=request)
-        return self.order("fence/confirm", body)
-
-    def power_on(self, node: NodeName, reason: str = "", request: RequestId = "") -> Done:
-        return self.order("fence/on", api.PowerOnRequest(node=node, reason=reason, request=request))
-
-    def trust_fence(self, node: NodeName, reason: str = "", request: RequestId = "") -> Done:
-        return self.order("fence/trust", api.TrustFenceRequest(node=node, reason=reason, request=request))
-
-    def apply_config(
-        self, source: str, expected_revision: int | None = None, reason: str = "", request: RequestId = ""
-    ) -> Done:
-        body = api.ConfigRequest(source=source, expected_revision=expected_revision, reason=reason, request=request)
-        return self.order("config", body)
-
     def get(self, path: str, answer: type[T]) -> T:
-        """GET `path` (below the version): for the clients of single topics beside this one."""
+        """GET `path` (below the version)."""
         return self._get(path, answer)
 
     def ask(self, path: str, body: msgspec.Struct, answer: type[T]) -> T:

@@ -3,9 +3,8 @@
 import asyncio
 
 from hamail.control import web
-from hamail.control.actions import read
-from hamail.control.api import PREFIX
-from hamail.control.departure_api import DepartureAnswer, DepartureRequest
+from hamail.control.api import PREFIX, DepartureAnswer, DepartureRequest
+from hamail.control.bodies import read
 from hamail.control.port import Backend
 from hamail.control.views import answer
 

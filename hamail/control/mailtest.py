@@ -3,8 +3,8 @@
 from collections.abc import Awaitable, Callable
 
 from hamail.control import web
-from hamail.control.actions import read
 from hamail.control.api import PREFIX
+from hamail.control.bodies import read
 from hamail.control.views import answer
 from hamail.model.mailtest import LIMIT_S, PATH, MailTest, MailTestRequest
 

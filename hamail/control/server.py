@@ -21,12 +21,10 @@ from hamail.control.audited import Audited, Keep
 from hamail.control.departure import Departures
 from hamail.control.errors import ApiError
 from hamail.control.insight import Insight
-from hamail.control.moves import MoveOrders
 from hamail.control.orders import SUBMIT_TIMEOUT_MS, Orders
 from hamail.control.peer import gid_of, user_name
-from hamail.control.policies import PolicyOrders
 from hamail.control.port import Backend
-from hamail.control.practice import Practice
+from hamail.control.previews import Previews
 from hamail.control.reports import ReportViews
 from hamail.control.views import Views
 from hamail.tasks import Supervisor
@@ -64,9 +62,7 @@ class ControlServer:
         self._routes = [
             *Views(backend).routes(),
             *Actions(backend, orders).routes(),
-            *Practice(backend, orders).routes(),
-            *MoveOrders(backend, orders).routes(),
-            *PolicyOrders(backend, orders).routes(),
+            *Previews(backend).routes(),
             *ReportViews(backend).routes(),
             *Insight(backend).routes(),
             *Departures(backend).routes(),

@@ -5,20 +5,29 @@ node that has fallen into wrong hands can speak for itself only: it cannot repor
 or has joined, and it cannot decide in the coordinator's place. What a leader itself writes nobody can check.
 """
 
+from hamail.core.rules import RULES
 from hamail.model import commands as c
 from hamail.model.ids import NodeName
+from hamail.model.order_table import Permission
 from hamail.model.state import ClusterState
 
 
 def refusal(state: ClusterState, sender: NodeName, command: c.AnyCommand) -> str:
     """Why `sender` may not have this in the log; empty when it may."""
+    match RULES[type(command)].permission:
+        case Permission.LEADER:
+            return "only the leader of the log decides that"
+        case Permission.ANY_NODE | Permission.MAIL_NODE:
+            return operator_refusal(state, sender, command)
+        case Permission.ASSIGNEE:
+            return _not_assigned(state, sender, command)
+        case Permission.SUBJECT:
+            about = getattr(command, "node", None)
+            return "" if about in (sender, "") else f"{sender} cannot speak for {about}"
+
+
+def _not_assigned(state: ClusterState, sender: NodeName, command: c.AnyCommand) -> str:
     match command:
-        case c.Grant() | c.Retry() | c.OwnerLost() | c.OwnerStuck() | c.OwnerBack() | c.OrderFence() | c.RunScheduled():
-            return "only the leader of the log decides that"
-        case c.Expire() | c.NodeBack() | c.OwnerAlone() | c.OwnerHeard() | c.FenceRefuted() | c.OrderPowerOn():
-            return "only the leader of the log decides that"
-        case c.WatchdogTold() | c.Adopt():
-            return "only the leader of the log tells that"
         case c.FenceDone(target=target, order=order):
             known = state.node(target).fence
             if known is None or known.id != order or known.by != sender:
@@ -28,19 +37,7 @@ def refusal(state: ClusterState, sender: NodeName, command: c.AnyCommand) -> str
             on = state.node(target).power_on
             mine = on is not None and on.order == order and on.by == sender
             return "" if mine else f"the order {order} to switch {target} on is not {sender}'s"
-        case c.RequestFailover() | c.RequestRestart() | c.ScheduleMove() | c.Cancel():
-            return ""
-        case c.FenceConfirmed() | c.ApplyConfig() | c.TrustFence():
-            return operator_refusal(state, sender, command)
-        case c.RequestPowerOn() | c.RequestFence() | c.RequestMove() | c.SetStandby() | c.SetMaintenance() | c.Clear():
-            return ""
-        case c.OrderDrill() | c.EndDrill() | c.RecordDrill() | c.ChangeIncident():
-            return ""
-        case c.SetBan() | c.LiftBan() | c.LiftQuarantine() | c.HandsOff():
-            return ""
-        case _:
-            about = command.node
-            return "" if about in (sender, "") else f"{sender} cannot speak for {about}"
+    return f"{sender} was not told to do that"
 
 
 def operator_refusal(state: ClusterState, sender: NodeName, command: c.AnyCommand) -> str:
@@ -48,7 +45,7 @@ def operator_refusal(state: ClusterState, sender: NodeName, command: c.AnyComman
 
     A witness is the machine that people look after least, and where mail cannot run none of them is needed.
     """
-    if not isinstance(command, c.FenceConfirmed | c.ApplyConfig | c.TrustFence):
+    if RULES[type(command)].permission is not Permission.MAIL_NODE:
         return ""
     node = state.spec.nodes.get(sender)
     if node is None or not node.witness:

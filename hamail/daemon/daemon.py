@@ -17,7 +17,7 @@ from hamail.audit.trail import Trail
 from hamail.consensus.journal import JournalError, JournalMissing, Work
 from hamail.consensus.syncobj import SyncObjConsensus, Written
 from hamail.control import mailtest
-from hamail.control.departure_api import LIMIT_S
+from hamail.control.api import DEPARTURE_LIMIT_S
 from hamail.control.server import ControlServer
 from hamail.core.engine import Engine
 from hamail.daemon import served_file
@@ -164,7 +164,7 @@ class Daemon:
         if now_s - self._alive_at_s >= ALIVE_EVERY_S:
             self._alive_at_s = now_s
             self.notifier.send("WATCHDOG=1")
-            if self.engine.local.departing.lasts(int(LIMIT_S * 1000)):
+            if self.engine.local.departing.lasts(int(DEPARTURE_LIMIT_S * 1000)):
                 self.notifier.send(f"EXTEND_TIMEOUT_USEC={MORE_TIME_US}")  # of TimeoutStopSec=, which is short
             # Notes since when what is pending. Not in here: a fault in what is only told would end the ticks.
             if self.engine.full_ticks != self._status_at_tick:

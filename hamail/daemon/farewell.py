@@ -11,9 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from hamail.config import ConfigError, load_node
-from hamail.control.api import DEFAULT_SOCKET
+from hamail.control.api import DEFAULT_SOCKET, DEPARTURE_LIMIT_S, DepartureAnswer, DepartureRequest
 from hamail.control.client import ControlClient, ControlError, DaemonDown, Refused
-from hamail.control.departure_api import LIMIT_S, DepartureAnswer, DepartureRequest
 from hamail.daemon.upkeep import CONFIG, EXECUTOR, HAMAILD, refused_configuration, say
 
 TARGETS = ("reboot", "poweroff", "halt", "kexec", "soft-reboot", "exit", "rescue", "emergency")
@@ -65,7 +64,7 @@ def hand_over(client: ControlClient, how: str) -> str:
     """Returns in words how it ended. What is still held is then stopped by the executor, before the network goes."""
     began_s = heard_s = time.monotonic()
     waits_for = ""
-    while time.monotonic() - began_s < LIMIT_S:
+    while time.monotonic() - began_s < DEPARTURE_LIMIT_S:
         try:
             waits_for = client.ask("departure", DepartureRequest(how=how), DepartureAnswer).waits_for
             heard_s = time.monotonic()
@@ -82,7 +81,7 @@ def hand_over(client: ControlClient, how: str) -> str:
             continue
         if not waits_for:
             return f"handed over in order, in {time.monotonic() - began_s:.2f} s"
-    return f"not handed over within {LIMIT_S:.0f} s: {waits_for}"
+    return f"not handed over within {DEPARTURE_LIMIT_S:.0f} s: {waits_for}"
 
 
 def main() -> int:

@@ -7,7 +7,7 @@ from itertools import pairwise
 from msgspec.structs import replace
 
 from hamail.control.client import ControlClient, ControlError, Failed, OutcomeUnknown, SurelyNotDone
-from hamail.control.practice_api import DrillRequest, EndDrillRequest
+from hamail.model.order_requests import DrillRequest, EndDrillRequest, MoveRequest
 from hamail.model.practice import DRILL_MS_MIN, DrillOrder, Fault
 from hamail.model.state import ClusterState, Move, Phase, Stamp
 from hamail.practice.outside import Probe, ends, steady
@@ -110,8 +110,9 @@ class Drill:
     def rehearse(self) -> Check:
         """Ask the node that is to make the fault whether it could."""
         if self.plan.name == SWITCHOVER:
-            check = self.client.check_move(self.plan.group, self.plan.target or None)
-            return Check(name="the move would be accepted", ok=not check.reasons, detail="; ".join(check.reasons))
+            found = self.client.preflight("switchover", self.plan.group, self.plan.target or None, examine=False)
+            reasons = (*found.refusals, *found.warnings)
+            return Check(name="the move would be accepted", ok=not reasons, detail="; ".join(reasons))
         name = f"{self.plan.node or 'nobody'} could do it"
         if not self.plan.node:
             return Check(name=name, ok=False, detail=f"no fence device can switch {self.plan.source}")
@@ -139,7 +140,7 @@ class Drill:
             rehearse=rehearse,
             reason="rehearsal" if rehearse else f"drill {plan.name}",
         )
-        done = self.client.order("drills/order", body)
+        done = self.client.order(body)
         if not rehearse and fault is not Fault.POWER_ON:
             self._fault_order = done.index
         found: list[DrillOrder] = []
@@ -181,7 +182,9 @@ class Drill:
     def _fault(self) -> None:
         at_ms = self.probe.now_ms()
         if self.plan.name == SWITCHOVER:
-            done = self.client.request_move(self.plan.group, self.plan.target or None, "drill switchover")
+            done = self.client.order(
+                MoveRequest(group=self.plan.group, to=self.plan.target or None, reason="drill switchover")
+            )
             self.fault_ms, self.fault = at_ms, f"move {done.move} was ordered"
             return
         self.fault_ms = at_ms  # also if the answer never comes: then something may have happened
@@ -239,7 +242,7 @@ class Drill:
             if not self.aborted and self._ended_elsewhere():
                 self.aborted = ENDED_ELSEWHERE
             if self.plan.name != SWITCHOVER and running is not None:
-                self.client.order("drills/end", EndDrillRequest(reason="the drill is over"))
+                self.client.order(EndDrillRequest(reason="the drill is over"))
         except ControlError as error:
             self.notes.append(f"the drill's order was not ended: {error.error}")
         if self.fault_ms is None:
@@ -288,7 +291,7 @@ class Drill:
                 return  # whoever aborted the drill was faster
             try:
                 order = self._order(Fault.POWER_ON, node=self.plan.power_by)
-                self.client.order("drills/end", EndDrillRequest(reason="the drill is over"))
+                self.client.order(EndDrillRequest(reason="the drill is over"))
             except ControlError as error:
                 why = "; ".join((error.error, *error.reasons))
                 time.sleep(1.0)

@@ -3,7 +3,7 @@
 import time
 
 from hamail.control.client import Refused
-from hamail.control.moves_client import MovesClient
+from hamail.model.order_requests import CancelRequest, MoveRequest
 from tests.cluster.world import MASTER_PID, World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
@@ -62,15 +62,15 @@ def test_restart_in_place(world: World) -> None:
 def test_a_move_under_way_is_turned_back(world: World) -> None:
     active = world.active
     control = world.client(active)
-    move = control.request_move("mail", other(active), "a mistake").move
-    MovesClient(control).cancel(move, "called off")
+    move = control.order(MoveRequest(group="mail", to=other(active), reason="a mistake")).move
+    control.order(CancelRequest(order=move, reason="called off"))
     world.until(lambda: control.move(move).move.result != "running", 30, "the move is over")
     ended = control.move(move).move
     assert (ended.result, world.active) == ("cancelled", active)
     assert "called off" in ended.detail
     assert constraints(world) == {}
     try:
-        MovesClient(control).cancel(move)
+        control.order(CancelRequest(order=move))
         raise AssertionError("a move that is over was cancelled")
     except Refused as error:
         assert "scheduled or under way" in error.reasons[0]

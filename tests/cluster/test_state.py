@@ -2,6 +2,7 @@
 
 import time
 
+from hamail.model.order_requests import ConfigRequest
 from tests.cluster.world import World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
@@ -84,7 +85,9 @@ def test_full_state_disk(world: World) -> None:
         for _ in range(LARGE_MAX):
             if "No space left on device" not in problems(world, name):
                 large = source + f"# {time.time_ns()}\n" + "# x\n" * LARGE_LINES
-                world.client(active).apply_config(large, None, "larger than the room that is left")
+                world.client(active).order(
+                    ConfigRequest(source=large, expected_revision=None, reason="larger than the room that is left")
+                )
         world.until(lambda: "No space left on device" in problems(world, name), 5, "the sentence of the full node")
         world.until(lambda: not world.view(name, active)["alive"], 5, "it takes no part any more")
         assert (world.active, world.epoch()) == (active, epoch)

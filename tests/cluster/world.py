@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from hamail.control.client import ControlClient
+from hamail.model.order_requests import ClearRequest
 from hamail.model.situation import Situation
 from tests.cluster import timed
 from tests.cluster.ask import SOCKET, NoAnswer, ask
@@ -72,7 +73,7 @@ class World:
         """A test begins: with a healthy cluster, or not at all."""
         self.wait_healthy(HEALTHY_S)
         # As whoever has mended a failure does: a node that has just failed is no good target.
-        self.client("n1").clear("mail")
+        self.client("n1").order(ClearRequest(group="mail"))
         self.until(self.devices_ready, DEVICES_S, "the fence devices answer again")
         self.began_ns, self.began_at = time.monotonic_ns(), time.time()
         self.last_event = max((e["index"] for e in self.ask("events?after=0")["events"]), default=0)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from hamail.control.client import ControlClient, ControlError
+from hamail.model.order_requests import ConfigRequest
 from tests.cluster.ask import SOCKET, NoAnswer, ask
 from tests.cluster.world import MASTER_PID
 from tests.lab.cluster import MAIL_NODES, NODES, WITNESS
@@ -251,7 +252,7 @@ def apply(node: Node, source: str) -> bool:
         return False
     try:
         client = ControlClient(f"/proc/{node.init()}/root/{SOCKET}", timeout_ms=APPLY_LIMIT_MS)
-        client.apply_config(source, None, "soak")
+        client.order(ConfigRequest(source=source, expected_revision=None, reason="soak"))
     except (ControlError, OSError):
         return False
     return True

@@ -3,8 +3,8 @@
 import pytest
 
 from hamail.control import departure
+from hamail.control.api import DepartureAnswer, DepartureRequest
 from hamail.control.client import ControlClient, Invalid
-from hamail.control.departure_api import DepartureAnswer, DepartureRequest
 from tests.unit.control_fake import FakeBackend, serving
 
 

@@ -19,10 +19,18 @@ from control_fake import ONE_MOVE, FakeBackend, serving
 
 from hamail.control import client as cl
 from hamail.control import server as srv
-from hamail.control.api import BODY_BYTES_MAX, WAIT_MS_MAX
+from hamail.control.api import BODY_BYTES_MAX, WAIT_MS_MAX, MoveCheck, MoveCheckRequest
 from hamail.control.orders import Orders
 from hamail.control.port import NotProposed
 from hamail.model import commands as c
+from hamail.model.order_requests import (
+    ClearRequest,
+    ConfigRequest,
+    FenceConfirmRequest,
+    FenceRequest,
+    MoveRequest,
+    StandbyRequest,
+)
 from hamail.model.state import Event, Phase
 from hamail.monitoring import metrics
 from tests.steady import PATIENCE_S, wait_until
@@ -96,7 +104,7 @@ def test_long_poll_returns_with_the_event_and_not_before(client, backend):
         page = threads.submit(client.events, after=20, wait_ms=WAIT_MS_MAX)
         wait_until(lambda: waits)
         assert not page.done()
-        client.clear("mail", "tested")
+        client.order(ClearRequest(group="mail", reason="tested"))
     assert [event.sentence for event in page.result().events] == ["failures forgotten"]
     assert waits == [20], "it waited on after the event"
 
@@ -134,7 +142,7 @@ def test_too_many_long_polls_are_turned_away(backend, path, monkeypatch):
         wait_until(lambda: backend.changed)
         with pytest.raises(cl.SurelyNotDone, match="1 clients wait for events already"):
             client.events(after=20, wait_ms=1000)
-        client.clear("mail")
+        client.order(ClearRequest(group="mail"))
         first.join(PATIENCE_S)
 
 
@@ -172,7 +180,7 @@ def test_metrics_escape_labels(backend):
 
 
 def test_move_is_proposed_with_actor_reason_epoch_and_chosen_target(client, backend):
-    done = client.request_move("mail", reason="kernel update", request="req-0001")
+    done = client.order(MoveRequest(group="mail", reason="kernel update", request="req-0001"))
     command = backend.submitted[0]
     assert (command.group, command.target, command.expected_epoch) == ("mail", "n2", 18)
     assert (command.request, command.reason) == ("req-0001", "kernel update")
@@ -181,9 +189,9 @@ def test_move_is_proposed_with_actor_reason_epoch_and_chosen_target(client, back
 
 
 def test_same_request_again_is_answered_and_not_repeated(client, backend):
-    first = client.request_move("mail", request="req-0001")
+    first = client.order(MoveRequest(group="mail", request="req-0001"))
     backend.refusals = {"n2": ("must not be asked again",)}
-    again = client.request_move("mail", request="req-0001")
+    again = client.order(MoveRequest(group="mail", request="req-0001"))
     assert (again.index, again.move, again.repeated) == (first.index, first.move, True)
     assert len(backend.submitted) == 1
 
@@ -192,7 +200,7 @@ def test_refusal_of_apply_is_the_same_for_a_retry(client, backend):
     backend.fate = [c.Outcome(index=21, accepted=False, reasons=("the group has moved on",))]
     for _ in range(2):
         with pytest.raises(cl.Refused) as caught:
-            client.request_move("mail", request="req-0001")
+            client.order(MoveRequest(group="mail", request="req-0001"))
         assert caught.value.reasons == ("the group has moved on",)
     assert len(backend.submitted) == 1
 
@@ -200,35 +208,35 @@ def test_refusal_of_apply_is_the_same_for_a_retry(client, backend):
 def test_unknown_outcome_carries_the_id_and_the_retry_proposes_the_very_same_command(client, backend):
     backend.fate = [c.Unknown(why="no coordinator answered within 5 s")]
     with pytest.raises(cl.OutcomeUnknown) as caught:
-        client.request_move("mail", request="req-0001")
+        client.order(MoveRequest(group="mail", request="req-0001"))
     assert caught.value.request == "req-0001"
     backend.refusals = {"n2": ("a preflight now would refuse",)}
     backend.now += 77
-    assert client.request_move("mail", request="req-0001").index == 21
+    assert client.order(MoveRequest(group="mail", request="req-0001")).index == 21
     assert backend.submitted[0] == backend.submitted[1]
 
 
 def test_order_that_took_effect_unseen_is_answered_on_retry(client, backend):
     backend.fate = [c.Unknown(why="applied: but the answer was lost")]
     with pytest.raises(cl.OutcomeUnknown):
-        client.clear("mail", request="req-0001")
-    done = client.clear("mail", request="req-0001")
+        client.order(ClearRequest(group="mail", request="req-0001"))
+    done = client.order(ClearRequest(group="mail", request="req-0001"))
     assert (done.index, done.repeated) == (21, True)
 
 
 def test_not_proposed_is_surely_not_done_only_the_first_time(client, backend):
     backend.fate = [NotProposed("no coordinator"), c.Unknown(why="lost"), NotProposed("no coordinator")]
     with pytest.raises(cl.SurelyNotDone):
-        client.clear("mail", request="req-0001")
+        client.order(ClearRequest(group="mail", request="req-0001"))
     for _ in range(2):
         with pytest.raises(cl.OutcomeUnknown):
-            client.clear("mail", request="req-0002")
+            client.order(ClearRequest(group="mail", request="req-0002"))
 
 
 def test_crash_in_submit_is_an_unknown_outcome(client, backend):
     backend.fate = [RuntimeError("boom")]
     with pytest.raises(cl.OutcomeUnknown, match="RuntimeError: boom"):
-        client.clear("mail", request="req-0001")
+        client.order(ClearRequest(group="mail", request="req-0001"))
 
 
 def test_concurrent_retry_joins_the_running_order(client, backend, monkeypatch):
@@ -237,7 +245,8 @@ def test_concurrent_retry_joins_the_running_order(client, backend, monkeypatch):
     backend.hold_orders = True
     answers = []
     threads = [
-        threading.Thread(target=lambda: answers.append(client.clear("mail", request="req-0001"))) for _ in range(3)
+        threading.Thread(target=lambda: answers.append(client.order(ClearRequest(group="mail", request="req-0001"))))
+        for _ in range(3)
     ]
     for thread in threads:
         thread.start()
@@ -255,9 +264,9 @@ def test_order_outlives_an_impatient_client(client, backend, path, monkeypatch):
         http.client.HTTPConnection, "getresponse", lambda self: wait_until(lambda: backend.submitted) and read(self)
     )
     with pytest.raises(cl.OutcomeUnknown, match="did not answer within"):
-        cl.ControlClient(path, timeout_ms=100).clear("mail", request="req-0001")
+        cl.ControlClient(path, timeout_ms=100).order(ClearRequest(group="mail", request="req-0001"))
     backend.hold_orders = False
-    assert client.clear("mail", request="req-0001").index == 21
+    assert client.order(ClearRequest(group="mail", request="req-0001")).index == 21
     assert len(backend.submitted) == 1
 
 
@@ -268,34 +277,34 @@ def test_slow_order_is_unknown_and_a_retry_joins_it(backend, path, monkeypatch):
         client = cl.ControlClient(path)
         for _ in range(2):
             with pytest.raises(cl.OutcomeUnknown, match=r"no outcome after 0\.1 s"):
-                client.clear("mail", request="req-0001")
+                client.order(ClearRequest(group="mail", request="req-0001"))
         backend.hold_orders = False
         wait_until(lambda: backend.st.applied == 21)
-        assert client.clear("mail", request="req-0001").index == 21
+        assert client.order(ClearRequest(group="mail", request="req-0001")).index == 21
     assert len(backend.submitted) == 1
 
 
 def test_id_used_for_something_else_is_refused(client):
-    client.clear("mail", request="req-0001")
+    client.order(ClearRequest(group="mail", request="req-0001"))
     with pytest.raises(cl.Invalid, match="was used for a different order"):
-        client.fence("n2", request="req-0001")
+        client.order(FenceRequest(node="n2", request="req-0001"))
     with pytest.raises(cl.Invalid, match="was used for a different order"):
-        client.clear("mail", reason="other words", request="req-0001")
+        client.order(ClearRequest(group="mail", reason="other words", request="req-0001"))
 
 
 def test_without_quorum_nothing_is_proposed(client, backend):
     backend.quorum = False
     with pytest.raises(cl.SurelyNotDone, match="does not hear a majority"):
-        client.request_move("mail")
+        client.order(MoveRequest(group="mail"))
     assert backend.submitted == []
 
 
 def test_preflight_reasons_are_a_refusal(client, backend):
     backend.refusals = {"n2": ("n2 is on standby", "its fence device is not ready")}
     with pytest.raises(cl.Refused) as caught:
-        client.request_move("mail")
+        client.order(MoveRequest(group="mail"))
     assert caught.value.reasons == backend.refusals["n2"]
-    check = client.check_move("mail", "n2")
+    check = client.ask("moves/check", MoveCheckRequest(group="mail", to="n2"), MoveCheck)
     assert (check.source, check.target, check.reasons) == ("n1", "n2", backend.refusals["n2"])
     assert backend.submitted == []
 
@@ -303,39 +312,39 @@ def test_preflight_reasons_are_a_refusal(client, backend):
 def test_standby_with_nowhere_to_go_needs_force(client, backend):
     backend.refusals = {"n2": ("n2 is not ready",)}
     with pytest.raises(cl.Refused) as caught:
-        client.set_standby("n1", True)
+        client.order(StandbyRequest(node="n1", standby=True))
     assert caught.value.reasons == ("mail: n2 is not ready",)
-    client.set_standby("n1", True, force=True)
+    client.order(StandbyRequest(node="n1", standby=True, force=True))
     assert backend.submitted[0].standby
-    client.set_standby("n1", False)
+    client.order(StandbyRequest(node="n1", standby=False))
 
 
 def test_fence_confirm_needs_the_name_twice_and_a_silent_node(client, backend):
     with pytest.raises(cl.Invalid, match="'n1' is not 'n2'"):
-        client.confirm_fence("n2", "n1")
+        client.order(FenceConfirmRequest(node="n2", typed="n1"))
     with pytest.raises(cl.Refused) as caught:
-        client.confirm_fence("n2", "n2")
+        client.order(FenceConfirmRequest(node="n2", typed="n2"))
     assert caught.value.reasons == ("n2 was heard 37 ms ago, so it is running",)
     backend.node_changes = {"n2": {"alive": False, "silent_ms": 60_000}}
-    client.confirm_fence("n2", "n2", reason="power cable pulled")
+    client.order(FenceConfirmRequest(node="n2", typed="n2", reason="power cable pulled"))
     assert isinstance(backend.submitted[0], c.FenceConfirmed)
 
 
 def test_fence_needs_a_device(client):
     with pytest.raises(cl.Refused) as caught:
-        client.fence("n3")
+        client.order(FenceRequest(node="n3"))
     assert caught.value.reasons == ("no fence device is configured for n3",)
 
 
 def test_config_is_checked_and_applied_against_the_seen_revision(client, backend):
     assert client.check_config("x = 1\n").changes == backend.changes
     with pytest.raises(cl.Refused) as caught:
-        client.apply_config("x = 1\n", expected_revision=2)
+        client.order(ConfigRequest(source="x = 1\n", expected_revision=2))
     assert caught.value.reasons == ("the configuration is at revision 3 by now, not 2",)
-    assert client.apply_config("x = 1\n", expected_revision=3).revision == 4
+    assert client.order(ConfigRequest(source="x = 1\n", expected_revision=3)).revision == 4
     backend.problems = ("nodes.n1.address: '1.2.3' is not an address",)
     with pytest.raises(cl.Refused) as caught:
-        client.apply_config("y = 1\n")
+        client.order(ConfigRequest(source="y = 1\n"))
     assert caught.value.reasons == backend.problems
 
 
@@ -416,7 +425,7 @@ def test_surplus_connections_are_told_so(backend, path, monkeypatch):
             sock.connect(str(path))
         wait_until(lambda: len(server._connections) == 2)
         with pytest.raises(cl.SurelyNotDone, match="too many clients"):
-            cl.ControlClient(path).clear("mail")
+            cl.ControlClient(path).order(ClearRequest(group="mail"))
         for sock in held:
             sock.close()
         wait_until(lambda: not server._connections)
@@ -468,8 +477,8 @@ def open_socket(backend, monkeypatch):
 def test_members_of_the_group_may_look_but_not_act(open_socket, backend):
     client = cl.ControlClient(open_socket)
     assert as_user(NOBODY, NOBODY, [HAMAIL_GID], lambda: client.status().node) == "n1"
-    assert as_user(NOBODY, HAMAIL_GID, [], lambda: client.check_move("mail").target) == "n2"
-    said = as_user(NOBODY, NOBODY, [7, HAMAIL_GID], lambda: client.request_move("mail"))
+    assert as_user(NOBODY, HAMAIL_GID, [], lambda: client.preflight("switchover", "mail", examine=False).target) == "n2"
+    said = as_user(NOBODY, NOBODY, [7, HAMAIL_GID], lambda: client.order(MoveRequest(group="mail")))
     assert said.startswith("Refused: nobody may look but not act")
     assert backend.submitted == []
 
@@ -519,7 +528,7 @@ def test_no_daemon_says_what_to_try(path):
     dead.bind(str(path))
     dead.close()
     with pytest.raises(cl.DaemonDown, match="nobody listens"):
-        cl.ControlClient(path).clear("mail")
+        cl.ControlClient(path).order(ClearRequest(group="mail"))
 
 
 def test_stale_socket_is_replaced_and_a_live_one_is_not(backend, path):
@@ -560,7 +569,10 @@ def test_answer_from_something_else_is_an_error_with_a_sentence(path):
         connection.close()
 
     for text, words in ((b"", "hung up before it answered"), (b"HTTP/1.1 200 OK\r\n\r\n{}", "makes no sense")):
-        for call, kind in ((lambda x: x.status(), cl.Failed), (lambda x: x.clear("mail"), cl.OutcomeUnknown)):
+        for call, kind in (
+            (lambda x: x.status(), cl.Failed),
+            (lambda x: x.order(ClearRequest(group="mail")), cl.OutcomeUnknown),
+        ):
             thread = threading.Thread(target=answer_once, args=(text,))
             thread.start()
             with pytest.raises(kind, match=words):
@@ -572,5 +584,5 @@ def test_answer_from_something_else_is_an_error_with_a_sentence(path):
 def test_a_refusal_before_the_log_is_kept_in_the_history(client, backend):
     backend.refusals = {"n2": ("n2 is being fenced",)}
     with pytest.raises(cl.Refused):
-        client.request_move("mail", "n2", "because")
+        client.order(MoveRequest(group="mail", to="n2", reason="because"))
     assert backend.noted == [("root", "switchover mail --to n2", "mail cannot be moved now; n2 is being fenced")]

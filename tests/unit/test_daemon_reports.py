@@ -7,7 +7,6 @@ from collections.abc import Callable
 from test_daemon_cluster import World, world  # noqa: F401 - a fixture
 
 from hamail.control.client import ControlClient
-from hamail.control.moves_client import MovesClient
 from hamail.daemon import questions
 from hamail.daemon import reports as reports_module
 from hamail.daemon.reports import ASKERS_MAX, Reports
@@ -129,7 +128,7 @@ async def test_who_is_about_to_order_something_hears_of_a_fault_that_has_just_co
     report = await world.daemons["n3"].reports.of("n2")
     assert isinstance(report, NodeReport) and report.spare == {"mail": "smtp: bad value: ipv8"}
     client = ControlClient(world.root / "n3" / "control.sock")
-    found = await asyncio.to_thread(MovesClient(client).preflight, "switchover", "mail")
+    found = await asyncio.to_thread(client.preflight, "switchover", "mail")
     assert found.target == "n2" and any(
         "mail could not start on n2: smtp: bad value: ipv8" in w for w in found.warnings
     )

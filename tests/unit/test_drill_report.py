@@ -15,6 +15,7 @@ from hamail.control.client import Failed
 from hamail.core.apply import apply, empty_state
 from hamail.core.timing import derive
 from hamail.model import commands as c
+from hamail.model.order_table import ORDER_OF
 from hamail.model.practice import DrillOrder
 from hamail.model.spec import Requirement
 from hamail.model.state import ClusterState, Move, Stamp, Trigger
@@ -148,7 +149,8 @@ class Cluster:
         self.ordered: list[str] = []
         self.looks = 0
 
-    def order(self, path: str, body: object) -> Done:
+    def order(self, body: object) -> Done:
+        path = ORDER_OF[type(body)].path
         self.ordered.append(path)
         assert path == "drills/order", "what somebody has ended is not ended again"
         order = DrillOrder(id=9, fault=body.fault, group="mail", epoch=5, node="n1", target="n1", result="done")

@@ -92,7 +92,7 @@ def test_words_of_a_command_line_that_are_no_text():
     from hamail.control.client import ControlClient
 
     with pytest.raises(Invalid, match="not UTF-8"):
-        ControlClient("/nowhere").check_move("ma\udcff")
+        ControlClient("/nowhere").check_config("ma\udcff")
     assert part("ma\udcff") == "ma%3F"
 
 

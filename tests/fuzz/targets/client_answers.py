@@ -4,6 +4,7 @@ import socket
 
 from hamail.control import client as module
 from hamail.control.client import ControlClient, ControlError
+from hamail.model.order_requests import MoveRequest
 
 INSTRUMENT = ("hamail.control.client", "hamail.control.http_client")
 LENGTH_MAX = 4096
@@ -14,8 +15,8 @@ CALLS = (
     lambda c: c.history(),
     lambda c: c.why("mail"),
     lambda c: c.metrics(),
-    lambda c: c.check_move("mail"),
-    lambda c: c.request_move("mail", "n2", request="ctl-12345678"),
+    lambda c: c.check_config("mail"),
+    lambda c: c.order(MoveRequest(group="mail", to="n2", request="ctl-12345678")),
     lambda c: c.config(),
     lambda c: c.timings(),
 )

@@ -11,8 +11,9 @@ from pathlib import Path
 
 import structlog
 
-from hamail.control import actions, server
+from hamail.control import actions, previews, server
 from hamail.control.peer import Peer
+from hamail.model.commands import Unknown
 
 sys.path.append(str(Path(__file__).parents[2] / "unit"))
 from control_fake import FakeBackend
@@ -73,7 +74,7 @@ class _Backend(FakeBackend):
 
     async def submit(self, command):
         self.submitted.append(command)
-        return actions.commands.Unknown(why="nobody knows")
+        return Unknown(why="nobody knows")
 
 
 async def _start():
@@ -91,7 +92,7 @@ async def _at_once(function, *arguments):
     return function(*arguments)
 
 
-actions.asyncio.to_thread = _at_once
+previews.asyncio.to_thread = _at_once
 
 
 def seeds() -> list[bytes]:

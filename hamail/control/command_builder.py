@@ -1,0 +1,207 @@
+"""Turns the request of an order into its command for the log, or refuses it with reasons."""
+
+from functools import partial
+from typing import TypedDict
+
+from hamail.control import api, errors
+from hamail.control.port import Backend
+from hamail.control.previews import run_preflight
+from hamail.control.views import known_group, known_node
+from hamail.model import commands as c
+from hamail.model import order_requests as r
+from hamail.model.commands import AnyCommand
+from hamail.model.ids import NodeName, RequestId
+from hamail.model.order_table import ORDER_OF
+from hamail.model.practice import TEXT_CHARS_MAX
+from hamail.model.preflight import Preflight, PreflightAsk
+from hamail.model.spec import ClusterSpec
+from hamail.text.typed import one_line
+
+FORCE = "--force goes on in spite of these warnings"
+NUMBER_MAX = 2**53  # the largest whole number that every JSON reader handles
+
+
+class Head(TypedDict):
+    """What every order carries: when, under which id, by whom, and why."""
+
+    at_ms: int
+    request: RequestId
+    actor: str
+    reason: str
+
+
+def check_form(body: r.AnyOrder) -> None:
+    """Raises ApiError for a request that is wrong whatever the state of the cluster."""
+    match body:
+        case r.FenceConfirmRequest() if body.typed != body.node:
+            raise errors.bad_request(f"typed: '{body.typed[:80]}' is not '{body.node[:80]}'; nothing was confirmed")
+        case r.ScheduleRequest() if (body.at_ms > 0) == (body.in_ms > 0) or min(body.at_ms, body.in_ms) < 0:
+            raise errors.bad_request("give either at_ms or in_ms, above 0")
+        case r.ScheduleRequest() if max(body.at_ms, body.in_ms) > NUMBER_MAX:
+            raise errors.bad_request(f"at_ms and in_ms: {NUMBER_MAX} at most")
+        case r.CancelRequest() if not 0 < body.order <= NUMBER_MAX:
+            raise errors.bad_request(f"order: a number from 1 to {NUMBER_MAX}")
+        case r.HandsOffRequest() if bool(body.group) == bool(body.node):
+            raise errors.bad_request("name either a group or a node")
+        case r.HandsOffRequest() | r.BanRequest():
+            end_ms(0, body.for_ms, needed=isinstance(body, r.BanRequest))
+        case r.IncidentRequest():
+            typed_text("text", body.text, TEXT_CHARS_MAX)
+
+
+class CommandBuilder:
+    """For one order. `spec` and `problems`: what the nodes made of the configuration that it brings, if any."""
+
+    def __init__(self, backend: Backend, head: Head, spec: ClusterSpec | None, problems: tuple[str, ...]) -> None:
+        self._backend = backend
+        self._state = backend.state()
+        self._head = head
+        self._spec = spec
+        self._problems = problems
+
+    def build(self, body: r.AnyOrder) -> AnyCommand:  # noqa: C901 - one case per order
+        """Raises ApiError to refuse. The type check fails if an order has no case."""
+        head, state = self._head, self._state
+        group, node = partial(known_group, state), partial(known_node, state)
+        match body:
+            case r.MoveRequest() | r.FailoverRequest():
+                return self._move(body)
+            case r.RestartRequest():
+                found = self._preflight(body, group=group(body.group), resource=body.resource)
+                refuse(found, body.force, f"{body.resource or body.group} cannot be restarted now", head)
+                epoch = state.group(body.group).epoch
+                return c.RequestRestart(**head, group=body.group, resource=body.resource, expected_epoch=epoch)
+            case r.ScheduleRequest():
+                name, target = group(body.group), None if body.to is None else node(body.to)
+                due_ms = body.at_ms or head["at_ms"] + body.in_ms
+                return c.ScheduleMove(**head, group=name, target=target, due_ms=due_ms, force=body.force)
+            case r.CancelRequest():
+                return c.Cancel(**head, order=body.order)
+            case r.StandbyRequest():
+                return self._standby(body)
+            case r.MaintenanceRequest() | r.HandsOffRequest():
+                return self._maintenance(body)
+            case r.ClearRequest():
+                return c.Clear(**head, group=group(body.group), epoch=state.group(body.group).epoch)
+            case r.BanRequest():
+                found = self._preflight(body, group=group(body.group), to=body.node)
+                refuse(found, body.force, f"{body.group} cannot be banned from {body.node} now", head)
+                return c.SetBan(**head, group=body.group, node=body.node, until_ms=end_ms(head["at_ms"], body.for_ms))
+            case r.UnbanRequest():
+                return c.LiftBan(**head, group=group(body.group), node=node(body.node))
+            case r.QuarantineRequest():
+                return c.LiftQuarantine(**head, node=node(body.node))
+            case r.FenceRequest():
+                return self._fence(node(body.node))
+            case r.FenceConfirmRequest():
+                # A wrong word here is the one way to two active nodes that no mechanism can catch later.
+                self._refuse_if_heard(node(body.node), f"{body.node} is not off")
+                return c.FenceConfirmed(**head, target=body.node, life=state.node(body.node).life)
+            case r.PowerOnRequest():
+                self._refuse_if_heard(node(body.node), f"{body.node} is on")
+                return c.RequestPowerOn(**head, target=body.node)
+            case r.TrustFenceRequest():
+                return c.TrustFence(**head, target=node(body.node))
+            case r.ConfigRequest():
+                return self._config(body)
+            case r.DrillRequest():
+                return self._drill(body)
+            case r.EndDrillRequest():
+                return c.EndDrill(**head)
+            case r.DrillRecordRequest():
+                return c.RecordDrill(**head, record=body.record)
+            case r.IncidentRequest():
+                text = typed_text("text", body.text, TEXT_CHARS_MAX)
+                return c.ChangeIncident(**head, what=body.what, incident=body.incident, text=text, since=body.since)
+
+    def _preflight(self, body: r.AnyOrder, to: NodeName | None = None, **subject: str) -> Preflight:
+        return run_preflight(self._backend, PreflightAsk(order=ORDER_OF[type(body)].preflight, to=to, **subject))
+
+    def _refused(self, error: str, *reasons: str) -> errors.ApiError:
+        return errors.refused(error, reasons, self._head["request"])
+
+    def _move(self, body: r.MoveRequest | r.FailoverRequest) -> AnyCommand:
+        group, planned = known_group(self._state, body.group), isinstance(body, r.MoveRequest)
+        found = self._preflight(body, group=group, to=body.to)
+        what = "moved" if planned else f"taken from {found.source or 'nobody'}"
+        refuse(found, body.force, f"{group} cannot be {what} now", self._head)
+        assert found.target is not None, "a preflight without a target refuses"
+        command = c.RequestMove if planned else c.RequestFailover
+        return command(**self._head, group=group, target=found.target, expected_epoch=self._state.group(group).epoch)
+
+    def _standby(self, body: r.StandbyRequest) -> AnyCommand:
+        node = known_node(self._state, body.node)
+        if self._state.spec.nodes[node].witness:
+            raise self._refused(
+                f"{node} is a witness: it never owns a group", "nothing has to leave it before work on it"
+            )
+        if body.standby and not self._state.maintenance.on:  # in maintenance nothing moves at once
+            found = self._preflight(body, node=node)
+            refuse(found, body.force, f"{node} owns what no other node can take over", self._head)
+        until_ms = end_ms(self._head["at_ms"], body.for_ms) if body.standby else 0
+        return c.SetStandby(**self._head, node=node, standby=body.standby, until_ms=until_ms)
+
+    def _maintenance(self, body: r.MaintenanceRequest | r.HandsOffRequest) -> AnyCommand:
+        until_ms = end_ms(self._head["at_ms"], body.for_ms) if body.on else 0
+        if isinstance(body, r.MaintenanceRequest):
+            since = -1 if body.on else self._state.maintenance.since
+            return c.SetMaintenance(**self._head, on=body.on, since=since, until_ms=until_ms)
+        group = body.group and known_group(self._state, body.group)
+        node = body.node and known_node(self._state, body.node)
+        return c.HandsOff(**self._head, on=body.on, group=group, node=node, until_ms=until_ms)
+
+    def _fence(self, node: NodeName) -> AnyCommand:
+        if not self._state.spec.devices_for(node):
+            raise self._refused(f"{node} cannot be fenced", f"no fence device is configured for {node}")
+        return c.RequestFence(**self._head, target=node)
+
+    def _refuse_if_heard(self, node: NodeName, error: str) -> None:
+        for view in self._backend.status().nodes:
+            if view.name == node and view.alive:
+                raise self._refused(error, f"{node} was heard {view.silent_ms} ms ago, so it is running")
+
+    def _config(self, body: r.ConfigRequest) -> AnyCommand:
+        revision = self._state.config.revision
+        if body.expected_revision is not None and body.expected_revision != revision:
+            why = f"the configuration is at revision {revision} by now, not {body.expected_revision}"
+            raise self._refused("somebody else changed the configuration", why)
+        if self._spec is None or self._problems:
+            raise self._refused("the configuration has problems", *self._problems)
+        return c.ApplyConfig(**self._head, spec=self._spec, source=body.source, expected_revision=revision)
+
+    def _drill(self, body: r.DrillRequest) -> AnyCommand:
+        return c.OrderDrill(
+            **self._head,
+            fault=body.fault,
+            group=known_group(self._state, body.group),
+            epoch=body.epoch,
+            node=known_node(self._state, body.node),
+            target=body.target and known_node(self._state, body.target),
+            device=body.device,
+            resource=body.resource,
+            duration_ms=body.duration_ms,
+            rehearse=body.rehearse,
+        )
+
+
+def refuse(found: Preflight, force: bool, error: str, head: Head) -> None:
+    """Raises ApiError when the preflight forbids it. Only warnings can be overruled."""
+    if found.refusals:
+        raise errors.refused(error, found.refusals, head["request"], found.causes(force=True))
+    if found.warnings and not force:
+        raise errors.refused(f"{error}; {FORCE}", found.warnings, head["request"], found.causes())
+
+
+def end_ms(now_ms: int, for_ms: int, *, needed: bool = False) -> int:
+    """Wall clock; 0: it has no end. Raises ApiError."""
+    if for_ms < 0 or for_ms > api.FOR_MS_MAX or (needed and not for_ms):
+        raise errors.bad_request(f"for_ms: {for_ms} is not between 1 and {api.FOR_MS_MAX} (30 days)")
+    return now_ms + for_ms if for_ms else 0
+
+
+def typed_text(field: str, text: str, characters_max: int) -> str:
+    """Free text as it goes into the log. Raises ApiError."""
+    try:
+        return one_line(text, characters_max)
+    except ValueError as error:
+        raise errors.bad_request(f"{field}: {error}") from error

@@ -1,0 +1,129 @@
+"""What an order would do, asked without giving it."""
+
+import asyncio
+
+from hamail.control import api, errors, web
+from hamail.control.api import PREFIX, ConfigCheck, LeavingAnswer, MoveCheck, PreflightAnswer, Scheduled
+from hamail.control.bodies import read
+from hamail.control.port import Backend
+from hamail.control.views import answer, known_group, known_node, parameters
+from hamail.model import dissolving
+from hamail.model.ids import NodeName, RequestId
+from hamail.model.order_table import ORDERS
+from hamail.model.preflight import Preflight, PreflightAsk
+from hamail.model.report import NodeReport
+from hamail.model.spec import ClusterSpec
+from hamail.text.names import meant
+from hamail.wording import say
+
+REPORT_TIMEOUT_S = 8.0  # for the target to examine its machine and test itself
+PREFLIGHTS = tuple(order.preflight for order in ORDERS if order.preflight)
+
+
+class Previews:
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def routes(self) -> list[web.RouteDef]:
+        return [
+            web.get(f"{PREFIX}/preflight/{{order}}/{{subject}}", self.preflight),
+            web.get(f"{PREFIX}/scheduled", self.scheduled),
+            web.get(f"{PREFIX}/maintenance/leaving", self.leaving),
+            web.post(f"{PREFIX}/config/check", self.check_config),
+            web.post(f"{PREFIX}/moves/check", self.check_move),  # only hamailctl 0.1.0 uses it, for drills
+        ]
+
+    async def preflight(self, request: web.Request) -> web.Response:
+        query = parameters(request, ("to", "resource", "examine"))
+        examine = query.get("examine", "yes")
+        if examine not in ("yes", "no"):
+            raise errors.bad_request("examine: give yes or no")
+        order, subject = request.match_info["order"], request.match_info["subject"]
+        if order not in PREFLIGHTS:
+            raise errors.not_found(f"no preflight of '{order[:40]}'; there is one of {', '.join(PREFLIGHTS)}")
+        state = self._backend.state()
+        if order == "standby":
+            ask = PreflightAsk(order=order, node=known_node(state, subject))
+        else:
+            group, to = known_group(state, subject), query.get("to")
+            if order == "ban" and to is None:
+                raise errors.bad_request("to: a ban names a node")
+            ask = PreflightAsk(order=order, group=group, to=to, resource=query.get("resource", ""))
+        found = run_preflight(self._backend, ask)
+        if examine == "yes" and found.target is not None and order in ("switchover", "failover") and not found.refusals:
+            report = await self._report(found.target)
+            found = self._backend.preflight(ask, report)  # also without one: heartbeats have brought news meanwhile
+        return answer(PreflightAnswer(preflight=found))
+
+    async def _report(self, node: NodeName) -> NodeReport | None:
+        try:
+            async with asyncio.timeout(REPORT_TIMEOUT_S):
+                told = await self._backend.report_of(node)
+        except TimeoutError:
+            return None
+        return told if isinstance(told, NodeReport) else NodeReport(at_ms=0, machine_problem=told)
+
+    async def scheduled(self, request: web.Request) -> web.Response:
+        parameters(request, ())
+        return answer(Scheduled(scheduled=self._backend.state().scheduled, at_ms=self._backend.now_ms()))
+
+    async def leaving(self, request: web.Request) -> web.Response:
+        """What would follow at once if a maintenance ended now."""
+        query = parameters(request, ("group", "node"))
+        refuse_if_dissolved(self._backend)
+        state = self._backend.state()
+        group = known_group(state, query["group"]) if "group" in query else ""
+        node = known_node(state, query["node"]) if "node" in query else ""
+        return answer(LeavingAnswer(leaving=self._backend.leaving(group, node)))
+
+    async def check_config(self, request: web.Request) -> web.Response:
+        body = await read(request, api.ConfigCheckRequest)
+        spec, problems, changes, unknown = await check_on_all_nodes(self._backend, body.source)
+        revision = self._backend.state().config.revision
+        refusals, effects = self._backend.config_effects(spec) if spec is not None and changes else ((), ())
+        found = ConfigCheck(
+            problems=problems,
+            changes=changes,
+            revision=revision,
+            refusals=refusals,
+            effects=tuple(map(say, effects)),
+            effect_causes=effects,
+            unknown=unknown,
+        )
+        return answer(found)
+
+    async def check_move(self, request: web.Request) -> web.Response:
+        body = await read(request, api.MoveCheckRequest)
+        state = self._backend.state()
+        group = known_group(state, body.group)
+        found = run_preflight(self._backend, PreflightAsk(order="switchover", group=group, to=body.to))
+        reasons = (*found.refusals, *found.warnings)
+        return answer(MoveCheck(group=group, source=found.source, target=found.target, reasons=reasons))
+
+
+def run_preflight(backend: Backend, ask: PreflightAsk) -> Preflight:
+    if ask.to is not None:
+        known_node(backend.state(), ask.to)
+    if ask.resource:
+        known = [resource.name for resource in backend.state().spec.groups[ask.group].resources]
+        if ask.resource not in known and (near := meant(ask.resource[:255], known)):
+            raise errors.not_found(f"{ask.group} has no resource '{ask.resource[:80]}'{near}")
+    return backend.preflight(ask)
+
+
+async def check_on_all_nodes(
+    backend: Backend, source: str
+) -> tuple[ClusterSpec | None, tuple[str, ...], tuple[str, ...], tuple[str, ...]]:
+    """By this node, and then by the others: all take it, or none. Last: who could not be asked."""
+    spec, problems, changes = await asyncio.to_thread(backend.check_config, source)
+    if spec is None or problems or not changes:
+        return spec, problems, changes, ()
+    problems, unknown = await backend.check_config_elsewhere(source)
+    return (None, problems, (), unknown) if problems else (spec, (), changes, unknown)
+
+
+def refuse_if_dissolved(backend: Backend, order: RequestId = "") -> None:
+    """The server that was kept is silent but has the disk: no order may fence it or declare it off."""
+    if keep := dissolving.survivor(backend.status()):
+        why = f"{keep} has left the cluster to serve mail by itself, and would be fenced if hamail took over again"
+        raise errors.refused(why, (f"take this node out too: {dissolving.command(keep)}",), order)

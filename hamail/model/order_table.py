@@ -1,0 +1,188 @@
+"""Every order that an operator can give, one row each. Routes, client, permissions and history all read this table."""
+
+from enum import Enum, auto
+
+from msgspec import Struct
+
+from hamail.model import commands as c
+from hamail.model import order_requests as r
+
+
+class Permission(Enum):
+    """Which node may put a command into the log."""
+
+    ANY_NODE = auto()
+    MAIL_NODE = auto()  # not a witness: a wrong order could lead to two active nodes
+    LEADER = auto()
+    SUBJECT = auto()  # the node that the command is about
+    ASSIGNEE = auto()  # the node that was told to do what the command reports
+
+
+class Order(Struct, frozen=True):
+    name: str  # as typed after hamailctl
+    path: str  # POST /v1/PATH
+    request: type[r.AnyOrder]
+    command: type[c.AnyCommand]
+    rule: str  # shown by hamailctl why
+    preflight: str = ""  # the checks that it must pass; also GET /v1/preflight/NAME
+    permission: Permission = Permission.ANY_NODE
+
+
+ORDERS = (
+    Order(
+        "switchover",
+        path="moves",
+        request=r.MoveRequest,
+        preflight="switchover",
+        command=c.RequestMove,
+        rule="An ordered move stops the group where it runs, starts it there, and goes back if that fails.",
+    ),
+    Order(
+        "failover",
+        path="failover",
+        request=r.FailoverRequest,
+        preflight="failover",
+        command=c.RequestFailover,
+        rule="A person may take a group from an owner that is not well; the proof is needed all the same.",
+    ),
+    Order(
+        "restart",
+        path="restart",
+        request=r.RestartRequest,
+        preflight="restart",
+        command=c.RequestRestart,
+        rule="A restart that a person orders happens in place, one resource after the other.",
+    ),
+    Order(
+        "switchover",
+        path="scheduled",
+        request=r.ScheduleRequest,
+        command=c.ScheduleMove,
+        rule="A scheduled move is made when its time has come, if its preflight allows it then.",
+    ),
+    Order(
+        "cancel",
+        path="cancel",
+        request=r.CancelRequest,
+        command=c.Cancel,
+        rule="A person may drop a scheduled move, or turn one that is under way back to where it came from.",
+    ),
+    Order(
+        "standby",
+        path="standby",
+        request=r.StandbyRequest,
+        preflight="standby",
+        command=c.SetStandby,
+        rule="A node in standby is given nothing, and what it holds moves away in order.",
+    ),
+    Order(
+        "maintenance",
+        path="maintenance",
+        request=r.MaintenanceRequest,
+        command=c.SetMaintenance,
+        rule="In maintenance nothing is started, stopped, fenced or moved.",
+    ),
+    Order(
+        "maintenance",
+        path="hands-off",
+        request=r.HandsOffRequest,
+        command=c.HandsOff,
+        rule="In maintenance of a node or a group nothing of it is started, stopped, fenced or moved.",
+    ),
+    Order(
+        "clear",
+        path="clear",
+        request=r.ClearRequest,
+        command=c.Clear,
+        rule="Who clears a group wants its failures forgotten and another try.",
+    ),
+    Order(
+        "ban",
+        path="ban",
+        request=r.BanRequest,
+        preflight="ban",
+        command=c.SetBan,
+        rule="A group is not given to a node that it is banned from; a ban always ends.",
+    ),
+    Order(
+        "unban",
+        path="unban",
+        request=r.UnbanRequest,
+        command=c.LiftBan,
+        rule="A person may end a ban before its time.",
+    ),
+    Order(
+        "quarantine --clear",
+        path="quarantine",
+        request=r.QuarantineRequest,
+        command=c.LiftQuarantine,
+        rule="A person may end a quarantine before its time.",
+    ),
+    Order(
+        "fence",
+        path="fence",
+        request=r.FenceRequest,
+        command=c.RequestFence,
+        rule="A person may have a node fenced that holds something.",
+    ),
+    Order(
+        "fence confirm",
+        path="fence/confirm",
+        request=r.FenceConfirmRequest,
+        command=c.FenceConfirmed,
+        permission=Permission.MAIL_NODE,
+        rule="A person may vouch that a node is off, where the cluster takes it for lost.",
+    ),
+    Order(
+        "fence on",
+        path="fence/on",
+        request=r.PowerOnRequest,
+        command=c.RequestPowerOn,
+        rule="A person may have a node switched on while no other node may start what it has.",
+    ),
+    Order(
+        "fence trust",
+        path="fence/trust",
+        request=r.TrustFenceRequest,
+        command=c.TrustFence,
+        permission=Permission.MAIL_NODE,
+        rule="A person who has mended a fence device may say that it is to be believed again.",
+    ),
+    Order(
+        "config apply",
+        path="config",
+        request=r.ConfigRequest,
+        command=c.ApplyConfig,
+        permission=Permission.MAIL_NODE,
+        rule="All nodes take a configuration by the same entry of the log, or none does.",
+    ),
+    Order(
+        "drill",
+        path="drills/order",
+        request=r.DrillRequest,
+        command=c.OrderDrill,
+        rule="A drill does to a node what a failure would do; what follows is decided as in earnest.",
+    ),
+    Order(
+        "drill --abort",
+        path="drills/end",
+        request=r.EndDrillRequest,
+        command=c.EndDrill,
+        rule="The end of a drill takes back what can be taken back.",
+    ),
+    Order(
+        "drill",
+        path="drills/record",
+        request=r.DrillRecordRequest,
+        command=c.RecordDrill,
+        rule="The result of a drill is kept by the cluster.",
+    ),
+    Order(
+        "incident",
+        path="incidents",
+        request=r.IncidentRequest,
+        command=c.ChangeIncident,
+        rule="An incident is kept by the cluster; it decides nothing.",
+    ),
+)
+ORDER_OF: dict[type, Order] = {kind: order for order in ORDERS for kind in (order.request, order.command)}
