@@ -29,6 +29,7 @@ class Connection:
     def send(self, method: str, target: str, body: bytes) -> None:
         """Names in `target` must be quoted already."""
         headers = f"Host: localhost\r\nContent-Type: application/json\r\nContent-Length: {len(body)}\r\n"
+        headers += "User-Agent: hamailctl\r\n"  # without it hamaild answers as for version 0.1.0
         self.sock.sendall(f"{method} {target} HTTP/1.0\r\n{headers}\r\n".encode() + body)
 
     def receive(self) -> tuple[int, bytes]:

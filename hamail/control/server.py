@@ -14,7 +14,7 @@ from pathlib import Path
 
 import structlog
 
-from hamail.control import errors, mailtest, web
+from hamail.control import errors, mailtest, old_client, web
 from hamail.control.actions import Actions, peer_behind
 from hamail.control.api import PREFIX, WAIT_MS_MAX
 from hamail.control.audited import Audited, Keep
@@ -117,7 +117,7 @@ class ControlServer:
         try:
             self._authorise(request)
             async with asyncio.timeout(mailtest.TIMEOUT_S if request.path == mailtest.ROUTE else REQUEST_TIMEOUT_S):
-                return await web.dispatch(self._routes, request)
+                return old_client.adapted(request, await web.dispatch(self._routes, request))
         except ApiError as error:
             return web.refusal(error)
         except (TimeoutError, ConnectionError) as error:

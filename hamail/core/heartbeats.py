@@ -7,6 +7,7 @@ from hamail.core.context import Context
 from hamail.core.effects import Send
 from hamail.core.lease import MS
 from hamail.core.local import Local
+from hamail.model.edition import EDITION
 from hamail.model.ids import NodeName
 from hamail.model.messages import Heartbeat
 
@@ -72,6 +73,7 @@ class Heartbeats:
             fence_ready=me.fence_ready,
             stalled_ms=self.ctx.stalled_ms,
             version=self._version,
+            edition=EDITION,
             detail=me.detail,
             cause=me.cause,
             watchdog_armed=me.watchdog_armed,

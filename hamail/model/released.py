@@ -6,6 +6,8 @@ from msgspec import Struct
 
 from hamail.model.machine import MachineFacts
 from hamail.model.messages import Heartbeat
+from hamail.model.report import NodeReport
+from hamail.model.spec import ClusterSpec, FenceDeviceSpec
 
 # The structs that it gets from this version and that have gained fields. These lists never change.
 FIELDS: dict[type[Struct], str] = {
@@ -13,6 +15,10 @@ FIELDS: dict[type[Struct], str] = {
     "watchdog_armed resources",
     MachineFacts: "certificates dkim dovecot files files_left_out fstab groups hostname networks postfix problems "
     "rivals storage units users virtual",
+    NodeReport: "at_ms fence_ready links machine machine_problem version watchdog",
+    ClusterSpec: "contacts detection_ms fencing groups name nodes objectives quarantine quarantine_for_ms "
+    "watchdog_timeout_s",
+    FenceDeviceSpec: "agent executors level name parameters secret_files targets timeout_ms",
 }
 
 T = TypeVar("T", bound=Struct)

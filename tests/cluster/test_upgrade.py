@@ -134,13 +134,13 @@ def test_upgrade_from_0_1_0_node_by_node(released: World) -> None:
         world.until(lambda: world.client(active).situation().state.edition == EDITION, HEALTHY_S, "the new edition")
         assert {view["version"] for view in world.status()["nodes"]} == {__version__}
         assert_all_report(world, active)
-        for node in NODES:
-            assert stored(world, node) == before
         assert [(e["index"], e["kind"]) for e in world.events()][: len(events)] == events
         time.sleep(WATCHED_S)  # the old executor monitors with the new agents
         attempts = probe.stop()
     assert attempts and [a for a in attempts if not a.ok] == []
     assert (world.active, world.epoch(), world.main_pid(active, "hamail-executor")) == (active, epoch, executor)
+    for node in NODES:
+        assert stored(world, node) == before
 
     assert f"hamailctl standby {active}" in done.stderr
     old_ctl(world, active, f"standby {active} --yes --reason upgrade")
@@ -153,6 +153,8 @@ def test_upgrade_from_0_1_0_node_by_node(released: World) -> None:
     assert world.active == active
     for words in QUESTIONS:
         assert old_ctl(world, active, words)
+    doctor = world.nodes[active].run(f"{OLD_HAMAILCTL} doctor --only fence", check=False, timeout_s=120)
+    assert "pdu" in doctor.stdout and "makes no sense" not in doctor.stdout + doctor.stderr
 
     assert generations == {node: world.nodes[node].generation for node in NODES}, "a node was fenced"
     world.check_evidence(0)

@@ -586,3 +586,12 @@ def test_a_refusal_before_the_log_is_kept_in_the_history(client, backend):
     with pytest.raises(cl.Refused):
         client.order(MoveRequest(group="mail", to="n2", reason="because"))
     assert backend.noted == [("root", "switchover mail --to n2", "mail cannot be moved now; n2 is being fenced")]
+
+
+def test_only_hamailctl_0_1_0_gets_the_old_form_of_the_state(client, path):
+    assert "power_on_after_fence" in client.get("state", dict)["state"]["spec"]
+    old = http.client.HTTPConnection("localhost")
+    with socket.socket(socket.AF_UNIX) as old.sock:
+        old.sock.connect(str(path))
+        old.request("GET", "/v1/state", headers={"Content-Type": "application/json"})
+        assert "power_on_after_fence" not in json.load(old.getresponse())["state"]["spec"]

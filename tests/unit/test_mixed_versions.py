@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 import tests.released
 from hamail.consensus import codec
+from hamail.control.old_client import for_0_1_0
 from hamail.core import editions, membership
 from hamail.core.apply import empty_state
 from hamail.executor import wire
@@ -23,7 +24,9 @@ from hamail.model import commands as c
 from hamail.model.machine import MachineFacts
 from hamail.model.messages import AnyMessage, Heartbeat
 from hamail.model.released import FIELDS
-from hamail.model.state import ClusterState
+from hamail.model.report import NodeReport
+from hamail.model.state import ClusterState, GroupState, Trigger
+from hamail.simulation.spec import cluster
 from hamail.transport import frames
 
 READS = json.loads(lzma.decompress(Path(tests.released.__file__).with_name("0.1.0-reads.json.xz").read_bytes()))
@@ -72,7 +75,7 @@ async def test_unknown_fields_between_hamaild_and_executor_are_ignored() -> None
 
 def test_what_is_sent_to_0_1_0_has_only_the_fields_that_it_knows() -> None:
     listed = {kind.__name__: names.split() for kind, names in FIELDS.items()}
-    for name, part in structs(Heartbeat, MachineFacts).items():
+    for name, part in structs(*FIELDS).items():
         then = READS["$defs"].get(name, {})
         if then.get("additionalProperties") is False:
             assert {"type", *listed.get(name, part["properties"])} == {"type", *then["properties"]}, name
@@ -95,3 +98,16 @@ def test_the_newest_edition_that_all_nodes_know_is_adopted(
     for node, edition in zip(("n2", "n3"), known, strict=False):
         members = membership.hear(members, node, replace(BEAT, edition=edition), 0)
     assert [adopt.edition for adopt in editions.next_one(empty_state(edition=1), members, 0)] == adopted
+
+
+def test_hamailctl_0_1_0_can_read_state_and_reports() -> None:
+    spec = cluster()
+    spec = replace(spec, fencing={"pdu": replace(spec.fencing["pdu"], targets={"n1": ("1", "2")}, together="psu")})
+    state = replace(empty_state(), spec=spec, groups={"mail": GroupState(trigger=Trigger.LEFT)})
+    body = msgspec.json.encode({"state": state, "reports": {"n1": NodeReport(at_ms=1, machine=MachineFacts())}})
+    told = {
+        "state": json.loads(for_0_1_0("state", body))["state"],
+        "NodeReport": json.loads(for_0_1_0("reports", body))["reports"]["n1"],
+    }
+    for kind, value in told.items():
+        jsonschema.Draft202012Validator({**READS, "$ref": f"#/$defs/{kind}"}).validate(value)

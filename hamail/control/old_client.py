@@ -1,0 +1,45 @@
+"""Answers for hamailctl 0.1.0, which refuses configurations and reports with fields that it does not know."""
+
+from typing import Any
+
+import msgspec
+
+from hamail.control import web
+from hamail.control.api import PREFIX
+from hamail.model.machine import MachineFacts
+from hamail.model.released import FIELDS
+from hamail.model.report import NodeReport
+from hamail.model.spec import ClusterSpec, FenceDeviceSpec
+from hamail.model.state import Trigger
+
+
+def adapted(request: web.Request, response: web.Response) -> web.Response:
+    """0.1.0 is recognised by its headers: a content type even for GET, and no user agent."""
+    old = request.method == "GET" and request.headers.get("Content-Type") and not request.headers.get("User-Agent")
+    if not old or response.status != 200 or response.content_type != "application/json":
+        return response
+    return web.Response(body=for_0_1_0(request.path.removeprefix(f"{PREFIX}/"), response.body))
+
+
+def for_0_1_0(path: str, body: bytes) -> bytes:
+    answer = msgspec.json.decode(body.replace(_trigger(Trigger.LEFT), _trigger(Trigger.SWITCHOVER)))
+    if path in ("state", "situation"):
+        spec = answer["state"]["spec"]
+        _drop_new_fields(spec, ClusterSpec)
+        for device in spec["fencing"].values():
+            _drop_new_fields(device, FenceDeviceSpec)
+            device["targets"] = {n: p if isinstance(p, str) else ",".join(p) for n, p in device["targets"].items()}
+    elif path == "reports":
+        for report in answer["reports"].values():
+            _drop_new_fields(report, NodeReport)
+            _drop_new_fields(report["machine"] or {}, MachineFacts)
+    return msgspec.json.encode(answer)
+
+
+def _trigger(trigger: Trigger) -> bytes:
+    return b'"trigger":' + msgspec.json.encode(trigger)
+
+
+def _drop_new_fields(value: dict[str, Any], kind: type[msgspec.Struct]) -> None:
+    for name in value.keys() - FIELDS[kind].split():
+        del value[name]
