@@ -16,6 +16,7 @@ from hamail.daemon.config_checks import ASKED_MAX, ConfigChecks
 from hamail.executor.policy import ANYTHING, Policy
 from hamail.model import actions as a
 from hamail.model.messages import AnyMessage, ConfigAsk, ConfigTold
+from hamail.model.order_requests import ConfigRequest
 from hamail.model.spare import CheckSpare, SpareChecked, SpareFault
 from hamail.model.spec import GroupSpec
 from hamail.simulation.spec import cluster
@@ -67,7 +68,7 @@ async def test_what_another_node_would_refuse_is_refused_before_it_is_applied(pa
         (problem,) = found.problems
         assert problem.startswith("n2: groups.mail.resources.x: agent lab:thing is not allowed on this node")
     with pytest.raises(Refused) as caught:
-        await asyncio.to_thread(client(pair, "n1").apply_config, given)
+        await asyncio.to_thread(client(pair, "n1").order, ConfigRequest(source=given))
     assert caught.value.reasons[0].startswith("n2: ")
     assert pair.daemons["n1"].engine.state.config.revision == 1, "nothing was applied"
     (pair.root / "n2" / "agents" / "lab" / "thing").unlink()
@@ -97,11 +98,11 @@ async def test_who_cannot_be_asked_is_told_and_holds_nothing_up(pair: World, mon
 
 async def test_a_change_of_comments_is_a_revision(pair: World) -> None:
     given = source(pair)
-    done = await asyncio.to_thread(client(pair, "n1").apply_config, given)
+    done = await asyncio.to_thread(client(pair, "n1").order, ConfigRequest(source=given))
     assert not (await asyncio.to_thread(client(pair, "n1").check_config, given)).changes
     found = await asyncio.to_thread(client(pair, "n1").check_config, f"# why\n{given}")
     assert found.changes == ("only the text itself: comments, order or layout",)
-    again = await asyncio.to_thread(client(pair, "n1").apply_config, f"# why\n{given}")
+    again = await asyncio.to_thread(client(pair, "n1").order, ConfigRequest(source=f"# why\n{given}"))
     assert again.revision == done.revision + 1
     assert pair.daemons["n1"].engine.state.config.source.startswith("# why")
 
