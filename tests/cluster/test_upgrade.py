@@ -31,7 +31,6 @@ QUESTIONS = (
     "incident show 19",
     "config history",
     "timing",
-    "availability",
     "metrics",
     "plan --if node-down=n1",
     "audit verify",

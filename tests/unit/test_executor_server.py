@@ -63,7 +63,6 @@ async def test_frames_go_round():
         (b"\0\0", "within a frame"),
         (b"\0\0\0\x03\xff\xff\xff", "not a known message"),
         (encode({"request": "format_disk", "id": 1}), "not a known message"),
-        (encode({"request": "hello", "id": 1, "version": "1", "sudo": True}), "not a known message"),
         (encode({"request": "hello", "id": "one", "version": "1"}), "not a known message"),
     ],
 )

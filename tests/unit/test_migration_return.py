@@ -81,7 +81,7 @@ def test_waiting_for_the_start(monkeypatch: pytest.MonkeyPatch, course: list, wh
     client = SimpleNamespace(
         status=lambda: SimpleNamespace(quorum=bool(course[len(seconds)]), passive="", groups=[group("mail")]),
         state=lambda: SimpleNamespace(group=group),
-        clear=lambda *words: clears.append(words),
+        order=lambda *words: clears.append(words),
     )
     assert (setup_start.failure(client, 1000), len(clears)) == (why, cleared)
 
