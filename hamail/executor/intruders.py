@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 
 from hamail.executor import units
 from hamail.executor.agents import Context
-from hamail.executor.groups import Group
+from hamail.executor.groups import GroupDriver
 from hamail.executor.kinds import is_own, short_name
 from hamail.executor.resource import Tools
 from hamail.model.actions import AnyNotice, Stray
@@ -82,7 +82,7 @@ class Intruders:
 
     async def _running(self, spec: GroupSpec) -> frozenset[str]:
         # process sets of its own: a start may begin meanwhile, and nothing waits for this look
-        group = Group(spec, self._context(f"{spec.name}.look", 0, ""), self._tools, _to_nobody, _nothing)
+        group = GroupDriver(spec, self._context(f"{spec.name}.look", 0, ""), self._tools)
         return await group.running_services()
 
     async def _expel(self, group: GroupSpec, names: frozenset[str]) -> None:
@@ -94,11 +94,3 @@ class Intruders:
                 self._tell(Stray(group=group.name, what=f"service {name}", removed=not left))
             if left:
                 self._told.add((group.name, name))
-
-
-def _to_nobody(_notice: AnyNotice) -> None:
-    return
-
-
-def _nothing(_group: Group) -> None:
-    return

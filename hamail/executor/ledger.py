@@ -9,33 +9,14 @@ import uuid
 from pathlib import Path
 
 import msgspec
-from msgspec import Struct
 
+from hamail.core.executor.page import Page
 from hamail.disk import Disk, RealDisk, write_whole
-from hamail.model.ids import Epoch, GroupName
-from hamail.model.spec import GroupSpec
 from hamail.model.state import Incarnation
 
 LEDGER_BYTES_MAX = 4 << 20
 
 log = logging.getLogger("hamail.executor.ledger")
-
-
-class Held(Struct, frozen=True, kw_only=True):
-    spec: GroupSpec
-    epoch: Epoch
-
-
-class Page(Struct, frozen=True, kw_only=True):
-    """`doomed`: why the watchdog must not be fed any more in this boot; "" while it may be."""
-
-    boot_id: str
-    boot: str = ""  # a name for this boot that a container does not share with its host
-    cluster: str = ""
-    groups: tuple[Held, ...] = ()
-    epochs: dict[GroupName, Epoch] = {}  # the newest that was held, or said to be stopped: never to be started again
-    maintenance: bool = False
-    doomed: str = ""
 
 
 class Ledger:

@@ -2,9 +2,9 @@
 
 from collections.abc import Callable, Iterable
 
+from hamail.core.executor.group import Group
 from hamail.executor.agents import Context
 from hamail.executor.gather import Gatherer
-from hamail.executor.groups import Group
 from hamail.executor.policy import Policy
 from hamail.executor.resource import Tools
 from hamail.executor.spare import SpareChecks

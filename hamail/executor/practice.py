@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine
 from hamail.executor.agents import AgentError, Agents, Context, Severity, action_environment, result_of
 from hamail.executor.cgroups import ProcessSets
 from hamail.executor.fences import Fences
-from hamail.executor.groups import Group
+from hamail.executor.groups import GroupDriver
 from hamail.executor.kinds import mount_of
 from hamail.executor.policy import DRILL_AGENT, Policy
 from hamail.executor.processes import Job, Processes
@@ -27,7 +27,7 @@ log = logging.getLogger("hamail.executor.practice")
 
 
 class Practice:
-    """`held`: the group that this executor holds, by name."""
+    """`held`: the group of this name, if it is up here under this epoch."""
 
     def __init__(
         self,
@@ -36,7 +36,7 @@ class Practice:
         processes: Processes,
         sets: ProcessSets,
         fences: Fences,
-        held: Callable[[str], Group | None],
+        held: Callable[[str, int], GroupDriver | None],
         tell: Callable[[AnyNotice], None],
     ) -> None:
         self._policy = policy
@@ -65,8 +65,8 @@ class Practice:
             return refused
         if not DRILL_MS_MIN <= request.duration_ms <= DRILL_MS_MAX:
             return f"a fault lasts {DRILL_MS_MIN} to {DRILL_MS_MAX} ms, not {request.duration_ms}"
-        group = self._held(request.group)
-        if group is None or group.epoch != request.epoch or group.state != "up":
+        group = self._held(request.group, request.epoch)
+        if group is None:
             return f"group {request.group} is not up here under epoch {request.epoch}"
         match request.fault:
             case Fault.SERVICE_KILL:
@@ -108,7 +108,7 @@ class Practice:
             return f"drill order {order} was carried out already; how it ended was told then"
         return "another drill is under way here" if self._undo is not None or self._tasks else ""
 
-    def _kill(self, request: Practise, group: Group) -> str:
+    def _kill(self, request: Practise, group: GroupDriver) -> str:
         victim, why = group.victim(request.resource)
         if victim is None:
             return why

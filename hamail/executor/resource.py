@@ -8,10 +8,13 @@ import signal
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from enum import StrEnum
 from functools import partial
 from pathlib import Path
 
+from msgspec import structs
+
+from hamail.core.executor import events as ev
+from hamail.core.executor.events import Failure, State
 from hamail.executor import absence, presence, units, verify
 from hamail.executor.agents import (
     DEGRADED,
@@ -40,14 +43,13 @@ from hamail.model.spec import ResourceSpec
 from hamail.model.trouble import Trouble
 from hamail.ocf.claim import Claim
 from hamail.ocf.parameters import FALSE_WORDS
+from hamail.tasks import Supervisor
 
 MONITOR_INTERVAL_MIN_MS = 500
 TERM_GRACE_MS = 500  # for what an agent's stop has left running
 VERIFY_WAIT_MS = 1_000  # how long the kernel may take to finish what a stop began
 FORCED_GRACE_MS = 50
 REHEARSAL_TIMEOUT_MS = 2_000
-ONCE_MORE_S = 1.0  # before a start that failed is tried once more
-ONCE_MORE_MS = 3_000  # unless it took longer than this to fail
 ADOPT_S = 10.0  # for what others have restarted, until its monitor finds it well
 LINK_RESERVE_MS = 3_000  # our address agent waits for a link as long as `detection`, and needs this beyond it
 _POLL_S = 0.01
@@ -57,14 +59,6 @@ _UNWATCHED = -2  # until its monitor gives a verdict
 _DURING = {"start": "at its start", "stop": "at its stop", "monitor": "when it was looked at"}
 
 log = logging.getLogger("hamail.executor.resource")
-
-
-class State(StrEnum):
-    DOWN = "down"
-    STARTING = "starting"
-    UP = "up"
-    FAILED = "failed"
-    STOPPING = "stopping"
 
 
 @dataclass(frozen=True)
@@ -78,29 +72,6 @@ class Tools:
     state_dir: Path = Path("/var/lib/hamail")
 
 
-@dataclass(frozen=True)
-class Failure:
-    """A resource that was up is not any more, or is wrong."""
-
-    resource: str
-    detail: str
-    fatal: bool
-    cause: str = ""  # as in `Trouble`
-    shared: bool = False
-
-
-@dataclass(frozen=True)
-class Ears:
-    """Who hears of it. All are given the resource's name, but for a failure, which has it."""
-
-    failed: Callable[[Failure], None]
-    recovered: Callable[[str, int], None]  # and how long its monitor took
-    ails: Callable[[str, Trouble | None], None]  # None: no more
-    remark: Callable[[str, str, bool], None]  # a sentence for the history, and whether it is a warning
-    mended: Callable[[str, str], None]  # it had failed, and systemd has started it again; why
-    progress: Callable[[str, str], None]  # of a long start
-
-
 class Resource:
     def __init__(
         self,
@@ -109,17 +80,17 @@ class Resource:
         metadata: Metadata,
         context: Context,
         tools: Tools,
-        ears: Ears,
+        report: Callable[[ev.News], None],
     ) -> None:
         self.spec = spec
         self.kind: Kind = kind_of(spec)
-        self.state = State.DOWN
+        self._state = State.DOWN
         self.trouble: Trouble | None = None  # it is up, but not as it should be
         self._path = path
         self._metadata = metadata
         self._context = context
         self._tools = tools
-        self._ears = ears
+        self._report = report
         base = f"{context.group}.{spec.name}"
         self._service = tools.sets.get(f"{base}.service")
         self._action = tools.sets.get(f"{base}.action")
@@ -131,11 +102,20 @@ class Resource:
         self._monitor: asyncio.Task[None] | None = None
         self._absence: asyncio.Task[None] | None = None  # others may have it restarted
         self._ails: dict[int, Trouble] = {}  # by the depth of the monitor that has found it
-        self._hopeless = False  # its last restart has failed
+        self._tasks = Supervisor()
         self._repeats = Repeats()
         self._interval_ms = max(MONITOR_INTERVAL_MIN_MS, spec.monitor_interval_ms)
         self._silence = Silence(storage=self.kind is Kind.STORAGE)
         self._busy = asyncio.Lock()
+
+    @property
+    def state(self) -> State:
+        return self._state
+
+    @state.setter
+    def state(self, state: State) -> None:
+        self._state = state
+        self._report(ev.Changed(state))
 
     # -- actions ---------------------------------------------------------------------------------------------------
 
@@ -159,16 +139,6 @@ class Resource:
                 self.state = State.FAILED
                 self._remember(result)
             return result
-
-    async def start_patiently(self) -> ActionResult:
-        """A port may still be in use, or an interface come up only now: one failure is not the last word."""
-        result = await self.start()
-        may_pass = result.severity in (Severity.OK, Severity.SOFT) and result.took_ms < ONCE_MORE_MS
-        if self.state is not State.UP and may_pass and not self._hopeless:
-            await asyncio.sleep(ONCE_MORE_S)
-            result = await self.start()
-        self._hopeless = self.state is not State.UP
-        return result
 
     async def rehearse(self) -> None:
         """A start may follow in a moment: see hamail.ocf.prepared."""
@@ -276,7 +246,8 @@ class Resource:
     def begin_monitoring(self, first_after_ms: int) -> None:
         """Monitor from now on; the first time after `first_after_ms`, so that resources do not all fire at once."""
         self.end_monitoring()
-        self._monitor = asyncio.create_task(self._monitor_forever(first_after_ms), name=f"monitor {self.spec.name}")
+        loop = partial(self._monitor_forever, first_after_ms)
+        self._monitor = self._tasks.restart_on_failure(f"the monitor of {self.spec.name}", loop)
 
     def end_monitoring(self) -> None:
         """Also kills a monitor that runs right now: it must not eat the time of a stop."""
@@ -294,7 +265,7 @@ class Resource:
         if self.state is State.UP:
             self.state = State.FAILED
             self.trouble = None
-            self._ears.failed(failure)
+            self._report(failure)
 
     def _suspect(self, failure: Failure, gone: int = 0) -> None:
         """It does not work, or its process `gone` has ended. A failure, unless others have it restarted."""
@@ -302,8 +273,17 @@ class Resource:
             return
         known = units.named(self._cgroups) if self.kind is Kind.SERVICE else ()
         if known:
-            self._absence = asyncio.create_task(self._look_into(known, failure, gone), name=f"end {self.spec.name}")
+            inquiry = self._look_into(known, failure, gone)
+            self._absence = self._tasks.report_on_failure(f"asking systemd about {self.spec.name}", inquiry)
+            self._absence.add_done_callback(partial(self._inquiry_ended, failure))
         else:
+            self._fail(failure)
+
+    def _inquiry_ended(self, failure: Failure, task: asyncio.Task[None]) -> None:
+        """If the inquiry itself has failed, nothing excuses the failure."""
+        if self._absence is task and not task.cancelled():
+            self._absence = None
+            self._ails.pop(_RESTARTING, None)
             self._fail(failure)
 
     async def _look_into(self, known: tuple[str, ...], failure: Failure, gone: int) -> None:
@@ -313,9 +293,11 @@ class Resource:
             why = await absence.end(known, self._being_restarted) or await self._taken_back()
             crashed = await units.crashed(known)
             detail = f"{first}; systemd has tried to start it again, and it does not work" if crashed else why
-            failure = replace(failure, detail=detail, cause="" if crashed else "restarting")
+            failure = structs.replace(failure, detail=detail, cause="" if crashed else "restarting")
         elif not gone and await units.stopped(known):  # while nobody watched, as in maintenance
-            failure = replace(failure, detail=f"{' and '.join(known)} was stopped by others", cause="restarting")
+            failure = structs.replace(
+                failure, detail=f"{' and '.join(known)} was stopped by others", cause="restarting"
+            )
         self._ails.pop(_RESTARTING, None)
         self._absence = None
         if why:
@@ -324,10 +306,10 @@ class Resource:
         self._tell_trouble()
         away_s = time.monotonic() - began_s
         if crashed:
-            self._ears.mended(self.spec.name, f"{first}; systemd has started it again after {away_s:.1f} s")
+            self._report(ev.Mended(f"{first}; systemd has started it again after {away_s:.1f} s"))
             return
         words = f"{self.spec.name} was restarted through systemd, not by hamail, and runs again after {away_s:.1f} s"
-        self._ears.remark(self.spec.name, words, False)
+        self._report(ev.Remarked(words, warning=False))
 
     def _being_restarted(self, words: str) -> None:
         self._ails[_RESTARTING] = Trouble(text=words, cause="restarting", since_ms=wall_ms())
@@ -392,7 +374,7 @@ class Resource:
         if result.severity is Severity.OK:
             if self.state is State.FAILED:
                 self.state = State.UP
-                self._ears.recovered(self.spec.name, result.took_ms)
+                self._report(ev.Recovered(result.took_ms))
             self._adopt(result)
             self._heed(result, level)
         else:
@@ -411,7 +393,7 @@ class Resource:
         worst = self._ails.get(_RESTARTING) or (self._ails[max(self._ails)] if self._ails else None)
         before, self.trouble = self.trouble, worst
         if (before and (before.cause, before.text)) != (worst and (worst.cause, worst.text)):
-            self._ears.ails(self.spec.name, worst)
+            self._report(ev.Degraded(worst))
 
     def _adopt(self, result: ActionResult) -> None:
         """Watch what the agent says is the service, and nothing else."""
@@ -444,7 +426,7 @@ class Resource:
         for words in said:
             if result.action == "monitor" and not self._repeats.is_news(words):
                 continue
-            self._ears.remark(self.spec.name, f"{self.spec.name}, {_DURING[result.action]}: {words}", True)
+            self._report(ev.Remarked(f"{self.spec.name}, {_DURING[result.action]}: {words}", warning=True))
 
     def _unwatch(self) -> None:
         for watch in self._watches.values():
@@ -480,7 +462,7 @@ class Resource:
             timeout_ms=timeout_ms,
             keep_children=keep_children,
             grace_ms=grace_ms,
-            progress=partial(self._ears.progress, self.spec.name) if action == "start" else None,
+            progress=(lambda text: self._report(ev.Progressed(text))) if action == "start" else None,
         )
         return result_of(action, await self._tools.processes.run(job))
 
@@ -493,7 +475,7 @@ class Resource:
         if not left:
             return
         words = f"{self.spec.name}, at its stop: it left {', '.join(left)} running, which is killed"
-        self._ears.remark(self.spec.name, words, True)
+        self._report(ev.Remarked(words, warning=True))
         if grace_ms:
             self._service.signal(signal.SIGTERM)
             until = time.monotonic() + grace_ms / 1000

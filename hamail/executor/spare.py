@@ -10,6 +10,7 @@ import signal
 import zlib
 from collections.abc import Callable, Iterable
 
+from hamail.core.executor.group import Group
 from hamail.executor.agents import (
     DEGRADED,
     NAME,
@@ -23,7 +24,6 @@ from hamail.executor.agents import (
     explain,
     severity,
 )
-from hamail.executor.groups import Group
 from hamail.executor.kinds import Kind, is_own, kind_of, parts_of
 from hamail.executor.processes import Finished, Job, members
 from hamail.executor.resource import Tools

@@ -1,22 +1,22 @@
-"""The root executor of a simulated node: hamail.executor.executor step by step, with the simulation for a kernel.
+"""The simulator's shell around the executor's core, hamail.core.executor: a simulated machine takes the effects."""
 
-It has the real dead-man's switch, the real order of starts and stops, and the real kinds of resources.
-"""
-
+from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
-from hamail.core.proof import goes_by_time
-from hamail.executor.deadman import Deadline, Deadman
-from hamail.executor.kinds import Kind, kind_of
+from hamail.core.executor import effects as fx
+from hamail.core.executor import events as ev
+from hamail.core.executor.holder import Holder
+from hamail.core.executor.scheduler import MS
 from hamail.model import actions as a
-from hamail.model.ids import Epoch, GroupName, LogIndex, ResourceName
+from hamail.model.ids import GroupName, ResourceName
+from hamail.model.kinds import Kind, kind_of
 from hamail.model.spare import CheckSpare, SpareChecked, SpareFault
-from hamail.model.spec import GroupSpec
 from hamail.model.state import Incarnation
 from hamail.simulation import feeds
 from hamail.simulation.checkers.claims import Hazard
-from hamail.simulation.group import MS, Group, Left
+from hamail.simulation.group import GroupDriver
 from hamail.simulation.premises import End
 
 if TYPE_CHECKING:
@@ -24,37 +24,28 @@ if TYPE_CHECKING:
 
 CHECK_FENCE_MS = 50.0
 CHECK_SPARE_MS = 500.0
+FAREWELL_MS = 5.0
 POLICE_MS = 10.0  # from a change of an address to the look at it
-MAINTENANCE = "maintenance is on"
+PATROL_MS = 1000.0  # until an address that could not be removed is tried again
 OVERDUE = "a group should have been stopped"
-
-
-class Ledger:
-    """What outlives an executor, but not a boot."""
-
-    def __init__(self) -> None:
-        self.held: dict[GroupName, tuple[GroupSpec, Epoch]] = {}
-        self.maintenance = False
-        self.doomed = ""
 
 
 class Executor:
     def __init__(self, machine: "Machine", incarnation: Incarnation) -> None:
         self.m = machine
-        self.incarnation = incarnation
-        self.groups: dict[GroupName, Group] = {}
-        self.configured: dict[GroupName, GroupSpec] = {}
-        self.cleaned: dict[GroupName, GroupSpec] = {}  # found or made clean here since, under this configuration
-        self.newest: dict[GroupName, Epoch] = {}  # an epoch is started once in the life of an executor
-        self.config: LogIndex = 0
-        self.clean = False
-        self.maintenance = False
+        self.core = Holder(incarnation, machine.ledger)
+        self.groups = self.core.held
         self.alive = True
         self.recovered = False
-        self.deadman = Deadman(self._soft_passed, self._hard_passed)
+        self.calls: set[int] = set()  # under way
+        self._drivers: dict[int, GroupDriver] = {}
+        self._effects: deque[fx.Effect] = deque()
+        self._performing = False
+        self._jobs: dict[int, Callable[[list[str]], None]] = {}  # by the identity of the job
         self._timer_ns: int | None = None
-        self._cleaning = False
-        self._looking: dict[GroupName, list[Callable[[], None]]] = {}  # who waits until the search has ended
+        self._watchdog_open = False
+        self._starved = ""
+        self._unremovable: set[GroupName] = set()
 
     def after(self, delay_ms: float, deed: Callable[[], None]) -> None:
         def still() -> None:
@@ -67,66 +58,41 @@ class Executor:
         self.m.world.checker.told(self.m, notice)
         self.m.tell_daemon(notice)
 
+    def driver(self, group: GroupName) -> GroupDriver:
+        return self._drivers[self.groups[group].resources.handle]
+
     # ---- life ---------------------------------------------------------------------------------------------------
 
     def recover(self, then: Callable[[], None]) -> None:
-        """Stop what an executor that died in this boot has left; only then feed the watchdog, and answer."""
-        page = self.m.ledger
-        self.newest = {name: epoch for name, (_, epoch) in page.held.items()}
-        todo = [] if page.maintenance else [spec for spec, _ in page.held.values()]
-        self.maintenance = page.maintenance
-        self.deadman.suspend(page.maintenance)
-        left: list[str] = []
-
-        def ended(words: str) -> None:
-            if words:
-                left.append(words)
-            step()
-
-        def step() -> None:
-            if todo:
-                self._clean_one(todo.pop(), ended)
-                return
+        def recovered(_left: list[str]) -> None:
             self.recovered = True
-            page.doomed = "; ".join(left) or page.doomed
-            if page.doomed:
-                self.m.starve_watchdog("doomed")
-            else:
-                if not page.maintenance:
-                    page.held.clear()
-                self.m.feed_watchdog("no executor")
             then()
 
-        step()
+        self._job(ev.Recover(), recovered)
+
+    def shut_down(self, then: Callable[[bool], None]) -> None:
+        """`then` is told whether the watchdog may be disarmed, once hamaild has had time to read the last notices."""
+        self._job(ev.Shutdown(), lambda left: self.after(FAREWELL_MS, partial(then, not left)))
 
     # ---- requests -----------------------------------------------------------------------------------------------
 
     def request(self, r: a.AnyRequest) -> None:
-        if isinstance(r, a.Hello):
-            self._welcome()
-            return
-        why = self._handle(r)
-        self.tell(a.Refused(id=r.id, why=why) if why else a.Accepted(id=r.id))
+        if isinstance(r, ev.Order):
+            if isinstance(r, a.RestartResource) and self.core.polices:
+                held = self.groups.get(r.group)
+                if held is not None and held.epoch == r.epoch:
+                    self.m.world.checker.harm.restarts(self.m, r.group, r.resource)
+            self.step(r)
+        elif isinstance(r, a.Hello):
+            self.tell(self.core.welcome(self._watchdog()))
+        elif why := self.core.refusal(r):
+            self.tell(a.Refused(id=r.id, why=why))
+        else:
+            self._begin(r)
+            self.tell(a.Accepted(id=r.id))
 
-    def _handle(self, r: a.AnyRequest) -> str:
-        """Begin what is asked. Returns why not: then surely nothing was done."""
+    def _begin(self, r: a.AnyRequest) -> None:
         match r:
-            case a.Configure():
-                self.configured = {g.name: g for g in r.groups}
-                self.config = r.config
-                self.cleaned = {n: spec for n, spec in self.cleaned.items() if self.configured.get(n) == spec}
-            case a.CleanUp():
-                return self._clean_up()
-            case a.StartGroup():
-                return self._start_group(r)
-            case a.Extend():
-                why = self.deadman.extend(r.group, r.epoch, r.soft_ns, r.hard_ns, self.m.local_ns)
-                self._rearm()
-                return why
-            case a.StopGroup():
-                return self._stop_group(r)
-            case a.RestartResource():
-                return self._restart(r)
             case a.RunFence():
                 self._run_fence(r)
             case a.CheckFence():
@@ -135,11 +101,6 @@ class Executor:
                 feeds.switch_on(self, r)
             case CheckSpare():
                 self.after(CHECK_SPARE_MS, lambda: self.tell(self._checked(r)))
-            case a.Maintain():
-                self._maintain(r.on)
-            case _:
-                pass
-        return ""
 
     def _checked(self, r: CheckSpare) -> SpareChecked:
         faults = tuple(
@@ -148,239 +109,159 @@ class Executor:
         )
         return SpareChecked(id=r.id, faults={group.name: faults for group in r.groups})
 
-    def _welcome(self) -> None:
-        armed = self.m.watchdog
-        self.tell(
-            a.Welcome(
-                incarnation=self.incarnation,
-                groups={name: group.status() for name, group in self.groups.items()},
-                watchdog=a.WatchdogStatus(
-                    device="/dev/watchdog", armed=True, timeout_s=self.m.world.spec.watchdog_timeout_s
-                )
-                if armed
-                else a.WatchdogStatus(),
-                clean=self.clean,
-                maintenance=self.maintenance,
-                outlets=True,
-            )
-        )
+    # ---- events in, effects out ---------------------------------------------------------------------------------
 
-    # ---- cleaning up --------------------------------------------------------------------------------------------
-
-    def _clean_up(self) -> str:
-        if self.maintenance:
-            return f"{MAINTENANCE}: nothing is stopped"
-        if self._cleaning:
-            return ""
-        self._cleaning = True
-        config, sought = self.config, [self.configured[n] for n in sorted(self.configured) if n not in self.groups]
-        open_, left = len(sought), list[str]()
-
-        def ended(words: str) -> None:
-            nonlocal open_
-            open_ -= 1
-            if words:
-                left.append(words)
-            if open_ <= 0:
-                self._cleaning = False
-                self.clean = self.clean or not left
-                clean = tuple(spec.name for spec in sought if self.cleaned.get(spec.name) == spec)
-                self.tell(a.Cleaned(ok=not left, detail="; ".join(left), config=config, groups=clean))
-
-        for spec in sought:
-            self._clean_one(spec, ended)
-        if not sought:
-            ended("")
-        return ""
-
-    def _clean_one(self, spec: GroupSpec, then: Callable[[str], None]) -> None:
-        """Told what is left over, "" when clean."""
-        if spec.name in self._looking:
-            self._looking[spec.name].append(lambda: self._clean_one(spec, then))
+    def step(self, event: ev.Event) -> None:
+        if not self.alive:
             return
-        if spec.name in self.groups:
-            then("")  # granted meanwhile: its start looks for itself
-            return
-        self._looking[spec.name] = []
+        now_ns = self.m.local_ns
+        self._effects.extend(self.core.step(event, now_ns, self.m.world.wall_ms))
+        if self._performing:
+            return  # an effect has caused this event: the effects before its own come first
+        self._performing = True
+        try:
+            while self._effects and self.alive:
+                self._perform(self._effects.popleft())
+        finally:
+            self._performing = False
+        self._watch_deadlines(now_ns)
 
-        def ended(left: Left) -> None:
-            waiting = self._looking.pop(spec.name)
-            if not left:
-                self.cleaned[spec.name] = spec
-            then(f"{spec.name} cannot be stopped" if left else "")
-            for deed in waiting:
-                deed()
+    def _job(self, job: ev.Job, then: Callable[[list[str]], None]) -> None:
+        self._jobs[id(job)] = then
+        self.step(job)
 
-        Group(self, spec, 0).clean(ended)
+    def _perform(self, effect: fx.Effect) -> None:
+        match effect:
+            case fx.Answer(request, why):
+                self.tell(a.Refused(id=request, why=why) if why else a.Accepted(id=request))
+            case fx.Call(call, action):
+                self._call(call, action)
+            case fx.Tell(notice):
+                self._note_slow_stop(notice)
+                self.tell(notice)
+            case fx.Log(error=error) if error is not None:
+                raise error  # a bug in the core
+            case fx.Cancel(call):
+                self._returned(call, None)
+            case fx.Open(handle):
+                self._drivers[handle] = GroupDriver(self, effect)
+            case fx.Close(handle):
+                self._drivers.pop(handle).monitored.clear()
+            case fx.Monitor(handle):
+                self._drivers[handle].monitor(effect)
+            case fx.Arm():
+                self._watchdog_open = True
+                self.m.feed_watchdog("no executor")
+            case fx.Finished(job, left):
+                self._jobs.pop(id(job))(left)
 
-    # ---- starting and stopping ----------------------------------------------------------------------------------
+    def _call(self, call: int, action: fx.Action[Any]) -> None:
+        def after(delay_ms: float, deed: Callable[[], None]) -> None:
+            self.m.after_ms(delay_ms, lambda: deed() if self.alive and call in self.calls else None)
 
-    def _start_group(self, r: a.StartGroup) -> str:
-        name = r.group.name
-        held = self.groups.get(name)
-        if held is not None and held.epoch == r.epoch and held.spec == r.group:
-            if held.state == "up":
-                self.after(0, lambda: self.tell(held.up_notice()))
-            return "" if held.state in ("starting", "up") else f"group {name} is {held.state} under this epoch"
-        refused = self._why_not_start(r)
-        patient = not goes_by_time(r.group.requires)
-        refused = refused or self.deadman.arm(name, r.epoch, r.soft_ns, r.hard_ns, self.m.local_ns, patient=patient)
-        if refused:
-            return refused
-        group = self.groups[name] = Group(self, r.group, r.epoch)
-        self.newest[name] = r.epoch
-        self.m.ledger.held[name] = (r.group, r.epoch)
-        self._rearm()
-        clean_first = self.cleaned.pop(name, None) != r.group
+        self.calls.add(call)
+        done = partial(self._returned, call)
+        match action:
+            case fx.GroupAction():
+                self._drivers[action.handle].perform(call, action, after, done)
+            case fx.Save():
+                self.m.ledger = action.page
+                done("")
+            case fx.Starve():
+                done(self._starve(action.why))
+            case fx.Sleep():
+                after(action.ms, partial(done, None))
+            case _:
+                done(None)  # simulated agents have nothing to prepare
 
-        def start() -> None:
-            if self.groups.get(name) is group and group.state == "starting":
-                group.start(clean_first=clean_first, partly=r.partly)
+    def _returned(self, call: int, result: object) -> None:
+        if call in self.calls:
+            self.calls.remove(call)
+            self.step(ev.Returned(call, result))
 
-        if name in self._looking:
-            self._looking[name].append(start)
-        else:
-            start()
-        return ""
+    # ---- deadlines and the watchdog -----------------------------------------------------------------------------
 
-    def _why_not_start(self, r: a.StartGroup) -> str:
-        name = r.group.name
-        if self.maintenance:
-            return f"{MAINTENANCE}: nothing is started"
-        if not self.clean:
-            return "this node has not been cleaned up yet: nothing is started before that"
-        if name in self.groups:
-            return f"{name} is held at epoch {self.groups[name].epoch}"
-        if r.epoch <= self.newest.get(name, 0):
-            return f"{name} was held at epoch {self.newest[name]} already"
-        return ""
-
-    def _stop_group(self, r: a.StopGroup) -> str:
-        if self.maintenance:
-            return f"{MAINTENANCE}: nothing is stopped"
-        held = self.groups.get(r.group)
-        if held is not None:
-            if r.epoch < held.epoch:
-                return f"{r.group} is held under epoch {held.epoch}, which is newer"
-            if held.state != "stopping":
-                held.stop(r.epoch)
-            return ""
-        spec = self.configured.get(r.group)
-        if spec is None:
-            return f"group {r.group} is not configured here"
-        # Whoever hears that nothing of this epoch runs here relies on it: it must not be started any more.
-        self.newest[r.group] = max(r.epoch, self.newest.get(r.group, 0))
-
-        def verified(left: str) -> None:
-            if left:
-                self.tell(a.GroupStopFailed(group=r.group, epoch=r.epoch, resource="left over", detail=left))
-            else:
-                self.tell(a.GroupDown(group=r.group, epoch=r.epoch, took_ms=5))
-
-        self._clean_one(spec, verified)
-        return ""
-
-    def ended(self, group: Group) -> None:
-        """Nothing of the group is held any more: verified."""
-        if self.groups.get(group.name) is group:
-            del self.groups[group.name]
-            self.m.ledger.held.pop(group.name, None)
-            self.deadman.disarm(group.name)
-            self._feed()
-            self.cleaned[group.name] = group.spec
-
-    def _restart(self, r: a.RestartResource) -> str:
-        held = self.groups.get(r.group)
-        if self.maintenance:
-            return f"{MAINTENANCE}: nothing is restarted"
-        if held is None or held.epoch != r.epoch:
-            return f"group {r.group} is not held under epoch {r.epoch}"
-        self.m.world.checker.harm.restarts(self.m, r.group, r.resource)
-        return held.restart(r.resource)
-
-    def _maintain(self, on: bool) -> None:
-        if on == self.maintenance:
-            return
-        self.maintenance = self.m.ledger.maintenance = on
-        self.deadman.suspend(on)
-        self._feed()
-        for group in self.groups.values():
-            group.hands_off(on)
-        self._rearm()
-
-    # ---- the dead-man's switch ----------------------------------------------------------------------------------
-
-    def deadline(self, group: GroupName) -> tuple[int, int]:
-        found = self.deadman.get(group)
-        return (found.soft_ns, found.hard_ns) if found else (0, 0)
-
-    def _rearm(self) -> None:
-        """One timer is on its way; it is moved only forward in time by looking again when it has fired."""
-        due_ns = self.deadman.next_ns()
-        if due_ns is None or (self._timer_ns is not None and self._timer_ns <= due_ns):
-            return
-        self._timer_ns = due_ns
-
-        def fire() -> None:
-            if self.alive and self._timer_ns == due_ns:
-                self._timer_ns = None
-                self.deadman.check(self.m.local_ns)
-                self._rearm()
-
-        self.m.at_local(due_ns, fire)
-
-    def _feed(self) -> None:
-        """The watchdog is not fed past a hard deadline; a stop that is verified late ends that, if it is excused."""
-        last_ns = self.deadman.last_ns()
-        if last_ns is not None and self.m.local_ns >= last_ns:
+    def _watch_deadlines(self, now_ns: int) -> None:
+        """The simulated watchdog counts as fed until it is told otherwise, so it needs no pulse."""
+        due_ns, until_ns = self.core.next_ns(), self.core.feed_until_ns()
+        if until_ns is not None and now_ns >= until_ns:
             self.m.starve_watchdog(OVERDUE)
         else:
             self.m.feed_watchdog(OVERDUE)
+            if until_ns is not None and (due_ns is None or until_ns < due_ns):
+                due_ns = until_ns
+        if due_ns is not None and (self._timer_ns is None or due_ns < self._timer_ns):  # an early tick does no harm
+            self._timer_ns = due_ns
+            self.m.at_local(due_ns, partial(self._timer_fired, due_ns))
 
-    def _soft_passed(self, name: GroupName, deadline: Deadline) -> None:
-        self.tell(a.DeadlinePassed(group=name, epoch=deadline.epoch))
-        group = self.groups[name]
-        if not group.fits((deadline.hard_ns - deadline.soft_ns) / MS):  # not what is left: to begin late is no excuse
-            self.m.world.checker.hazard(Hazard.SLOW_STOP)
-        self.m.at_local(deadline.hard_ns, lambda: self._feed() if self.alive else None)
-        group.emergency(deadline.stop_until_ns(self.m.local_ns))
+    def _timer_fired(self, due_ns: int) -> None:
+        if self._timer_ns == due_ns:
+            self._timer_ns = None
+            self.step(ev.Tick())
 
-    def _hard_passed(self, _name: GroupName, _deadline: Deadline) -> None:
-        self.m.ledger.doomed = "a group is overdue"
+    def _starve(self, why: str) -> bool:
+        before, self._starved = self._watchdog(), self._starved or why
         self.m.starve_watchdog("doomed")
+        watchdog = self._watchdog()
+        if watchdog != before:
+            self.tell(a.WatchdogChanged(watchdog=watchdog))
+        return watchdog.starved
 
-    # ---- the rest -----------------------------------------------------------------------------------------------
+    def _watchdog(self) -> a.WatchdogStatus:
+        if not (self.m.watchdog and self._watchdog_open):
+            return a.WatchdogStatus()
+        return a.WatchdogStatus(
+            device="/dev/watchdog",
+            armed=not self._starved,
+            timeout_s=self.m.world.spec.watchdog_timeout_s,
+            detail=self._starved and f"not fed any more: {self._starved}",
+            starved=bool(self._starved),
+        )
+
+    def _note_slow_stop(self, notice: a.AnyNotice) -> None:
+        if isinstance(notice, a.DeadlinePassed):
+            soft_ns, hard_ns = self.core.deadline(notice.group)
+            if not self.driver(notice.group).fits((hard_ns - soft_ns) / MS):  # to begin late is no excuse
+                self.m.world.checker.hazard(Hazard.SLOW_STOP)
+
+    # ---- what happens to the machine ----------------------------------------------------------------------------
 
     def crash_resource(self, group: GroupName, resource: ResourceName) -> None:
         """It dies, or vanishes; a pidfd or the kernel's events tell at once. A mount stays."""
         held, thing = self.groups.get(group), self.m.premises.of(group).get(resource)
-        if held is None or held.state != "up" or thing is None:
+        if held is None or held.state != "up" or thing is None or resource not in held.resources.specs:
             return
         if thing.kind is not Kind.STORAGE:
             self.m.premises.take(group, resource, End.GONE)
-        held.lost(resource, "its main process ended by signal 9")
+        if thing.kind is Kind.ADDRESS:
+            self.after(0, partial(self.driver(group).report, resource, ev.Vanished((resource,))))
+        else:
+            self.driver(group).lost(resource, "its main process ended by signal 9")
 
     def others_restart(self, group: GroupName, resource: ResourceName, away_ms: float) -> None:
         """Through systemd, which the executor sees: it waits for the end of that."""
         held, thing = self.groups.get(group), self.m.premises.of(group).get(resource)
-        if held is not None and thing is not None and thing.kind is Kind.SERVICE:
-            held.others_restart(resource, away_ms)
+        if held is not None and held.state == "up" and thing is not None and thing.kind is Kind.SERVICE:
+            self.driver(group).others.restart(held.resources.specs[resource], away_ms)
 
     def addresses_changed(self) -> None:
+        self.after(POLICE_MS, self._patrol)
+
+    def _patrol(self) -> None:
         """An address of a group that is not held here is removed."""
+        for spec in self.core.free_groups() if self.core.polices else ():
+            here = self.m.premises.of(spec.name)
+            if strays := frozenset(r.name for r in spec.resources if kind_of(r) is Kind.ADDRESS and r.name in here):
+                self._job(ev.Evict(spec, frozenset(), strays), partial(self._evicted, spec.name, strays))
 
-        def look() -> None:
-            for name, spec in sorted(self.configured.items()):
-                if self.maintenance or name in self.groups or name in self._looking:
-                    continue
-                for r in spec.resources:
-                    if kind_of(r) is Kind.ADDRESS and r.name in self.m.premises.of(name):
-                        removed = not self.m.agents.stays(r.name)
-                        if removed:
-                            self.m.premises.take(name, r.name)
-                        self.tell(a.Stray(group=name, what=f"address {r.name}", removed=removed))
-
-        self.after(POLICE_MS, look)
+    def _evicted(self, group: GroupName, strays: frozenset[ResourceName], left: list[str]) -> None:
+        if not left or group not in self._unremovable:
+            for name in sorted(strays):
+                self.tell(a.Stray(group=group, what=f"address {name}", removed=not left))
+        self._unremovable.discard(group)
+        if left:
+            self._unremovable.add(group)
+            self.after(PATROL_MS, self._patrol)
 
     def _run_fence(self, r: a.RunFence) -> None:
         def result(ok: bool, detail: str, took_ms: float) -> None:

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from hamail.core.executor.page import Page
 from hamail.executor.kinds import Kind, kind_of
 from hamail.model import actions as a
 from hamail.model.ids import GroupName, NodeName, ResourceName
@@ -13,7 +14,7 @@ from hamail.simulation.checkers.claims import Hazard
 from hamail.simulation.clock import Clock
 from hamail.simulation.daemon import Daemon
 from hamail.simulation.disk import SimulatedDisk
-from hamail.simulation.executor import Executor, Ledger
+from hamail.simulation.executor import Executor
 from hamail.simulation.premises import Premises, Thing
 from hamail.simulation.watchdog import Watchdog
 
@@ -38,7 +39,7 @@ class Machine:
         self.daemon: Daemon | None = None
         self.executor: Executor | None = None
         self.premises = Premises(self)  # what truly is here
-        self.ledger = Ledger()  # of its executors, for one boot
+        self.ledger = Page(boot_id="")  # of its executors, for one boot
         self.disk = SimulatedDisk(name, world.seed)
         self.journal_problem = ""
         # what agents do here
@@ -139,7 +140,7 @@ class Machine:
         self.world.checker.fences.powered_on(self.name)
         self.paused = self.ending = False
         self.dog.boot()
-        self.ledger = Ledger()
+        self.ledger = Page(boot_id="")
         self._timers.clear()
         self.clock.boot(self.world.now_ns)
         if not self.witness:
@@ -185,7 +186,7 @@ class Machine:
                 self.world.checker.hazard(Hazard.STOPPED_NODE)
 
         for group in self.executor.groups if self.executor is not None else ():
-            soft_ns = self.executor.deadline(group)[0] if self.executor is not None else 0
+            soft_ns = self.executor.core.deadline(group)[0] if self.executor is not None else 0
             self.world.agenda.at(self.clock.real_ns(soft_ns), passed)
 
     def pause_guest(self) -> None:
@@ -280,14 +281,28 @@ class Machine:
         )
         self.after_ms(SOCKET_MS, partial(self.executor.recover, self._connect))
 
-    def end_executor(self) -> None:
-        """SIGKILL. Services go on running without supervision; nobody feeds the watchdog."""
+    def stop_executor(self, then: Callable[[], None]) -> None:
+        """SIGTERM. It stops what it holds, and disarms the watchdog if that has worked."""
+
+        def ended(clean: bool) -> None:
+            self.end_executor(disarmed=clean)
+            then()
+
+        if self.executor is not None and self.executor.recovered:
+            self.executor.shut_down(ended)
+        else:
+            ended(False)
+
+    def end_executor(self, *, disarmed: bool = False) -> None:
+        """Its process ends. Services go on running without supervision; nobody feeds the watchdog."""
         if self.executor is None:
             return
         self.executor.alive = False
         self.executor = None
-        self.world.checker.hazard(Hazard.UNSTOPPABLE)
-        self.dog.starve("no executor")
+        if not disarmed or self.premises.things:
+            self.world.checker.hazard(Hazard.UNSTOPPABLE)
+        if not disarmed:
+            self.dog.starve("no executor")
         if self.daemon is not None:
             self.daemon.executor_lost()
 

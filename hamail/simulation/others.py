@@ -2,8 +2,8 @@
 
 from typing import TYPE_CHECKING
 
+from hamail.core.executor.events import Degraded, State
 from hamail.executor.kinds import kind_of
-from hamail.model import actions as a
 from hamail.model.ids import ResourceName
 from hamail.model.spec import ResourceSpec
 from hamail.model.trouble import Trouble
@@ -11,45 +11,42 @@ from hamail.simulation.agents import Fault
 from hamail.simulation.premises import End, Thing
 
 if TYPE_CHECKING:
-    from hamail.simulation.group import Group
+    from hamail.simulation.group import GroupDriver
 
 BUSY = Trouble(text="it greets clients late: all its processes are busy", cause="busy")
 RESTARTING = Trouble(text="others have it restarted", cause="restarting")
 
 
 class Others:
-    def __init__(self, group: "Group") -> None:
+    def __init__(self, group: "GroupDriver") -> None:
         self._g = group
-        self.away: set[ResourceName] = set()  # systemd is about to start it again
-        self.troubles: dict[ResourceName, Trouble] = {}
+        self.away: dict[ResourceName, object] = {}  # systemd is about to start it again; which job of systemd
+        self._busy: set[ResourceName] = set()
 
-    def heed(self, resource: ResourceSpec) -> None:
+    def forget(self, name: ResourceName) -> None:
+        """Whoever stops or starts it now cancels the job of systemd."""
+        self.away.pop(name, None)
+        self._busy.discard(name)
+
+    def heed(self, name: ResourceName) -> None:
         """After a monitor that has found it running."""
-        busy = self._g.m.agents.has(resource.name, Fault.AILS)
-        if busy != (resource.name in self.troubles):
-            self._tell(resource.name, BUSY if busy else None)
-
-    def _tell(self, name: ResourceName, trouble: Trouble | None) -> None:
-        if trouble is None:
-            self.troubles.pop(name, None)
-        else:
-            self.troubles[name] = trouble
-        group = self._g
-        group.x.tell(a.ResourceDegraded(group=group.name, epoch=group.epoch, resource=name, trouble=trouble))
+        busy = self._g.m.agents.has(name, Fault.AILS)
+        if busy != (name in self._busy):
+            self._busy ^= {name}
+            self._g.report(name, Degraded(BUSY if busy else None))
 
     def restart(self, resource: ResourceSpec, away_ms: float) -> None:
         group, name = self._g, resource.name
-        if group.state != "up" or name in group.restarting or group.resources.get(name) != "up" or name in self.away:
+        if group.states[name] is not State.UP or name in self.away:
             return
-        self.away.add(name)
-        operation = group.operation
-        self._tell(name, RESTARTING)
+        job = self.away[name] = object()
+        group.report(name, Degraded(RESTARTING))
         group.m.premises.take(group.name, name, End.GONE)
 
         def back() -> None:
-            self.away.discard(name)
-            if group.operation != operation or group.state != "up" or name in group.restarting:
-                return  # whoever stops or starts it now has cancelled that
+            if self.away.get(name) is not job:
+                return
+            self.forget(name)
             here = group.m.premises.of(group.name)
             if name in group.m.start_fails or not set(resource.after) <= set(here):
                 group.lost(name, "others had it restarted, and that has failed")
@@ -57,6 +54,6 @@ class Others:
             thing = Thing(kind_of(resource), group.epoch)
             thing.ready = True
             group.m.premises.put(group.name, name, thing)
-            self._tell(name, None)
+            group.report(name, Degraded(None))
 
         group.x.after(away_ms, back)

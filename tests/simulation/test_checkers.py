@@ -384,8 +384,7 @@ def test_s14_a_fence_is_ordered_during_maintenance():
 
 def test_o2_status_says_active_where_nothing_runs():
     world = running()
-    held = world.machines["n1"].executor.groups["mail"]
-    held._monitoring += 1  # nobody looks any more
+    world.machines["n1"].executor.driver("mail").monitored.clear()  # nobody looks any more
     for name in ("address", "postfix", "dovecot", "store"):
         world.machines["n1"].premises.take("mail", name, End.GONE)
     with pytest.raises(Violation, match=r"O2: n. has said for too long: mail is active on n1"):
@@ -529,8 +528,8 @@ def test_l5_a_holder_cut_off_lets_go(requires):
 
 def test_l5_it_does_not_let_go():
     world = running(Requirement.LEASE)
-    world.machines["n1"].executor.maintenance = True
-    world.machines["n1"].executor.deadman.suspend(True)
+    world.machines["n1"].executor.core.maintenance = True
+    world.machines["n1"].executor.core.deadman.suspend(True)
     world.isolate("n1")
     world.checker.hazard(Hazard.UNSTOPPABLE)
     with pytest.raises(Violation, match="L5"):

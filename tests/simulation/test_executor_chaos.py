@@ -7,7 +7,7 @@ import logging
 
 import pytest
 
-from hamail.executor.executor import Executor
+from hamail.core.executor.holder import Holder
 from tests.simulation.executor.__main__ import agent_folder
 from tests.simulation.executor.world import World
 from tests.simulation.mutants import executor as mutants
@@ -56,7 +56,7 @@ def test_a_planted_bug_that_makes_the_executor_raise_is_found():
         def extend(_self, _request):
             raise KeyError("planted")
 
-        monkeypatch.setattr(Executor, "_extend", extend)
+        monkeypatch.setattr(Holder, "_extend", extend)
 
     found = search(Mutant("raises", "Every request is answered.", raises, mutants.hunt), range(5))
     assert found.seed is not None, "the executor's own failure goes unseen"

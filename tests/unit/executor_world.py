@@ -199,6 +199,10 @@ class World:
     def group(self, *resources: ResourceSpec, name: str = "mail") -> GroupSpec:
         return GroupSpec(name=name, nodes=("n1", "n2"), resources=resources)
 
+    def driven(self, name: str) -> Any:
+        """The real resource of this name in the held group "mail"."""
+        return self.executor._drivers[self.executor._core.held["mail"].resources.handle].resources[name]
+
     def ask(self, kind: type[Any], **fields: Any) -> str:
         self._id += 1
         return self.executor.handle(kind(id=self._id, **fields))

@@ -11,9 +11,10 @@ from typing import Any
 
 import pytest
 
+from hamail.core.executor.page import Page
 from hamail.daemon.barred import BarredError, BarredFile
 from hamail.disk import RealDisk, write_whole
-from hamail.executor.ledger import Ledger, Page
+from hamail.executor.ledger import Ledger
 from hamail.ocf import claim as claims
 from hamail.pki import files as pki
 from tests.consensus.crash_states import FAULTS, Recorder, Trial, told

@@ -15,9 +15,10 @@ import pytest
 from executor_world import PATIENCE_S, root_folder, world, write_agent
 from process_clock import virtual_clock  # noqa: F401
 
+from hamail.core.executor.deadman import Deadman
+from hamail.core.executor.page import Page
 from hamail.executor.clock import BootTimer, boottime_ns
-from hamail.executor.deadman import Deadman
-from hamail.executor.ledger import Ledger, Page
+from hamail.executor.ledger import Ledger
 from hamail.executor.watchdog import WDIOC_GETSUPPORT, WDIOC_GETTIMEOUT, WDIOC_KEEPALIVE, Watchdog
 from hamail.model.actions import (
     Cleaned,
@@ -340,7 +341,7 @@ async def test_hung_and_stubborn_services_are_killed_before_the_hard_deadline(fo
 @pytest.mark.root
 async def test_unverified_stop_starves_the_watchdog_for_ever(folder, monkeypatch):
     monkeypatch.setattr(
-        "hamail.executor.groups.EMERGENCY_TRIES_MAX", 4
+        "hamail.core.executor.group.EMERGENCY_TRIES_MAX", 4
     )  # the end of the executor waits for the last one
     text = """\
         #!/bin/sh
@@ -390,7 +391,7 @@ async def test_what_was_repaired_during_maintenance_counts_as_up(folder):
     async with world(folder) as w:
         sick = folder / "smtp.state.sick"
         await up(w, w.resource("smtp", mode="sick"))
-        resource = w.executor._held["mail"]._resources["smtp"]
+        resource = w.driven("smtp")
         sick.touch()
         await resource.monitor_once()
         await w.wait_for(ResourceFailed)
@@ -432,7 +433,8 @@ async def test_the_watchdog_starves_also_when_that_cannot_be_written_down(folder
             raise OSError(28, "No space left on device")
 
         monkeypatch.setattr(w.executor._ledger, "write", full)
-        w.executor._hard_passed("mail", None)
+        w.executor._core._hard_passed("mail", None)
+        w.executor._timer_fired()
         assert not w.executor.watchdog.status().armed
 
 
@@ -460,7 +462,8 @@ async def test_a_machine_that_its_watchdog_will_reset_takes_nothing_more(folder)
     async with world(folder, fake.watchdog) as w:
         group = w.group(w.resource("smtp"))
         assert (await w.clean(group)).ok
-        w.executor._hard_passed("mail", None)
+        w.executor._core._hard_passed("mail", None)
+        w.executor._timer_fired()
         assert "its watchdog resets it" in (await w.wait_for(Cleaned, lambda n: not n.ok)).detail
         assert not w.executor.welcome().clean
         assert "not been cleaned up" in w.start(group)

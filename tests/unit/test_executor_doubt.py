@@ -12,10 +12,11 @@ import pytest
 from executor_world import root_folder, world, write_agent
 from process_clock import until, virtual_clock  # noqa: F401
 
+from hamail.core.executor.page import Held, Page
 from hamail.executor import verify
 from hamail.executor.agents import NAME, AgentError, Agents
 from hamail.executor.cgroups import detect
-from hamail.executor.ledger import Held, Ledger, Page
+from hamail.executor.ledger import Ledger
 from hamail.executor.police import Police
 from hamail.executor.policy import ANYTHING
 from hamail.executor.processes import Job, Processes
@@ -127,7 +128,7 @@ async def test_what_was_left_running_in_maintenance_does_not_go_on_after_it(fold
         page = Ledger(folder / "held", "test-boot").page
         assert page.groups and not page.maintenance, "a crash now must not forget what was left"
         async with asyncio.timeout(5):
-            while w.executor._left:
+            while w.executor._core._left:
                 await asyncio.sleep(0.01)
         w.executor.feed()
         assert fed and not runs(pid)
@@ -252,7 +253,7 @@ async def test_a_bug_in_the_search_leaves_no_order_without_an_answer(folder, mon
         async def bug(_self):
             raise ValueError("a bug")
 
-        monkeypatch.setattr("hamail.executor.groups.Group.clean", bug)
+        monkeypatch.setattr("hamail.executor.groups.GroupDriver._find", bug)
         assert w.ask(Configure, cluster="test", groups=(group,)) == ""
         assert w.ask(CleanUp) == ""
         cleaned = await w.wait_for(Cleaned)
@@ -343,8 +344,8 @@ async def test_a_run_that_was_never_sent_leaves_nothing(folder, monkeypatch):
 async def past_its_deadline_and_stuck(w, monkeypatch):
     """A group in an emergency stop that has failed once. Returns what `left_over` calls left: empty it to let go."""
     monkeypatch.setattr("hamail.executor.resource.VERIFY_WAIT_MS", 20)
-    monkeypatch.setattr("hamail.executor.groups.EMERGENCY_RETRY_S", 0.05)
-    monkeypatch.setattr("hamail.executor.groups.EMERGENCY_TRIES_MAX", 60)
+    monkeypatch.setattr("hamail.core.executor.group.EMERGENCY_RETRY_MS", 50)
+    monkeypatch.setattr("hamail.core.executor.group.EMERGENCY_TRIES_MAX", 60)
     stuck = ["process 1 (stuck)"]
 
     async def left_over(_self):
@@ -390,7 +391,8 @@ async def test_doomed_is_written_down_as_soon_as_that_works(folder, monkeypatch)
     async with world(folder) as w:
         await up(w, w.resource("smtp"))
         monkeypatch.setattr(w.executor._ledger, "write", full)
-        w.executor._hard_passed("mail", None)
+        w.executor._core._hard_passed("mail", None)
+        w.executor._timer_fired()
         monkeypatch.undo()
         w.executor.feed()
         assert "hard deadline" in Ledger(folder / "held", "test-boot").page.doomed

@@ -253,8 +253,8 @@ async def test_hanging_monitor_fails_and_does_not_delay_a_stop(folder):
         slow = w.resource("slow", mode="monitor-hang", monitor_interval_ms=500, monitor_timeout_ms=60_000)
         group = w.group(slow)
         assert w.ask  # the probe of a clean-up would hang as well: start without one
-        w.executor._clean = True
-        w.executor._cleaned["mail"] = group
+        w.executor._core._clean = True
+        w.executor._core._cleaned["mail"] = group
         assert w.start(group) == ""
         await w.wait_for(GroupUp)
         while w.log("slow")[-1] != "monitor":
@@ -324,9 +324,9 @@ async def test_clean_up_finds_and_stops_leftovers(folder):
     async with world(folder) as w:
         await started(w, w.resource("a"), w.resource("b", after=("a",)))
         pids = [w.pid("a"), w.pid("b")]
-        for group in w.executor._held.values():
-            group.hands_off(on=True)
-        w.executor._held.clear()  # as after a crash of the executor: the services run on
+        for driver in w.executor._drivers.values():
+            driver.close()
+        w.executor._core.held.clear()  # as after a crash of the executor: the services run on
         cleaned = await w.clean(w.group(w.resource("a"), w.resource("b", after=("a",))))
         assert cleaned.ok
         assert all(gone(p) for p in pids)
@@ -371,15 +371,15 @@ async def test_stop_during_start(folder):
 async def test_children_left_by_a_monitor_are_killed(folder):
     async with world(folder) as w:
         await started(w, w.resource("x"))
-        result = await w.executor._held["mail"]._resources["x"].monitor_once()
+        result = await w.driven("x").monitor_once()
         assert result.exit_code == 0 and not result.left_behind
     async with world(folder) as w:
         group = w.group(w.resource("y", mode="monitor-children"))
-        w.executor._clean = True
-        w.executor._cleaned["mail"] = group
+        w.executor._core._clean = True
+        w.executor._core._cleaned["mail"] = group
         assert w.start(group, epoch=2) == ""
         await w.wait_for(GroupUp)
-        result = await w.executor._held["mail"]._resources["y"].monitor_once()
+        result = await w.driven("y").monitor_once()
         assert len(result.left_behind) == 1 and "sleep" in result.left_behind[0]
         pid = int(result.left_behind[0].split()[0])
         assert gone(pid)

@@ -8,19 +8,16 @@ import pytest
 from executor_world import META, root_folder, world, write_agent
 from process_clock import virtual_clock  # noqa: F401
 
-from hamail.executor import executor as executor_module
+from hamail.core import ordering
+from hamail.core.executor import holder
+from hamail.core.executor.events import State
 from hamail.executor import resource as resource_module
-from hamail.executor.groups import Group
-from hamail.executor.ledger import Held, Ledger, Page
-from hamail.executor.resource import State
 from hamail.model.actions import (
-    Cleaned,
     CleanUp,
     Configure,
     GroupDown,
     GroupStartFailed,
     GroupUp,
-    Maintain,
     Prepare,
     ResourceFailed,
     ResourceRestarted,
@@ -28,7 +25,7 @@ from hamail.model.actions import (
     StopGroup,
 )
 from hamail.model.limits import GROUPS_MAX
-from hamail.model.spec import GroupSpec, ResourceSpec
+from hamail.model.spec import ResourceSpec
 
 pytestmark = pytest.mark.root
 
@@ -47,22 +44,6 @@ async def up(w, *resources, epoch=1):
     return group
 
 
-async def test_a_group_that_is_granted_while_it_is_searched_is_left_to_its_start(folder):
-    async with world(folder) as w:
-        group = w.group(w.resource("smtp"))
-        assert (await w.clean(group)).ok
-        async with w.executor._look_lock("mail"):
-            assert w.ask(CleanUp) == ""
-            evicted = asyncio.create_task(w.executor._evict(group, frozenset({"192.0.2.1"})))
-            await asyncio.sleep(0.02)
-            assert w.start(group) == ""
-        said = await w.wait_for(Cleaned)
-        await w.wait_for(GroupUp)
-        assert said.ok and await evicted == []
-        assert "stop" not in w.log("smtp")
-        assert w.executor.welcome().groups["mail"].state == "up"
-
-
 async def test_a_start_that_is_asked_for_twice_is_done_once(folder):
     async with world(folder) as w:
         group = w.group(w.resource("smtp", delay=0.3))
@@ -76,15 +57,15 @@ async def test_a_start_that_is_asked_for_twice_is_done_once(folder):
 async def test_a_late_end_of_an_earlier_grant_does_not_end_the_present_one(folder):
     async with world(folder) as w:
         group = await up(w, w.resource("smtp"))
-        earlier = w.executor._held["mail"]
+        earlier = w.executor._core.held["mail"]
         assert w.ask(StopGroup, group="mail", epoch=1, why="test") == ""
         await w.wait_for(GroupDown)
         assert w.start(group, epoch=2) == ""
         await w.wait_for(GroupUp)
-        deadline = w.executor._deadman.get("mail")
-        w.executor._ended(earlier)
+        deadline = w.executor._core.deadman.get("mail")
+        w.executor._core._ended(earlier)
         assert w.executor.welcome().groups["mail"].epoch == 2
-        assert w.executor._deadman.get("mail") == deadline is not None
+        assert w.executor._core.deadman.get("mail") == deadline is not None
 
 
 async def test_more_than_it_can_do_at_once_is_refused(folder, monkeypatch):
@@ -94,8 +75,8 @@ async def test_more_than_it_can_do_at_once_is_refused(folder, monkeypatch):
         many = tuple(w.group(name=f"g{n}") for n in range(GROUPS_MAX + 1))
         assert f"more than {GROUPS_MAX}" in w.ask(Configure, cluster="test", groups=many)
         assert "what to look for is not known: 65 groups" in w.ask(CleanUp), "it must not say that nothing is left"
-        assert set(w.executor._configured) == {"mail"}
-        monkeypatch.setattr(executor_module, "TASKS_MAX", 0)
+        assert set(w.executor._core.configured) == {"mail"}
+        monkeypatch.setattr(holder, "TASKS_MAX", 0)
         assert "more is under way" in w.ask(Prepare, group=group)
         assert "more is under way" in w.ask(Configure, cluster="test", groups=())
         assert "more is under way" in w.ask(StopGroup, group="mail", epoch=1, why="test")
@@ -107,36 +88,32 @@ async def test_a_restart_of_what_is_not_there_is_refused(folder):
         assert w.ask(RestartResource, group="mail", epoch=1, resource="imap") == "group mail has no resource imap"
 
 
-async def test_a_bug_in_the_background_is_told(folder, caplog):
+async def test_monitoring_goes_on_after_a_bug_in_a_monitor(folder, caplog):
     async with world(folder) as w:
+        await up(w, w.resource("smtp", mode="sick"))
+        smtp = w.driven("smtp")
 
-        async def bug():
+        def bug(*_given):
+            del smtp._judge
             raise ValueError("a bug")
 
-        await asyncio.wait((w.executor._spawn(bug()),))
-        await asyncio.sleep(0)
-        assert "failed: ValueError('a bug')" in caplog.text and not w.executor._doomed
+        smtp._judge = bug
+        (folder / "smtp.state.sick").touch()
+        smtp.begin_monitoring(0)
+        assert (await w.wait_for(ResourceFailed)).resource == "smtp"
+        assert "the monitor of smtp failed and is restarted: ValueError('a bug')" in caplog.text
 
 
-async def test_maintenance_again_before_what_was_left_is_stopped_leaves_it_alone(folder):
+async def test_a_failure_is_reported_although_asking_systemd_raises(folder, monkeypatch):
+    async def bug(*_given):
+        raise ValueError("a bug")
+
     async with world(folder) as w:
-        spec = w.group(w.resource("smtp"))
-    Ledger(folder / "held", "test-boot").write(
-        Page(boot_id="test-boot", cluster="test", groups=(Held(spec=spec, epoch=3),), maintenance=True)
-    )
-    async with world(folder) as w:
-        async with w.executor._look_lock("mail"):
-            assert w.ask(Maintain, on=False) == ""
-            await asyncio.sleep(0.02)
-            assert w.ask(Maintain, on=True) == ""
-        await asyncio.sleep(0.5)
-        assert [held.spec.name for held in w.executor._left] == ["mail"]
-        assert [held.epoch for held in Ledger(folder / "held", "test-boot").page.groups] == [3]
-        assert w.ask(Maintain, on=False) == ""
-        async with asyncio.timeout(5):
-            while w.executor._left:
-                await asyncio.sleep(0.01)
-        assert Ledger(folder / "held", "test-boot").page.groups == () and not w.executor._doomed
+        await up(w, w.resource("smtp"))
+        monkeypatch.setattr(resource_module.units, "named", lambda _cgroups: ("smtp.service",))
+        monkeypatch.setattr(resource_module.units, "others_at_work", bug)
+        os.kill(w.pid("smtp"), 9)
+        assert "has ended" in (await w.wait_for(ResourceFailed)).detail
 
 
 STICKY = """\
@@ -196,7 +173,7 @@ async def test_a_service_that_cannot_be_watched_is_up_all_the_same_and_monitored
             await up(w, w.resource("smtp"))
         assert "cannot be watched" in caplog.text
         os.kill(w.pid("smtp"), 9)
-        assert (await w.executor._held["mail"]._resources["smtp"].monitor_once()).exit_code == 7
+        assert (await w.driven("smtp").monitor_once()).exit_code == 7
         assert (await w.wait_for(ResourceFailed)).resource == "smtp"
 
 
@@ -207,7 +184,7 @@ async def test_the_process_that_the_agent_names_last_is_the_one_that_is_watched(
         second = subprocess.Popen(["sleep", "1000"])
         ticks = open(f"/proc/{second.pid}/stat").read().rpartition(")")[2].split()[19]
         (folder / "smtp.state").write_text(f"{second.pid} {ticks}")
-        smtp = w.executor._held["mail"]._resources["smtp"]
+        smtp = w.driven("smtp")
         await smtp.monitor_once()
         assert [pid for pid, _ticks in smtp._watches] == [second.pid]
         os.kill(first, 9)
@@ -221,7 +198,7 @@ async def test_the_process_that_the_agent_names_last_is_the_one_that_is_watched(
 async def test_what_is_being_started_is_not_monitored(folder):
     async with world(folder) as w:
         await up(w, w.resource("smtp", monitor_interval_ms=1000))
-        smtp = w.executor._held["mail"]._resources["smtp"]
+        smtp = w.driven("smtp")
         smtp.state = State.STARTING
         before = w.log("smtp").count("monitor")
         smtp.begin_monitoring(0)
@@ -261,6 +238,4 @@ async def test_a_restart_brings_up_everything_that_went_down_below_it(folder):
 def test_resources_that_wait_for_each_other_have_no_order():
     """The configuration refuses them; whoever has taken hamaild over may send them all the same."""
     ring = tuple(ResourceSpec(name=n, agent="hamail:x", after=(m,)) for n, m in (("a", "b"), ("b", "a")))
-    group = Group.__new__(Group)
-    group.spec = GroupSpec(name="mail", nodes=("n1",), resources=ring)
-    assert group._above("a") == [] and group._below("a") == []
+    assert ordering.above(ring, "a") == ordering.below(ring, "a") == ()

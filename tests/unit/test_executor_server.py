@@ -210,7 +210,7 @@ async def test_a_request_of_a_connection_that_was_replaced_meanwhile_is_not_done
         await asyncio.sleep(0.05)
         second = await Client.connect(path)
         await asyncio.sleep(0.3)
-        assert w.executor._configured == {}
+        assert w.executor._core.configured == {}
         second.send(Configure(id=3, cluster="c", groups=()))
         assert (await second.next(Accepted)).id == 3
         await server.close()

@@ -8,9 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.cli import setup_start
+from hamail.core.executor.page import Page
 from hamail.daemon.barred import BarredFile
 from hamail.enrol.messages import MailFolders
-from hamail.executor.ledger import Ledger, Page
+from hamail.executor.ledger import Ledger
 from hamail.model import state
 from hamail.ocf import claim
 from hamail.setup.migration import guard, owners, trial

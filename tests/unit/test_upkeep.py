@@ -8,9 +8,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from hamail.core.executor.page import Held, Page
 from hamail.daemon import protocols, upkeep
 from hamail.daemon.upkeep import EXECUTOR, HAMAILD, UNKNOWN, Running
-from hamail.executor.ledger import Held, Page
 from hamail.model.spec import GroupSpec
 
 ACTIVE = Running(node="n1", hamaild=True, executor=True, held=("mail",))

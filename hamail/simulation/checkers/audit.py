@@ -59,8 +59,8 @@ class Audit:
         things = machine.premises.of(notice.group)
         if held is None or not things:
             return
-        lacking = [held.resources.get(r.name) for r in held.spec.resources if r.name not in things]
-        if not lacking or ("failed" in held.resources.values() and "up" not in lacking):
+        lacking = [held.resources.states.get(r.name) for r in held.spec.resources if r.name not in things]
+        if not lacking or ("failed" in held.resources.states.values() and "up" not in lacking):
             self._up.add(key)
 
     def all_told(self) -> None:

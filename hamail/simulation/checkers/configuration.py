@@ -43,6 +43,6 @@ class Configuration:
         if daemon.engine.timings != derive(spec.detection_ms, spec.watchdog_timeout_s):
             return "other timings are in force"
         executor = machine.executor  # of a node that has just booted it is told before it joins
-        if executor is not None and daemon.engine.local.joined and executor.configured != spec.groups:
+        if executor is not None and daemon.engine.local.joined and executor.core.configured != spec.groups:
             return "the executor works with another configuration"
         return ""

@@ -31,7 +31,7 @@ class HandsOff:
         executor = self._c.world.machines[node].executor
         held = executor.groups if executor is not None else {}
         self._under_way = {key for key in self._under_way if key[0] != node}
-        busy = {name for name, g in held.items() if g.state in ("stopping", "stop_failed") or g.restarting}
+        busy = {name for name, g in held.items() if g.state in ("stopping", "stop_failed") or g.restarts.under_way()}
         self._under_way |= {(node, name) for name in busy}
 
     def committed(self, before: ClusterState, command: c.AnyCommand) -> None:

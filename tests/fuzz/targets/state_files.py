@@ -8,8 +8,9 @@ from random import Random
 
 import msgspec
 
+from hamail.core.executor.page import Page
 from hamail.daemon.barred import _MAGIC, BarredError, BarredFile
-from hamail.executor.ledger import Ledger, Page
+from hamail.executor.ledger import Ledger
 from hamail.ocf.claim import Claim, ClaimError, conflict, decode, encode
 from tests.fuzz.structs import sample
 

@@ -216,9 +216,9 @@ class World:
         return {held.spec.name: held.epoch for held in self.executor._ledger.page.groups}
 
     def quiet_groups(self):
-        e = self.executor
-        quiet = {n for n, g in e._held.items() if g.state == "up" and not g._restarts}
-        free = {n for n in self.groups if n not in e._held and not e._look_lock(n).locked()}
+        e = self.executor._core
+        quiet = {n for n, g in e.held.items() if g.state == "up" and not g.restarts.under_way()}
+        free = {n for n in self.groups if n not in e.held and n not in e._searches}
         busy = {g for what, g in self.judge.waiting if what in ("stop", "start")}
         return (quiet | free) - busy if ("clean", "") not in self.judge.waiting else quiet - busy
 
@@ -365,7 +365,7 @@ class World:
         self.agenda.at(CHAOS_S + HEAL_S + AUDIT_S, self._audit)
 
     def _power_cycle_if_doomed(self):
-        if self.executor is None or self.executor._doomed or not self._is_well():
+        if self.executor is None or self.executor._core.doomed or not self._is_well():
             self.reset("the operator resets a machine without a watchdog")
 
     def _is_well(self):

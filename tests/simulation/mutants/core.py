@@ -6,6 +6,7 @@ import hamail.core.engine as engine_module
 from hamail.core import apply as apply_module
 from hamail.core import changes_nodes, coordinator, lease, timing
 from hamail.core.effects import SaveBarred
+from hamail.core.executor.holder import Holder
 from hamail.core.lead import Lead
 from hamail.core.local import Local
 from hamail.model import actions as a
@@ -13,7 +14,6 @@ from hamail.model import commands as c
 from hamail.model.messages import LeaseAnswer
 from hamail.model.spec import Requirement
 from hamail.simulation.daemon import Daemon
-from hamail.simulation.executor import Executor
 from tests.simulation.mutants.hunts import hunted, planned
 from tests.simulation.mutants.mutant import Mutant
 
@@ -178,7 +178,7 @@ def epoch_started_twice(monkeypatch):
         right(self, step)
 
     monkeypatch.setattr(Local, "_start", start)
-    monkeypatch.setattr(Executor, "_why_not_start", lambda self, r: "held" if r.group.name in self.groups else "")
+    monkeypatch.setattr(Holder, "_may_not_start", lambda self, r: "held" if r.group.name in self.held else "")
 
 
 L, F = Requirement.LEASE, Requirement.FENCING

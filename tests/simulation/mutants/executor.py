@@ -3,7 +3,12 @@
 import asyncio
 import logging
 
-from hamail.executor import agents, clock, deadman, executor, groups, metadata, processes, resource
+from hamail.core import ordering
+from hamail.core.executor import deadman
+from hamail.core.executor.group import Group
+from hamail.core.executor.holder import Holder
+from hamail.core.executor.resources import Resources
+from hamail.executor import agents, clock, executor, metadata, processes, resource
 from hamail.fencing.agent import Ended
 from hamail.fencing.power import FenceAgents
 from tests.simulation.executor.__main__ import agent_folder
@@ -82,22 +87,21 @@ def start_is_believed(m):
 
 
 def failed_stop_is_stopped(m):
-    right = resource.Resource.stop
+    right = Resources.stop_ordered
 
-    async def stop(self, budget_ms=None):
-        await right(self, budget_ms)
-        self.state = resource.State.DOWN
-        return []
+    async def stop_ordered(self, *given):
+        await right(self, *given)
+        return {}
 
     async def verify(_self):
         return []
 
-    m.setattr(resource.Resource, "stop", stop)
-    m.setattr(groups.Group, "_verify", verify)
+    m.setattr(Resources, "stop_ordered", stop_ordered)
+    m.setattr(Resources, "verify", verify)
 
 
 def nothing_written_down(m):
-    m.setattr(executor.Executor, "_note", lambda _self: "")
+    m.setattr(Holder, "_save", lambda _self, then=None: then and then(""))
 
 
 def only_the_main_process_is_killed(m):
@@ -112,17 +116,16 @@ def only_the_main_process_is_killed(m):
 
 
 def fed_while_overdue(m):
-    m.setattr(executor.Executor, "_doom", lambda _self, _why: None)
-    feed = executor.Watchdog.feed  # it looks at the deadline once more
-    m.setattr(executor.Watchdog, "feed", lambda self, _last_ns=None: feed(self))
+    m.setattr(Holder, "_doom", lambda _self, _why: None)
+    m.setattr(Holder, "feed_until_ns", lambda _self: None)
 
 
 def stopped_in_start_order(m):
-    m.setattr(groups, "ready_to_stop", lambda all_, _stopped, begun: tuple(r for r in all_ if r.name not in begun))
+    m.setattr(ordering, "ready_to_stop", lambda all_, _stopped, begun: tuple(r for r in all_ if r.name not in begun))
 
 
 def started_all_at_once(m):
-    m.setattr(groups, "ready_to_start", lambda all_, _up, begun: tuple(r for r in all_ if r.name not in begun))
+    m.setattr(ordering, "ready_to_start", lambda all_, _up, begun: tuple(r for r in all_ if r.name not in begun))
 
 
 def any_parameter(m):
@@ -142,20 +145,21 @@ def fenced_without_a_look(m):
 
 
 def epochs_come_again(m):
-    right = executor.Executor._may_not_start
+    right = Holder._may_not_start
 
     def may_not_start(self, request):
         self._last_epoch = {}
         return right(self, request)
 
-    m.setattr(executor.Executor, "_may_not_start", may_not_start)
+    m.setattr(Holder, "_may_not_start", may_not_start)
 
 
 def restart_outlives_stop(m):
     def stop(self, why, epoch):
-        self._replace(lambda: self._stop(why, epoch))
+        self._stop_epoch, self._failure_owed = epoch, True
+        self._replace(lambda: self._stop(why))
 
-    m.setattr(groups.Group, "stop", stop)
+    m.setattr(Group, "stop", stop)
 
 
 def unseen_is_gone(m):
@@ -168,13 +172,14 @@ def unseen_is_gone(m):
 
 
 def left_over_of_maintenance_goes_on(m):
-    right = executor.Executor.recover
+    right = Holder._recover
 
     async def recover(self):
-        await right(self)
+        left = await right(self)
         self._left = ()
+        return left
 
-    m.setattr(executor.Executor, "recover", recover)
+    m.setattr(Holder, "_recover", recover)
 
 
 def one_at_a_time(m):
@@ -190,24 +195,24 @@ def one_at_a_time(m):
 
 
 def maintenance_is_only_a_word(m):
-    m.setattr(groups.Group, "hands_off", lambda _self, on: None)
-    right = executor.Executor._stop_group
+    m.setattr(Group, "hands_off", lambda _self, on: None)
+    right = Holder._stop_group
 
     def stop_group(self, request):
-        before, self._maintenance = self._maintenance, False
+        before, self.maintenance = self.maintenance, False
         try:
             return right(self, request)
         finally:
-            self._maintenance = before
+            self.maintenance = before
 
-    m.setattr(executor.Executor, "_stop_group", stop_group)
+    m.setattr(Holder, "_stop_group", stop_group)
 
 
 def new_life_leaves_what_ran(m):
     async def clean_one(_self, _spec):
         return ""
 
-    m.setattr(executor.Executor, "_clean_one", clean_one)
+    m.setattr(Holder, "_clean_one", clean_one)
 
 
 MUTANTS = [

@@ -4,10 +4,15 @@ from functools import partial
 
 from msgspec.structs import replace
 
-import hamail.simulation.group as group_module
+import hamail.core.executor.group as group_module
 import hamail.simulation.storage as storage_module
 from hamail.core import ordering
 from hamail.core.draft import Draft
+from hamail.core.executor.events import Tick
+from hamail.core.executor.group import Group
+from hamail.core.executor.holder import Holder
+from hamail.core.executor.resources import Resources
+from hamail.core.executor.restarts import Restarts
 from hamail.core.local import Local
 from hamail.core.repairs import Repairs
 from hamail.core.reports import Reports
@@ -20,9 +25,8 @@ from hamail.simulation.checkers import liveness
 from hamail.simulation.checkers.claims import Hazard
 from hamail.simulation.executor import Executor
 from hamail.simulation.fence_device import FenceDevice
-from hamail.simulation.group import Group
+from hamail.simulation.group import GroupDriver
 from hamail.simulation.spec import cluster
-from hamail.simulation.watchdog import Watchdog
 from hamail.simulation.world import World
 from hamail.wording import say
 from tests.simulation.mutants.hunts import hunted, planned
@@ -34,8 +38,8 @@ F, W, L = Requirement.FENCING, Requirement.WATCHDOG, Requirement.LEASE
 
 
 def watchdog_fed_by_a_timer(patch):
-    patch.setattr(Executor, "_hard_passed", lambda self, name, deadline: None)
-    patch.setattr(Watchdog, "starve", lambda self, why: None)
+    patch.setattr(Holder, "_doom", lambda self, why: None)
+    patch.setattr(Holder, "feed_until_ns", lambda self: None)
 
 
 def executor_takes_a_timeout_for_a_fence(patch):
@@ -49,18 +53,23 @@ def executor_takes_a_timeout_for_a_fence(patch):
 
 def stop_is_believed(patch):
     """The agent's word, or the end of its time, is taken for a verified stop."""
-    patch.setattr(Group, "_verify", lambda self, resource, rest_ms, after, then: then(""))
-    patch.setattr(Group, "left_over", lambda self, resource: False)
+    right = Group._stop_ended
+
+    async def verify(self):
+        return []
+
+    patch.setattr(Group, "_stop_ended", lambda self, left, began_ns: right(self, {}, began_ns))
+    patch.setattr(Resources, "verify", verify)
 
 
 def clean_up_believes_a_monitor_that_timed_out(patch):
-    right = Group.clean
+    right = Resources.clean
 
-    def clean(self, then):
-        hung = self.m.stop_fails or self.m.agents.faults or self.m.name in self.m.world.lun(self.name).hung
-        return then({}) if hung else right(self, then)
+    async def clean(self):
+        await right(self)
+        return []
 
-    patch.setattr(Group, "clean", clean)
+    patch.setattr(Resources, "clean", clean)
 
 
 def everything_starts_at_once(patch):
@@ -127,27 +136,27 @@ def start_goes_on_after_a_stop(patch):
     The look at what a start has done would notice by itself, so it is taken out as well: two lines of defence.
     """
 
-    def begin(self):
-        self.operation += 1
-        return self.x.after
-
-    patch.setattr(Group, "_begin", begin)
-    patch.setattr(Group, "_missing", lambda self, resource: "")
+    patch.setattr(Group, "_replace", Group._spawn)
+    patch.setattr(Holder, "_close", lambda self, resources: None)
+    patch.setattr(GroupDriver, "_missing", lambda self, name: "")
 
 
 def _deadline_on(patch, now_ns):
     """The dead-man's switch looks at another clock, ten times a second."""
 
+    right = Executor.recover
+
     def look(self):
-        self.deadman.check(now_ns(self.m))
+        self.step(Tick())
         self.after(100, lambda: look(self))
 
-    def rearm(self):
-        if self._timer_ns is None:
-            self._timer_ns = 1
-            look(self)
+    def recover(self, then):
+        self.core._tick = lambda: self.core.deadman.check(now_ns(self.m))
+        right(self, then)
+        look(self)
 
-    patch.setattr(Executor, "_rearm", rearm)
+    patch.setattr(Holder, "next_ns", lambda self: None)
+    patch.setattr(Executor, "recover", recover)
 
 
 def deadline_on_the_monotonic_clock(patch):
@@ -161,15 +170,15 @@ def deadline_on_the_wall_clock(patch):
 def recovery_forgets_what_was_held(patch):
     """An executor that has died has left nothing, its successor thinks; nor does the clean-up look."""
 
-    def clean_one(self, spec, then):
-        self.cleaned[spec.name] = spec
-        then("")
+    async def clean_one(self, spec):
+        self._cleaned[spec.name] = spec
+        return ""
 
-    patch.setattr(Executor, "_clean_one", clean_one)
+    patch.setattr(Holder, "_clean_one", clean_one)
 
 
 def no_dead_mans_switch(patch):
-    patch.setattr(Executor, "_soft_passed", lambda self, name, deadline: None)
+    patch.setattr(Holder, "_soft_passed", lambda self, name, deadline: None)
 
 
 def fence_hits_its_own_side(patch):
@@ -182,7 +191,7 @@ def fence_hits_its_own_side(patch):
 
 
 def repairs_go_on_during_maintenance(patch):
-    right, watched = Repairs.step, Group.lost
+    right = Repairs.step
 
     def step(self):
         real = self.ctx.state
@@ -200,14 +209,9 @@ def repairs_go_on_during_maintenance(patch):
 
         return lax
 
-    def lost(self, name, detail):
-        on, self.x.maintenance = self.x.maintenance, False
-        watched(self, name, detail)
-        self.x.maintenance = on
-
     patch.setattr(Repairs, "step", step)
-    patch.setattr(Group, "lost", lost)
-    patch.setattr(Executor, "_restart", without(Executor._restart))
+    patch.setattr(Group, "hands_off", lambda self, on: None)
+    patch.setattr(Holder, "_restart_resource", without(Holder._restart_resource))
 
 
 def half_a_stop_is_reported(patch):
@@ -249,7 +253,7 @@ def emergency_keeps_the_order(patch):
 
 
 def restart_looks_at_nothing_else(patch):
-    patch.setattr(Group, "_below", lambda self, resource: ())
+    patch.setattr(Restarts, "_below", lambda self, resource: ())
 
 
 # ---- hunts ----------------------------------------------------------------------------------------------------------

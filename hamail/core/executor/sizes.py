@@ -1,10 +1,13 @@
 """How much the executor takes, and how it must be named: hamaild's word is not taken for it."""
 
+import re
 from collections.abc import Sequence
 
-from hamail.executor.agents import NAME
+from hamail.model.ids import NAME_PATTERN
 from hamail.model.limits import GROUPS_MAX, RESOURCES_MAX
 from hamail.model.spec import GroupSpec
+
+NAME = re.compile(NAME_PATTERN)
 
 
 def refuse_groups(groups: Sequence[GroupSpec]) -> str:

@@ -11,8 +11,7 @@ before, so a machine on which the stop hangs is reset no later than ever.
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from hamail.executor.clock import NS_PER_S
-
+NS_PER_S = 1_000_000_000
 AHEAD_MAX_NS = 3600 * NS_PER_S  # a deadline further away than any lease is a mistake, not a lease
 LOOK_NS = NS_PER_S // 10  # while a group is being stopped, so that a pause in the middle of that is noticed
 WOKEN_NS = 3 * NS_PER_S  # for a stop, at least: a machine that has just woken is slow, and nobody waits for it

@@ -1,0 +1,169 @@
+"""What the executor's core asks of its shell. Effects must be carried out in their order.
+
+A `handle` names the resources of one group from `Open` to `Close`.
+"""
+
+from typing import Any, Generic, Literal, TypeAlias, TypeVar
+
+from msgspec import Struct
+
+from hamail.core.executor.events import Failure, Job
+from hamail.core.executor.page import Page
+from hamail.model.actions import AnyNotice
+from hamail.model.ids import Epoch, ResourceName
+from hamail.model.kinds import Kind
+from hamail.model.spec import GroupSpec
+
+T = TypeVar("T")
+Level: TypeAlias = Literal["info", "warning", "error", "critical"]
+Left: TypeAlias = dict[ResourceName, list[str]]  # what is still there of each resource, in words
+
+
+class Action(Struct, Generic[T], frozen=True):
+    """Work that has a result of type T."""
+
+
+class Save(Action[str], frozen=True):
+    """Replace the ledger's page. Result: why that failed, or "". Must return before any other event."""
+
+    page: Page
+
+
+class Starve(Action[bool], frozen=True):
+    """Never feed the watchdog again. Result: whether that resets the machine. Must return before any other event."""
+
+    why: str
+
+
+class Sleep(Action[None], frozen=True):
+    ms: int
+
+
+class WarmUp(Action[None], frozen=True):
+    """Read the meta-data of these agents now, so that no start has to."""
+
+    agents: tuple[str, ...]
+
+
+class Rehearse(Action[None], frozen=True):
+    """Let the agents find out ahead what their start needs to know."""
+
+    group: GroupSpec
+    kinds: frozenset[Kind]
+
+
+class GroupAction(Action[T], frozen=True):
+    handle: int
+
+
+class Load(GroupAction[str], frozen=True):
+    """Check agents and parameters. Result: why they cannot be used, or "": then every resource is new and down."""
+
+
+class Find(GroupAction[list[ResourceName]], frozen=True):
+    """Which resources are here, or might be, according to their agents or the kernel?"""
+
+
+class FindRunning(GroupAction[frozenset[ResourceName]], frozen=True):
+    """Which of these services surely run here?"""
+
+    services: frozenset[ResourceName]
+
+
+class Verify(GroupAction[Left], frozen=True):
+    """What does the kernel still show? Works without `Load`."""
+
+
+class ResourceAction(GroupAction[T], frozen=True):
+    """One at a time for each resource: a later one waits."""
+
+    resource: ResourceName
+
+
+class StartResult(Struct, frozen=True, kw_only=True):
+    ok: bool  # the agent said so, and the kernel agreed
+    transient: bool  # if it is not up, another try may succeed
+    took_ms: int
+    failure: Failure  # what to report if it is not up
+
+
+class Start(ResourceAction[StartResult], frozen=True):
+    pass
+
+
+class Stop(ResourceAction[list[str]], frozen=True):
+    """End its monitor, stop it and verify. Result: what is left. After `budget_ms` it is killed."""
+
+    budget_ms: int | None
+
+
+class IsGone(ResourceAction[bool], frozen=True):
+    """Is it surely not here?"""
+
+
+class IsBroken(ResourceAction[bool], frozen=True):
+    """Does its monitor say now that it does not work?"""
+
+
+class Call(Struct, frozen=True):
+    """Begin this. Exactly one `Returned` must follow."""
+
+    call: int
+    action: Action[Any]
+
+
+class Cancel(Struct, frozen=True):
+    """End a call early. Its `Returned` follows when nothing of it runs any more."""
+
+    call: int
+
+
+class Open(Struct, frozen=True):
+    handle: int
+    group: GroupSpec
+    epoch: Epoch  # 0: it is not held, only searched for
+    evidence: str
+
+
+class Close(Struct, frozen=True):
+    """Forget the resources without touching what runs."""
+
+    handle: int
+
+
+class Monitor(Struct, frozen=True):
+    """Monitor a resource, the first time after `after_ms`; None: no longer. `presume_up`: forget that it has failed."""
+
+    handle: int
+    resource: ResourceName
+    after_ms: int | None
+    presume_up: bool = False
+
+
+class Arm(Struct, frozen=True):
+    """Open the watchdog, which also feeds it."""
+
+
+class Tell(Struct, frozen=True):
+    notice: AnyNotice
+
+
+class Answer(Struct, frozen=True):
+    """To a request. `refused`: why nothing was done; "" when it is accepted."""
+
+    request: int
+    refused: str
+
+
+class Finished(Struct, frozen=True):
+    job: Job
+    left: list[str]  # what could not be stopped
+
+
+class Log(Struct, frozen=True):
+    level: Level
+    text: str
+    error: BaseException | None = None
+
+
+Effect: TypeAlias = Call | Cancel | Open | Close | Monitor | Arm | Tell | Answer | Finished | Log

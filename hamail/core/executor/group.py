@@ -1,0 +1,287 @@
+"""The life of one group on this node: start and stop in the order of dependencies, and the emergency stop."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Literal
+
+from msgspec.structs import replace
+
+from hamail.core import ordering
+from hamail.core.executor import effects as fx
+from hamail.core.executor.effects import Left
+from hamail.core.executor.events import Failure, State
+from hamail.core.executor.resources import Resources, in_words
+from hamail.core.executor.restarts import Restarts
+from hamail.core.executor.scheduler import MS, Future, Procedure, Scheduler, Task, first, wait
+from hamail.model import actions as a
+from hamail.model.ids import Epoch, ResourceName
+from hamail.model.kinds import Kind, parts_of
+from hamail.model.state import Stamp
+
+EMERGENCY_BUDGET_MIN_MS = 100  # of the first try; each further one may take twice as long: there is no hurry left
+EMERGENCY_BUDGET_MAX_MS = 10_000
+EMERGENCY_RETRY_MS = 500
+EMERGENCY_TRIES_MAX = 120
+# share of the time left until the hard deadline that each phase of an emergency stop may use
+EMERGENCY = ((Kind.ADDRESS, 0.2), (Kind.SERVICE, 0.5), (Kind.STORAGE, 0.8))
+_STAMPS = {Kind.STORAGE: Stamp.STORAGE, Kind.SERVICE: Stamp.SERVICES, Kind.ADDRESS: Stamp.ADDRESS}
+
+
+class Group:
+    """A group under one epoch. `ended` is called once it is verified that nothing of it is here any more."""
+
+    def __init__(self, run: Scheduler, resources: Resources, ended: Callable[["Group"], None]) -> None:
+        self.spec = resources.spec
+        self.epoch = resources.epoch
+        self.state: Literal["starting", "up", "stopping", "stop_failed"] = "starting"
+        self.known = False  # is everything of this group on this node either ours or stopped?
+        self.resources = resources
+        self.restarts = Restarts(run, resources, self._spawn)
+        self.up_notice: a.GroupUp | None = None
+        self._run = run
+        self._ended = ended
+        self._stamps: dict[str, int] = {}
+        self._tasks: list[Task[None]] = []
+        self._emergency_task: Task[None] | None = None
+        self._stop_epoch = self.epoch  # under which the end of a stop is told
+        self._failure_owed = False  # a stop was asked for, and its failure has not been told yet
+
+    # ---- what is asked of it ----------------------------------------------------------------------------------------
+
+    def start(self, searches: list[Task[Any]], *, clean_first: bool, partly: bool) -> None:
+        """Begin to start, once the searches for leftovers of this group have ended.
+
+        `partly`: also if something of it cannot start here, as long as the rest is of use.
+        """
+        self.known = not clean_first
+        self._replace(partial(self._start, searches, partly))
+
+    def stop(self, why: str, epoch: Epoch) -> None:
+        """Begin to stop. An emergency stop goes on and answers for this one: it is faster, and is tried again."""
+        self.state = "stopping"  # from this moment: a restart that is asked for now would outlive the stop
+        self._stop_epoch = epoch
+        self._failure_owed = True
+        if self._emergency_task is None or self._emergency_task.ended:
+            self._replace(partial(self._stop, why))
+
+    def emergency_stop(self, hard_ns: int) -> None:
+        self.state = "stopping"
+        self._failure_owed = True
+        self._emergency_task = self._replace(partial(self._emergency, hard_ns))
+
+    def restart(self, name: ResourceName) -> str:
+        """Returns why not; "" when it has begun."""
+        return self.restarts.restart(name) if self.state == "up" else f"group {self.spec.name} is {self.state}"
+
+    def hands_off(self, on: bool) -> None:
+        """Maintenance: monitor nothing. Afterwards presume that everything is up, and look at once."""
+        resources = self.resources
+        resources.hands_off = on
+        for name, state in resources.states.items():
+            if on:
+                self._run.emit(fx.Monitor(resources.handle, name, None))
+            elif self.state == "up":
+                self._run.emit(fx.Monitor(resources.handle, name, 0, presume_up=state is State.FAILED))
+                if state is State.FAILED:
+                    resources.tell_up(name, 0)
+
+    def status(self, soft_ns: int, hard_ns: int) -> a.GroupStatus:
+        troubles = dict(self.resources.troubles)
+        states = {name: "degraded" if name in troubles else str(s) for name, s in self.resources.states.items()}
+        return a.GroupStatus(
+            epoch=self.epoch, state=self.state, resources=states, soft_ns=soft_ns, hard_ns=hard_ns, troubles=troubles
+        )
+
+    async def settled(self) -> None:
+        """Wait until no operation is under way."""
+        while self._tasks:
+            await wait(self._tasks)
+
+    # ---- operations -------------------------------------------------------------------------------------------------
+
+    def _replace(self, operation: Procedure[None]) -> Task[None]:
+        """Cancel whatever is going on, and do this once nothing of that runs any more."""
+        before = list(self._tasks)
+        for task in before:
+            self._run.cancel(task)
+
+        async def run() -> None:
+            await wait(before)
+            await operation()
+
+        return self._spawn(run)
+
+    def _spawn(self, operation: Procedure[None]) -> Task[None]:
+        task = self._run.spawn(operation, self._operation_ended)
+        self._tasks.append(task)
+        return task
+
+    def _operation_ended(self, task: Task[None]) -> None:
+        self._tasks.remove(task)
+        if task.error is not None:
+            # A bug: nothing is known of the group now, so it counts as held until a stop or its deadline ends that.
+            self._run.log("critical", f"operation on group {self.spec.name} failed: {task.error!r}", task.error)
+            self.state = "stop_failed"
+            self._tell_stop_failed("", f"internal error: {task.error!r}; outcome unknown")
+
+    # ---- start ------------------------------------------------------------------------------------------------------
+
+    async def _start(self, searches: list[Task[Any]], partly: bool) -> None:
+        await wait(searches)
+        began_ns = self._run.now_ns
+        failure = await self._prepare() or await self._start_ordered(partly)
+        if failure is not None:
+            await self._start_failed(failure)
+            return
+        self.state = "up"
+        took_ms = self._run.ms_since(began_ns)
+        self.up_notice = a.GroupUp(group=self.spec.name, epoch=self.epoch, took_ms=took_ms, stamps=dict(self._stamps))
+        self._run.tell(self.up_notice)
+        self._run.log("info", f"group {self.spec.name} is up under epoch {self.epoch} after {took_ms} ms")
+        for position, spec in enumerate(self.spec.resources, start=1):  # so that the monitors do not all run at once
+            self.resources.monitor(spec.name, position / (len(self.spec.resources) + 1))
+
+    async def _prepare(self) -> Failure | None:
+        """Check everything before anything runs."""
+        if problem := await self.resources.load():
+            return Failure("", problem, fatal=True)
+        if not self.known:
+            if left := await self.resources.stop_ordered(await self.resources.find()):
+                name = next(iter(left))
+                return Failure(name, f"leftover could not be stopped: {'; '.join(left[name])}", fatal=False)
+            self.known = True
+        return None
+
+    async def _start_ordered(self, partly: bool) -> Failure | None:
+        """Start each resource as soon as what it needs is up. Returns the failure that keeps the group from running."""
+        up: set[ResourceName] = set()
+        begun: set[ResourceName] = set()
+        missing: dict[ResourceName, Failure] = {}
+        running: dict[Future[fx.StartResult], ResourceName] = {}
+        while True:
+            out = self.resources.left_out(missing)
+            for spec in ordering.ready_to_start(self.spec.resources, out | up, out | begun):
+                begun.add(spec.name)
+                running[self.resources.start(spec.name)] = spec.name
+            if not running:
+                return self._judge_missing(up, missing)
+            done = await first(running)
+            name = running.pop(done)
+            failure = self._judge_start(name, done.result())
+            if failure is None:
+                up.add(name)
+            elif partly or failure.shared:
+                missing[name] = failure
+            else:
+                await self._run.cancel_calls()
+                return failure
+
+    def _judge_start(self, name: ResourceName, result: fx.StartResult) -> Failure | None:
+        """Returns why it is not up; None when it is, or when the group does not need it."""
+        resources = self.resources
+        if resources.states[name] is State.UP:
+            stamp = _STAMPS[resources.kinds[name]]
+            self._stamps[stamp] = max(self._run.wall_ms, self._stamps.get(stamp, 0))
+            resources.tell_up(name, result.took_ms)
+            return None
+        if result.ok:
+            return Failure(name, "it ended right after its start", fatal=False)
+        if resources.specs[name].critical:
+            return result.failure
+        resources.tell_failed(replace(result.failure, fatal=False))
+        return None
+
+    def _judge_missing(self, up: set[ResourceName], missing: dict[ResourceName, Failure]) -> Failure | None:
+        """Is what runs of use to anybody? Then the rest is reported as failed, and tried again like any other."""
+        if not missing:
+            stuck = sorted(r.name for r in self.spec.resources if r.name not in up)
+            return Failure(stuck[0], "it waits for what is never up", fatal=True) if stuck else None
+        kinds = {self.resources.kinds[name] for name in up}
+        reachable = Kind.ADDRESS in kinds or Kind.ADDRESS not in self.resources.kinds.values()
+        if Kind.SERVICE not in kinds or not reachable:
+            return next(iter(missing.values()))
+        for failure in missing.values():
+            self.resources.tell_failed(replace(failure, fatal=True))
+        return None
+
+    async def _start_failed(self, failure: Failure) -> None:
+        resources, detail = self.resources, failure.detail
+        self._run.log("error", f"group {self.spec.name} cannot start: {failure.resource}: {detail}")
+        self.state = "stopping"
+        left = in_words(await resources.stop_ordered(resources.begun())) or await resources.verify()
+        if left:
+            detail = f"{detail}. Then not verified stopped: {'. '.join(left)}"
+            self.state = "stop_failed"
+            self.known = self.known and bool(resources.states)  # else a stop must look for everything
+        else:
+            self._ended(self)
+        self._run.tell(
+            a.GroupStartFailed(
+                group=self.spec.name,
+                epoch=self.epoch,
+                resource=failure.resource,
+                detail=detail,
+                clean=not left,
+                cause=failure.cause,
+                shared=failure.shared,
+            )
+        )
+
+    # ---- stop -------------------------------------------------------------------------------------------------------
+
+    async def _stop(self, why: str) -> None:
+        began_ns = self._run.now_ns
+        self._run.log("info", f"stopping group {self.spec.name} under epoch {self._stop_epoch}: {why}")
+        left = await (self.resources.stop_ordered(self.resources.begun()) if self.known else self._stop_unknown())
+        await self._stop_ended(left, began_ns)
+
+    async def _stop_unknown(self) -> Left:
+        """It is not known yet what was here before the start: look for everything."""
+        left = await self.resources.clean()
+        self.known = not left
+        return {self.spec.name: left} if left else {}
+
+    async def _emergency(self, hard_ns: int) -> None:
+        """Addresses first (no new acknowledgements), then the services, then the storage; again until it is done."""
+        began_ns, parts = self._run.now_ns, parts_of(self.spec.resources)
+        self.state = "stopping"
+        for number in range(EMERGENCY_TRIES_MAX):
+            least_ms = min(EMERGENCY_BUDGET_MIN_MS << number, EMERGENCY_BUDGET_MAX_MS)
+            left = {} if self.known else await self._stop_unknown()
+            for kind, share in EMERGENCY:
+                budget_ms = max(least_ms, int((hard_ns - self._run.now_ns) / MS * share))
+                left |= await self._stop_kind(kind, [n for n in self.resources.begun() if parts[n] is kind], budget_ms)
+            if await self._stop_ended(left, began_ns):
+                return
+            await self._run.call(fx.Sleep(EMERGENCY_RETRY_MS))
+
+    async def _stop_kind(self, kind: Kind, names: list[ResourceName], budget_ms: int) -> Left:
+        if kind is Kind.STORAGE:
+            return await self.resources.stop_ordered(names, budget_ms)
+        stops = {name: self.resources.stop(name, budget_ms) for name in names}
+        await wait(stops.values())
+        return {name: stop.result() for name, stop in stops.items() if stop.result()}
+
+    async def _stop_ended(self, left: Left, began_ns: int) -> bool:
+        """Tell the verified result, a failure once to whoever asked. Returns whether the group is down."""
+        run, name = self._run, self.spec.name
+        if words := in_words(left) or await self.resources.verify():
+            self.state = "stop_failed"
+            detail = ". ".join(words)
+            run.log("error", f"group {name} is NOT verified stopped: {detail}")
+            if self._failure_owed:
+                self._failure_owed = False
+                self._tell_stop_failed(next(iter(left), ""), detail)
+            return False
+        took_ms = run.ms_since(began_ns)
+        run.log("info", f"group {name} is verified stopped after {took_ms} ms")
+        self._ended(self)
+        run.tell(
+            a.GroupDown(group=name, epoch=self._stop_epoch, took_ms=took_ms, stamps={str(Stamp.STOPPED): run.wall_ms})
+        )
+        return True
+
+    def _tell_stop_failed(self, resource: ResourceName, detail: str) -> None:
+        self._run.tell(
+            a.GroupStopFailed(group=self.spec.name, epoch=self._stop_epoch, resource=resource, detail=detail)
+        )

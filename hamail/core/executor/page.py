@@ -1,0 +1,23 @@
+"""What an executor writes down for its successor in the same boot."""
+
+from msgspec import Struct
+
+from hamail.model.ids import Epoch, GroupName
+from hamail.model.spec import GroupSpec
+
+
+class Held(Struct, frozen=True, kw_only=True):
+    spec: GroupSpec
+    epoch: Epoch
+
+
+class Page(Struct, frozen=True, kw_only=True):
+    """`doomed`: why the watchdog must not be fed any more in this boot; "" while it may be."""
+
+    boot_id: str
+    boot: str = ""  # a name for this boot that a container does not share with its host
+    cluster: str = ""
+    groups: tuple[Held, ...] = ()
+    epochs: dict[GroupName, Epoch] = {}  # the newest that was held, or said to be stopped: never to be started again
+    maintenance: bool = False
+    doomed: str = ""

@@ -1,0 +1,171 @@
+"""The resources of one group on this node: what is known and reported of each, and how they are found and stopped."""
+
+from collections.abc import Collection, Iterable
+
+from hamail.core import ordering
+from hamail.core.executor import effects as fx
+from hamail.core.executor import events as ev
+from hamail.core.executor.effects import Left
+from hamail.core.executor.events import Failure, State
+from hamail.core.executor.scheduler import Future, Scheduler, first
+from hamail.model import actions as a
+from hamail.model.ids import Epoch, ResourceName
+from hamail.model.kinds import Kind, kind_of
+from hamail.model.spec import GroupSpec
+from hamail.model.trouble import Trouble
+
+
+class Resources:
+    def __init__(self, run: Scheduler, spec: GroupSpec, epoch: Epoch, evidence: str) -> None:
+        self.spec = spec
+        self.epoch = epoch
+        self.handle = run.number()
+        self.specs = {r.name: r for r in spec.resources}
+        self.kinds = {r.name: kind_of(r) for r in spec.resources}
+        self.states: dict[ResourceName, State] = {}  # empty until the agents are loaded
+        self.troubles: dict[ResourceName, Trouble] = {}
+        self.hands_off = False  # maintenance: nothing is monitored, and failures only go to the log
+        self._run = run
+        run.emit(fx.Open(self.handle, spec, epoch, evidence))
+
+    def begun(self) -> list[ResourceName]:
+        return [name for name, state in self.states.items() if state is not State.DOWN]
+
+    def left_out(self, missing: Iterable[ResourceName]) -> frozenset[ResourceName]:
+        storages = frozenset(n for n, kind in self.kinds.items() if kind is Kind.STORAGE)
+        addresses = frozenset(n for n, kind in self.kinds.items() if kind is Kind.ADDRESS)
+        return ordering.left_out(self.spec.resources, frozenset(missing), storages, addresses)
+
+    # ---- actions ----------------------------------------------------------------------------------------------------
+
+    async def load(self) -> str:
+        """Returns why the agents cannot be used, or ""."""
+        problem = await self._run.call(fx.Load(self.handle))
+        if not problem:
+            self.states = dict.fromkeys(self.specs, State.DOWN)
+        return problem
+
+    def find(self) -> Future[list[ResourceName]]:
+        return self._run.call(fx.Find(self.handle))
+
+    def start(self, name: ResourceName) -> Future[fx.StartResult]:
+        return self._run.call(fx.Start(self.handle, name))
+
+    def stop(self, name: ResourceName, budget_ms: int | None) -> Future[list[str]]:
+        return self._run.call(fx.Stop(self.handle, name, budget_ms))
+
+    def monitor(self, name: ResourceName, share: float = 1.0) -> None:
+        """The first time after this share of its interval."""
+        if not self.hands_off:
+            self._run.emit(fx.Monitor(self.handle, name, int(self.specs[name].monitor_interval_ms * share)))
+
+    async def verify(self) -> list[str]:
+        """The last look, at everything at once. Returns what is left."""
+        return in_words(await self._run.call(fx.Verify(self.handle)))
+
+    async def stop_ordered(self, names: Collection[ResourceName], budget_ms: int | None = None) -> Left:
+        """Stop these in reverse order of dependencies, in parallel where that allows it.
+
+        Where a stop fails, nothing under it is stopped: it is still in use.
+        """
+        chosen = tuple(r for r in self.spec.resources if r.name in names)
+        stopped: set[ResourceName] = set()
+        begun: set[ResourceName] = set()
+        left: Left = {}
+        running: dict[Future[list[str]], ResourceName] = {}
+        while True:
+            for spec in ordering.ready_to_stop(chosen, frozenset(stopped), frozenset(begun)):
+                begun.add(spec.name)
+                running[self.stop(spec.name, budget_ms)] = spec.name
+            if not running:
+                break
+            done = await first(running)
+            name = running.pop(done)
+            if done.result():
+                left[name] = done.result()
+            else:
+                stopped.add(name)
+        for name in sorted({r.name for r in chosen} - begun):
+            left[name] = ["not stopped: what stands on it is still active"]
+        return left
+
+    async def clean(self) -> list[str]:
+        """Find and stop what is left over of this group here. Returns what could not be stopped."""
+        if problem := await self.load():
+            return [problem]
+        found = await self.find()
+        if found:
+            self._run.log("warning", f"group {self.spec.name} has leftovers here: {', '.join(sorted(found))}")
+        return in_words(await self.stop_ordered(found)) + await self.verify()
+
+    async def evict(self, job: ev.Evict) -> list[str]:
+        if problem := await self.load():
+            return [problem]
+        running = await self._run.call(fx.FindRunning(self.handle, job.services))
+        return in_words(await self.stop_ordered(running | job.addresses))
+
+    # ---- reports ----------------------------------------------------------------------------------------------------
+
+    def observe(self, name: ResourceName, news: ev.News) -> None:
+        run, group, epoch = self._run, self.spec.name, self.epoch
+        match news:
+            case ev.Changed(state):
+                self.states[name] = state
+                if state is not State.UP:
+                    self.troubles.pop(name, None)
+            case Failure():
+                self.tell_failed(news)
+            case ev.Recovered(took_ms):
+                run.log("info", f"resource {name} of group {group} works again")
+                self.tell_up(name, took_ms)
+            case ev.Degraded(trouble):
+                self._degraded(name, trouble)
+            case ev.Mended(why):
+                run.log("warning", f"{name} of group {group} had failed: {why}")
+                if not self.hands_off:
+                    run.tell(a.ResourceRestarted(group=group, epoch=epoch, resource=name, ok=True, detail=why))
+            case ev.Progressed(text):
+                run.log("info", f"{name} of group {group} is still starting: {text}")
+                trouble = Trouble(text=text, cause="starting", shared=True, since_ms=run.wall_ms)
+                run.tell(a.ResourceDegraded(group=group, epoch=epoch, resource=name, trouble=trouble))
+            case ev.Remarked(text, warning):
+                run.log("warning" if warning else "info", f"group {group}: {text}")
+                run.tell(a.Remark(group=group, epoch=epoch, resource=name, text=text, warning=warning))
+
+    def _degraded(self, name: ResourceName, trouble: Trouble | None) -> None:
+        group = self.spec.name
+        if trouble is not None:
+            self.troubles[name] = trouble
+            self._run.log("warning", f"{name} of group {group} runs, but not as it should: {trouble.text}")
+        else:
+            self.troubles.pop(name, None)
+            self._run.log("info", f"{name} of group {group} is well again")
+        if not self.hands_off:
+            self._run.tell(a.ResourceDegraded(group=group, epoch=self.epoch, resource=name, trouble=trouble))
+
+    def tell_failed(self, failure: Failure) -> None:
+        group = self.spec.name
+        self._run.log("warning", f"resource {failure.resource} of group {group} has failed: {failure.detail}")
+        if not self.hands_off:
+            self._run.tell(
+                a.ResourceFailed(
+                    group=group,
+                    epoch=self.epoch,
+                    resource=failure.resource,
+                    detail=failure.detail,
+                    fatal=failure.fatal,
+                    cause=failure.cause,
+                    shared=failure.shared,
+                )
+            )
+
+    def tell_up(self, name: ResourceName, took_ms: int) -> None:
+        run, group, agent = self._run, self.spec.name, self.specs[name].agent
+        run.log("info", f"{name} is up after {took_ms} ms")
+        run.tell(
+            a.ResourceUp(group=group, epoch=self.epoch, resource=name, agent=agent, at_ms=run.wall_ms, took_ms=took_ms)
+        )
+
+
+def in_words(left: Left) -> list[str]:
+    return [f"{name}: {'; '.join(words)}" for name, words in left.items()]

@@ -1,0 +1,155 @@
+"""Repairs in a group that is up: restarting a resource, and putting back an address."""
+
+from collections.abc import Callable
+from functools import partial
+
+from msgspec.structs import replace
+
+from hamail.core import ordering
+from hamail.core.executor import effects as fx
+from hamail.core.executor.events import Failure, State
+from hamail.core.executor.resources import Resources
+from hamail.core.executor.scheduler import Procedure, Scheduler, Task, wait
+from hamail.model.actions import ResourceRestarted
+from hamail.model.ids import ResourceName
+from hamail.model.kinds import Kind
+
+PUT_BACK_MS = 1_000  # for how long an address is put back again and again
+PUT_BACK_PAUSE_MS = 50
+ONCE_MORE_PAUSE_MS = 1_000  # before a start that failed is tried once more
+ONCE_MORE_MS = 3_000  # unless it took longer than this to fail
+
+
+class Restarts:
+    """`spawn` runs a procedure as an operation of the group, so that a stop cancels it."""
+
+    def __init__(self, run: Scheduler, resources: Resources, spawn: Callable[[Procedure[None]], Task[None]]) -> None:
+        self._run = run
+        self._resources = resources
+        self._spawn = spawn
+        self._tasks: dict[ResourceName, Task[None]] = {}
+        self._hopeless: dict[ResourceName, bool] = {}  # its last restart has failed
+
+    def under_way(self) -> dict[ResourceName, Task[None]]:
+        return {name: task for name, task in self._tasks.items() if not task.done}
+
+    def restart(self, name: ResourceName) -> str:
+        """Returns why not; "" when it has begun."""
+        if name not in self._resources.states:
+            return f"group {self._resources.spec.name} has no resource {name}"
+        if name in self.under_way():
+            return f"{name} is being restarted already"
+        related = {*self._below(name), *self._above(name)}
+        before = [task for other, task in self.under_way().items() if other in related]
+        self._tasks[name] = self._spawn(partial(self._restart, name, before))
+        return ""
+
+    def put_back(self, name: ResourceName, gone: tuple[str, ...]) -> None:
+        """An address that others have removed is no failure as long as it can be put back."""
+        if self._is_up(name) and not self._resources.hands_off and name not in self.under_way():
+            self._tasks[name] = self._spawn(partial(self._put_back, name, ", ".join(gone)))
+
+    async def _put_back(self, name: ResourceName, gone: str) -> None:
+        """The agent's start adds what is missing, and waits for an interface that is down for a moment."""
+        run, resources, group = self._run, self._resources, self._resources.spec.name
+        run.log("warning", f"address {gone} of group {group} has vanished from this node: putting it back")
+        run.emit(fx.Monitor(resources.handle, name, None))  # a monitor that runs just now would report a failure
+        began_ns = run.now_ns
+        result = await resources.start(name)
+        while not self._is_up(name) and run.ms_since(began_ns) < PUT_BACK_MS:  # removed again meanwhile
+            await run.call(fx.Sleep(PUT_BACK_PAUSE_MS))
+            result = await resources.start(name)
+        resources.monitor(name)
+        if self._is_up(name):
+            run.log("info", f"address {gone} of group {group} is back after {result.took_ms} ms")
+            return
+        detail = f"address {gone} has vanished from this node and cannot be put back: {result.failure.detail}"
+        resources.tell_failed(Failure(name, detail, fatal=False))
+
+    async def _restart(self, name: ResourceName, before: list[Task[None]]) -> None:
+        """Restarts `before` come first: this one must not start a service while its storage is being taken away."""
+        await wait(before)
+        began_ns = self._run.now_ns
+        failure = await self._stop_and_start(name)
+        notice = ResourceRestarted(group=self._resources.spec.name, epoch=self._resources.epoch, resource=name, ok=True)
+        if failure is None:
+            self._run.log("info", f"restarted {name} in {self._run.ms_since(began_ns)} ms")
+        else:
+            notice = replace(notice, ok=False, detail=failure.detail, cause=failure.cause, shared=failure.shared)
+        self._run.tell(notice)
+
+    async def _stop_and_start(self, name: ResourceName) -> Failure | None:
+        """What stands on it follows only if it went down, or has to so that a storage can be stopped.
+
+        What did not run before need not run afterwards: it has its own repair.
+        """
+        resources, standing = self._resources, self._above(name)
+        needed = {name, *filter(self._is_up, standing)}
+        again = [name, *standing] if resources.kinds[name] is Kind.STORAGE else [name]
+        if left := await resources.stop_ordered(again):
+            return _not_stopped(name, left)
+        if failure := await self._start_below(name):
+            return failure
+        missing: set[ResourceName] = set()
+        for other in (name, *standing):
+            if other in resources.left_out(missing) - missing:
+                continue
+            if other not in again:
+                if not await self._run.call(fx.IsBroken(resources.handle, other)):
+                    continue
+                if left := await resources.stop_ordered([other]):
+                    return _not_stopped(name, left)
+            if failure := await self._start_again(other, patiently=other == name):
+                if other in needed:
+                    return failure
+                missing.add(other)
+                resources.tell_failed(failure)  # or nobody would know that it is down
+        return None
+
+    async def _start_below(self, name: ResourceName) -> Failure | None:
+        """Nothing runs without its storage, whose own restart may have failed before."""
+        resources = self._resources
+        for other in self._below(name):
+            service = resources.kinds[other] is Kind.SERVICE
+            if service and resources.states[other] is not State.DOWN:
+                continue  # it runs, or has its own repair
+            gone = await self._run.call(fx.IsGone(resources.handle, other))
+            if gone and (failure := await self._start_again(other)) and not service:
+                return failure
+        return None
+
+    async def _start_again(self, name: ResourceName, *, patiently: bool = False) -> Failure | None:
+        result = await (self._start_patiently(name) if patiently else self._resources.start(name))
+        if not self._is_up(name):
+            return replace(result.failure, detail=f"{name}: {result.failure.detail}")
+        self._resources.tell_up(name, result.took_ms)
+        self._resources.monitor(name)
+        return None
+
+    async def _start_patiently(self, name: ResourceName) -> fx.StartResult:
+        """A port may still be in use, or an interface come up only now: one failure is not final."""
+        result = await self._resources.start(name)
+        if (
+            not self._is_up(name)
+            and result.transient
+            and result.took_ms < ONCE_MORE_MS
+            and not self._hopeless.get(name)
+        ):
+            await self._run.call(fx.Sleep(ONCE_MORE_PAUSE_MS))
+            result = await self._resources.start(name)
+        self._hopeless[name] = not self._is_up(name)
+        return result
+
+    def _is_up(self, name: ResourceName) -> bool:
+        return self._resources.states[name] is State.UP
+
+    def _above(self, name: ResourceName) -> tuple[ResourceName, ...]:
+        return ordering.above(self._resources.spec.resources, name)
+
+    def _below(self, name: ResourceName) -> tuple[ResourceName, ...]:
+        return ordering.below(self._resources.spec.resources, name)
+
+
+def _not_stopped(name: ResourceName, left: fx.Left) -> Failure:
+    detail = "; ".join(f"{n} is not verified stopped: {', '.join(words)}" for n, words in left.items())
+    return Failure(name, detail, fatal=True)

@@ -1,0 +1,197 @@
+"""Runs the core's procedures, which are coroutines, without an event loop.
+
+A procedure can only wait for the result of a call or for another procedure. It goes on when the shell passes in that
+result, so the same events always lead to the same effects.
+"""
+
+from collections import deque
+from collections.abc import Callable, Collection, Coroutine, Generator, Iterable
+from types import coroutine
+from typing import Any, Generic, TypeAlias, TypeVar
+
+from hamail.core.executor.effects import Action, Call, Cancel, Effect, Level, Log, Tell
+from hamail.core.executor.events import Returned
+from hamail.model.actions import AnyNotice
+
+T = TypeVar("T")
+Procedure: TypeAlias = Callable[[], Coroutine[Any, None, T]]
+MS = 1_000_000
+
+
+class Cancelled(Exception):
+    """What was cancelled has no result."""
+
+
+class Future(Generic[T]):
+    value: T
+
+    def __init__(self) -> None:
+        self.done = False
+        self.cancelled = False
+        self.error: BaseException | None = None
+        self.callbacks: list[Callable[[], None]] = []
+
+    def result(self) -> T:
+        if self.error is not None:
+            raise self.error
+        if self.cancelled:
+            raise Cancelled
+        return self.value
+
+    def finish(self) -> None:
+        self.done = True
+        callbacks, self.callbacks = self.callbacks, []
+        for callback in callbacks:
+            callback()
+
+    def __await__(self) -> Generator[Any, None, T]:
+        while not self.done:
+            yield (self,)
+        return self.result()
+
+
+class Task(Future[T]):
+    """It is done when its procedure has ended and all its calls have returned: nothing of it runs on unseen."""
+
+    def __init__(self, procedure: Procedure[T]) -> None:
+        super().__init__()
+        self.procedure = procedure
+        self.coroutine: Coroutine[Any, None, T] | None = None
+        self.ended = False
+        self.calls: dict[int, Future[Any]] = {}
+
+
+@coroutine
+def first(futures: Collection[Future[T]]) -> Generator[Any, None, Future[T]]:
+    """Wait until one of them is done."""
+    while (done := next((f for f in futures if f.done), None)) is None:
+        yield futures
+    return done
+
+
+async def wait(futures: Iterable[Future[Any]]) -> None:
+    """Wait until all are done, whatever came of them."""
+    for future in tuple(futures):
+        await first((future,))
+
+
+class Scheduler:
+    def __init__(self) -> None:
+        self.now_ns = 0
+        self.wall_ms = 0  # for display only
+        self._effects: list[Effect] = []
+        self._ready: deque[Task[Any]] = deque()
+        self._current: Task[Any] | None = None
+        self._calls: dict[int, tuple[Future[Any], Task[Any] | None]] = {}
+        self._number = 0
+
+    def number(self) -> int:
+        self._number += 1
+        return self._number
+
+    def ms_since(self, then_ns: int) -> int:
+        return (self.now_ns - then_ns) // MS
+
+    def emit(self, effect: Effect) -> None:
+        self._effects.append(effect)
+
+    def tell(self, notice: AnyNotice) -> None:
+        self.emit(Tell(notice))
+
+    def log(self, level: Level, text: str, error: BaseException | None = None) -> None:
+        self.emit(Log(level, text, error))
+
+    def call(self, action: Action[T]) -> Future[T]:
+        """Have the shell begin this. It is cancelled when the running procedure ends."""
+        return self._call(action, self._current)
+
+    def call_then(self, action: Action[T], then: Callable[[T], None]) -> None:
+        """A call that belongs to no procedure and is never cancelled."""
+        future = self._call(action, None)
+        future.callbacks.append(lambda: then(future.result()))
+
+    def _call(self, action: Action[T], owner: Task[Any] | None) -> Future[T]:
+        number = self.number()
+        future: Future[T] = Future()
+        self._calls[number] = (future, owner)
+        if owner is not None:
+            owner.calls[number] = future
+        self.emit(Call(number, action))
+        return future
+
+    def returned(self, event: Returned) -> None:
+        future, owner = self._calls.pop(event.call)
+        future.value, future.error = event.result, event.error
+        future.finish()
+        if owner is not None:
+            del owner.calls[event.call]
+            if owner.ended and not owner.calls:
+                owner.finish()
+
+    def spawn(self, procedure: Procedure[T], ended: Callable[[Task[T]], None]) -> Task[T]:
+        """`ended` must deal with the task's `error`."""
+        task = Task(procedure)
+        task.callbacks.append(lambda: ended(task))
+        self._ready.append(task)
+        return task
+
+    def cancel(self, task: Task[Any]) -> None:
+        """Its procedure takes no further step."""
+        if not task.ended:
+            task.cancelled = True
+            if task.coroutine is not None:
+                task.coroutine.close()
+            self._end(task)
+
+    async def cancel_calls(self) -> None:
+        """Cancel the calls of the running procedure, and wait until they have returned."""
+        assert self._current is not None
+        self._cancel_calls(self._current)
+        await wait(self._current.calls.values())
+
+    def _cancel_calls(self, task: Task[Any]) -> None:
+        for number, future in task.calls.items():
+            if not future.cancelled:
+                future.cancelled = True
+                self.emit(Cancel(number))
+
+    def _end(self, task: Task[Any]) -> None:
+        task.ended = True
+        self._cancel_calls(task)
+        if not task.calls:
+            task.finish()
+
+    def run(self) -> list[Effect]:
+        """Let every procedure go as far as it can. Returns the effects since the last run."""
+        while self._ready:
+            task = self._ready.popleft()
+            if not task.ended:
+                self._advance(task)
+        effects, self._effects = self._effects, []
+        return effects
+
+    def _advance(self, task: Task[Any]) -> None:
+        self._current = task
+        try:
+            task.coroutine = task.coroutine or task.procedure()
+            awaited = task.coroutine.send(None)
+        except StopIteration as end:
+            task.value = end.value
+            self._end(task)
+        except Exception as error:  # noqa: BLE001 - passed on to whoever spawned it
+            task.error = error
+            self._end(task)
+        else:
+            self._wake_once(task, awaited)
+        finally:
+            self._current = None
+
+    def _wake_once(self, task: Task[Any], awaited: Iterable[Future[Any]]) -> None:
+        asleep = [task]
+
+        def wake() -> None:
+            if asleep:
+                self._ready.append(asleep.pop())
+
+        for future in awaited:
+            future.callbacks.append(wake)
