@@ -243,7 +243,7 @@ MUTANTS = [
     _mutant(leader_is_believed, _storm(*CRASHES), (0,)),
     _mutant(unknown_is_tried_again, _storm("isolate", "heal", "one_way", "lossy"), (0,)),
     _mutant(
-        commit_index_of_a_snapshot, _storm("isolate", "heal", "one_way", "mend_one", "pause", compact_entries=4), (1,)
+        commit_index_of_a_snapshot, _storm("isolate", "heal", "one_way", "mend_one", "pause", compact_entries=4), (0,)
     ),
     _mutant(agreeing_append_deletes, _storm("lossy", "heal", "power", "isolate", "flap"), (0,)),
     _mutant(replaced_disk_votes, _storm("replace", "isolate", "isolate", "mend_one", "mend_one", "kill"), (0,)),
