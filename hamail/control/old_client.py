@@ -22,6 +22,7 @@ def adapted(request: web.Request, response: web.Response) -> web.Response:
 
 
 def for_0_1_0(path: str, body: bytes) -> bytes:
+    body = body.replace(_trigger(Trigger.EXECUTOR_STOPPED), _trigger(Trigger.NODE_RESTARTED))
     answer = msgspec.json.decode(body.replace(_trigger(Trigger.LEFT), _trigger(Trigger.SWITCHOVER)))
     if path in ("state", "situation"):
         spec = answer["state"]["spec"]

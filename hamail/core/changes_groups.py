@@ -218,7 +218,9 @@ def released(d: Draft, command: c.Released) -> None:
     g = d.group(command.group)
     if not g.move:
         why = _why_released(command.reason)
-        d.open_move(command.group, Trigger.LEASE_LOST, command, why=why, stamps={Stamp.DETECTED: command.at_ms})
+        stopped = why == reason("move.released", why=reason("stop.executor_stopped"))  # edition 0 has no codes
+        trigger = Trigger.EXECUTOR_STOPPED if stopped else Trigger.LEASE_LOST
+        d.open_move(command.group, trigger, command, why=why, stamps={Stamp.DETECTED: command.at_ms})
     d.step(command.group, What.RELEASED, node=command.node, why=command.reason)
     d.stamp(command.group, {Stamp.STOPPED: command.at_ms, **command.stamps})
     policy_notes.served(d, command.group, command.served_ms)

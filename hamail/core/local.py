@@ -426,7 +426,8 @@ class Local:
         key = (n.group, n.epoch)
         self._stopping.discard(key)
         self._begun.add(key)  # what is reported as stopped must never be started again under the same epoch
-        why = self._why_down.pop(key, "")
+        # An executor that is being stopped says that its node is not clean, then stops its groups without being asked.
+        why = self._why_down.pop(key, reason("stop.executor_stopped") if self.cleaning.failed else "")
         self._turned(n.group, n.epoch, "")
         if (refusal := self._failing.pop(key, None)) is not None:
             self._start_failed(

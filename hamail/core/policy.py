@@ -20,6 +20,7 @@ BY_FAILURE = frozenset(
         Trigger.START_FAILED,
         Trigger.STOP_FAILED,
         Trigger.LEASE_LOST,
+        Trigger.EXECUTOR_STOPPED,
     }
 )  # moves that nobody ordered
 

@@ -66,6 +66,7 @@ class Trigger(StrEnum):
     TRIED_AGAIN = "tried again"
     BAN = "ban"
     LEFT = "node shut down in order"
+    EXECUTOR_STOPPED = "executor stopped"
 
 
 class Incarnation(Struct, frozen=True):

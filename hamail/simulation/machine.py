@@ -281,12 +281,12 @@ class Machine:
         )
         self.after_ms(SOCKET_MS, partial(self.executor.recover, self._connect))
 
-    def stop_executor(self, then: Callable[[], None]) -> None:
+    def restart_executor(self, back_ms: float) -> None:
         """SIGTERM. It stops what it holds, and disarms the watchdog if that has worked."""
 
         def ended(clean: bool) -> None:
             self.end_executor(disarmed=clean)
-            then()
+            self.after_ms(back_ms, self.start_executor)
 
         if self.executor is not None and self.executor.recovered:
             self.executor.shut_down(ended)

@@ -68,6 +68,7 @@ class Script:
             (r"hamaild on (\S+) hangs for (\S+)", self._daemon_hangs),
             (r"hamaild on (\S+) dies when it proposes (\S+), back after (\S+)", self._dies_at),
             (r"executor on (\S+) dies(?:, back after (\S+))?", self._executor_dies),
+            (r"executor on (\S+) is restarted", lambda node: self._machine(node).restart_executor(300)),
             (r"journal on (\S+) breaks", self._journal_breaks),
             (r"disk of (\S+) hangs for (\S+)", self._disk_hangs),
             (r"(\S+) pauses for (\S+)", self._pauses),

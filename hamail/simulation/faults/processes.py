@@ -139,6 +139,14 @@ def kill_executor(world: "World", node: NodeName, back_ms: float) -> None:
         m.after_ms(back_ms, m.start_executor)
 
 
+@processes.kind(42, draw=lambda d: {"node": d.mail_node(), "back_ms": d.back_ms()}, survived=STRONG)
+def restart_executor(world: "World", node: NodeName, back_ms: float) -> None:
+    m = machine(world, node)
+    if m.executor is not None and not m.paused:
+        world.remark(f"the executor on {m.name} is restarted")
+        m.restart_executor(back_ms)
+
+
 @processes.kind(48, draw=lambda d: {"node": d.mail_node(), "back_ms": d.back_ms()}, survived=STRONG)
 def out_of_memory(world: "World", node: NodeName, back_ms: float) -> None:
     """Both processes of hamail and a service, at once."""

@@ -19,6 +19,7 @@ WORDING = {
     "stop.leaving": "{node} {how}",
     "stop.start_refused": "its start was refused",
     "stop.start_unknown": "nothing is known of its start any more",
+    "stop.executor_stopped": "hamail-executor was stopped or restarted",
     "stop.lease_expired": "its lease was not renewed in time",
     "stop.not_running": "{group} is not running here any more",
     "stop.no_lease": "no majority of voters has promised {node} a lease for {group}",
