@@ -19,10 +19,10 @@ from hamail.executor.clock import BootTimer, boottime_ns, wall_ms
 from hamail.executor.fences import Fences
 from hamail.executor.groups import GroupDriver
 from hamail.executor.intruders import Intruders
-from hamail.executor.kinds import addresses_of
+from hamail.executor.kinds import addresses_of, addresses_of_group
 from hamail.executor.ledger import Ledger
 from hamail.executor.looks import Looks
-from hamail.executor.police import TICK_S, AddressEvents, Police
+from hamail.executor.police import TICK_S, AddressEvents, MountEvents, Police
 from hamail.executor.policy import ANYTHING, Policy
 from hamail.executor.practice import Practice
 from hamail.executor.processes import Processes
@@ -79,6 +79,9 @@ class Executor:
         self._loop = asyncio.get_running_loop()
         self._timer = BootTimer(self._loop, self._timer_fired)
         self._timer_ns: int | None = None
+        self._mounts = MountEvents()
+        self._quiet: object = None  # the `_expected` of the last patrol, if that found nothing to do
+        self._patrols = 0
         self._events = AddressEvents(self._begin_patrol)
         self._closed = False
 
@@ -110,7 +113,7 @@ class Executor:
         count = 0
         while True:
             self.feed()
-            if count % ticks == 0:
+            if count % ticks == 0 and self._patrol_due():
                 self._begin_patrol()
             count += 1
             await asyncio.sleep(pause_s)
@@ -131,6 +134,7 @@ class Executor:
     def close(self) -> None:
         self._closed = True
         self._events.close()
+        self._mounts.close()
         self._timer.close()
         self._looks.close()
         self._tasks.cancel()
@@ -285,10 +289,20 @@ class Executor:
 
     # -- police ----------------------------------------------------------------------------------------------------
 
+    def _patrol_due(self) -> bool:
+        """A change of addresses begins one by itself."""
+        return self._mounts.changed() or self._quiet != self._expected() or self._intruders.due
+
+    def _expected(self) -> object:
+        """All that decides which addresses and mounts belong on this node."""
+        return self._core.free_groups(), [(group.spec, group.epoch, group.state) for group in self._core.held.values()]
+
     def _begin_patrol(self) -> None:
         self._tasks.report_on_failure("patrol", self._patrol())
 
     async def _patrol(self) -> None:
+        self._quiet, expected = None, self._expected()
+        number = self._patrols = self._patrols + 1
         if not self._core.polices:
             return
         try:
@@ -298,7 +312,9 @@ class Executor:
             return
         for group in self._core.held.values():
             self._drivers[group.resources.handle].check_addresses(present)
-        await self._police.look(present)
+        complete = all(addresses_of_group(group.spec) <= present for group in self._core.held.values())
+        if await self._police.look(present) and complete and number == self._patrols:
+            self._quiet = expected
         await self._intruders.look()
 
     async def _evict(self, spec: GroupSpec, things: frozenset[str]) -> list[str]:

@@ -55,9 +55,13 @@ class Intruders:
         self._ours = frozenset(name.partition(":")[2] for name in agents if is_own(name))
         marks.keep_only(self._ours, self._instances)
 
+    @property
+    def due(self) -> bool:
+        return time.monotonic() >= self._due_s
+
     async def look(self) -> None:
         """Call as often as you like."""
-        if time.monotonic() < self._due_s:
+        if not self.due:
             return
         self._due_s = time.monotonic() + EVERY_S
         marks.keep_only(self._ours, self._instances)  # a look that was under way may have left one

@@ -2,11 +2,12 @@
 
 import asyncio
 import logging
+import select
 import socket
 import struct
 from collections.abc import Awaitable, Callable
 
-from hamail.executor import verify
+from hamail.executor import hostmounts, verify
 from hamail.executor.kinds import addresses_of_group, mount_of
 from hamail.model.actions import Stray
 from hamail.model.spec import GroupSpec
@@ -62,6 +63,22 @@ class AddressEvents:
         self._changed()
 
 
+class MountEvents:
+    """Asks the kernel whether anything was mounted or unmounted. Much cheaper than reading the list."""
+
+    def __init__(self) -> None:
+        self._file = open(f"/proc/{hostmounts.owner()}/mountinfo", "rb", buffering=0)  # noqa: SIM115 - until `close`
+        self._poll = select.poll()
+        self._poll.register(self._file, select.POLLPRI)
+
+    def changed(self) -> bool:
+        """Since the last call."""
+        return bool(self._poll.poll(0))
+
+    def close(self) -> None:
+        self._file.close()
+
+
 def removers(messages: bytes) -> tuple[str, ...]:
     """Who has asked the kernel to remove an address. The port of a program's first netlink socket is its process id."""
     found, start = {}, 0
@@ -89,11 +106,15 @@ class Police:
         self._unremovable: set[str] = set()
         self._at_work: set[str] = set()  # groups whose addresses are being removed
 
-    async def look(self, present: frozenset[str]) -> None:
-        """One round, over all groups at once: an agent that hangs holds up only its own."""
+    async def look(self, present: frozenset[str]) -> bool:
+        """One round, over all groups at once: an agent that hangs holds up only its own.
+
+        Returns whether there was nothing to do, and everything could be seen.
+        """
         groups = [group for group in self._free_groups() if group.name not in self._at_work]
-        self._mounts(groups)
+        quiet = self._mounts(groups) and not self._at_work and not any(addresses_of_group(g) & present for g in groups)
         await asyncio.gather(*(self._addresses(group, present) for group in groups))
+        return quiet
 
     async def _addresses(self, group: GroupSpec, present: frozenset[str]) -> None:
         strays = addresses_of_group(group) & present
@@ -121,7 +142,9 @@ class Police:
             self._unremovable.add(stray.group)
         self._tell(stray)
 
-    def _mounts(self, groups: list[GroupSpec]) -> None:
+    def _mounts(self, groups: list[GroupSpec]) -> bool:
+        """Returns whether all could be looked at."""
+        complete = True
         seen = {(name, what) for name, what in self._reported if name in self._at_work}
         for group in groups:
             for mount in (m for r in group.resources if (m := mount_of(r)) is not None):
@@ -129,7 +152,9 @@ class Police:
                     seen.update((group.name, what) for what in verify.visible_mounts(mount))
                 except OSError as error:
                     log.warning("mounts of group %s cannot be looked at: %s", group.name, error)
+                    complete = False
         for group_name, what in sorted(seen - self._reported):
             log.warning("group %s is not held here, yet %s", group_name, what)
             self._tell(Stray(group=group_name, what=what, removed=False))
         self._reported = seen
+        return complete

@@ -50,6 +50,11 @@ def daemon_sources() -> dict[str, str]:
     return {name: Path(file).read_text() for name, file in files.items() if name.startswith("hamail.")}
 
 
+def test_only_the_supervisor_creates_tasks() -> None:
+    found = [name for name, text in daemon_sources().items() if re.search(r"\.(create_task|run_in_executor)\(", text)]
+    assert found == ["hamail.tasks"]
+
+
 def test_a_running_daemon_imports_nothing_that_an_upgrade_replaces() -> None:
     late = set()
     for name, text in daemon_sources().items():

@@ -20,6 +20,7 @@ from hamail.executor import verify
 from hamail.executor.kinds import MountPoint
 from hamail.executor.police import NETLINK_READS_MAX, AddressEvents, Police
 from hamail.model.actions import (
+    Configure,
     GroupDown,
     GroupStopFailed,
     GroupUp,
@@ -115,6 +116,22 @@ async def test_stray_address_is_removed_at_once(network, folder):
         stray = await w.wait_for(Stray)
         assert stray == Stray(group="mail", what=f"address {VIP}", removed=True)
         assert "192.0.2.1" in verify.local_addresses()  # what is not ours stays
+
+
+async def test_patrols_rest_until_something_is_mounted(network, folder, monkeypatch):
+    monkeypatch.setattr("hamail.executor.intruders.EVERY_S", 3600)
+    write_agent(folder / "agents", "other", "Filesystem", LYING)
+    # in a mount namespace of its own, where the mounts of other tests do not show
+    words = ["unshare", "-m", "sh", "-c", f"echo; read go; mount -t tmpfs stray {folder}; read end"]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as machine:
+        machine.stdout.readline()
+        monkeypatch.setenv("HAMAIL_MOUNTS_OF", str(machine.pid))
+        async with world(folder) as w:
+            store = w.resource("fs", agent="other:Filesystem", parameters={"device": "stray", "directory": str(folder)})
+            assert w.ask(Configure, cluster="test", groups=(w.group(store),)) == ""
+            await until(lambda: not w.executor._patrol_due())
+            machine.stdin.write(b"\n")
+            assert (await w.wait_for(Stray)).what == f"stray is mounted on {folder}"
 
 
 async def test_maintenance_leaves_a_stray_address_alone(network, folder):

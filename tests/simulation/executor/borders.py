@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from hamail.executor import (
     agents,
     clock,
+    executor,
     fences,
     ledger,
     police,
@@ -142,6 +143,18 @@ def _socket(world):
         return ours, SimpleNamespace(fileno=lambda: 3, close=lambda: None, ours=ours)
 
     return Proxy(socket, send_fds=send_fds, recv_fds=recv_fds, socketpair=socketpair)
+
+
+class _MountEvents:
+    def __init__(self, kernel):
+        self._kernel, self._seen = kernel, None
+
+    def changed(self):
+        before, self._seen = self._seen, {d: m.directory for d, m in self._kernel.mounts.items() if not m.hidden}
+        return before != self._seen
+
+    def close(self):
+        return
 
 
 def _popen(world):
@@ -286,6 +299,7 @@ def _replacements(world):
         yield module, "cgroup_dirs", cgroup_dirs
     yield resource, "kill_cgroup", kill_cgroup
     yield police, "socket", Proxy(socket, socket=netlink(kernel))
+    yield executor, "MountEvents", lambda: _MountEvents(kernel)
     yield watchdog, "os", _watchdog_os(world)
     yield ledger, "uuid", SimpleNamespace(uuid4=lambda: SimpleNamespace(hex=world.new_id()))
 
