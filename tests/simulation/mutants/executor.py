@@ -223,7 +223,7 @@ MUTANTS = [
     ),
     Mutant("start_is_believed", "A start is verified whatever it says.", start_is_believed, hunt, quick=(1,)),
     Mutant(
-        "failed_stop_is_stopped", "A failed or timed-out stop is not stopped.", failed_stop_is_stopped, hunt, quick=(4,)
+        "failed_stop_is_stopped", "A failed or timed-out stop is not stopped.", failed_stop_is_stopped, hunt, quick=(1,)
     ),
     Mutant("start_not_written_down", "What is held is written down before it starts.", nothing_written_down, hunt),
     Mutant(
@@ -255,7 +255,7 @@ MUTANTS = [
         unseen_is_gone,
         hunt_blinded,
         200,
-        quick=(24,),
+        quick=(18,),
     ),
     Mutant(
         "left_in_maintenance",

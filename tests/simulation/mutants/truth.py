@@ -271,7 +271,7 @@ STUCK = agent_fault("staying_service", "store", Fault.UNKILLABLE)
 stuck_and_cut_off = planned(W, STUCK, (0, "isolate", {"node": "n1", "for_ms": 40_000}), chaos_ms=40_000)
 stuck_and_executor_killed = planned(W, STUCK, (0, "kill_executor", {"node": "n1", "back_ms": 100}))
 moved_with_a_lying_stop = planned(
-    F, agent_fault("lying_agent", "postfix", Fault.STOP_LIES), (0, "switchover", {"group": "mail", "to": "n2"})
+    F, agent_fault("lying_agent", "address", Fault.STOP_LIES), (0, "switchover", {"group": "mail", "to": "n2"})
 )
 crash_in_maintenance = planned(
     F,
@@ -345,7 +345,7 @@ def stopped_while_it_starts(seed):
     """The owner loses its lease in the middle of its start."""
     world = World(cluster(requires=L, levels=0), seed=seed)
     for machine in world.machines.values():
-        machine.start_ms = 1500.0
+        machine.start_ms = 3000.0
     world.start_all()
     executor = world.machines["n1"].executor
     world.run_until(lambda: executor.groups, 10_000)
@@ -375,6 +375,7 @@ def restarted_without_its_storage(seed):
     world.lun("mail").cut_off.add("n1")
     for resource in ("store", "postfix"):
         epoch = world.state.group("mail").epoch
+        world.checker.told(machine, a.ResourceFailed(group="mail", epoch=epoch, resource=resource, detail="failed"))
         machine.executor.request(a.RestartResource(id=9999, group="mail", epoch=epoch, resource=resource))
         world.run_ms(4000)
 
