@@ -4,20 +4,18 @@ Whoever drives it reads the clocks, carries out the effects in their order, and 
 `wake`. The decisions are in the pure modules beside this one; the engine keeps what they need between events.
 """
 
-from collections.abc import Callable
-
 from msgspec.structs import replace
 
-from hamail.core import account, coordinator, editions, hearing, lease, leaving, membership, outdated, pacing, schedule
+from hamail.core import account, editions, hearing, lease, leaving, membership, outdated
 from hamail.core.apply import apply, empty_state
 from hamail.core.clocks import Clocks
 from hamail.core.effects import Effect, Note, Propose, SaveBarred, Send
 from hamail.core.facts import Facts
-from hamail.core.heartbeats import Heartbeats, same_content
+from hamail.core.heartbeats import Heartbeats
 from hamail.core.lead import Lead
 from hamail.core.lease import MS, Voter
 from hamail.core.local import Local
-from hamail.core.pacing import Pace
+from hamail.core.pacing import Pace, Pacer
 from hamail.core.retries import Retries
 from hamail.core.timing import derive
 from hamail.model import commands as c
@@ -40,7 +38,6 @@ from hamail.model.timings import Timings
 from hamail.wording import say
 
 BARRIER = "barrier"
-ACCUSATION_MS = 2  # from a peer's word that it misses a node to the tick; newer heartbeats may be right behind it
 REFUSED_PAUSE_MS = 500  # before the log is asked again for what it has just refused
 
 
@@ -84,53 +81,39 @@ class Engine:
         self.hindrance = ""  # of the log, passing by itself: until then this node learns of nothing that it should do
         self.crowded = False  # its disk is full: it hands over while it can still say so
         self.stalled_ms = 0  # for how long the log has waited for the disk
-        self.due_ns = now_ns  # when the shell must call `wake`
-        self.on_sooner: Callable[[], None] = lambda: None  # tells the shell that an event has brought `due_ns` forward
-        self.pace = Pace.BUSY
-        self.log_pause_ms = 0  # for `Consensus.allow_pause`
-        self.full_ticks = 0
-        self._review_ns = 0
         self._out: list[Effect] = []
         self._inflight: dict[str, int] = {}  # key of a proposal -> when to forget it
         self._refused: dict[str, int] = {}  # key of a proposal -> not again before, unless something changes
-        self._missed_then = (
-            self.members,
-            now_ns,
-            self.timings,
-            membership.all_missed(self.members, now_ns, self.timings),
-        )
+        self._missed_then = (self.members, now_ns, self.timings, frozenset[NodeName]())
         self.heartbeats = Heartbeats(self, self.local, version)
         self.lead = Lead(self, self.local, self.served, self.release)
+        self.pacer = Pacer(self, self.local, self.lead, self.heartbeats)
         self.retries = Retries()
 
     # ---- events -------------------------------------------------------------------------------------------------
 
     def wake(self, now_ns: int, at_ms: int) -> list[Effect]:
-        """Do what is due. Call at `due_ns`, after delivering what has arrived."""
-        self._advance(now_ns, at_ms)
-        if self.pace is not Pace.IDLE or now_ns >= self._review_ns or self.missed() or self.stalled_ms:
+        """Do what is due. Call at `pacer.due_ns`, after delivering what has arrived."""
+        self.clocks.look(at_ms, now_ns)
+        self._read_clocks(now_ns, at_ms)
+        self.served.step()
+        self.members = membership.tick(self.members, now_ns, self.timings)
+        if self.pacer.full_tick_due():
             self._review()
         else:
             self.local.renew_leases()
             if now_ns >= self.heartbeats.due_ns:
                 self.heartbeats.repeat(at_ms)
-        self.due_ns = self._next_due_ns()
+        self.pacer.sleep()
         return self._drain()
 
     def tick(self, now_ns: int, at_ms: int) -> list[Effect]:
         """Wake and look at everything, whether it is due or not."""
-        self.pace = Pace.BUSY
+        self.pacer.pace = Pace.BUSY
         return self.wake(now_ns, at_ms)
 
-    @property
-    def needs_log(self) -> bool:
-        """Should the log work before `wake`, due or not? A leader's message then travels with its heartbeat."""
-        return self.leading or self.pace is Pace.BUSY
-
     def stir(self) -> None:
-        """Something has changed: a full tick is due, one `tick_ms` after the last wake-up."""
-        self.pace = Pace.BUSY
-        self._wake_by(self.members.ticked_ns + self.timings.tick_ms * MS)
+        self.pacer.stir()
 
     def message(self, sender: NodeName, message: AnyMessage, now_ns: int, at_ms: int) -> list[Effect]:
         """A message from an authenticated peer."""
@@ -299,20 +282,10 @@ class Engine:
             **self.lead.facts(),
         )
 
-    def known_resources(self) -> leaving.Resources:
-        """Of each group, what its owner last said about its resources."""
-        known: leaving.Resources = {}
-        for name in self.state.spec.groups:
-            owner = self.state.group(name).owner
-            if owner == self.me:
-                known[name] = self.local.resources().get(name, {})
-            elif owner is not None and (peer := self.members.peers.get(owner)) and peer.heartbeat is not None:
-                known[name] = peer.heartbeat.resources.get(name, {})
-        return known
-
     def maintenance_preview(self, group: GroupName = "", node: NodeName = "") -> Leaving:
         """What would follow if this maintenance ended now."""
-        return leaving.preview(self.state, self.facts(), self.timings, self.known_resources(), group=group, node=node)
+        resources = hearing.known_resources(self, self.local.resources())
+        return leaving.preview(self.state, self.facts(), self.timings, resources, group=group, node=node)
 
     # ---- inside --------------------------------------------------------------------------------------------------
 
@@ -326,16 +299,8 @@ class Engine:
         self.served.step()
         self.stir()
 
-    def _advance(self, now_ns: int, at_ms: int) -> None:
-        """The first step of every wake-up."""
-        self.clocks.look(at_ms, now_ns)
-        self._read_clocks(now_ns, at_ms)
-        self.served.step()
-        self.members = membership.tick(self.members, now_ns, self.timings)
-
     def _review(self) -> None:
         """A full tick."""
-        self.full_ticks += 1
         self._inflight = {key: until for key, until in self._inflight.items() if until > self.now_ns}
         self._refused = {key: until for key, until in self._refused.items() if until > self.now_ns}
         if not self.problem:
@@ -345,36 +310,12 @@ class Engine:
             if self.leading:
                 self._coordinate()
         self.heartbeats.step(self.wall_ms)
-        self.log_pause_ms = pacing.log_pause_ms(self)
-        self.pace = Pace.BUSY if self._inflight or self._refused else pacing.choose(self, self.local)
-        if self.pace is Pace.IDLE:
-            self._review_ns = 0 if self.leading and self.lead.pending else pacing.review_ns(self, self.local)
-
-    def _next_due_ns(self) -> int:
-        if self.pace is Pace.BUSY:
-            dues = [self.now_ns + self.timings.tick_ms * MS]
-        else:
-            dues = [self.heartbeats.due_ns, *self.local.renewals_ns()]
-        return min(dues + membership.deadlines_ns(self.members, self.now_ns, self.timings))
-
-    def _wake_by(self, due_ns: int) -> None:
-        if due_ns < self.due_ns:
-            self.due_ns = due_ns
-            self.on_sooner()
+        self.pacer.ticked(proposing=bool(self._inflight or self._refused))
 
     def _hear(self, sender: NodeName, beat: Heartbeat, now_ns: int) -> None:
-        t, before = self.timings, self.members.peers[sender].heartbeat
-        if before is None or membership.missed(self.members, sender, now_ns, t):
-            self.stir()
-        elif membership.missed_by(beat, t) != membership.missed_by(before, t):
-            self.stir()
-            self._wake_by(now_ns + ACCUSATION_MS * MS)
-        elif not same_content(before, beat):
-            self.stir()
-        elif self.pace is not Pace.BUSY:
-            self.heartbeats.fall_in()
-            self._wake_by(self.heartbeats.due_ns)
-        self.members = membership.regain(self.members, membership.hear(self.members, sender, beat, now_ns), now_ns, t)
+        self.pacer.hear(sender, beat, now_ns)
+        heard = membership.hear(self.members, sender, beat, now_ns)
+        self.members = membership.regain(self.members, heard, now_ns, self.timings)
         self.clocks.hear(sender, beat.at_ms, now_ns)
         self.served.hear(beat)
         if beat.resources:
@@ -400,15 +341,13 @@ class Engine:
                 self._caught_up()
             case c.ApplyConfig():
                 self._reconfigure()
-            case c.SetMaintenance(on=False):
+            case c.SetMaintenance(on=False) | c.Expire(lapse=c.Lapse.MAINTENANCE):
                 # Links may just be coming back. A node that is really lost is missed one `detection` later.
                 self.members = membership.listen_anew(self.members, self.now_ns)
             case c.FenceDone() | c.Clear():
                 self.lead.fence_news(command)
                 if isinstance(command, c.Clear):
                     self.local.repairs.cleared(command.group)
-            case c.Expire(lapse=c.Lapse.MAINTENANCE):
-                self.members = membership.listen_anew(self.members, self.now_ns)
             case _:
                 pass
         if self.caught_up:  # until then the log replays the past
@@ -456,40 +395,5 @@ class Engine:
                 reason="first start of the cluster",
             )
             self.propose("first configuration", first)
-            return
-        if not self.voter.past_barrier:
-            return
-        self.lead.step()
-        facts = self.facts()
-        timely = self.clocks.sure or not self.state.edition  # 0.1.0 does not tell its clock: this node's own must do
-        for command in (
-            *editions.next_one(self.state, self.members, self.at_ms),
-            *coordinator.decide(self.state, facts, self.timings),
-            *self.lead.returns.step(self.state, facts),
-        ):
-            if timely or not isinstance(command, c.Expire):
-                self.propose(_key(command), self.served.told(command))
-        if self.state.scheduled and timely:
-            for command in schedule.due(self.state, self.facts(), self.timings):
-                self.propose(_key(command), command)
-        self.lead.hand_over()
-
-
-def _key(command: c.AnyCommand) -> str:
-    """What makes two proposals of the coordinator the same one. Of any other kind, one is under way at a time."""
-    kind = type(command).__name__
-    match command:
-        case c.Grant() | c.Retry() | c.RunScheduled():
-            return f"{kind} {command.group} {command.expected_epoch}"
-        case c.OwnerLost() | c.OwnerBack() | c.OwnerStuck() | c.OwnerAlone() | c.OwnerHeard():
-            return f"{kind} {command.group} {command.epoch}"
-        case c.OrderFence() | c.OrderPowerOn():
-            return f"{kind} {command.target}"
-        case c.FenceDone() | c.PowerOnDone():
-            return f"{kind} {command.target} {command.order}"
-        case c.Expire():
-            return f"{kind} {command.group or command.node} {command.since}"
-        case c.NodeBack():
-            return f"{kind} {command.node}"
-        case _:
-            return kind
+        elif self.caught_up:
+            self.lead.coordinate(clock_is_sure=self.clocks.sure)

@@ -4,6 +4,7 @@ from hamail.core import membership, record
 from hamail.core.clocks import Clocks
 from hamail.core.context import Context
 from hamail.core.facts import NodeFacts
+from hamail.core.leaving import Resources
 from hamail.model.ids import NodeName
 from hamail.model.reason import bounded, reason
 from hamail.model.trouble import mail_outside
@@ -36,3 +37,15 @@ def of_peer(ctx: Context, clocks: Clocks, name: NodeName) -> NodeFacts:
         unable=beat.unable if beat else (),
         outside=mail_outside(beat.troubles) if beat and beat.troubles else {},
     )
+
+
+def known_resources(ctx: Context, own: Resources) -> Resources:
+    """Of each group, what its owner last said about its resources."""
+    known: Resources = {}
+    for name in ctx.state.spec.groups:
+        owner = ctx.state.group(name).owner
+        if owner == ctx.me:
+            known[name] = own.get(name, {})
+        elif owner is not None and (peer := ctx.members.peers.get(owner)) and peer.heartbeat is not None:
+            known[name] = peer.heartbeat.resources.get(name, {})
+    return known

@@ -6,7 +6,7 @@ All of it may be forgotten at any time: it is asked for again.
 from collections.abc import Callable
 from typing import Any
 
-from hamail.core import power, proof
+from hamail.core import coordinator, editions, power, proof, schedule
 from hamail.core.context import Context, Host
 from hamail.core.effects import Effect, Send, Transfer
 from hamail.core.lease import MS
@@ -37,6 +37,7 @@ class Lead:
         release: Callable[[NodeName, ReleaseRequest], tuple[Effect, ...]],
     ) -> None:
         self.ctx = ctx
+        self._served = served
         self._release = release  # asks this node as a voter
         self._released: dict[tuple[GroupName, Epoch], set[NodeName]] = {}  # voters that will never promise it again
         self._majority_at_ns: dict[tuple[GroupName, Epoch], int] = {}
@@ -82,6 +83,24 @@ class Lead:
     def pending(self) -> bool:
         """Does a hand-over of the lead, or news of a watchdog, wait for its time?"""
         return self._watchdogs.pending or heir(self.ctx) is not None
+
+    def coordinate(self, *, clock_is_sure: bool) -> None:
+        """Propose what is to be decided now."""
+        ctx = self.ctx
+        self.step()
+        facts = ctx.facts()
+        timely = clock_is_sure or not ctx.state.edition  # 0.1.0 does not tell its clock: this node's own must do
+        for command in (
+            *editions.next_one(ctx.state, ctx.members, ctx.at_ms),
+            *coordinator.decide(ctx.state, facts, ctx.timings),
+            *self.returns.step(ctx.state, facts),
+        ):
+            if timely or not isinstance(command, c.Expire):
+                ctx.propose(_key(command), self._served.told(command))
+        if ctx.state.scheduled and timely:
+            for command in schedule.due(ctx.state, ctx.facts(), ctx.timings):
+                ctx.propose(_key(command), command)
+        self.hand_over()
 
     def step(self) -> None:
         nodes = self.ctx.state.nodes
@@ -188,3 +207,23 @@ def heir(ctx: Context) -> NodeName | None:
         if busy or hears:
             return name
     return None
+
+
+def _key(command: c.AnyCommand) -> str:
+    """What makes two proposals of the coordinator the same one. Of any other kind, one is under way at a time."""
+    kind = type(command).__name__
+    match command:
+        case c.Grant() | c.Retry() | c.RunScheduled():
+            return f"{kind} {command.group} {command.expected_epoch}"
+        case c.OwnerLost() | c.OwnerBack() | c.OwnerStuck() | c.OwnerAlone() | c.OwnerHeard():
+            return f"{kind} {command.group} {command.epoch}"
+        case c.OrderFence() | c.OrderPowerOn():
+            return f"{kind} {command.target}"
+        case c.FenceDone() | c.PowerOnDone():
+            return f"{kind} {command.target} {command.order}"
+        case c.Expire():
+            return f"{kind} {command.group or command.node} {command.since}"
+        case c.NodeBack():
+            return f"{kind} {command.node}"
+        case _:
+            return kind

@@ -5,7 +5,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from hamail.core import fitness, lease, node, outdated, partly
+from hamail.core import fitness, lease, node, outdated
 from hamail.core.cleaning import Cleaning
 from hamail.core.clocks import Clocks
 from hamail.core.context import Context
@@ -14,6 +14,7 @@ from hamail.core.drill_duty import DrillDuty
 from hamail.core.effects import Ask
 from hamail.core.facts import NodeFacts
 from hamail.core.fence_duty import FenceDuty
+from hamail.core.group_duty import GroupDuty
 from hamail.core.lease import MS, Ownership
 from hamail.core.maintenance_duty import MaintenanceDuty
 from hamail.core.preparation import Preparation
@@ -26,13 +27,12 @@ from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.ids import Epoch, GroupName, NodeName, ResourceName
 from hamail.model.messages import LeaseAnswer, LeaseRequest
-from hamail.model.reason import Reason, Text, reason
+from hamail.model.reason import Reason, Text
 from hamail.model.spare import SpareChecked
-from hamail.model.state import Incarnation, Phase, Stamp
+from hamail.model.state import Incarnation
 from hamail.model.trouble import mail_outside
 from hamail.wording import say
 
-STOP_RETRY_MS = 1000  # after the executor refused to stop a group
 ANSWERED = (a.StartGroup, a.StopGroup, a.RestartResource, a.Maintain, a.Practise, a.SwitchPower)
 
 
@@ -41,7 +41,6 @@ class Local:
         self, ctx: Context, clocks: Clocks, ask_voters: Callable[[LeaseRequest], None], served: dict[GroupName, int]
     ) -> None:
         self.ctx = ctx
-        self._clocks = clocks
         self._ask_voters = ask_voters
         self.connected = False
         self.incarnation: Incarnation | None = None
@@ -52,6 +51,7 @@ class Local:
         self.maintenance = MaintenanceDuty(ctx, self)
         self.cleaning = Cleaning(ctx, self, self.maintenance)
         self.reports = Reports(ctx, self, self.cleaning)
+        self.groups = GroupDuty(ctx, self, self.cleaning, self.reports, self.served, clocks)
         self.troubles = Troubles(ctx, self)
         self.repairs = Repairs(ctx, self, self.reports, self.troubles, self.served)
         self.restarts = RestartDuty(ctx, self, self.repairs)
@@ -64,11 +64,6 @@ class Local:
         self._request = 0
         self._pending: dict[int, a.AnyRequest] = {}  # until the executor has accepted or refused them
         self.being_restarted: set[tuple[GroupName, Epoch, ResourceName]] = set()  # and perhaps what stands on them
-        self._begun: set[tuple[GroupName, Epoch]] = set()  # a grant is started once; what follows is a report
-        self._stopping: set[tuple[GroupName, Epoch]] = set()  # asked for, not answered yet
-        self._stop_retry_ns: dict[GroupName, int] = {}
-        self._failing: dict[tuple[GroupName, Epoch], str] = {}  # refused starts, until it is verified that nothing runs
-        self._why_down: dict[tuple[GroupName, Epoch], Text] = {}
 
     # ---- what is known ---------------------------------------------------------------------------------------------
 
@@ -121,7 +116,7 @@ class Local:
             return False
         if not (self.connected and self.joined) or self.maintenance.suspended != self.ctx.state.maintenance.on:
             return True
-        asked = bool(self._stopping or self._pending or self._failing)
+        asked = bool(self._pending) or self.groups.busy
         running = {name: (status.epoch, status.state) for name, status in self.held.items()}
         wanted = {name: (o.epoch, "up") for name, o in self.leases.items()}
         return asked or running != wanted or self.cleaning.busy or self.repairs.busy or self.fences.busy
@@ -142,7 +137,7 @@ class Local:
     def abandon(self, why: Text) -> None:
         """This node is passive from now on: stop what it holds."""
         for name, status in list(self.held.items()):
-            self._stop(node.Stop(name, status.epoch, why))
+            self.groups.stop(node.Stop(name, status.epoch, why))
 
     def reconfigure(self) -> None:
         self.cleaning.reconfigure()
@@ -154,10 +149,10 @@ class Local:
             a.WatchdogChanged: lambda n: fitness.watchdog_told(self.ctx, self, n.watchdog),
             a.Cleaned: self.cleaning.notice,
             a.ResourceUp: self._came_up,
-            a.GroupUp: self._up,
-            a.GroupStartFailed: self._start_failed,
-            a.GroupDown: self._down,
-            a.GroupStopFailed: self._stop_failed,
+            a.GroupUp: self.groups.up,
+            a.GroupStartFailed: self.groups.start_failed,
+            a.GroupDown: self.groups.down,
+            a.GroupStopFailed: self.groups.stop_failed,
             a.ResourceFailed: self.repairs.failed,
             a.ResourceDegraded: self.troubles.degraded,
             a.Remark: self.troubles.remark,
@@ -166,7 +161,7 @@ class Local:
             a.FenceChecked: self.fences.checked,
             a.SwitchedOn: self.fences.switched_on,
             a.Practised: self.drills.practised,
-            a.DeadlinePassed: self._deadline_passed,
+            a.DeadlinePassed: self.groups.deadline_passed,
             a.Stray: self.troubles.stray,
             SpareChecked: self.preparation.spare.checked,
             a.Refused: self._refused,
@@ -210,9 +205,9 @@ class Local:
         self.restarts.step()
         for step in node.steps(ctx.state, ctx.me, self.held, self.leases, ctx.now_ns, ctx.timings):
             if isinstance(step, node.Stop):
-                self._stop_if_due(step)
+                self.groups.stop_if_due(step)
             elif self.cleaning.done and self.joined and not self.maintenance.suspended:
-                self._start(step)
+                self.groups.start(step)
         self.preparation.step()
         self.fences.step()
         self.drills.step()
@@ -248,10 +243,9 @@ class Local:
         self.held = dict(n.groups)
         self.cleaning.reconnected(n.clean)
         self.maintenance.reconnected(n.maintenance)
-        for known in (self._stopping, self._begun, self._pending, self._failing, self._stop_retry_ns, self._why_down):
-            known.clear()
+        self._pending.clear()
         self.being_restarted.clear()
-        self._begun |= {(name, g.epoch) for name, g in n.groups.items()}
+        self.groups.reconnected()
         self.fences.reconnected()
         self.drills.reconnected()
         self.repairs.adopt(n.groups)
@@ -286,16 +280,8 @@ class Local:
         self.cleaning.answered(n.id, n.why)
         self.fences.refused(n.id, n.why)
         match self._pending.pop(n.id, None):
-            case a.StartGroup(group=spec, epoch=epoch):
-                # Not started, but is nothing of it here either? Only a verified stop may say so.
-                self.held.pop(spec.name, None)
-                self._failing[spec.name, epoch] = n.why
-                self._stop(node.Stop(spec.name, epoch, reason("stop.start_refused")))
-            case a.StopGroup(group=group, epoch=epoch):
-                self._stopping.discard((group, epoch))
-                self._stop_retry_ns[group] = self.ctx.now_ns + STOP_RETRY_MS * MS
-                if (status := self.held.get(group)) is not None and status.state == "stopping":
-                    self.held[group] = replace(status, state="up")
+            case a.StartGroup() | a.StopGroup() as request:
+                self.groups.refused(request, n.why)
             case a.Practise() | a.SwitchPower() as drill:
                 self.drills.refused(drill, n.why)
             case a.RestartResource(group=group, epoch=epoch, resource=resource) as r:
@@ -323,7 +309,7 @@ class Local:
         )
         self.ctx.propose(f"join {self.incarnation.executor_id} {join.after}", join)
 
-    # ---- groups ------------------------------------------------------------------------------------------------------
+    # ---- leases ------------------------------------------------------------------------------------------------------
 
     def _keep_leases(self) -> None:
         ctx = self.ctx
@@ -342,124 +328,3 @@ class Local:
         if known is not None and known.epoch == epoch:
             return known
         return Ownership(group=name, epoch=epoch, since_ns=self.ctx.now_ns)
-
-    def _start(self, step: node.Start) -> None:
-        key = (step.group, step.epoch)
-        if self.reports.about(*key):
-            return  # it has ended: the log does not know yet
-        if key in self._begun:
-            if key not in self._failing:  # nobody has said how it ended
-                self._stop(node.Stop(step.group, step.epoch, reason("stop.start_unknown")))
-            return
-        self._begun.add(key)
-        spec, g = self.ctx.state.spec.groups[step.group], self.ctx.state.group(step.group)
-        soft, hard = node.deadlines(self.leases[step.group], self.ctx.timings)
-        self.held[step.group] = a.GroupStatus(epoch=step.epoch, state="starting", soft_ns=soft, hard_ns=hard)
-        self.ask(
-            a.StartGroup(
-                id=self.next_id(),
-                group=spec,
-                epoch=step.epoch,
-                soft_ns=soft,
-                hard_ns=hard,
-                evidence=g.evidence,
-                partly=self.knows_outlets and partly.allowed(self.ctx.state, self.ctx.facts(), step.group, self.ctx.me),
-            )
-        )
-
-    def _stop_if_due(self, step: node.Stop) -> None:
-        status = self.held.get(step.group)
-        if status is None and not self.joined:
-            return  # what an earlier life of this node owned ends with the join
-        if (status is None or status.state == "stop_failed") and self.reports.about(step.group, step.epoch):
-            return  # it has ended: the log does not know yet
-        self._stop(step)
-
-    def _stop(self, step: node.Stop) -> None:
-        key = (step.group, step.epoch)
-        if key in self._stopping or self.ctx.now_ns < self._stop_retry_ns.get(step.group, 0):
-            return
-        self._stopping.add(key)
-        self._why_down.setdefault(key, "" if self.ctx.state.group(step.group).phase is Phase.STOPPING else step.why)
-        if (status := self.held.get(step.group)) is not None:
-            self.held[step.group] = replace(status, state="stopping")
-        self.ask(a.StopGroup(id=self.next_id(), group=step.group, epoch=step.epoch, why=say(step.why)))
-
-    def _turned(self, group: GroupName, epoch: Epoch, state: str) -> None:
-        """`state` "": it is gone. A late word about an earlier epoch says nothing about the present one.
-
-        A word about a later one does: what was to be stopped under it is whatever was left.
-        """
-        status = self.held.get(group)
-        if status is not None and status.epoch <= epoch:
-            del self.held[group]
-            if state:
-                self.held[group] = replace(status, state=state)
-
-    def _up(self, n: a.GroupUp) -> None:
-        status = self.held.get(n.group)
-        if status is None or status.epoch != n.epoch:
-            return
-        if status.state == "starting":
-            self.held[n.group] = replace(status, state="up")
-        command = c.Started(
-            at_ms=self.ctx.at_ms, group=n.group, node=self.ctx.me, epoch=n.epoch, stamps=self._clocks.shifted(n.stamps)
-        )
-        self.reports.tell(f"started {n.group} {n.epoch}", command)
-
-    def _start_failed(self, n: a.GroupStartFailed) -> None:
-        self._begun.add((n.group, n.epoch))
-        self._stopping.discard((n.group, n.epoch))  # a stop that was asked for meanwhile has ended with it
-        self._turned(n.group, n.epoch, "" if n.clean else "stop_failed")
-        command = c.StartFailed(
-            at_ms=self.ctx.at_ms,
-            group=n.group,
-            node=self.ctx.me,
-            epoch=n.epoch,
-            resource=n.resource,
-            clean=n.clean,
-            detail=n.detail,
-        )
-        self.reports.tell(f"start failed {n.group} {n.epoch}", command)
-
-    def _down(self, n: a.GroupDown) -> None:
-        key = (n.group, n.epoch)
-        self._stopping.discard(key)
-        self._begun.add(key)  # what is reported as stopped must never be started again under the same epoch
-        # An executor that is being stopped says that its node is not clean, then stops its groups without being asked.
-        why = self._why_down.pop(key, reason("stop.executor_stopped") if self.cleaning.failed else "")
-        self._turned(n.group, n.epoch, "")
-        if (refusal := self._failing.pop(key, None)) is not None:
-            self._start_failed(
-                a.GroupStartFailed(group=n.group, epoch=n.epoch, resource="executor", detail=refusal, clean=True)
-            )
-            return
-        g = self.ctx.state.group(n.group)
-        if g.owner == self.ctx.me and g.epoch == n.epoch:
-            released = c.Released(
-                at_ms=self.ctx.at_ms,
-                group=n.group,
-                node=self.ctx.me,
-                epoch=n.epoch,
-                stamps=self._clocks.shifted(n.stamps) or {Stamp.STOPPED: self.ctx.at_ms},
-                reason=reason("move.released_because", why=why) if why else "",
-                served_ms=self.served.until_ms(n.group, n.epoch),
-            )
-            self.reports.tell(f"released {n.group} {n.epoch}", released)
-
-    def _stop_failed(self, n: a.GroupStopFailed) -> None:
-        key = (n.group, n.epoch)
-        self._stopping.discard(key)
-        self._turned(n.group, n.epoch, "stop_failed")
-        if (refusal := self._failing.pop(key, None)) is not None:
-            detail = f"{refusal}; and {n.detail}"
-            self._start_failed(
-                a.GroupStartFailed(group=n.group, epoch=n.epoch, resource=n.resource, detail=detail, clean=False)
-            )
-            return
-        self.reports.stop_failed(n.group, n.epoch, n.resource, n.detail)
-
-    def _deadline_passed(self, n: a.DeadlinePassed) -> None:
-        self.ctx.note("warning", f"the lease of {n.group} was not renewed in time: the dead-man's switch stops it")
-        self._why_down[n.group, n.epoch] = reason("stop.lease_expired")
-        self._turned(n.group, n.epoch, "stopping")

@@ -1,14 +1,20 @@
 """How often the engine has to look at everything (ADR 33)."""
 
+from collections.abc import Callable
 from enum import Enum
 
 from hamail.core import expiry, membership
 from hamail.core.context import Context
+from hamail.core.heartbeats import Heartbeats, same_content
+from hamail.core.lead import Lead
 from hamail.core.lease import MS
 from hamail.core.local import Local
 from hamail.core.survivors import life_of
+from hamail.model.ids import NodeName
+from hamail.model.messages import Heartbeat
 from hamail.model.state import Phase
 
+ACCUSATION_MS = 2  # from a peer's word that it misses a node to the tick; newer heartbeats may be right behind it
 REVIEW_MS = 5000  # the longest time without a full tick, and so the longest delay of a timer that is not known here
 
 
@@ -16,6 +22,74 @@ class Pace(Enum):
     BUSY = "a full tick every `tick_ms`"
     WATCHFUL = "a full tick with every heartbeat"
     IDLE = "heartbeats and lease renewals only, until `review_ns`"
+
+
+class Pacer:
+    """Keeps the time of the engine's next wake-up."""
+
+    def __init__(self, ctx: Context, local: Local, lead: Lead, heartbeats: Heartbeats) -> None:
+        self.ctx = ctx
+        self.local = local
+        self.lead = lead
+        self.heartbeats = heartbeats
+        self.due_ns = ctx.now_ns  # when the shell must call `wake`
+        self.on_sooner: Callable[[], None] = lambda: None  # tells the shell that an event has brought `due_ns` forward
+        self.pace = Pace.BUSY
+        self.log_pause_ms = 0  # for `Consensus.allow_pause`
+        self.full_ticks = 0
+        self._review_ns = 0
+
+    @property
+    def needs_log(self) -> bool:
+        """Should the log work before `wake`, due or not? A leader's message then travels with its heartbeat."""
+        return self.ctx.leading or self.pace is Pace.BUSY
+
+    def stir(self) -> None:
+        """Something has changed: a full tick is due, one `tick_ms` after the last wake-up."""
+        self.pace = Pace.BUSY
+        self._wake_by(self.ctx.members.ticked_ns + self.ctx.timings.tick_ms * MS)
+
+    def full_tick_due(self) -> bool:
+        return (
+            self.pace is not Pace.IDLE
+            or self.ctx.now_ns >= self._review_ns
+            or bool(self.ctx.missed() or self.ctx.stalled_ms)
+        )
+
+    def ticked(self, *, proposing: bool) -> None:
+        """After a full tick. `proposing`: a proposal is under way or will be repeated."""
+        self.full_ticks += 1
+        self.log_pause_ms = log_pause_ms(self.ctx)
+        self.pace = Pace.BUSY if proposing else choose(self.ctx, self.local)
+        if self.pace is Pace.IDLE:
+            self._review_ns = 0 if self.ctx.leading and self.lead.pending else review_ns(self.ctx, self.local)
+
+    def sleep(self) -> None:
+        """The last step of every wake-up."""
+        if self.pace is Pace.BUSY:
+            dues = [self.ctx.now_ns + self.ctx.timings.tick_ms * MS]
+        else:
+            dues = [self.heartbeats.due_ns, *self.local.renewals_ns()]
+        self.due_ns = min(dues + membership.deadlines_ns(self.ctx.members, self.ctx.now_ns, self.ctx.timings))
+
+    def _wake_by(self, due_ns: int) -> None:
+        if due_ns < self.due_ns:
+            self.due_ns = due_ns
+            self.on_sooner()
+
+    def hear(self, sender: NodeName, beat: Heartbeat, now_ns: int) -> None:
+        """Call before the membership takes note of it."""
+        t, before = self.ctx.timings, self.ctx.members.peers[sender].heartbeat
+        if before is None or membership.missed(self.ctx.members, sender, now_ns, t):
+            self.stir()
+        elif membership.missed_by(beat, t) != membership.missed_by(before, t):
+            self.stir()
+            self._wake_by(now_ns + ACCUSATION_MS * MS)
+        elif not same_content(before, beat):
+            self.stir()
+        elif self.pace is not Pace.BUSY:
+            self.heartbeats.fall_in()
+            self._wake_by(self.heartbeats.due_ns)
 
 
 def choose(ctx: Context, local: Local) -> Pace:

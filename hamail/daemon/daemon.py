@@ -167,8 +167,8 @@ class Daemon:
             if self.engine.local.departing.lasts(int(DEPARTURE_LIMIT_S * 1000)):
                 self.notifier.send(f"EXTEND_TIMEOUT_USEC={MORE_TIME_US}")  # of TimeoutStopSec=, which is short
             # Notes since when what is pending. Not in here: a fault in what is only told would end the ticks.
-            if self.engine.full_ticks != self._status_at_tick:
-                self._status_at_tick = self.engine.full_ticks
+            if self.engine.pacer.full_ticks != self._status_at_tick:
+                self._status_at_tick = self.engine.pacer.full_ticks
                 asyncio.get_running_loop().call_soon(self.backend.status)
 
     def _transport(self, node: "NodeConfig", spec: ClusterSpec) -> Transport:

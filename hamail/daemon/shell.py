@@ -81,7 +81,7 @@ def at_once(work: Callable[[], None], done: Done) -> None:
 def run_log(consensus: Consensus, engine: Engine, now_ns: int, *, disk_full: bool) -> ConsensusHealth:
     """Let the log work, and tell the engine how it is."""
     engine.now_ns = max(engine.now_ns, now_ns)  # entries start waiting times, and the engine may have slept
-    consensus.allow_pause(engine.log_pause_ms)
+    consensus.allow_pause(engine.pacer.log_pause_ms)
     consensus.tick(now_ns)
     health = consensus.health()
     if health.problem:
@@ -142,7 +142,7 @@ class Shell:
     # ---- what comes in -----------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        self.engine.on_sooner = self._set_timer
+        self.engine.pacer.on_sooner = self._set_timer
         self._turn()
 
     def stop(self) -> None:
@@ -216,7 +216,7 @@ class Shell:
 
     def _set_timer(self) -> None:
         """Always a timer, also for "now": asyncio delivers what has arrived on sockets before it runs due timers."""
-        due_ns = min(self.engine.due_ns, self._log_due_ns)
+        due_ns = min(self.engine.pacer.due_ns, self._log_due_ns)
         if due_ns >= self._timer_ns or self._stopped:
             return
         if self._timer is not None:
@@ -239,10 +239,10 @@ class Shell:
     def _work(self) -> None:
         """The log first, then the engine, which reacts to what was applied."""
         engine, now_ns = self.engine, boottime_ns()
-        if now_ns >= self._log_due_ns or engine.needs_log:
+        if now_ns >= self._log_due_ns or engine.pacer.needs_log:
             self._run_log()
         news, self._news = self._news, False
-        if now_ns >= engine.due_ns:
+        if now_ns >= engine.pacer.due_ns:
             self.perform(engine.wake(boottime_ns(), wall_ms()))
             self._alive()
         elif news:

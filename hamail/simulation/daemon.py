@@ -42,7 +42,7 @@ class Daemon:
             now_ns=machine.local_ns,
             version="simulated",
         )
-        self.engine.on_sooner = self._set_timer
+        self.engine.pacer.on_sooner = self._set_timer
         self.seat = world.log.seat(self)
         self.in_log = not problem  # as in the real one: who cannot read what it has barred does not open its log
         if problem:
@@ -97,7 +97,7 @@ class Daemon:
         self._set_timer()
 
     def _set_timer(self) -> None:
-        due_ns = max(self.m.world.now_ns, self.m.clock.real_ns(self.engine.due_ns))
+        due_ns = max(self.m.world.now_ns, self.m.clock.real_ns(self.engine.pacer.due_ns))
         if (self._timer_ns is None or due_ns < self._timer_ns) and not self._still():
             self._timer_ns = due_ns
             self.m.world.agenda.at(due_ns, self._tick, self._rank)

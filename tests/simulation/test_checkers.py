@@ -589,5 +589,5 @@ def test_l9_nothing_grows():
     before = liveness.sizes(world)
     a_day()
     assert liveness.grown(before, liveness.sizes(world)) == {}
-    world.machines["n1"].daemon.engine.local._begun |= {("mail", n) for n in range(100)}
-    assert list(liveness.grown(before, liveness.sizes(world))) == ["n1 local _begun"]
+    world.machines["n1"].daemon.engine.local.groups._begun |= {("mail", n) for n in range(100)}
+    assert list(liveness.grown(before, liveness.sizes(world))) == ["n1 groups _begun"]

@@ -22,7 +22,7 @@ def idle_world(log="raft"):
     world = World(cluster(), log=log)
     world.start_all()
     world.run_ms(15_000)
-    assert [engine(world, name).pace for name in world.machines] == [Pace.IDLE] * 3
+    assert [engine(world, name).pacer.pace for name in world.machines] == [Pace.IDLE] * 3
     return world
 
 
@@ -41,10 +41,10 @@ def test_an_idle_cluster_only_beats_and_keeps_its_leader(monkeypatch):
 
     monkeypatch.setattr(world.network, "send", count)
     term = world.machines[leader].daemon.seat.term
-    before = {name: engine(world, name).full_ticks for name in world.machines}
+    before = {name: engine(world, name).pacer.full_ticks for name in world.machines}
     world.run_ms(20_000)
     assert 100 <= sent["Heartbeat"] == sent["Raft"] <= 104
-    assert all(3 <= engine(world, name).full_ticks - ticks <= 4 for name, ticks in before.items())
+    assert all(3 <= engine(world, name).pacer.full_ticks - ticks <= 4 for name, ticks in before.items())
     assert world.machines[leader].daemon.seat.term == term
     beats_ns = [engine(world, name).heartbeats.due_ns for name in world.machines]
     assert max(beats_ns) - min(beats_ns) < 10 * MS, "they wake together"
@@ -87,8 +87,8 @@ def watch_idle_ticks(monkeypatch):
     wake, found = Engine.wake, []
 
     def wake_fully(self, now_ns, at_ms):
-        idle = self.pace is Pace.IDLE and now_ns < self._review_ns
-        self.pace = Pace.BUSY
+        idle = self.pacer.pace is Pace.IDLE and now_ns < self.pacer._review_ns
+        self.pacer.pace = Pace.BUSY
         effects = wake(self, now_ns, at_ms)
         for effect in effects if idle and not self.missed() and not self.stalled_ms else ():
             match effect:

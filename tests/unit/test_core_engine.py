@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from hamail.core import effects as fx
 from hamail.core.apply import empty_state
 from hamail.core.engine import Engine
-from hamail.core.local import STOP_RETRY_MS
+from hamail.core.group_duty import STOP_RETRY_MS
 from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.messages import Heartbeat, LeaseAnswer, LeaseRequest, Raft, ReleaseAnswer, ReleaseRequest

@@ -133,7 +133,7 @@ def sizes(world: "World") -> dict[str, int]:
         if daemon is not None:
             found |= {f"{name} {k}": n for k, n in _containers(daemon.engine).items()}
             found |= {f"{name} local {k}": n for k, n in _containers(daemon.engine.local).items()}
-            for part in ("cleaning", "reports", "repairs", "fences", "maintenance"):
+            for part in ("groups", "cleaning", "reports", "repairs", "fences", "maintenance"):
                 inner = _containers(getattr(daemon.engine.local, part))
                 found |= {f"{name} {part} {k}": n for k, n in inner.items()}
             found |= {f"{name} lead {k}": n for k, n in _containers(daemon.engine.lead).items()}

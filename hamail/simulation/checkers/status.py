@@ -6,6 +6,7 @@ A service that has died is seen at its next monitor, a node that has fallen sile
 from typing import TYPE_CHECKING
 
 from hamail.core import membership
+from hamail.core.hearing import known_resources
 from hamail.core.timing import stretched
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.state import Phase
@@ -79,7 +80,7 @@ class Status:
 
 def _shown_down(daemon: "Daemon", group: GroupName) -> bool:
     """Does status show that not every resource is up? It says where the group is, and that it does not work there."""
-    shown = daemon.engine.known_resources().get(group, {})
+    shown = known_resources(daemon.engine, daemon.engine.local.resources()).get(group, {})
     return any(state != "up" for state in shown.values())
 
 

@@ -187,7 +187,7 @@ class RaftSeat:
 
     def look(self) -> None:
         """Before the engine wakes, as in the shell."""
-        if self.engine.needs_log:
+        if self.engine.pacer.needs_log:
             self._run_log()
             self._news = False
 

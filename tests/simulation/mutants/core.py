@@ -7,6 +7,7 @@ from hamail.core import apply as apply_module
 from hamail.core import changes_nodes, coordinator, lease, timing
 from hamail.core.effects import SaveBarred
 from hamail.core.executor.holder import Holder
+from hamail.core.group_duty import GroupDuty
 from hamail.core.lead import Lead
 from hamail.core.local import Local
 from hamail.model import actions as a
@@ -88,9 +89,9 @@ def failed_stop_taken_for_stopped(monkeypatch):
     """The owner reports a stop although the stop has failed."""
 
     def stop_failed(self, n):
-        self._down(a.GroupDown(group=n.group, epoch=n.epoch, took_ms=0))
+        self.down(a.GroupDown(group=n.group, epoch=n.epoch, took_ms=0))
 
-    monkeypatch.setattr(Local, "_stop_failed", stop_failed)
+    monkeypatch.setattr(GroupDuty, "stop_failed", stop_failed)
 
 
 def leader_forgets(monkeypatch):
@@ -170,14 +171,14 @@ def durable_yes_and_no_phases(monkeypatch):
 
 def epoch_started_twice(monkeypatch):
     """The owner starts an epoch again after it has reported its end."""
-    right = Local._start
+    right = GroupDuty.start
 
     def start(self, step):
         self._begun.discard((step.group, step.epoch))
         self.reports._open = {}
         right(self, step)
 
-    monkeypatch.setattr(Local, "_start", start)
+    monkeypatch.setattr(GroupDuty, "start", start)
     monkeypatch.setattr(Holder, "_may_not_start", lambda self, r: "held" if r.group.name in self.held else "")
 
 

@@ -7,6 +7,7 @@ from hamail.core import changes_nodes, changes_orders, coordinator, membership
 from hamail.core.cleaning import Cleaning
 from hamail.core.draft import Rejected
 from hamail.core.engine import Engine
+from hamail.core.group_duty import GroupDuty
 from hamail.core.local import Local
 from hamail.core.transitions import What
 from hamail.model import actions as a
@@ -59,13 +60,13 @@ def wrong_plug(monkeypatch):
 
 def stop_reported_at_once(monkeypatch):
     """A stop that was only asked for is reported as done."""
-    right = Local._stop
+    right = GroupDuty.stop
 
     def stop(self, step):
         right(self, step)
-        self._down(a.GroupDown(group=step.group, epoch=step.epoch, took_ms=0))
+        self.down(a.GroupDown(group=step.group, epoch=step.epoch, took_ms=0))
 
-    monkeypatch.setattr(Local, "_stop", stop)
+    monkeypatch.setattr(GroupDuty, "stop", stop)
 
 
 def joins_without_cleaning(monkeypatch):

@@ -13,7 +13,7 @@ from hamail.core.executor.group import Group
 from hamail.core.executor.holder import Holder
 from hamail.core.executor.resources import Resources
 from hamail.core.executor.restarts import Restarts
-from hamail.core.local import Local
+from hamail.core.group_duty import GroupDuty
 from hamail.core.repairs import Repairs
 from hamail.core.reports import Reports
 from hamail.model import actions as a
@@ -216,24 +216,24 @@ def repairs_go_on_during_maintenance(patch):
 
 def half_a_stop_is_reported(patch):
     """The report goes out when the stop begins."""
-    right = Local._stop
+    right = GroupDuty.stop
 
     def stop(self, step):
         right(self, step)
-        self._down(a.GroupDown(group=step.group, epoch=step.epoch, took_ms=0))
+        self.down(a.GroupDown(group=step.group, epoch=step.epoch, took_ms=0))
 
-    patch.setattr(Local, "_stop", stop)
+    patch.setattr(GroupDuty, "stop", stop)
 
 
 def a_start_is_reported_too_early(patch):
     """Told as active when it has been asked for."""
-    right = Local._start
+    right = GroupDuty.start
 
     def start(self, step):
         right(self, step)
-        self._up(a.GroupUp(group=step.group, epoch=step.epoch, took_ms=0))
+        self.up(a.GroupUp(group=step.group, epoch=step.epoch, took_ms=0))
 
-    patch.setattr(Local, "_start", start)
+    patch.setattr(GroupDuty, "start", start)
 
 
 def what_has_ended_is_not_told(patch):
@@ -244,7 +244,7 @@ def what_has_ended_is_not_told(patch):
             right(self, key, command)
 
     patch.setattr(Reports, "tell", tell)
-    patch.setattr(Local, "_down", lambda self, n: self.held.pop(n.group, None))
+    patch.setattr(GroupDuty, "down", lambda self, n: self.host.held.pop(n.group, None))
 
 
 def emergency_keeps_the_order(patch):
