@@ -146,7 +146,7 @@ class Executor:
         held = [f"{name} {group.state} (epoch {group.epoch})" for name, group in self._core.held.items()]
         state = "holding " + ", ".join(held) if held else "holding nothing"
         guarded = "watchdog armed" if self.watchdog.status().armed else "no armed watchdog"
-        return f"{state}; {guarded}{'; maintenance' if self._core.maintenance else ''}"
+        return f"{state}; {guarded}{'; maintenance' if self._core.memory.maintenance else ''}"
 
     # -- requests --------------------------------------------------------------------------------------------------
 
@@ -162,7 +162,7 @@ class Executor:
             case a.RunFence() | a.CheckFence() | a.SwitchOn():
                 return self._fences.handle(request)
             case a.Practise() | a.SwitchPower() | a.EndPractice():
-                return self._practice.handle(request, self._core.maintenance)
+                return self._practice.handle(request, self._core.memory.maintenance)
             case a.GatherFacts() | CheckSpare():
                 return self._looks.begin(request, self._core.configured.values(), self._core.held.values())
             case a.Hello():
@@ -285,7 +285,7 @@ class Executor:
         return None
 
     def _context(self, group: str, epoch: int, evidence: str) -> Context:
-        return Context(group, epoch, evidence, self._core.cluster, self._settings.node, self._patience_ms)
+        return Context(group, epoch, evidence, self._core.memory.cluster, self._settings.node, self._patience_ms)
 
     # -- police ----------------------------------------------------------------------------------------------------
 

@@ -528,7 +528,7 @@ def test_l5_a_holder_cut_off_lets_go(requires):
 
 def test_l5_it_does_not_let_go():
     world = running(Requirement.LEASE)
-    world.machines["n1"].executor.core.maintenance = True
+    world.machines["n1"].executor.core.memory.maintenance = True
     world.machines["n1"].executor.core.deadman.suspend(True)
     world.isolate("n1")
     world.checker.hazard(Hazard.UNSTOPPABLE)

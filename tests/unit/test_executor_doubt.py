@@ -128,7 +128,7 @@ async def test_what_was_left_running_in_maintenance_does_not_go_on_after_it(fold
         page = Ledger(folder / "held", "test-boot").page
         assert page.groups and not page.maintenance, "a crash now must not forget what was left"
         async with asyncio.timeout(5):
-            while w.executor._core._left:
+            while w.executor._core.memory.left:
                 await asyncio.sleep(0.01)
         w.executor.feed()
         assert fed and not runs(pid)

@@ -254,7 +254,7 @@ async def test_hanging_monitor_fails_and_does_not_delay_a_stop(folder):
         group = w.group(slow)
         assert w.ask  # the probe of a clean-up would hang as well: start without one
         w.executor._core._clean = True
-        w.executor._core._cleaned["mail"] = group
+        w.executor._core._leftovers.cleaned["mail"] = group
         assert w.start(group) == ""
         await w.wait_for(GroupUp)
         while w.log("slow")[-1] != "monitor":
@@ -376,7 +376,7 @@ async def test_children_left_by_a_monitor_are_killed(folder):
     async with world(folder) as w:
         group = w.group(w.resource("y", mode="monitor-children"))
         w.executor._core._clean = True
-        w.executor._core._cleaned["mail"] = group
+        w.executor._core._leftovers.cleaned["mail"] = group
         assert w.start(group, epoch=2) == ""
         await w.wait_for(GroupUp)
         result = await w.driven("y").monitor_once()

@@ -9,7 +9,7 @@ from executor_world import META, root_folder, world, write_agent
 from process_clock import virtual_clock  # noqa: F401
 
 from hamail.core import ordering
-from hamail.core.executor import holder
+from hamail.core.executor import jobs
 from hamail.core.executor.events import State
 from hamail.executor import resource as resource_module
 from hamail.model.actions import (
@@ -76,7 +76,7 @@ async def test_more_than_it_can_do_at_once_is_refused(folder, monkeypatch):
         assert f"more than {GROUPS_MAX}" in w.ask(Configure, cluster="test", groups=many)
         assert "what to look for is not known: 65 groups" in w.ask(CleanUp), "it must not say that nothing is left"
         assert set(w.executor._core.configured) == {"mail"}
-        monkeypatch.setattr(holder, "TASKS_MAX", 0)
+        monkeypatch.setattr(jobs, "JOBS_MAX", 0)
         assert "more is under way" in w.ask(Prepare, group=group)
         assert "more is under way" in w.ask(Configure, cluster="test", groups=())
         assert "more is under way" in w.ask(StopGroup, group="mail", epoch=1, why="test")

@@ -289,7 +289,7 @@ async def test_what_cannot_be_seen_was_not_started(folder, monkeypatch):
         await script(w, "hamail", "thing")
         group = w.group(w.resource("x", agent="hamail:thing", parameters={"does": ":"}))
         monkeypatch.setattr(verify, "processes_left", blind)
-        w.executor._core._cleaned["mail"] = group
+        w.executor._core._leftovers.cleaned["mail"] = group
         assert w.start(group) == ""
         failed = await w.wait_for(GroupStartFailed)
         assert "what is there cannot be seen: Too many open files" in failed.detail and not failed.clean

@@ -1,30 +1,26 @@
 """Which groups this node holds, under which epoch and until when; and what it does with the orders of hamaild."""
 
-from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
 
 from hamail.core.executor import effects as fx
 from hamail.core.executor import events as ev
 from hamail.core.executor.deadman import Deadline, Deadman
 from hamail.core.executor.group import Group
-from hamail.core.executor.page import Held, Page
-from hamail.core.executor.resources import Resources
-from hamail.core.executor.scheduler import Future, Procedure, Scheduler, Task, first, wait
+from hamail.core.executor.jobs import BUSY, Jobs, left_by
+from hamail.core.executor.leftovers import Leftovers
+from hamail.core.executor.memory import Memory
+from hamail.core.executor.page import Page
+from hamail.core.executor.resources import OpenResources, Resources
+from hamail.core.executor.scheduler import Scheduler, Task, wait
 from hamail.core.executor.sizes import refuse_group, refuse_groups
 from hamail.core.proof import goes_by_time
 from hamail.model import actions as a
-from hamail.model.ids import Epoch, GroupName, LogIndex
+from hamail.model.ids import GroupName, LogIndex
 from hamail.model.kinds import Kind
 from hamail.model.spec import GroupSpec
 from hamail.model.state import Incarnation
 
-TASKS_MAX = 512  # hamaild never has so much under way; whoever speaks in its place might
-EPOCHS_MAX = 4096
 SHUTDOWN_TRIES_MAX = 2
-
-_BUSY = "more is under way here already than hamaild ever asks for; nothing was done"
-T = TypeVar("T")
 
 
 class Holder:
@@ -35,28 +31,22 @@ class Holder:
 
     def __init__(self, incarnation: Incarnation, page: Page) -> None:
         self.incarnation = incarnation
-        self.cluster = page.cluster
         self.configured: dict[GroupName, GroupSpec] = {}
         self.held: dict[GroupName, Group] = {}
-        self.maintenance = page.maintenance
-        self.doomed = page.doomed  # why the watchdog must not be fed any more
         self.deadman = Deadman(self._soft_passed, self._hard_passed)
         self.deadman.suspend(page.maintenance)
         self._run = Scheduler()
+        self.memory = Memory(self._run, incarnation, page, self.held)
+        self._jobs = Jobs(self._run)
+        self._open = OpenResources(self._run)
+        self._leftovers = Leftovers(self._run, self._jobs, self._open, self.held, self._swept)
         self._config: LogIndex = 0  # the entry of the log that put `configured` into force
         self._unknown = "nobody has said yet which groups there are"  # why not all groups are known
         self._clean = False
-        self._cleaned: dict[GroupName, GroupSpec] = {}  # found or made clean here since, under this configuration
         self._cleaning: Task[None] | None = None
-        self._searches: dict[GroupName, list[Task[Any]]] = {}  # for leftovers; each waits for those before it
-        self._open: dict[int, Resources] = {}
-        self._last_epoch = page.epochs | {held.spec.name: held.epoch for held in page.groups}
-        self._left = page.groups  # by the executor before this one, and not verified stopped yet
         self._stopping_left: Task[list[str]] | None = None
-        self._stale = False  # the ledger does not say what it should
         self._resetting = False  # the watchdog resets this machine, whatever happens
         self._stopping = False
-        self._tasks = 0
 
     def step(self, event: ev.Event, now_ns: int, wall_ms: int) -> list[fx.Effect]:
         """`now_ns` is CLOCK_BOOTTIME; `wall_ms` is only put into notices."""
@@ -84,7 +74,7 @@ class Holder:
 
     def feed_until_ns(self) -> int | None:
         """From when on the watchdog must not be fed; None: no limit. Nothing may run here without a deadline."""
-        return 0 if self.doomed or (self._left and not self.maintenance) else self.deadman.last_ns()
+        return 0 if self.memory.doomed or (self.memory.left and not self.memory.maintenance) else self.deadman.last_ns()
 
     def deadline(self, name: GroupName) -> tuple[int, int]:
         deadline = self.deadman.get(name)
@@ -97,11 +87,12 @@ class Holder:
     @property
     def polices(self) -> bool:
         """May things be removed that do not belong here?"""
-        return not self.maintenance and not self._stopping
+        return not self.memory.maintenance and not self._stopping
 
     def free_groups(self) -> list[GroupSpec]:
         """Those that are neither held nor being searched for."""
-        return [spec for name, spec in self.configured.items() if name not in self.held and name not in self._searches]
+        busy = self.held.keys() | self._leftovers.searches.keys()
+        return [spec for name, spec in self.configured.items() if name not in busy]
 
     def welcome(self, watchdog: a.WatchdogStatus) -> a.Welcome:
         return a.Welcome(
@@ -109,7 +100,7 @@ class Holder:
             groups={name: group.status(*self.deadline(name)) for name, group in self.held.items()},
             watchdog=watchdog,
             clean=self._clean,
-            maintenance=self.maintenance,
+            maintenance=self.memory.maintenance,
             outlets=True,
         )
 
@@ -118,12 +109,12 @@ class Holder:
     def _begin(self, job: ev.Job) -> None:
         match job:
             case ev.Recover():
-                task = self._spawn(self._recover)
+                task = self._jobs.spawn(self._recover)
             case ev.Shutdown():
-                task = self._spawn(self._shutdown)
+                task = self._jobs.spawn(self._shutdown)
             case ev.Evict():
-                task = self._search(job.group, partial(self._evict, job))
-        task.callbacks.append(lambda: self._run.emit(fx.Finished(job, _left_by(task))))
+                task = self._leftovers.search(job.group, partial(self._evict, job))
+        task.callbacks.append(lambda: self._run.emit(fx.Finished(job, left_by(task))))
 
     async def _recover(self) -> list[str]:
         """Stop what an executor that died in this boot has left, then arm the watchdog.
@@ -132,28 +123,28 @@ class Holder:
         deadline. The countdown that the dead executor has left goes on meanwhile.
         """
         left: list[str] = []
-        if self.maintenance:
+        if self.memory.maintenance:
             self._run.log("warning", "maintenance: what an executor before this one has left running stays as it is")
         else:
-            if names := ", ".join(held.spec.name for held in self._left):
+            if names := ", ".join(held.spec.name for held in self.memory.left):
                 self._run.log("warning", f"an executor has died here while it held {names}: stopping that")
             left = await self._stop_left()
-        if self.doomed:
-            self._doom(self.doomed)
+        if self.memory.doomed:
+            self._doom(self.memory.doomed)
         else:
             self._run.emit(fx.Arm())
         return left
 
     async def _stop_left(self) -> list[str]:
         """What the executor before this one has left has no deadline, so it must not go on."""
-        left = [words for held in self._left if (words := await self._clean_one(held.spec))]
-        if self.maintenance:
+        left = [words for held in self.memory.left if (words := await self._leftovers.clean(held.spec))]
+        if self.memory.maintenance:
             return left  # it has begun again
         if left:
             self._doom("; ".join(left))
         else:
-            self._left = ()
-            self._save()
+            self.memory.left = ()
+            self.memory.save()
         return left
 
     async def _shutdown(self) -> list[str]:
@@ -161,7 +152,7 @@ class Holder:
         # First of all: once a group is free, it must not be given back to this node, which could not start it.
         self._clean = False
         self._run.tell(a.Cleaned(ok=False, detail="its executor is being stopped"))
-        if not self.maintenance:
+        if not self.memory.maintenance:
             for _try in range(SHUTDOWN_TRIES_MAX):
                 groups = list(self.held.values())
                 for group in groups:
@@ -173,10 +164,10 @@ class Holder:
             self._run.log("warning", f"maintenance: {', '.join(self.held)} stays as it is")
         for group in self.held.values():
             group.hands_off(on=True)
-        return [] if self.maintenance else [*self.held, *(held.spec.name for held in self._left)]
+        return [] if self.memory.maintenance else [*self.held, *(held.spec.name for held in self.memory.left)]
 
     async def _evict(self, job: ev.Evict, resources: Resources) -> list[str]:
-        return ["maintenance is on: nothing is stopped"] if self.maintenance else await resources.evict(job)
+        return ["maintenance is on: nothing is stopped"] if self.memory.maintenance else await resources.evict(job)
 
     def _observed(self, event: ev.Observed) -> None:
         resources = self._open.get(event.handle)
@@ -214,47 +205,49 @@ class Holder:
         return self.deadman.extend(request.group, request.epoch, request.soft_ns, request.hard_ns, self._run.now_ns)
 
     def _configure(self, request: a.Configure) -> str:
-        if refused := refuse_groups(request.groups) or self._busy():
+        if refused := refuse_groups(request.groups) or self._jobs.busy():
             return refused
-        self.cluster = request.cluster
+        self.memory.cluster = request.cluster
         self.configured = {group.name: group for group in request.groups}
         self._config = request.config
-        self._cleaned = {name: spec for name, spec in self._cleaned.items() if self.configured.get(name) == spec}
-        self._in_background(fx.WarmUp(tuple(sorted({r.agent for g in request.groups for r in g.resources}))))
+        self._leftovers.reconfigure(self.configured)
+        self._jobs.in_background(fx.WarmUp(tuple(sorted({r.agent for g in request.groups for r in g.resources}))))
         return ""
 
     def _prepare(self, spec: GroupSpec) -> str:
-        if self.maintenance or not self._clean or spec.name in self.held:
+        if self.memory.maintenance or not self._clean or spec.name in self.held:
             return ""  # nothing will be started here, so there is nothing to find out
-        if refused := refuse_group(spec) or self._busy():
+        if refused := refuse_group(spec) or self._jobs.busy():
             return refused
-        self._in_background(fx.Rehearse(spec, frozenset({Kind.ADDRESS})))
+        self._jobs.in_background(fx.Rehearse(spec, frozenset({Kind.ADDRESS})))
         return ""
 
     def _start_group(self, request: a.StartGroup) -> str | None:
         name = request.group.name
         held = self.held.get(name)
         if held is not None and held.epoch == request.epoch and held.spec == request.group:
-            self._spawn(partial(self._tell_up_again, held))  # after the answer
+            self._jobs.spawn(partial(self._tell_up_again, held))  # after the answer
             return "" if held.state in ("starting", "up") else f"group {name} is {held.state} under this epoch"
         times_ns = (request.soft_ns, request.hard_ns, self._run.now_ns)
         patient = not goes_by_time(request.group.requires)
         if refused := self._may_not_start(request) or self.deadman.arm(name, request.epoch, *times_ns, patient=patient):
             return refused
-        resources = self._open_resources(request.group, request.epoch, str(request.evidence))
+        resources = self._open.open(request.group, request.epoch, str(request.evidence))
         group = self.held[name] = Group(self._run, resources, self._ended)
-        before, self._last_epoch = self._last_epoch, self._last_epoch | {name: request.epoch}
+        before, self.memory.epochs = self.memory.epochs, self.memory.epochs | {name: request.epoch}
 
         def saved(problem: str) -> None:
             if problem:
                 self._release(group)
-                self._last_epoch = before
+                self.memory.epochs = before
             else:
-                clean_first = self._cleaned.pop(name, None) != request.group
-                group.start(list(self._searches.get(name, ())), clean_first=clean_first, partly=request.partly)
+                clean_first = self._leftovers.cleaned.pop(name, None) != request.group
+                group.start(
+                    list(self._leftovers.searches.get(name, ())), clean_first=clean_first, partly=request.partly
+                )
             self._run.emit(fx.Answer(request.id, problem and f"{problem}; nothing was started"))
 
-        self._save(saved)
+        self.memory.save(saved)
         return None
 
     async def _tell_up_again(self, group: Group) -> None:
@@ -263,7 +256,7 @@ class Holder:
 
     def _may_not_start(self, request: a.StartGroup) -> str:
         name = request.group.name
-        if self.maintenance:
+        if self.memory.maintenance:
             return "maintenance is on: nothing is started"
         if not self._clean:
             return "this node has not been cleaned up yet: nothing is started before that"
@@ -271,7 +264,7 @@ class Holder:
             return refused
         if name in self.held:
             return f"group {name} is still held under epoch {self.held[name].epoch} ({self.held[name].state})"
-        last = self._last_epoch.get(name, 0)
+        last = self.memory.epochs.get(name, 0)
         if request.epoch <= last:
             late = f"this start is for epoch {request.epoch}, so it is out of date"
             anew = "if the cluster was set up anew, reboot this node"
@@ -279,14 +272,14 @@ class Holder:
         return ""
 
     def _stop_group(self, request: a.StopGroup) -> str:
-        if self.maintenance:
+        if self.memory.maintenance:
             return "maintenance is on: nothing is stopped"
         name = request.group
         held = self.held.get(name)
         if held is not None:
             if request.epoch < held.epoch:
                 return f"group {name} is held under epoch {held.epoch}, which is newer"
-            self._never_start(name, request.epoch)
+            self.memory.never_start(name, request.epoch)
             if held.state != "stopping" and request.at_once:
                 held.emergency_stop(self._run.now_ns)  # no time is left: another node has the storage
             elif held.state != "stopping":
@@ -294,40 +287,27 @@ class Holder:
             return ""
         if name not in self.configured:
             return f"group {name} is not configured here"
-        if self._busy() or (len(self._last_epoch) >= EPOCHS_MAX and name not in self._last_epoch):
-            return _BUSY
-        self._never_start(name, request.epoch)
-        self._spawn(partial(self._verify_stopped, self.configured[name], request.epoch))
+        if self._jobs.busy() or not self.memory.has_room_for(name):
+            return BUSY
+        self.memory.never_start(name, request.epoch)
+        self._jobs.spawn(partial(self._leftovers.verify_stopped, self.configured[name], request.epoch))
         return ""
-
-    def _never_start(self, name: GroupName, epoch: Epoch) -> None:
-        """Whoever hears that nothing of this epoch runs here relies on it."""
-        if epoch > self._last_epoch.get(name, 0):
-            self._last_epoch[name] = epoch
-            self._save()
-
-    async def _verify_stopped(self, spec: GroupSpec, epoch: Epoch) -> None:
-        began_ns = self._run.now_ns
-        if left := await self._clean_one(spec):
-            self._run.tell(a.GroupStopFailed(group=spec.name, epoch=epoch, resource="", detail=left))
-        else:
-            self._run.tell(a.GroupDown(group=spec.name, epoch=epoch, took_ms=self._run.ms_since(began_ns)))
 
     def _ended(self, group: Group) -> None:
         if self.held.get(group.spec.name) is group:
             self._release(group)
             if group.known:
-                self._cleaned[group.spec.name] = group.spec
-            self._save()
+                self._leftovers.cleaned[group.spec.name] = group.spec
+            self.memory.save()
 
     def _release(self, group: Group) -> None:
         del self.held[group.spec.name]
         self.deadman.disarm(group.spec.name)
-        self._close(group.resources)
+        self._open.close(group.resources)
 
     def _restart_resource(self, request: a.RestartResource) -> str:
         held = self.held.get(request.group)
-        if self.maintenance:
+        if self.memory.maintenance:
             return "maintenance is on: nothing is restarted"
         if held is None or held.epoch != request.epoch:
             return f"group {request.group} is not held under epoch {request.epoch}"
@@ -335,107 +315,63 @@ class Holder:
 
     def _maintain(self, request: a.Maintain) -> str | None:
         on = request.on
-        if on == self.maintenance:
+        if on == self.memory.maintenance:
             return ""
         self._run.log("warning", f"maintenance {'on: deadlines are suspended, nothing is touched' if on else 'off'}")
-        self.maintenance = on
+        self.memory.maintenance = on
 
         def saved(problem: str) -> None:
             if on and problem:
-                self.maintenance = False
+                self.memory.maintenance = False
                 self._run.emit(fx.Answer(request.id, f"{problem}; maintenance is not on"))
                 return
             self.deadman.suspend(on)
             for group in self.held.values():
                 group.hands_off(on)
-            if not on and self._left:
-                self._stopping_left = self._spawn(self._stop_left)
+            if not on and self.memory.left:
+                self._stopping_left = self._jobs.spawn(self._stop_left)
             self._run.emit(fx.Answer(request.id, ""))
 
-        self._save(saved)
+        self.memory.save(saved)
         return None
 
     # ---- leftovers --------------------------------------------------------------------------------------------------
 
     def _clean_up(self) -> str:
-        if self.maintenance:
+        if self.memory.maintenance:
             return "maintenance is on: nothing is stopped"
         if self._unknown:
             return f"what to look for is not known: {self._unknown}"
         if self._cleaning is None or self._cleaning.done:  # else the end of that one will be told
-            self._cleaning = self._spawn(self._clean_all)
+            self._cleaning = self._jobs.spawn(self._clean_all)
         return ""
 
     async def _clean_all(self) -> None:
         """The boot hold. Once it is over, leftovers of a changed group do not bring it back."""
         config, specs = self._config, [spec for name, spec in self.configured.items() if name not in self.held]
-        tasks = [self._spawn(partial(self._clean_one, spec)) for spec in specs]
+        tasks = [self._jobs.spawn(partial(self._leftovers.clean, spec)) for spec in specs]
         left = [words for task in tasks if (words := await task)]
         ending = self._stopping or self._resetting
         self._clean = (self._clean or not left) and not ending
         if left:
             self._run.log("error", f"this node is not clean: {'; '.join(left)}")
-        clean = tuple(spec.name for spec in specs if self._cleaned.get(spec.name) == spec)
+        clean = tuple(spec.name for spec in specs if self._leftovers.cleaned.get(spec.name) == spec)
         if not ending:
             self._run.tell(a.Cleaned(ok=not left, detail="; ".join(left), config=config, groups=clean))
 
-    async def _clean_one(self, spec: GroupSpec) -> str:
-        """Returns what is left over; "" when it is clean."""
-        if left := _left_by(await first([self._search(spec, self._sweep)])):
-            self._cleaned.pop(spec.name, None)
-            return f"group {spec.name}: {'; '.join(left)}"
-        return ""
+    def _swept(self, spec: GroupSpec) -> None:
+        if self.memory.doomed and self.memory.left:  # a machine without a watchdog goes on
+            self.memory.left = tuple(held for held in self.memory.left if held.spec != spec)
+            self.memory.save()
 
-    async def _sweep(self, resources: Resources) -> list[str]:
-        spec, left = resources.spec, await resources.clean()
-        if not left:
-            self._cleaned[spec.name] = spec
-            self._in_background(fx.Rehearse(spec, frozenset({Kind.SERVICE, Kind.STORAGE})))
-            if self.doomed and self._left:  # a machine without a watchdog goes on
-                self._left = tuple(held for held in self._left if held.spec != spec)
-                self._save()
-        return left
-
-    def _search(self, spec: GroupSpec, work: Callable[[Resources], Awaitable[list[str]]]) -> Task[list[str]]:
-        """Work on a group that is not held, after all such work that has begun before."""
-        queue = self._searches.setdefault(spec.name, [])
-        before = queue[-1:]
-
-        async def search() -> list[str]:
-            await wait(before)
-            if spec.name in self.held:
-                return []  # granted meanwhile: its start looks for itself
-            resources = self._open_resources(spec, 0, "")
-            task.callbacks.append(partial(self._close, resources))
-            return await work(resources)
-
-        def ended() -> None:
-            queue.remove(task)
-            if not queue:
-                del self._searches[spec.name]
-
-        task = self._spawn(search)
-        task.callbacks.append(ended)
-        queue.append(task)
-        return task
-
-    def _open_resources(self, spec: GroupSpec, epoch: Epoch, evidence: str) -> Resources:
-        resources = Resources(self._run, spec, epoch, evidence)
-        self._open[resources.handle] = resources
-        return resources
-
-    def _close(self, resources: Resources) -> None:
-        del self._open[resources.handle]
-        self._run.emit(fx.Close(resources.handle))
-
-    # ---- deadlines and the ledger -----------------------------------------------------------------------------------
+    # ---- deadlines --------------------------------------------------------------------------------------------------
 
     def _tick(self) -> None:
         self.deadman.check(self._run.now_ns)
-        if not self.doomed and (overdue := self.deadman.overdue(self._run.now_ns)):
+        if not self.memory.doomed and (overdue := self.deadman.overdue(self._run.now_ns)):
             self._doom(f"group {', '.join(overdue)} was not verified stopped by its hard deadline")
-        if self._stale:
-            self._save()
+        if self.memory.stale:
+            self.memory.save()
 
     def _soft_passed(self, name: GroupName, deadline: Deadline) -> None:
         why = ", since this node stood still" if deadline.excused else ""
@@ -457,53 +393,5 @@ class Holder:
                 self._run.tell(a.Cleaned(ok=False, detail=f"its watchdog resets it: {why}"))
 
         self._run.call_then(fx.Starve(why), starved)  # first: nothing that may fail comes before it
-        self.doomed = self.doomed or why
-        self._save()
-
-    def _save(self, then: Callable[[str], None] | None = None) -> None:
-        """Write down what is held, before anything is done under it. `then` is told why that failed, or ""."""
-
-        def saved(error: str) -> None:
-            problem = error and f"what this executor holds cannot be written down: {error}"
-            self._stale = bool(problem)  # then it is tried again at every tick
-            if problem:
-                self._run.log("critical", problem)
-            if then is not None:
-                then(problem)
-
-        groups = tuple(Held(spec=group.spec, epoch=group.epoch) for group in self.held.values())
-        page = Page(
-            boot_id=self.incarnation.boot_id,
-            boot=self.incarnation.boot,
-            cluster=self.cluster,
-            groups=groups + tuple(held for held in self._left if held.spec.name not in self.held),
-            epochs=dict(self._last_epoch),
-            maintenance=self.maintenance,
-            doomed=self.doomed,
-        )
-        self._run.call_then(fx.Save(page), saved)
-
-    # ---- tasks ------------------------------------------------------------------------------------------------------
-
-    def _busy(self) -> str:
-        return _BUSY if self._tasks >= TASKS_MAX else ""
-
-    def _in_background(self, action: fx.Action[None]) -> None:
-        async def call() -> None:
-            await self._run.call(action)
-
-        self._spawn(call)
-
-    def _spawn(self, procedure: Procedure[T]) -> Task[T]:
-        self._tasks += 1
-        return self._run.spawn(procedure, self._task_ended)
-
-    def _task_ended(self, task: Task[Any]) -> None:
-        self._tasks -= 1
-        if task.error is not None:
-            self._run.log("critical", f"a task of the executor failed: {task.error!r}", task.error)
-
-
-def _left_by(task: Future[list[str]]) -> list[str]:
-    """A bug must neither leave an order without an answer nor count as a verified stop."""
-    return task.result() if task.error is None else [f"internal error: {task.error!r}; outcome unknown"]
+        self.memory.doomed = self.memory.doomed or why
+        self.memory.save()

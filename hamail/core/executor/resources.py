@@ -169,3 +169,23 @@ class Resources:
 
 def in_words(left: Left) -> list[str]:
     return [f"{name}: {'; '.join(words)}" for name, words in left.items()]
+
+
+class OpenResources:
+    """The resources that the shell has open, by their handle."""
+
+    def __init__(self, run: Scheduler) -> None:
+        self._run = run
+        self._open: dict[int, Resources] = {}
+
+    def get(self, handle: int) -> Resources | None:
+        return self._open.get(handle)
+
+    def open(self, spec: GroupSpec, epoch: Epoch, evidence: str) -> Resources:
+        resources = Resources(self._run, spec, epoch, evidence)
+        self._open[resources.handle] = resources
+        return resources
+
+    def close(self, resources: Resources) -> None:
+        del self._open[resources.handle]
+        self._run.emit(fx.Close(resources.handle))

@@ -30,7 +30,7 @@ class Outages:
 
     def taking(self, machine: "Machine", group: GroupName) -> None:
         """Something of it is about to go."""
-        if machine.executor is not None and machine.executor.core.maintenance:
+        if machine.executor is not None and machine.executor.core.memory.maintenance:
             return  # nothing is watched: nobody can know it
         others = (m for m in self._c.world.machines.values() if m is not machine)
         if self._whole(machine, group) and not any(self._whole(m, group) for m in others):

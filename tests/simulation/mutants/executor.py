@@ -7,6 +7,8 @@ from hamail.core import ordering
 from hamail.core.executor import deadman
 from hamail.core.executor.group import Group
 from hamail.core.executor.holder import Holder
+from hamail.core.executor.leftovers import Leftovers
+from hamail.core.executor.memory import Memory
 from hamail.core.executor.resources import Resources
 from hamail.executor import agents, clock, executor, metadata, processes, resource
 from hamail.fencing.agent import Ended
@@ -101,7 +103,7 @@ def failed_stop_is_stopped(m):
 
 
 def nothing_written_down(m):
-    m.setattr(Holder, "_save", lambda _self, then=None: then and then(""))
+    m.setattr(Memory, "save", lambda _self, then=None: then and then(""))
 
 
 def only_the_main_process_is_killed(m):
@@ -148,7 +150,7 @@ def epochs_come_again(m):
     right = Holder._may_not_start
 
     def may_not_start(self, request):
-        self._last_epoch = {}
+        self.memory.epochs = {}
         return right(self, request)
 
     m.setattr(Holder, "_may_not_start", may_not_start)
@@ -176,7 +178,7 @@ def left_over_of_maintenance_goes_on(m):
 
     async def recover(self):
         left = await right(self)
-        self._left = ()
+        self.memory.left = ()
         return left
 
     m.setattr(Holder, "_recover", recover)
@@ -199,11 +201,11 @@ def maintenance_is_only_a_word(m):
     right = Holder._stop_group
 
     def stop_group(self, request):
-        before, self.maintenance = self.maintenance, False
+        before, self.memory.maintenance = self.memory.maintenance, False
         try:
             return right(self, request)
         finally:
-            self.maintenance = before
+            self.memory.maintenance = before
 
     m.setattr(Holder, "_stop_group", stop_group)
 
@@ -212,7 +214,7 @@ def new_life_leaves_what_ran(m):
     async def clean_one(_self, _spec):
         return ""
 
-    m.setattr(Holder, "_clean_one", clean_one)
+    m.setattr(Leftovers, "clean", clean_one)
 
 
 MUTANTS = [

@@ -11,7 +11,8 @@ from hamail.core.draft import Draft
 from hamail.core.executor.events import Tick
 from hamail.core.executor.group import Group
 from hamail.core.executor.holder import Holder
-from hamail.core.executor.resources import Resources
+from hamail.core.executor.leftovers import Leftovers
+from hamail.core.executor.resources import OpenResources, Resources
 from hamail.core.executor.restarts import Restarts
 from hamail.core.group_duty import GroupDuty
 from hamail.core.repairs import Repairs
@@ -137,7 +138,7 @@ def start_goes_on_after_a_stop(patch):
     """
 
     patch.setattr(Group, "_replace", Group._spawn)
-    patch.setattr(Holder, "_close", lambda self, resources: None)
+    patch.setattr(OpenResources, "close", lambda self, resources: None)
     patch.setattr(GroupDriver, "_missing", lambda self, name: "")
 
 
@@ -171,10 +172,10 @@ def recovery_forgets_what_was_held(patch):
     """An executor that has died has left nothing, its successor thinks; nor does the clean-up look."""
 
     async def clean_one(self, spec):
-        self._cleaned[spec.name] = spec
+        self.cleaned[spec.name] = spec
         return ""
 
-    patch.setattr(Holder, "_clean_one", clean_one)
+    patch.setattr(Leftovers, "clean", clean_one)
 
 
 def no_dead_mans_switch(patch):
@@ -201,11 +202,11 @@ def repairs_go_on_during_maintenance(patch):
 
     def without(method):
         def lax(self, *given):
-            on, self.maintenance = self.maintenance, False
+            on, self.memory.maintenance = self.memory.maintenance, False
             try:
                 return method(self, *given)
             finally:
-                self.maintenance = on
+                self.memory.maintenance = on
 
         return lax
 

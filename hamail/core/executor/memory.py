@@ -1,0 +1,59 @@
+"""What the executor must not forget if it dies. It is written to the ledger before anything is done under it."""
+
+from collections.abc import Callable, Mapping
+
+from hamail.core.executor import effects as fx
+from hamail.core.executor.group import Group
+from hamail.core.executor.page import Held, Page
+from hamail.core.executor.scheduler import Scheduler
+from hamail.model.ids import Epoch, GroupName
+from hamail.model.state import Incarnation
+
+EPOCHS_MAX = 4096
+
+
+class Memory:
+    """`page`: what the executor before this one has written down in this boot."""
+
+    def __init__(self, run: Scheduler, incarnation: Incarnation, page: Page, held: Mapping[GroupName, Group]) -> None:
+        self.cluster = page.cluster
+        self.maintenance = page.maintenance
+        self.doomed = page.doomed  # why the watchdog must not be fed any more
+        self.epochs = page.epochs | {held.spec.name: held.epoch for held in page.groups}
+        self.left = page.groups  # by the executor before this one, and not verified stopped yet
+        self.stale = False  # the ledger does not say what it should
+        self._run = run
+        self._incarnation = incarnation
+        self._held = held
+
+    def has_room_for(self, name: GroupName) -> bool:
+        return len(self.epochs) < EPOCHS_MAX or name in self.epochs
+
+    def never_start(self, name: GroupName, epoch: Epoch) -> None:
+        """Whoever hears that nothing of this epoch runs here relies on it."""
+        if epoch > self.epochs.get(name, 0):
+            self.epochs[name] = epoch
+            self.save()
+
+    def save(self, then: Callable[[str], None] | None = None) -> None:
+        """`then` is told why it failed, or ""."""
+
+        def saved(error: str) -> None:
+            problem = error and f"what this executor holds cannot be written down: {error}"
+            self.stale = bool(problem)  # then it is tried again at every tick
+            if problem:
+                self._run.log("critical", problem)
+            if then is not None:
+                then(problem)
+
+        groups = tuple(Held(spec=group.spec, epoch=group.epoch) for group in self._held.values())
+        page = Page(
+            boot_id=self._incarnation.boot_id,
+            boot=self._incarnation.boot,
+            cluster=self.cluster,
+            groups=groups + tuple(held for held in self.left if held.spec.name not in self._held),
+            epochs=dict(self.epochs),
+            maintenance=self.maintenance,
+            doomed=self.doomed,
+        )
+        self._run.call_then(fx.Save(page), saved)
