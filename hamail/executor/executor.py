@@ -196,7 +196,11 @@ class Executor:
         self._performing = True
         try:
             while self._effects:
-                self._perform(self._effects.popleft())
+                effect = self._effects.popleft()
+                try:
+                    self._perform(effect)
+                except Exception as error:  # a stop may be next, and must not depend on a notice before it
+                    log.critical("the effect %s failed: %r", type(effect).__name__, error, exc_info=error)
         finally:
             self._performing = False
             if (due_ns := self._core.next_ns()) != self._timer_ns:
@@ -255,15 +259,19 @@ class Executor:
         if call in self._cancelled:
             self._cancelled.remove(call)
             self._step(ev.Returned(call))
-        elif not task.cancelled():  # else this process is ending
+        elif not task.cancelled():
             error = task.exception()
             self._step(ev.Returned(call, None if error else task.result(), error))
+        elif not task.cancelling():  # else this process is ending
+            self._step(ev.Returned(call, error=RuntimeError("something that it waited for was cancelled")))
 
     def _save(self, action: fx.Save) -> str:
         try:
             self._ledger.write(action.page)
         except OSError as error:
             return error.strerror or repr(error)
+        except Exception as error:  # noqa: BLE001 - the core waits for the result, and logs it
+            return f"internal error: {error}"
         return ""
 
     async def _act(self, action: fx.Action[Any]) -> object:

@@ -16,6 +16,7 @@ from hamail.core.executor.page import Held, Page
 from hamail.executor import verify
 from hamail.executor.agents import NAME, AgentError, Agents
 from hamail.executor.cgroups import detect
+from hamail.executor.groups import GroupDriver
 from hamail.executor.ledger import Ledger
 from hamail.executor.police import Police
 from hamail.executor.policy import ANYTHING
@@ -25,6 +26,7 @@ from hamail.model.actions import (
     Cleaned,
     CleanUp,
     Configure,
+    DeadlinePassed,
     GroupDown,
     GroupStartFailed,
     GroupStopFailed,
@@ -455,3 +457,45 @@ async def test_a_resource_without_a_usable_name_is_refused_before_anything_is_ru
         with pytest.raises(AgentError, match="is no resource name"):
             await w.executor._tools.agents.check(w.resource(name))
         assert w.log(name) == []
+
+
+async def test_a_notice_that_cannot_be_sent_does_not_hold_up_the_emergency_stop(folder, caplog):
+    async with world(folder, pulse=False) as w:
+
+        def hear(notice):
+            if isinstance(notice, DeadlinePassed):
+                raise TypeError("a bug")
+            w._hear(notice)
+
+        await up(w, w.resource("a"))
+        w.executor.listen(hear)
+        soft_ns, _hard_ns = w.executor._core.deadline("mail")
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("hamail.executor.executor.boottime_ns", lambda: soft_ns)
+            w.executor.feed()  # if this raises, the pulse ends and the watchdog resets the machine
+        await w.wait_for(GroupDown)
+        assert "TypeError('a bug')" in caplog.text
+
+
+async def test_a_start_is_refused_whatever_keeps_it_from_being_written_down(folder):
+    async with world(folder) as w:
+        group = w.group(w.resource("a"))
+        assert (await w.clean(group)).ok
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Ledger, "write", lambda *_: "\udcff".encode())
+            assert "nothing was started" in w.start(group)
+        assert not w.executor.welcome().groups and "start" not in w.log("a")
+
+
+async def test_an_action_that_ends_with_the_cancellation_of_something_else_has_failed(folder):
+    async def cancelled(_driver):
+        raise asyncio.CancelledError
+
+    async with world(folder) as w:
+        await up(w, w.resource("a"))
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(GroupDriver, "_verify", cancelled)
+            assert w.ask(StopGroup, group="mail", epoch=1, why="test") == ""
+            assert "outcome unknown" in (await w.wait_for(GroupStopFailed)).detail
+        assert w.ask(StopGroup, group="mail", epoch=1, why="test") == ""
+        await w.wait_for(GroupDown)
