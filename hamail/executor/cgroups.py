@@ -208,16 +208,21 @@ def describe(pid: int) -> str:
         name = str(Path(f"/proc/{pid}/exe").readlink())
     except OSError:
         try:
-            name = Path(f"/proc/{pid}/comm").read_text().strip()
+            name = Path(f"/proc/{pid}/comm").read_text(errors="surrogateescape").strip()
         except OSError:
             name = "gone"
-    return f"{pid} ({name})"
+    return sendable(f"{pid} ({name})")
+
+
+def sendable(text: str) -> str:
+    """Names from the kernel need not be UTF-8, but notices and the ledger must be."""
+    return text.encode(errors="backslashreplace").decode()
 
 
 def is_zombie(pid: int) -> bool:
     """Raises OSError when it cannot be seen."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] in "ZX"
+        return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()[0] in "ZX"
     except (FileNotFoundError, ProcessLookupError, IndexError):
         return True  # gone altogether
 
@@ -277,7 +282,7 @@ def _hierarchies() -> list[tuple[str, Path, str, str]]:
     """(kind, mount point, root of the mount, own cgroup) of the v2 and the v1 name=systemd hierarchy."""
     own_v2, own_v1 = _own_cgroups()
     found = []
-    for line in Path("/proc/self/mountinfo").read_text().splitlines():
+    for line in Path("/proc/self/mountinfo").read_text(errors="surrogateescape").splitlines():
         head, _, tail = line.partition(" - ")
         fields, kinds = head.split(), tail.split()
         if kinds[0] == "cgroup2":

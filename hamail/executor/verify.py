@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 import psutil
 
 from hamail.executor import hostmounts
-from hamail.executor.cgroups import ProcessSet, cgroup_dirs, describe, pids_below
+from hamail.executor.cgroups import ProcessSet, cgroup_dirs, describe, pids_below, sendable
 from hamail.executor.kinds import MountPoint
 from hamail.tasks import in_thread
 
@@ -40,7 +40,7 @@ def alive(pid: int, start_ticks: int) -> bool:
     Raises OSError when that cannot be seen.
     """
     try:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
         return fields[0] not in "ZX" and int(fields[19]) == start_ticks
     except (FileNotFoundError, ProcessLookupError, IndexError, ValueError):
         return False
@@ -111,7 +111,7 @@ def _mounts_in(process: str, mount: MountPoint, number: str | None) -> list[str]
         where, source = _unescape(fields[4]), _unescape(tail.split()[1])
         same_device = (number is not None and fields[2] == number) or (mount.device and source == mount.device)
         if same_device or where == os.path.normpath(mount.directory):
-            found.append(f"{source} is mounted on {where}")
+            found.append(sendable(f"{source} is mounted on {where}"))
     return found
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import resource
+import shutil
 import signal
 import subprocess
 from pathlib import Path
@@ -13,10 +14,11 @@ from executor_world import root_folder, world, write_agent
 from process_clock import until, virtual_clock  # noqa: F401
 
 from hamail.core.executor.page import Held, Page
-from hamail.executor import verify
+from hamail.executor import verify, wire
 from hamail.executor.agents import NAME, AgentError, Agents
-from hamail.executor.cgroups import detect
+from hamail.executor.cgroups import detect, is_zombie
 from hamail.executor.groups import GroupDriver
+from hamail.executor.kinds import MountPoint
 from hamail.executor.ledger import Ledger
 from hamail.executor.police import Police
 from hamail.executor.policy import ANYTHING
@@ -499,3 +501,23 @@ async def test_an_action_that_ends_with_the_cancellation_of_something_else_has_f
             assert "outcome unknown" in (await w.wait_for(GroupStopFailed)).detail
         assert w.ask(StopGroup, group="mail", epoch=1, why="test") == ""
         await w.wait_for(GroupDown)
+
+
+def test_a_process_whose_name_is_not_utf8_is_alive_and_can_be_named(tmp_path):
+    """The kernel cuts a name after 15 bytes, also in the middle of a character."""
+    program = shutil.copy("/bin/sh", tmp_path / os.fsdecode(b"zustellung-f\xc3"))
+    with subprocess.Popen([program, "-c", "echo; read end"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        child.stdout.readline()
+        start_ticks = int(Path(f"/proc/{child.pid}/stat").read_bytes().rpartition(b")")[2].split()[19])
+        assert not is_zombie(child.pid)
+        [left] = verify.processes_left([(child.pid, start_ticks)], (), ())
+        assert b"zustellung-f" in wire.encode(left)
+
+
+def test_a_mount_whose_source_is_not_utf8_can_be_named(tmp_path, monkeypatch):
+    words = ["unshare", "-m", "sh", "-c", b"mount -t tmpfs stra\xdfe $0; echo; read end", tmp_path]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as machine:
+        machine.stdout.readline()
+        monkeypatch.setenv("HAMAIL_MOUNTS_OF", str(machine.pid))
+        [found] = verify.visible_mounts(MountPoint(device="", directory=str(tmp_path)))
+        assert b"is mounted on" in wire.encode(found)
