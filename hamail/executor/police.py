@@ -47,6 +47,8 @@ class AddressEvents:
             self._timer.cancel()
 
     def _readable(self) -> None:
+        if self._timer is None:  # a burst of changes is looked at once
+            self._timer = self._loop.call_later(DEBOUNCE_S, self._fire)
         for _read in range(NETLINK_READS_MAX):
             try:
                 for who in removers(self._socket.recv(NETLINK_READ_BYTES)):
@@ -55,8 +57,6 @@ class AddressEvents:
                 break
             except OSError:
                 break  # ENOBUFS: events were lost, which is a change as well
-        if self._timer is None:  # a burst of changes is looked at once
-            self._timer = self._loop.call_later(DEBOUNCE_S, self._fire)
 
     def _fire(self) -> None:
         self._timer = None

@@ -13,7 +13,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from executor_world import PATIENCE_S, root_folder, world, write_agent
+from executor_world import PATIENCE_S, WAIT_S, root_folder, world, write_agent
 from process_clock import until, virtual_clock  # noqa: F401
 
 from hamail.executor import verify
@@ -389,3 +389,15 @@ def test_only_so_many_namespaces_are_named(monkeypatch, tmp_path):
         for child in children:
             child.kill()
             child.wait()
+
+
+async def test_a_change_of_addresses_is_told_even_if_its_author_cannot_be_named(network, monkeypatch):
+    """Patrols rest until they are told."""
+    told = asyncio.Event()
+    monkeypatch.setattr("hamail.executor.police.removers", lambda _messages: b"\xff".decode())
+    with contextlib.closing(AddressEvents(told.set)) as events:
+        asyncio.get_running_loop().remove_reader(events._socket.fileno())
+        ip("address", "del", "192.0.2.1/24", "dev", "v0")
+        with contextlib.suppress(UnicodeDecodeError):
+            events._readable()
+        await asyncio.wait_for(told.wait(), WAIT_S)
