@@ -235,7 +235,7 @@ class _Server:
         finally:
             _close(descriptors)
         if refused:
-            self._sock.send(spawn.encode(spawn.SpawnFailed(id=order.id, why=refused)))
+            self._reply(spawn.SpawnFailed(id=order.id, why=refused))
         return True
 
     def _fork(self, order: spawn.Spawn, descriptors: list[int]) -> str:
@@ -256,7 +256,7 @@ class _Server:
         pidfd = os.pidfd_open(pid)
         self._children[pidfd] = (pid, order.id)
         self._poll.register(pidfd, select.POLLIN)
-        socket.send_fds(self._sock, [spawn.encode(spawn.Spawned(id=order.id, pid=pid))], [pidfd])
+        self._reply(spawn.Spawned(id=order.id, pid=pid), pidfd)
         return ""
 
     def _reap(self, pidfd: int) -> None:
@@ -268,8 +268,11 @@ class _Server:
         if pid in self._trials:
             self._trials.remove(pid)
             self._outdated = code in _VERDICTS
+        self._reply(spawn.Exited(id=order_id, exit_code=code))
+
+    def _reply(self, reply: spawn.Reply, *descriptors: int) -> None:
         with contextlib.suppress(ConnectionError):  # the executor has gone: the next receive says so
-            self._sock.send(spawn.encode(spawn.Exited(id=order_id, exit_code=code)))
+            socket.send_fds(self._sock, [spawn.encode(reply)], descriptors)
 
     def _kill_all(self) -> None:
         for pidfd, (pid, _id) in self._children.items():

@@ -345,3 +345,21 @@ def test_agents_are_not_reloaded_in_the_middle_of_an_upgrade(monkeypatch: pytest
     with socket.socket(socket.AF_UNIX) as sock:
         agent_server._Server(sock, (), {})._reload()
     assert bool(reloads) != upgrading
+
+
+@pytest.mark.parametrize("refused", ["", "not allowed"])
+def test_actions_are_killed_if_the_executor_goes_right_after_an_order(monkeypatch: pytest.MonkeyPatch, refused) -> None:
+    monkeypatch.setattr(agent_server.bounds, "refuse", lambda *_: refused)
+    order = spawn.Spawn(id=2, path="/bin/true", arguments=(), environment={}, join_files=())
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with theirs, subprocess.Popen(["cat"], stdin=subprocess.PIPE) as earlier, open(os.devnull) as null:
+        with ours:
+            socket.send_fds(ours, [spawn.encode(order)], [null.fileno()] * 3)
+        server = agent_server._Server(theirs, (), {})
+        server._children[os.pidfd_open(earlier.pid)] = (earlier.pid, 1)
+        server.run()
+        assert earlier.wait(PATIENCE_S) == -signal.SIGKILL
+    for pidfd, (pid, _id) in server._children.items():
+        os.close(pidfd)
+        if pid != earlier.pid:
+            os.waitpid(pid, 0)
