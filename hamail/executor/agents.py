@@ -26,7 +26,7 @@ CACHED_AGENTS_MAX = 256
 NAME = re.compile(NAME_PATTERN)
 _AGENT_PART = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
 _PARAMETER = re.compile(r"[A-Za-z_][A-Za-z0-9_-]{0,63}")
-_WATCH_LINE = re.compile(r"^hamail-watch: pid=(\d{1,10}) start=(\d{1,20})\s*$", re.MULTILINE)
+_WATCH_LINE = re.compile(r"^hamail-watch: pid=(\d{1,9}) start=(\d{1,20})\s*$", re.MULTILINE)
 _CGROUP_LINE = re.compile(r"^hamail-cgroup: (\S.{0,500}?)\s*$", re.MULTILINE)
 _CAUSE_LINE = re.compile(r"^hamail-cause: ([a-z][a-z-]{0,63})\s*$", re.MULTILINE)
 _WARNING = "hamail-warning:"

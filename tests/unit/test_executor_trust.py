@@ -154,6 +154,7 @@ def test_reasons():
 
 def test_what_to_watch_is_read_from_stdout_only_in_its_form():
     out = "x\nhamail-watch: pid=12 start=34\nhamail-watch: pid=-1 start=3\n hamail-watch: pid=5 start=6\n"
+    out += "hamail-watch: pid=2147483648 start=7\n"  # too large for the kernel's calls
     out += "hamail-cgroup: dovecot.service\nhamail-cgroup: dovecot.service\nhamail-cgroup:\n"
     result = result_of("start", Finished(exit_code=0, stdout=out))
     assert result.watched == ((12, 34),) and result.cgroups == ("dovecot.service",)
