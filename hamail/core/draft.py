@@ -231,7 +231,7 @@ class Draft:
         return move if move is not None and move.epoch and move.epoch == self.group(name).epoch else None
 
     def _past(self, move: Move, point: Text, node: NodeName, at_ms: int) -> None:
-        known = next((m for m in self._moves if (m.id, m.group) == (move.id, move.group)), move)
+        known = next((m for m in self._moves if m.id == move.id and (m.group == move.group or not self.edition)), move)
         past = [*known.earlier, Past(point=point, node=node, at_ms=at_ms)]
         past.sort(key=lambda p: (p.at_ms, p.point != Stamp.GRANTED))  # its grant is put aside only by the next one
         self._change_move(move, earlier=tuple(past[-EARLIER_KEPT:]))
@@ -253,7 +253,9 @@ class Draft:
 
     def open_move_of(self, name: GroupName) -> Move | None:
         move = self.group(name).move
-        return next((m for m in reversed(self._moves) if (m.id, m.group) == (move, name)), None) if move else None
+        if not move:
+            return None
+        return next((m for m in reversed(self._moves) if m.id == move and (m.group == name or not self.edition)), None)
 
     def stamp_epoch(self, name: GroupName, epoch: Epoch, stamps: dict[str, int]) -> None:
         """Add points to the newest move of the group, if it is still the one that led to `epoch`."""
@@ -268,6 +270,8 @@ class Draft:
         self._change_move(move, stamps=merged, target=target or move.target)
 
     def _change_move(self, move: Move, **changes: Any) -> None:
-        """One entry of the log may open a move for each of several groups: they share its number."""
-        same = (move.id, move.group)
-        self._moves = [replace(m, **changes) if (m.id, m.group) == same else m for m in self._moves]
+        """The moves that one entry opens for several groups share its number. Edition 0 treats them as one move."""
+        number, group, as_one = move.id, move.group, not self.edition
+        self._moves = [
+            replace(m, **changes) if m.id == number and (as_one or m.group == group) else m for m in self._moves
+        ]

@@ -46,10 +46,11 @@ def tag(command: Command) -> str:
 
 def facts(edition: int, command: Command) -> dict[str, Text]:
     """What the command says, and what its proposer went by."""
+    skipped = NO_FACTS if edition else NO_FACTS | {"was_off"}  # it is never sent under edition 0
     said = {
         _key(name): words
         for name in command.__struct_fields__
-        if name not in NO_FACTS and (words := _fact(name, getattr(command, name)))
+        if name not in skipped and (words := _fact(name, getattr(command, name)))
     }
     return few(edition, {**said, **(command.basis.facts if command.basis is not None else {})})
 

@@ -17,7 +17,7 @@ from tests.released.record import without_old_history
 
 RELEASED = Path(__file__).parents[1] / "released"
 VERSIONS = ("0.1.0", "0.2.0")  # by edition
-WORDS = {"sentence", "detail", "reason", "fence_failure", "was off"}  # only shown: nothing is decided by them
+WORDS = {"sentence", "detail", "reason", "fence_failure"}  # only shown: nothing is decided by them
 
 
 class Entry(Struct):
