@@ -23,6 +23,7 @@ CONFIG = Path("/etc/hamail/node.toml")
 PROGRAM = "/usr/lib/hamail/bin/hamaild"
 HAMAILD, EXECUTOR = "hamaild.service", "hamail-executor.service"
 MAIL_TEST = "hamail-mailtest.socket"  # starts with the executor, but 0.1.0 did not have it
+HOLDS_NOTHING = "holding nothing;"  # how the status of an idle executor begins, in every version
 UNKNOWN = "what its ledger does not tell"
 INACTIVE = (3, 4)  # the exit codes of systemctl for that and for no such unit; 1: it could not ask systemd
 CHECK_TIMEOUT_S = 60.0
@@ -161,7 +162,7 @@ def told() -> tuple[str, ...]:
         said = subprocess.run(words, check=False, capture_output=True, text=True, timeout=CHECK_TIMEOUT_S).stdout
     except subprocess.TimeoutExpired:
         said = ""
-    return () if said.startswith("holding nothing") else (UNKNOWN,)
+    return () if said.startswith(HOLDS_NOTHING) else (UNKNOWN,)
 
 
 def refused_configuration() -> str:

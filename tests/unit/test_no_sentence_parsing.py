@@ -19,8 +19,7 @@ ALLOWED = {
     # These only avoid printing the same words twice.
     "group.reason not in group.sentence",
     "group.troubles[name].text.removeprefix(f'{name}: ')",
-    # Fixed markers that other versions of hamail write and read. They must never be reworded.
-    "said.startswith('holding nothing')",
+    # A fixed marker that other versions of hamail write and read. It must never be reworded.
     "n.maintenance.reason == command(n.name)",
     # Not hamail's sentences: a DNS record, the key of a question, and what a test story expects to be shown.
     "record.split(';')",

@@ -1,0 +1,19 @@
+"""An upgrade stops an executor only if its status says that it holds nothing."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from hamail.daemon import upkeep
+from hamail.executor.executor import Executor
+
+
+@pytest.mark.parametrize("groups", [(), ("mail",), ("nothing",), ("nothing-else", "mail")])
+def test_the_status_of_the_executor_is_understood(monkeypatch, groups):
+    held = {name: SimpleNamespace(state="up", epoch=3) for name in groups}
+    executor = SimpleNamespace(
+        _core=SimpleNamespace(held=held, memory=SimpleNamespace(maintenance=False)),
+        watchdog=SimpleNamespace(status=lambda: SimpleNamespace(armed=True)),
+    )
+    monkeypatch.setattr(upkeep.subprocess, "run", lambda *_, **__: SimpleNamespace(stdout=Executor.sentence(executor)))
+    assert bool(upkeep.told()) == bool(groups)
