@@ -4,6 +4,7 @@ It ends as supposed, and where a node has been tested, as its test did.
 """
 
 from collections.abc import Iterable
+from functools import partial
 
 from hamail.core import estimates, hands_off, node, partly
 from hamail.core.hypotheses import EVERYWHERE, Hypothesis, Suppose
@@ -188,7 +189,7 @@ class Pretence:
         for node_name in unclean(s.state.spec.groups[name], name, g, s.state.node):
             cannot = stuck and before.group(name).owner != node_name
             if not cannot and s.reports(node_name) and self._once("verify", name, node_name, g.epoch):
-                s.after(VERIFY_MS, lambda n=node_name: self._verified(name, n))  # type: ignore[misc]
+                s.after(VERIFY_MS, partial(self._verified, name, node_name))
 
     def _verified(self, name: GroupName, node_name: NodeName) -> None:
         s, incarnation = self.s, self.s.state.node(node_name).incarnation

@@ -6,7 +6,6 @@ unknown, not bad.
 
 import asyncio
 import contextlib
-import itertools
 import time
 from collections.abc import Callable
 from typing import Any
@@ -46,8 +45,7 @@ class Reports:
         self._engine = engine
         self._send = send
         self._ask = ask
-        self._nonces = itertools.count(time.time_ns())
-        self._pongs: dict[tuple[NodeName, int], asyncio.Future[Pong]] = {}
+        self._pings = Questions[Pong](engine, send)
         self._questions = Questions[NodeReport](engine, send)
         self._gathered: asyncio.Future[FactsGathered] | None = None
         self._unchecked: set[DeviceName] = set()  # fence devices that are being asked
@@ -69,7 +67,7 @@ class Reports:
             case Ping():
                 self._send(sender, Pong(nonce=message.nonce, at_us=time.time_ns() // 1000))
             case Pong():
-                _settle(self._pongs.get((sender, message.nonce)), message)
+                self._pings.answered(sender, message.nonce, message)
             case ReportAnswer():
                 self._questions.answered(sender, message.nonce, message.report)
             case ReportRequest():
@@ -184,31 +182,20 @@ class Reports:
     async def _link(self, peer: NodeName) -> LinkFacts:
         """One ping after the other; the quickest tells most about the way and about the clocks."""
         best: tuple[int, int] | None = None
-        beat = self._engine.members.peers[peer].heartbeat
-        if beat is not None and beat.version == __version__:
-            for _ in range(PINGS):
-                one = await self._ping(peer)
-                if one is None:
-                    break
-                best = min(best, one) if best else one
+        for _ in range(PINGS):
+            one = await self._ping(peer)
+            if one is None:
+                break
+            best = min(best, one) if best else one
         silent_ms = self._engine.facts().node(peer).silent_ms
         return LinkFacts(silent_ms=silent_ms, rtt_us=best[0] if best else None, offset_us=best[1] if best else None)
 
     async def _ping(self, peer: NodeName) -> tuple[int, int] | None:
         """Round-trip time and clock offset in microseconds."""
-        key = (peer, next(self._nonces))
-        waiting: asyncio.Future[Pong] = asyncio.get_running_loop().create_future()
-        self._pongs[key] = waiting
         began_ns, sent_us = time.monotonic_ns(), time.time_ns() // 1000
-        try:
-            if not self._send(peer, Ping(nonce=key[1])):
-                return None
-            async with asyncio.timeout(PING_TIMEOUT_S):
-                pong = await waiting
-        except TimeoutError:
+        pong = await self._pings.ask(peer, lambda n: Ping(nonce=n), PING_TIMEOUT_S)
+        if isinstance(pong, str):
             return None
-        finally:
-            del self._pongs[key]
         rtt_us = max(1, (time.monotonic_ns() - began_ns) // 1000)
         return rtt_us, pong.at_us - (sent_us + rtt_us // 2)
 

@@ -1,6 +1,6 @@
 """The list of all checks, in the order in which they are shown. docs/doctor.md is made from it."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from hamail.doctor import (
     boot,
@@ -23,9 +23,9 @@ from hamail.doctor.findings import Findings
 from hamail.doctor.line import Check, Line, Opinions
 
 
-def _check(name: str, judge: object, looks_at: str, bites: str) -> Check:
+def _check(name: str, judge: Callable[[Findings], Opinions], looks_at: str, bites: str) -> Check:
     area = name.partition("-")[0]
-    return Check(name=name, area=area, looks_at=looks_at, bites=bites, judge=judge)  # type: ignore[arg-type]
+    return Check(name=name, area=area, looks_at=looks_at, bites=bites, judge=judge)
 
 
 CHECKS: tuple[Check, ...] = (
