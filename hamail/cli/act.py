@@ -253,9 +253,10 @@ def fence_node(app: App, node: str, reason: str, request: str, yes: bool, no_wai
         return state.node(node).fenced_at > done.index
 
     if not follow_state(app, done.index, timeout_ms, off):
-        failure = client.state().node(node).fence_failure
+        n = client.state().node(node)
+        why, causes = [say(n.fence_failure)] if n.fence_failure else [], [*filter(None, [n.fence_failure_cause])]
         hint = f"hamail keeps trying. If you switch {node} off yourself: hamailctl fence confirm {node}"
-        app.end(Exit.FAILED, f"{node} is not fenced yet", [say(failure)] if failure else [], done.request, hint)
+        app.end(Exit.FAILED, f"{node} is not fenced yet", why, done.request, hint, causes)
     report(app, done, "done")
     app.say(f"{node} is off.", "bold green")
 
@@ -325,7 +326,8 @@ def fence_on(app: App, node: str, reason: str, request: str, no_wait: bool, time
     order = client.state().node(node).power_on
     if order is None or order.since != done.index or order.result != "done":
         why = [say(order.detail)] if order is not None and order.detail else []
-        app.end(Exit.FAILED, f"{node} was not switched on", why, done.request, f"Switch {node} on by hand.")
+        causes = [order.detail_cause] if order is not None and order.detail_cause else []
+        app.end(Exit.FAILED, f"{node} was not switched on", why, done.request, f"Switch {node} on by hand.", causes)
     report(app, done, "done")
     app.say(f"{node} has its power back. When it has joined: hamailctl status", "bold green")
 

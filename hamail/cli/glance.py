@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Sequence
 
-import msgspec
 from msgspec import Struct
 from rich.console import RenderableType
 from rich.table import Table
@@ -14,10 +13,12 @@ from hamail.model.ids import GroupName, NodeName
 from hamail.model.orders import ScheduledMove
 from hamail.model.plan import Risk
 from hamail.model.practice import DrillRecord
+from hamail.model.reason import Reason
 from hamail.model.situation import Situation
 from hamail.model.state import Phase, Term
 from hamail.model.status import Status
 from hamail.monitoring import standbys
+from hamail.wording import say
 
 GOOD, POOR, BAD, DIM = "green", "yellow", "bold red", "dim"
 RISKS_SHOWN = 6
@@ -33,6 +34,7 @@ class Limit(Struct, frozen=True, kw_only=True):
     until_ms: int = 0  # 0: until somebody ends it
     actor: str = ""
     reason: str = ""
+    reason_cause: Reason | None = None  # None if an operator wrote it
 
 
 class Glance(Struct, frozen=True, kw_only=True):
@@ -64,8 +66,16 @@ def _limits(situation: Situation) -> Iterator[Limit]:
 
 
 def _limit(what: str, term: Term, *, group: GroupName = "", node: NodeName = "") -> Limit:
-    told = {"since_ms": term.since_ms, "until_ms": term.until_ms, "actor": term.actor, "reason": term.reason}
-    return msgspec.convert({"what": what, "group": group, "node": node, **told}, Limit)
+    return Limit(
+        what=what,
+        group=group,
+        node=node,
+        since_ms=term.since_ms,
+        until_ms=term.until_ms,
+        actor=term.actor,
+        reason=say(term.reason),
+        reason_cause=term.reason_cause,
+    )
 
 
 def render(glance: Glance, status: Status, lines_max: int = RISKS_SHOWN) -> Iterator[RenderableType]:

@@ -186,7 +186,8 @@ def restart(
         return
     ended = _follow_restart(app, done, group, what, budget, timeout_ms)
     if ended.kind != "restart done":
-        app.end(Exit.FAILED, say(ended.sentence), (), done.request, f"How it is now: hamailctl why {group}")
+        hint = f"How it is now: hamailctl why {group}"
+        app.end(Exit.FAILED, say(ended.sentence), (), done.request, hint, [ended.cause] if ended.cause else [])
     report(app, done, "done", sentence=ended.sentence)
     app.say(f"{what} was restarted on {ended.node}", "bold green")
 

@@ -18,7 +18,6 @@ from hamail.model.ids import Epoch, GroupName, LogIndex, NodeName, ResourceName
 from hamail.model.reason import reason
 from hamail.model.situation import NodeFacts
 from hamail.model.state import Phase
-from hamail.wording import say
 
 TURNS_MAX = 2000
 SUPPOSED = "it is supposed to fail"
@@ -102,7 +101,7 @@ class Pretence:
 
     def _out_of_lease(self, name: GroupName, owner: NodeName) -> None:
         if self.s.state.group(name).owner == owner and not self.s.majority(owner) and owner not in self.s.off:
-            self.s.tell(f"{owner} has no lease any more: its dead-man's switch stops {name}.", name, owner)
+            self.s.tell(reason("plan.lease_over", owner=owner, group=name), name, owner)
 
     def broken(self, name: GroupName, owner: NodeName) -> Hypothesis | None:
         """What is supposed to fail on this node, if something is."""
@@ -137,9 +136,9 @@ class Pretence:
                 c.Failed(at_ms=s.at_ms, group=name, node=owner, epoch=epoch, resource=h.resource, detail=detail),
             )
         elif done > s.state.spec.groups[name].restarts:
-            s.tell(f"{h.resource} keeps failing on {owner}: {say(what.why)}.", name, owner)
+            s.tell(reason("plan.keeps_failing", resource=h.resource, owner=owner, why=what.why), name, owner)
         else:
-            s.tell(f"{owner} restarts {h.resource} of {name} in place ({say(what.why)}).", name, owner)
+            s.tell(reason("plan.restart", owner=owner, resource=h.resource, group=name, why=what.why), name, owner)
             restart_ms = s.estimates[name].restart_ms
             s.after(restart_ms, lambda: self._repair(name, owner, epoch, h, done + 1), name, assumed=True)
 
@@ -155,7 +154,7 @@ class Pretence:
         detail = SUPPOSED if resource else doubt(self.s.facts(), name, owner)
         if resource and self._serves_without(name, owner, resource):
             self._partly.add((name, epoch))
-            self.s.tell(f"{owner} runs {name} without {resource}: no other node could run all of it.", name, owner)
+            self.s.tell(reason("plan.partly", owner=owner, group=name, resource=resource), name, owner)
             detail = ""
         if not detail:
             self.s.put(c.Started(at_ms=self.s.at_ms, group=name, node=owner, epoch=epoch))

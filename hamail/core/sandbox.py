@@ -17,7 +17,7 @@ from hamail.core.hypotheses import Hypothesis, Suppose
 from hamail.core.timing import derive
 from hamail.model import commands as c
 from hamail.model.ids import Epoch, GroupName, NodeName
-from hamail.model.reason import reason
+from hamail.model.reason import Reason, reason
 from hamail.model.situation import NodeFacts, Situation
 from hamail.model.state import Event, Phase, Severity
 from hamail.wording import say
@@ -109,7 +109,7 @@ class Sandbox:
         self.state, _ = apply(replace(self.state, events=()), self.state.applied + 1, command)
         self.told += [(self.now_ms, event) for event in self.state.events]
 
-    def tell(self, sentence: str, group: GroupName = "", node: NodeName = "") -> None:
+    def tell(self, sentence: Reason, group: GroupName = "", node: NodeName = "") -> None:
         """Something that happens outside of the log."""
         told = Event(index=0, at_ms=self.at_ms, kind="supposed", sentence=sentence, group=group, node=node)
         self.told.append((self.now_ms, replace(told, severity=Severity.WARNING)))
@@ -136,13 +136,13 @@ class Sandbox:
         match h.suppose:
             case Suppose.NODE_DOWN:
                 self.switch_off(h.node)
-                self.tell(f"{h.node} loses its power.", node=h.node)
+                self.tell(reason("plan.power_lost", node=h.node), node=h.node)
             case Suppose.NODE_CUT_OFF:
                 self._cut |= {frozenset((h.node, other)) for other in self.state.spec.nodes if other != h.node}
-                self.tell(f"{h.node} runs on, but nobody hears it.", node=h.node)
+                self.tell(reason("plan.cut_off", node=h.node), node=h.node)
             case Suppose.LINK_DOWN:
                 self._cut.add(frozenset((h.node, h.other)))
-                self.tell(f"{h.node} and {h.other} do not hear each other.", node=h.node)
+                self.tell(reason("plan.link_down", node=h.node, other=h.other), node=h.node)
             case Suppose.SWITCHOVER:
                 epoch = self.state.group(h.group).epoch
                 order = c.RequestMove(at_ms=self.at_ms, group=h.group, target=h.node, expected_epoch=epoch)

@@ -49,6 +49,7 @@ class PowerOn(Struct, frozen=True, kw_only=True):
     tries: int = 0
     result: str = ""  # "" open | done | failed
     detail: Text = ""
+    detail_cause: Reason | None = None
     ended_ms: int = 0
 
     @property

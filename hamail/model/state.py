@@ -131,6 +131,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
     fence: FenceOrder | None = None
     fence_attempts: int = 0
     fence_failure: Text = ""  # last failure, kept until a success or a clear
+    fence_failure_cause: Reason | None = None
     fenced_at: LogIndex = 0
     watchdog_armed: bool = False  # of the joined incarnation
     cleaned: dict[GroupName, LogIndex] = {}  # it holds nothing of the group as named by this configuration
@@ -169,6 +170,7 @@ class GroupState(Struct, frozen=True, kw_only=True):
     trigger: Trigger = Trigger.FIRST_START
     actor: str = ""
     reason: Text = ""
+    reason_cause: Reason | None = None
     move: LogIndex = 0  # id of the open move record; 0 = none
     stuck: bool = False  # the owner has said that it could not stop the group
     failed_on: tuple[NodeName, ...] = ()  # it failed here during the open move; lifted by `clear` and `retry`
@@ -183,6 +185,7 @@ class GroupState(Struct, frozen=True, kw_only=True):
     restart: RestartOrder | None = None  # an operator's order that the owner carries out in place
     alone: Term | None = None  # its owner is not heard, and keeps it: nobody could take over (`reason` says why)
     sentence: Text = ""  # the last transition
+    cause: Reason | None = None
     since_ms: int = 0  # wall clock, for display only
 
 

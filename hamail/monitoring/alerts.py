@@ -130,7 +130,7 @@ def _of_node(node: NodeView, status: Status) -> Iterator[Alert]:
         yield alert("clock-wrong", name, f"the clock of {name} is {off.lstrip('-')} {where} that of the other nodes")
     if node.quarantine is not None:
         text = f"{name} is in quarantine until {clock(node.quarantine.until_ms)}: {say(node.quarantine.reason)}"
-        yield alert("quarantined", name, text)
+        yield alert("quarantined", name, text, node.quarantine.reason_cause or cause_of(node.quarantine.reason))
 
 
 def _holds_nothing(node: NodeView) -> bool:
@@ -159,7 +159,9 @@ def _of_group(group: GroupView, status: Status) -> Iterator[Alert]:
         )
     elif failure := unfenced(group, status):
         text = f"{name} is down: {owner} could not be fenced, and is tried again ({failure.rstrip('.')})"
-        yield _with_step(alert("group-not-active", name, text), KINDS["fence-failed"].step.format(subject=owner))
+        causes = (node.fence_failure_cause for node in status.nodes if node.name == owner)
+        found = alert("group-not-active", name, text, group.cause, *causes)
+        yield _with_step(found, KINDS["fence-failed"].step.format(subject=owner))
     elif group.phase is not Phase.ACTIVE:
         yield alert(
             "group-not-active",

@@ -4,14 +4,17 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from hamail.cli import glance
 from hamail.core import policy_view, preflight
 from hamail.core.draft import Draft
 from hamail.core.vetoes import veto, vetoes
 from hamail.model import commands as c
+from hamail.model.reason import reason
 from hamail.model.spec import Requirement, ResourceSpec
-from hamail.model.state import Evidence
+from hamail.model.state import Evidence, Term
 from hamail.monitoring.alerts import pending
 from hamail.simulation.spec import cluster
+from hamail.wording import shown
 from tests.unit.test_alerts import status
 from tests.unit.test_core_apply import active, run
 from tests.unit.test_core_orders import T, facts
@@ -79,3 +82,22 @@ def test_an_optional_resource_named_like_its_group_announces_no_move():
     assert n1.daemon.engine.local.troubles.known()["mail"]["mailman"].down
     assert world.state.group("mail").owner == "n1"
     assert not [event for event in world.state.events if event.kind == "policy"]
+
+
+@pytest.mark.parametrize(
+    "supposed", ["node-down=n1", "node-cut-off=n1", "link-down=n1-n2", "resource-failed=mail/postfix"]
+)
+def test_every_step_of_a_plan_has_a_code(supposed):
+    steps = foretold(situation(running(cluster())), supposed).steps
+    assert steps and all(step.event.cause for step in steps)
+
+
+def test_a_quarantine_and_the_last_step_of_a_group_have_their_codes():
+    why = reason("term.flapping", count=3, window_ms=60_000)
+    term = Term(since=1, since_ms=1, until_ms=10**6, actor="hamail", reason=why)
+    assert why in (cause for alert in pending(status({"n1": {"quarantine": term}})) for cause in alert.causes)
+    seen = situation(running(cluster()))
+    nodes = {**seen.state.nodes, "n2": replace(seen.state.node("n2"), quarantine=term)}
+    seen = shown(replace(seen, state=replace(seen.state, nodes=nodes)))
+    assert [limit.reason_cause for limit in glance.look(seen).limits] == [why]
+    assert seen.state.group("mail").cause.code == "group.started"
