@@ -18,6 +18,7 @@ from hamail.cli.app import (
     yes_option,
 )
 from hamail.cli.words import listed, took
+from hamail.model.reason import Reason
 from hamail.text.names import meant
 from hamail.wording import say
 
@@ -280,7 +281,8 @@ def fence_confirm(app: App, node: str, typed: str | None, reason: str, request: 
     if typed is None:
         view = _known(app, app.client.status(), node)
         if view.alive:
-            app.end(Exit.REFUSED, f"{node} is not off", [f"{node} was heard {view.silent_ms} ms ago, so it is running"])
+            heard = Reason("order.node_heard", {"node": node, "silent_ms": view.silent_ms})
+            app.end(Exit.REFUSED, f"{node} is not off", [say(heard)], causes=[heard])
         warn = f"If {node} still runs, two nodes will write to the same mailboxes, and mail will be DESTROYED."
         click.echo(click.style(warn, fg="red", bold=True), err=True)
         click.echo(f"Go and look: {node} must be without power, or cut off from the storage.", err=True)

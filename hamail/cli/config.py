@@ -124,7 +124,8 @@ def apply_source(app: App, source: str, name: str, reason: str, request: str, ye
                 app.emit(nothing)
             return
         if found.refusals:
-            app.end(Exit.REFUSED, f"{name} cannot be applied now; nothing was changed", found.refusals)
+            error = f"{name} cannot be applied now; nothing was changed"
+            app.end(Exit.REFUSED, error, found.refusals, causes=found.refusal_causes)
         _show_changes(app, found.changes, f"revision {found.revision}")
         _show_effects(app, found.effects, found.effect_causes)
         _show_unknown(app, found.unknown)

@@ -54,8 +54,7 @@ class Actions:
         except errors.ApiError as error:
             if error.problem.code == "refused":  # what the log itself refused it has kept already
                 what, group = asked_for(body), getattr(body, "group", "")
-                why = "; ".join((error.problem.error, *error.problem.reasons))
-                self._backend.note_refusal(error.problem.request, actor(request), reason, what, group, why)
+                self._backend.note_refusal(error.problem.request, actor(request), reason, what, group, error.why)
             raise
 
 

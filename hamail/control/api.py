@@ -80,6 +80,7 @@ class ConfigCheck(Struct, frozen=True, kw_only=True):
     changes: tuple[str, ...]
     revision: int  # that the changes are against
     refusals: tuple[str, ...] = ()  # why it could not be applied at this moment
+    refusal_causes: tuple[Reason, ...] = ()  # the same as codes
     effects: tuple[str, ...] = ()  # what it would do to what runs
     effect_causes: tuple[Reason, ...] = ()  # the same as codes
     unknown: tuple[str, ...] = ()  # which nodes could not be asked whether they can use it, and why

@@ -3,6 +3,8 @@
 from functools import partial
 from typing import TypedDict
 
+from msgspec.structs import replace
+
 from hamail.control import api, errors
 from hamail.control.port import Backend
 from hamail.control.previews import run_preflight
@@ -14,10 +16,10 @@ from hamail.model.ids import NodeName, RequestId
 from hamail.model.order_table import ORDER_OF
 from hamail.model.practice import TEXT_CHARS_MAX
 from hamail.model.preflight import Preflight, PreflightAsk
+from hamail.model.reason import Reason, Text, reason
 from hamail.model.spec import ClusterSpec
 from hamail.text.typed import one_line
 
-FORCE = "--force goes on in spite of these warnings"
 NUMBER_MAX = 2**53  # the largest whole number that every JSON reader handles
 
 
@@ -68,7 +70,7 @@ class CommandBuilder:
                 return self._move(body)
             case r.RestartRequest():
                 found = self._preflight(body, group=group(body.group), resource=body.resource)
-                refuse(found, body.force, f"{body.resource or body.group} cannot be restarted now", head)
+                refuse(found, body.force, reason("order.no_restart", subject=body.resource or body.group), head)
                 epoch = state.group(body.group).epoch
                 return c.RequestRestart(**head, group=body.group, resource=body.resource, expected_epoch=epoch)
             case r.ScheduleRequest():
@@ -85,7 +87,7 @@ class CommandBuilder:
                 return c.Clear(**head, group=group(body.group), epoch=state.group(body.group).epoch)
             case r.BanRequest():
                 found = self._preflight(body, group=group(body.group), to=body.node)
-                refuse(found, body.force, f"{body.group} cannot be banned from {body.node} now", head)
+                refuse(found, body.force, reason("order.no_ban", group=body.group, node=body.node), head)
                 return c.SetBan(**head, group=body.group, node=body.node, until_ms=end_ms(head["at_ms"], body.for_ms))
             case r.UnbanRequest():
                 return c.LiftBan(**head, group=group(body.group), node=node(body.node))
@@ -95,10 +97,10 @@ class CommandBuilder:
                 return self._fence(node(body.node))
             case r.FenceConfirmRequest():
                 # A wrong word here is the one way to two active nodes that no mechanism can catch later.
-                self._refuse_if_heard(node(body.node), f"{body.node} is not off")
+                self._refuse_if_heard(node(body.node), reason("order.not_off", node=body.node))
                 return c.FenceConfirmed(**head, target=body.node, life=state.node(body.node).life)
             case r.PowerOnRequest():
-                self._refuse_if_heard(node(body.node), f"{body.node} is on")
+                self._refuse_if_heard(node(body.node), reason("order.already_on", node=body.node))
                 return c.RequestPowerOn(**head, target=body.node)
             case r.TrustFenceRequest():
                 return c.TrustFence(**head, target=node(body.node))
@@ -117,14 +119,18 @@ class CommandBuilder:
     def _preflight(self, body: r.AnyOrder, to: NodeName | None = None, **subject: str) -> Preflight:
         return run_preflight(self._backend, PreflightAsk(order=ORDER_OF[type(body)].preflight, to=to, **subject))
 
-    def _refused(self, error: str, *reasons: str) -> errors.ApiError:
+    def _refused(self, error: Reason, *reasons: Text) -> errors.ApiError:
         return errors.refused(error, reasons, self._head["request"])
 
     def _move(self, body: r.MoveRequest | r.FailoverRequest) -> AnyCommand:
         group, planned = known_group(self._state, body.group), isinstance(body, r.MoveRequest)
         found = self._preflight(body, group=group, to=body.to)
-        what = "moved" if planned else f"taken from {found.source or 'nobody'}"
-        refuse(found, body.force, f"{group} cannot be {what} now", self._head)
+        error = (
+            reason("order.no_move", group=group)
+            if planned
+            else reason("order.no_failover", group=group, owner=found.source)
+        )
+        refuse(found, body.force, error, self._head)
         assert found.target is not None, "a preflight without a target refuses"
         command = c.RequestMove if planned else c.RequestFailover
         return command(**self._head, group=group, target=found.target, expected_epoch=self._state.group(group).epoch)
@@ -132,12 +138,10 @@ class CommandBuilder:
     def _standby(self, body: r.StandbyRequest) -> AnyCommand:
         node = known_node(self._state, body.node)
         if self._state.spec.nodes[node].witness:
-            raise self._refused(
-                f"{node} is a witness: it never owns a group", "nothing has to leave it before work on it"
-            )
+            raise self._refused(reason("order.witness", node=node), reason("order.nothing_to_move"))
         if body.standby and not self._state.maintenance.on:  # in maintenance nothing moves at once
             found = self._preflight(body, node=node)
-            refuse(found, body.force, f"{node} owns what no other node can take over", self._head)
+            refuse(found, body.force, reason("order.no_standby", node=node), self._head)
         until_ms = end_ms(self._head["at_ms"], body.for_ms) if body.standby else 0
         return c.SetStandby(**self._head, node=node, standby=body.standby, until_ms=until_ms)
 
@@ -152,21 +156,21 @@ class CommandBuilder:
 
     def _fence(self, node: NodeName) -> AnyCommand:
         if not self._state.spec.devices_for(node):
-            raise self._refused(f"{node} cannot be fenced", f"no fence device is configured for {node}")
+            raise self._refused(reason("order.no_fence", node=node), reason("order.no_device", node=node))
         return c.RequestFence(**self._head, target=node)
 
-    def _refuse_if_heard(self, node: NodeName, error: str) -> None:
+    def _refuse_if_heard(self, node: NodeName, error: Reason) -> None:
         for view in self._backend.status().nodes:
             if view.name == node and view.alive:
-                raise self._refused(error, f"{node} was heard {view.silent_ms} ms ago, so it is running")
+                raise self._refused(error, reason("order.node_heard", node=node, silent_ms=view.silent_ms))
 
     def _config(self, body: r.ConfigRequest) -> AnyCommand:
         revision = self._state.config.revision
         if body.expected_revision is not None and body.expected_revision != revision:
-            why = f"the configuration is at revision {revision} by now, not {body.expected_revision}"
-            raise self._refused("somebody else changed the configuration", why)
+            why = reason("order.other_revision", revision=revision, expected_revision=body.expected_revision)
+            raise self._refused(reason("order.config_changed"), why)
         if self._spec is None or self._problems:
-            raise self._refused("the configuration has problems", *self._problems)
+            raise self._refused(reason("order.bad_config"), *self._problems)
         return c.ApplyConfig(**self._head, spec=self._spec, source=body.source, expected_revision=revision)
 
     def _drill(self, body: r.DrillRequest) -> AnyCommand:
@@ -184,12 +188,14 @@ class CommandBuilder:
         )
 
 
-def refuse(found: Preflight, force: bool, error: str, head: Head) -> None:
+def refuse(found: Preflight, force: bool, error: Reason, head: Head) -> None:
     """Raises ApiError when the preflight forbids it. Only warnings can be overruled."""
     if found.refusals:
         raise errors.refused(error, found.refusals, head["request"], found.causes(force=True))
     if found.warnings and not force:
-        raise errors.refused(f"{error}; {FORCE}", found.warnings, head["request"], found.causes())
+        raise errors.refused(
+            replace(error, remedy=reason("remedy.force")), found.warnings, head["request"], found.causes()
+        )
 
 
 def end_ms(now_ms: int, for_ms: int, *, needed: bool = False) -> int:

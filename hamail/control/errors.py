@@ -4,7 +4,7 @@ from http import HTTPStatus
 
 from hamail.control.api import Problem
 from hamail.model.ids import RequestId
-from hamail.model.reason import Reason, Text
+from hamail.model.reason import Reason, Text, reason
 from hamail.wording import say
 
 
@@ -15,14 +15,18 @@ class ApiError(Exception):
         self,
         status: HTTPStatus,
         code: str,
-        error: str,
-        reasons: tuple[str, ...] = (),
+        error: Text,
+        reasons: tuple[Text, ...] = (),
         request: RequestId = "",
         causes: tuple[Reason, ...] = (),
     ) -> None:
-        super().__init__(error)
+        """`causes` are the codes of reasons that are sentences already."""
+        super().__init__(say(error))
         self.status = status
-        self.problem = Problem(code=code, error=error, reasons=reasons, causes=causes, request=request)
+        self.why = reason("order.refused", what=error, why=causes or reasons)  # for the history
+        causes = causes or tuple(why for why in reasons if isinstance(why, Reason))
+        said = tuple(map(say, reasons))
+        self.problem = Problem(code=code, error=say(error), reasons=said, causes=causes, request=request)
 
 
 def bad_request(error: str, request: RequestId = "") -> ApiError:
@@ -38,16 +42,16 @@ def not_found(error: str) -> ApiError:
 
 
 def refused(
-    error: str, reasons: tuple[Text, ...], request: RequestId = "", causes: tuple[Reason, ...] = ()
+    error: Text, reasons: tuple[Text, ...], request: RequestId = "", causes: tuple[Reason, ...] = ()
 ) -> ApiError:
-    """Nothing was changed. `causes` are the codes of reasons that are sentences already."""
-    causes = causes or tuple(why for why in reasons if isinstance(why, Reason))
-    return ApiError(HTTPStatus.CONFLICT, "refused", error, tuple(map(say, reasons)), request, causes)
+    """Nothing was changed."""
+    return ApiError(HTTPStatus.CONFLICT, "refused", error, reasons, request, causes)
 
 
-def not_done(error: str, request: RequestId = "") -> ApiError:
+def not_done(error: Text, request: RequestId = "") -> ApiError:
     """Surely not done, for a reason that may pass."""
-    return ApiError(HTTPStatus.SERVICE_UNAVAILABLE, "not_done", error, request=request)
+    causes = (error,) if isinstance(error, Reason) else ()
+    return ApiError(HTTPStatus.SERVICE_UNAVAILABLE, "not_done", error, request=request, causes=causes)
 
 
 def busy(error: str) -> ApiError:

@@ -18,8 +18,10 @@ from hamail.control.api import REQUEST_ID, Done
 from hamail.control.port import Backend, NotProposed
 from hamail.model.commands import AnyCommand, Outcome, Unknown
 from hamail.model.ids import LogIndex, RequestId
+from hamail.model.reason import reason
 from hamail.model.state import ClusterState
 from hamail.tasks import Supervisor
+from hamail.wording import say
 
 SUBMIT_TIMEOUT_MS = 20_000  # well above the daemon's own limit for a proposal
 REMEMBERED_MAX = 256  # requests whose content and fate this process remembers
@@ -80,9 +82,7 @@ class Orders:
         if command is None:
             if not self._backend.status().quorum:
                 # Proposed now, it could take effect whenever the majority is back, to everybody's surprise.
-                raise errors.not_done(
-                    "this node does not hear a majority of the cluster, so nothing can be decided", request
-                )
+                raise errors.not_done(reason("order.no_majority"), request)
             command = prepare(request)
         task = self._tasks.report_on_failure(f"order {request}", self._submit(command, first=first))
         self._running[request] = task
@@ -95,7 +95,7 @@ class Orders:
             fate = await self._backend.submit(command)
         except NotProposed as error:
             # Only the first try can be surely not done: an earlier one may still be on its way.
-            fate = errors.not_done(str(error), command.request) if first else Unknown(why=str(error))
+            fate = errors.not_done(error.why, command.request) if first else Unknown(why=say(error.why))
         except Exception as error:
             log.exception("an order failed in an unforeseen way", request=command.request)
             fate = Unknown(why=f"internal error in hamaild: {type(error).__name__}: {error}")
@@ -108,7 +108,7 @@ class Orders:
 
     def _answer(self, request: RequestId, outcome: Outcome, *, repeated: bool) -> Done:
         if not outcome.accepted:
-            raise errors.refused("refused; nothing was changed", outcome.reasons, request)
+            raise errors.refused(reason("order.rejected"), outcome.reasons, request)
         state = self._backend.state()
         return Done(
             request=request,

@@ -7,7 +7,7 @@ from hamail.model.commands import AnyCommand, Outcome, Unknown
 from hamail.model.ids import GroupName, LogIndex, NodeName, RequestId
 from hamail.model.leaving import Leaving
 from hamail.model.preflight import Preflight, PreflightAsk
-from hamail.model.reason import Reason
+from hamail.model.reason import Reason, Text
 from hamail.model.report import NodeReport
 from hamail.model.situation import Situation
 from hamail.model.spec import ClusterSpec
@@ -17,7 +17,11 @@ from hamail.model.timings import Timings
 
 
 class NotProposed(Exception):
-    """Raised by `Backend.submit` when the command surely never left this node; the text says why, in words."""
+    """Raised by `Backend.submit` when the command surely never left this node."""
+
+    def __init__(self, why: Text) -> None:
+        super().__init__(why)
+        self.why = why
 
 
 class Backend(Protocol):
@@ -54,8 +58,8 @@ class Backend(Protocol):
     async def check_config_elsewhere(self, source: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Why other mail nodes could not use it, and which of them cannot be asked; each sentence names its node."""
 
-    def config_effects(self, spec: ClusterSpec) -> tuple[tuple[str, ...], tuple[Reason, ...]]:
-        """Why it cannot be applied now, and what it would do to what runs. In sentences."""
+    def config_effects(self, spec: ClusterSpec) -> tuple[tuple[Text, ...], tuple[Reason, ...]]:
+        """Why it cannot be applied now, and what it would do to what runs."""
 
     async def submit(self, command: AnyCommand) -> Outcome | Unknown:
         """Propose and return when the command has been applied on this node, or when nobody can tell.
@@ -64,7 +68,7 @@ class Backend(Protocol):
         Raises `NotProposed` when the command surely never left.
         """
 
-    def note_refusal(self, request: RequestId, actor: str, reason: str, what: str, group: GroupName, why: str) -> None:
+    def note_refusal(self, request: RequestId, actor: str, reason: str, what: str, group: GroupName, why: Text) -> None:
         """Let the history keep that an order was refused before it reached the log. Nobody waits for it."""
 
     async def wait_applied(self, after: int, timeout_ms: int) -> int:

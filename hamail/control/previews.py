@@ -11,6 +11,7 @@ from hamail.model import dissolving
 from hamail.model.ids import NodeName, RequestId
 from hamail.model.order_table import ORDERS
 from hamail.model.preflight import Preflight, PreflightAsk
+from hamail.model.reason import cause_of, reason
 from hamail.model.report import NodeReport
 from hamail.model.spec import ClusterSpec
 from hamail.text.names import meant
@@ -85,7 +86,8 @@ class Previews:
             problems=problems,
             changes=changes,
             revision=revision,
-            refusals=refusals,
+            refusals=tuple(map(say, refusals)),
+            refusal_causes=tuple(filter(None, map(cause_of, refusals))),
             effects=tuple(map(say, effects)),
             effect_causes=effects,
             unknown=unknown,
@@ -125,5 +127,5 @@ async def check_on_all_nodes(
 def refuse_if_dissolved(backend: Backend, order: RequestId = "") -> None:
     """The server that was kept is silent but has the disk: no order may fence it or declare it off."""
     if keep := dissolving.survivor(backend.status()):
-        why = f"{keep} has left the cluster to serve mail by itself, and would be fenced if hamail took over again"
-        raise errors.refused(why, (f"take this node out too: {dissolving.command(keep)}",), order)
+        step = reason("order.dissolve_too", command=dissolving.command(keep))
+        raise errors.refused(reason("order.dissolved", node=keep), (step,), order)

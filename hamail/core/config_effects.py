@@ -3,18 +3,17 @@
 from hamail.core.apply import apply
 from hamail.model import commands as c
 from hamail.model.ids import DeviceName, GroupName, NodeName
-from hamail.model.reason import Reason, reason
+from hamail.model.reason import Reason, Text, reason
 from hamail.model.spec import ClusterSpec, GroupSpec, Requirement
 from hamail.model.state import ClusterState
-from hamail.wording import say
 
 STRICTNESS = {Requirement.LEASE: 0, Requirement.WATCHDOG: 1, Requirement.FENCING: 2}
 
 
-def refusals(state: ClusterState, new: ClusterSpec) -> tuple[str, ...]:
+def refusals(state: ClusterState, new: ClusterSpec) -> tuple[Text, ...]:
     """Why the cluster would not take it in its present state; the very rules that would refuse it are asked."""
     command = c.ApplyConfig(at_ms=0, spec=new, source="", expected_revision=state.config.revision)
-    return tuple(map(say, apply(state, state.applied + 1, command)[1].reasons))
+    return apply(state, state.applied + 1, command)[1].reasons
 
 
 def effects(state: ClusterState, new: ClusterSpec) -> tuple[Reason, ...]:

@@ -14,6 +14,7 @@ from hamail.core.membership import Membership
 from hamail.model import commands as c
 from hamail.model.edition import EDITION
 from hamail.model.messages import Heartbeat
+from hamail.model.reason import Reason, reason
 from hamail.model.released import without_new_fields
 from hamail.model.spec import ClusterSpec
 from hamail.model.state import ClusterState
@@ -49,12 +50,12 @@ def plain(state: ClusterState, said: Said) -> Said:
     return legacy.in_sentences(replace(without_new_fields(said), **NEWER_FIELDS.get(type(said), {})))
 
 
-def refusal(state: ClusterState, command: c.AnyCommand) -> str:
-    """Why this must not enter the log yet; empty when it may."""
+def refusal(state: ClusterState, command: c.AnyCommand) -> Reason | None:
+    """Why this must not enter the log yet; None when it may."""
     newer = isinstance(command, (*NEWER, c.OrderDrill)) or (isinstance(command, c.ApplyConfig) and _news(command.spec))
     if state.edition or not newer or not state.config.revision:
-        return ""
-    return "this has to wait until every node was heard with hamail 0.2.0 or later: see hamailctl doctor"
+        return None
+    return reason("order.upgrading", version="0.2.0")
 
 
 def _news(spec: ClusterSpec) -> bool:

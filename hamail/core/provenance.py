@@ -9,7 +9,9 @@ from hamail.core.rules import RULES
 from hamail.model import commands as c
 from hamail.model.ids import NodeName
 from hamail.model.order_table import Permission
+from hamail.model.reason import Reason, reason
 from hamail.model.state import ClusterState
+from hamail.wording import say
 
 
 def refusal(state: ClusterState, sender: NodeName, command: c.AnyCommand) -> str:
@@ -18,7 +20,7 @@ def refusal(state: ClusterState, sender: NodeName, command: c.AnyCommand) -> str
         case Permission.LEADER:
             return "only the leader of the log decides that"
         case Permission.ANY_NODE | Permission.MAIL_NODE:
-            return operator_refusal(state, sender, command)
+            return say(operator_refusal(state, sender, command))
         case Permission.ASSIGNEE:
             return _not_assigned(state, sender, command)
         case Permission.SUBJECT:
@@ -40,14 +42,14 @@ def _not_assigned(state: ClusterState, sender: NodeName, command: c.AnyCommand) 
     return f"{sender} was not told to do that"
 
 
-def operator_refusal(state: ClusterState, sender: NodeName, command: c.AnyCommand) -> str:
+def operator_refusal(state: ClusterState, sender: NodeName, command: c.AnyCommand) -> Reason | None:
     """The orders that could end in two active nodes are taken only where mail can run.
 
     A witness is the machine that people look after least, and where mail cannot run none of them is needed.
     """
     if RULES[type(command)].permission is not Permission.MAIL_NODE:
-        return ""
+        return None
     node = state.spec.nodes.get(sender)
     if node is None or not node.witness:
-        return ""
-    return f"{sender} is a witness; give this order on a mail node"
+        return None
+    return reason("order.on_witness", node=sender)

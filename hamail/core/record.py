@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from hamail.core import legacy
 from hamail.model.asked import asked_for
 from hamail.model.commands import Command
-from hamail.model.reason import Reason, Text, bounded, reason
+from hamail.model.reason import Reason, Text, Value, bounded, reason
 from hamail.model.state import EVENTS_KEPT, ClusterState, Decision, Event, GroupState
 
 FACTS_MAX = 24  # of one record, and as many rejected alternatives
@@ -130,4 +130,12 @@ def refusal(edition: int, actor: str, order: str, why: Text) -> Text:
 
 
 def repeated(state: ClusterState, sentence: Text) -> bool:
-    return any(e.kind == "refused" and e.sentence == sentence for e in state.events[-REFUSALS_LOOKED_AT:])
+    refusals = (e.sentence for e in state.events[-REFUSALS_LOOKED_AT:] if e.kind == "refused")
+    return _timeless(sentence) in map(_timeless, refusals)
+
+
+def _timeless(value: Value) -> object:
+    """Without the times that were measured, such as a node's silence: they differ at each try."""
+    if isinstance(value, Reason):
+        return value.code, {k: _timeless(v) for k, v in value.values.items() if not k.endswith(("_ms", "_us"))}
+    return tuple(map(_timeless, value)) if isinstance(value, tuple) else value

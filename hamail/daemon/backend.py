@@ -38,7 +38,7 @@ from hamail.model.commands import Annotate, AnyCommand, Outcome, Unknown
 from hamail.model.ids import GroupName, LogIndex, NodeName, RequestId
 from hamail.model.leaving import Leaving
 from hamail.model.preflight import Preflight, PreflightAsk
-from hamail.model.reason import Reason, cause_of
+from hamail.model.reason import Reason, Text, cause_of, reason
 from hamail.model.report import NodeReport
 from hamail.model.situation import MOVES_TOLD, SITUATION_SCHEMA, Situation
 from hamail.model.spec import ClusterSpec
@@ -136,15 +136,15 @@ class DaemonBackend:
     async def check_config_elsewhere(self, source: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
         return await self._configs.elsewhere(source)
 
-    def config_effects(self, spec: ClusterSpec) -> tuple[tuple[str, ...], tuple[Reason, ...]]:
+    def config_effects(self, spec: ClusterSpec) -> tuple[tuple[Text, ...], tuple[Reason, ...]]:
         state = self.state()
         return config_effects.refusals(state, spec), config_effects.effects(state, spec)
 
     async def submit(self, command: AnyCommand) -> Outcome | Unknown:
         if self._engine.problem or self._shell.consensus is None:
-            raise NotProposed(f"this node takes no part: {self._engine.problem}")
+            raise NotProposed(reason("order.node_passive", problem=self._engine.problem))
         if not self._engine.state.config.revision:
-            raise NotProposed("the cluster has not started yet: no majority of nodes has been reached")
+            raise NotProposed(reason("order.not_started"))
         state = self._engine.state
         if why_not := operator_refusal(state, self._engine.me, command) or editions.refusal(state, command):
             raise NotProposed(why_not)
@@ -157,7 +157,7 @@ class DaemonBackend:
         self._shell.propose(command, done)
         return await result
 
-    def note_refusal(self, request: RequestId, actor: str, reason: str, what: str, group: GroupName, why: str) -> None:
+    def note_refusal(self, request: RequestId, actor: str, reason: str, what: str, group: GroupName, why: Text) -> None:
         state = self.state()
         sentence = record.refusal(state.edition, actor, what, why)
         silent = self._engine.problem or not self._shell.health().leader or not state.config.revision

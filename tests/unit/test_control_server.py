@@ -585,7 +585,9 @@ def test_a_refusal_before_the_log_is_kept_in_the_history(client, backend):
     backend.refusals = {"n2": ("n2 is being fenced",)}
     with pytest.raises(cl.Refused):
         client.order(MoveRequest(group="mail", to="n2", reason="because"))
-    assert backend.noted == [("root", "switchover mail --to n2", "mail cannot be moved now; n2 is being fenced")]
+    ((actor, what, why),) = backend.noted
+    assert (actor, what) == ("root", "switchover mail --to n2")
+    assert (why.values["what"].code, why.values["why"]) == ("order.no_move", ("n2 is being fenced",))
 
 
 def test_only_hamailctl_0_1_0_gets_the_old_form_of_the_state(client, path):

@@ -113,9 +113,9 @@ def test_an_operator_may_order_anywhere(command):
 
 @pytest.mark.parametrize("command", ONLY_WHERE_MAIL_RUNS, ids=lambda x: type(x).__name__)
 def test_what_could_make_two_active_is_not_taken_from_a_witness(command):
-    assert refusal(state(), "n2", command) == operator_refusal(state(), "n2", command) == ""
+    assert refusal(state(), "n2", command) == "" and operator_refusal(state(), "n2", command) is None
     assert "is a witness" in refusal(state(), "n3", command)
-    assert "is a witness" in operator_refusal(state(), "n3", command)
+    assert operator_refusal(state(), "n3", command).code == "order.on_witness"
 
 
 @pytest.mark.parametrize("ok", [True, False])
@@ -171,4 +171,4 @@ def test_a_sender_that_is_no_member_is_not_heard():
 
 @pytest.mark.parametrize("command", OF_OPERATORS, ids=lambda x: type(x).__name__)
 def test_every_other_order_is_taken_on_a_witness_as_well(command):
-    assert operator_refusal(state(), "n3", command) == ""
+    assert operator_refusal(state(), "n3", command) is None

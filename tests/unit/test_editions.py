@@ -159,15 +159,15 @@ def test_what_0_1_0_does_not_know_is_refused_with_the_reason(rules: None) -> Non
     group = state.spec.groups["mail"]
     spec = replace(state.spec, groups={"mail": replace(group, resources=(named,))})
     change = c.ApplyConfig(at_ms=0, spec=spec, source="", expected_revision=1)
-    assert editions.refusal(state, change) == ""
+    assert editions.refusal(state, change) is None
     for refused in (
         c.TrustFence(at_ms=0, target="n1"),
         replace(change, spec=replace(spec, groups={"mail": replace(group, resources=(anywhere,))})),
         replace(change, spec=replace(spec, power_on_after_fence=False)),
         replace(change, spec=replace(spec, fencing={"pdu": replace(spec.fencing["pdu"], together="psu")})),
     ):
-        assert "0.2.0" in editions.refusal(state, refused)
-        assert editions.refusal(replace(state, edition=1), refused) == ""
+        assert editions.refusal(state, refused).code == "order.upgrading"
+        assert editions.refusal(replace(state, edition=1), refused) is None
 
 
 HISTORY = """cluster nodes=n1,n2 witness=n3 power=back

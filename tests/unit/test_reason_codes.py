@@ -5,13 +5,13 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.cli import glance
-from hamail.core import policy_view, preflight
+from hamail.core import config_effects, policy_view, preflight, record
 from hamail.core.draft import Draft
 from hamail.core.vetoes import veto, vetoes
 from hamail.model import commands as c
 from hamail.model.reason import reason
 from hamail.model.spec import Requirement, ResourceSpec
-from hamail.model.state import Evidence, Term
+from hamail.model.state import Event, Evidence, Term
 from hamail.monitoring.alerts import pending
 from hamail.simulation.spec import cluster
 from hamail.wording import shown
@@ -101,3 +101,18 @@ def test_a_quarantine_and_the_last_step_of_a_group_have_their_codes():
     seen = shown(replace(seen, state=replace(seen.state, nodes=nodes)))
     assert [limit.reason_cause for limit in glance.look(seen).limits] == [why]
     assert seen.state.group("mail").cause.code == "group.started"
+
+
+def test_a_configuration_that_cannot_be_applied_now_is_refused_with_a_code():
+    state = active()
+    (why,) = config_effects.refusals(state, replace(state.spec, groups={}))
+    assert why.code == "refused.removes_owned_group"
+
+
+def test_a_loop_of_refused_orders_is_recorded_once_although_time_passes():
+    def refusal(node, silent_ms):
+        return record.refusal(1, "root", "fence confirm", reason("order.node_heard", node=node, silent_ms=silent_ms))
+
+    state = replace(active(), events=(Event(index=1, at_ms=1, kind="refused", sentence=refusal("n2", 10)),))
+    assert record.repeated(state, refusal("n2", 70))
+    assert not record.repeated(state, refusal("n1", 10))
