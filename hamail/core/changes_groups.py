@@ -218,8 +218,11 @@ def released(d: Draft, command: c.Released) -> None:
     g = d.group(command.group)
     if not g.move:
         why = _why_released(command.reason)
-        stopped = why == reason("move.released", why=reason("stop.executor_stopped"))  # edition 0 has no codes
-        trigger = Trigger.EXECUTOR_STOPPED if stopped else Trigger.LEASE_LOST
+        match why:
+            case Reason("move.released", {"why": Reason("stop.executor_stopped")}):  # edition 0 has no codes
+                trigger = Trigger.EXECUTOR_STOPPED
+            case _:
+                trigger = Trigger.LEASE_LOST
         d.open_move(command.group, trigger, command, why=why, stamps={Stamp.DETECTED: command.at_ms})
     d.step(command.group, What.RELEASED, node=command.node, why=command.reason)
     d.stamp(command.group, {Stamp.STOPPED: command.at_ms, **command.stamps})
