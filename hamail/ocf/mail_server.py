@@ -33,6 +33,10 @@ class MailServer:
     def note_name(self, call: Call) -> str:
         return f"{self.name.lower()}-{call.text(self.instance)}"
 
+    def ahead_name(self, call: Call) -> str:
+        """For settings that are read ahead of a start. They include the unit, which a parameter chooses."""
+        return f"{self.note_name(call)}.settings-{call.text('unit')}"
+
     def need_mount(self, call: Call) -> None:
         """Before a start."""
         if point := _unmounted(call):

@@ -73,15 +73,20 @@ def _missing_table(folder: str, seconds: float, unmounted: Sequence[str]) -> str
     return ""
 
 
+def sources(folder: str) -> tuple[Path, ...]:
+    """The files that postconf's answers depend on. Not the whole folder: its tables may be links to the storage."""
+    return Path(folder, "main.cf"), Path(folder, "master.cf"), Path(need("postconf"))
+
+
 def settings_in_use(folder: str, seconds: float) -> dict[str, str]:
     """What main.cf and master.cf set, without macros and without lists of tables that Postfix does not open.
 
     Postfix is asked again only when its configuration, its version or the host's name has changed.
     """
     postconf, note = need("postconf"), f"postfix-{folder}.in-use-{socket.gethostname()}"
-    if remembered := prepared.recall(note, Path(folder), Path(postconf)):
+    if remembered := prepared.recall(note, *sources(folder)):
         return dict(json.loads(remembered))
-    mark = prepared.fingerprint(Path(folder), Path(postconf))
+    mark = prepared.fingerprint(*sources(folder))
     ways = ((*ANY_NETWORK, "-nx"), (*ANY_NETWORK, "-Px"), ("-dH",))
     main, master, names = (run([postconf, "-c", folder, *way], seconds) for way in ways)
     settings, known = values(main.answer) | values(master.answer), set(names.answer.split())

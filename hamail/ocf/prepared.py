@@ -10,7 +10,6 @@ read from are the same (`remember`, `recall`).
 """
 
 import json
-from itertools import chain
 from pathlib import Path
 
 from hamail.ocf.detached import forget, note, noted
@@ -43,19 +42,19 @@ def remember(name: str, text: str, mark: str) -> None:
     note(f"{name}.remembered", json.dumps([mark, text]))
 
 
-def recall(name: str, folder: Path, *files: Path) -> str | None:
+def recall(name: str, *places: Path) -> str | None:
     try:
         print_then, text = json.loads(noted(f"{name}.remembered") or "null")
     except (ValueError, TypeError):
         return None
-    return str(text) if print_then and print_then == fingerprint(folder, *files) else None
+    return str(text) if print_then and print_then == fingerprint(*places) else None
 
 
-def fingerprint(folder: Path, *files: Path) -> str:
-    """Changes with any file below, and with `files`; empty when there are too many files, or they cannot be seen."""
+def fingerprint(*places: Path) -> str:
+    """Changes with these files, and with any below these folders; empty when there are too many, or one is missing."""
     marks = []
     try:
-        for path in chain(files, folder.rglob("*")):
+        for path in (path for place in places for path in (place.rglob("*") if place.is_dir() else [place])):
             s = path.stat()
             marks.append(f"{path} {s.st_ino} {s.st_size} {s.st_mtime_ns} {s.st_ctime_ns}")
             if len(marks) > FILES_MAX:

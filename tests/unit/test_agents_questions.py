@@ -8,10 +8,10 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from agents_mail_room import dovecot_parameters, inside, mail_room, postfix_parameters
+from agents_mail_room import MAIN_CF, dovecot_configuration, dovecot_parameters, inside, mail_room, postfix_parameters
 from agents_support import PATIENCE_S, call, load, meta, open_folder
 
-from hamail.ocf import postfix_check, units
+from hamail.ocf import detached, postfix_check, units
 
 
 def programs(action, *arguments, **named):
@@ -22,7 +22,10 @@ def programs(action, *arguments, **named):
 
 def story(room: str) -> None:
     seen = {}
-    for name, parameters in (("postfix", postfix_parameters(room)), ("dovecot", dovecot_parameters(room))):
+    own = Path(room, "dovecot")  # the room itself holds the disk's image, which changes at any time
+    own.mkdir()
+    dovecot = dovecot_parameters(room) | {"config_file": str(Path(room, "dovecot.conf").rename(own / "dovecot.conf"))}
+    for name, parameters in (("postfix", postfix_parameters(room)), ("dovecot", dovecot)):
         agent = load(name)
         call(agent, "validate-all", meta(evidence="spare"), **parameters)
         seen[name], answer = programs(call, agent, "start", meta(evidence="released"), **parameters)
@@ -46,6 +49,46 @@ def test_settings_are_read_once_until_they_change() -> None:
     assert "postfix" in seen["postfix"] and "postconf" not in seen["postfix"]
     assert seen["dovecot"][0] == "dovecot"
     assert (seen["again"], seen["edited"]) == ([], "unix:new")
+
+
+@pytest.fixture
+def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A folder with a configuration of Postfix and one of Dovecot. Notes go next to it."""
+    monkeypatch.setattr(detached, "RUN", tmp_path / "run")
+    folder = tmp_path / "etc"
+    folder.mkdir()
+    (folder / "main.cf").write_text(MAIN_CF.format(room=tmp_path))
+    os.utime(folder / "main.cf", (1, 1))
+    (folder / "master.cf").write_text("smtp inet n - n - - smtpd\n")
+    (folder / "dovecot.conf").write_text(f"{dovecot_configuration(tmp_path)}base_dir = {tmp_path}/base\n")
+    return folder
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("name", ["postfix", "dovecot"])
+def test_settings_are_read_again_for_another_unit(config: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    monkeypatch.setattr(units, "systemd_runs", lambda: True)
+    agent, used = load(name), []
+    processes = agent.processes
+    monkeypatch.setattr(agent, "processes", lambda settings: used.append(settings.unit) or processes(settings))
+    place = {"config_dir": str(config)} if name == "postfix" else {"config_file": str(config / "dovecot.conf")}
+    assert call(agent, "validate-all", meta(evidence="prepare"), unit="old.service", **place).code == 0
+    call(agent, "monitor", {"OCF_RESKEY_CRM_meta_interval": "0"}, unit="new.service", **place)
+    assert set(used) == {"new.service"}
+
+
+@pytest.mark.root
+def test_tables_on_the_storage_play_no_part_in_what_is_remembered(config: Path) -> None:
+    (config / "virtual.db").symlink_to(config.parent / "unmounted/virtual.db")
+    agent, probe = load("postfix"), {"OCF_RESKEY_CRM_meta_interval": "0"}
+    parameters = {"config_dir": str(config), "unit": "none"}
+    call(agent, "validate-all", meta(evidence="prepare"), **parameters)
+    postfix_check.settings_in_use(str(config), PATIENCE_S)
+    assert programs(postfix_check.settings_in_use, str(config), PATIENCE_S)[0] == []
+    assert programs(call, agent, "monitor", probe, **parameters)[0] == []
+    (config / "master.cf").write_text("2525 inet n - n - - smtpd\n")
+    os.utime(config / "master.cf", (1, 1))
+    assert "postconf" in programs(call, agent, "monitor", probe, **parameters)[0]
 
 
 def test_a_unit_is_only_surely_down_where_systemd_keeps_links(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
