@@ -52,6 +52,7 @@ FAILURES = (LabError, NodeError, RuntimeError, ValueError, LookupError, OSError,
 
 PARTS = ("faults", "load", *bench_costs.PARTS, "peers")  # in the order in which they run
 CPU, PSS = "idle active node, CPU s/min", "idle active node, PSS MB"
+WAKEUPS_MAX = 30  # a second: half of what hamail 0.1.0 needs
 ALWAYS = {
     "switchover smtp": 1400,
     "service_kill smtp": 800,
@@ -68,7 +69,8 @@ ALWAYS = {
 }
 TARGETS: dict[str, dict[str, float]] = {
     "default": {**ALWAYS, "power_cut smtp": 1800, "power_cut imap": 1500, "silent_partition smtp": 2000,
-                CPU: 1.0, "idle spare node, CPU s/min": 0.6},
+                CPU: 1.0, "idle spare node, CPU s/min": 0.6,
+                "idle active node, wake-ups/s": WAKEUPS_MAX, "idle spare node, wake-ups/s": WAKEUPS_MAX},
     "fast": {**ALWAYS, "power_cut smtp": 787, "power_cut imap": 740, "silent_partition smtp": 1200, CPU: 3.0},
 }  # fmt: skip
 
@@ -200,7 +202,7 @@ class Bench:
         try:
             self.lab.build(packages=bench_peers.PACKAGES)
         except RuntimeError as error:
-            self.console.print(f"Keepalived and Pacemaker are left out: {error}", markup=False)
+            complain(self.console, f"Keepalived and Pacemaker are left out: {error}")
             return []
         found = [Results(name) for name in bench_peers.PEERS]
         for results, peer in zip(found, bench_peers.PEERS.values(), strict=True):
@@ -267,7 +269,7 @@ class Bench:
         self.log.flush()
         if run.problem:
             results.problems.append(f"{scenario} {number + 1}: {run.problem}")
-            self.console.print(f"[red]{title}: {run.problem}[/]")
+            complain(self.console, f"{title}: {run.problem}")
             self._recover()
         else:
             self.console.print(f"{title} of {run.active}: SMTP {seconds(run.smtp_ms)}, IMAP {seconds(run.imap_ms)}")
@@ -357,7 +359,7 @@ class Bench:
             step(results)
         except FAILURES as error:
             results.problems.append(f"{what}: {error}")
-            self.console.print(f"[red]{results.setting}: {what}: {error}[/]")
+            complain(self.console, f"{results.setting}: {what}: {error}")
 
     @staticmethod
     def _with_evidence(run: Run, evidence: Evidence) -> Run:
@@ -457,6 +459,11 @@ def comparison(own: Results, peers: list[Results]) -> Table:
     return result
 
 
+def complain(console: Console, text: str) -> None:
+    """It may quote a program's output, whose brackets are not markup."""
+    console.print(text, style="red", markup=False)
+
+
 def _number(value: float) -> str:
     return f"{value:.0f}" if abs(value) >= 100 else f"{value:.3g}"
 
@@ -466,7 +473,7 @@ def main() -> int:
     console = Console(highlight=False, width=None if sys.stdout.isatty() else PLAIN_WIDTH)
     build = options.out.resolve().parent
     build.mkdir(parents=True, exist_ok=True)
-    lab = Lab(options.lab, lambda line: console.print(f"lab: {line}"))
+    lab = Lab(options.lab, lambda line: console.print(f"lab: {line}", markup=False))
     measured: dict[str, Results] = {}
     scenarios = options.scenarios if "faults" in options.parts else []
     passed = True
@@ -486,13 +493,13 @@ def main() -> int:
             if results.recorder_percent:
                 console.print(f"recording the evidence took {results.recorder_percent:.1f} % of one core")
             for problem in results.problems:
-                console.print(f"[red]  {problem}[/]")
+                complain(console, f"  {problem}")
         if "peers" in options.parts and (peers := bench.peers()):
             save(*peers)
             passed = passed and not any(peer.problems for peer in peers)
             console.print(comparison(measured.get("default", Results("default")), peers))
     except Missing as error:
-        console.print(f"[red]{error}[/]")
+        complain(console, str(error))
         return 1
     finally:
         if not options.keep:
