@@ -14,7 +14,7 @@ from hamail.model.ids import NodeName
 from hamail.model.messages import Heartbeat
 from hamail.model.state import Phase
 
-ACCUSATION_MS = 2  # from a peer's word that it misses a node to the tick; newer heartbeats may be right behind it
+ACCUSATION_MS = 2  # at most, from a peer's word that it misses a node to the next tick
 REVIEW_MS = 5000  # the longest time without a full tick, and so the longest delay of a timer that is not known here
 
 
