@@ -10,19 +10,16 @@ import pickle
 import resource
 import socket
 import struct
-import sys
 import zlib
 from pathlib import Path
 
 import pytest
 from pysyncobj import SyncObj, SyncObjConf
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "unit"))
-from transport_kit import HOSTS, Client, Node, context, make_pki, message, until
-
 from hamail.transport import listener
 from hamail.transport.frames import encode
 from tests.steady import reserve_port
+from tests.unit.transport_kit import HOSTS, Client, Node, context, make_pki, message, until
 
 PORTS = dict.fromkeys(HOSTS, reserve_port())
 STOCK_PORT = reserve_port()

@@ -10,11 +10,10 @@ import signal
 import sys
 from pathlib import Path
 
-from agents_mail_room import dovecot_configuration
-from agents_support import Answer, call, load, meta, sh
-
 from hamail.ocf import detached, dovecot_listeners
 from hamail.ocf.process import below, wait_gone
+from tests.unit.agents_mail_room import dovecot_configuration
+from tests.unit.agents_support import Answer, call, load, meta, sh
 
 ROOM = Path(sys.argv[1])
 AGENT = load("dovecot")

@@ -17,9 +17,8 @@ from types import ModuleType
 from typing import BinaryIO
 from unittest.mock import patch
 
-from agents_support import PATIENCE_S, ROOT, call, load, loop_device, meta, sh, until
-
 from hamail.ocf.process import Process, find
+from tests.unit.agents_support import PATIENCE_S, ROOT, call, load, loop_device, meta, sh, until
 
 ENTER = ("unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "sh", "-e", "-c")
 SETUP = """
@@ -106,8 +105,7 @@ def mail_room(folder: Path) -> Iterator[dict[str, str]]:
     (folder / "dovecot.conf").write_text(dovecot_configuration(folder))
     (folder / "password").write_text("secret\n")
     with loop_device(image) as device:
-        path = f"{ROOT}:{Path(__file__).parent}"
-        yield {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "ROOM": str(folder), "DEVICE": device, "PYTHONPATH": path}
+        yield {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "ROOM": str(folder), "DEVICE": device, "PYTHONPATH": str(ROOT)}
 
 
 def inside(environ: dict[str, str], *words: str | Path) -> subprocess.CompletedProcess[str]:

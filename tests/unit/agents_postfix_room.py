@@ -5,11 +5,10 @@ import os
 import shutil
 from pathlib import Path
 
-from agents_support import call, load, sh
-
 from hamail.ocf import detached, helpers, units, why_postfix
 from hamail.ocf.process import below
 from hamail.ocf.why_postfix import Instance
+from tests.unit.agents_support import call, load, sh
 
 ETC = Path("/etc/postfix")
 SMTP = "smtp inet n - n - - smtpd"

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import psutil
 import pytest
-from agents_mail_room import dovecot_parameters, postfix_parameters
-from agents_support import PATIENCE_S, call, load, meta, until, without_hurry
 
 from hamail.ocf.process import Process, find, send, wait_gone
+from tests.unit.agents_mail_room import dovecot_parameters, postfix_parameters
+from tests.unit.agents_support import PATIENCE_S, call, load, meta, until, without_hurry
 
 
 def step(

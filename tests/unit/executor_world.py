@@ -12,8 +12,6 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
-from process_clock import passive
-
 from hamail.executor.cgroups import detect
 from hamail.executor.clock import boottime_ns
 from hamail.executor.executor import Executor, Settings
@@ -25,6 +23,7 @@ from hamail.executor.wire import encode, read_notice
 from hamail.model.actions import AnyNotice, AnyRequest, Cleaned, CleanUp, Configure, Hello, StartGroup, Welcome
 from hamail.model.spec import GroupSpec, ResourceSpec
 from hamail.model.state import Evidence
+from tests.unit.process_clock import passive
 
 WAIT_S = 8.0  # of virtual time: see process_clock
 PATIENCE_S = 120.0  # of real time, for what is sure to happen

@@ -5,11 +5,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from agents_mail_room import inside, mail_room
-from agents_support import load, need, open_folder
 
 from hamail.ocf import doveconf
 from hamail.ocf.dovecot_listeners import Listener, configured
+from tests.unit.agents_mail_room import inside, mail_room
+from tests.unit.agents_support import load, need, open_folder
 
 # Shortened from what doveconf 2.4.1 prints.
 SERVICES = """base_dir = /run/dovecot

@@ -15,7 +15,6 @@ from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
 import pytest
-from agents_support import PATIENCE_S, Answer, call, load, loop_device, meta, need, sh, unmounted_after
 
 from hamail.ocf import claim as claims
 from hamail.ocf import detached, fsck, unclean
@@ -26,6 +25,7 @@ from hamail.ocf.ext4 import mmp_in_use, read_superblock
 from hamail.ocf.mountpoint import protect
 from hamail.ocf.mounts import mounted_at, parse_line
 from hamail.ocf.process import find
+from tests.unit.agents_support import PATIENCE_S, Answer, call, load, loop_device, meta, need, sh, unmounted_after
 
 pytestmark = pytest.mark.root
 MIB = 1 << 20

@@ -11,12 +11,12 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
-from agents_support import PATIENCE_S, Answer, call, load, meta, on_an_idle_machine, sh, without_hurry
 
 from hamail.ocf import clues, detached, greeting, helpers, local_ports, space, why_dovecot, why_postfix
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.commands import run
 from hamail.ocf.process import own
+from tests.unit.agents_support import PATIENCE_S, Answer, call, load, meta, on_an_idle_machine, sh, without_hurry
 
 CLOSED = 9  # nobody listens at the port of the discard service
 

@@ -7,10 +7,10 @@ from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
 import pytest
-from agents_mail_room import inside, mail_room
-from agents_support import call, load, need, open_folder
 
 from hamail.ocf.codes import Code, Failure
+from tests.unit.agents_mail_room import inside, mail_room
+from tests.unit.agents_support import call, load, need, open_folder
 
 pytestmark = pytest.mark.root
 

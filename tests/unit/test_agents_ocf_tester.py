@@ -9,8 +9,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from agents_mail_room import dovecot_parameters, inside, mail_room, postfix_parameters
-from agents_support import ROOT, SITE_PACKAGES, installed, loop_device, need, open_folder, sh
+
+from tests.unit.agents_mail_room import dovecot_parameters, inside, mail_room, postfix_parameters
+from tests.unit.agents_support import ROOT, SITE_PACKAGES, installed, loop_device, need, open_folder, sh
 
 pytestmark = pytest.mark.root
 TESTER = "/usr/sbin/ocf-tester"

@@ -7,13 +7,13 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
-import agents_postfix_room
 import pytest
-from agents_mail_room import inside, mail_room
-from agents_support import need, open_folder
 
+import tests.unit.agents_postfix_room as agents_postfix_room
 from hamail.ocf import postfix_chroot, postfix_units, units
 from hamail.ocf.postfix_listeners import Listener, chosen, lacks_dovecot, listeners
+from tests.unit.agents_mail_room import inside, mail_room
+from tests.unit.agents_support import need, open_folder
 
 
 @pytest.mark.root

@@ -7,9 +7,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from agents_support import load, until
 
 from hamail.ocf.process import Process, find
+from tests.unit.agents_support import load, until
 
 
 def test_a_child_that_was_just_forked_is_no_master(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,8 +6,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from agents_mail_room import inside, mail_room
-from agents_support import call, load, meta, open_folder, sh
+
+from tests.unit.agents_mail_room import inside, mail_room
+from tests.unit.agents_support import call, load, meta, open_folder, sh
 
 pytestmark = pytest.mark.root
 

@@ -7,9 +7,9 @@ from types import ModuleType
 from unittest.mock import Mock
 
 import pytest
-from agents_support import Answer, call, load, meta, on_an_idle_machine
 
 from hamail.ocf import detached, units
+from tests.unit.agents_support import Answer, call, load, meta, on_an_idle_machine
 
 
 class Systemctl:

@@ -6,8 +6,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from agents_mail_room import inside, mail_room
-from agents_support import need, open_folder
+
+from tests.unit.agents_mail_room import inside, mail_room
+from tests.unit.agents_support import need, open_folder
 
 pytestmark = pytest.mark.root
 Steps = dict[str, dict]

@@ -7,11 +7,11 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
-from agents_mail_room import dovecot_parameters, inside, mail_room, postfix_parameters
-from agents_support import open_folder, until
-from agents_trouble_room import step
 
 from hamail.ocf import clues, why_dovecot, why_postfix
+from tests.unit.agents_mail_room import dovecot_parameters, inside, mail_room, postfix_parameters
+from tests.unit.agents_support import open_folder, until
+from tests.unit.agents_trouble_room import step
 
 THROTTLED = "warning: /usr/lib/postfix/sbin/smtpd: bad command startup -- throttling"
 

@@ -12,9 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from agents_support import AGENTS, PATIENCE_S, ROOT, sh, until
 
 from hamail.ocf.process import find
+from tests.unit.agents_support import AGENTS, PATIENCE_S, ROOT, sh, until
 
 pytestmark = pytest.mark.root
 ADDRESSES = "10.9.7.100/24 fd09:7::100/64"

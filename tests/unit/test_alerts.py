@@ -3,7 +3,6 @@
 import re
 
 import pytest
-from control_fake import T0, FakeBackend
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -18,6 +17,7 @@ from hamail.model.trouble import Trouble
 from hamail.monitoring.alerts import CERTIFICATE_MS, DAY_MS, MAINTENANCE_LONG_MS, pending
 from hamail.monitoring.board import Board
 from hamail.monitoring.standbys import FORGOTTEN_MS
+from tests.unit.control_fake import T0, FakeBackend
 
 SILENT = {"alive": False, "silent_ms": 2500}
 NOBODY = (Candidate(node="n1", eligible=True, reason=""), Candidate(node="n2", eligible=False, reason="not heard"))

@@ -6,13 +6,13 @@ from pathlib import Path
 import msgspec
 import pytest
 from click.testing import CliRunner
-from control_fake import FakeBackend, serving
 
 from hamail.cli.main import cli
 from hamail.model.state import MOVES_KEPT
 from hamail.probe import records as r
 from hamail.probe.budget import DAY_MS, Planned, allowed_ms, count
 from hamail.probe.records import Writer
+from tests.unit.control_fake import FakeBackend, serving
 
 
 def start(at: float = 0.0) -> r.Start:

@@ -12,7 +12,6 @@ import msgspec
 import pytest
 import structlog
 from click.testing import CliRunner
-from control_fake import SCENES, FakeBackend, serving
 
 from hamail.cli.main import cli
 from hamail.control.port import NotProposed
@@ -20,6 +19,7 @@ from hamail.model import commands as c
 from hamail.model.state import Phase
 from hamail.model.status import Candidate
 from tests.steady import PATIENCE_S, wait_until
+from tests.unit.control_fake import SCENES, FakeBackend, serving
 
 ROOT = Path(__file__).parents[2]
 

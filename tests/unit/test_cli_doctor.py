@@ -7,9 +7,6 @@ from pathlib import Path
 import msgspec
 import pytest
 from click.testing import CliRunner
-from control_fake import FakeBackend, serving
-from dns_zone import serving as serving_names
-from doctor_support import HOST, SPEC, VIP, machine, report, status, with_storage
 
 from hamail.cli.main import cli
 from hamail.control.client import ControlClient, SurelyNotDone
@@ -18,6 +15,9 @@ from hamail.doctor import document, here
 from hamail.doctor import served as served_module
 from hamail.model.machine import MachineFacts
 from tests.steady import PATIENCE_S
+from tests.unit.control_fake import FakeBackend, serving
+from tests.unit.dns_zone import serving as serving_names
+from tests.unit.doctor_support import HOST, SPEC, VIP, machine, report, status, with_storage
 
 ROOT = Path(__file__).parents[2]
 

@@ -2,10 +2,10 @@
 would be none."""
 
 import pytest
-from control_fake import FakeBackend
 
 from hamail.cli.status_view import headline
 from hamail.model.status import Candidate
+from tests.unit.control_fake import FakeBackend
 
 OWNER = Candidate(node="n1", eligible=True, reason="")
 WELL = Candidate(node="n2", eligible=True, reason="")

@@ -7,13 +7,13 @@ import re
 import msgspec
 import pytest
 from click.testing import CliRunner
-from control_fake import ONE_MOVE, FakeBackend, serving
 from rich.console import Console
 
 from hamail.cli import moves_view
 from hamail.cli.main import cli
 from hamail.cli.moves_view import Point
 from hamail.model.state import Decision, Event, Evidence, Past
+from tests.unit.control_fake import ONE_MOVE, FakeBackend, serving
 
 
 @pytest.fixture

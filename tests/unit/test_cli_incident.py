@@ -4,9 +4,9 @@ import json
 
 import pytest
 from click.testing import CliRunner
-from control_fake import FakeBackend, serving
 
 from hamail.cli.main import cli
+from tests.unit.control_fake import FakeBackend, serving
 
 
 @pytest.fixture

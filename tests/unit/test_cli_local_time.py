@@ -4,10 +4,10 @@ import re
 
 import pytest
 from click.testing import CliRunner
-from control_fake import FakeBackend, serving
 
 from hamail.cli.local_time import LocalTime
 from hamail.cli.main import cli
+from tests.unit.control_fake import FakeBackend, serving
 from tests.unit.test_text_times import zone
 
 REASON = "vendor comes 2026-11-19 08:00:00 UTC !"

@@ -6,13 +6,13 @@ import json
 import jsonschema
 import msgspec
 from click.testing import CliRunner
-from test_daemon_cluster import World, world  # noqa: F401 - a fixture
 
 from hamail.cli import mailtest
 from hamail.cli.app import App
 from hamail.cli.main import cli
 from hamail.cli.outputs import schema
 from hamail.model.mailtest import MailTest
+from tests.unit.test_daemon_cluster import World, world  # noqa: F401 - a fixture
 
 
 async def test_every_node_gets_the_result_of_the_active_one(world: World):  # noqa: F811

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 from click.testing import CliRunner
-from control_fake import T0, FakeBackend, serving
 from rich.console import Console
 
 from hamail.cli import follow
@@ -19,6 +18,7 @@ from hamail.model import commands as c
 from hamail.model.preflight import Check, PhaseBudget, Verdict
 from hamail.model.reason import reason
 from hamail.model.state import Move, Stamp, Trigger
+from tests.unit.control_fake import T0, FakeBackend, serving
 
 WARNING = Check(
     name="recent failure",

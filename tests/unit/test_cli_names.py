@@ -1,9 +1,9 @@
 """A name in capitals or with its domain gets a suggestion, whichever command it is given to."""
 
 from click.testing import CliRunner
-from control_fake import FakeBackend, serving
 
 from hamail.cli.main import cli
+from tests.unit.control_fake import FakeBackend, serving
 
 COMMANDS = {
     "n3": ("plan --if node-down=N3",),

@@ -17,7 +17,6 @@ from pathlib import Path
 import msgspec
 import pytest
 from click.testing import CliRunner
-from control_fake import ONE_MOVE, T0, FakeBackend, serving
 from rich.console import Console
 
 from hamail.cli import glance
@@ -27,6 +26,7 @@ from hamail.model.orders import ScheduledMove
 from hamail.model.practice import DrillRecord, Incident
 from hamail.model.state import Event, Phase, Term
 from tests.steady import PATIENCE_S
+from tests.unit.control_fake import ONE_MOVE, T0, FakeBackend, serving
 
 ROOT = Path(__file__).parents[2]
 

@@ -5,7 +5,6 @@ import json
 import msgspec
 import pytest
 from click.testing import CliRunner
-from control_fake import T0, FakeBackend, serving
 
 from hamail.cli.main import cli
 from hamail.model import commands as c
@@ -13,6 +12,7 @@ from hamail.model.leaving import Leaving
 from hamail.model.preflight import Check, Verdict
 from hamail.model.state import Term
 from hamail.model.status import BudgetView, PolicyView
+from tests.unit.control_fake import T0, FakeBackend, serving
 
 HOUR_MS = 3_600_000
 

@@ -4,11 +4,11 @@ import json
 
 import pytest
 from click.testing import CliRunner
-from control_fake import FakeBackend, serving
 from msgspec.structs import replace
 
 from hamail.cli.main import cli
 from hamail.model.power import Refuted
+from tests.unit.control_fake import FakeBackend, serving
 
 OFF = {"n2": {"alive": False}}
 

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from control_fake import T0, FakeBackend, serving
 
 from hamail.cli.main import COMMANDS, cli
 from tests.steady import PATIENCE_S
+from tests.unit.control_fake import T0, FakeBackend, serving
 
 ROOT = Path(__file__).parents[2]
 

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
-from setup_kit import DEVICE, Bench, make_bench
 
 from hamail.cli.app import App
 from hamail.cli.questions import Questions
@@ -15,6 +14,7 @@ from hamail.setup.answers import Answers
 from hamail.setup.draft import cluster_toml
 from hamail.setup.fence_trial import Trial
 from hamail.setup.problem import SetupError
+from tests.unit.setup_kit import DEVICE, Bench, make_bench
 
 NOTHING = {
     "cluster": "", "nodes": (), "witness": "", "vips": (), "interface": "", "device": "", "mount": "", "fstype": "",

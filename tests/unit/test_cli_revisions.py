@@ -5,13 +5,13 @@ import json
 import jsonschema
 import pytest
 from click.testing import CliRunner
-from control_fake import FakeBackend, serving
 from msgspec.structs import replace
 
 from hamail.cli.main import cli
 from hamail.cli.outputs import schema
 from hamail.model import commands as c
 from hamail.model.state import ConfigRevision
+from tests.unit.control_fake import FakeBackend, serving
 
 OLD = '[cluster]\nname = "mail-pair"\n'
 

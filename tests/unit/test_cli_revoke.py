@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
-from control_fake import FakeBackend, serving
 from cryptography import x509
 from msgspec.structs import replace
 
@@ -24,6 +23,7 @@ from hamail.model.preflight import Verdict
 from hamail.model.serials import number_of
 from hamail.model.state import Phase
 from hamail.setup import renew as renew_module
+from tests.unit.control_fake import FakeBackend, serving
 from tests.unit.enrol_kit import Room
 
 OPTIONS = ["--reason", "the server was stolen"]

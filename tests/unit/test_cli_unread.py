@@ -6,7 +6,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from control_fake import FakeBackend, serving
+
+from tests.unit.control_fake import FakeBackend, serving
 
 CONFIG = Path(__file__).parents[2] / "etc" / "cluster.toml"
 

@@ -2,13 +2,13 @@
 
 import pytest
 from msgspec.structs import replace
-from test_config_cluster import DEVICE, GOOD, changed, refused
 
 from hamail.config import load_cluster, parse_cluster, warnings
 from hamail.config.difference import diff
 from hamail.core.apply import empty_state
 from hamail.core.config_effects import effects
 from hamail.wording import say
+from tests.unit.test_config_cluster import DEVICE, GOOD, changed, refused
 
 STRIP_B = """\
 [fencing.pdu-b]

@@ -15,7 +15,6 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from control_fake import ONE_MOVE, FakeBackend, serving
 
 from hamail.control import client as cl
 from hamail.control import server as srv
@@ -34,6 +33,7 @@ from hamail.model.order_requests import (
 from hamail.model.state import Event, Phase
 from hamail.monitoring import metrics
 from tests.steady import PATIENCE_S, wait_until
+from tests.unit.control_fake import ONE_MOVE, FakeBackend, serving
 
 HAMAIL_GID = 64_123  # stands for the group hamail
 NOBODY = 65_534

@@ -1,11 +1,11 @@
 """A hamaild with a replaced disk knows no configuration yet, while its executor holds a group and tells of it."""
 
 import pytest
-from test_core_engine import Bench
 
 from hamail.core.engine import Engine
 from hamail.model import actions as a
 from hamail.model.trouble import Trouble
+from tests.unit.test_core_engine import Bench
 
 POSTFIX = {"group": "mail", "epoch": 7, "resource": "postfix"}
 

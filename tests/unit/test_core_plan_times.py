@@ -7,13 +7,13 @@ from subprocess import run
 
 import pytest
 from msgspec.structs import replace
-from test_core_plan import LEASE, WATCHDOG, foretold, running, situation
 
 from hamail.core import agent_limits, budget, usual
 from hamail.core.timing import derive
 from hamail.model.spec import ResourceSpec
 from hamail.model.state import Evidence, Move, Trigger
 from hamail.simulation.spec import cluster
+from tests.unit.test_core_plan import LEASE, WATCHDOG, foretold, running, situation
 
 AGENTS = Path(__file__).parents[2] / "agents"
 

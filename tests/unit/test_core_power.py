@@ -2,7 +2,6 @@
 
 import pytest
 from msgspec.structs import replace
-from test_core_testimony import World, behind
 
 from hamail.core import power
 from hamail.model import actions as a
@@ -11,6 +10,7 @@ from hamail.model.power import Cut
 from hamail.model.spec import Requirement
 from hamail.model.state import Evidence, NodeState
 from hamail.wording import say
+from tests.unit.test_core_testimony import World, behind
 
 
 def whose(agent="fence_x", requires=Requirement.FENCING, never_suspended=False, **cut):

@@ -2,7 +2,6 @@
 
 import pytest
 from msgspec.structs import replace
-from test_core_engine import Bench
 
 from hamail.core import proof
 from hamail.model import actions as a
@@ -11,6 +10,7 @@ from hamail.model.messages import Heartbeat
 from hamail.model.spec import Requirement
 from hamail.model.state import Evidence, Incarnation, Phase
 from hamail.wording import say
+from tests.unit.test_core_engine import Bench
 
 LIFE, NEXT = Incarnation("boot-a", "x1"), Incarnation("boot-a", "x2")  # a container: its host has not rebooted
 

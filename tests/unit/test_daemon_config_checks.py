@@ -6,7 +6,6 @@ import stat
 import msgspec
 import pytest
 from msgspec.structs import replace
-from test_daemon_cluster import World, world  # noqa: F401 - a fixture
 
 from hamail.config import parse_cluster, rules
 from hamail.config.allow import Allow
@@ -20,6 +19,7 @@ from hamail.model.order_requests import ConfigRequest
 from hamail.model.spare import CheckSpare, SpareChecked, SpareFault
 from hamail.model.spec import GroupSpec
 from hamail.simulation.spec import cluster
+from tests.unit.test_daemon_cluster import World, world  # noqa: F401 - a fixture
 
 AGENT = "#!/bin/sh\necho '<resource-agent name=\"thing\"><parameters/></resource-agent>'\n"
 

@@ -3,11 +3,11 @@
 from types import SimpleNamespace
 
 import pytest
-from control_fake import FakeBackend
 
 from hamail import __version__
 from hamail.daemon.mailtests import MailTests
 from hamail.model.mailtest import MailTestRequest
+from tests.unit.control_fake import FakeBackend
 
 
 @pytest.mark.parametrize(

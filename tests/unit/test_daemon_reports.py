@@ -4,8 +4,6 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from test_daemon_cluster import World, world  # noqa: F401 - a fixture
-
 from hamail.control.client import ControlClient
 from hamail.daemon import questions
 from hamail.daemon import reports as reports_module
@@ -15,6 +13,7 @@ from hamail.model.machine import MachineFacts
 from hamail.model.messages import AnyMessage, Ping, Pong, ReportAnswer, ReportRequest
 from hamail.model.report import NodeReport
 from hamail.model.spare import SpareFault
+from tests.unit.test_daemon_cluster import World, world  # noqa: F401 - a fixture
 
 
 def teach(world: World, name: str, answer: Callable[[a.GatherFacts], list[a.AnyNotice]]) -> None:  # noqa: F811

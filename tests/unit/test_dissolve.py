@@ -6,7 +6,6 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from control_fake import FakeBackend
 from msgspec.structs import replace
 
 from hamail.model.spec import GroupSpec, ResourceSpec
@@ -16,6 +15,7 @@ from hamail.setup.dissolve import boot, steps
 from hamail.setup.dissolve.order import Order
 from hamail.setup.machine import Machine
 from hamail.setup.problem import SetupError
+from tests.unit.control_fake import FakeBackend
 
 RESOURCES = (
     ResourceSpec(name="disk", agent="hamail:filesystem", parameters={"device": "/dev/lun", "directory": "/srv/a b"}),

@@ -1,10 +1,10 @@
 """doctor recognises a floating IPv6 address however it is written."""
 
 import pytest
-from doctor_support import findings, opinions, with_settings
 
 from hamail.doctor.findings import Findings
 from hamail.doctor.line import Verdict
+from tests.unit.doctor_support import findings, opinions, with_settings
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,6 @@ import msgspec
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-from dns_zone import serving
-from doctor_support import CERTIFICATE, HOST, SPEC, findings, opinions
 
 from hamail.doctor import resolve, spf
 from hamail.doctor.checks import CHECKS, judged
@@ -20,6 +18,8 @@ from hamail.doctor.questions import domains, hostname, selectors
 from hamail.doctor.resolve import Resolver, gather
 from hamail.model.machine import DkimKey
 from hamail.model.spec import GroupSpec, ResourceSpec
+from tests.unit.dns_zone import serving
+from tests.unit.doctor_support import CERTIFICATE, HOST, SPEC, findings, opinions
 
 OK, WARN, FAIL, UNKNOWN = Verdict.OK, Verdict.WARN, Verdict.FAIL, Verdict.UNKNOWN
 VIP, VIP6, NODE = "81.2.69.25", "2a02:2f0::25", "81.2.69.11"  # public ones: what is private is judged more mildly

@@ -4,7 +4,19 @@ from typing import Any
 
 import msgspec
 import pytest
-from doctor_support import (
+
+from hamail.doctor.areas import AREAS, TITLES
+from hamail.doctor.checks import CHECKS, judged
+from hamail.doctor.dns_facts import DnsFacts
+from hamail.doctor.findings import Findings, Served
+from hamail.doctor.line import Verdict
+from hamail.doctor.links import reach
+from hamail.model.actions import WatchdogStatus
+from hamail.model.machine import Account, CertificateFacts, ProgramFacts, UpgradeFacts
+from hamail.model.report import LinkFacts
+from hamail.model.spec import FenceDeviceSpec, Requirement
+from hamail.model.survey import DovecotSurvey, InstanceSurvey, packed
+from tests.unit.doctor_support import (
     AT_MS,
     HOST,
     SPEC,
@@ -18,18 +30,6 @@ from doctor_support import (
     with_settings,
     with_storage,
 )
-
-from hamail.doctor.areas import AREAS, TITLES
-from hamail.doctor.checks import CHECKS, judged
-from hamail.doctor.dns_facts import DnsFacts
-from hamail.doctor.findings import Findings, Served
-from hamail.doctor.line import Verdict
-from hamail.doctor.links import reach
-from hamail.model.actions import WatchdogStatus
-from hamail.model.machine import Account, CertificateFacts, ProgramFacts, UpgradeFacts
-from hamail.model.report import LinkFacts
-from hamail.model.spec import FenceDeviceSpec, Requirement
-from hamail.model.survey import DovecotSurvey, InstanceSurvey, packed
 
 OK, WARN, FAIL, UNKNOWN = Verdict.OK, Verdict.WARN, Verdict.FAIL, Verdict.UNKNOWN
 

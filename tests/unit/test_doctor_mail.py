@@ -5,8 +5,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from doctor_support import SPEC, VIP, findings, machine
-from mail_server_support import DOVECOT_CONF, MAIN_CF, MASTER_CF, Server
 
 from hamail.doctor import sameness
 from hamail.doctor.checks import judged
@@ -15,6 +13,8 @@ from hamail.machine import survey
 from hamail.machine.dovecot import Users
 from hamail.machine.stray import stray_mail
 from hamail.model.machine import Account
+from tests.unit.doctor_support import SPEC, VIP, findings, machine
+from tests.unit.mail_server_support import DOVECOT_CONF, MAIN_CF, MASTER_CF, Server
 
 pytestmark = pytest.mark.skipif(
     not (shutil.which("postconf") and shutil.which("doveconf")), reason="Postfix and Dovecot are not installed"

@@ -4,13 +4,13 @@ from dataclasses import replace
 from pathlib import Path
 from types import ModuleType
 
-import dovecot24_program
 import pytest
-from agents_support import call, load, meta
 
+import tests.unit.dovecot24_program as dovecot24_program
 from hamail.model.mailboxes import Place, places
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code
+from tests.unit.agents_support import call, load, meta
 
 
 @pytest.fixture

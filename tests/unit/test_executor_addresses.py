@@ -6,11 +6,11 @@ import subprocess
 import sys
 
 import pytest
-from executor_world import META, root_folder, world, write_agent
-from process_clock import until, virtual_clock  # noqa: F401
-from test_executor_verify import network  # noqa: F401
 
 from hamail.model.actions import GroupUp, ResourceFailed, ResourceRestarted
+from tests.unit.executor_world import META, root_folder, world, write_agent
+from tests.unit.process_clock import until, virtual_clock  # noqa: F401
+from tests.unit.test_executor_verify import network  # noqa: F401
 
 pytestmark = pytest.mark.root
 ADDRESS = "10.97.3.1"

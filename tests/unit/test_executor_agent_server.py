@@ -11,12 +11,12 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from executor_world import PATIENCE_S, _remove_cgroups, open_files, root_folder, write_agent
-from process_clock import virtual_clock  # noqa: F401
 
 from hamail.executor import agent_server, spawn
 from hamail.executor.cgroups import detect
 from hamail.executor.processes import Job, Processes
+from tests.unit.executor_world import PATIENCE_S, _remove_cgroups, open_files, root_folder, write_agent
+from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
 ECHO = "#!/bin/sh\necho said $1\n"

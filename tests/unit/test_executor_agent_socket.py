@@ -5,12 +5,12 @@ import os
 import socket
 
 import pytest
-from executor_world import open_files, root_folder, write_agent
-from process_clock import virtual_clock  # noqa: F401
 
 from hamail.executor import spawn
 from hamail.executor.cgroups import MarkedSet
 from hamail.executor.processes import Job, Processes
+from tests.unit.executor_world import open_files, root_folder, write_agent
+from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
 

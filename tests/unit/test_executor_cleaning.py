@@ -1,10 +1,10 @@
 """A group that the configuration adds or changes is searched for on a node whose boot hold is long over."""
 
 import pytest
-from executor_world import root_folder, world
-from process_clock import virtual_clock  # noqa: F401
 
 from hamail.model.actions import Cleaned, CleanUp, Configure, GroupDown, GroupUp, StopGroup
+from tests.unit.executor_world import root_folder, world
+from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
 

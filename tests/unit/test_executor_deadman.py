@@ -12,8 +12,6 @@ from unittest.mock import Mock
 
 import msgspec
 import pytest
-from executor_world import PATIENCE_S, root_folder, world, write_agent
-from process_clock import virtual_clock  # noqa: F401
 
 from hamail.core.executor.deadman import Deadman
 from hamail.core.executor.page import Page
@@ -35,6 +33,8 @@ from hamail.model.actions import (
     WatchdogChanged,
 )
 from hamail.model.spec import Requirement
+from tests.unit.executor_world import PATIENCE_S, root_folder, world, write_agent
+from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 S = 10**9
 

@@ -10,8 +10,6 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from executor_world import root_folder, world, write_agent
-from process_clock import until, virtual_clock  # noqa: F401
 
 from hamail.core.executor.page import Held, Page
 from hamail.executor import verify, wire
@@ -42,6 +40,8 @@ from hamail.model.actions import (
 )
 from hamail.model.spec import GroupSpec, ResourceSpec
 from tests.steady import at_once
+from tests.unit.executor_world import root_folder, world, write_agent
+from tests.unit.process_clock import until, virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
 

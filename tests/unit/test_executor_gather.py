@@ -6,7 +6,6 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from process_clock import virtual_clock  # noqa: F401
 
 from hamail.config.allow import Allow
 from hamail.executor import gather
@@ -15,6 +14,7 @@ from hamail.executor.policy import ANYTHING, Policy
 from hamail.model.actions import FactsGathered, GatherFacts
 from hamail.model.machine import FACTS_BYTES_MAX, MachineFacts
 from hamail.model.spec import GroupSpec, ResourceSpec
+from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 POLICY = Policy(**msgspec.structs.asdict(Allow()))
 

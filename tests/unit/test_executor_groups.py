@@ -6,8 +6,6 @@ import signal
 import time
 
 import pytest
-from executor_world import root_folder, world, write_agent
-from process_clock import until, virtual_clock  # noqa: F401
 
 from hamail.executor.clock import boottime_ns
 from hamail.model.actions import (
@@ -22,6 +20,8 @@ from hamail.model.actions import (
     RestartResource,
     StopGroup,
 )
+from tests.unit.executor_world import root_folder, world, write_agent
+from tests.unit.process_clock import until, virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
 

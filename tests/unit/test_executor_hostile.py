@@ -10,9 +10,6 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
-from executor_world import PATIENCE_S, Client, root_folder, write_agent
-from process_clock import until
-from test_executor_main import SERVICE, Process, remove_leftovers
 
 from hamail.config.allow import Allow
 from hamail.executor import bounds
@@ -34,6 +31,9 @@ from hamail.model.actions import (
 )
 from hamail.model.spec import GroupSpec, ResourceSpec
 from hamail.model.state import Evidence
+from tests.unit.executor_world import PATIENCE_S, Client, root_folder, write_agent
+from tests.unit.process_clock import until
+from tests.unit.test_executor_main import SERVICE, Process, remove_leftovers
 
 pytestmark = pytest.mark.root
 S = 10**9

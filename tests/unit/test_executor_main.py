@@ -14,7 +14,6 @@ import msgspec
 import psutil
 import pytest
 from click.testing import CliRunner
-from executor_world import PATIENCE_S, Client, root_folder, service_agent, write_agent
 
 from hamail.executor import main as main_module
 from hamail.executor import options
@@ -24,6 +23,7 @@ from hamail.executor.processes import Processes
 from hamail.model.actions import Accepted, Cleaned, CleanUp, Configure, GroupUp, Maintain, Refused, StartGroup
 from hamail.model.spec import GroupSpec, ResourceSpec
 from hamail.model.state import Evidence
+from tests.unit.executor_world import PATIENCE_S, Client, root_folder, service_agent, write_agent
 
 pytestmark = pytest.mark.root
 S = 10**9

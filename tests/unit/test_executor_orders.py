@@ -5,8 +5,6 @@ import os
 import subprocess
 
 import pytest
-from executor_world import META, root_folder, world, write_agent
-from process_clock import virtual_clock  # noqa: F401
 
 from hamail.core import ordering
 from hamail.core.executor import jobs
@@ -26,6 +24,8 @@ from hamail.model.actions import (
 )
 from hamail.model.limits import GROUPS_MAX
 from hamail.model.spec import ResourceSpec
+from tests.unit.executor_world import META, root_folder, world, write_agent
+from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
 

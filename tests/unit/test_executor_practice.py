@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from process_clock import virtual_clock  # noqa: F401
 
 from hamail.executor.policy import ANYTHING, DRILL_AGENT, Policy
 from hamail.executor.practice import FORBIDDEN
@@ -14,6 +13,7 @@ from hamail.model.actions import EndPractice, GroupUp, Maintain, Practise, Pract
 from hamail.model.practice import Fault
 from hamail.model.spec import ResourceSpec
 from tests.unit.executor_world import META, World, root_folder, world, write_agent
+from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 DRILL = '''#!/usr/bin/env python3
 import os, sys

@@ -9,8 +9,6 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from executor_world import PATIENCE_S, _remove_cgroups, root_folder, write_agent
-from process_clock import virtual_clock  # noqa: F401
 
 from hamail.executor import cgroups, verify
 from hamail.executor.cgroups import (
@@ -24,6 +22,8 @@ from hamail.executor.cgroups import (
     kill_cgroup,
 )
 from hamail.executor.processes import ENVIRONMENT_BYTES_MAX, OUTPUT_BYTES_MAX, Job, Processes
+from tests.unit.executor_world import PATIENCE_S, _remove_cgroups, root_folder, write_agent
+from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
 

@@ -3,13 +3,13 @@
 import asyncio
 
 import pytest
-from executor_world import root_folder, service_agent, world, write_agent
-from process_clock import virtual_clock  # noqa: F401
 
 from hamail.executor.clock import boottime_ns
 from hamail.model.actions import GroupDown, ResourceDegraded, StartGroup, StopGroup
 from hamail.model.state import Evidence
 from hamail.ocf.process import find
+from tests.unit.executor_world import root_folder, service_agent, world, write_agent
+from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
 LIMIT_S = 3000

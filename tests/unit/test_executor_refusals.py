@@ -8,13 +8,13 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from executor_world import PATIENCE_S
-from process_clock import virtual_clock  # noqa: F401
 
 from hamail.executor import bounds, cgroups, main, notify, policy, secrecy, spawn, watchdog
 from hamail.executor.cgroups import CgroupSet, MarkedSet, ProcessSets
 from hamail.executor.policy import Policy
 from hamail.model.spec import ResourceSpec
+from tests.unit.executor_world import PATIENCE_S
+from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 NODE = Policy(
     agents=("hamail:*",),

@@ -6,8 +6,6 @@ import subprocess
 import sys
 
 import pytest
-from executor_world import Client, root_folder, serve, world
-from process_clock import virtual_clock  # noqa: F401
 
 from hamail.executor import server as server_module
 from hamail.executor.clock import boottime_ns
@@ -28,6 +26,8 @@ from hamail.model.actions import (
     Stray,
 )
 from hamail.model.state import Evidence
+from tests.unit.executor_world import Client, root_folder, serve, world
+from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
 S = 10**9

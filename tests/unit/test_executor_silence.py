@@ -5,15 +5,15 @@ import os
 import signal
 
 import pytest
-from agents_support import on_an_idle_machine
-from executor_world import World, root_folder, service_agent, world, write_agent
-from process_clock import until, virtual_clock  # noqa: F401
 
 from hamail.executor import repeats, silence
 from hamail.executor.agents import ActionResult
 from hamail.executor.repeats import Repeats
 from hamail.executor.silence import Silence
 from hamail.model.actions import GroupUp, ResourceDegraded, ResourceFailed, ResourceUp, RestartResource
+from tests.unit.agents_support import on_an_idle_machine
+from tests.unit.executor_world import World, root_folder, service_agent, world, write_agent
+from tests.unit.process_clock import until, virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
 

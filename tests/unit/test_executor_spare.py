@@ -6,8 +6,6 @@ import time
 from functools import partial
 
 import pytest
-from executor_world import root_folder, world, write_agent
-from process_clock import virtual_clock  # noqa: F401
 
 from hamail.executor.executor import Settings
 from hamail.executor.spare import full_disks, standing_on_storage
@@ -15,6 +13,8 @@ from hamail.model.actions import GroupUp
 from hamail.model.kinds import Kind, parts_of
 from hamail.model.spare import CheckSpare, SpareChecked, SpareFault
 from hamail.model.spec import ResourceSpec
+from tests.unit.executor_world import root_folder, world, write_agent
+from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
 

@@ -10,14 +10,14 @@ import threading
 from pathlib import Path
 
 import pytest
-from executor_world import PATIENCE_S, root_folder, world, write_agent
-from process_clock import virtual_clock  # noqa: F401
 
 from hamail.executor import presence, verify
 from hamail.executor.kinds import MountPoint
 from hamail.model.actions import GroupDown, GroupStartFailed, GroupUp, ResourceRestarted, RestartResource, StopGroup
 from hamail.ocf import claim as claims
 from hamail.ocf.claim import Claim
+from tests.unit.executor_world import PATIENCE_S, root_folder, world, write_agent
+from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
 AGENTS = Path(__file__).parents[2] / "agents"

@@ -9,9 +9,7 @@ import time
 from pathlib import Path
 
 import pytest
-from executor_world import World, root_folder, service_agent, world, write_agent
 from msgspec.structs import replace
-from process_clock import virtual_clock  # noqa: F401
 
 from hamail.executor import absence, intruders, pid1, units
 from hamail.executor.agents import result_of, warnings
@@ -36,6 +34,8 @@ from hamail.model.actions import (
 )
 from hamail.model.state import Evidence
 from hamail.ocf import marks
+from tests.unit.executor_world import World, root_folder, service_agent, world, write_agent
+from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
 

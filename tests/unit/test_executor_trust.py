@@ -3,7 +3,6 @@
 import os
 
 import pytest
-from executor_world import root_folder
 
 from hamail.executor import hostmounts
 from hamail.executor.agents import Severity, exit_reason, explain, result_of, severity
@@ -12,6 +11,7 @@ from hamail.executor.metadata import BadMetadata, parse, parse_duration_ms
 from hamail.executor.processes import Finished
 from hamail.executor.trust import SYMLINKS_MAX, Untrusted, read_secret, trusted_executable, trusted_path
 from hamail.model.spec import ResourceSpec
+from tests.unit.executor_world import root_folder
 
 pytestmark = pytest.mark.root
 

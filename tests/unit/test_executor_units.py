@@ -4,10 +4,10 @@ import asyncio
 import struct
 
 import pytest
-from process_clock import virtual_clock  # noqa: F401
 
 from hamail.executor import absence, pid1, units
 from hamail.executor.units import Unit
+from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 UP = Unit(job=0, active="active", main_pid=8)
 GONE = Unit(job=0, active="inactive", main_pid=0)

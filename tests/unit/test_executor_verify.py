@@ -30,6 +30,8 @@ from hamail.model.actions import (
     Stray,
 )
 from hamail.model.spec import GroupSpec, ResourceSpec
+from tests.unit.executor_world import PATIENCE_S, root_folder, world, write_agent
+from tests.unit.process_clock import until, virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
 CLONE_NEWNET = 0x40000000

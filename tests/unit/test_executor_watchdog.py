@@ -12,7 +12,6 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from executor_world import PATIENCE_S, root_folder
 
 from hamail.executor import watchdog as module
 from hamail.executor.watchdog import (
@@ -24,6 +23,7 @@ from hamail.executor.watchdog import (
     Watchdog,
     toothless,
 )
+from tests.unit.executor_world import PATIENCE_S, root_folder
 
 SERVER = Path(__file__).with_name("fuse_watchdog.py")
 NOW_NS = 1000 * 10**9

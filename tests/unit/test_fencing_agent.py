@@ -1,12 +1,12 @@
 """Fence agents: what they are told, what their answers mean, and that nothing counts as off but a verified off."""
 
 import pytest
-from executor_world import root_folder, world
-from process_clock import until, virtual_clock  # noqa: F401
 
 from hamail.fencing.agent import Device, Ended, FenceError, compose, explain, locate, parse_metadata
 from hamail.fencing.power import Checked, Feed, FenceAgents, Fenced
 from hamail.model.actions import CheckFence, FenceChecked, FenceResult, RunFence
+from tests.unit.executor_world import root_folder, world
+from tests.unit.process_clock import until, virtual_clock  # noqa: F401
 
 METADATA = """<?xml version="1.0" ?><resource-agent name="fence_apc" shortdesc="x"><parameters>
 <parameter name="action"/><parameter name="plug"/><parameter name="ip"/><parameter name="slow"/></parameters>

@@ -4,7 +4,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from test_import_pacemaker import imported, pair, primitive, said
+
+from tests.unit.pacemaker.make_json import pair, primitive
+from tests.unit.test_import_pacemaker import imported, said
 
 CIB = """<cib><configuration>
 <crm_config><cluster_property_set id="o"><nvpair id="o1" name="stonith-enabled" value="true"/>

@@ -7,13 +7,13 @@ from xml.etree.ElementTree import SubElement, tostring
 
 import pytest
 from defusedxml.ElementTree import fromstring
-from test_import_pacemaker import HERE, imported, run, said
 
 from hamail.config import parse_cluster
 from hamail.model.spec import Requirement
 from hamail.pacemaker.cib import Unreadable
 from hamail.pacemaker.read_xml import read_xml
 from hamail.pacemaker.translate import translate
+from tests.unit.test_import_pacemaker import HERE, imported, run, said
 
 LOST = "not carried over"
 NODES = '<node id="1" uname="n1"/><node id="2" uname="n2"/>'

@@ -1,7 +1,6 @@
 """From Pacemaker to hamail: what comes along, what does not, and that the result can be used."""
 
 import json
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -13,10 +12,9 @@ from hamail.config import parse_cluster
 from hamail.model.spec import ClusterSpec, Requirement
 from hamail.pacemaker.cib import INFINITY, score
 from hamail.pacemaker.draft import plain_name
+from tests.unit.pacemaker.make_json import colocation, location, order, pair, primitive
 
 HERE = Path(__file__).parent / "pacemaker"
-sys.path.insert(0, str(HERE))
-from make_json import colocation, location, order, pair, primitive  # noqa: E402
 
 COROSYNC = """
 totem { cluster_name: mailpair }

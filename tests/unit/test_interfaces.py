@@ -4,13 +4,13 @@ import subprocess
 from ipaddress import ip_interface
 
 import pytest
-from test_config_cluster import GOOD
 
 from hamail.config import parse_cluster
 from hamail.config.local import check_local
 from hamail.machine import network
 from hamail.model.interfaces import interface_for
 from hamail.runbook import content
+from tests.unit.test_config_cluster import GOOD
 
 SPEC = parse_cluster(GOOD.replace(', interface = "eth0"', ""), "c.toml")
 VIP = next(resource for resource in SPEC.groups["mail"].resources if resource.agent == "hamail:vip")

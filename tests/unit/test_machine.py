@@ -3,12 +3,12 @@
 import os
 from pathlib import Path
 
-import dovecot24_program
 import msgspec
 import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+import tests.unit.dovecot24_program as dovecot24_program
 from hamail.machine import certificates, dkim, files, network, programs, rivals, run, storage, units, upgrades
 from hamail.machine.look import hypervisor, look
 from hamail.model.machine import FACTS_BYTES_MAX, FILES_MAX, ProgramFacts, UpgradeFacts

@@ -3,13 +3,13 @@
 from pathlib import Path
 
 import pytest
-from mail_server_support import Server
 
 from hamail.machine import dovecot
 from hamail.machine.dovecot import Users
 from hamail.machine.mail_places import Places, find
 from hamail.machine.postfix import Instance, Service
 from hamail.wording import say
+from tests.unit.mail_server_support import Server
 
 PASSWD = "userdb {\ndriver = passwd\n}\n"
 SQL = "userdb {\ndriver = sql\nargs = /etc/sql.ext\n}\n"

@@ -5,10 +5,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from agents_mail_room import inside, mail_room
-from agents_support import need, open_folder
 
 from hamail.mailtest.__main__ import answer
+from tests.unit.agents_mail_room import inside, mail_room
+from tests.unit.agents_support import need, open_folder
 
 pytestmark = pytest.mark.root
 

@@ -5,7 +5,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from mail_server_support import DOVECOT_CONF, Server
 
 from hamail.core import placement, preflight
 from hamail.enrol.messages import MailFolders, MailLink
@@ -19,6 +18,7 @@ from hamail.setup.problem import SetupError
 from hamail.setup.storage import Storage
 from hamail.simulation import script
 from tests.unit import test_migration_steps as steps
+from tests.unit.mail_server_support import DOVECOT_CONF, Server
 from tests.unit.test_core_spare_duty import answer, asked, bench, fault  # noqa: F401
 from tests.unit.test_migration_mirror import write
 

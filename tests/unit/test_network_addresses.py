@@ -10,10 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 import pytest
-from agents_support import sh
 
 from hamail.network import addresses as module
 from hamail.network.addresses import Address, Link, Netlink, opened, parse_addresses
+from tests.unit.agents_support import sh
 
 pytestmark = pytest.mark.root
 CLONE_NEWNET = 0x40000000

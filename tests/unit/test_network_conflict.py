@@ -4,10 +4,10 @@ import itertools
 from unittest.mock import Mock
 
 import pytest
-from test_network_frames import MAC, V6
 
 from hamail.network import conflict
 from hamail.network.frames import unsolicited_advertisement
+from tests.unit.test_network_frames import MAC, V6
 
 
 @pytest.mark.parametrize("stalls_after", range(1, 8))

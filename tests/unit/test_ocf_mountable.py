@@ -5,10 +5,10 @@ import time
 from pathlib import Path
 
 import pytest
-from agents_support import call, meta, sh, unmounted_after
-from test_agents_filesystem import Disk, disk, xfs  # noqa: F401 - fixtures
 
 from hamail.ocf import mountable
+from tests.unit.agents_support import call, meta, sh, unmounted_after
+from tests.unit.test_agents_filesystem import Disk, disk, xfs  # noqa: F401 - fixtures
 
 pytestmark = pytest.mark.root
 

@@ -8,12 +8,12 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
-from agents_support import Answer, call, load
 
 from hamail.executor.agents import ActionResult
 from hamail.executor.silence import Silence
 from hamail.ocf import detached, patience, pressure
 from hamail.ocf.process import Process, find, own
+from tests.unit.agents_support import Answer, call, load
 
 IDLE = {"memory": 0.0, "io": 4.2, "cpu": 12.5}
 

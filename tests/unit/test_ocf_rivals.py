@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from agents_support import Answer, call, load, loop_device, meta, need, sh, unmounted_after
 
 from hamail.ocf import detached
+from tests.unit.agents_support import Answer, call, load, loop_device, meta, need, sh, unmounted_after
 
 pytestmark = pytest.mark.root
 MIB = 1 << 20

@@ -6,13 +6,13 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from agents_support import NAMES, PATIENCE_S, call, load, need
 
 from hamail.ocf.agent import Action, Agent, Call
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.deadline import ProbeFailed, ProbeHung, run_with_deadline
 from hamail.ocf.parameters import Kind, Parameter, absolute_path, parse
 from hamail.ocf.process import Process, ancestors, find, from_pid_file, own, send, wait_gone
+from tests.unit.agents_support import NAMES, PATIENCE_S, call, load, need
 
 PARAMETERS = (
     Parameter(name="path", short="a path", required=True, check=absolute_path),

@@ -4,11 +4,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from agents_support import call, load
 
 from hamail.ocf import detached, stored
 from hamail.ocf.deadline import ProbeFailed, ProbeHung
 from hamail.ocf.mounts import parse_line
+from tests.unit.agents_support import call, load
 
 HUNG = ProbeHung(5, None)
 Monitor = Callable[..., int]

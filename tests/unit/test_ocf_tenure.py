@@ -4,11 +4,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from agents_support import ROOT, call, meta
-from test_ocf_trouble import answering
 
 from hamail.ocf import detached, marks, tenure
 from hamail.ocf.agent import Call
+from tests.unit.agents_support import ROOT, call, meta
+from tests.unit.test_ocf_trouble import answering
 
 
 @pytest.fixture(autouse=True)

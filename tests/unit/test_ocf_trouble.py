@@ -1,11 +1,11 @@
 """How agents say that something lives and yet has trouble, and what they warn of when they succeed."""
 
 import pytest
-from agents_support import call
 
 from hamail.ocf.agent import Action, Agent, Call
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.trouble import CAUSES, Trouble
+from tests.unit.agents_support import call
 
 
 def answering(run) -> Agent:  # type: ignore[no-untyped-def]

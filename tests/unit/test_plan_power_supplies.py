@@ -1,9 +1,9 @@
 """What `plan` says of servers with two power supplies on two strips: one strip alone cuts nobody off."""
 
 from msgspec.structs import replace
-from test_core_plan import foretold, running, situation
 
 from hamail.core import plan
+from tests.unit.test_core_plan import foretold, running, situation
 
 
 def two_strips():

@@ -12,8 +12,6 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-from doctor_support import NOW, SPEC, VIP, machine
-from mail_server_support import DOVECOT_CONF, MASTER_CF, Server
 
 from hamail.daemon import prober
 from hamail.doctor import served
@@ -22,6 +20,8 @@ from hamail.model.machine import ProgramFacts
 from hamail.model.ports import Port, packed
 from hamail.model.report import NodeReport
 from hamail.practice.ports import through, usable
+from tests.unit.doctor_support import NOW, SPEC, VIP, machine
+from tests.unit.mail_server_support import DOVECOT_CONF, MASTER_CF, Server
 
 needs_programs = pytest.mark.skipif(
     not (shutil.which("postconf") and shutil.which("doveconf")), reason="Postfix and Dovecot are not installed"

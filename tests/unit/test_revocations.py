@@ -10,7 +10,6 @@ from pathlib import Path
 import msgspec
 import pytest
 from structlog.testing import capture_logs
-from transport_kit import HOSTS, Node, message, until
 
 from hamail.daemon.revocations import Revocations
 from hamail.model.messages import Revoked
@@ -25,6 +24,7 @@ from hamail.transport import Certificates, Identity
 from hamail.transport.certificates import server_context
 from hamail.transport.channel import Channel
 from tests.steady import reserve_port
+from tests.unit.transport_kit import HOSTS, Node, message, until
 
 pytestmark = pytest.mark.usefixtures("steady_clock")
 

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 import yaml
 from click.testing import CliRunner
-from control_fake import FakeBackend, serving
 
 from hamail.cli.main import cli
 from hamail.model.alert import KINDS
 from hamail.monitoring import metrics
+from tests.unit.control_fake import FakeBackend, serving
 from tests.unit.test_documents import wrong_hamailctl
 from tools.example import STATUS
 

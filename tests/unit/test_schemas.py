@@ -9,12 +9,12 @@ import jsonschema
 import msgspec
 import pytest
 from click.testing import CliRunner
-from control_fake import FakeBackend, serving
 
 from hamail.cli.main import cli
 from hamail.cli.outputs import DOCUMENTS, VERSIONS, schema
 from hamail.control.port import NotProposed
 from hamail.model.state import Decision, Term
+from tests.unit.control_fake import FakeBackend, serving
 
 ROOT = Path(__file__).parents[2]
 sys.path.insert(0, str(ROOT / "tools"))

@@ -10,15 +10,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from executor_world import Client, root_folder, service_agent, write_agent
-from test_config_cluster import GOOD
-from test_executor_main import Process, remove_leftovers
 
 from hamail.config import ConfigError, load_node, parse_cluster
 from hamail.executor.trust import Untrusted, read_secret
 from hamail.model.actions import CheckFence, FenceChecked, FenceResult, RunFence
 from hamail.transport.certificates import CertificateError, Certificates, server_context
 from tests.steady import PATIENCE_S, wait_until
+from tests.unit.executor_world import Client, root_folder, service_agent, write_agent
+from tests.unit.test_config_cluster import GOOD
+from tests.unit.test_executor_main import Process, remove_leftovers
 
 CANARY = f"canary-{os.getpid()}-9f3ac1d77b"  # all processes are searched, also those of another test run
 # It does all that a fence agent should not: it tells the password wherever it can, takes its time, and fails.

@@ -4,7 +4,6 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from setup_kit import answers
 
 from hamail.config import parse_cluster
 from hamail.setup import fence_trial
@@ -12,6 +11,7 @@ from hamail.setup.answers import Fence
 from hamail.setup.draft import cluster_toml
 from hamail.setup.fence_trial import Trial
 from hamail.setup.problem import SetupError
+from tests.unit.setup_kit import answers
 
 AGENT = """#!/usr/bin/env python3
 import sys

@@ -5,12 +5,12 @@ import shutil
 from pathlib import Path
 
 import pytest
-from mail_server_support import DOVECOT_CONF, MAIN, MAIN_CF, MASTER, MASTER_CF, NOW, Server
 
 from hamail.machine import dovecot, postfix
 from hamail.setup.machine import Machine
 from hamail.setup.mail import Applied
 from hamail.setup.problem import SetupError
+from tests.unit.mail_server_support import DOVECOT_CONF, MAIN, MAIN_CF, MASTER, MASTER_CF, NOW, Server
 
 pytestmark = pytest.mark.skipif(
     not (shutil.which("postconf") and shutil.which("doveconf")), reason="Postfix and Dovecot are not installed"

@@ -11,12 +11,12 @@ import ssl
 import msgspec
 import pytest
 from structlog.testing import capture_logs
-from transport_kit import HOSTS, Client, Node, context, make_pki, message, until
 
 from hamail.transport import dialer, listener
 from hamail.transport.dialer import WELCOME
 from hamail.transport.frames import FRAME_BYTES_MAX
 from tests.steady import reserve_port
+from tests.unit.transport_kit import HOSTS, Client, Node, context, make_pki, message, until
 
 pytestmark = pytest.mark.usefixtures("steady_clock")
 

@@ -5,13 +5,13 @@ import contextlib
 
 import pytest
 from structlog.testing import capture_logs
-from transport_kit import HOSTS, Client, Node, context, make_pki, message, until
 
 from hamail.model.messages import Raft
 from hamail.transport import CertificateError, Certificates, dialer
 from hamail.transport.channel import QUEUE_BYTES_MAX
 from hamail.transport.dialer import WELCOME
 from tests.steady import reserve_port
+from tests.unit.transport_kit import HOSTS, Client, Node, context, make_pki, message, until
 
 pytestmark = pytest.mark.usefixtures("steady_clock")
 

@@ -11,12 +11,12 @@ import time
 from pathlib import Path
 
 import pytest
-from transport_kit import make_pki
 
 from hamail.transport.dialer import STALL_MS
 from hamail.transport.sockets import UNACKED_MAX_MS
 from hamail.transport.transport import SWEEP_S
 from tests.steady import wait_until
+from tests.unit.transport_kit import make_pki
 
 pytestmark = pytest.mark.root
 

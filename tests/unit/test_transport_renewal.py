@@ -5,13 +5,13 @@ import shutil
 from pathlib import Path
 
 import pytest
-from transport_kit import HOSTS, Node, message, until
 
 from hamail.daemon.certificate_watch import CertificateWatch
 from hamail.pki.authority import create_authority, issue, load_authority, new_key, private_pem, public_pem, sign_node
 from hamail.pki.files import write
 from hamail.transport import CertificateError, Certificates
 from tests.steady import reserve_port
+from tests.unit.transport_kit import HOSTS, Node, message, until
 
 pytestmark = pytest.mark.usefixtures("steady_clock")
 

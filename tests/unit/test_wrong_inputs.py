@@ -4,12 +4,12 @@ import shlex
 
 import pytest
 from click.testing import CliRunner
-from control_fake import FakeBackend, serving
-from wrong_inputs import BASE, COMMAND_LINE, CONFIGURATION
 
 from hamail.cli.main import cli
 from hamail.config import ConfigError, parse_cluster
 from hamail.daemon.backend import GIVEN
+from tests.unit.control_fake import FakeBackend, serving
+from tests.unit.wrong_inputs import BASE, COMMAND_LINE, CONFIGURATION
 
 REFUSED = 3
 

@@ -4,9 +4,7 @@ and says something; no traceback, no endless loop, and nothing from the daemon t
 
 import itertools
 import socket
-import sys
 import time
-from pathlib import Path
 
 import msgspec
 from click.testing import CliRunner
@@ -15,9 +13,7 @@ from hamail.cli import act, config, follow, glance, history, look, moves_view, p
 from hamail.cli.app import Exit
 from hamail.cli.main import cli
 from hamail.control import client as module
-
-sys.path.append(str(Path(__file__).parents[2] / "unit"))
-from control_fake import SCENES, FakeBackend
+from tests.unit.control_fake import SCENES, FakeBackend
 
 INSTRUMENT = ("hamail.cli", "hamail.control.client", "hamail.control.http_client")
 LENGTH_MAX = 2000

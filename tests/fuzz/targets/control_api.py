@@ -6,7 +6,6 @@ import asyncio
 import json
 import re
 import socket
-import sys
 from pathlib import Path
 
 import structlog
@@ -14,9 +13,7 @@ import structlog
 from hamail.control import actions, previews, server
 from hamail.control.peer import Peer
 from hamail.model.commands import Unknown
-
-sys.path.append(str(Path(__file__).parents[2] / "unit"))
-from control_fake import FakeBackend
+from tests.unit.control_fake import FakeBackend
 
 INSTRUMENT = ("hamail.control",)
 LENGTH_MAX = 6000
