@@ -1,0 +1,5 @@
+"""The tests of hamail."""
+
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]  # of the repository

@@ -18,7 +18,8 @@ from typing import BinaryIO
 from unittest.mock import patch
 
 from hamail.ocf.process import Process, find
-from tests.unit.agents_support import PATIENCE_S, ROOT, call, load, loop_device, meta, sh, until
+from tests import ROOT
+from tests.unit.agents_support import PATIENCE_S, call, load, loop_device, meta, sh, until
 
 ENTER = ("unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "sh", "-e", "-c")
 SETUP = """

@@ -19,9 +19,9 @@ from types import ModuleType
 import pytest
 
 from hamail.ocf import pressure, space, why_postfix
+from tests import ROOT
 
 PATIENCE_S = 120.0  # for what is sure to happen, however busy the machine is
-ROOT = Path(__file__).resolve().parents[2]
 AGENTS = ROOT / "agents"
 NAMES = ("vip", "filesystem", "postfix", "dovecot", "systemd")
 SITE_PACKAGES = next(p for p in sys.path if p.endswith("site-packages"))

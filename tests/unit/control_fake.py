@@ -1,6 +1,6 @@
 """A cluster that is not there: the control port over a small scripted state. Shared by control and CLI tests.
 
-`python control_fake.py SOCKET [SCENE]` serves it, to look at hamailctl's output by eye.
+`python -m tests.unit.control_fake SOCKET [SCENE]` serves it, to look at hamailctl's output by eye.
 """
 
 import asyncio

@@ -2,12 +2,12 @@
 
 import json
 import sys
-from pathlib import Path
 
 import pytest
 
 from hamail.ocf import doveconf
 from hamail.ocf.dovecot_listeners import Listener, configured
+from tests import ROOT
 from tests.unit.agents_mail_room import inside, mail_room
 from tests.unit.agents_support import load, need, open_folder
 
@@ -42,7 +42,7 @@ service pop3-login {
 def seen() -> dict:
     need("dovecot")
     with open_folder() as folder, mail_room(folder) as environ:
-        done = inside(environ, sys.executable, Path(__file__).with_name("agents_dovecot_room.py"), folder)
+        done = inside(environ, sys.executable, ROOT / "tests/unit/agents_dovecot_room.py", folder)
     assert done.returncode == 0, done.stderr + done.stdout
     return json.loads(done.stdout)
 

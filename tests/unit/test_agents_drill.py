@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from hamail.ocf.codes import Code
-from tests.unit.agents_support import AGENTS, ROOT, call, load, loop_device, need, sh, unmounted_after, until
+from tests import ROOT
+from tests.unit.agents_support import AGENTS, call, load, loop_device, need, sh, unmounted_after, until
 
 pytestmark = pytest.mark.root
 SPACES = (f"ha-drill-a-{os.getpid()}", f"ha-drill-b-{os.getpid()}")

@@ -9,6 +9,7 @@ from types import ModuleType, SimpleNamespace
 import pytest
 
 from hamail.ocf.codes import Code, Failure
+from tests import ROOT
 from tests.unit.agents_mail_room import inside, mail_room
 from tests.unit.agents_support import call, load, need, open_folder
 
@@ -18,7 +19,7 @@ pytestmark = pytest.mark.root
 def told(name: str, folder: Path) -> dict[str, dict]:
     need(name)
     with mail_room(folder) as environ:
-        done = inside(environ, sys.executable, Path(__file__).with_name("agents_mail_room.py"), name, folder)
+        done = inside(environ, sys.executable, ROOT / "tests/unit/agents_mail_room.py", name, folder)
     assert done.returncode == 0, done.stderr + done.stdout
     return {s["step"]: s for s in map(json.loads, done.stdout.splitlines())}
 

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from tests import ROOT
 from tests.unit.agents_mail_room import dovecot_parameters, inside, mail_room, postfix_parameters
-from tests.unit.agents_support import ROOT, SITE_PACKAGES, installed, loop_device, need, open_folder, sh
+from tests.unit.agents_support import SITE_PACKAGES, installed, loop_device, need, open_folder, sh
 
 pytestmark = pytest.mark.root
 TESTER = "/usr/sbin/ocf-tester"

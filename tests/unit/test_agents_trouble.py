@@ -3,10 +3,10 @@
 import json
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
+from tests import ROOT
 from tests.unit.agents_mail_room import inside, mail_room
 from tests.unit.agents_support import need, open_folder
 
@@ -33,7 +33,7 @@ def told(request: pytest.FixtureRequest) -> Iterator[tuple[str, Steps]]:
     need(name)
     with open_folder() as folder:
         with mail_room(folder) as environ:
-            done = inside(environ, sys.executable, Path(__file__).with_name("agents_trouble_room.py"), name, folder)
+            done = inside(environ, sys.executable, ROOT / "tests/unit/agents_trouble_room.py", name, folder)
         assert done.returncode == 0, done.stderr + done.stdout
         yield name, {s["step"]: s for s in map(json.loads, done.stdout.splitlines())}
 

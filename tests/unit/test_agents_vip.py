@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from hamail.ocf.process import find
-from tests.unit.agents_support import AGENTS, PATIENCE_S, ROOT, sh, until
+from tests import ROOT
+from tests.unit.agents_support import AGENTS, PATIENCE_S, sh, until
 
 pytestmark = pytest.mark.root
 ADDRESSES = "10.9.7.100/24 fd09:7::100/64"

@@ -5,7 +5,6 @@ import json
 import re
 import threading
 import time
-from pathlib import Path
 from types import SimpleNamespace
 
 import msgspec
@@ -18,10 +17,9 @@ from hamail.control.port import NotProposed
 from hamail.model import commands as c
 from hamail.model.state import Phase
 from hamail.model.status import Candidate
+from tests import ROOT
 from tests.steady import PATIENCE_S, wait_until
 from tests.unit.control_fake import SCENES, FakeBackend, serving
-
-ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture

@@ -14,12 +14,11 @@ from hamail.control.reports import ASKERS_MAX
 from hamail.doctor import document, here
 from hamail.doctor import served as served_module
 from hamail.model.machine import MachineFacts
+from tests import ROOT
 from tests.steady import PATIENCE_S
 from tests.unit.control_fake import FakeBackend, serving
 from tests.unit.dns_zone import serving as serving_names
 from tests.unit.doctor_support import HOST, SPEC, VIP, machine, report, status, with_storage
-
-ROOT = Path(__file__).parents[2]
 
 
 class Backend(FakeBackend):

@@ -12,7 +12,6 @@ import sys
 import termios
 import time
 from fcntl import ioctl
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -25,10 +24,9 @@ from hamail.cli.watch_view import Screen
 from hamail.model.orders import ScheduledMove
 from hamail.model.practice import DrillRecord, Incident
 from hamail.model.state import Event, Phase, Term
+from tests import ROOT
 from tests.steady import PATIENCE_S
 from tests.unit.control_fake import ONE_MOVE, T0, FakeBackend, serving
-
-ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture

@@ -7,16 +7,14 @@ import socket
 import subprocess
 import sys
 import time
-from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 from hamail.cli.main import COMMANDS, cli
+from tests import ROOT
 from tests.steady import PATIENCE_S
 from tests.unit.control_fake import T0, FakeBackend, serving
-
-ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture

@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from tests import ROOT
 from tests.unit.control_fake import FakeBackend, serving
 
-CONFIG = Path(__file__).parents[2] / "etc" / "cluster.toml"
+CONFIG = ROOT / "etc" / "cluster.toml"
 
 
 def unread(socket: Path, *words: str, deaf: bool = False) -> subprocess.CompletedProcess[str]:

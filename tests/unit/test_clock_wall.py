@@ -10,8 +10,8 @@ from pathlib import Path
 
 from hamail.daemon import shell
 from hamail.executor import clock
+from tests import ROOT
 
-ROOT = Path(__file__).parents[2]
 WALL = {"time.time", "time.time_ns", "datetime.now", "datetime.utcnow", "datetime.today", "date.today"}
 # Where it is read, and for what.
 ALLOWED = {

@@ -1,7 +1,5 @@
 """The cluster's configuration: what is read, and each thing that is refused, with its place and reason."""
 
-from pathlib import Path
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -9,8 +7,9 @@ from hypothesis import strategies as st
 from hamail.config import ConfigError, load_cluster, parse_cluster, warnings
 from hamail.config.load import FILE_BYTES_MAX
 from hamail.model.spec import Requirement
+from tests import ROOT
 
-ETC = Path(__file__).resolve().parents[2] / "etc"
+ETC = ROOT / "etc"
 
 GOOD = """\
 [cluster]

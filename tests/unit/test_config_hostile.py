@@ -1,14 +1,14 @@
 """A text that is given to be checked, by a member or by whoever may look, takes no memory to speak of."""
 
 import tracemalloc
-from pathlib import Path
 
 import pytest
 
 from hamail.config import ConfigError, parse_cluster
 from hamail.config.load import LINE_DOTS_MAX
+from tests import ROOT
 
-SAMPLE = (Path(__file__).parents[2] / "etc" / "cluster.toml").read_text()
+SAMPLE = (ROOT / "etc" / "cluster.toml").read_text()
 
 
 @pytest.mark.parametrize(

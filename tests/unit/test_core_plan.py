@@ -1,7 +1,6 @@
 """`plan` foretells what the simulated cluster then does: target, evidence, result, and whether service continues."""
 
 import cProfile
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -21,9 +20,10 @@ from hamail.simulation.script import Script
 from hamail.simulation.spec import cluster
 from hamail.simulation.world import World
 from hamail.wording import say
+from tests import ROOT
 from tests.many_groups import multiplied
 
-STORIES_AT = Path(__file__).parents[1] / "scenario"
+STORIES_AT = ROOT / "tests" / "scenario"
 HEALTHY_MS = 10_000
 SETTLED_MS = 25_000
 CHECKED_MS = 5_000  # every fence device has been asked whether it would work

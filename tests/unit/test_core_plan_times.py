@@ -2,7 +2,6 @@
 
 import sys
 import xml.etree.ElementTree as ET
-from pathlib import Path
 from subprocess import run
 
 import pytest
@@ -13,9 +12,10 @@ from hamail.core.timing import derive
 from hamail.model.spec import ResourceSpec
 from hamail.model.state import Evidence, Move, Trigger
 from hamail.simulation.spec import cluster
+from tests import ROOT
 from tests.unit.test_core_plan import LEASE, WATCHDOG, foretold, running, situation
 
-AGENTS = Path(__file__).parents[2] / "agents"
+AGENTS = ROOT / "agents"
 
 
 def move(at=0, trigger=Trigger.NODE_LOST, evidence=Evidence.FENCED, result="done", silent_ms=1100, **stamps):

@@ -1,7 +1,6 @@
 """The replicated state keeps reasons; clients and hamail 0.1.0 get sentences."""
 
 import lzma
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -15,9 +14,10 @@ from hamail.model.state import ClusterState, Evidence
 from hamail.simulation.script import Script
 from hamail.wording import say, shown
 from hamail.wording.catalogue import TEMPLATES
+from tests import ROOT
 from tests.unit.test_core_apply import LOST, active, run
 
-TESTS = Path(__file__).parents[1]
+TESTS = ROOT / "tests"
 STORY = """cluster nodes=n1,n2 witness=n3 power=back
 start
 run until mail active on n1

@@ -9,9 +9,8 @@ from pathlib import Path
 
 import pytest
 
-import hamail
+from tests import ROOT
 
-ROOT = Path(hamail.__file__).parents[1]
 STARTS = {
     "hamaild": "import hamail.daemon.__main__",
     "executor": "import hamail.executor.__main__",

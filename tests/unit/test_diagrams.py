@@ -2,9 +2,10 @@
 
 import sys
 import xml.etree.ElementTree as ET
-from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[2] / "tools"))
+from tests import ROOT
+
+sys.path.insert(0, str(ROOT / "tools"))
 import diagrams
 
 from hamail.core.transitions import ROWS

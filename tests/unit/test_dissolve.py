@@ -15,6 +15,7 @@ from hamail.setup.dissolve import boot, steps
 from hamail.setup.dissolve.order import Order
 from hamail.setup.machine import Machine
 from hamail.setup.problem import SetupError
+from tests import ROOT
 from tests.unit.control_fake import FakeBackend
 
 RESOURCES = (
@@ -148,7 +149,7 @@ def systemctl_calls(machine: Machine, step: str = "leave", watchdog: str = "") -
 
 def test_every_unit_of_the_package_is_stopped_but_system_mail_is_not(machine: Machine) -> None:
     patterns = [word for call in systemctl_calls(machine) if call[0] == "stop" for word in call[1:]]
-    shipped = {path.name for path in (Path(__file__).parents[2] / "systemd").glob("hamail*")}
+    shipped = {path.name for path in (ROOT / "systemd").glob("hamail*")}
     running = [*shipped, "hamail-system-mail.service"]
     assert shipped and {unit for pattern in patterns for unit in fnmatch.filter(running, pattern)} == shipped
 

@@ -15,9 +15,9 @@ from hamail.cli.main import cli
 from hamail.config.cluster import read_cluster
 from hamail.config.node import read_node
 from hamail.config.section import Section
+from tests import ROOT
 from tools import reference
 
-ROOT = Path(__file__).parent.parent.parent
 PAGES = sorted((*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")))
 COMMANDS = [(words, c) for words, c in reference.commands(cli, ("hamailctl",)) if not c.hidden]
 LEAVES = [(words, c) for words, c in COMMANDS if not isinstance(c, click.Group)]
@@ -120,7 +120,7 @@ def test_every_row_of_the_failure_catalogue_has_its_test():
     lines = re.findall(r"^\| (?!what \||---).*", (ROOT / "docs" / "failures.md").read_text(), re.MULTILINE)
     assert len(lines) == len(rows), "a row without a test, or one with two"
     for file, name in rows:
-        found = (path.read_text() for path in (ROOT / "tests").glob(f"*/{file}"))
+        found = (path.read_text() for path in (ROOT / "tests").rglob(file))
         assert any(f"def {name}(" in text for text in found), f"{file}::{name}"
 
 

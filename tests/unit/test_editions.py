@@ -4,7 +4,6 @@ import json
 import lzma
 from collections.abc import Iterator
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import jsonschema
@@ -25,8 +24,9 @@ from hamail.simulation import daemon, world
 from hamail.simulation.checkers.checker import Checker
 from hamail.simulation.script import Script
 from hamail.transport import frames
+from tests import ROOT
 
-READS = Path(__file__).parents[1] / "released" / "0.1.0-reads.json.xz"
+READS = ROOT / "tests" / "released" / "0.1.0-reads.json.xz"
 
 
 def test_all_that_0_1_0_does_not_know_is_held_back() -> None:

@@ -16,11 +16,12 @@ from hamail.executor.kinds import MountPoint
 from hamail.model.actions import GroupDown, GroupStartFailed, GroupUp, ResourceRestarted, RestartResource, StopGroup
 from hamail.ocf import claim as claims
 from hamail.ocf.claim import Claim
+from tests import ROOT
 from tests.unit.executor_world import PATIENCE_S, root_folder, world, write_agent
 from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
-AGENTS = Path(__file__).parents[2] / "agents"
+AGENTS = ROOT / "agents"
 CLONE_NEWNET = 0x40000000
 CLONE_NEWNS = 0x20000
 VIP = "192.0.2.77"

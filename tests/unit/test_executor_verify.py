@@ -30,6 +30,7 @@ from hamail.model.actions import (
     Stray,
 )
 from hamail.model.spec import GroupSpec, ResourceSpec
+from tests import ROOT
 from tests.unit.executor_world import PATIENCE_S, root_folder, world, write_agent
 from tests.unit.process_clock import until, virtual_clock  # noqa: F401
 
@@ -46,7 +47,7 @@ esac
 exit 0
 """  # every action says that it is done
 STAYING = LYING.replace("monitor)", f"start) ip address add {VIP}/24 dev v0;;\nmonitor)")
-AGENTS = Path(__file__).parents[2] / "agents"
+AGENTS = ROOT / "agents"
 
 
 @pytest.fixture

@@ -7,7 +7,6 @@ import subprocess
 import sys
 import threading
 import time
-from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -23,9 +22,10 @@ from hamail.executor.watchdog import (
     Watchdog,
     toothless,
 )
+from tests import ROOT
 from tests.unit.executor_world import PATIENCE_S, root_folder
 
-SERVER = Path(__file__).with_name("fuse_watchdog.py")
+SERVER = ROOT / "tests/unit/fuse_watchdog.py"
 NOW_NS = 1000 * 10**9
 
 

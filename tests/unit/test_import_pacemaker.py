@@ -12,9 +12,10 @@ from hamail.config import parse_cluster
 from hamail.model.spec import ClusterSpec, Requirement
 from hamail.pacemaker.cib import INFINITY, score
 from hamail.pacemaker.draft import plain_name
+from tests import ROOT
 from tests.unit.pacemaker.make_json import colocation, location, order, pair, primitive
 
-HERE = Path(__file__).parent / "pacemaker"
+HERE = ROOT / "tests/unit/pacemaker"
 
 COROSYNC = """
 totem { cluster_name: mailpair }

@@ -11,7 +11,8 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-ROOT = Path(__file__).resolve().parents[2]
+from tests import ROOT
+
 LOCKS = ("run", "dev", "audit", "build")
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 

@@ -1,10 +1,9 @@
 """What systemd's configuration says about putting the machine to sleep."""
 
-from pathlib import Path
-
 from hamail.machine.sleep import WAYS, _allowed
+from tests import ROOT
 
-SHIPPED = (Path(__file__).resolve().parents[2] / "systemd/sleep.conf").read_text()
+SHIPPED = (ROOT / "systemd/sleep.conf").read_text()
 
 
 def test_the_drop_in_forbids_every_way_unless_somebody_overrides_it() -> None:

@@ -9,6 +9,7 @@ from hamail.machine.dovecot import Users
 from hamail.machine.mail_places import Places, find
 from hamail.machine.postfix import Instance, Service
 from hamail.wording import say
+from tests.unit.dovecot24_program import RECORDED
 from tests.unit.mail_server_support import Server
 
 PASSWD = "userdb {\ndriver = passwd\n}\n"
@@ -41,7 +42,7 @@ def paths(places: Places) -> str:
     ("config", "expected"),
     [
         (PASSWD + "mail_location = mbox:~/mail:INBOX=/var/mail/%u", "/home/anna/mail /var/mail"),
-        ((Path(__file__).parent / "dovecot24/stock-n.txt").read_text(), "/home/anna/mail /var/mail"),
+        ((RECORDED / "stock-n.txt").read_text(), "/home/anna/mail /var/mail"),
         (PASSWD + MAILDIR + SIEVE, "/home/anna/Maildir /home/anna/sieve"),
         (PASSWD + "mail_location = /home/%u/Maildir", "/home/anna/Maildir"),
         ("mail_location = maildir:/a/box-%u:INDEX=/b/%u:CONTROL=/c/%u", "/a /c"),

@@ -2,11 +2,11 @@
 
 import json
 import sys
-from pathlib import Path
 
 import pytest
 
 from hamail.mailtest.__main__ import answer
+from tests import ROOT
 from tests.unit.agents_mail_room import inside, mail_room
 from tests.unit.agents_support import need, open_folder
 
@@ -18,7 +18,7 @@ def seen():
     need("postfix")
     need("dovecot")
     with open_folder() as folder, mail_room(folder) as environ:
-        done = inside(environ, sys.executable, Path(__file__).with_name("mailtest_room.py"), folder)
+        done = inside(environ, sys.executable, ROOT / "tests/unit/mailtest_room.py", folder)
     assert done.returncode == 0, done.stderr[-3000:]
     return json.loads(done.stdout)
 

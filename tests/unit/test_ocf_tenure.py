@@ -7,7 +7,8 @@ import pytest
 
 from hamail.ocf import detached, marks, tenure
 from hamail.ocf.agent import Call
-from tests.unit.agents_support import ROOT, call, meta
+from tests import ROOT
+from tests.unit.agents_support import call, meta
 from tests.unit.test_ocf_trouble import answering
 
 

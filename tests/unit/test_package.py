@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from tests import ROOT
 from tests.lab.image import source_hash
 
-ROOT = Path(__file__).resolve().parents[2]
 TARGET = "3.11"
 LIBRARIES = f"usr/lib/hamail/lib/python{TARGET}/site-packages"
 KINDS = (".service", ".socket", ".timer", ".path")

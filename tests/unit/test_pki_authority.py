@@ -5,15 +5,13 @@ import stat
 import subprocess
 import sys
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
 import pytest
 from cryptography import x509
 
 from hamail.pki.authority import PkiError, create_authority, issue
 from hamail.pki.description import describe
-
-ROOT = Path(__file__).resolve().parents[2]
+from tests import ROOT
 
 
 @pytest.fixture

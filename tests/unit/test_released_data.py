@@ -14,10 +14,11 @@ from hamail.model import actions as a
 from hamail.model.edition import EDITION
 from hamail.model.state import Incarnation, Phase
 from hamail.pki.authority import create_authority, issue
+from tests import ROOT
 from tests.steady import SteadyClock, reserve_port
 from tests.unit.test_daemon_cluster import PlayedExecutor, World, keep_time
 
-DATA = Path(__file__).parents[1] / "released" / "0.1.0-nodes.tar.xz"
+DATA = ROOT / "tests" / "released" / "0.1.0-nodes.tar.xz"
 BOOT = "9daed0af-0c7c-40ec-b01b-d6fe1b651e21"
 EXECUTORS = {"n1": "523728ac9efa409caeb0377b13d7598b", "n2": "51b6d6779df34da5bf6edbca60d248ee"}
 LOG = 28  # its last entry

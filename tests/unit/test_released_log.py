@@ -1,7 +1,6 @@
 """A log of a released version, replayed by this one, has the results that it had: every start of hamaild does that."""
 
 import lzma
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -13,9 +12,10 @@ from hamail.core.editions import NEWER
 from hamail.model.commands import Adopt, AnyCommand
 from hamail.model.edition import EDITION
 from hamail.model.state import ClusterState
+from tests import ROOT
 from tests.released.record import without_old_history
 
-RELEASED = Path(__file__).parents[1] / "released"
+RELEASED = ROOT / "tests" / "released"
 VERSIONS = ("0.1.0", "0.2.0")  # by edition
 WORDS = {"sentence", "detail", "reason", "fence_failure"}  # only shown: nothing is decided by them
 

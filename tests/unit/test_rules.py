@@ -4,7 +4,6 @@ import json
 import re
 import shutil
 import subprocess
-from pathlib import Path
 
 import pytest
 import yaml
@@ -13,14 +12,14 @@ from click.testing import CliRunner
 from hamail.cli.main import cli
 from hamail.model.alert import KINDS
 from hamail.monitoring import metrics
+from tests import ROOT
 from tests.unit.control_fake import FakeBackend, serving
 from tests.unit.test_documents import wrong_hamailctl
 from tools.example import STATUS
 
-ROOT = Path(__file__).resolve().parents[2]
 RULES = ROOT / "etc" / "prometheus" / "hamail.rules.yml"
 BOARD = ROOT / "etc" / "grafana" / "hamail.json"
-TESTS = Path(__file__).parent / "prometheus" / "rules.test.yml"
+TESTS = ROOT / "tests/unit/prometheus/rules.test.yml"
 PROMTOOL = shutil.which("promtool")
 FROM_THE_SCRAPE = {"instance"}  # Prometheus adds it
 FOR_S_MIN = 90  # two looks, 30 s apart, and two scrapes

@@ -2,7 +2,6 @@
 
 import json
 import sys
-from pathlib import Path
 
 import click
 import jsonschema
@@ -14,11 +13,11 @@ from hamail.cli.main import cli
 from hamail.cli.outputs import DOCUMENTS, VERSIONS, schema
 from hamail.control.port import NotProposed
 from hamail.model.state import Decision, Term
+from tests import ROOT
 from tests.unit.control_fake import FakeBackend, serving
 
-ROOT = Path(__file__).parents[2]
 sys.path.insert(0, str(ROOT / "tools"))
-import schemas  # noqa: E402
+import schemas
 
 ELSEWHERE = {"probe"}  # writes records to a file; they have a format of their own
 

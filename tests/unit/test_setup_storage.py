@@ -10,6 +10,7 @@ import pytest
 from hamail.setup import storage
 from hamail.setup.machine import Machine
 from hamail.setup.problem import SetupError
+from tests.unit.dovecot24_program import RECORDED
 from tests.unit.setup_kit import Bench, make_bench
 
 pytestmark = pytest.mark.skipif(
@@ -90,7 +91,7 @@ def test_a_failure_lets_the_disk_go(bench: Bench) -> None:
 
 
 def test_the_owner_of_the_mailboxes_in_the_language_of_dovecot_2_4(bench: Bench) -> None:
-    said = (Path(__file__).parent / "dovecot24/pair-n.txt").read_text().replace("vmail", "no-such-user")
+    said = (RECORDED / "pair-n.txt").read_text().replace("vmail", "no-such-user")
     bench.said[("doveconf",)] = (0, said)
     assert storage.mail_user(bench) == "daemon"
 

@@ -15,6 +15,7 @@ from hamail.support import archive, sources
 from hamail.support.archive import write
 from hamail.support.redact import GONE, Redactor
 from hamail.support.sources import Part, Unavailable, known_secrets
+from tests import ROOT
 
 FENCE = 'canary-fence/pa+ss w0rd"x'
 PROBE = "canary-probe-7781"
@@ -184,5 +185,5 @@ def test_what_a_command_says_is_cut_between_lines(monkeypatch) -> None:
 
 
 def test_the_journal_of_every_service_is_collected() -> None:
-    services = {path.stem for path in (Path(__file__).parents[2] / "systemd").glob("*.service")}
+    services = {path.stem for path in (ROOT / "systemd").glob("*.service")}
     assert services and services <= set(sources.commands("today")["logs/hamail.txt"])

@@ -15,12 +15,13 @@ import pytest
 from hamail.transport.dialer import STALL_MS
 from hamail.transport.sockets import UNACKED_MAX_MS
 from hamail.transport.transport import SWEEP_S
+from tests import ROOT
 from tests.steady import wait_until
 from tests.unit.transport_kit import make_pki
 
 pytestmark = pytest.mark.root
 
-PEER = Path(__file__).with_name("transport_peer.py")
+PEER = ROOT / "tests/unit/transport_peer.py"
 ADDRESS = {"n1": "10.213.7.1", "n2": "10.213.7.2"}
 OTHER = {"n1": "n2", "n2": "n1"}
 
@@ -39,6 +40,7 @@ class Peer:
         arguments = [str(pki), name, ADDRESS[name], OTHER[name], ADDRESS[OTHER[name]], str(unacked_ms)]
         self.process = subprocess.Popen(
             ["ip", "netns", "exec", namespace, sys.executable, str(PEER), *arguments],
+            env=os.environ | {"PYTHONPATH": str(ROOT)},
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
             text=True,

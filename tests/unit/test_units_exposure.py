@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
-UNITS = Path(__file__).resolve().parents[2] / "systemd"
+from tests import ROOT
+
+UNITS = ROOT / "systemd"
 # The agents' must be able to do what agents do; its figure is here so that it cannot grow unseen.
 EXPOSURE_MAX = {
     "hamaild": 1.5,

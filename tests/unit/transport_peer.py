@@ -8,8 +8,6 @@ from pathlib import Path
 
 import structlog
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
-
 from hamail.model.messages import LeaseRequest
 from hamail.transport import Certificates, Transport, dialer, sockets
 
