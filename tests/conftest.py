@@ -9,6 +9,9 @@ from hypothesis import HealthCheck, settings
 
 from tests.steady import SteadyClock
 
+# A failed assertion in a helper module shows its values, as one in a test does.
+pytest.register_assert_rewrite("tests.unit")
+
 # No result may depend on the time zone of this machine. Tests about zones set their own.
 os.environ["TZ"] = "UTC"
 time.tzset()

@@ -19,6 +19,7 @@ from types import ModuleType
 import pytest
 
 from hamail.ocf import pressure, space, why_postfix
+from hamail.ocf.agent import Action, Agent
 from tests import ROOT
 
 PATIENCE_S = 120.0  # for what is sure to happen, however busy the machine is
@@ -133,3 +134,11 @@ def installed(name: str, folder: Path, python: str = "/usr/bin/python3") -> Path
 def need(program: str) -> None:
     """Missing tools fail, they do not skip: else nobody notices that a test has stopped running."""
     assert shutil.which(program), f"{program} is missing: see the list of packages that tests need"
+
+
+def answering(run) -> Agent:  # type: ignore[no-untyped-def]
+    action = Action(run=run, timeout_s=7)
+    return Agent(
+        name="t", version="1", short="s", long="l", parameters=(), start=action, stop=action, monitor=action,
+        validate=action,
+    )  # fmt: skip

@@ -21,29 +21,22 @@ from hamail.enrol.tokens import Tokens
 from hamail.pki.keep import Keep, fingerprint
 from hamail.pki.request import new_request
 from tests.steady import PATIENCE_S
+from tests.unit.config_samples import NODES, PDU
 
-CLUSTER = """\
+CLUSTER = f"""\
 [cluster]
 name = "mail"
 
-[nodes.n1]
-address = "10.0.0.11"
-[nodes.n2]
-address = "10.0.0.12"
-[nodes.n3]
-address = "10.0.0.13"
-witness = true
+{NODES}
 
-[fencing.pdu]
-agent = "fence_apc_snmp"
-targets = { n1 = "1", n2 = "2" }
-secret_files = { password = "%s/pdu" }
+{PDU}
+secret_files = {{ password = "%s/pdu" }}
 
 [groups.mail]
 nodes = ["n1", "n2"]
 [groups.mail.resources.storage]
 agent = "hamail:filesystem"
-parameters = { device = "/dev/disk/by-id/x", directory = "/srv/mail", fstype = "ext4" }
+parameters = {{ device = "/dev/disk/by-id/x", directory = "/srv/mail", fstype = "ext4" }}
 """
 MINUTE_NS = 60 * 1_000_000_000
 

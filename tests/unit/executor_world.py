@@ -6,6 +6,7 @@ import fcntl
 import gc
 import os
 import shutil
+import subprocess
 import tempfile
 import textwrap
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -20,7 +21,16 @@ from hamail.executor.processes import Processes
 from hamail.executor.server import Server
 from hamail.executor.watchdog import Watchdog
 from hamail.executor.wire import encode, read_notice
-from hamail.model.actions import AnyNotice, AnyRequest, Cleaned, CleanUp, Configure, Hello, StartGroup, Welcome
+from hamail.model.actions import (
+    AnyNotice,
+    AnyRequest,
+    Cleaned,
+    CleanUp,
+    Configure,
+    Hello,
+    StartGroup,
+    Welcome,
+)
 from hamail.model.spec import GroupSpec, ResourceSpec
 from hamail.model.state import Evidence
 from tests.unit.process_clock import passive
@@ -320,3 +330,10 @@ async def serve(executor: Executor, path: Path) -> Server:
     server = Server(executor, path)
     await server.open()
     return server
+
+
+CLONE_NEWNET = 0x40000000
+
+
+def ip(*words):
+    subprocess.run(["ip", *words], check=True)

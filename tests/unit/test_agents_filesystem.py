@@ -9,10 +9,8 @@ import signal
 import struct
 import subprocess
 import sys
-from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
-from types import ModuleType, SimpleNamespace
+from types import SimpleNamespace
 
 import pytest
 
@@ -25,51 +23,11 @@ from hamail.ocf.ext4 import mmp_in_use, read_superblock
 from hamail.ocf.mountpoint import protect
 from hamail.ocf.mounts import mounted_at, parse_line
 from hamail.ocf.process import find
-from tests.unit.agents_support import PATIENCE_S, Answer, call, load, loop_device, meta, need, sh, unmounted_after
+from tests.unit.agents_disk import Disk, make_disk
+from tests.unit.agents_support import PATIENCE_S, call, load, loop_device, meta, sh
 
 pytestmark = pytest.mark.root
-MIB = 1 << 20
 EXT4_IOC_SHUTDOWN, NO_LOG_FLUSH = 0x8004587D, 2
-
-
-@dataclass
-class Disk:
-    agent: ModuleType
-    image: Path
-    device: str  # a stable name, as an operator gives it
-    loop: str
-    directory: Path
-    fstype: str = "ext4"
-
-    def call(self, action: str, epoch: int = 5, node: str = "n1", evidence: str = "released", **extra: str) -> Answer:
-        told = meta(epoch=str(epoch), node=node, cluster="c", group="mail", evidence=evidence)
-        given = {"device": self.device, "directory": str(self.directory), "fstype": self.fstype} | extra
-        return call(self.agent, action, told, **given)
-
-
-def make_disk(folder: Path, fstype: str, *options: str) -> Iterator[Disk]:
-    need(f"mkfs.{fstype}")
-    image = folder / "lun.img"
-    with image.open("wb") as file:
-        file.truncate((64 if fstype == "ext4" else 320) * MIB)
-    sh(f"mkfs.{fstype}", "-q", *(["-F"] if fstype == "ext4" else []), *options, image)
-    directory = folder / "mail"
-    with loop_device(image) as loop, unmounted_after(directory):
-        name = folder / "lun"
-        name.symlink_to(loop)
-        agent = load("filesystem")
-        agent.CLAIM_TIMEOUT_S = agent.SPARE_TIMEOUT_S = PATIENCE_S
-        yield Disk(agent, image, str(name), loop, directory, fstype)
-
-
-@pytest.fixture
-def disk(tmp_path: Path) -> Iterator[Disk]:
-    yield from make_disk(tmp_path, "ext4")
-
-
-@pytest.fixture
-def xfs(tmp_path: Path) -> Iterator[Disk]:
-    yield from make_disk(tmp_path, "xfs")
 
 
 def digest(path: Path) -> str:

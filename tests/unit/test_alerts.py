@@ -12,12 +12,13 @@ from hamail.model.alert import KINDS, Alert, alert
 from hamail.model.power import Cut, Refuted
 from hamail.model.practice import Incident
 from hamail.model.state import Departure, Maintenance, Phase, Severity, Term
-from hamail.model.status import BudgetView, Candidate, PolicyView, Status
+from hamail.model.status import BudgetView, Candidate, PolicyView
 from hamail.model.trouble import Trouble
 from hamail.monitoring.alerts import CERTIFICATE_MS, DAY_MS, MAINTENANCE_LONG_MS, pending
 from hamail.monitoring.board import Board
 from hamail.monitoring.standbys import FORGOTTEN_MS
 from tests.unit.control_fake import T0, FakeBackend
+from tests.unit.status_samples import status
 
 SILENT = {"alive": False, "silent_ms": 2500}
 NOBODY = (Candidate(node="n1", eligible=True, reason=""), Candidate(node="n2", eligible=False, reason="not heard"))
@@ -32,12 +33,6 @@ FAILED = {"vip": "up", "postfix": "failed"}
 GONE = {"postfix": Trouble(text="fatal: bad string length 0 < 1: myhostname", down=True)}
 FULL = Trouble(text="/srv/mail has no room left", cause="storage-full", shared=True)
 BUSY = Trouble(text="100 of 100 processes serve clients", cause="busy", shared=True)
-
-
-def status(nodes: dict | None = None, group: dict | None = None, **changes) -> Status:
-    backend = FakeBackend()
-    backend.node_changes, backend.group_changes, backend.status_changes = nodes or {}, group or {}, changes
-    return replace(backend.status(), alerts=())
 
 
 def told(found: tuple[Alert, ...]) -> list[tuple[str, str]]:

@@ -19,32 +19,7 @@ from hamail.model.state import Phase
 from hamail.model.status import Candidate
 from tests import ROOT
 from tests.steady import PATIENCE_S, wait_until
-from tests.unit.control_fake import SCENES, FakeBackend, serving
-
-
-@pytest.fixture
-def backend():
-    return FakeBackend()
-
-
-@pytest.fixture
-def path(tmp_path):
-    return tmp_path / "c.sock"
-
-
-@pytest.fixture
-def run(backend, path):
-    """run("status") -> (exit code, stdout, stderr)"""
-
-    def call(*words, typed=None, columns=120):
-        env = {"COLUMNS": str(columns), "HAMAIL_SOCKET": str(path), "LINES": "50"}
-        result = CliRunner().invoke(cli, list(words), input=typed, env=env)
-        if result.exception is not None and not isinstance(result.exception, SystemExit):
-            raise result.exception
-        return result.exit_code, result.stdout, result.stderr
-
-    with serving(backend, path):
-        yield call
+from tests.unit.control_fake import SCENES, serving
 
 
 def read(text):

@@ -5,35 +5,12 @@ import json
 import re
 
 import msgspec
-import pytest
-from click.testing import CliRunner
 from rich.console import Console
 
 from hamail.cli import moves_view
-from hamail.cli.main import cli
 from hamail.cli.moves_view import Point
 from hamail.model.state import Decision, Event, Evidence, Past
-from tests.unit.control_fake import ONE_MOVE, FakeBackend, serving
-
-
-@pytest.fixture
-def backend():
-    return FakeBackend()
-
-
-@pytest.fixture
-def run(backend, tmp_path):
-    path = tmp_path / "c.sock"
-
-    def call(*words, columns=120):
-        env = {"COLUMNS": str(columns), "HAMAIL_SOCKET": str(path), "LINES": "50"}
-        result = CliRunner().invoke(cli, list(words), env=env)
-        if result.exception is not None and not isinstance(result.exception, SystemExit):
-            raise result.exception
-        return result.exit_code, result.stdout, result.stderr
-
-    with serving(backend, path):
-        yield call
+from tests.unit.control_fake import ONE_MOVE
 
 
 def read(text):

@@ -3,25 +3,15 @@
 import json
 
 import pytest
-from click.testing import CliRunner
-
-from hamail.cli.main import cli
-from tests.unit.control_fake import FakeBackend, serving
 
 
 @pytest.fixture
-def run(tmp_path):
-    path = tmp_path / "c.sock"
-    backend = FakeBackend()
-
+def run(run):
     def call(*words: str) -> tuple[int, str]:
-        result = CliRunner().invoke(cli, list(words), env={"HAMAIL_SOCKET": str(path), "COLUMNS": "120"})
-        if result.exception is not None and not isinstance(result.exception, SystemExit):
-            raise result.exception
-        return result.exit_code, result.output
+        code, out, err = run(*words)
+        return code, out + err
 
-    with serving(backend, path):
-        yield call
+    return call
 
 
 def test_an_incident_from_open_to_export(run, tmp_path) -> None:

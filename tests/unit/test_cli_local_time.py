@@ -3,26 +3,17 @@
 import re
 
 import pytest
-from click.testing import CliRunner
 
 from hamail.cli.local_time import LocalTime
-from hamail.cli.main import cli
-from tests.unit.control_fake import FakeBackend, serving
-from tests.unit.test_text_times import zone
+from tests.unit.text_support import zone
 
 REASON = "vendor comes 2026-11-19 08:00:00 UTC !"
 
 
 @pytest.fixture
-def run(tmp_path):
-    path = tmp_path / "c.sock"
-
-    def call(*words: str) -> str:
-        env = {"HAMAIL_SOCKET": str(path), "COLUMNS": "400"}
-        return CliRunner().invoke(cli, list(words), env=env, catch_exceptions=False).output
-
-    with zone("Australia/Sydney"), serving(FakeBackend(), path):
-        yield call
+def run(run):
+    with zone("Australia/Sydney"):
+        yield lambda *words: "".join(run(*words, columns=400)[1:])
 
 
 def test_one_zone_on_every_screen(run):

@@ -12,10 +12,10 @@ from hamail.cli.app import App
 from hamail.cli.main import cli
 from hamail.cli.outputs import schema
 from hamail.model.mailtest import MailTest
-from tests.unit.test_daemon_cluster import World, world  # noqa: F401 - a fixture
+from tests.unit.daemon_world import World
 
 
-async def test_every_node_gets_the_result_of_the_active_one(world: World):  # noqa: F811
+async def test_every_node_gets_the_result_of_the_active_one(world: World):
     async def run(node, *words):
         line = ["--socket", str(world.root / node / "control.sock"), "test", "mail", *words]
         return await asyncio.to_thread(CliRunner().invoke, cli, line)

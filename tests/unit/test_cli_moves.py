@@ -2,23 +2,22 @@
 
 import io
 import json
+from functools import partial
 from types import SimpleNamespace
 
 import msgspec
 import pytest
-from click.testing import CliRunner
 from rich.console import Console
 
 from hamail.cli import follow
 from hamail.cli.app import App
-from hamail.cli.main import cli
 from hamail.cli.progress import Progress, phase_of
 from hamail.core.checks import check
 from hamail.model import commands as c
 from hamail.model.preflight import Check, PhaseBudget, Verdict
 from hamail.model.reason import reason
 from hamail.model.state import Move, Stamp, Trigger
-from tests.unit.control_fake import T0, FakeBackend, serving
+from tests.unit.control_fake import T0
 
 WARNING = Check(
     name="recent failure",
@@ -30,21 +29,8 @@ BAD = Check(name="source", verdict=Verdict.BAD, reason="n1 is healthy", next_ste
 
 
 @pytest.fixture
-def backend():
-    return FakeBackend()
-
-
-@pytest.fixture
-def run(backend, tmp_path):
-    def call(*words, typed=None, columns=80):
-        env = {"COLUMNS": str(columns), "HAMAIL_SOCKET": str(tmp_path / "c.sock"), "LINES": "50"}
-        result = CliRunner().invoke(cli, list(words), input=typed, env=env)
-        if result.exception is not None and not isinstance(result.exception, SystemExit):
-            raise result.exception
-        return result.exit_code, result.stdout, result.stderr
-
-    with serving(backend, tmp_path / "c.sock"):
-        yield call
+def run(run):
+    return partial(run, columns=80)
 
 
 # --- preflight --------------------------------------------------------------------------------------------------------

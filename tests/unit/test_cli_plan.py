@@ -12,44 +12,25 @@ import sys
 import termios
 import time
 from fcntl import ioctl
+from functools import partial
 
 import msgspec
 import pytest
-from click.testing import CliRunner
 from rich.console import Console
 
 from hamail.cli import glance
-from hamail.cli.main import cli
 from hamail.cli.watch_view import Screen
 from hamail.model.orders import ScheduledMove
 from hamail.model.practice import DrillRecord, Incident
 from hamail.model.state import Event, Phase, Term
 from tests import ROOT
 from tests.steady import PATIENCE_S
-from tests.unit.control_fake import ONE_MOVE, T0, FakeBackend, serving
+from tests.unit.control_fake import ONE_MOVE, T0, serving
 
 
 @pytest.fixture
-def backend():
-    return FakeBackend()
-
-
-@pytest.fixture
-def path(tmp_path):
-    return tmp_path / "c.sock"
-
-
-@pytest.fixture
-def run(backend, path):
-    def call(*words, columns=80):
-        env = {"COLUMNS": str(columns), "HAMAIL_SOCKET": str(path), "LINES": "50"}
-        result = CliRunner().invoke(cli, list(words), env=env)
-        if result.exception is not None and not isinstance(result.exception, SystemExit):
-            raise result.exception
-        return result.exit_code, result.stdout, result.stderr
-
-    with serving(backend, path):
-        yield call
+def run(run):
+    return partial(run, columns=80)
 
 
 # --- plan -------------------------------------------------------------------------------------------------------------

@@ -4,38 +4,15 @@ import json
 
 import msgspec
 import pytest
-from click.testing import CliRunner
 
-from hamail.cli.main import cli
 from hamail.model import commands as c
 from hamail.model.leaving import Leaving
 from hamail.model.preflight import Check, Verdict
 from hamail.model.state import Term
 from hamail.model.status import BudgetView, PolicyView
-from tests.unit.control_fake import T0, FakeBackend, serving
+from tests.unit.control_fake import T0
 
 HOUR_MS = 3_600_000
-
-
-@pytest.fixture
-def backend():
-    return FakeBackend()
-
-
-@pytest.fixture
-def run(backend, tmp_path):
-    """run("status") -> (exit code, stdout, stderr)"""
-    path = tmp_path / "c.sock"
-
-    def call(*words, typed=None):
-        env = {"COLUMNS": "120", "HAMAIL_SOCKET": str(path), "LINES": "50"}
-        result = CliRunner().invoke(cli, list(words), input=typed, env=env)
-        if result.exception is not None and not isinstance(result.exception, SystemExit):
-            raise result.exception
-        return result.exit_code, result.stdout, result.stderr
-
-    with serving(backend, path):
-        yield call
 
 
 def sent(backend, kind):

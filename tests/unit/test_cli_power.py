@@ -2,36 +2,11 @@
 
 import json
 
-import pytest
-from click.testing import CliRunner
 from msgspec.structs import replace
 
-from hamail.cli.main import cli
 from hamail.model.power import Refuted
-from tests.unit.control_fake import FakeBackend, serving
 
 OFF = {"n2": {"alive": False}}
-
-
-@pytest.fixture
-def backend():
-    return FakeBackend()
-
-
-@pytest.fixture
-def run(backend, tmp_path):
-    """run("status") -> (exit code, stdout, stderr)"""
-    path = tmp_path / "c.sock"
-
-    def call(*words, typed=None):
-        env = {"COLUMNS": "120", "HAMAIL_SOCKET": str(path), "LINES": "50"}
-        result = CliRunner().invoke(cli, list(words), input=typed, env=env)
-        if result.exception is not None and not isinstance(result.exception, SystemExit):
-            raise result.exception
-        return result.exit_code, result.stdout, result.stderr
-
-    with serving(backend, path):
-        yield call
 
 
 def test_a_node_is_switched_on(run, backend):

@@ -8,23 +8,12 @@ import subprocess
 import sys
 import time
 
-import pytest
 from click.testing import CliRunner
 
 from hamail.cli.main import COMMANDS, cli
 from tests import ROOT
 from tests.steady import PATIENCE_S
-from tests.unit.control_fake import T0, FakeBackend, serving
-
-
-@pytest.fixture
-def backend():
-    return FakeBackend()
-
-
-@pytest.fixture
-def path(tmp_path):
-    return tmp_path / "c.sock"
+from tests.unit.control_fake import T0, serving
 
 
 def hamailctl(path, *words):

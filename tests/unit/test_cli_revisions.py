@@ -4,14 +4,12 @@ import json
 
 import jsonschema
 import pytest
-from click.testing import CliRunner
 from msgspec.structs import replace
 
-from hamail.cli.main import cli
 from hamail.cli.outputs import schema
 from hamail.model import commands as c
 from hamail.model.state import ConfigRevision
-from tests.unit.control_fake import FakeBackend, serving
+from tests.unit.control_fake import FakeBackend
 
 OLD = '[cluster]\nname = "mail-pair"\n'
 
@@ -33,18 +31,8 @@ def backend():
 
 
 @pytest.fixture
-def run(backend, tmp_path):
-    path = tmp_path / "c.sock"
-
-    def call(*words, typed=None, editor=""):
-        env = {"COLUMNS": "100", "HAMAIL_SOCKET": str(path), "EDITOR": editor}
-        result = CliRunner().invoke(cli, ["config", *words], input=typed, env=env)
-        if result.exception is not None and not isinstance(result.exception, SystemExit):
-            raise result.exception
-        return result.exit_code, result.stdout, result.stderr
-
-    with serving(backend, path):
-        yield call
+def run(run):
+    return lambda *words, typed=None, editor="": run("config", *words, typed=typed, columns=100, EDITOR=editor)
 
 
 def applied(backend):

@@ -10,7 +10,7 @@ from hamail.model.spec import Requirement
 from hamail.model.state import REVISIONS_CHARACTERS_MAX, REVISIONS_KEPT
 from hamail.simulation.spec import cluster
 from hamail.wording import say
-from tests.unit.test_core_apply import LOST, active, run
+from tests.unit.core_states import LOST, active, run
 
 SPEC = active().spec
 CALM = "nothing is stopped, moved or fenced by this"

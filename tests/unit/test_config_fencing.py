@@ -8,7 +8,7 @@ from hamail.config.difference import diff
 from hamail.core.apply import empty_state
 from hamail.core.config_effects import effects
 from hamail.wording import say
-from tests.unit.test_config_cluster import DEVICE, GOOD, changed, refused
+from tests.unit.config_samples import DEVICE, GOOD, changed, refused
 
 STRIP_B = """\
 [fencing.pdu-b]

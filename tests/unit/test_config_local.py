@@ -11,7 +11,7 @@ from hamail.config.allow import Allow
 from hamail.config.doctor import DoctorConfig
 from hamail.config.lines import Lines
 from hamail.config.local import check_local, check_node, local_interfaces
-from tests.unit.test_config_cluster import ETC, GOOD, SECOND, changed
+from tests.unit.config_samples import ETC, GOOD, SECOND, changed
 
 STORAGE = GOOD[GOOD.index("[groups.mail.resources.storage]") : GOOD.index("[groups.mail.resources.dovecot]")]
 SPEC = parse_cluster(GOOD, "c.toml")

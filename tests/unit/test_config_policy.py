@@ -4,18 +4,13 @@ import pytest
 
 from hamail.config import ConfigError, diff, parse_cluster
 from hamail.model.spec import DEFAULT_FAILOVERS, DEFAULT_QUARANTINE, Budget
+from tests.unit.config_samples import NODES
 
 TEXT = """
 [cluster]
 name = "mail"
 {cluster}
-[nodes.n1]
-address = "10.0.0.1"
-[nodes.n2]
-address = "10.0.0.2"
-[nodes.n3]
-address = "10.0.0.3"
-witness = true
+{nodes}
 [groups.mail]
 nodes = ["n1", "n2"]
 shared_storage = false
@@ -28,7 +23,7 @@ MIN_MS = 60_000
 
 
 def read(cluster="", group=""):
-    return parse_cluster(TEXT.format(cluster=cluster, group=group), "cluster.toml")
+    return parse_cluster(TEXT.format(cluster=cluster, nodes=NODES, group=group), "cluster.toml")
 
 
 def test_defaults():

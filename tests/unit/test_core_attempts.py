@@ -6,7 +6,7 @@ from hamail.core import usual
 from hamail.model import commands as c
 from hamail.model.state import EARLIER_KEPT, ClusterState, Evidence, Move
 from hamail.wording import say
-from tests.unit.test_core_apply import active, run
+from tests.unit.core_states import active, run
 
 ORDER = c.RequestMove(at_ms=1000, group="mail", target="n2", expected_epoch=10, actor="anna")
 

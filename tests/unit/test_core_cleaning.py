@@ -9,8 +9,8 @@ from hamail.model import commands as c
 from hamail.model.state import Evidence
 from hamail.simulation.spec import mail_group
 from hamail.wording import say
-from tests.unit.test_core_apply import began
-from tests.unit.test_core_engine import LIFE, Bench
+from tests.unit.core_bench import LIFE, Bench
+from tests.unit.core_states import began
 
 
 def added(bench):

@@ -5,7 +5,7 @@ import pytest
 from hamail.core.engine import Engine
 from hamail.model import actions as a
 from hamail.model.trouble import Trouble
-from tests.unit.test_core_engine import Bench
+from tests.unit.core_bench import Bench
 
 POSTFIX = {"group": "mail", "epoch": 7, "resource": "postfix"}
 

@@ -4,34 +4,21 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.core import explain, placement, preflight_source
-from hamail.core.facts import Facts, NodeFacts
+from hamail.core.facts import NodeFacts
 from hamail.model import commands as c
 from hamail.model.power import Said
 from hamail.model.spec import Requirement
 from hamail.model.state import Failure
 from hamail.simulation.spec import cluster
 from hamail.wording import say
-from tests.unit.test_core_apply import EXPIRED, LOST, active, began, grant, run
+from tests.unit.core_facts import facts_with_watchdogs as facts
+from tests.unit.core_states import EXPIRED, LOST, active, began, failed_everywhere, run
 
-GOOD = NodeFacts(alive=True, ready=True, watchdog_armed=True)
 SILENT = NodeFacts(silent_ms=2500)
 
 
 def why(*given):
     return tuple(map(say, explain.why(*given)))
-
-
-def facts(retry_in_ms=None, **nodes):
-    known = {"n1": GOOD, "n2": GOOD, "n3": GOOD, **nodes}
-    return Facts(now_ns=0, at_ms=0, me="n3", nodes=known, settled=True, retry_in_ms=retry_in_ms or {})
-
-
-def failed_everywhere():
-    """Neither node could start it: it is idle, and waits for the next try."""
-    first = {"at_ms": 0, "group": "mail", "resource": "store", "clean": True, "detail": "no device"}
-    state = run(began(), grant(), c.StartFailed(**first, node="n1", epoch=10))
-    released = state.group("mail").evidence
-    return run(state, grant("n2", 10, released), c.StartFailed(**first, node="n2", epoch=12), start=12)
 
 
 # ---- why

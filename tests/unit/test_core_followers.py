@@ -3,7 +3,7 @@
 from hamail.core.followers import STUCK_LEASES, stuck
 from hamail.model import commands as c
 from hamail.model.messages import Heartbeat
-from tests.unit.test_core_engine import Bench
+from tests.unit.core_bench import Bench
 
 
 class Lead(Bench):

@@ -12,7 +12,7 @@ from hamail.model import commands as c
 from hamail.model.messages import LeaseAnswer, LeaseRequest, ReleaseRequest
 from hamail.model.spec import Requirement
 from hamail.simulation.spec import cluster
-from tests.unit.test_core_apply import LOST, active, run
+from tests.unit.core_states import LOST, active, run
 
 T = derive(1000, 5)
 HELD = active(cluster(requires=Requirement.LEASE, levels=0))

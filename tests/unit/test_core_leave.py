@@ -7,7 +7,7 @@ from hamail.model import commands as c
 from hamail.model.state import Evidence, Incarnation, Phase, Trigger
 from hamail.simulation.spec import cluster
 from hamail.wording import say
-from tests.unit.test_core_apply import began
+from tests.unit.core_states import began
 
 LIFE = Incarnation("another boot", "another executor")
 

@@ -4,7 +4,7 @@ from hamail.core.apply import apply
 from hamail.model import commands as c
 from hamail.model.state import Evidence
 from hamail.simulation.spec import cluster
-from tests.unit.test_core_apply import began
+from tests.unit.core_states import began
 
 
 def run(state, *commands, at):

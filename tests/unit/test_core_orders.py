@@ -7,8 +7,7 @@ from msgspec.structs import replace
 from hamail.core import outcome, preflight, schedule
 from hamail.core.apply import apply
 from hamail.core.draft import Draft
-from hamail.core.facts import Facts, NodeFacts
-from hamail.core.timing import derive
+from hamail.core.facts import NodeFacts
 from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.machine import MachineFacts, StorageFacts
@@ -19,18 +18,14 @@ from hamail.model.spec import Requirement
 from hamail.model.state import ClusterState, Evidence, Failure, GroupState, Move, Phase, Trigger
 from hamail.simulation.spec import cluster
 from hamail.wording import say
-from tests.unit.test_core_apply import active, began, grant, run
-from tests.unit.test_core_engine import Bench
+from tests.unit.core_bench import up
+from tests.unit.core_facts import CAN_FENCE as GOOD
+from tests.unit.core_facts import T
+from tests.unit.core_facts import facts_with_fencing as facts
+from tests.unit.core_states import active, began, grant, run
 
-T = derive(1000, 5)
-GOOD = NodeFacts(alive=True, ready=True, fence_ready={"pdu": ""})
 SICK = NodeFacts(alive=True, ready=False, detail="its executor is not running")
 EPOCH = 10
-
-
-def facts(at_ms=0, settled=True, **nodes):
-    known = {"n1": GOOD, "n2": GOOD, "n3": NodeFacts(alive=True, ready=True), **nodes}
-    return Facts(now_ns=0, at_ms=at_ms, me="n3", nodes=known, settled=settled)
 
 
 def failover(target="n2", epoch=EPOCH):
@@ -134,10 +129,6 @@ def test_a_restart_is_void_when_the_group_leaves():
 )
 def test_restart_is_refused(command, why):
     assert why in refusal(active(), command)
-
-
-def up():
-    return Bench().joined().granted().leased().up()
 
 
 def ordered(b, resource="postfix"):

@@ -6,20 +6,15 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from hamail.core import coordinator, ordering, placement
-from hamail.core.facts import Facts, NodeFacts
+from hamail.core.facts import NodeFacts
 from hamail.core.timing import derive
 from hamail.model import commands as c
 from hamail.model.spec import ResourceSpec
 from hamail.simulation.spec import cluster
 from hamail.wording import say
-from tests.unit.test_core_apply import active, began, run
-
-GOOD = NodeFacts(alive=True, ready=True)
-
-
-def facts(**nodes):
-    known = {"n1": GOOD, "n2": GOOD, "n3": GOOD, **nodes}
-    return Facts(now_ns=0, at_ms=0, me="n3", nodes=known, settled=True)
+from tests.unit.core_facts import READY as GOOD
+from tests.unit.core_facts import facts
+from tests.unit.core_states import active, began, run
 
 
 def test_the_first_of_the_list_comes_first():

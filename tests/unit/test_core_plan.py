@@ -12,8 +12,7 @@ from hamail.core.facts import Facts
 from hamail.core.spare_duty import EVERY_MS
 from hamail.model import commands as c
 from hamail.model.plan import Service
-from hamail.model.situation import SITUATION_SCHEMA, Situation
-from hamail.model.spec import Requirement
+from hamail.model.situation import Situation
 from hamail.model.state import Evidence, Trigger
 from hamail.simulation.fence_device import Mood
 from hamail.simulation.script import Script
@@ -22,32 +21,20 @@ from hamail.simulation.world import World
 from hamail.wording import say
 from tests import ROOT
 from tests.many_groups import multiplied
+from tests.unit.core_forecasts import (
+    CHECKED_MS,
+    FENCING,
+    HEALTHY_MS,
+    LEASE,
+    TWO,
+    WATCHDOG,
+    foretold,
+    running,
+    situation,
+)
 
 STORIES_AT = ROOT / "tests" / "scenario"
-HEALTHY_MS = 10_000
 SETTLED_MS = 25_000
-CHECKED_MS = 5_000  # every fence device has been asked whether it would work
-
-
-def running(spec=None, quiet_ms=CHECKED_MS) -> World:
-    world = World(spec or cluster())
-    world.start_all()
-    assert world.run_until(lambda: world.active_on("mail") == "n1", HEALTHY_MS)
-    world.run_ms(quiet_ms)
-    return world
-
-
-def situation(world: World, me="n3") -> Situation:
-    engine = world.machines[me].daemon.engine
-    facts = engine.facts()
-    return Situation(
-        schema=SITUATION_SCHEMA, cluster="simulated", node=me, at_ms=facts.at_ms, coordinator=world.log.leader,
-        state=replace(engine.state, events=(), requests=()), heard=facts.nodes,
-    )  # fmt: skip
-
-
-def foretold(seen: Situation, *texts: str):
-    return plan.plan(seen, [hypotheses.parse(text, seen.state.spec) for text in texts])
 
 
 STRIKES = {
@@ -82,12 +69,6 @@ def strike(world: World, text: str) -> None:
         world.order(order)
 
 
-FENCING, TWO, LEASE, WATCHDOG = (
-    cluster(),
-    cluster(levels=2),
-    cluster(requires=Requirement.LEASE, levels=0),
-    cluster(requires=Requirement.WATCHDOG, levels=0),
-)
 STORIES = [
     (spec, *supposed)
     for spec in (FENCING, LEASE, WATCHDOG)

@@ -13,7 +13,7 @@ from hamail.model.spec import ResourceSpec
 from hamail.model.state import Evidence, Move, Trigger
 from hamail.simulation.spec import cluster
 from tests import ROOT
-from tests.unit.test_core_plan import LEASE, WATCHDOG, foretold, running, situation
+from tests.unit.core_forecasts import LEASE, WATCHDOG, foretold, running, situation
 
 AGENTS = ROOT / "agents"
 

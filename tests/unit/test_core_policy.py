@@ -14,8 +14,8 @@ from hamail.model.spec import Budget
 from hamail.model.state import ClusterState, Failure, Incarnation, Phase, Trigger
 from hamail.simulation.spec import cluster
 from hamail.wording import say
-from tests.unit.test_core_apply import active, began, run
-from tests.unit.test_core_placement import facts
+from tests.unit.core_facts import facts
+from tests.unit.core_states import active, began, run
 
 MIN_MS = 60_000
 HOUR_MS = 60 * MIN_MS

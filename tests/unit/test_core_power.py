@@ -10,7 +10,7 @@ from hamail.model.power import Cut
 from hamail.model.spec import Requirement
 from hamail.model.state import Evidence, NodeState
 from hamail.wording import say
-from tests.unit.test_core_testimony import World, behind
+from tests.unit.core_testimony_world import World, behind
 
 
 def whose(agent="fence_x", requires=Requirement.FENCING, never_suspended=False, **cut):

@@ -15,7 +15,7 @@ from hamail.simulation.script import Script
 from hamail.wording import say, shown
 from hamail.wording.catalogue import TEMPLATES
 from tests import ROOT
-from tests.unit.test_core_apply import LOST, active, run
+from tests.unit.core_states import LOST, active, run
 
 TESTS = ROOT / "tests"
 STORY = """cluster nodes=n1,n2 witness=n3 power=back

@@ -3,7 +3,7 @@
 from hamail.core.fence_duty import REFUSED_MS
 from hamail.model import actions as a
 from hamail.model.spec import Requirement
-from tests.unit.test_core_engine import Bench
+from tests.unit.core_bench import Bench
 
 
 def test_a_fence_device_that_could_not_be_asked_is_asked_again_soon():

@@ -9,11 +9,7 @@ from hamail.model import commands as c
 from hamail.model.messages import Heartbeat
 from hamail.model.state import Failure, Incarnation
 from hamail.wording import say
-from tests.unit.test_core_engine import LIFE, Bench
-
-
-def up():
-    return Bench().joined().granted().leased().up()
+from tests.unit.core_bench import LIFE, Bench, n2_joins, up
 
 
 def fails(b, detail="it ended by signal 9", resource="postfix", fatal=False):
@@ -26,11 +22,6 @@ def restarted(b, ok, detail="", resource="postfix"):
 
 def asked(b):
     return [r.resource for r in b.take(a.RestartResource)]
-
-
-def n2_joins(b):
-    life = Incarnation("boot-2", "x2")
-    assert b.commit(c.Join(at_ms=0, node="n2", incarnation=life, after=0, cleaned={"mail": b.index})).accepted
 
 
 def test_restarted_in_place_and_told():

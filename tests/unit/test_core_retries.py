@@ -7,8 +7,8 @@ from hamail.core.policy_notes import RETRY_MS, RETRY_MS_MAX, pause_ms
 from hamail.core.retries import Retries
 from hamail.model import commands as c
 from hamail.model.state import Evidence
-from tests.unit.test_core_apply import began
-from tests.unit.test_core_explain import facts, failed_everywhere
+from tests.unit.core_facts import facts_with_watchdogs as facts
+from tests.unit.core_states import began, failed_everywhere
 
 
 def test_it_doubles_up_to_ten_minutes():

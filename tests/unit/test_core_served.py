@@ -10,7 +10,7 @@ from hamail.model.messages import Heartbeat
 from hamail.model.state import Evidence
 from hamail.model.trouble import Trouble
 from hamail.simulation.script import Script
-from tests.unit.test_core_engine import Bench
+from tests.unit.core_bench import Bench
 
 START = "cluster nodes=n1,n2 witness=n3\nstart\nrun until mail active on n1\nwait 3s\n"
 BEAT_MS = 400  # a heartbeat may be on its way, and stamps are rounded

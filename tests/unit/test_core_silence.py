@@ -10,7 +10,7 @@ from hamail.model.messages import Heartbeat
 from hamail.model.spec import Requirement
 from hamail.model.state import Evidence, Incarnation, Phase
 from hamail.wording import say
-from tests.unit.test_core_engine import Bench
+from tests.unit.core_bench import Bench
 
 LIFE, NEXT = Incarnation("boot-a", "x1"), Incarnation("boot-b", "x2")
 

@@ -6,49 +6,10 @@ from msgspec.structs import replace
 from hamail.core import proof
 from hamail.model import actions as a
 from hamail.model import commands as c
-from hamail.model.messages import Heartbeat
 from hamail.model.spec import Requirement
-from hamail.model.state import Evidence, Incarnation, Phase
+from hamail.model.state import Evidence, Phase
 from hamail.wording import say
-from tests.unit.test_core_engine import Bench
-
-LIFE, NEXT = Incarnation("boot-a", "x1"), Incarnation("boot-a", "x2")  # a container: its host has not rebooted
-
-
-class World(Bench):
-    """n1 asks the device about n2."""
-
-    def __init__(self):
-        super().__init__(Requirement.FENCING, 1)
-        self.beats = 0
-        self.joined()
-        assert self.commit(c.Join(at_ms=0, node="n2", incarnation=LIFE)).accepted
-        self.heard()
-        self.ask()
-        self.say(on=True)
-        self.tick()
-        assert self.commit(self.take(c.DeviceSaid)[-1]).accepted
-        self.forget()
-
-    def heard(self, life=LIFE, times=1):
-        for _ in range(times):
-            self.beats += 1
-            beat = Heartbeat(sequence=self.beats, incarnation=life, silent_ms={}, applied=0, ready=True)
-            self.hear("n2", beat)
-            self.tick(200)
-
-    def ask(self):
-        self.forget()
-        self.e.local.fences.reconfigure()  # what was configured anew is asked at once
-        self.tick()
-        assert self.take(a.CheckFence)
-        self.forget()
-
-    def say(self, *, on):
-        self.notice(a.FenceChecked(device="pdu", ok=True, detail="", off={"n2": () if on else ("n2",)}))
-
-    def accused(self):
-        return [x for x in self.take(c.DeviceSaid) if not x.on]
+from tests.unit.core_testimony_world import LIFE, NEXT, World, behind
 
 
 def test_a_hypervisor_that_says_off_of_a_node_that_goes_on_is_wrong_until_it_says_on():
@@ -172,15 +133,6 @@ def test_who_is_off_already_may_be_switched_on_while_only_a_fence_frees_what_it_
 
 
 # ---- devices that cut a node off from its storage, and leave it running ----------------------------------------------
-
-
-def behind(agent):
-    """The same world, with another agent behind its device."""
-    w = World()
-    spec = w.e.state.spec
-    fencing = {name: replace(device, agent=agent) for name, device in spec.fencing.items()}
-    w.e.state = replace(w.e.state, spec=replace(spec, fencing=fencing))
-    return w
 
 
 @pytest.mark.parametrize("agent", ["fence_mpath", "/usr/sbin/fence_scsi"])

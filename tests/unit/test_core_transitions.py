@@ -12,7 +12,7 @@ from hamail.model.spec import Requirement
 from hamail.model.state import ClusterState, Evidence, Incarnation, Phase
 from hamail.simulation.spec import cluster
 from hamail.wording.catalogue import TEMPLATES
-from tests.unit.test_core_apply import began, fitting
+from tests.unit.core_states import began, fitting
 
 WALKS, STEPS = 1200, 40
 REQUIREMENTS = tuple(Requirement)

@@ -9,8 +9,7 @@ from hamail.model import commands as c
 from hamail.model.messages import Heartbeat
 from hamail.model.trouble import Trouble
 from hamail.wording import say
-from tests.unit.test_core_engine import LIFE, Bench
-from tests.unit.test_core_repairs import n2_joins, up
+from tests.unit.core_bench import LIFE, Bench, n2_joins, up
 
 BUSY = Trouble(text="100 of 100 processes are taken", cause="busy", shared=True, since_ms=5)
 

@@ -19,13 +19,13 @@ from hamail.model.order_requests import ConfigRequest
 from hamail.model.spare import CheckSpare, SpareChecked, SpareFault
 from hamail.model.spec import GroupSpec
 from hamail.simulation.spec import cluster
-from tests.unit.test_daemon_cluster import World, world  # noqa: F401 - a fixture
+from tests.unit.daemon_world import World
 
 AGENT = "#!/bin/sh\necho '<resource-agent name=\"thing\"><parameters/></resource-agent>'\n"
 
 
 @pytest.fixture
-async def pair(world: World, monkeypatch: pytest.MonkeyPatch) -> World:  # noqa: F811
+async def pair(world: World, monkeypatch: pytest.MonkeyPatch) -> World:
     """Both mail nodes have the agent lab:thing, and may run it."""
     monkeypatch.setattr(rules, "RULES", tuple(r for r in rules.RULES if r.__name__ != "node_addresses"))  # all here
     await world.until_whole()
@@ -38,12 +38,12 @@ async def pair(world: World, monkeypatch: pytest.MonkeyPatch) -> World:  # noqa:
     return world
 
 
-def configure(world: World, name: str, policy: Policy) -> None:  # noqa: F811
+def configure(world: World, name: str, policy: Policy) -> None:
     checks = world.daemons[name].configs
     checks._agent_dirs, checks._policy = (world.root / name / "agents",), policy
 
 
-def source(world: World) -> str:  # noqa: F811
+def source(world: World) -> str:
     nodes = (
         f'[nodes.{n.name}]\naddress = "127.0.0.1"\nport = {n.port}\nwitness = {str(n.witness).lower()}\n'
         for n in world.spec.nodes.values()
@@ -53,7 +53,7 @@ def source(world: World) -> str:  # noqa: F811
     return '[cluster]\nname = "mail"\n' + "".join(nodes) + group
 
 
-def client(world: World, name: str) -> ControlClient:  # noqa: F811
+def client(world: World, name: str) -> ControlClient:
     return ControlClient(world.root / name / "control.sock")
 
 

@@ -13,10 +13,10 @@ from hamail.model.machine import MachineFacts
 from hamail.model.messages import AnyMessage, Ping, Pong, ReportAnswer, ReportRequest
 from hamail.model.report import NodeReport
 from hamail.model.spare import SpareFault
-from tests.unit.test_daemon_cluster import World, world  # noqa: F401 - a fixture
+from tests.unit.daemon_world import World
 
 
-def teach(world: World, name: str, answer: Callable[[a.GatherFacts], list[a.AnyNotice]]) -> None:  # noqa: F811
+def teach(world: World, name: str, answer: Callable[[a.GatherFacts], list[a.AnyNotice]]) -> None:
     """What the played executor says when it is asked for facts."""
     executor = world.executors[name]
     before = executor.answer
@@ -27,7 +27,7 @@ def tells(name: str) -> Callable[[a.GatherFacts], list[a.AnyNotice]]:
     return lambda r: [a.Accepted(id=r.id), a.FactsGathered(facts=MachineFacts(hostname=f"host-{name}"))]
 
 
-async def test_every_node_tells_of_itself_and_of_its_links(world: World) -> None:  # noqa: F811
+async def test_every_node_tells_of_itself_and_of_its_links(world: World) -> None:
     await world.until_whole()
     teach(world, "n1", tells("n1"))
     teach(world, "n2", tells("n2"))
@@ -44,7 +44,7 @@ async def test_every_node_tells_of_itself_and_of_its_links(world: World) -> None
         assert report.fence_ready == ({} if name == "n3" else {"pdu": ""})
 
 
-async def test_a_refusal_and_a_silent_node_are_told_not_guessed(world: World, monkeypatch) -> None:  # noqa: F811
+async def test_a_refusal_and_a_silent_node_are_told_not_guessed(world: World, monkeypatch) -> None:
     await world.until_whole()
     monkeypatch.setattr(reports_module, "COLLECT_TIMEOUT_S", 0.5)
     monkeypatch.setattr(reports_module, "GATHER_TIMEOUT_S", 0.2)
@@ -58,7 +58,7 @@ async def test_a_refusal_and_a_silent_node_are_told_not_guessed(world: World, mo
     assert "n2" not in found and "has not answered within" in silent["n2"]
 
 
-async def test_a_node_of_another_version_is_not_asked(world: World, monkeypatch) -> None:  # noqa: F811
+async def test_a_node_of_another_version_is_not_asked(world: World, monkeypatch) -> None:
     """An older hamaild drops its link at a message that it does not know: that would look like a lost node."""
     await world.until_whole()
     for module in (reports_module, questions):
@@ -119,7 +119,7 @@ async def test_what_nobody_asked_for_changes_nothing() -> None:
     assert peer == "n2" and isinstance(pong, Pong) and before_us <= pong.at_us <= time.time_ns() // 1000
 
 
-async def test_who_is_about_to_order_something_hears_of_a_fault_that_has_just_come_up(world: World) -> None:  # noqa: F811
+async def test_who_is_about_to_order_something_hears_of_a_fault_that_has_just_come_up(world: World) -> None:
     await world.until_whole()
     await world.until(lambda: world.daemons["n3"].engine.facts().node("n2").spare == {"mail": ""})
     world.executors["n2"].unfit = lambda group: (SpareFault(resource="smtp", detail="bad value: ipv8"),)

@@ -6,8 +6,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from hamail.doctor import resolve, spf
 from hamail.doctor.checks import CHECKS, judged
@@ -19,18 +17,8 @@ from hamail.doctor.resolve import Resolver, gather
 from hamail.model.machine import DkimKey
 from hamail.model.spec import GroupSpec, ResourceSpec
 from tests.unit.dns_zone import serving
+from tests.unit.doctor_records import DKIM, FAIL, NODE, OK, POLICY, TLSA, UNKNOWN, VIP, VIP6, WARN
 from tests.unit.doctor_support import CERTIFICATE, HOST, SPEC, findings, opinions
-
-OK, WARN, FAIL, UNKNOWN = Verdict.OK, Verdict.WARN, Verdict.FAIL, Verdict.UNKNOWN
-VIP, VIP6, NODE = "81.2.69.25", "2a02:2f0::25", "81.2.69.11"  # public ones: what is private is judged more mildly
-KEY = (
-    x509.load_der_x509_certificate(CERTIFICATE)
-    .public_key()
-    .public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-)
-TLSA = hashlib.sha256(KEY).hexdigest()
-POLICY = f"version: STSv1\nmode: enforce\nmx: {HOST}\nmax_age: 604800\n"
-DKIM = DkimSelector(domain="example.org", selector="s1", public="QUJD", source="n1")
 
 GOOD = {
     "mx": f"example.org. 300 IN MX 10 {HOST}.",

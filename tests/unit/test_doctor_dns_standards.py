@@ -13,8 +13,8 @@ from hamail.doctor.line import Verdict
 from hamail.doctor.questions import domains
 from hamail.doctor.resolve import Resolver, gather
 from hamail.model.spec import GroupSpec, ResourceSpec
+from tests.unit.doctor_records import DKIM, FAIL, NODE, OK, POLICY, TLSA, UNKNOWN, VIP, WARN
 from tests.unit.doctor_support import HOST, findings, opinions, with_settings
-from tests.unit.test_doctor_dns import DKIM, FAIL, NODE, OK, POLICY, TLSA, UNKNOWN, VIP, WARN
 
 Zone = dict[str, str | None]  # "name TYPE" -> records with | between them; None: the name server fails
 DOMAIN = "lists.eu.example.org"

@@ -2,7 +2,6 @@
 
 import os
 import re
-import shlex
 import subprocess
 import sys
 from importlib.util import find_spec
@@ -16,13 +15,13 @@ from hamail.config.cluster import read_cluster
 from hamail.config.node import read_node
 from hamail.config.section import Section
 from tests import ROOT
+from tests.unit.command_lines import wrong_hamailctl
 from tools import reference
 
 PAGES = sorted((*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")))
 COMMANDS = [(words, c) for words, c in reference.commands(cli, ("hamailctl",)) if not c.hidden]
 LEAVES = [(words, c) for words, c in COMMANDS if not isinstance(c, click.Group)]
 TARGETS = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
-PLACEHOLDER = re.compile(r"[A-Z][A-Z_…]+")
 
 
 def test_reference_pages_are_current():
@@ -74,26 +73,6 @@ def written_commands(page: Path) -> list[str]:
         if line.startswith(("hamailctl ", "make ", "python -m ", ".venv/bin/python -m ")) and "──" not in line:
             found.append(line)
     return found
-
-
-def wrong_hamailctl(line: str) -> str:
-    """Why the command line would not be understood; empty when it would."""
-    words = shlex.split(line.partition(" | ")[0].partition(" > ")[0].partition(" && ")[0], comments=True)[1:]
-    command: click.Command = cli
-    try:
-        while True:
-            context = click.Context(command, info_name="hamailctl", allow_interspersed_args=None)
-            _, rest, _ = command.make_parser(context).parse_args(list(words))
-            if not isinstance(command, click.Group) or not rest or PLACEHOLDER.fullmatch(rest[0]) or rest[0] == "…":
-                return ""
-            hidden = next((name for name, c in command.commands.items() if c.hidden), None)
-            if rest[0] not in command.commands and hidden is not None:
-                rest = [hidden, *rest]  # `fence NODE`
-            _, found, words = command.resolve_command(context, rest)
-            assert found is not None
-            command = found
-    except click.UsageError as error:
-        return error.format_message()
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda p: str(p.relative_to(ROOT)))

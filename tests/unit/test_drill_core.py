@@ -18,7 +18,7 @@ from hamail.model.practice import (
 )
 from hamail.model.state import ClusterState, Incarnation, Phase
 from hamail.wording import say
-from tests.unit.test_core_engine import Bench
+from tests.unit.core_bench import Bench
 
 
 def up() -> Bench:

@@ -2,7 +2,6 @@
 
 import socket
 import ssl
-from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -24,12 +23,7 @@ from hamail.pki.authority import create_authority, load_authority, new_key, priv
 from hamail.pki.keep import Keep, Phase, fingerprint
 from hamail.pki.request import new_request
 from tests.steady import PATIENCE_S, wait_until
-from tests.unit.enrol_kit import MINUTE_NS, Room, credential, join, member, served
-
-
-@pytest.fixture
-def room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Room]:
-    yield from served(tmp_path, monkeypatch)
+from tests.unit.enrol_kit import MINUTE_NS, Room, credential, join, member
 
 
 def names(certificate: str) -> str:

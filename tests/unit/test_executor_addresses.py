@@ -10,7 +10,6 @@ import pytest
 from hamail.model.actions import GroupUp, ResourceFailed, ResourceRestarted
 from tests.unit.executor_world import META, root_folder, world, write_agent
 from tests.unit.process_clock import until, virtual_clock  # noqa: F401
-from tests.unit.test_executor_verify import network  # noqa: F401
 
 pytestmark = pytest.mark.root
 ADDRESS = "10.97.3.1"
@@ -45,7 +44,7 @@ if __name__ == "__main__":
 
 
 @pytest.fixture
-def folder(network):  # noqa: F811
+def folder(network):
     with root_folder() as made:
         write_agent(made / "agents", "hamail", "vip", VIP)
         yield made

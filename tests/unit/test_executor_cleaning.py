@@ -3,16 +3,10 @@
 import pytest
 
 from hamail.model.actions import Cleaned, CleanUp, Configure, GroupDown, GroupUp, StopGroup
-from tests.unit.executor_world import root_folder, world
+from tests.unit.executor_world import world
 from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
-
-
-@pytest.fixture
-def folder():
-    with root_folder() as made:
-        yield made
 
 
 async def clean(w, config, *groups) -> Cleaned:

@@ -33,7 +33,7 @@ from hamail.model.actions import (
     WatchdogChanged,
 )
 from hamail.model.spec import Requirement
-from tests.unit.executor_world import PATIENCE_S, root_folder, world, write_agent
+from tests.unit.executor_world import PATIENCE_S, world, write_agent
 from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 S = 10**9
@@ -207,12 +207,6 @@ class FakeWatchdog:
         elif request != WDIOC_GETTIMEOUT:
             (self.timeout,) = struct.unpack("=i", data)
         return struct.pack("=i", self.timeout)
-
-
-@pytest.fixture
-def folder():
-    with root_folder() as made:
-        yield made
 
 
 async def up(w, *resources, **deadlines):

@@ -20,16 +20,10 @@ from hamail.model.actions import (
     RestartResource,
     StopGroup,
 )
-from tests.unit.executor_world import root_folder, world, write_agent
+from tests.unit.executor_world import world, write_agent
 from tests.unit.process_clock import until, virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
-
-
-@pytest.fixture
-def folder():
-    with root_folder() as made:
-        yield made
 
 
 def gone(pid: int) -> bool:

@@ -31,9 +31,9 @@ from hamail.model.actions import (
 )
 from hamail.model.spec import GroupSpec, ResourceSpec
 from hamail.model.state import Evidence
+from tests.unit.executor_process import SERVICE, Process, remove_leftovers
 from tests.unit.executor_world import PATIENCE_S, Client, root_folder, write_agent
 from tests.unit.process_clock import until
-from tests.unit.test_executor_main import SERVICE, Process, remove_leftovers
 
 pytestmark = pytest.mark.root
 S = 10**9

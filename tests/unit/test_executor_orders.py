@@ -24,16 +24,10 @@ from hamail.model.actions import (
 )
 from hamail.model.limits import GROUPS_MAX
 from hamail.model.spec import ResourceSpec
-from tests.unit.executor_world import META, root_folder, world, write_agent
+from tests.unit.executor_world import META, world, write_agent
 from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
-
-
-@pytest.fixture
-def folder():
-    with root_folder() as made:
-        yield made
 
 
 async def up(w, *resources, epoch=1):

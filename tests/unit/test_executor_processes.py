@@ -22,16 +22,10 @@ from hamail.executor.cgroups import (
     kill_cgroup,
 )
 from hamail.executor.processes import ENVIRONMENT_BYTES_MAX, OUTPUT_BYTES_MAX, Job, Processes
-from tests.unit.executor_world import PATIENCE_S, _remove_cgroups, root_folder, write_agent
+from tests.unit.executor_world import PATIENCE_S, _remove_cgroups, write_agent
 from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
-
-
-@pytest.fixture
-def folder():
-    with root_folder() as made:
-        yield made
 
 
 @pytest.fixture(params=["cgroup", "mark"])

@@ -26,17 +26,11 @@ from hamail.model.actions import (
     Stray,
 )
 from hamail.model.state import Evidence
-from tests.unit.executor_world import Client, root_folder, serve, world
+from tests.unit.executor_world import Client, serve, world
 from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
 S = 10**9
-
-
-@pytest.fixture
-def folder():
-    with root_folder() as made:
-        yield made
 
 
 def reader_of(data: bytes) -> asyncio.StreamReader:

@@ -17,7 +17,7 @@ from hamail.model.actions import GroupDown, GroupStartFailed, GroupUp, ResourceR
 from hamail.ocf import claim as claims
 from hamail.ocf.claim import Claim
 from tests import ROOT
-from tests.unit.executor_world import PATIENCE_S, root_folder, world, write_agent
+from tests.unit.executor_world import PATIENCE_S, world, write_agent
 from tests.unit.process_clock import virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
@@ -42,12 +42,6 @@ async def script(w, provider, name, *, without=""):
     assert (await w.clean(w.group(w.resource("other"), name="other"))).ok
     parameters = "".join(f'<parameter name="{n}"/>' for n in NAMES if n != without)
     write_agent(w.folder / "agents", provider, name, SCRIPT.format(parameters=parameters))
-
-
-@pytest.fixture
-def folder():
-    with root_folder() as made:
-        yield made
 
 
 @pytest.fixture

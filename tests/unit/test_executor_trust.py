@@ -11,15 +11,8 @@ from hamail.executor.metadata import BadMetadata, parse, parse_duration_ms
 from hamail.executor.processes import Finished
 from hamail.executor.trust import SYMLINKS_MAX, Untrusted, read_secret, trusted_executable, trusted_path
 from hamail.model.spec import ResourceSpec
-from tests.unit.executor_world import root_folder
 
 pytestmark = pytest.mark.root
-
-
-@pytest.fixture
-def folder():
-    with root_folder() as made:
-        yield made
 
 
 @pytest.fixture

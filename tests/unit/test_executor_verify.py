@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import ctypes
 import os
 import shutil
 import signal
@@ -31,11 +30,10 @@ from hamail.model.actions import (
 )
 from hamail.model.spec import GroupSpec, ResourceSpec
 from tests import ROOT
-from tests.unit.executor_world import PATIENCE_S, root_folder, world, write_agent
+from tests.unit.executor_world import PATIENCE_S, ip, root_folder, world, write_agent
 from tests.unit.process_clock import until, virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root
-CLONE_NEWNET = 0x40000000
 VIP = "192.0.2.77"
 LYING = """\
 #!/bin/sh
@@ -50,31 +48,9 @@ STAYING = LYING.replace("monitor)", f"start) ip address add {VIP}/24 dev v0;;\nm
 AGENTS = ROOT / "agents"
 
 
-@pytest.fixture
-def network():
-    """This process, and what it forks, in a network namespace of its own with one interface `v0`."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    before = os.open("/proc/self/ns/net", os.O_RDONLY)
-    assert libc.unshare(CLONE_NEWNET) == 0
-    try:
-        ip("link", "set", "lo", "up")
-        ip("link", "add", "v0", "type", "veth", "peer", "name", "v1")
-        ip("link", "set", "v0", "up")
-        ip("link", "set", "v1", "up")
-        ip("address", "add", "192.0.2.1/24", "dev", "v0")
-        yield
-    finally:
-        assert libc.setns(before, CLONE_NEWNET) == 0
-        os.close(before)
-
-
 def mounts_left(mount):
     with patch.object(verify, "STORAGE_TIMEOUT_S", PATIENCE_S):
         return asyncio.run(verify.mounts_left(mount))
-
-
-def ip(*words):
-    subprocess.run(["ip", *words], check=True)
 
 
 @pytest.fixture

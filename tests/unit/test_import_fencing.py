@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
+from tests.unit.import_kit import imported, said
 from tests.unit.pacemaker.make_json import pair, primitive
-from tests.unit.test_import_pacemaker import imported, said
 
 CIB = """<cib><configuration>
 <crm_config><cluster_property_set id="o"><nvpair id="o1" name="stonith-enabled" value="true"/>

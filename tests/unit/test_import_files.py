@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from hamail.pacemaker.cib import INPUT_BYTES_MAX
-from tests.unit.test_import_pacemaker import HERE, imported, run, said
+from tests.unit.import_kit import HERE, imported, run, said
 
 CIB = (HERE / "pair.xml").read_text()
 NEW, OLD = (sorted(map(str, (HERE / f"pcs-{version}").iterdir())) for version in ("0.12", "0.11"))

@@ -13,7 +13,7 @@ from hamail.model.spec import Requirement
 from hamail.pacemaker.cib import Unreadable
 from hamail.pacemaker.read_xml import read_xml
 from hamail.pacemaker.translate import translate
-from tests.unit.test_import_pacemaker import HERE, imported, run, said
+from tests.unit.import_kit import HERE, imported, run, said
 
 LOST = "not carried over"
 NODES = '<node id="1" uname="n1"/><node id="2" uname="n2"/>'

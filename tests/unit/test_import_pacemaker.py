@@ -12,10 +12,8 @@ from hamail.config import parse_cluster
 from hamail.model.spec import ClusterSpec, Requirement
 from hamail.pacemaker.cib import INFINITY, score
 from hamail.pacemaker.draft import plain_name
-from tests import ROOT
+from tests.unit.import_kit import HERE, imported, run, said
 from tests.unit.pacemaker.make_json import colocation, location, order, pair, primitive
-
-HERE = ROOT / "tests/unit/pacemaker"
 
 COROSYNC = """
 totem { cluster_name: mailpair }
@@ -31,24 +29,6 @@ nodelist {
   }
 }
 """
-
-
-def run(*words: str) -> Result:
-    return CliRunner().invoke(cli, ["--socket", "/nonexistent", "import", "pacemaker", *words])
-
-
-def imported(tmp_path: Path, document: Any, *words: str) -> tuple[ClusterSpec, list[dict[str, str]], Result]:
-    """The configuration as hamail reads it, the notes, and how the command ended."""
-    file = tmp_path / "in"
-    file.write_text(document if isinstance(document, str) else json.dumps(document))
-    result = run(str(file), "--json", *words)
-    assert result.exit_code in (0, 1), result.output
-    answer = json.loads(result.stdout)
-    return parse_cluster(answer["config"], "the result"), answer["notes"], result
-
-
-def said(notes: list[dict[str, str]], kind: str) -> str:
-    return "\n".join(f"{n['what']}: {n['why']}" for n in notes if n["kind"] == kind)
 
 
 # ---- a CIB ---------------------------------------------------------------------------------------------------------

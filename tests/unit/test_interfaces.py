@@ -10,7 +10,7 @@ from hamail.config.local import check_local
 from hamail.machine import network
 from hamail.model.interfaces import interface_for
 from hamail.runbook import content
-from tests.unit.test_config_cluster import GOOD
+from tests.unit.config_samples import GOOD
 
 SPEC = parse_cluster(GOOD.replace(', interface = "eth0"', ""), "c.toml")
 VIP = next(resource for resource in SPEC.groups["mail"].resources if resource.agent == "hamail:vip")

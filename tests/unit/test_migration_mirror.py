@@ -12,6 +12,7 @@ import pytest
 from hamail.setup.migration import mirror as module
 from hamail.setup.migration.mirror import Mirror
 from hamail.setup.problem import SetupError
+from tests.unit.migration_kit import write
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="gives files to other users")
 MAIL = "anna/cur/1700000000.M1.host:2,"
@@ -36,11 +37,6 @@ def tick(mirror: Mirror) -> None:
     before = clock.stat().st_ctime_ns
     while clock.stat().st_ctime_ns == before:
         clock.touch()
-
-
-def write(path: Path, text: str) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(text)
 
 
 def picture(top: Path) -> dict[Path, object]:

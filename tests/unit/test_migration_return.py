@@ -19,12 +19,8 @@ from hamail.setup.migration.record import Phase
 from hamail.setup.migration.steps import Migration
 from hamail.setup.migration.survey import survey
 from hamail.setup.problem import SetupError
-from tests.unit import test_migration_steps
+from tests.unit.migration_kit import MAIL, QUEUE, UNITS, Killed, Server, write
 from tests.unit.setup_kit import DEVICE
-from tests.unit.test_migration_mirror import write
-from tests.unit.test_migration_steps import MAIL, QUEUE, UNITS, Killed, Server
-
-server = test_migration_steps.server
 
 
 def hand_over(server: Server) -> None:

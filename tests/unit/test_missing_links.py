@@ -17,13 +17,14 @@ from hamail.setup.migration.merge import merge
 from hamail.setup.problem import SetupError
 from hamail.setup.storage import Storage
 from hamail.simulation import script
-from tests.unit import test_migration_steps as steps
+from tests.unit.core_spare_node import answer, asked, fault, spare_node
 from tests.unit.mail_server_support import DOVECOT_CONF, Server
-from tests.unit.test_core_spare_duty import answer, asked, bench, fault  # noqa: F401
-from tests.unit.test_migration_mirror import write
+from tests.unit.migration_kit import DEVICE, write
+from tests.unit.migration_kit import FOLDERS as MAIL_FOLDERS
+from tests.unit.migration_kit import Server as MigratingServer
 
 needs_dovecot = pytest.mark.skipif(not shutil.which("doveconf"), reason="Dovecot is not installed")
-DISK = Storage(device=steps.DEVICE, mount="/srv/mail", fstype="ext4")
+DISK = Storage(device=DEVICE, mount="/srv/mail", fstype="ext4")
 
 
 def record(server: Server, *paths: str) -> MailFolders:
@@ -62,7 +63,8 @@ def test_a_removed_link_that_the_settings_do_not_name(tmp_path: Path) -> None:
         outside(server, DISK.mount, told)
 
 
-def test_a_missing_link_does_not_hide_a_real_fault(bench) -> None:  # noqa: F811
+def test_a_missing_link_does_not_hide_a_real_fault() -> None:
+    bench = spare_node()
     answer(bench, asked(bench)[0], fault(), SpareFault(resource=FOLDERS, detail="no link"))
     assert "main.cf" in placement.doubt(bench.e.facts(), "mail", "n1")
 
@@ -96,7 +98,7 @@ def test_mail_on_the_active_nodes_own_disk_warns_of_a_switchover() -> None:
 
 
 def test_local_mail_is_added_once(tmp_path: Path) -> None:
-    server = steps.Server(tmp_path)
+    server = MigratingServer(tmp_path)
     local, stored = tmp_path / "home/anna/Maildir", tmp_path / "srv/mail/home/anna/Maildir"
     theirs = ["cur/1700000000.M1.host:2,S", "dovecot-uidlist", "dovecot-keywords"]
     for name in theirs:
@@ -104,7 +106,7 @@ def test_local_mail_is_added_once(tmp_path: Path) -> None:
     for name in ("new/2.host", "cur/3.host:2,Fa", ".Sent/cur/4.host:2,S", *theirs[1:]):
         write(local / name, "local")
     merge(local, stored)  # as by a command that was then killed
-    adoption = Adoption(server, plan_adoption(server, DISK, steps.FOLDERS[:1], "mail").record)
+    adoption = Adoption(server, plan_adoption(server, DISK, MAIL_FOLDERS[:1], "mail").record)
     adoption.begin()
     with pytest.raises(SetupError, match="was started while"):
         adoption.finish()
@@ -127,11 +129,11 @@ def test_an_mbox_gets_only_the_mails_that_it_lacks(tmp_path: Path) -> None:
 
 
 def test_what_cannot_be_merged_is_refused_with_the_way_out(tmp_path: Path) -> None:
-    server = steps.Server(tmp_path)
+    server = MigratingServer(tmp_path)
     for top in (tmp_path, tmp_path / "srv/mail"):
         write(top / "home/bob/Maildir/storage/m.1", "mail")
     for way in ("doveadm import -u USER mdbox:", "switchover mail --force"):
         with pytest.raises(SetupError) as refusal:
-            plan_adoption(server, DISK, steps.FOLDERS[1:2], "mail")
+            plan_adoption(server, DISK, MAIL_FOLDERS[1:2], "mail")
         assert way in refusal.value.hint
         write(tmp_path / "proc/self/mountinfo", "")

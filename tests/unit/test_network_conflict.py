@@ -7,7 +7,7 @@ import pytest
 
 from hamail.network import conflict
 from hamail.network.frames import unsolicited_advertisement
-from tests.unit.test_network_frames import MAC, V6
+from tests.unit.network_samples import MAC, V6
 
 
 @pytest.mark.parametrize("stalls_after", range(1, 8))

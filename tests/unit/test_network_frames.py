@@ -20,10 +20,9 @@ from hamail.network.frames import (
     solicitation_probe,
     unsolicited_advertisement,
 )
+from tests.unit.network_samples import MAC, V6
 
-MAC = bytes.fromhex("0200000000aa")
 V4 = ipaddress.IPv4Interface("10.0.0.100/24")
-V6 = ipaddress.IPv6Interface("fd00::100/64")
 
 
 def test_ipv4_is_claimed_by_request_and_reply() -> None:

@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from hamail.ocf import mountable
+from tests.unit.agents_disk import Disk
 from tests.unit.agents_support import call, meta, sh, unmounted_after
-from tests.unit.test_agents_filesystem import Disk, disk, xfs  # noqa: F401 - fixtures
 
 pytestmark = pytest.mark.root
 
 
-def spare(disk: Disk, **given: str) -> str:  # noqa: F811
+def spare(disk: Disk, **given: str) -> str:
     answer = disk.call("validate-all", evidence="spare", **given)
     assert bool(answer.code) == bool(answer.reason)
     return answer.reason
@@ -30,14 +30,14 @@ def test_a_healthy_device_and_its_options(kind: str, request: pytest.FixtureRequ
     assert not found.call("start").code and spare(found) == "", "also where it is mounted"
 
 
-def test_a_mistyped_option_is_told_in_the_kernel_s_words(disk: Disk) -> None:  # noqa: F811
+def test_a_mistyped_option_is_told_in_the_kernel_s_words(disk: Disk) -> None:
     for option in ("noatmie", "data=journalled", "commit=soon"):
         said, mount = spare(disk, options=f"noatime,{option}"), ["mount", "-o", option, disk.loop, "/mnt"]
         assert said.startswith(f"mount option '{option}': "), said
         assert subprocess.run(mount, check=False, capture_output=True).returncode, "and mount(8) says so, too"
 
 
-def test_a_device_that_is_missing_empty_or_none(disk: Disk, tmp_path: Path) -> None:  # noqa: F811
+def test_a_device_that_is_missing_empty_or_none(disk: Disk, tmp_path: Path) -> None:
     assert "there is no block device /dev/lnu" in spare(disk, device="/dev/lnu")
     (tmp_path / "file").write_text("x")
     assert "no block device" in spare(disk, device=str(tmp_path / "file"))
@@ -52,7 +52,7 @@ def test_what_mount_itself_understands_is_not_put_to_the_file_system() -> None:
     assert mountable.refused_option("nosuchfs", ["whatever"]) == ""
 
 
-def test_the_disk_of_another_group_is_told_while_that_one_uses_it(disk: Disk) -> None:  # noqa: F811
+def test_the_disk_of_another_group_is_told_while_that_one_uses_it(disk: Disk) -> None:
     assert not disk.call("start", epoch=7).code
     told = meta(epoch="0", node="n2", cluster="c", group="web", evidence="spare")
     given = {"device": disk.device, "directory": f"{disk.directory}-of-web"}
@@ -67,13 +67,13 @@ def test_the_options_that_mount_has_for_every_file_system(fstype: str) -> None:
     assert mountable.refused_option(fstype, [*options, 'context="u:r:t:s0:c1', 'c2"', "rootcontext=u:r:t"]) == ""
 
 
-def test_a_slow_read_is_no_verdict(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+def test_a_slow_read_is_no_verdict(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk.agent, "SPARE_TIMEOUT_S", 0.1)
     monkeypatch.setattr(mountable, "read_device", lambda *_given: time.sleep(60))
     assert disk.call("validate-all", evidence="spare").code == 126
 
 
-def test_a_device_that_the_node_has_mounted_for_itself(disk: Disk, tmp_path: Path) -> None:  # noqa: F811
+def test_a_device_that_the_node_has_mounted_for_itself(disk: Disk, tmp_path: Path) -> None:
     own = tmp_path / "own"
     own.mkdir()
     with unmounted_after(own):

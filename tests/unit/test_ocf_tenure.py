@@ -8,8 +8,7 @@ import pytest
 from hamail.ocf import detached, marks, tenure
 from hamail.ocf.agent import Call
 from tests import ROOT
-from tests.unit.agents_support import call, meta
-from tests.unit.test_ocf_trouble import answering
+from tests.unit.agents_support import answering, call, meta
 
 
 @pytest.fixture(autouse=True)

@@ -2,18 +2,10 @@
 
 import pytest
 
-from hamail.ocf.agent import Action, Agent, Call
+from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.trouble import CAUSES, Trouble
-from tests.unit.agents_support import call
-
-
-def answering(run) -> Agent:  # type: ignore[no-untyped-def]
-    action = Action(run=run, timeout_s=7)
-    return Agent(
-        name="t", version="1", short="s", long="l", parameters=(), start=action, stop=action, monitor=action,
-        validate=action,
-    )  # fmt: skip
+from tests.unit.agents_support import answering, call
 
 
 def test_trouble_has_a_word_for_programs_and_a_sentence_for_people() -> None:

@@ -3,7 +3,6 @@
 import json
 import os
 import threading
-from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
@@ -22,14 +21,9 @@ from hamail.pki.line import Line
 from hamail.pki.request import new_request
 from hamail.setup.problem import SetupError
 from hamail.setup.renew import Own, _alone
-from tests.unit.enrol_kit import Room, join, member, served
+from tests.unit.enrol_kit import Room, join, member
 
 ALARM = "someone uses an old certificate of n2"
-
-
-@pytest.fixture
-def room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Room]:
-    yield from served(tmp_path, monkeypatch)
 
 
 def renewed(room: Room, ask: Ask) -> Ask:

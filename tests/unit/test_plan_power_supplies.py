@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from hamail.core import plan
-from tests.unit.test_core_plan import foretold, running, situation
+from tests.unit.core_forecasts import foretold, running, situation
 
 
 def two_strips():

@@ -15,10 +15,11 @@ from hamail.model.state import Event, Evidence, Term
 from hamail.monitoring.alerts import pending
 from hamail.simulation.spec import cluster
 from hamail.wording import shown
-from tests.unit.test_alerts import status
-from tests.unit.test_core_apply import active, run
-from tests.unit.test_core_orders import T, facts
-from tests.unit.test_core_plan import foretold, running, situation
+from tests.unit.core_facts import T
+from tests.unit.core_facts import facts_with_fencing as facts
+from tests.unit.core_forecasts import foretold, running, situation
+from tests.unit.core_states import active, run
+from tests.unit.status_samples import status
 
 NOTE = "disk swap; do not touch the cables"
 BAN = c.SetBan(at_ms=1, group="mail", node="n2", until_ms=10**6, actor="root", reason=NOTE)

@@ -16,7 +16,7 @@ from hamail.model.state import Incarnation, Phase
 from hamail.pki.authority import create_authority, issue
 from tests import ROOT
 from tests.steady import SteadyClock, reserve_port
-from tests.unit.test_daemon_cluster import PlayedExecutor, World, keep_time
+from tests.unit.daemon_world import PlayedExecutor, World, keep_time
 
 DATA = ROOT / "tests" / "released" / "0.1.0-nodes.tar.xz"
 BOOT = "9daed0af-0c7c-40ec-b01b-d6fe1b651e21"

@@ -13,8 +13,8 @@ from hamail.cli.main import cli
 from hamail.model.alert import KINDS
 from hamail.monitoring import metrics
 from tests import ROOT
+from tests.unit.command_lines import wrong_hamailctl
 from tests.unit.control_fake import FakeBackend, serving
-from tests.unit.test_documents import wrong_hamailctl
 from tools.example import STATUS
 
 RULES = ROOT / "etc" / "prometheus" / "hamail.rules.yml"

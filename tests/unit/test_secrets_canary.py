@@ -16,9 +16,9 @@ from hamail.executor.trust import Untrusted, read_secret
 from hamail.model.actions import CheckFence, FenceChecked, FenceResult, RunFence
 from hamail.transport.certificates import CertificateError, Certificates, server_context
 from tests.steady import PATIENCE_S, wait_until
+from tests.unit.config_samples import GOOD
+from tests.unit.executor_process import Process, remove_leftovers
 from tests.unit.executor_world import Client, root_folder, service_agent, write_agent
-from tests.unit.test_config_cluster import GOOD
-from tests.unit.test_executor_main import Process, remove_leftovers
 
 CANARY = f"canary-{os.getpid()}-9f3ac1d77b"  # all processes are searched, also those of another test run
 # It does all that a fence agent should not: it tells the password wherever it can, takes its time, and fails.

@@ -14,16 +14,9 @@ from hamail.setup.draft import cluster_toml, node_toml
 from hamail.setup.place import RECORD, File, Placement
 from hamail.setup.problem import SetupError
 from hamail.transport.certificates import Certificates, own_identity
-from tests.unit.setup_kit import DEVICE, Bench, answers, layout, make_bench, no_journal
+from tests.unit.setup_kit import DEVICE, Bench, answers, layout, no_journal
 
 __all__ = ["no_journal"]
-
-
-@pytest.fixture
-def bench(tmp_path: Path) -> Bench:
-    root = tmp_path / "root"
-    root.mkdir()
-    return make_bench(root)
 
 
 def plan(bench: Bench, **changes: object) -> first.FirstPlan:

@@ -18,7 +18,7 @@ from hamail.setup.problem import SetupError
 from hamail.setup.renew import Own, renew
 from hamail.transport.certificates import Certificates, own_identity
 from tests.unit.enrol_kit import Room
-from tests.unit.setup_kit import Bench, layout, make_bench, no_journal
+from tests.unit.setup_kit import Bench, layout, no_journal
 
 __all__ = ["no_journal"]
 
@@ -58,13 +58,6 @@ def room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Room]:
     room.serve()
     yield room
     room.close()
-
-
-@pytest.fixture
-def bench(tmp_path: Path) -> Bench:
-    root = tmp_path / "root"
-    root.mkdir()
-    return make_bench(root)
 
 
 def plan(room: Room, bench: Bench, node: str = "", witness: bool = False) -> tuple[Joining, FurtherPlan]:

@@ -20,28 +20,21 @@ from hamail.support.sources import known_secrets
 from hamail.text.files import TextError, decode, read_lines, read_secret
 from hamail.text.names import suggest, wrong_name
 from hamail.text.typed import markdown_text, one_line
-from tests.unit.test_text_times import STEADY
+from tests.unit.config_samples import NODES, PDU
+from tests.unit.text_support import STEADY
 
-GOOD = """\
+GOOD = f"""\
 [cluster]
 name = "mail"
 detection = "1s"
-[nodes.n1]
-address = "10.0.0.11"
-[nodes.n2]
-address = "10.0.0.12"
-[nodes.n3]
-address = "10.0.0.13"
-witness = true
-[fencing.pdu]
-agent = "fence_apc_snmp"
-targets = { n1 = "1", n2 = "2" }
+{NODES}
+{PDU}
 [groups.mail]
 nodes = ["n1", "n2"]
 failovers = "1 in 90m,3 in 24h"
 [groups.mail.resources.storage]
 agent = "hamail:filesystem"
-parameters = { device = "/dev/lun", directory = "/srv/mail", fstype = "ext4" }
+parameters = {{ device = "/dev/lun", directory = "/srv/mail", fstype = "ext4" }}
 [contacts]
 storage = "Jörg, +49 30"
 """

@@ -1,12 +1,10 @@
 """Durations and times: what people type is understood, and what hamail prints can be typed back."""
 
-import time
 import zoneinfo
-from contextlib import contextmanager
 from datetime import UTC, datetime
 
 import pytest
-from hypothesis import HealthCheck, example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from hamail.cli import words
@@ -16,20 +14,9 @@ from hamail.practice.paper import when
 from hamail.text.durations import format_duration, parse_duration
 from hamail.text.times import parse_time
 from hamail.wording import times as core_words
+from tests.unit.text_support import STEADY, zone
 
 NOW = datetime(2026, 3, 28, 11, 0, tzinfo=UTC)  # in the following night, Europe's clocks go forward
-STEADY = settings(deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
-
-
-@contextmanager
-def zone(name):
-    try:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("TZ", name)
-            time.tzset()
-            yield
-    finally:
-        time.tzset()
 
 
 @pytest.mark.parametrize(

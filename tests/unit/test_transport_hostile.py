@@ -16,16 +16,11 @@ from hamail.transport import dialer, listener
 from hamail.transport.dialer import WELCOME
 from hamail.transport.frames import FRAME_BYTES_MAX
 from tests.steady import reserve_port
-from tests.unit.transport_kit import HOSTS, Client, Node, context, make_pki, message, until
+from tests.unit.transport_kit import HOSTS, Client, Node, context, message, until
 
 pytestmark = pytest.mark.usefixtures("steady_clock")
 
 PORTS = dict.fromkeys(HOSTS, reserve_port())  # n3 never runs: its place is for the attackers
-
-
-@pytest.fixture(scope="module")
-def pki(tmp_path_factory):
-    return make_pki(tmp_path_factory.mktemp("pki"))
 
 
 @pytest.fixture

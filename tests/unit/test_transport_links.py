@@ -11,16 +11,11 @@ from hamail.transport import CertificateError, Certificates, dialer
 from hamail.transport.channel import QUEUE_BYTES_MAX
 from hamail.transport.dialer import WELCOME
 from tests.steady import reserve_port
-from tests.unit.transport_kit import HOSTS, Client, Node, context, make_pki, message, until
+from tests.unit.transport_kit import HOSTS, Client, Node, context, message, until
 
 pytestmark = pytest.mark.usefixtures("steady_clock")
 
 PORTS = dict.fromkeys(HOSTS, reserve_port())
-
-
-@pytest.fixture(scope="module")
-def pki(tmp_path_factory):
-    return make_pki(tmp_path_factory.mktemp("pki"))
 
 
 async def pair(stack, pki):
