@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamail.core import estimates, hands_off
+from hamail.core import estimates, hands_off, vetoes
 from hamail.model.practice import Fault
 from hamail.model.spec import GroupSpec, Requirement
 from hamail.model.state import ClusterState, Phase
@@ -50,7 +50,7 @@ def make(
     """The group is configured and somebody owns it."""
     spec, g = state.spec, state.group(group)
     source = g.owner or ""
-    others = [n for n in spec.groups[group].nodes if n != source and not state.node(n).standby]
+    others = [n for n in spec.groups[group].nodes if n != source and not vetoes.veto(state, group, n)]
     target = source if name == SERVICE_KILL else (others[0] if others else "")
     device, by = _switch(state, source)
     return Plan(

@@ -13,6 +13,7 @@ from hamail.model.reason import reason
 from hamail.model.spec import Requirement, ResourceSpec
 from hamail.model.state import Event, Evidence, Term
 from hamail.monitoring.alerts import pending
+from hamail.practice import plan as drill
 from hamail.simulation.spec import cluster
 from hamail.wording import shown
 from tests.unit.core_facts import T
@@ -83,6 +84,13 @@ def test_an_optional_resource_named_like_its_group_announces_no_move():
     assert n1.daemon.engine.local.troubles.known()["mail"]["mailman"].down
     assert world.state.group("mail").owner == "n1"
     assert not [event for event in world.state.events if event.kind == "policy"]
+
+
+@pytest.mark.parametrize("order", [STANDBY, BAN, c.HandsOff(at_ms=1, node="n2", on=True)])
+def test_a_drill_expects_the_group_on_a_node_that_may_have_it(order):
+    state = running(cluster(("n1", "n2", "n3"), ())).state
+    state = run(state, order, start=state.applied + 1)
+    assert drill.make(state, T, drill.SWITCHOVER, "mail", 1000, "", None).target == "n3"
 
 
 @pytest.mark.parametrize(
