@@ -33,7 +33,7 @@ class Daemon:
             barred, problem = self._barred.load(), ""
         except BarredError as error:
             barred, problem = {}, str(error)
-        self.engine = Engine(
+        self.engine: Engine = Engine(
             me=machine.name,
             bootstrap=world.spec,
             source="simulated",

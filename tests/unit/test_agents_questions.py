@@ -8,10 +8,17 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from agents_mail_room import MAIN_CF, dovecot_configuration, dovecot_parameters, inside, mail_room, postfix_parameters
-from agents_support import PATIENCE_S, call, load, meta, open_folder
 
 from hamail.ocf import detached, postfix_check, units
+from tests.unit.agents_mail_room import (
+    MAIN_CF,
+    dovecot_configuration,
+    dovecot_parameters,
+    inside,
+    mail_room,
+    postfix_parameters,
+)
+from tests.unit.agents_support import PATIENCE_S, call, load, meta, open_folder
 
 
 def programs(action, *arguments, **named):

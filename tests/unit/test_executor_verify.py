@@ -12,8 +12,6 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from executor_world import PATIENCE_S, WAIT_S, root_folder, world, write_agent
-from process_clock import until, virtual_clock  # noqa: F401
 
 from hamail.executor import verify
 from hamail.executor.kinds import MountPoint
@@ -30,7 +28,7 @@ from hamail.model.actions import (
 )
 from hamail.model.spec import GroupSpec, ResourceSpec
 from tests import ROOT
-from tests.unit.executor_world import PATIENCE_S, ip, root_folder, world, write_agent
+from tests.unit.executor_world import PATIENCE_S, WAIT_S, ip, root_folder, world, write_agent
 from tests.unit.process_clock import until, virtual_clock  # noqa: F401
 
 pytestmark = pytest.mark.root

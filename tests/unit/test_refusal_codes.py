@@ -1,12 +1,12 @@
 """An order that hamaild refuses before the log has codes, for the client and for the history."""
 
 import pytest
-from control_fake import FakeBackend, serving
 
 from hamail.control.client import ControlClient, Refused, SurelyNotDone
 from hamail.control.port import NotProposed
 from hamail.model.order_requests import ClearRequest, FenceConfirmRequest
 from hamail.model.reason import reason
+from tests.unit.control_fake import FakeBackend, serving
 
 
 def test_refusals_without_a_preflight_have_codes(tmp_path):

@@ -183,7 +183,7 @@ class RaftSeat:
         if not self._news:
             return []
         self._news = False
-        return self.engine.react(self.m.local_ns, self.m.world.wall_ms)
+        return self.engine.react(self.m.local_ns, self.m.wall_ms)
 
     def look(self) -> None:
         """Before the engine wakes, as in the shell."""

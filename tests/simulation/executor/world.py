@@ -218,7 +218,7 @@ class World:
     def quiet_groups(self):
         e = self.executor._core
         quiet = {n for n, g in e.held.items() if g.state == "up" and not g.restarts.under_way()}
-        free = {n for n in self.groups if n not in e.held and n not in e._searches}
+        free = {n for n in self.groups if n not in e.held and n not in e._leftovers.searches}
         busy = {g for what, g in self.judge.waiting if what in ("stop", "start")}
         return (quiet | free) - busy if ("clean", "") not in self.judge.waiting else quiet - busy
 
