@@ -11,23 +11,30 @@ from msgspec import inspect
 LETTERS = "".join(map(chr, range(256)))  # for patterns; all of Unicode takes long to prepare
 WORDS = ("", "n1", "n2", "n3", "mail", "store", "postfix", "ipmi", "pdu", "a b", "é", "x" * 70)
 NUMBERS = (0, 1, 2, 5, 7, 100, 1000, 2**31, 2**62, -1)
+NESTING_MAX = 3  # of a type within itself, such as a reason within a reason
+Within = tuple[type, ...]  # the structs around a value
 
 
 def sample(kind: Any, rng: "Random | ByteDice") -> Any:
     """One instance by chance."""
-    return _sample(_info(kind), rng, 0)
+    return _sample(_info(kind), rng, 0, ())
 
 
 _info = cache(inspect.type_info)  # it is slower than all that is made of it
 
 
-def _sample(info: Any, rng: "Random | ByteDice", depth: int) -> Any:
+def _options(union: inspect.UnionType, within: Within) -> list[Any]:
+    """A type that contains itself does so through a union, so that is where the walk can end."""
+    return [t for t in union.types if not isinstance(t, inspect.StructType) or within.count(t.cls) < NESTING_MAX]
+
+
+def _sample(info: Any, rng: "Random | ByteDice", depth: int, within: Within) -> Any:
     some = rng.choice((0, 1, 2)) if depth < 4 else 0
     match info:
         case inspect.StructType():
-            return _make(info.cls, *(_sample(f.type, rng, depth + 1) for f in info.fields))
+            return _make(info.cls, *(_sample(f.type, rng, depth + 1, (*within, info.cls)) for f in info.fields))
         case inspect.UnionType():
-            return _sample(rng.choice(info.types), rng, depth)
+            return _sample(rng.choice(_options(info, within)), rng, depth, within)
         case inspect.BoolType():
             return rng.random() < 0.5
         case inspect.IntType():
@@ -45,14 +52,15 @@ def _sample(info: Any, rng: "Random | ByteDice", depth: int) -> Any:
         case inspect.LiteralType():
             return rng.choice(info.values)
         case inspect.VarTupleType():
-            return tuple(_sample(info.item_type, rng, depth + 1) for _ in range(some))
+            return tuple(_sample(info.item_type, rng, depth + 1, within) for _ in range(some))
         case inspect.TupleType():
-            return tuple(_sample(t, rng, depth + 1) for t in info.item_types)
+            return tuple(_sample(t, rng, depth + 1, within) for t in info.item_types)
         case inspect.ListType():
-            return [_sample(info.item_type, rng, depth + 1) for _ in range(some)]
+            return [_sample(info.item_type, rng, depth + 1, within) for _ in range(some)]
         case inspect.DictType():
             pairs = [
-                (_sample(info.key_type, rng, depth), _sample(info.value_type, rng, depth + 1)) for _ in range(some)
+                (_sample(info.key_type, rng, depth, within), _sample(info.value_type, rng, depth + 1, within))
+                for _ in range(some)
             ]
             return dict(pairs)
     raise TypeError(f"no sample for {info}")
@@ -60,15 +68,15 @@ def _sample(info: Any, rng: "Random | ByteDice", depth: int) -> Any:
 
 def strategy(kind: Any) -> st.SearchStrategy:
     """Every instance that can be said, within reason."""
-    return _strategy(inspect.type_info(kind))
+    return _strategy(_info(kind), ())
 
 
-def _strategy(info: Any) -> st.SearchStrategy:
+def _strategy(info: Any, within: Within) -> st.SearchStrategy:
     match info:
         case inspect.StructType():
-            return st.builds(_make, st.just(info.cls), *(_strategy(f.type) for f in info.fields))
+            return st.builds(_make, st.just(info.cls), *(_strategy(f.type, (*within, info.cls)) for f in info.fields))
         case inspect.UnionType():
-            return st.one_of(*(_strategy(t) for t in info.types))
+            return st.one_of(*(_strategy(t, within) for t in _options(info, within)))
         case inspect.BoolType():
             return st.booleans()
         case inspect.IntType():
@@ -86,13 +94,13 @@ def _strategy(info: Any) -> st.SearchStrategy:
         case inspect.EnumType():
             return st.sampled_from(list(info.cls))
         case inspect.VarTupleType():
-            return st.lists(_strategy(info.item_type), max_size=3).map(tuple)
+            return st.lists(_strategy(info.item_type, within), max_size=3).map(tuple)
         case inspect.TupleType():
-            return st.tuples(*(_strategy(t) for t in info.item_types))
+            return st.tuples(*(_strategy(t, within) for t in info.item_types))
         case inspect.ListType():
-            return st.lists(_strategy(info.item_type), max_size=3)
+            return st.lists(_strategy(info.item_type, within), max_size=3)
         case inspect.DictType():
-            return st.dictionaries(_strategy(info.key_type), _strategy(info.value_type), max_size=3)
+            return st.dictionaries(_strategy(info.key_type, within), _strategy(info.value_type, within), max_size=3)
     raise TypeError(f"no strategy for {info}")
 
 
