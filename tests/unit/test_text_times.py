@@ -8,11 +8,12 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from hamail.cli import words
-from hamail.core import record
+from hamail.model.reason import reason
 from hamail.model.spec import Budget
 from hamail.practice.paper import when
 from hamail.text.durations import format_duration, parse_duration
 from hamail.text.times import parse_time
+from hamail.wording import say
 from hamail.wording import times as core_words
 from tests.unit.text_support import STEADY, zone
 
@@ -59,7 +60,7 @@ def test_every_printed_duration_can_be_typed_back(ms):
         (format_duration(ms), 0),
         (core_words.span(ms), 0),
         (str(Budget(limit=1, window_ms=ms)).removeprefix("1 in "), 0),
-        (record._words("for_ms", ms), 1e-5),
+        (say(reason("fact.duration", duration_ms=ms)), 1e-5),
         (words.took(ms), 1 / 24),
         (words.ago(ms), 1 / 2),
         (words.roughly(ms), 1 / 2),
