@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from hamail.ocf import metadata
 from hamail.ocf.codes import SHORTAGE, Code, Failure
 from hamail.ocf.parameters import DIGITS_MAX, PREFIX, Parameter, Value, parse
-from hamail.ocf.process import Process
+from hamail.ocf.process import Process, printable
 
 FENCED = frozenset({"fenced", "confirmed by hand"})
 RELEASED = "released"
@@ -112,11 +112,12 @@ class Call:
             self.say(f"hamail-cgroup: {path}")
 
     def say(self, line: str) -> None:
-        print(line, file=sys.stdout, flush=True)  # noqa: T201 - the contract's channel
+        print(printable(line), file=sys.stdout, flush=True)  # noqa: T201 - the contract's channel
 
     def warn(self, line: str) -> None:
         """Something that an operator should hear of, also when the action succeeds."""
-        print(WARNING.format(line=" ".join(line.split())), file=sys.stderr, flush=True)  # noqa: T201 - the contract's channel
+        line = printable(" ".join(line.split()))
+        print(WARNING.format(line=line), file=sys.stderr, flush=True)  # noqa: T201 - the contract's channel
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -190,7 +191,7 @@ class Agent:
             code = Code.UNKNOWN if lacking else Code.GENERIC
             reason = f"{self.name} {name}: {str(error) or repr(error)}; outcome unknown"
         prefix = environ.get("OCF_EXIT_REASON_PREFIX", "ocf-exit-reason:")
-        print(f"{prefix}{reason}", file=sys.stderr, flush=True)  # noqa: T201
+        print(printable(f"{prefix}{reason}"), file=sys.stderr, flush=True)  # noqa: T201
         spare = name == "validate-all" and environ.get(f"{PREFIX}CRM_meta_hamail_evidence") == SPARE
         return Code.GENERIC if code is Code.UNKNOWN and not (looks or spare) else code
 

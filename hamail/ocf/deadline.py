@@ -66,9 +66,9 @@ def _child(probe: Callable[[], str], write_end: int) -> None:
         write_end = high
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-        answer = OK + probe().encode()
+        answer = OK + probe().encode(errors="backslashreplace")
     except BaseException as error:  # noqa: BLE001 - whatever it is travels to the parent as text
-        answer = ERROR + (str(error) or type(error).__name__).encode()
+        answer = ERROR + (str(error) or type(error).__name__).encode(errors="backslashreplace")
     finally:
         try:
             os.write(write_end, answer[:ANSWER_BYTES])

@@ -5,7 +5,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-from hamail.ocf.process import PROC, all_pids
+from hamail.ocf.process import PROC, all_pids, kernel_lines
 
 ESCAPE = re.compile(r"\\([0-7]{3})")
 
@@ -28,7 +28,7 @@ class Mount:
 
 def parse_line(line: str) -> Mount | None:
     left, separator, right = line.partition(" - ")
-    fields, tail = left.split(), right.split()
+    fields, tail = left.split(" "), right.split(" ")  # other white space is part of a name
     if not separator or len(fields) < 6 or len(tail) < 3:
         return None
     major, _, minor = fields[2].partition(":")
@@ -54,10 +54,10 @@ def mounts(pid: str = "self", *, naming: str = "") -> list[Mount]:
     `naming`: entries that cannot contain this path are left out, because parsing them all is slow.
     """
     try:
-        text = (PROC / pid / "mountinfo").read_text()
+        listed = kernel_lines(PROC / pid / "mountinfo")
     except OSError:
         return []
-    lines = [line for line in text.splitlines() if naming in line or "\\" in line]
+    lines = [line for line in listed if naming in line or "\\" in line]
     return [m for m in map(parse_line, lines) if m is not None]
 
 

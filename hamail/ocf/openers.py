@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from hamail.ocf.process import PROC, Process, all_pids, find
+from hamail.ocf.process import PROC, Process, all_pids, find, kernel_lines
 
 SOCKET = "socket:["
 
@@ -55,13 +55,13 @@ def _has_descriptor(folder: Path, number: int, sockets: frozenset[str]) -> bool:
 
 def _has_mapping(path: Path, device: tuple[int, int]) -> bool:
     wanted = f"{device[0]:02x}:{device[1]:02x}"
-    return any(line.split(maxsplit=4)[3] == wanted for line in path.read_text().splitlines())
+    return any(line.split(maxsplit=4)[3] == wanted for line in kernel_lines(path))
 
 
 def _bound_sockets(point: str) -> frozenset[str]:
     """Inodes of unix sockets whose name lies below the mount point: a bound socket holds its directory."""
     try:
-        lines = (PROC / "net" / "unix").read_text().splitlines()[1:]
+        lines = kernel_lines(PROC / "net" / "unix")[1:]
     except OSError:
         return frozenset()
     fields = [line.split(maxsplit=7) for line in lines]

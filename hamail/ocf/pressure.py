@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from hamail.ocf.process import PROC, Process
+from hamail.ocf.process import PROC, Process, kernel_lines
 from hamail.ocf.search import NOTHING, Found
 
 PRESSURE = Path("/proc/pressure")
@@ -56,7 +56,7 @@ def _waited(path: Path) -> float | None:
 
 def _group(process: Process) -> Path | None:
     with suppress(OSError):
-        lines = (PROC / str(process.pid) / "cgroup").read_text().splitlines()
+        lines = kernel_lines(PROC / str(process.pid) / "cgroup")
         names = [line.removeprefix("0::/") for line in lines if line.startswith("0::/")]
         return next((root / name for root in GROUPS for name in names if (root / name / "cpu.pressure").exists()), None)
     return None

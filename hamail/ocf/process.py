@@ -45,13 +45,28 @@ class Process:
         return 0 if fields is None else int(fields[STAT_PARENT])
 
     def describe(self) -> str:
-        return f"{self.pid} ({self.exe() or name_of(self.pid) or 'unknown'})"
+        return printable(f"{self.pid} ({self.exe() or name_of(self.pid) or 'unknown'})")
+
+
+def kernel_text(path: Path) -> str:
+    """A file of /proc. Names in it are any bytes; they come out as Python spells paths. Raises OSError."""
+    return os.fsdecode(path.read_bytes())
+
+
+def kernel_lines(path: Path) -> list[str]:
+    """Only a line feed ends a line: `splitlines` would also cut at characters that a name may contain."""
+    return [line for line in kernel_text(path).split("\n") if line]
+
+
+def printable(text: str) -> str:
+    """For a message, which must be UTF-8 whatever the names in it are."""
+    return text.encode(errors="backslashreplace").decode()
 
 
 def stat_fields(pid: int) -> list[str] | None:
     """/proc/<pid>/stat after the command name (which may hold blanks and brackets)."""
     try:
-        text = (PROC / str(pid) / "stat").read_text()
+        text = kernel_text(PROC / str(pid) / "stat")
     except OSError:
         return None
     return text[text.rindex(")") + 2 :].split()
@@ -59,7 +74,7 @@ def stat_fields(pid: int) -> list[str] | None:
 
 def name_of(pid: int) -> str:
     try:
-        return (PROC / str(pid) / "comm").read_text().strip()
+        return kernel_text(PROC / str(pid) / "comm").strip()
     except OSError:
         return ""
 
@@ -170,7 +185,7 @@ def below(folder: str, programs: frozenset[str] = frozenset(), unit: str = "", o
 def in_unit(pid: int, unit: str) -> bool:
     """Is the process in the control group of this systemd unit (a name or a pattern), or below it?"""
     try:
-        lines = (PROC / str(pid) / "cgroup").read_text().splitlines()
+        lines = kernel_lines(PROC / str(pid) / "cgroup")
     except OSError:
         return False
     return any(fnmatchcase(part, unit) for line in lines for part in line.split(":", 2)[2].split("/"))
@@ -192,7 +207,7 @@ def working_directory(process: Process) -> str:
 def variable(process: Process, name: str) -> str:
     """From the environment that it was started with; "" if it is not set there."""
     try:
-        entries = os.fsdecode((PROC / str(process.pid) / "environ").read_bytes()).split("\0")
+        entries = kernel_text(PROC / str(process.pid) / "environ").split("\0")
     except OSError:
         return ""
     return next((entry.partition("=")[2] for entry in entries if entry.startswith(f"{name}=")), "")

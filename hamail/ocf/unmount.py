@@ -73,7 +73,7 @@ def _umount2(point: str) -> str:
     frozen = thaw(point)  # left frozen by somebody who was killed, it would outlive its own unmounting
     libc = ctypes.CDLL(None, use_errno=True)
     for _ in range(LAYERS_MAX):
-        if libc.umount2(point.encode(), UMOUNT_NOFOLLOW) == 0:
+        if libc.umount2(os.fsencode(point), UMOUNT_NOFOLLOW) == 0:
             return f"done {frozen}"
         number = ctypes.get_errno()
         if number == errno.EINVAL:  # not a mount point any more

@@ -12,7 +12,7 @@ from hamail.ocf.commands import named_values, need, run
 from hamail.ocf.deadline import run_with_deadline
 from hamail.ocf.postconf import services
 from hamail.ocf.postfix_check import settings_in_use
-from hamail.ocf.process import PROC, Process, boottime_s
+from hamail.ocf.process import PROC, Process, boottime_s, kernel_text
 from hamail.ocf.search import NOTHING, Found, first
 from hamail.ocf.space import full_disk, space_of
 
@@ -138,7 +138,7 @@ def _limits(instance: Instance) -> dict[tuple[str, str], int]:
 def _service(process: Process) -> tuple[str, str]:
     """Name in master.cf and program; the master passes the name on only where it is not the program's."""
     try:
-        words = Path(PROC, str(process.pid), "cmdline").read_text().split("\0")
+        words = kernel_text(PROC / str(process.pid) / "cmdline").split("\0")
     except OSError:
         return "", ""
     program = Path(words[0]).name

@@ -1,17 +1,19 @@
 """The SDK: parameters, dispatch, exit codes, meta-data, deadlines, processes."""
 
 import os
+import shutil
 import signal
 import subprocess
 from pathlib import Path
 
 import pytest
 
+from hamail.ocf import mounts, openers, why_postfix
 from hamail.ocf.agent import Action, Agent, Call
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.deadline import ProbeFailed, ProbeHung, run_with_deadline
 from hamail.ocf.parameters import Kind, Parameter, absolute_path, parse
-from hamail.ocf.process import Process, ancestors, find, from_pid_file, own, send, wait_gone
+from hamail.ocf.process import Process, ancestors, find, from_pid_file, in_unit, name_of, own, send, wait_gone
 from tests.unit.agents_support import NAMES, PATIENCE_S, call, load, need
 
 PARAMETERS = (
@@ -181,3 +183,46 @@ def test_pid_file_of_another_program_is_not_believed(tmp_path: Path) -> None:
 
 def test_ancestors_hold_us_and_pid_1() -> None:
     assert {1, os.getpid(), os.getppid()} <= ancestors()
+
+
+# The kernel cuts a process's name after 15 bytes, also inside a character. The others are line ends only for Python.
+ODD_NAMES = [os.fsdecode(b"zustellung-f\xc3"), "form\x0cfeed", "next\u2028line"]
+
+
+@pytest.mark.parametrize("name", ODD_NAMES, ids=ascii)
+def test_a_process_of_any_name_is_found_and_can_be_named(name: str, tmp_path: Path) -> None:
+    program = shutil.copy("/bin/sh", tmp_path / name)
+    with subprocess.Popen([program, "-c", "echo; read end"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        child.stdout.readline()
+        process = find(child.pid)
+        assert process is not None and process.alive()
+        assert name_of(child.pid) == name
+        assert name[:4].encode() in process.describe().encode()
+        assert why_postfix._service(process) == (name, name)
+        assert not openers._has_mapping(Path(f"/proc/{child.pid}/maps"), (4095, 255))
+
+
+@pytest.mark.parametrize("name", ODD_NAMES, ids=ascii)
+def test_a_mount_of_any_name_is_found_and_can_be_named(name: str, tmp_path: Path, monkeypatch, capsys) -> None:
+    (tmp_path / "self").mkdir()
+    (tmp_path / "self/mountinfo").write_bytes(os.fsencode(f"9 1 0:7 / /srv/{name} rw - tmpfs {name} rw\n"))
+    monkeypatch.setattr(mounts, "PROC", tmp_path)
+    mount = mounts.mounted_at(f"/srv/{name}")
+    assert mount is not None and mount.source == name and mount.writable
+    assert run_with_deadline(lambda: mount.point, PATIENCE_S).startswith(f"/srv/{name[:4]}")
+    Call("monitor", {}, {}, 1000).say(mount.point)
+    assert capsys.readouterr().out.startswith(f"/srv/{name[:4]}")
+
+
+@pytest.mark.parametrize("name", ODD_NAMES, ids=ascii)
+def test_sockets_and_control_groups_may_have_any_name(name: str, tmp_path: Path, monkeypatch) -> None:
+    for file, text in {
+        "net/unix": f"Num\n0: 2 0 1 1 01 77 /srv/{name}/s\n",
+        "5/cgroup": f"0::/{name}/a.service\n",
+    }.items():
+        (tmp_path / file).parent.mkdir()
+        (tmp_path / file).write_bytes(os.fsencode(text))
+    monkeypatch.setattr(openers, "PROC", tmp_path)
+    monkeypatch.setattr("hamail.ocf.process.PROC", tmp_path)
+    assert openers._bound_sockets(f"/srv/{name}") == {"77"}
+    assert in_unit(5, "a.service")
