@@ -30,6 +30,7 @@ POLL_S = 0.02
 HEALTHY_S = 45.0
 RECOVERED_S = 45.0  # after a test, with all faults taken back
 DEVICES_S = 20.0
+SPARES_S = 20.0
 DRAIN_S = 150.0  # after a power cut Dovecot honours a dead server's lock files for two minutes
 FORGIVEN_NS = 1_000_000_000
 SEEN_S = 2.0  # how long the recorder may take to have written what has happened
@@ -75,6 +76,7 @@ class World:
         # As whoever has mended a failure does: a node that has just failed is no good target.
         self.client("n1").order(ClearRequest(group="mail"))
         self.until(self.devices_ready, DEVICES_S, "the fence devices answer again")
+        self.until(self.spares_fit, SPARES_S, "no mail node says that it could not start the group")
         self.began_ns, self.began_at = time.monotonic_ns(), time.time()
         self.last_event = max((e["index"] for e in self.ask("events?after=0")["events"]), default=0)
         self.lab.struck.clear()
@@ -214,6 +216,14 @@ class World:
         if all(devices and not any(devices.values()) for devices in nodes):
             return True
         self.ctl(WITNESS, "doctor --only fence", code=None)
+        return False
+
+    def spares_fit(self) -> bool:
+        """Has no node heard of a failed self-test? If one has, ask for a new test; by itself hamail takes 20 s."""
+        groups = [group for name in NODES for group in self.ask("status", name)["groups"]]
+        if not any(candidate["doubt"] for group in groups for candidate in group["candidates"]):
+            return True
+        self.client(WITNESS).reports()  # a node tests itself before it reports
         return False
 
     # Waiting
