@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from hamail import __version__
 from hamail.cli.app import App, Exit, end_with, examples, silence
 from hamail.control.api import DEFAULT_SOCKET
 
@@ -110,6 +111,7 @@ class _Main(click.Group):
 @click.option(
     "--socket", metavar="PATH", envvar="HAMAIL_SOCKET", default=DEFAULT_SOCKET, show_default=True, show_envvar=True
 )
+@click.version_option(__version__, message="hamailctl %(version)s", help="Show the version of hamailctl and exit.")
 @click.pass_context
 def cli(ctx: click.Context, socket: str) -> None:
     """Failover for pairs of mail servers: look at the cluster and move its groups.

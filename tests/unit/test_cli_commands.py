@@ -212,6 +212,7 @@ def test_timing_as_applied_and_computed(run):
 
 
 def test_version(run):
+    assert run("--version")[:2] == (0, "hamailctl 0.2.0\n")
     assert read(run("version", "--json")[1]) == {
         "schema": "hamail/version/1",
         "hamailctl": "0.2.0",
