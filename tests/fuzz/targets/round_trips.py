@@ -63,7 +63,10 @@ check.hypothesis.fuzz_one_input(bytes(64))  # its tables are written once, not w
 
 
 def seeds() -> list[bytes]:
-    return [bytes((first + i * step) % 256 for i in range(300)) for first in (0, 90, 200) for step in (0, 3, 77)]
+    """With one small value of each kind: other bytes run out before a whole state is drawn from them."""
+    small = [bytes([kind]).ljust(LENGTH_MAX // 2, b"\0") for kind in range(5)]
+    mixed = [bytes((first + i * step) % 256 for i in range(300)) for first in (0, 90, 200) for step in (0, 3, 77)]
+    return small + mixed
 
 
 def one(data: bytes) -> None:
