@@ -74,6 +74,12 @@ def known_by(beat: Heartbeat | None) -> int:
     return 0 if beat is None or beat.version in OLD else beat.edition
 
 
+def first_entry(spec: ClusterSpec, source: str, at_ms: int) -> c.ApplyConfig:
+    """The first configuration of a new cluster, which begins with the newest edition."""
+    why = "first start of the cluster"
+    return c.ApplyConfig(at_ms=at_ms, spec=spec, source=source, expected_revision=0, edition=EDITION, reason=why)
+
+
 def next_one(state: ClusterState, members: Membership, at_ms: int) -> tuple[c.Adopt, ...]:
     """For the coordinator: adopt the newest edition that every node knows."""
     if state.edition >= EDITION:

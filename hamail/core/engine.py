@@ -386,14 +386,6 @@ class Engine:
 
     def _coordinate(self) -> None:
         if not self.state.config.revision:
-            first = c.ApplyConfig(
-                at_ms=self.at_ms,
-                spec=self.bootstrap,
-                source=self.source,
-                expected_revision=0,
-                edition=EDITION,
-                reason="first start of the cluster",
-            )
-            self.propose("first configuration", first)
+            self.propose("first configuration", editions.first_entry(self.bootstrap, self.source, self.at_ms))
         elif self.caught_up:
             self.lead.coordinate(clock_is_sure=self.clocks.sure)

@@ -39,7 +39,7 @@ class Holder:
         self.memory = Memory(self._run, incarnation, page, self.held)
         self._jobs = Jobs(self._run)
         self._open = OpenResources(self._run)
-        self._leftovers = Leftovers(self._run, self._jobs, self._open, self.held, self._swept)
+        self._leftovers = Leftovers(self._run, self._jobs, self._open, self.held, self.memory.swept)
         self._config: LogIndex = 0  # the entry of the log that put `configured` into force
         self._unknown = "nobody has said yet which groups there are"  # why not all groups are known
         self._clean = False
@@ -264,12 +264,7 @@ class Holder:
             return refused
         if name in self.held:
             return f"group {name} is still held under epoch {self.held[name].epoch} ({self.held[name].state})"
-        last = self.memory.epochs.get(name, 0)
-        if request.epoch <= last:
-            late = f"this start is for epoch {request.epoch}, so it is out of date"
-            anew = "if the cluster was set up anew, reboot this node"
-            return f"group {name} was already held, or found stopped, under epoch {last}; {late} ({anew})"
-        return ""
+        return self.memory.refuse_epoch(name, request.epoch)
 
     def _stop_group(self, request: a.StopGroup) -> str:
         if self.memory.maintenance:
@@ -358,11 +353,6 @@ class Holder:
         clean = tuple(spec.name for spec in specs if self._leftovers.cleaned.get(spec.name) == spec)
         if not ending:
             self._run.tell(a.Cleaned(ok=not left, detail="; ".join(left), config=config, groups=clean))
-
-    def _swept(self, spec: GroupSpec) -> None:
-        if self.memory.doomed and self.memory.left:  # a machine without a watchdog goes on
-            self.memory.left = tuple(held for held in self.memory.left if held.spec != spec)
-            self.memory.save()
 
     # ---- deadlines --------------------------------------------------------------------------------------------------
 

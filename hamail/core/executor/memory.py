@@ -7,6 +7,7 @@ from hamail.core.executor.group import Group
 from hamail.core.executor.page import Held, Page
 from hamail.core.executor.scheduler import Scheduler
 from hamail.model.ids import Epoch, GroupName
+from hamail.model.spec import GroupSpec
 from hamail.model.state import Incarnation
 
 EPOCHS_MAX = 4096
@@ -28,6 +29,21 @@ class Memory:
 
     def has_room_for(self, name: GroupName) -> bool:
         return len(self.epochs) < EPOCHS_MAX or name in self.epochs
+
+    def refuse_epoch(self, name: GroupName, epoch: Epoch) -> str:
+        """Why the group must not be started under this epoch, or ""."""
+        last = self.epochs.get(name, 0)
+        if epoch > last:
+            return ""
+        late = f"this start is for epoch {epoch}, so it is out of date"
+        anew = "if the cluster was set up anew, reboot this node"
+        return f"group {name} was already held, or found stopped, under epoch {last}; {late} ({anew})"
+
+    def swept(self, spec: GroupSpec) -> None:
+        """Nothing of this group is left here."""
+        if self.doomed and self.left:  # a machine without a watchdog goes on
+            self.left = tuple(held for held in self.left if held.spec != spec)
+            self.save()
 
     def never_start(self, name: GroupName, epoch: Epoch) -> None:
         """Whoever hears that nothing of this epoch runs here relies on it."""
