@@ -3,7 +3,7 @@
 Whoever ends it waits while `holds_up` gives a reason.
 """
 
-from hamail.core import lead, membership, placement
+from hamail.core import membership, placement, succession
 from hamail.core.context import Context, Host
 from hamail.core.lease import MS
 from hamail.core.leave_words import goes
@@ -123,7 +123,7 @@ class Departing:
     def _needed(self) -> str:
         """Would another node that has to say something be left without a leader, or without a majority?"""
         ctx = self.ctx
-        if ctx.leading and lead.heir(ctx) is not None:
+        if ctx.leading and succession.heir(ctx) is not None:
             return "another node takes the lead of the log"
         owners = {g.owner for g in ctx.state.groups.values() if g.owner not in (None, ctx.me) and g.phase in HELD}
         if owners and self._age_ms() < TOGETHER_MS:
