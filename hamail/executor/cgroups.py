@@ -16,6 +16,7 @@ from typing import Protocol
 import psutil
 
 from hamail.executor import hostmounts
+from hamail.ocf.process import kernel_lines
 
 MARKER = "HAMAIL_PROCESS_SET"
 KILL_ROUNDS_MAX = 10  # a v1 cgroup is killed by reading and signalling until it is empty
@@ -282,9 +283,9 @@ def _hierarchies() -> list[tuple[str, Path, str, str]]:
     """(kind, mount point, root of the mount, own cgroup) of the v2 and the v1 name=systemd hierarchy."""
     own_v2, own_v1 = _own_cgroups()
     found = []
-    for line in Path("/proc/self/mountinfo").read_text(errors="surrogateescape").splitlines():
+    for line in kernel_lines(Path("/proc/self/mountinfo")):
         head, _, tail = line.partition(" - ")
-        fields, kinds = head.split(), tail.split()
+        fields, kinds = head.split(" "), tail.split(" ")
         if kinds[0] == "cgroup2":
             found.append(("v2", Path(fields[4]), fields[3], own_v2))
         elif kinds[0] == "cgroup" and "name=systemd" in kinds[-1].split(","):

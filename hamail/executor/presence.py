@@ -14,6 +14,7 @@ from hamail.executor.kinds import MountPoint
 from hamail.ocf import claim as claims
 from hamail.ocf.claim import Claim, ClaimError
 from hamail.ocf.mounts import Mount, parse_line
+from hamail.ocf.process import kernel_lines
 
 
 def addresses_missing(addresses: frozenset[str], interface: str) -> str:
@@ -49,8 +50,8 @@ def mount_wrong(mount: MountPoint) -> str:
 
 def _seen_at(point: str) -> Mount | None:
     """What one sees there: a later mount hides an earlier one."""
-    text = Path(f"/proc/{hostmounts.owner()}/mountinfo").read_text(errors="surrogateescape")
-    likely = [line for line in text.splitlines() if f" {point} " in line or "\\" in line]  # to read all takes longer
+    lines = kernel_lines(Path(f"/proc/{hostmounts.owner()}/mountinfo"))
+    likely = [line for line in lines if f" {point} " in line or "\\" in line]  # to read all takes longer
     found = [m for m in map(parse_line, likely) if m is not None and m.point == point]
     return found[-1] if found else None
 

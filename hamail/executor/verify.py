@@ -19,6 +19,7 @@ import psutil
 from hamail.executor import hostmounts
 from hamail.executor.cgroups import ProcessSet, cgroup_dirs, describe, pids_below, sendable
 from hamail.executor.kinds import MountPoint
+from hamail.ocf.process import kernel_lines
 from hamail.tasks import in_thread
 
 HOLDERS_NAMED_MAX = 8
@@ -105,10 +106,10 @@ def visible_mounts(mount: MountPoint) -> list[str]:
 
 def _mounts_in(process: str, mount: MountPoint, number: str | None) -> list[str]:
     found = []
-    for line in Path(f"/proc/{process}/mountinfo").read_text(errors="surrogateescape").splitlines():
+    for line in kernel_lines(Path(f"/proc/{process}/mountinfo")):
         head, _, tail = line.partition(" - ")
-        fields = head.split()
-        where, source = _unescape(fields[4]), _unescape(tail.split()[1])
+        fields = head.split(" ")
+        where, source = _unescape(fields[4]), _unescape(tail.split(" ")[1])
         same_device = (number is not None and fields[2] == number) or (mount.device and source == mount.device)
         if same_device or where == os.path.normpath(mount.directory):
             found.append(sendable(f"{source} is mounted on {where}"))

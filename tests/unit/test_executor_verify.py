@@ -378,3 +378,10 @@ async def test_a_change_of_addresses_is_told_even_if_its_author_cannot_be_named(
         with contextlib.suppress(UnicodeDecodeError):
             events._readable()
         await asyncio.wait_for(told.wait(), WAIT_S)
+
+
+@pytest.mark.parametrize("point", ["/srv/a\x0cb", "/srv/a\u2028b", "/srv/a\xa0b"])
+def test_a_mount_is_found_whatever_its_name_contains(point):
+    table = f"1 0 8:1 / {point} rw - ext4 /dev/lun rw\n2 0 0:9 / /mnt rw - tmpfs  rw\n"
+    with patch("hamail.ocf.process.kernel_text", return_value=table):
+        assert verify._mounts_in("self", MountPoint("", point), None) == [f"/dev/lun is mounted on {point}"]
