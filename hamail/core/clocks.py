@@ -2,13 +2,16 @@
 
 One wrong clock changes nothing then, whoever coordinates: neither one that is ahead or behind, nor one that is set
 while the cluster runs. Every heartbeat carries its sender's clock. That of a node that is lost counts on, by this
-node's steady clock.
+node's steady clock. That may run wrong, so it is never all there is: while no majority is heard, the time goes on by
+this node's wall clock, apart from its steps.
 """
 
+from hamail.core.timing import HEARTBEAT_MS_MAX, RATE_ERROR_PERCENT
 from hamail.model.ids import NodeName
 
 MS = 1_000_000
 TOLERANCE_MS = 2000  # a clock this near to the cluster's time counts as right: heartbeats take a while, too
+HEARD_MS = 4 * HEARTBEAT_MS_MAX  # a clock that was told longer ago is only counted on
 CLOCK_MS_MAX = 2**52  # what a heartbeat may say; more is not a clock
 
 
@@ -18,27 +21,38 @@ class Clocks:
         self._majority = voters // 2 + 1
         self._others: dict[NodeName, int] = {}  # wall clock of each, minus this node's steady clock
         self._own: int | None = None  # the same of this node, at the last tick
+        self._heard_ns: dict[NodeName, int] = {}
+        self._looked_ns = 0
         self.shift_ms = 0  # from this node's wall clock to the cluster's time
         self.sure = False  # a majority of the clocks is known
 
     def hear(self, sender: NodeName, at_ms: int, now_ns: int) -> None:
         if at_ms and abs(at_ms) <= CLOCK_MS_MAX:
             self._others[sender] = at_ms - now_ns // MS
+            self._heard_ns[sender] = now_ns
 
     def look(self, at_ms: int, now_ns: int) -> None:
         """At each tick, when everything that has arrived was heard."""
-        self._own = at_ms - now_ns // MS
-        reached = sorted((self._own, *self._others.values()), reverse=True)
-        self.sure = len(reached) >= self._majority
-        ahead_ms = self._own - reached[self._majority - 1] if self.sure else 0
+        own = at_ms - now_ns // MS
+        heard = sum(now_ns - at_ns <= HEARD_MS * MS for at_ns in self._heard_ns.values())
+        if self.sure and 1 + heard < self._majority:
+            ahead_ms = self._set_by_ms(at_ms, now_ns) - self.shift_ms
+        else:
+            reached = sorted((own, *self._others.values()), reverse=True)
+            self.sure = len(reached) >= self._majority
+            ahead_ms = own - reached[self._majority - 1] if self.sure else 0
+        self._own, self._looked_ns = own, now_ns
         self.shift_ms = -ahead_ms if abs(ahead_ms) > TOLERANCE_MS else 0
 
     def time_ms(self, at_ms: int, now_ns: int) -> int:
         """The cluster's time when this node's wall clock shows `at_ms`."""
-        own = at_ms - now_ns // MS
-        if self._own is not None and abs(own - self._own) > TOLERANCE_MS:
-            own = self._own  # it was set since the last tick
-        return now_ns // MS + own + self.shift_ms
+        return at_ms - self._set_by_ms(at_ms, now_ns) + self.shift_ms
+
+    def _set_by_ms(self, at_ms: int, now_ns: int) -> int:
+        """By how much the wall clock was set since the last tick; 0: no more than the steady clock may be wrong."""
+        step_ms = 0 if self._own is None else at_ms - now_ns // MS - self._own
+        drift_ms = (now_ns - self._looked_ns) // MS * RATE_ERROR_PERCENT // (100 - RATE_ERROR_PERCENT)
+        return step_ms if abs(step_ms) > TOLERANCE_MS + drift_ms else 0
 
     def shifted(self, stamps: dict[str, int]) -> dict[str, int]:
         """What another process on this node has stamped with its wall clock."""

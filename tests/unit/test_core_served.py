@@ -196,3 +196,12 @@ def test_what_was_slow_for_hours_has_not_been_silent_all_that_time():
     b.e.served.at_ms["mail"] = b.e.at_ms
     b.e.served.notice(a.ResourceFailed(**about, detail="it crashed"))
     assert b.e.at_ms - b.e.served.until_ms("mail", b.epoch) == 300_000
+
+
+def test_an_owner_that_hears_nobody_does_not_go_by_its_fast_steady_clock():
+    script = Script()
+    script.run("cluster nodes=n1,n2 witness=n3 detection=30s\nstart\nrun until mail active on n1 within 120s\n")
+    world = script.world
+    world.machines["n1"].set_rate(49_000)
+    script.run("cut n2\ncut n3\nexpect mail nowhere within 150s\n")
+    assert abs(world.machines["n1"].daemon.engine.served.at_ms["mail"] - world.wall_ms) < BEAT_MS
