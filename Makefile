@@ -24,7 +24,7 @@ packages: ## Debian packages that the lab needs, where they are missing
 check: venv ## style, types, import contracts, sizes
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(BIN)/mypy --scripts-are-modules $(filter-out %__pycache__,$(wildcard agents/*)) hamail
+	$(BIN)/mypy --scripts-are-modules $(filter-out %__pycache__,$(wildcard agents/*)) hamail simulator
 	$(BIN)/lint-imports --no-cache
 	$(BIN)/python tools/ratchet.py
 
@@ -54,7 +54,7 @@ bench: packages venv ## outages and costs, measured; writes build/bench.json (PA
 	@$(BIN)/python -m tests.lab.bench $(if $(PARTS),--parts $(PARTS)) $(if $(SETTINGS),--settings $(SETTINGS)) $(if $(SCENARIOS),--scenarios $(SCENARIOS)) $(if $(RUNS),--runs $(RUNS)) $(if $(IDLE),--idle $(IDLE))
 
 simulate: venv ## whole clusters under faults, simulated (SEEDS=n HOURS=h FAILOVERS=n FROM=seed JOBS=2)
-	@$(BIN)/python -m hamail.simulation --seeds $(or $(SEEDS),200) $(if $(HOURS),--hours $(HOURS)) $(if $(FAILOVERS),--failovers $(FAILOVERS)) --from $(or $(FROM),1) --jobs $(or $(JOBS),2)
+	@$(BIN)/python -m simulator --seeds $(or $(SEEDS),200) $(if $(HOURS),--hours $(HOURS)) $(if $(FAILOVERS),--failovers $(FAILOVERS)) --from $(or $(FROM),1) --jobs $(or $(JOBS),2)
 
 mutants: venv ## every planted bug must be found (NAMES='a b' JOBS=2)
 	@$(BIN)/python -m tests.simulation.mutants --jobs $(or $(JOBS),2) $(NAMES)

@@ -16,7 +16,7 @@ nice=""
 measure() { # measure FOLDER...
     echo "coverage: $*"
     $nice "$python" -m coverage run -m pytest "$@" --deselect tests/simulation/test_trial.py::test_todays_seed \
-        --deselect tests/unit/test_cli_process.py::test_start_up_loads_nothing_heavy
+        --deselect tests/unit/cli/test_process.py::test_start_up_loads_nothing_heavy
 }
 
 # these live in virtual time, so they can wait; the unit tests have real deadlines

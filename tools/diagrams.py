@@ -1,4 +1,4 @@
-"""docs/diagrams: the life of a group as a picture, from `core/transitions`. `--check` says what is not current.
+"""docs/diagrams: the life of a group as a picture, from `core/state/transitions`. `--check` says what is not current.
 
 Where the phases stand is drawn by hand; what leads from one to the other, and what it is called, comes from the table.
 """
@@ -56,7 +56,7 @@ EDGES = (
 
 def events(edge: Edge) -> dict[str, tuple[str, ...]]:
     """Event -> the phases of the edge that have it."""
-    from hamail.core.transitions import ROWS
+    from hamail.core.state.transitions import ROWS
 
     found: dict[str, list[str]] = {}
     for row in ROWS:
@@ -67,7 +67,7 @@ def events(edge: Edge) -> dict[str, tuple[str, ...]]:
 
 def undrawn() -> list[str]:
     """Rows of the table that no arrow stands for."""
-    from hamail.core.transitions import ROWS
+    from hamail.core.state.transitions import ROWS
 
     drawn = {(phase, event, e.then) for e in EDGES for event, phases in events(e).items() for phase in phases}
     return [row.name for row in ROWS if (str(row.phase), str(row.event), str(row.then)) not in drawn]
@@ -123,7 +123,7 @@ def svg() -> str:
 
 def wanted() -> dict[str, str]:
     """File name -> content."""
-    from hamail.core.transitions import diagram
+    from hamail.core.state.transitions import diagram
 
     return {"life.svg": svg(), "life.mmd": diagram()}
 

@@ -1,7 +1,7 @@
 """A status with something of everything in it: what the metrics' names and labels are read from."""
 
 from hamail.model.alert import alert
-from hamail.model.practice import DrillRecord
+from hamail.model.drills import DrillRecord
 from hamail.model.state import Maintenance, Phase
 from hamail.model.status import STATUS_SCHEMA, BudgetView, GroupView, NodeView, PolicyView, Status
 

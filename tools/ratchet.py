@@ -8,7 +8,7 @@ FUNCTION_LINES = 70
 FILE_LINES = 600
 DECISION_FILE_LINES = 400
 DECISIONS = ("hamail/core", "hamail/model")
-FOLDERS = ("hamail", "agents", "tests", "tools")
+FOLDERS = ("hamail", "simulator", "agents", "tests", "tools")
 
 
 def sources(root: Path) -> list[Path]:

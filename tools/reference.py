@@ -220,7 +220,7 @@ def reasons_page() -> str:
 
 
 def life() -> str:
-    from hamail.core.transitions import ROWS
+    from hamail.core.state.transitions import ROWS
     from hamail.wording.catalogue import TEMPLATES
 
     phases: dict[tuple[str, str, str], list[str]] = {}
@@ -253,7 +253,7 @@ def timings() -> str:
 
 def promises() -> str:
     from hamail.model.spec import Requirement
-    from hamail.simulation.checkers.claims import PRICE
+    from simulator.checkers.claims import PRICE
 
     def kept(price: frozenset[str]) -> str:
         return "two can be active" if "S1" in price else "holds"

@@ -28,7 +28,7 @@ interrupt() { # Ctrl-C does not reach other sessions
 }
 
 # All suites run side by side, since most of them wait: for a boot, a time-out, a lease. What only computes ("proof") gets
-# the time that the others leave. The letters share the files out so that all take about as long.
+# the time that the others leave. The letters share the tests out so that all take about as long.
 suite() { # suite NAME FILE...: in the background; `collect` prints what it says
     name=$1
     shift
@@ -54,9 +54,9 @@ collect() {
 
 quick() {
     launch=apart niceness=0
-    suite unit-a-d tests/unit/test_[!e-z]*.py
-    suite unit-e-o tests/unit/test_[e-o]*.py tests/consensus
-    suite unit-p-z tests/unit/test_[p-z]*.py
+    suite unit-a-c tests/unit/[a-c]*/
+    suite unit-d-o tests/unit/[d-o]*/ tests/consensus
+    suite unit-p-z tests/unit/[p-z]*/
     launch= niceness=15
     suite proof-1 tests/simulation/test_[!m-z]*.py tests/scenario tests/fuzz
     suite proof-2 tests/simulation/test_[m-z]*.py tests/model

@@ -11,8 +11,8 @@ from hamail.doctor.areas import AREAS
 
 if TYPE_CHECKING:
     from hamail.config.doctor import DoctorConfig
+    from hamail.doctor.check import Line
     from hamail.doctor.findings import Findings
-    from hamail.doctor.line import Line
 
 CLUSTER_FILE, NODE_FILE = Path("/etc/hamail/cluster.toml"), Path("/etc/hamail/node.toml")
 WITH_DNS = ("dns", "same")  # areas that look at names or served certificates
@@ -106,7 +106,7 @@ def _before_start(app: App, cluster_file: Path) -> "Findings":
     from hamail.config.local import local_interfaces, whose
     from hamail.core.timing import derive
     from hamail.doctor.findings import Findings
-    from hamail.doctor.here import connect, look
+    from hamail.doctor.local_facts import connect, look
 
     try:
         spec, _ = load_cluster(cluster_file)

@@ -10,7 +10,7 @@ from rich.text import Text
 
 from hamail.cli.words import counted
 from hamail.doctor.areas import TITLES
-from hamail.doctor.line import Line, Verdict
+from hamail.doctor.check import Line, Verdict
 
 STYLE = {Verdict.OK: "green", Verdict.WARN: "yellow", Verdict.FAIL: "bold red", Verdict.UNKNOWN: "cyan"}
 WORD = {Verdict.OK: "ok", Verdict.WARN: "warn", Verdict.FAIL: "FAIL", Verdict.UNKNOWN: "unknown"}

@@ -17,13 +17,13 @@ from hamail.text.names import meant
 
 if TYPE_CHECKING:
     from hamail.control.client import ControlClient
+    from hamail.drills.drill import Drill
+    from hamail.drills.outside import Probe
+    from hamail.drills.plan import Plan
+    from hamail.drills.report import Check, DrillReport
+    from hamail.model.drills import DrillOrder
     from hamail.model.ports import Port
-    from hamail.model.practice import DrillOrder
     from hamail.model.state import ClusterState
-    from hamail.practice.drill import Drill
-    from hamail.practice.outside import Probe
-    from hamail.practice.plan import Plan
-    from hamail.practice.report import Check, DrillReport
     from hamail.probe.services import Account
 
 NAMES = ("switchover", "service-kill", "node-loss", "network-loss", "storage-loss")
@@ -85,8 +85,8 @@ def drill(app: App, /, name: str | None, group: str | None, abort: bool, **given
         return
     if name is None:
         app.end(Exit.USAGE, f"which drill? {', '.join(NAMES)}", hint="Example: hamailctl drill switchover")
-    from hamail.practice.drill import Drill
-    from hamail.practice.plan import screened
+    from hamail.drills.drill import Drill
+    from hamail.drills.plan import screened
 
     state = app.client.state()
     chosen = _group(app, state, group)
@@ -122,7 +122,7 @@ def _group(app: App, state: "ClusterState", group: str | None) -> str:
 def _plan(
     app: App, client: "ControlClient", state: "ClusterState", name: str, group: str, given: dict[str, Any]
 ) -> "Plan":
-    from hamail.practice import plan
+    from hamail.drills import plan
 
     if state.group(group).owner is None:
         app.end(Exit.REFUSED, f"nobody runs {group}, so there is nothing to practise on", hint=f"hamailctl why {group}")
@@ -147,8 +147,8 @@ def _folder(app: App, parent: Path, name: str) -> Path:
 
 def _ports(app: App, state: "ClusterState", plan: "Plan", target: str | None) -> "list[Port]":
     """One of Postfix and one of Dovecot, as they are configured on the active node."""
+    from hamail.drills.ports import UNTRUSTED, through, usable
     from hamail.model.ports import addresses, offered
-    from hamail.practice.ports import UNTRUSTED, through, usable
 
     spec, found = state.spec.groups[plan.group], []
     if not target and not addresses(spec):
@@ -165,8 +165,8 @@ def _ports(app: App, state: "ClusterState", plan: "Plan", target: str | None) ->
 
 
 def _probe(app: App, ports: "list[Port]", folder: Path, given: dict[str, Any]) -> "tuple[Probe, tuple[str, ...], int]":
-    from hamail.practice.outside import Elsewhere, Inside
-    from hamail.practice.ports import service
+    from hamail.drills.outside import Elsewhere, Inside
+    from hamail.drills.ports import service
     from hamail.probe import prober, records
 
     file = folder / "probe.jsonl"
@@ -263,9 +263,9 @@ class _Stopped:
 
 
 def _preflight(app: App, run: "Drill", given: dict[str, Any]) -> "list[Check]":
-    from hamail.practice import plan
-    from hamail.practice.outside import wait_steady
-    from hamail.practice.report import Check
+    from hamail.drills import plan
+    from hamail.drills.outside import wait_steady
+    from hamail.drills.report import Check
 
     app.say(f"Looking whether drill {run.plan.name} of {run.plan.group} may begin ...", "dim")
     checks = list(plan.checks(run.state(), run.client.status(), run.plan, here_only=not given["prober"]))
@@ -300,7 +300,7 @@ def _tell_plan(app: App, plan: "Plan", checks: "list[Check]") -> None:
 def _begun(
     client: "ControlClient", plan: "Plan", every_ms: int, started_ms: float, checks: "list[Check]", elsewhere: bool
 ) -> "DrillReport":
-    from hamail.practice.report import DrillReport
+    from hamail.drills.report import DrillReport
 
     status = client.status()
     return DrillReport(
@@ -321,8 +321,8 @@ def _begun(
 
 
 def _write(app: App, folder: Path, report: "DrillReport", probe: "Probe") -> None:
-    from hamail.practice import paper
-    from hamail.practice.picture import draw
+    from hamail.drills import paper
+    from hamail.drills.picture import draw
 
     files: dict[str, Callable[[], str]] = {
         "report.json": lambda: json.dumps(as_json(report), indent=2) + "\n",
@@ -347,8 +347,8 @@ def as_json(report: "DrillReport") -> dict[str, Any]:
 def _record(app: App, client: "ControlClient", report: "DrillReport") -> None:
     """Kept by the cluster, so that status can tell of the last drill. Its loss does not make the drill undone."""
     from hamail.control.client import ControlError
+    from hamail.model.drills import TEXT_CHARS_MAX, DrillRecord
     from hamail.model.order_requests import DrillRecordRequest
-    from hamail.model.practice import TEXT_CHARS_MAX, DrillRecord
 
     record = DrillRecord(
         id=report.id,
@@ -368,8 +368,8 @@ def _record(app: App, client: "ControlClient", report: "DrillReport") -> None:
 
 
 def _tell(app: App, report: "DrillReport", folder: Path) -> None:
-    from hamail.practice import paper
-    from hamail.practice.report import PASSED
+    from hamail.drills import paper
+    from hamail.drills.report import PASSED
 
     if app.json:
         app.emit({**as_json(report), "schema": JSON_SCHEMA, "folder": str(folder)})
@@ -387,8 +387,8 @@ def _tell(app: App, report: "DrillReport", folder: Path) -> None:
 
 def _abort(app: App) -> None:
     """End the fault, and give a node its power back that a drill has taken."""
+    from hamail.model.drills import Fault
     from hamail.model.order_requests import EndDrillRequest
-    from hamail.model.practice import Fault
 
     client = app.client
     order = client.state().drill
@@ -405,8 +405,8 @@ def _abort(app: App) -> None:
 def _give_power_back(app: App, client: "ControlClient", order: "DrillOrder") -> None:
     """Only when the cluster has settled that the node is out: before that it must not come back."""
     from hamail.control.client import ControlError
+    from hamail.model.drills import DRILL_MS_MIN, Fault
     from hamail.model.order_requests import DrillRequest, EndDrillRequest
-    from hamail.model.practice import DRILL_MS_MIN, Fault
 
     app.say(f"Waiting until the cluster has settled that {order.target} is out.", "dim")
     until_s = time.monotonic() + SETTLED_S

@@ -8,11 +8,11 @@ from rich.table import Table
 from rich.text import Text
 
 from hamail.cli.words import ago, counted, moment, took
-from hamail.core.plan import risks
+from hamail.core.forecast.plan import risks
+from hamail.model.drills import DrillRecord
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.orders import ScheduledMove
 from hamail.model.plan import Risk
-from hamail.model.practice import DrillRecord
 from hamail.model.reason import Reason
 from hamail.model.situation import Situation
 from hamail.model.state import Phase, Term

@@ -11,7 +11,7 @@ from hamail.text.typed import markdown_text
 from hamail.wording import say
 
 if TYPE_CHECKING:
-    from hamail.model.practice import Incident
+    from hamail.model.drills import Incident
     from hamail.model.state import ClusterState
 
 BEFORE_MS = 300_000  # what happened just before it was opened is most often its cause

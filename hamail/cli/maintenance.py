@@ -10,7 +10,7 @@ from hamail.cli.words import moment
 
 if TYPE_CHECKING:
     from hamail.control.api import Done
-    from hamail.model.leaving import Leaving
+    from hamail.model.maintenance_preview import Leaving
 
 TIMEOUT_MS = 20_000
 ON = {

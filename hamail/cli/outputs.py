@@ -9,13 +9,14 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from hamail.cli import outputs_practice
+from hamail.cli import outputs_drills
 from hamail.cli.glance import Limit
 from hamail.control.api import Scheduled, Why
-from hamail.doctor.line import Line
+from hamail.doctor.check import Line
+from hamail.drills.report import DrillReport
 from hamail.model.ids import GroupName, LogIndex, NodeName, RequestId
-from hamail.model.leaving import Leaving
 from hamail.model.mailtest import MailTest
+from hamail.model.maintenance_preview import Leaving
 from hamail.model.orders import ScheduledMove
 from hamail.model.plan import Plan, Risk
 from hamail.model.preflight import Preflight
@@ -24,7 +25,6 @@ from hamail.model.situation import Situation
 from hamail.model.state import ConfigRevision, Event, Evidence, Term
 from hamail.model.status import STATUS_SCHEMA, Status
 from hamail.model.timings import Timings
-from hamail.practice.report import DrillReport
 
 VERSION = 1
 VERSIONS = {"status": STATUS_SCHEMA}  # of those that have grown
@@ -314,7 +314,7 @@ DOCUMENTS: dict[str, type[Struct]] = {
     "pki-revoke": RevocationDocument,
     "drill": DrillDocument,
     "drill-abort": DrillAbortDocument,
-    **outputs_practice.DOCUMENTS,
+    **outputs_drills.DOCUMENTS,
 }
 
 

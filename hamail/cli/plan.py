@@ -9,7 +9,7 @@ from hamail.cli.app import App, Exit, examples, json_option, pass_app
 from hamail.text.names import meant
 
 if TYPE_CHECKING:
-    from hamail.core.hypotheses import Hypothesis
+    from hamail.core.forecast.hypotheses import Hypothesis
     from hamail.model.situation import Situation
 
 FILE_BYTES_MAX = 16 * 1024 * 1024
@@ -64,7 +64,7 @@ def plan(app: App, suppose: tuple[str, ...], file: Path | None, save: Path | Non
             if app.json:
                 app.emit(situation)
             return
-    from hamail.core.plan import plan as compute
+    from hamail.core.forecast.plan import plan as compute
 
     result = compute(situation, _supposed(app, situation, suppose))
     if app.json:
@@ -77,7 +77,7 @@ def plan(app: App, suppose: tuple[str, ...], file: Path | None, save: Path | Non
 
 
 def _supposed(app: App, situation: "Situation", texts: tuple[str, ...]) -> "list[Hypothesis]":
-    from hamail.core.hypotheses import UnknownName, parse
+    from hamail.core.forecast.hypotheses import UnknownName, parse
 
     if len(texts) > SUPPOSED_MAX:
         app.end(Exit.USAGE, f"--if: {len(texts)} suppositions at a time are more than {SUPPOSED_MAX}")

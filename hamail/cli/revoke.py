@@ -67,7 +67,7 @@ def revoke(app: App, node: str, reason: str, force: bool, dry_run: bool, yes: bo
 
 def _look(app: App, node: str) -> "Preflight":
     from hamail.control.client import ControlError
-    from hamail.core.checks import check
+    from hamail.core.orders.checks import check
     from hamail.model.preflight import Preflight, Verdict
     from hamail.model.reason import reason
 
@@ -83,7 +83,7 @@ def _look(app: App, node: str) -> "Preflight":
 
 def _checks(status: "Status", node: str) -> "list[Check]":
     """What it would do to what runs now."""
-    from hamail.core.checks import check
+    from hamail.core.orders.checks import check
     from hamail.model.preflight import Verdict
     from hamail.model.reason import reason
     from hamail.model.state import Phase

@@ -13,7 +13,7 @@ from hamail.cli.glance import Glance
 from hamail.cli.moves_view import SILENT, path, phases
 from hamail.cli.status_view import attention, headline, nodes
 from hamail.cli.words import clock, moment, took
-from hamail.core import estimates
+from hamail.core.forecast import estimates
 from hamail.core.timing import derive
 from hamail.model.situation import Situation
 from hamail.model.state import Event, Move, Phase

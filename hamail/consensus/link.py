@@ -1,7 +1,7 @@
 """PySyncObj's idea of a transport: nothing leaves before `flush`, and nothing comes in that is late, double or foreign.
 
 Payloads queue until the journal is durable; then `flush` hands them to hamail's transport in order. Which lives of a
-peer are listened to, `standing` says.
+peer are listened to, `recovery` says.
 """
 
 from collections.abc import Callable, Mapping

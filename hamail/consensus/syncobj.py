@@ -16,7 +16,7 @@ from typing import Any, TypeAlias
 
 import structlog
 
-from hamail.consensus import codec, seams
+from hamail.consensus import codec, pysyncobj_patches
 from hamail.consensus.appends import BrokenInvariant, keep_what_agrees
 from hamail.consensus.codec import (
     Ack,
@@ -40,8 +40,8 @@ from hamail.consensus.journal import Journal, JournalError, Work
 from hamail.consensus.link import Link
 from hamail.consensus.port import ConsensusHealth, Done, Machine, Send
 from hamail.consensus.proposals import Proposals
+from hamail.consensus.recovery import Recovery
 from hamail.consensus.snapshots import COMPACT_ENTRIES, MachineFailed, Snapshots
-from hamail.consensus.standing import Standing
 from hamail.disk import Disk
 from hamail.model.commands import AnyCommand
 from hamail.model.ids import LogIndex, NodeName
@@ -96,7 +96,9 @@ class SyncObjConsensus:
         """`path`: the directory of the journal. `wake`: called when there is work for a tick before the next is due."""
         assert node in voters, "a node that is no voter has no log"
         self._node = node
-        self._members = {name: seams.Member(name, number) for number, name in enumerate(sorted(voters), start=1)}
+        self._members = {
+            name: pysyncobj_patches.Member(name, number) for number, name in enumerate(sorted(voters), start=1)
+        }
         self._peers = {name: member for name, member in self._members.items() if name != node}
         self._majority = len(self._members) // 2 + 1
         self._cluster, self._path, self._disk = cluster, path, disk
@@ -119,9 +121,9 @@ class SyncObjConsensus:
         self._library: Any = None
         self._journal: Journal
         self._snapshots: Snapshots
-        self._seat: seams.Seat
+        self._seat: pysyncobj_patches.Seat
         self._link: Link
-        self._standing: Standing
+        self._recovery: Recovery
         self._now_ns = 0
         self._ticked_ns = 0
         self._writing_since_ns: int | None = None
@@ -134,7 +136,7 @@ class SyncObjConsensus:
 
     def start(self) -> None:
         assert self._library is None, "start once"
-        seams.install()
+        pysyncobj_patches.install()
         try:
             self._journal = Journal(self._path, self._cluster, self._node, disk=self._disk, rng=self._rng)
         except JournalError as error:
@@ -143,14 +145,14 @@ class SyncObjConsensus:
         if self._journal.dropped_torn_tail:
             log.warning("the journal ended in a write that was never completed; it was dropped", node=self._node)
         self._snapshots = Snapshots(self._journal, self._machine, self._compact_entries)
-        self._seat = seams.Seat(self._rng, self._journal, self._snapshots)
+        self._seat = pysyncobj_patches.Seat(self._rng, self._journal, self._snapshots)
         self._link = Link(self._peers, self._journal)
         ask_max_ms = 2 * self._timings.election_max_ms
-        self._standing = Standing(self._journal, self._link, self._peers, self._majority, ask_max_ms, self._stand_down)
+        self._recovery = Recovery(self._journal, self._link, self._peers, self._majority, ask_max_ms, self._stand_down)
         self._now_ns = self._ticked_ns = self._clock()
         self._seat.set_clock(self._now_ns)
-        with seams.acting(self._seat):
-            self._library = seams.build(
+        with pysyncobj_patches.acting(self._seat):
+            self._library = pysyncobj_patches.build(
                 self._members[self._node],
                 list(self._peers.values()),
                 self._link,
@@ -171,7 +173,7 @@ class SyncObjConsensus:
         except Exception as error:  # noqa: BLE001 - fail-stop, whatever it is
             self._halt(f"state machine raised {error!r} restoring its snapshot at log index {snapshot.last.index}")
             return
-        seams.set_applied(self._library, snapshot.last.index)
+        pysyncobj_patches.set_applied(self._library, snapshot.last.index)
         self._snapshots.applied = snapshot.last.index
 
     def stop(self) -> None:
@@ -184,7 +186,7 @@ class SyncObjConsensus:
         self._report()
 
     def _close(self) -> None:
-        with seams.acting(self._seat):
+        with pysyncobj_patches.acting(self._seat):
             self._library.destroy()
 
     def _halt(self, problem: str) -> None:
@@ -220,10 +222,12 @@ class SyncObjConsensus:
     def due_ns(self) -> int:
         t, slack_ns = self._timings, self._election.slack_ns
         working = self._library is not None and not (self._problem or self._stopped) and self._writing_since_ns is None
-        if not working or self._proposals.has_waiting or self._link.mute or self._standing.asks:
+        if not working or self._proposals.has_waiting or self._link.mute or self._recovery.asks:
             return self._clock() + t.tick_ms * MS
         if self._is_leader:
-            return seams.next_append_ns(self._library) + (self._append_ms - t.raft_append_ms) * MS + slack_ns
+            return (
+                pysyncobj_patches.next_append_ns(self._library) + (self._append_ms - t.raft_append_ms) * MS + slack_ns
+            )
         # A longer sleep could not be told from a stall.
         return min(self._election.due_ns, self._ticked_ns + t.election_min_ms * MS * 2 // 3 + slack_ns)
 
@@ -237,12 +241,12 @@ class SyncObjConsensus:
         stalled = now_ns - self._ticked_ns > self._timings.election_min_ms * MS + self._election.slack_ns
         self._now_ns = self._ticked_ns = now_ns
         self._seat.set_clock(now_ns)
-        with seams.acting(self._seat):
+        with pysyncobj_patches.acting(self._seat):
             while self._inbox:
                 peer, envelope = self._inbox.popleft()
-                if self._standing.admits(peer, envelope):
+                if self._recovery.admits(peer, envelope):
                     self._handle(peer, envelope)
-            self._standing.tick(now_ns)
+            self._recovery.tick(now_ns)
             self._inbox_bytes = dict.fromkeys(self._peers, 0)
             if stalled:
                 self._election.stall(now_ns)
@@ -253,7 +257,7 @@ class SyncObjConsensus:
             self._library.doTick()
         self._snapshots.applied = self._library.raftLastApplied
         caught_up = self._journal.term_at(self._library.raftLastApplied) or 0
-        self._standing.rejoin(now_ns, caught_up, self._leader())
+        self._recovery.rejoin(now_ns, caught_up, self._leader())
         self._make_durable_and_send()
 
     def _make_durable_and_send(self) -> None:
@@ -322,7 +326,7 @@ class SyncObjConsensus:
         if leader != self._last_leader:
             self._last_leader = leader
             self._proposals.lose_sent_elsewhere(leader)
-        if not self._proposals.has_unsent or (leader != self._node and not self._standing.is_heard_by(leader)):
+        if not self._proposals.has_unsent or (leader != self._node and not self._recovery.is_heard_by(leader)):
             return
         for proposed in self._proposals.to_send(leader, self._now_ns):
             if leader == self._node:
@@ -352,7 +356,7 @@ class SyncObjConsensus:
             elif error in NOT_DONE:
                 self._link.post(asked_by, NotLeader(number))
 
-        seams.submit(self._library, command, answer)
+        pysyncobj_patches.submit(self._library, command, answer)
 
     def _apply(self, logged: bytes) -> None:
         index: LogIndex = self._library.raftLastApplied + 1
@@ -398,7 +402,7 @@ class SyncObjConsensus:
             case PreVoteAnswer(number, granted):
                 self._election.answer(peer, number, granted)
                 if not granted and envelope.term > self._term and self._election.round_is_open:
-                    seams.adopt_term(self._link, self._peers[peer], envelope.term)
+                    pysyncobj_patches.adopt_term(self._link, self._peers[peer], envelope.term)
             case TimeoutNow():
                 if not self._link.mute and body.term == envelope.term:
                     self._pass_on(peer, body)
@@ -473,12 +477,12 @@ class SyncObjConsensus:
                 self._link.post(peer, ask)
         if self._election.won():
             self._election.postpone(self._now_ns)
-            seams.campaign(self._library, self._link)
+            pysyncobj_patches.campaign(self._library, self._link)
 
     def _handle_pre_vote(self, peer: NodeName, body: PreVote) -> None:
         if body.term > self._term and self._is_leader:
             # The peer ran ahead (its campaign failed) and can hear no leader of this term any more: catch up with it.
-            seams.adopt_term(self._link, self._peers[peer], body.term)
+            pysyncobj_patches.adopt_term(self._link, self._peers[peer], body.term)
             self._election.hurry(self._now_ns)
         known = self._library._getLeader()
         follows_another = self._election.leader_is_fresh(self._now_ns) and not (known and known.id == peer)
@@ -501,7 +505,7 @@ class SyncObjConsensus:
         if self._problem or self._stopped or self._library is None or to not in self._peers or not self._is_leader:
             return False
         answers: list[int] = []
-        with seams.acting(self._seat):
+        with pysyncobj_patches.acting(self._seat):
             self._library.transferLeadership(self._members[to], lambda _, error: answers.append(error))
         self._wake()
         return answers == [SUCCESS]
@@ -511,11 +515,11 @@ class SyncObjConsensus:
     def _stand_down(self) -> None:
         """What this node leads rests on a memory that is in doubt."""
         if self._is_leader:
-            seams.adopt_term(self._link, next(iter(self._peers.values())), self._term + 1)
+            pysyncobj_patches.adopt_term(self._link, next(iter(self._peers.values())), self._term + 1)
 
     def _handle_step_down(self, peer: NodeName, term: int) -> None:
         if term > self._term and self._is_leader:  # the peer cannot hear this leader, and may not campaign itself
-            seams.adopt_term(self._link, self._peers[peer], term)
+            pysyncobj_patches.adopt_term(self._link, self._peers[peer], term)
             self._election.hurry(self._now_ns)
         if term != self._term or not self._is_leader:
             return

@@ -9,11 +9,11 @@ import re
 from msgspec import Struct
 
 from hamail.model.ids import GroupName, LogIndex, NodeName, RequestId
-from hamail.model.leaving import Leaving
+from hamail.model.maintenance_preview import Leaving
+from hamail.model.node_report import NodeReport
 from hamail.model.orders import ScheduledMove
 from hamail.model.preflight import Preflight
 from hamail.model.reason import Reason
-from hamail.model.report import NodeReport
 from hamail.model.state import ConfigRevision, Event, Move
 from hamail.model.timings import Timings
 

@@ -15,7 +15,7 @@ from hamail.control import api
 from hamail.control.api import BODY_BYTES_MAX, PREFIX, Done, Problem, ReportsAnswer
 from hamail.control.http_client import Connection
 from hamail.model.ids import GroupName, LogIndex, NodeName, RequestId, ResourceName
-from hamail.model.leaving import Leaving
+from hamail.model.maintenance_preview import Leaving
 from hamail.model.preflight import Preflight
 from hamail.model.reason import Reason
 from hamail.model.situation import Situation

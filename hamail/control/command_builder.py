@@ -12,9 +12,9 @@ from hamail.control.views import known_group, known_node
 from hamail.model import commands as c
 from hamail.model import order_requests as r
 from hamail.model.commands import AnyCommand
+from hamail.model.drills import TEXT_CHARS_MAX
 from hamail.model.ids import NodeName, RequestId
 from hamail.model.order_table import ORDER_OF
-from hamail.model.practice import TEXT_CHARS_MAX
 from hamail.model.preflight import Preflight, PreflightAsk
 from hamail.model.reason import Reason, Text, reason
 from hamail.model.spec import ClusterSpec

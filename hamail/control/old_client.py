@@ -7,8 +7,8 @@ import msgspec
 from hamail.control import web
 from hamail.control.api import PREFIX
 from hamail.model.machine import MachineFacts
+from hamail.model.node_report import NodeReport
 from hamail.model.released import FIELDS
-from hamail.model.report import NodeReport
 from hamail.model.spec import ClusterSpec, FenceDeviceSpec
 from hamail.model.state import Trigger
 

@@ -5,10 +5,10 @@ from typing import Protocol
 from hamail.control.api import Why
 from hamail.model.commands import AnyCommand, Outcome, Unknown
 from hamail.model.ids import GroupName, LogIndex, NodeName, RequestId
-from hamail.model.leaving import Leaving
+from hamail.model.maintenance_preview import Leaving
+from hamail.model.node_report import NodeReport
 from hamail.model.preflight import Preflight, PreflightAsk
 from hamail.model.reason import Reason, Text
-from hamail.model.report import NodeReport
 from hamail.model.situation import Situation
 from hamail.model.spec import ClusterSpec
 from hamail.model.state import ClusterState

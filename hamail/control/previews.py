@@ -9,10 +9,10 @@ from hamail.control.port import Backend
 from hamail.control.views import answer, known_group, known_node, parameters
 from hamail.model import dissolving
 from hamail.model.ids import NodeName, RequestId
+from hamail.model.node_report import NodeReport
 from hamail.model.order_table import ORDERS
 from hamail.model.preflight import Preflight, PreflightAsk
 from hamail.model.reason import cause_of, reason
-from hamail.model.report import NodeReport
 from hamail.model.spec import ClusterSpec
 from hamail.text.names import meant
 from hamail.wording import say

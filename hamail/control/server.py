@@ -21,11 +21,11 @@ from hamail.control.audited import Audited, Keep
 from hamail.control.departure import Departures
 from hamail.control.errors import ApiError
 from hamail.control.insight import Insight
+from hamail.control.node_reports import ReportViews
 from hamail.control.orders import SUBMIT_TIMEOUT_MS, Orders
 from hamail.control.peer import gid_of, user_name
 from hamail.control.port import Backend
 from hamail.control.previews import Previews
-from hamail.control.reports import ReportViews
 from hamail.control.views import Views
 from hamail.tasks import Supervisor
 

@@ -9,37 +9,25 @@ from hamail import __version__
 from hamail.config import ConfigError, diff, parse_cluster
 from hamail.control.api import GIVEN, Why
 from hamail.control.port import NotProposed
-from hamail.core import (
-    account,
-    alone,
-    config_effects,
-    editions,
-    explain,
-    links,
-    placement,
-    policy,
-    policy_view,
-    power,
-    preflight,
-    preflight_source,
-    proof,
-    record,
-    refutation,
-    retries,
-)
-from hamail.core.changes_orders import NODES_ARE_FIXED
-from hamail.core.facts import Facts, NodeFacts
-from hamail.core.leave_words import told
-from hamail.core.provenance import operator_refusal
+from hamail.core.decide import no_successor, placement, power_back, retries
+from hamail.core.decide.facts import Facts, NodeFacts
+from hamail.core.engine import editions
+from hamail.core.orders import config_effects, preflight, preflight_source
+from hamail.core.quorum import links
+from hamail.core.state import decision_record, evidence_rules, failure_policy, refuted_fences
+from hamail.core.state.authorization import operator_refusal
+from hamail.core.state.changes_orders import NODES_ARE_FIXED
+from hamail.core.state.shutdown_reasons import told
+from hamail.core.why import explain, explain_event, policy_view
 from hamail.daemon.config_checks import ConfigChecks, too_large
-from hamail.daemon.reports import Reports
+from hamail.daemon.node_reports import Reports
 from hamail.daemon.shell import Shell
 from hamail.model.commands import Annotate, AnyCommand, Outcome, Unknown
 from hamail.model.ids import GroupName, LogIndex, NodeName, RequestId
-from hamail.model.leaving import Leaving
+from hamail.model.maintenance_preview import Leaving
+from hamail.model.node_report import NodeReport
 from hamail.model.preflight import Preflight, PreflightAsk
 from hamail.model.reason import Reason, Text, cause_of, reason
-from hamail.model.report import NodeReport
 from hamail.model.situation import MOVES_TOLD, SITUATION_SCHEMA, Situation
 from hamail.model.spec import ClusterSpec
 from hamail.model.state import ClusterState, Phase
@@ -88,11 +76,11 @@ class DaemonBackend:
 
     def account(self, number: LogIndex) -> Why | None:
         state = self.state()
-        move, events = account.move_of(state, number), account.events_of_entry(state, number)
+        move, events = explain_event.move_of(state, number), explain_event.events_of_entry(state, number)
         if move is None and not events:
             return None
-        told = account.events_of_move(state, move) if move is not None else events
-        return Why(group="", sentences=account.of_entry(state, number), events=told, move=move)
+        told = explain_event.events_of_move(state, move) if move is not None else events
+        return Why(group="", sentences=explain_event.of_entry(state, number), events=told, move=move)
 
     def situation(self) -> Situation:
         state, facts = self.state(), self._engine.facts()
@@ -159,9 +147,13 @@ class DaemonBackend:
 
     def note_refusal(self, request: RequestId, actor: str, reason: str, what: str, group: GroupName, why: Text) -> None:
         state = self.state()
-        sentence = record.refusal(state.edition, actor, what, why)
+        sentence = decision_record.refusal(state.edition, actor, what, why)
         silent = self._engine.problem or not self._shell.health().leader or not state.config.revision
-        if silent or record.repeated(state, sentence) or any(known == request for known, _, _ in state.requests):
+        if (
+            silent
+            or decision_record.repeated(state, sentence)
+            or any(known == request for known, _, _ in state.requests)
+        ):
             return
         note = Annotate(
             at_ms=self.now_ms(), actor=actor, reason=reason, event="refused", group=group, sentence=sentence
@@ -221,13 +213,15 @@ class DaemonBackend:
             devices[device.name] = "" if "" in known else (known[0] if known else "not checked yet")
             if not known:
                 unchecked.append(device.name)
-        distrust = {d.name: why for d in spec.devices_for(name) if (why := proof.disbelief(spec, state.node, d, name))}
+        distrust = {
+            d.name: why for d in spec.devices_for(name) if (why := evidence_rules.disbelief(spec, state.node, d, name))
+        }
         life = self._engine.local.incarnation if name == self._engine.me else (beat.incarnation if beat else None)
         back = life is not None and n.incarnation is not None and life != n.incarnation
         configured = spec.nodes[name].watchdog_device is not None
         wrong = {device: say(why) for device, why in distrust.items()}
         detail = heard.why if n.left is None else told(n.left, heard.alive, back, state.maintenance.on)
-        off, ran_on = power.words(state, name, facts.at_ms), refutation.words(name, n)
+        off, ran_on = power_back.words(state, name, facts.at_ms), refuted_fences.words(name, n)
         return NodeView(
             name=name,
             address=spec.nodes[name].address,
@@ -261,7 +255,9 @@ class DaemonBackend:
             quarantine=n.quarantine,
             maintenance=n.maintenance,
             clock_ms=heard.clock_ms if heard.alive else 0,
-            returns=len(policy.recent(n.returns, facts.at_ms, spec.quarantine.window_ms)) if spec.quarantine else 0,
+            returns=len(failure_policy.recent(n.returns, facts.at_ms, spec.quarantine.window_ms))
+            if spec.quarantine
+            else 0,
             version=__version__ if name == self._engine.me else (beat.version if beat else ""),
             applied=state.applied if name == self._engine.me else (beat.applied if beat else 0),
             certificate_expires_ms=ends_ms,
@@ -270,7 +266,7 @@ class DaemonBackend:
 
     def _group(self, state: ClusterState, facts: Facts, name: GroupName) -> GroupView:
         g, spec = state.group(name), state.spec.groups[name]
-        left_alone, unprovable = alone.why(state, facts, name), preflight_source.unprovable(state, facts, name)
+        left_alone, unprovable = no_successor.why(state, facts, name), preflight_source.unprovable(state, facts, name)
         protection, retry = explain.protection(state, name), retries.words(state, facts, name)
         return GroupView(
             name=name,

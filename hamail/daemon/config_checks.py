@@ -16,7 +16,7 @@ from hamail.config.local import check_local
 from hamail.config.rules.addresses import floating_addresses
 from hamail.consensus.codec import MAX_COMMAND_BYTES
 from hamail.control.api import GIVEN
-from hamail.core.engine import Engine
+from hamail.core.engine.engine import Engine
 from hamail.daemon import agent_check
 from hamail.daemon.interfaces import local_interfaces
 from hamail.daemon.questions import Questions

@@ -19,18 +19,18 @@ from hamail.consensus.syncobj import SyncObjConsensus, Written
 from hamail.control import mailtest
 from hamail.control.api import DEPARTURE_LIMIT_S
 from hamail.control.server import ControlServer
-from hamail.core.engine import Engine
+from hamail.core.engine.engine import Engine
 from hamail.daemon import served_file
 from hamail.daemon.audit_keeper import AuditKeeper
 from hamail.daemon.backend import DaemonBackend
-from hamail.daemon.barred import BarredError, BarredFile
 from hamail.daemon.certificate_watch import CertificateWatch
 from hamail.daemon.config_checks import ConfigChecks
 from hamail.daemon.executor_link import ExecutorLink
 from hamail.daemon.mailtests import MailTests
+from hamail.daemon.node_reports import Reports
 from hamail.daemon.prober import Prober
-from hamail.daemon.reports import Reports
 from hamail.daemon.revocations import Revocations
+from hamail.daemon.revoked_epochs import RevokedEpochsError, RevokedEpochsFile
 from hamail.daemon.room import RoomWatch
 from hamail.daemon.shell import Shell, boottime_ns, wall_ms
 from hamail.executor.notify import from_environment
@@ -59,17 +59,17 @@ class Daemon:
 
     def __init__(self, node: "NodeConfig", spec: ClusterSpec, source: str) -> None:
         """Raises CertificateError, ValueError. A damaged state file makes the node passive, it raises nothing."""
-        barred = BarredFile(node.state_dir / "barred")
+        revoked_epochs = RevokedEpochsFile(node.state_dir / "barred")
         problem = ""
         try:
-            known = barred.load()
-        except BarredError as e:
+            known = revoked_epochs.load()
+        except RevokedEpochsError as e:
             known, problem = {}, str(e)
         self.engine = Engine(
             me=node.node,
             bootstrap=spec,
             source=source,
-            barred=known,
+            revoked_epochs=known,
             life=str(uuid.uuid4()),
             now_ns=boottime_ns(),
             version=__version__,
@@ -80,7 +80,7 @@ class Daemon:
         self._disk = tasks.Worker("journal")
         self._alive_at_s = 0.0
         self._status_at_tick = 0
-        self.shell = Shell(self.engine, barred, self._alive, self._in_thread)
+        self.shell = Shell(self.engine, revoked_epochs, self._alive, self._in_thread)
         self.transport = self._transport(node, spec)
         self.certificates = CertificateWatch(self.transport, Certificates.of(node.certificates))
         self.revocations = self._revocations(node, spec)
@@ -96,7 +96,7 @@ class Daemon:
         if not spec.nodes[node.node].witness:
             self.shell.executor = self.link
         self.reports = Reports(self.engine, self.transport.send, self.link.send if self.shell.executor else None)
-        self.shell.asides = self.reports
+        self.shell.diagnostics = self.reports
         agents = () if spec.nodes[node.node].witness else node.agent_dirs
         policy = Policy(**msgspec.structs.asdict(node.allow))
         self.configs = ConfigChecks(self.engine, self.transport.send, agents, policy, self.reports.trials)
@@ -243,7 +243,7 @@ class Daemon:
             error: Exception | None = None
             try:
                 work()
-            except (JournalError, BarredError) as e:
+            except (JournalError, RevokedEpochsError) as e:
                 error = e
             except Exception as e:  # noqa: BLE001 - what is on the disk is unknown now; a new hamaild reads it
                 loop.call_soon_threadsafe(tasks.give_up, "writing the journal", e)

@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from hamail import __version__
-from hamail.core.engine import Engine
+from hamail.core.engine.engine import Engine
 from hamail.daemon.questions import Questions
 from hamail.executor.kinds import short_name
 from hamail.model.ids import GroupName, NodeName

@@ -18,10 +18,10 @@ with memory.without("rich", "cryptography", *memory.ARCHIVES), memory.lazily(*me
     from hamail.config.local import check_local, check_node
     from hamail.config.node import NodeConfig
     from hamail.config.problem import Problem
+    from hamail.core_dumps import forbid_core_dumps
     from hamail.daemon import protocols
     from hamail.daemon.daemon import Daemon
     from hamail.daemon.interfaces import local_interfaces
-    from hamail.executor.secrecy import forbid_core_dumps
     from hamail.model.spec import ClusterSpec
     from hamail.tasks import in_thread
     from hamail.transport.certificates import CertificateError

@@ -9,15 +9,15 @@ the owner for the configured ones only if they do not answer.
 
 import asyncio
 
-from hamail.daemon.reports import Reports
+from hamail.daemon.node_reports import Reports
 from hamail.daemon.shell import Shell
+from hamail.drills import ports
 from hamail.model.commands import Annotate
 from hamail.model.ids import NodeName
+from hamail.model.node_report import NodeReport
 from hamail.model.ports import offered
-from hamail.model.report import NodeReport
 from hamail.model.spec import GroupSpec
 from hamail.model.state import Phase, Stamp
-from hamail.practice import ports
 from hamail.probe import connection
 from hamail.probe.services import Service
 from hamail.tasks import Supervisor

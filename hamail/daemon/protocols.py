@@ -14,7 +14,7 @@ from hamail.model.edition import EDITION
 FILE = "protocol"
 BYTES_MAX = 4096
 PEERS_PROTOCOL = f"edition {EDITION}"
-# Earlier ones that this version gets along with: see hamail.core.editions, and `knows_outlets` in hamail.core.local.
+# Earlier ones that this version gets along with: see `editions`, and `knows_outlets`, in hamail.core.engine.
 PEERS_KNOWN = frozenset({*(f"edition {n}" for n in range(1, EDITION + 1)), "b1f388c1cd6afe76.1"})  # 0.1.0
 EXECUTORS_KNOWN = frozenset({EXECUTOR_PROTOCOL, "36d88e4e3e4ed496"})  # 0.1.0
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Generic, TypeVar
 
 from hamail import __version__
-from hamail.core.engine import Engine
+from hamail.core.engine.engine import Engine
 from hamail.model.ids import NodeName
 from hamail.model.messages import AnyMessage
 

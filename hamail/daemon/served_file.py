@@ -6,7 +6,7 @@ from pathlib import Path
 
 import msgspec
 
-from hamail.core.served import Served
+from hamail.core.node.last_served import Served
 from hamail.model.ids import GroupName
 from hamail.tasks import Supervisor
 

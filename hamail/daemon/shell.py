@@ -11,16 +11,16 @@ import structlog
 
 from hamail import tasks
 from hamail.consensus.port import Consensus, ConsensusHealth
-from hamail.core.barrier import WriteBarrier
-from hamail.core.effects import Ask, Effect, Note, Propose, SaveBarred, Send, Transfer
-from hamail.core.engine import Engine
-from hamail.core.provenance import refusal
-from hamail.daemon.barred import BarredError, BarredFile
+from hamail.core.engine.barrier import WriteBarrier
+from hamail.core.engine.engine import Engine
+from hamail.core.node.effects import Ask, Effect, Note, Propose, SaveRevokedEpochs, Send, Transfer
+from hamail.core.state.authorization import refusal
+from hamail.daemon.revoked_epochs import RevokedEpochsError, RevokedEpochsFile
 from hamail.model.actions import AnyNotice, AnyRequest
 from hamail.model.bare import bare
 from hamail.model.commands import AnyCommand, Outcome, Unknown
 from hamail.model.ids import LogIndex, NodeName
-from hamail.model.messages import AnyMessage, Aside, Raft
+from hamail.model.messages import AnyMessage, Diagnostic, Raft
 from hamail.model.state import ClusterState
 
 MS = 1_000_000
@@ -72,7 +72,7 @@ Background: TypeAlias = Callable[[Callable[[], None], Done], None]
 def at_once(work: Callable[[], None], done: Done) -> None:
     try:
         work()
-    except BarredError as e:
+    except RevokedEpochsError as e:
         done(e)
     else:
         done(None)
@@ -106,19 +106,23 @@ class Executor(Protocol):
     def send(self, request: AnyRequest) -> bool: ...
 
 
-class Asides(Protocol):
+class Diagnostics(Protocol):
     """Who answers people's questions that are none of the engine's business. Must never raise, nor wait."""
 
-    def message(self, sender: NodeName, message: Aside) -> None: ...
+    def message(self, sender: NodeName, message: Diagnostic) -> None: ...
 
     def notice(self, notice: AnyNotice) -> None: ...
 
 
 class Shell:
-    """Everything runs in one event loop; no method blocks but `SaveBarred`, which must."""
+    """Everything runs in one event loop; no method blocks but `SaveRevokedEpochs`, which must."""
 
     def __init__(
-        self, engine: Engine, barred: BarredFile, alive: Callable[[], None], background: Background | None = None
+        self,
+        engine: Engine,
+        revoked_epochs: RevokedEpochsFile,
+        alive: Callable[[], None],
+        background: Background | None = None,
     ) -> None:
         """`alive` is called at each wake-up: a sign of life for systemd's watchdog. `background` writes."""
         self._background = background or at_once
@@ -128,8 +132,8 @@ class Shell:
         self.consensus: Consensus | None = None  # None: the journal could not be opened; the node is passive
         self.links: Links | None = None
         self.executor: Executor | None = None
-        self.asides: Asides | None = None
-        self._barred = barred
+        self.diagnostics: Diagnostics | None = None
+        self._revoked_epochs = revoked_epochs
         self._alive = alive
         self._applied = asyncio.Event()
         self._news = False
@@ -156,15 +160,15 @@ class Shell:
                 self.consensus.deliver(sender, message.payload)
                 self.wake()
             return
-        if isinstance(message, Aside):
-            if self.asides is not None:
-                self.asides.message(sender, message)
+        if isinstance(message, Diagnostic):
+            if self.diagnostics is not None:
+                self.diagnostics.message(sender, message)
             return
         self.perform(self.engine.message(sender, message, boottime_ns(), wall_ms()))
 
     def on_notice(self, notice: AnyNotice) -> None:
-        if self.asides is not None:
-            self.asides.notice(notice)
+        if self.diagnostics is not None:
+            self.diagnostics.notice(notice)
         self.perform(self.engine.notice(notice, boottime_ns(), wall_ms()))
 
     def on_disk_full(self, full: bool) -> None:
@@ -269,7 +273,7 @@ class Shell:
                     self.executor.send(effect.request)
             case Propose():
                 self._propose(effect)
-            case SaveBarred():
+            case SaveRevokedEpochs():
                 self._save(effect)
             case Transfer():
                 if self.consensus is not None and self.consensus.transfer_leadership(effect.to):
@@ -277,12 +281,12 @@ class Shell:
             case Note():
                 (log.warning if effect.level == "warning" else log.info)(effect.text)
 
-    def _save(self, effect: SaveBarred) -> None:
+    def _save(self, effect: SaveRevokedEpochs) -> None:
         """A barrier: what comes behind it waits for the disk, except what must never wait for one."""
         self._barrier.close()
 
         def work() -> None:
-            self._barred.save(effect.barred)
+            self._revoked_epochs.save(effect.revoked_epochs)
 
         def saved(error: Exception | None) -> None:
             behind = self._barrier.open(durable=error is None)

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from hamail.core import cutting
-from hamail.core.engine import Engine
+from hamail.core.engine.engine import Engine
+from hamail.core.node import power_requests
 from hamail.daemon.answers import Answers
 from hamail.model.actions import AnyNotice, AnyRequest
 from hamail.model.fence_actions import FenceChecked
@@ -103,7 +103,7 @@ class Trials:
         if not targets:
             return Found()
         name = device.name + PROPOSED
-        request = replace(cutting.check(answers.number(), device, targets), device=name)
+        request = replace(power_requests.check(answers.number(), device, targets), device=name)
         told = await answers.to(request, ANSWER_TIMEOUT_S, name)
         if isinstance(told, FenceChecked) and told.ok:
             return Found()

@@ -1,7 +1,7 @@
 """What starts by itself, and who else thinks that this is his business."""
 
+from hamail.doctor.check import Opinions, fail, ok, unknown, warn
 from hamail.doctor.findings import Findings
-from hamail.doctor.line import Opinions, fail, ok, unknown, warn
 from hamail.model.machine import MachineFacts
 
 STARTS = ("enabled", "enabled-runtime", "linked", "alias")

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable
 from hamail.doctor import (
     boot,
     dovecot,
+    drift,
     fences,
     guests,
     links,
@@ -12,20 +13,19 @@ from hamail.doctor import (
     network,
     policies,
     postfix,
-    sameness,
     served,
     storage,
     takeover,
     watchdogs,
 )
 from hamail.doctor.areas import AREAS
+from hamail.doctor.check import Check, Line, Opinions
 from hamail.doctor.findings import Findings
-from hamail.doctor.line import Check, Line, Opinions
 
 
-def _check(name: str, judge: Callable[[Findings], Opinions], looks_at: str, bites: str) -> Check:
+def _check(name: str, judge: Callable[[Findings], Opinions], looks_at: str, impact: str) -> Check:
     area = name.partition("-")[0]
-    return Check(name=name, area=area, looks_at=looks_at, bites=bites, judge=judge)
+    return Check(name=name, area=area, looks_at=looks_at, impact=impact, judge=judge)
 
 
 CHECKS: tuple[Check, ...] = (
@@ -50,7 +50,7 @@ CHECKS: tuple[Check, ...] = (
         "Dovecot stops when time moves backwards at a move; logs do not line up",
     ),
     _check(
-        "nodes-versions", sameness.versions,
+        "nodes-versions", drift.versions,
         "versions of hamail, Postfix and Dovecot on the nodes",
         "a newer Postfix or Dovecot may change what the older one then cannot read",
     ),
@@ -85,7 +85,7 @@ CHECKS: tuple[Check, ...] = (
         "a wrong password shows when the fence is needed",
     ),
     _check(
-        "fence-fate", fences.fate,
+        "fence-fate", fences.common_cause,
         "what device and target share: address, power (management boards), hypervisor, one device for all, the network",
         "the device fails together with its target, and the fence never succeeds",
     ),
@@ -195,12 +195,12 @@ CHECKS: tuple[Check, ...] = (
         "sockets of the other machine look like live ones",
     ),
     _check(
-        "same-users", sameness.users,
+        "same-users", drift.users,
         "ids of the mail programs' users and groups on both nodes",
         "files store numeric ids: the service cannot read its own files after a move",
     ),
     _check(
-        "same-certificates", sameness.certificates,
+        "same-certificates", drift.certificates,
         "fingerprint and end of the certificates that Postfix and Dovecot are configured with",
         "after a move clients have to accept another certificate, or cannot connect",
     ),
@@ -210,7 +210,7 @@ CHECKS: tuple[Check, ...] = (
         "what is configured is not what is served",
     ),
     _check(
-        "same-configuration", sameness.drift,
+        "same-configuration", drift.drift,
         "digests of the files below /etc/postfix and /etc/dovecot",
         "a change made on one node only is lost at the next move",
     ),

@@ -56,7 +56,7 @@ def document() -> str:
     for area, title in TITLES.items():
         parts.append(f"\n### {title} (`--only {area}`)\n\n| check | looks at | if it is wrong |\n|---|---|---|")
         parts += [
-            f"| `{check.name}` | {cell(check.looks_at)} | {cell(check.bites)} |"
+            f"| `{check.name}` | {cell(check.looks_at)} | {cell(check.impact)} |"
             for check in CHECKS
             if check.area == area
         ]

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 
 from hamail import wording
+from hamail.doctor.check import Opinions, fail, ok, unknown, warn
 from hamail.doctor.findings import Findings, differing, told
-from hamail.doctor.line import Opinions, fail, ok, unknown, warn
 from hamail.model.listeners import EVERYWHERE, is_particular, words
 from hamail.model.machine import MachineFacts
 from hamail.model.mailboxes import places

@@ -2,8 +2,8 @@
 
 import ipaddress
 
+from hamail.doctor.check import Opinions, fail, ok, unknown, warn
 from hamail.doctor.findings import Findings
-from hamail.doctor.line import Opinions, fail, ok, unknown, warn
 from hamail.model.fence_kinds import (
     BOARDS,
     CHASSIS,
@@ -122,7 +122,7 @@ def _said(f: Findings, device: FenceDeviceSpec, way: FenceDeviceSpec, node: Node
     return known.get(device.name, known.get(way.name))  # status names one device for each way
 
 
-def fate(f: Findings) -> Opinions:
+def common_cause(f: Findings) -> Opinions:
     """Device and target must not die of the same cause."""
     for node in targets(f.spec):
         devices = f.spec.devices_for(node)

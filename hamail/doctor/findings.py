@@ -6,11 +6,11 @@ from typing import TypeVar
 from msgspec import Struct
 
 from hamail.config.rules.cluster import numeric
+from hamail.doctor.check import Opinion, unknown
 from hamail.doctor.dns_facts import DnsFacts
-from hamail.doctor.line import Opinion, unknown
 from hamail.model.ids import NodeName
 from hamail.model.machine import MachineFacts, ProgramFacts
-from hamail.model.report import NodeReport
+from hamail.model.node_report import NodeReport
 from hamail.model.spec import ClusterSpec, ResourceSpec
 from hamail.model.status import Status
 from hamail.model.timings import Timings

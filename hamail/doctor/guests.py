@@ -3,8 +3,8 @@
 from collections import defaultdict
 
 from hamail.core.timing import guest_detection_ms, guest_watchdog_s
+from hamail.doctor.check import Opinions, fail, ok, unknown, warn
 from hamail.doctor.findings import Findings
-from hamail.doctor.line import Opinions, fail, ok, unknown, warn
 from hamail.model.machine import MachineFacts
 from hamail.wording.times import span
 

@@ -1,9 +1,9 @@
 """Do the nodes hear each other, how fast, and do their clocks agree?"""
 
+from hamail.doctor.check import Opinions, fail, ok, unknown, warn
 from hamail.doctor.findings import Findings
-from hamail.doctor.line import Opinions, fail, ok, unknown, warn
 from hamail.model.ids import NodeName
-from hamail.model.report import LinkFacts
+from hamail.model.node_report import LinkFacts
 
 RTT_WARN_US, RTT_FAIL_US = 50_000, 200_000
 CLOCK_WARN_US, CLOCK_FAIL_US = 100_000, 1_000_000

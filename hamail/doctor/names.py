@@ -2,9 +2,9 @@
 
 import ipaddress
 
+from hamail.doctor.check import Opinion, Opinions, fail, ok, unknown, warn
 from hamail.doctor.dns_facts import Answer, DnsFacts
 from hamail.doctor.findings import Findings
-from hamail.doctor.line import Opinion, Opinions, fail, ok, unknown, warn
 
 TTL_WARN_S = 3600
 NAT = "the floating address is private, and whether a router forwards to it cannot be seen from here"

@@ -1,7 +1,7 @@
 """Does a floating address stay on its interface, and do others reach it there?"""
 
+from hamail.doctor.check import Opinions, ok, warn
 from hamail.doctor.findings import Findings
-from hamail.doctor.line import Opinions, ok, warn
 from hamail.model.machine import MachineFacts
 
 VIP = "hamail:vip"

@@ -10,9 +10,9 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_der_public_key
 
 from hamail.doctor import spf as rules
+from hamail.doctor.check import Opinion, Opinions, fail, ok, unknown, warn
 from hamail.doctor.dns_facts import DnsFacts, Lookup
 from hamail.doctor.findings import Findings
-from hamail.doctor.line import Opinion, Opinions, fail, ok, unknown, warn
 from hamail.doctor.names import own_hosts, receivers, usable
 
 DMARC_POLICIES = ("none", "quarantine", "reject")

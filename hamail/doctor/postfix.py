@@ -3,8 +3,8 @@
 import re
 from collections.abc import Iterator
 
+from hamail.doctor.check import Opinions, fail, ok, unknown, warn
 from hamail.doctor.findings import ANY_AGENT_OF, Findings, differing, told
-from hamail.doctor.line import Opinions, fail, ok, unknown, warn
 from hamail.model.listeners import BIND, families, is_loopback, is_particular, split_listener, words
 from hamail.model.machine import MachineFacts
 from hamail.model.survey import InstanceSurvey, Sender, unpacked

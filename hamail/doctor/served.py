@@ -5,11 +5,11 @@ from datetime import UTC, datetime
 
 from cryptography import x509
 
+from hamail.doctor.check import Opinions, fail, ok, unknown, warn
 from hamail.doctor.findings import Findings, Served
-from hamail.doctor.line import Opinions, fail, ok, unknown, warn
+from hamail.drills import ports
 from hamail.model.ports import Port, addresses, offered
 from hamail.ocf.greeting import join_endpoint
-from hamail.practice import ports
 from hamail.probe import mailing
 from hamail.probe.connection import UNCHECKED, connect
 from hamail.probe.services import GREETING_BYTES_MAX, TAKES_MAIL, Service

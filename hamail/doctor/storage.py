@@ -2,8 +2,8 @@
 
 import re
 
+from hamail.doctor.check import Opinion, Opinions, fail, ok, unknown, warn
 from hamail.doctor.findings import Findings, told
-from hamail.doctor.line import Opinion, Opinions, fail, ok, unknown, warn
 from hamail.model.machine import StorageFacts
 
 UNSTABLE = re.compile(r"/dev/((sd|hd|vd|xvd)[a-z]+\d*|nvme\d+n\d+(p\d+)?|dm-\d+|loop\d+|mmcblk\d+(p\d+)?)$")

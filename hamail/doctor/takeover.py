@@ -1,7 +1,7 @@
 """Could each node start what it may have to take over, by the test that it makes of itself?"""
 
+from hamail.doctor.check import Opinions, fail, ok, unknown
 from hamail.doctor.findings import Findings
-from hamail.doctor.line import Opinions, fail, ok, unknown
 
 
 def tested(f: Findings) -> Opinions:

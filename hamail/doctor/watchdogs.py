@@ -1,7 +1,7 @@
 """The last resort: a machine on which a stop hangs must reset itself."""
 
+from hamail.doctor.check import Opinions, fail, ok, unknown, warn
 from hamail.doctor.findings import Findings
-from hamail.doctor.line import Opinions, fail, ok, unknown, warn
 from hamail.model.machine import MachineFacts
 from hamail.model.spec import Requirement
 

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import click
 
+from hamail.core_dumps import forbid_core_dumps
 from hamail.enrol.audit import Audit
 from hamail.enrol.issuer import Issuer
 from hamail.enrol.names import node_of
 from hamail.enrol.server import IDLE_S, Server
 from hamail.enrol.tokens import FOLDER, Tokens
-from hamail.executor.secrecy import forbid_core_dumps
 from hamail.pki.files import PkiError
 from hamail.pki.keep import Keep
 

@@ -33,7 +33,7 @@ from hamail import memory
 # asyncio would load OpenSSL; an agent that asks a TLS port does so itself.
 with memory.without("ssl"):
     from hamail.executor import bounds, spawn, units
-    from hamail.executor.trust import Untrusted, trusted_executable
+    from hamail.trust import Untrusted, trusted_executable
 
 OWN_PROVIDER = "hamail"
 EXIT_CANNOT_RUN = 126

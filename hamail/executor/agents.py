@@ -11,10 +11,10 @@ from hamail.executor.kinds import mount_of, short_name
 from hamail.executor.metadata import METADATA_BYTES_MAX, BadMetadata, Metadata, parse
 from hamail.executor.policy import Policy
 from hamail.executor.processes import Finished, Job, Processes
-from hamail.executor.trust import Untrusted, trusted_executable
 from hamail.model.ids import NAME_PATTERN
 from hamail.model.spec import GroupSpec, ResourceSpec
 from hamail.ocf.trouble import CAUSES
+from hamail.trust import Untrusted, trusted_executable
 
 SUCCESS, GENERIC, UNIMPLEMENTED, INSTALLED, NOT_RUNNING = 0, 1, 3, 5, 7
 UNKNOWN = 126  # it could not be run, or not find out

@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 from hamail.executor.spawn import Spawn
-from hamail.executor.trust import Untrusted, trusted_executable
+from hamail.trust import Untrusted, trusted_executable
 
 ACTIONS = frozenset({"start", "stop", "monitor", "validate-all", "meta-data"})
 _AGENT_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")

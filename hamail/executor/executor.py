@@ -16,17 +16,17 @@ from hamail.executor import verify
 from hamail.executor.agents import AgentError, Agents, Context
 from hamail.executor.cgroups import ProcessSets
 from hamail.executor.clock import BootTimer, boottime_ns, wall_ms
+from hamail.executor.drill_faults import Practice
 from hamail.executor.fences import Fences
 from hamail.executor.groups import GroupDriver
 from hamail.executor.intruders import Intruders
 from hamail.executor.kinds import addresses_of, addresses_of_group
 from hamail.executor.ledger import Ledger
 from hamail.executor.looks import Looks
-from hamail.executor.police import TICK_S, AddressEvents, MountEvents, Police
 from hamail.executor.policy import ANYTHING, Policy
-from hamail.executor.practice import Practice
 from hamail.executor.processes import Processes
 from hamail.executor.resource import Tools
+from hamail.executor.stray_cleanup import TICK_S, AddressEvents, MountEvents, StrayCleanup
 from hamail.executor.watchdog import Watchdog
 from hamail.model import actions as a
 from hamail.model.spare import CheckSpare
@@ -73,8 +73,8 @@ class Executor:
         self._patience_ms = 0
         self._watchdog_told = a.WatchdogStatus()
         self._listener: Callable[[a.AnyNotice], None] = lambda _notice: None
-        self._police = Police(self._core.free_groups, self._evict, self.tell)
-        self._intruders = Intruders(self._tools, self._context, self._core.free_groups, self._evict, self.tell)
+        self._strays = StrayCleanup(self._core.free_groups, self._remove_stray, self.tell)
+        self._intruders = Intruders(self._tools, self._context, self._core.free_groups, self._remove_stray, self.tell)
         self._tasks = Supervisor()
         self._loop = asyncio.get_running_loop()
         self._timer = BootTimer(self._loop, self._timer_fired)
@@ -249,7 +249,7 @@ class Executor:
             self._step(ev.Returned(call, self._save(action)))
         elif isinstance(action, fx.Starve):
             self.watchdog.starve(action.why)
-            self._step(ev.Returned(call, self.watchdog.bites))
+            self._step(ev.Returned(call, self.watchdog.resets))
         else:
             task = self._calls[call] = self._tasks.report_on_failure(type(action).__name__, self._act(action))
             task.add_done_callback(partial(self._returned, call))
@@ -280,10 +280,10 @@ class Executor:
                 return await self._drivers[action.handle].perform(action)
             case fx.Sleep():
                 await asyncio.sleep(action.ms / 1000)
-            case fx.Rehearse():
+            case fx.PrepareStart():
                 # process sets of its own: what it runs never meets what the start runs
                 context = self._context(f"{action.group.name}.prepare", 0, PREPARE)
-                await GroupDriver(action.group, context, self._tools).rehearse(action.kinds)
+                await GroupDriver(action.group, context, self._tools).prepare_start(action.kinds)
             case fx.WarmUp():
                 for name in action.agents:
                     try:
@@ -311,7 +311,7 @@ class Executor:
     async def _patrol(self) -> None:
         self._quiet, expected = None, self._expected()
         number = self._patrols = self._patrols + 1
-        if not self._core.polices:
+        if not self._core.removes_strays:
             return
         try:
             present = verify.local_addresses()
@@ -321,12 +321,12 @@ class Executor:
         for group in self._core.held.values():
             self._drivers[group.resources.handle].check_addresses(present)
         complete = all(addresses_of_group(group.spec) <= present for group in self._core.held.values())
-        if await self._police.look(present) and complete and number == self._patrols:
+        if await self._strays.look(present) and complete and number == self._patrols:
             self._quiet = expected
         await self._intruders.look()
 
-    async def _evict(self, spec: GroupSpec, things: frozenset[str]) -> list[str]:
+    async def _remove_stray(self, spec: GroupSpec, things: frozenset[str]) -> list[str]:
         """Remove IP addresses or services of a group that is not held here. Returns what is left."""
         services = frozenset(r.name for r in spec.resources if r.name in things)
         addresses = frozenset(r.name for r in spec.resources if addresses_of(r) & things)
-        return await self._job(ev.Evict(spec, services, addresses))
+        return await self._job(ev.RemoveStray(spec, services, addresses))

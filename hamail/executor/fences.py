@@ -12,7 +12,6 @@ from typing import TypeAlias
 from hamail.executor.cgroups import ProcessSets
 from hamail.executor.policy import Policy
 from hamail.executor.processes import Job, Processes
-from hamail.executor.trust import Untrusted, read_secret
 from hamail.fencing.agent import Device, Ended
 from hamail.fencing.power import Checked, Feed, FenceAgents, Fenced
 from hamail.model.actions import (
@@ -28,6 +27,7 @@ from hamail.model.actions import (
     SwitchPower,
 )
 from hamail.tasks import Supervisor
+from hamail.trust import Untrusted, read_secret
 
 AnyFence: TypeAlias = RunFence | CheckFence | SwitchPower | SwitchOn
 

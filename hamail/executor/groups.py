@@ -78,12 +78,12 @@ class GroupDriver:
             return None, f"group {self.spec.name} has no service {name} that runs here and could be killed"
         return able[-1], ""
 
-    async def rehearse(self, kinds: frozenset[Kind]) -> None:
+    async def prepare_start(self, kinds: frozenset[Kind]) -> None:
         """Let our own agents find out ahead what their start needs to know. What they say is no verdict."""
         if problem := await self._load():
             log.warning("group %s could not be started here: %s", self.spec.name, problem)
         chosen = [r for r in self.resources.values() if is_own(r.spec.agent) and r.kind in kinds]
-        await asyncio.gather(*(r.rehearse() for r in chosen))
+        await asyncio.gather(*(r.prepare_start() for r in chosen))
 
     async def running_services(self) -> frozenset[str]:
         """Which of its services surely run on this node. An unusable agent is reported by whoever has to start it."""

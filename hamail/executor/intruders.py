@@ -25,20 +25,20 @@ log = logging.getLogger("hamail.executor.police")
 
 
 class Intruders:
-    """`evict` stops resources of a group by their names, unless it is held by then; it returns what is left."""
+    """`remove_stray` stops resources of a group by their names, unless it is held by then; it returns what is left."""
 
     def __init__(
         self,
         tools: Tools,
         context: Callable[[str, int, str], Context],
         free_groups: Callable[[], list[GroupSpec]],
-        evict: Callable[[GroupSpec, frozenset[str]], Awaitable[list[str]]],
+        remove_stray: Callable[[GroupSpec, frozenset[str]], Awaitable[list[str]]],
         tell: Callable[[AnyNotice], None],
     ) -> None:
         self._tools = tools
         self._context = context
         self._free_groups = free_groups
-        self._evict = evict
+        self._remove_stray = remove_stray
         self._tell = tell
         self._hands_off = frozenset[str]()  # groups in maintenance: somebody may run their services here
         self._ours = frozenset[str]()  # services that nobody but hamail is to start here
@@ -92,7 +92,7 @@ class Intruders:
     async def _expel(self, group: GroupSpec, names: frozenset[str]) -> None:
         words = ", ".join(sorted(names))
         log.warning("%s of group %s runs on this node, which does not hold it: stopping", words, group.name)
-        left = await self._evict(group, names)
+        left = await self._remove_stray(group, names)
         for name in sorted(names):
             if not left or (group.name, name) not in self._told:
                 self._tell(Stray(group=group.name, what=f"service {name}", removed=not left))

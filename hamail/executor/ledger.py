@@ -49,5 +49,7 @@ class Ledger:
         except (OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             # It is replaced as a whole, so this is no crash but damage: what was held is unknown.
             log.critical("%s cannot be read: %s", self._path, error)
-            return Page(boot_id=self._boot_id, doomed=f"{self._path} cannot be read, so what was held is unknown")
+            return Page(
+                boot_id=self._boot_id, reset_pending=f"{self._path} cannot be read, so what was held is unknown"
+            )
         return page if page.boot_id == self._boot_id else empty

@@ -22,6 +22,7 @@ with memory.without("ssl", "_hashlib", *memory.ARCHIVES), memory.lazily(*memory.
     import msgspec
 
     from hamail.config import ConfigError, load_node
+    from hamail.core_dumps import forbid_core_dumps
     from hamail.executor import notify
     from hamail.executor.agent_server import serve_activated
     from hamail.executor.cgroups import detect
@@ -29,7 +30,6 @@ with memory.without("ssl", "_hashlib", *memory.ARCHIVES), memory.lazily(*memory.
     from hamail.executor.ledger import Ledger
     from hamail.executor.policy import Policy
     from hamail.executor.processes import Processes
-    from hamail.executor.secrecy import forbid_core_dumps
     from hamail.executor.server import Server
     from hamail.executor.watchdog import Watchdog
     from hamail.executor.wire import PROTOCOL
@@ -148,7 +148,7 @@ async def _serve(place: Place, processes: Processes, notifier: notify.Notifier) 
 async def _keep_from_systemd(watchdog: Watchdog) -> None:
     """Once the device is free, systemd gives a machine that shuts down ten minutes, and the others wait for seconds."""
     watchdog.starve("this machine is being shut down, and not everything could be stopped")
-    if watchdog.bites:
+    if watchdog.resets:
         await asyncio.sleep(watchdog.status().timeout_s + _BITE_SLACK_S)
 
 

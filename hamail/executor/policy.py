@@ -13,8 +13,8 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from hamail.executor.kinds import is_own, mount_of, short_name
-from hamail.executor.trust import Untrusted, trusted_path
 from hamail.model.spec import ResourceSpec
+from hamail.trust import Untrusted, trusted_path
 
 EVERYTHING = "*"
 DRILL_AGENT = "hamail:drill"

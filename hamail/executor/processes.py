@@ -18,7 +18,7 @@ from pathlib import Path
 from hamail.executor import spawn
 from hamail.executor.agent_server import command, fork_server, not_from_root
 from hamail.executor.cgroups import ProcessSet, describe
-from hamail.executor.trust import Untrusted, trusted_executable
+from hamail.trust import Untrusted, trusted_executable
 
 OUTPUT_BYTES_MAX = 64 << 10
 INPUT_BYTES_MAX = 32 << 10  # fits into a pipe, so that writing it never blocks
@@ -97,7 +97,7 @@ class _Running:
     pid: int = 0
     pidfd: int = -1
     sent: bool = False  # the agent server has the order: it will report an end
-    doomed: bool = False  # cancelled before the server said that it runs
+    given_up: bool = False  # cancelled before the server said that it runs
 
 
 class Lost(Exception):
@@ -187,7 +187,7 @@ class Processes:
         except Lost as error:
             why = str(error)
         except asyncio.CancelledError:
-            running.doomed = True
+            running.given_up = True
             _kill(running)
             job.processes.signal(signal.SIGKILL)
             raise
@@ -195,7 +195,7 @@ class Processes:
             if running.exited.done() or not running.sent:
                 self._retire(id_, running)
             else:
-                running.doomed = True  # stuck, or cancelled: retired when the server reports its end
+                running.given_up = True  # stuck, or cancelled: retired when the server reports its end
         if code is not None and code < 0:
             why = f"killed by signal {-code} ({_signal_name(-code)})"
             code = None
@@ -230,7 +230,7 @@ class Processes:
         job.processes.signal(signal.SIGTERM)
         await asyncio.wait((running.exited,), timeout=job.grace_ms / 1000)
         if not running.exited.done():
-            running.doomed = True
+            running.given_up = True
             _kill(running)
             job.processes.signal(signal.SIGKILL)
             await asyncio.wait((running.exited,), timeout=KILL_WAIT_MS / 1000)
@@ -266,14 +266,14 @@ class Processes:
                     os.close(descriptor)
                 return
             running.pid, running.pidfd = reply.pid, descriptors[0] if descriptors else -1  # none free: its set remains
-            if running.doomed:
+            if running.given_up:
                 _kill(running)
         elif running is not None:
             if isinstance(reply, spawn.Exited):
                 _settle(running, reply.exit_code)
             else:
                 _settle_lost(running, f"not run: {reply.why}")
-            if running.doomed:
+            if running.given_up:
                 self._retire(reply.id, running)
 
     def _retire(self, id_: int, running: _Running) -> None:
@@ -291,7 +291,7 @@ class Processes:
                 continue  # it waits to be sent, and will be to the next server
             del self._running[id_]
             _settle_lost(running, f"the agent server has died ({why}): outcome unknown")
-            if running.doomed:
+            if running.given_up:
                 self._retire(id_, running)  # nobody else will: its run was given up
         if self._address is None:
             self._start_another(why)

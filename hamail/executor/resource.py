@@ -140,7 +140,7 @@ class Resource:
                 self._remember(result)
             return result
 
-    async def rehearse(self) -> None:
+    async def prepare_start(self) -> None:
         """A start may follow in a moment: see hamail.ocf.prepared."""
         result = await self._run("validate-all", REHEARSAL_TIMEOUT_MS)
         if result.severity is not Severity.OK:

@@ -164,7 +164,7 @@ class Watchdog:
             _to_console(f"hamail: {why}; this machine is reset in {self._timeout_s} s\n")
 
     @property
-    def bites(self) -> bool:
+    def resets(self) -> bool:
         """Within its timeout it resets this machine, whatever happens."""
         return self._fd >= 0 and bool(self._starved)
 
@@ -206,7 +206,7 @@ class Watchdog:
             timeout_s=self._timeout_s if self._fd >= 0 else 0,
             identity=self._identity,
             detail=detail,
-            starved=self.bites and not trouble,
+            starved=self.resets and not trouble,
         )
 
 

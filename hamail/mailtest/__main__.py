@@ -6,9 +6,9 @@ from pathlib import Path
 
 import msgspec
 
-from hamail.executor.trust import Untrusted, trusted_path
 from hamail.mailtest.journey import Journey
 from hamail.model.mailtest import STOCK_DOVECOT, STOCK_POSTFIX, MailTest, MailTestOrder
+from hamail.trust import Untrusted, trusted_path
 
 LISTEN_DESCRIPTOR = 3
 ORDER_BYTES_MAX = 16384

@@ -9,6 +9,7 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
+from hamail.model.drills import Fault
 from hamail.model.fence_actions import CheckFence as CheckFence
 from hamail.model.fence_actions import FenceChecked as FenceChecked
 from hamail.model.fence_actions import FenceResult as FenceResult
@@ -19,7 +20,6 @@ from hamail.model.fence_actions import SwitchOn as SwitchOn
 from hamail.model.fence_actions import SwitchPower as SwitchPower
 from hamail.model.ids import Epoch, GroupName, LogIndex, ResourceName
 from hamail.model.machine import MachineFacts
-from hamail.model.practice import Fault
 from hamail.model.request import Notice as Notice
 from hamail.model.request import Request as Request
 from hamail.model.spare import CheckSpare, SpareChecked

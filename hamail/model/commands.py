@@ -1,4 +1,4 @@
-"""Commands: the only things that enter the log. `hamail.core.apply` is total over them.
+"""Commands: the only things that enter the log. `hamail.core.state.apply` is total over them.
 
 Every command carries the wall-clock time of its proposer (`at_ms`, for display only). A command about a group
 carries the epoch it was decided for (compare-and-set): if the group has moved on, apply rejects it.
@@ -10,14 +10,18 @@ from msgspec import Struct
 
 from hamail.model.command import Basis as Basis
 from hamail.model.command import Command as Command
+from hamail.model.drill_commands import ChangeIncident as ChangeIncident
+from hamail.model.drill_commands import DrillDone as DrillDone
+from hamail.model.drill_commands import EndDrill as EndDrill
+from hamail.model.drill_commands import OrderDrill as OrderDrill
+from hamail.model.drill_commands import RecordDrill as RecordDrill
+from hamail.model.drill_commands import ReportAudit as ReportAudit
 from hamail.model.edition import Edition
 from hamail.model.fence_commands import FenceConfirmed as FenceConfirmed
 from hamail.model.fence_commands import FenceDone as FenceDone
 from hamail.model.fence_commands import OrderFence as OrderFence
 from hamail.model.fence_commands import RequestFence as RequestFence
 from hamail.model.ids import Epoch, GroupName, LogIndex, NodeName, ResourceName
-from hamail.model.leave_commands import Leave as Leave
-from hamail.model.leave_commands import Stay as Stay
 from hamail.model.orders import Lapse as Lapse
 from hamail.model.policy_commands import Expire as Expire
 from hamail.model.policy_commands import HandsOff as HandsOff
@@ -34,13 +38,9 @@ from hamail.model.power_commands import PowerOnDone as PowerOnDone
 from hamail.model.power_commands import RequestPowerOn as RequestPowerOn
 from hamail.model.power_commands import TrustFence as TrustFence
 from hamail.model.power_commands import WatchdogTold as WatchdogTold
-from hamail.model.practice_commands import ChangeIncident as ChangeIncident
-from hamail.model.practice_commands import DrillDone as DrillDone
-from hamail.model.practice_commands import EndDrill as EndDrill
-from hamail.model.practice_commands import OrderDrill as OrderDrill
-from hamail.model.practice_commands import RecordDrill as RecordDrill
-from hamail.model.practice_commands import ReportAudit as ReportAudit
 from hamail.model.reason import Text
+from hamail.model.shutdown_commands import Leave as Leave
+from hamail.model.shutdown_commands import Stay as Stay
 from hamail.model.spec import ClusterSpec
 from hamail.model.state import Evidence, Incarnation
 

@@ -1,8 +1,8 @@
 """Editions of the rules by which entries of the log are judged.
 
 Every start of hamaild replays entries, so each must have the same result for ever. Whoever changes what a command leads
-to raises EDITION, and keeps the earlier result for the earlier editions: `Draft.edition` says which one is in force.
-A cluster goes over to a new edition by an entry of its own, once every node knows it.
+to raises EDITION, and keeps the earlier result for the earlier editions: `Transaction.edition` says which one is in
+force. A cluster goes over to a new edition by an entry of its own, once every node knows it.
 """
 
 from typing import Annotated, TypeAlias

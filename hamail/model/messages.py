@@ -9,8 +9,8 @@ from msgspec import Struct
 
 from hamail.model.ids import DeviceName, Epoch, GroupName, LogIndex, NodeName, ResourceName
 from hamail.model.mailtest import MailTest, MailTestRequest
+from hamail.model.node_report import NodeReport
 from hamail.model.reason import Reason
-from hamail.model.report import NodeReport
 from hamail.model.state import Incarnation
 from hamail.model.trouble import Trouble
 
@@ -136,7 +136,7 @@ class MailTestTold(Message, frozen=True, kw_only=True, tag="mail_test_told"):
 
 
 # For people's questions only: they go past the engine, which knows nothing of them.
-Aside: TypeAlias = ReportRequest | ReportAnswer | Ping | Pong
+Diagnostic: TypeAlias = ReportRequest | ReportAnswer | Ping | Pong
 AnyMessage: TypeAlias = (
     Heartbeat
     | LeaseRequest

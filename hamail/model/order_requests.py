@@ -4,8 +4,8 @@ from typing import Literal, TypeAlias
 
 from msgspec import Struct
 
+from hamail.model.drills import DrillRecord, Fault
 from hamail.model.ids import DeviceName, Epoch, GroupName, LogIndex, NodeName, RequestId, ResourceName
-from hamail.model.practice import DrillRecord, Fault
 
 
 class Request(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 import msgspec
 from msgspec import Struct
 
-from hamail.model.report import NodeReport
+from hamail.model.node_report import NodeReport
 from hamail.model.spec import GroupSpec
 
 KEY = "hamail_ports"

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from hamail.model.machine import MachineFacts
 from hamail.model.messages import Heartbeat
-from hamail.model.report import NodeReport
+from hamail.model.node_report import NodeReport
 from hamail.model.spec import ClusterSpec, FenceDeviceSpec
 
 # The structs that it gets from this version and that have gained fields. These lists never change.

@@ -8,11 +8,11 @@ from enum import StrEnum
 
 from msgspec import Struct
 
+from hamail.model.drills import AuditHead, DrillOrder, DrillRecord, Incident
 from hamail.model.edition import Edition
 from hamail.model.ids import DeviceName, Epoch, GroupName, LogIndex, NodeName, RequestId, ResourceName
 from hamail.model.orders import RestartOrder, ScheduledMove
 from hamail.model.power import Cut, PowerOn, Refuted, Said
-from hamail.model.practice import AuditHead, DrillOrder, DrillRecord, Incident
 from hamail.model.reason import Reason, Text
 from hamail.model.spec import ClusterSpec
 
@@ -25,7 +25,7 @@ RETURNS_KEPT = 32  # of a node
 
 
 class Phase(StrEnum):
-    """Where a group is in its life. `hamail.core.transitions` is the only place that changes it."""
+    """Where a group is in its life. `hamail.core.state.transitions` is the only place that changes it."""
 
     IDLE = "idle"  # nobody owns it, and whoever did is surely out: it may be granted
     STARTING = "starting"  # granted; the owner has not reported it up yet

@@ -6,9 +6,9 @@ This is the body of `hamailctl status --json`; `schema` grows when a field chang
 from msgspec import Struct
 
 from hamail.model.alert import Alert
+from hamail.model.drills import DrillRecord, Incident
 from hamail.model.ids import DeviceName, Epoch, GroupName, LogIndex, NodeName, ResourceName
 from hamail.model.power import Cut, PowerOn, Refuted
-from hamail.model.practice import DrillRecord, Incident
 from hamail.model.reason import Reason
 from hamail.model.state import Departure, FenceOrder, Maintenance, Phase, Term
 from hamail.model.trouble import Trouble

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from hamail.core.leave_words import gone
-from hamail.core.proof import DOUBTFUL
+from hamail.core.state.evidence_rules import DOUBTFUL
+from hamail.core.state.shutdown_reasons import gone
 from hamail.model import dissolving
 from hamail.model.alert import AFTER_REFUTED_FENCE, KINDS, Alert, alert
 from hamail.model.reason import Text, cause_of

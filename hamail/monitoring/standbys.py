@@ -5,8 +5,8 @@ from collections.abc import Iterator, Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamail.core.leave_words import RESTARTS, goes
-from hamail.core.proof import RUNNING
+from hamail.core.state.evidence_rules import RUNNING
+from hamail.core.state.shutdown_reasons import RESTARTS, goes
 from hamail.model.alert import KINDS, Alert, alert
 from hamail.model.ids import NodeName
 from hamail.model.reason import reason

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from hamail.practice.plan import STILL_MS
+from hamail.drills.plan import STILL_MS
 from hamail.probe import records
 from tests.cluster.world import BUILD, World
 from tests.lab.cluster import WITNESS

@@ -11,8 +11,8 @@ import msgspec
 from msgspec.structs import replace
 
 from hamail.cli import moves_view
-from hamail.core import plan
-from hamail.core.hypotheses import Hypothesis, Suppose
+from hamail.core.forecast import plan
+from hamail.core.forecast.hypotheses import Hypothesis, Suppose
 from hamail.model.kinds import Kind, kind_of
 from hamail.model.situation import Situation
 from hamail.model.state import Move, Phase, Stamp, Trigger

@@ -9,10 +9,10 @@ import msgspec
 
 from hamail.consensus.codec import decode_envelope
 from hamail.consensus.journal import initialise
-from hamail.consensus.memory_disk import MemoryDisk
 from hamail.consensus.syncobj import SyncObjConsensus
 from hamail.model.commands import Annotate, AnyCommand, Outcome, Unknown
 from hamail.model.timings import Timings
+from simulator.memory_disk import MemoryDisk
 
 MS = 1_000_000
 STATE_DIR = Path("/state")

@@ -2,13 +2,13 @@ import random
 
 import pytest
 
-from hamail.consensus import seams
+from hamail.consensus import pysyncobj_patches
 
 
 @pytest.fixture(autouse=True)
 def stock_library():
     """Each test begins and ends with PySyncObj as shipped; starting a node of ours installs the seams."""
-    seams.remove()
+    pysyncobj_patches.remove()
     random.seed(1)  # its election time-outs
     yield
-    seams.remove()
+    pysyncobj_patches.remove()

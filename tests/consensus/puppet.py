@@ -13,7 +13,7 @@ from pysyncobj import SyncObj, SyncObjConf, replicated
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from hamail.consensus import seams
+from hamail.consensus import pysyncobj_patches
 from hamail.consensus.codec import (
     Answer,
     Envelope,
@@ -27,9 +27,9 @@ from hamail.consensus.codec import (
     to_library,
 )
 from hamail.consensus.journal import initialise
-from hamail.consensus.memory_disk import MemoryDisk
 from hamail.consensus.syncobj import SyncObjConsensus
 from hamail.model.commands import Outcome
+from simulator.memory_disk import MemoryDisk
 from tests.consensus.cluster import MS, STATE_DIR, TIMINGS, ListMachine, note
 
 NO_OP = b"\x01"
@@ -65,7 +65,7 @@ class StockMachine(SyncObj):
 
 class StockPuppet:
     def __init__(self, size: int, monkeypatch: Any, **conf: Any) -> None:
-        seams.remove()
+        pysyncobj_patches.remove()
         self.now = 1000.0
         monkeypatch.setattr(pysyncobj.syncobj, "monotonicTime", lambda: self.now)
         self.names = [f"n{i}" for i in range(1, size + 1)]

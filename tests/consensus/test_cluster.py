@@ -55,7 +55,7 @@ def test_a_fault_that_nobody_foresaw_stops_its_node_and_only_that(monkeypatch):
     def bug(*_given):
         raise KeyError("a bug")
 
-    monkeypatch.setattr(c.nodes[leader]._standing, "tick", bug)
+    monkeypatch.setattr(c.nodes[leader]._recovery, "tick", bug)
     waiting = c.propose(leader, "lost?")
     c.run(50)
     assert "failed unexpectedly: KeyError('a bug')" in c.nodes[leader].health().problem

@@ -9,7 +9,6 @@ import pytest
 
 from hamail.consensus import records as consensus_records
 from hamail.consensus.journal import GROW_BYTES, Journal, JournalError, JournalMissing, initialise
-from hamail.consensus.memory_disk import MemoryDisk, PowerCut
 from hamail.consensus.records import (
     FORMAT,
     NONCE_BITS,
@@ -26,6 +25,7 @@ from hamail.consensus.records import (
     scan,
 )
 from hamail.disk import RealDisk
+from simulator.memory_disk import MemoryDisk, PowerCut
 
 DIR = Path("/state")
 FILE = DIR / "journal"

@@ -5,9 +5,9 @@ import errno
 import pytest
 
 from hamail.consensus.journal import Journal
-from hamail.consensus.memory_disk import MemoryDisk
 from hamail.consensus.proposals import MAX_WAITING
 from hamail.model.commands import Outcome, Unknown
+from simulator.memory_disk import MemoryDisk
 from tests.consensus.cluster import MS, STATE_DIR, TIMINGS, Cluster, note
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from pysyncobj.journal import FileJournal
 
-from hamail.consensus import seams
+from hamail.consensus import pysyncobj_patches
 from hamail.consensus.journal import Journal, JournalError, initialise
 from hamail.consensus.records import Entry, Snapshot
 
@@ -246,7 +246,7 @@ def test_journal_file_alone_loses_the_state(tmp_path, monkeypatch):
 
     from tests.consensus.puppet import ScriptTransport, StockMachine
 
-    seams.remove()
+    pysyncobj_patches.remove()
 
     def start():
         conf = SyncObjConf(

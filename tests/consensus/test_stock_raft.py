@@ -6,7 +6,7 @@ import pickle
 
 import pytest
 
-from hamail.consensus import seams
+from hamail.consensus import pysyncobj_patches
 from hamail.consensus.codec import (
     Ack,
     Answer,
@@ -230,7 +230,7 @@ def test_pickle_in_a_transmission(make):
     else:
         p.deliver("n2", evil)  # there is no such field on our wire
         p.tick()
-        with pytest.raises(seams.PickleRefused):
+        with pytest.raises(pysyncobj_patches.PickleRefused):
             import pysyncobj.syncobj
 
             pysyncobj.syncobj.pickle.dumps("anything")

@@ -19,7 +19,7 @@ from pysyncobj import SyncObj, SyncObjConf
 from hamail.transport import listener
 from hamail.transport.frames import encode
 from tests.steady import reserve_port
-from tests.unit.transport_kit import HOSTS, Client, Node, context, make_pki, message, until
+from tests.unit.transport.kit import HOSTS, Client, Node, context, make_pki, message, until
 
 PORTS = dict.fromkeys(HOSTS, reserve_port())
 STOCK_PORT = reserve_port()

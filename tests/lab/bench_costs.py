@@ -12,7 +12,7 @@ from statistics import median
 
 import msgspec
 
-from hamail.core import hypotheses, plan
+from hamail.core.forecast import hypotheses, plan
 from hamail.model.limits import GROUPS_MAX
 from hamail.model.situation import Situation
 from hamail.model.state import Stamp, Trigger

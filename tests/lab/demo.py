@@ -309,7 +309,7 @@ def simulated(console: Console, lacks: str) -> int:
     """The same story without nodes. Raises nothing: where the simulator is missing too it says so and fails."""
     console.print(f"[yellow]{lacks}[/]")
     try:
-        story = importlib.import_module("hamail.simulation.story")
+        story = importlib.import_module("simulator.story")
     except ModuleNotFoundError as error:
         console.print(f"[red]and the simulator is not there either: {error}[/]")
         return 1

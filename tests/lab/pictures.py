@@ -24,7 +24,7 @@ from rich.console import Console
 from rich.style import Style
 from rich.text import Text
 
-from hamail.practice.plan import STILL_MS
+from hamail.drills.plan import STILL_MS
 from tests.lab.lab import Lab, LabError
 
 FOLDER = Path(__file__).resolve().parents[2] / "docs" / "pictures"

@@ -15,13 +15,13 @@ import msgspec
 from msgspec.structs import replace
 
 from hamail import __version__
-from hamail.core import apply as machine
-from hamail.core import engine
+from hamail.core.engine import engine
+from hamail.core.state import apply as machine
 from hamail.model import commands as c
-from hamail.model.practice import DrillRecord, Fault
+from hamail.model.drills import DrillRecord, Fault
 from hamail.model.state import ClusterState
-from hamail.simulation import world
-from hamail.simulation.script import Script
+from simulator import world
+from simulator.script import Script
 
 ACTIVE = """
 cluster nodes=n1,n2 witness=n3

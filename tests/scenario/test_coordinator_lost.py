@@ -3,8 +3,8 @@
 import pytest
 
 from hamail.model.spec import Requirement
-from hamail.simulation.spec import cluster
-from hamail.simulation.world import World
+from simulator.spec import cluster
+from simulator.world import World
 
 FENCING, LEASE = (Requirement.FENCING, 1), (Requirement.LEASE, 0)
 ENTRIES = {FENCING: 5, LEASE: 3}  # that a failover brings into the log

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from hamail.simulation.script import Script
+from simulator.script import Script
 
 FOLDER = Path(__file__).parent
 STORIES = sorted(FOLDER.glob("*.txt"))

@@ -2,8 +2,8 @@
 
 from msgspec.structs import replace
 
-from hamail.simulation import script
-from hamail.simulation.spec import cluster
+from simulator import script
+from simulator.spec import cluster
 
 
 def play(story, *lines):

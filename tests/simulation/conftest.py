@@ -1,7 +1,7 @@
 import pytest
 import structlog
 
-from hamail.simulation.logs.quiet import quiet
+from simulator.logs.quiet import quiet
 
 
 @pytest.fixture(autouse=True)

@@ -37,7 +37,7 @@ from hamail.model.ids import NodeName
 from hamail.model.messages import AnyMessage, Heartbeat, LeaseAnswer, LeaseRequest, Raft, ReleaseAnswer, ReleaseRequest
 from hamail.model.spec import Requirement
 from hamail.model.state import Evidence, Incarnation
-from hamail.simulation.world import World
+from simulator.world import World
 
 PAUSES_MS = (2, 10, 40, 200)
 HEARD_MAX = 400

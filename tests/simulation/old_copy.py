@@ -3,8 +3,8 @@
 from hamail.model import commands as c
 from hamail.model.ids import NodeName
 from hamail.model.spec import Requirement
-from hamail.simulation.spec import cluster
-from hamail.simulation.world import World
+from simulator.spec import cluster
+from simulator.world import World
 
 EVENTS = 5
 

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from hamail.model import commands as c
 from hamail.model.commands import Outcome
 from hamail.model.spec import Requirement
-from hamail.simulation.disk import LOG_DIR
-from hamail.simulation.spec import cluster
-from hamail.simulation.world import World
+from simulator.disk import LOG_DIR
+from simulator.spec import cluster
+from simulator.world import World
 
 KINDS = (
     "power", "all_power", "kill", "isolate", "one_way", "heal", "lossy", "flap", "slow_disk", "hang", "pause",

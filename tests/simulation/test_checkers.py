@@ -9,15 +9,15 @@ from hamail.model import commands as c
 from hamail.model.spec import Requirement
 from hamail.model.state import Evidence, FenceOrder, Maintenance, NodeState, Phase
 from hamail.ocf.claim import Claim
-from hamail.simulation.checkers import liveness
-from hamail.simulation.checkers.claims import PRICE, Hazard, unclaimed
-from hamail.simulation.checkers.mail import audit
-from hamail.simulation.checkers.violation import Violation
-from hamail.simulation.fence_device import Mood
-from hamail.simulation.premises import End, Thing
-from hamail.simulation.spec import cluster
-from hamail.simulation.storage import DAMAGED
-from hamail.simulation.world import World
+from simulator.checkers import liveness
+from simulator.checkers.claims import PRICE, Hazard, unclaimed
+from simulator.checkers.mail import audit
+from simulator.checkers.violation import Violation
+from simulator.fence_device import Mood
+from simulator.premises import End, Thing
+from simulator.spec import cluster
+from simulator.storage import DAMAGED
+from simulator.world import World
 
 
 def running(requires=Requirement.FENCING, *, watchdogs=(), levels=1, groups=("mail",), **more):

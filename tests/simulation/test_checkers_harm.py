@@ -5,9 +5,9 @@ from msgspec.structs import replace
 from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.state import Evidence, Phase
-from hamail.simulation.agents import Fault
-from hamail.simulation.ending import shut_down
-from hamail.simulation.premises import End
+from simulator.agents import Fault
+from simulator.ending import shut_down
+from simulator.premises import End
 from tests.simulation.test_checkers import accepted, clean, epoch, found, running
 
 

@@ -9,14 +9,14 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.consensus.syncobj import SyncObjConsensus
-from hamail.core import lease
+from hamail.core.quorum import lease
 from hamail.model import commands as c
 from hamail.model.messages import Heartbeat, ReleaseAnswer
 from hamail.model.spec import Requirement
 from hamail.model.state import Phase
-from hamail.simulation.checkers.violation import Violation
-from hamail.simulation.spec import cluster
-from hamail.simulation.world import World
+from simulator.checkers.violation import Violation
+from simulator.spec import cluster
+from simulator.world import World
 from tests.simulation.hostile import Outsider, Witness
 
 SEEDS = 3

@@ -9,11 +9,11 @@ import pytest
 
 from hamail.model import commands as c
 from hamail.model.spec import Requirement
-from hamail.simulation.checkers.violation import Violation
-from hamail.simulation.disk import BARRED, LOG_DIR
-from hamail.simulation.spec import cluster
-from hamail.simulation.trace import Trace, UnpinnedHash
-from hamail.simulation.world import World
+from simulator.checkers.violation import Violation
+from simulator.disk import BARRED, LOG_DIR
+from simulator.spec import cluster
+from simulator.trace import Trace, UnpinnedHash
+from simulator.world import World
 from tests.simulation.old_copy import OldCopy
 from tests.simulation.storm import Storm
 
@@ -231,9 +231,9 @@ def test_no_trace_without_a_pinned_hash():
 
 
 TRACED = """
-from hamail.simulation.logs.quiet import quiet
-from hamail.simulation.spec import cluster
-from hamail.simulation.world import World
+from simulator.logs.quiet import quiet
+from simulator.spec import cluster
+from simulator.world import World
 quiet()
 for log in ("perfect", "raft", "malicious"):
     for seed in (1, 1, 2):

@@ -3,11 +3,11 @@
 import pytest
 
 from hamail.model.spec import Requirement
-from hamail.simulation.faults import kinds_for
-from hamail.simulation.trial.draw import focused
-from hamail.simulation.trial.run import Run
-from hamail.simulation.trial.settings import Settings
-from hamail.simulation.trial.tally import Tally
+from simulator.faults import kinds_for
+from simulator.trial.draw import focused
+from simulator.trial.run import Run
+from simulator.trial.settings import Settings
+from simulator.trial.tally import Tally
 
 SEEDS = 6
 LOSSES = ("power_cut", "isolate", "switchover") * 10

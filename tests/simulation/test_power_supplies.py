@@ -2,11 +2,11 @@
 
 import pytest
 
-from hamail.core import cutting
-from hamail.simulation.checkers.violation import Violation
-from hamail.simulation.fence_device import Mood
-from hamail.simulation.spec import cluster
-from hamail.simulation.world import World
+from hamail.core.node import power_requests
+from simulator.checkers.violation import Violation
+from simulator.fence_device import Mood
+from simulator.spec import cluster
+from simulator.world import World
 
 TAKEOVER_MS = 5_000
 LONG_MS = 20_000
@@ -42,7 +42,7 @@ def test_with_one_strip_broken_nobody_takes_over_until_it_works(strip):
 
 
 def test_a_fence_that_cuts_one_strip_only_is_found_out(monkeypatch):
-    monkeypatch.setattr(cutting, "_first", lambda found: (found[0], ()))
+    monkeypatch.setattr(power_requests, "_first", lambda found: (found[0], ()))
     world = running()
     world.isolate("n1")
     with pytest.raises(Violation, match=r": S2: .* no device has said so"):

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from hamail.simulation.checkers.claims import Hazard
-from hamail.simulation.trial.plan import load
-from hamail.simulation.trial.run import Run
+from simulator.checkers.claims import Hazard
+from simulator.trial.plan import load
+from simulator.trial.run import Run
 
 PLANS = sorted((Path(__file__).parent / "regressions").glob("*.json"))
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from hamail.core import membership
+from hamail.core.quorum import membership
 from hamail.model.spec import Requirement
-from hamail.simulation.checkers.violation import Violation
-from hamail.simulation.faults import KINDS
+from simulator.checkers.violation import Violation
+from simulator.faults import KINDS
 from tests.simulation.test_checkers import clean, running
 
 

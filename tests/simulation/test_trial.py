@@ -7,16 +7,16 @@ import msgspec
 import pytest
 
 from hamail.model.spec import Requirement
-from hamail.simulation.checkers.violation import Violation
-from hamail.simulation.faults import KINDS, Fault
-from hamail.simulation.trial import command
-from hamail.simulation.trial.command import Choice, Goal, Result, simulate
-from hamail.simulation.trial.draw import CORE, SWEEP_EVERY, draw
-from hamail.simulation.trial.plan import Plan, Regression, load
-from hamail.simulation.trial.run import Run
-from hamail.simulation.trial.settings import Settings
-from hamail.simulation.trial.shrink import shrink, timeline
-from hamail.simulation.trial.tally import Tally
+from simulator.checkers.violation import Violation
+from simulator.faults import KINDS, Fault
+from simulator.trial import command
+from simulator.trial.command import Choice, Goal, Result, simulate
+from simulator.trial.draw import CORE, SWEEP_EVERY, draw
+from simulator.trial.plan import Plan, Regression, load
+from simulator.trial.run import Run
+from simulator.trial.settings import Settings
+from simulator.trial.shrink import shrink, timeline
+from simulator.trial.tally import Tally
 from tests.simulation.mutants.core import no_fence_at_all
 
 FIXED = range(1, 3)
@@ -39,7 +39,7 @@ def test_fixed_seed(seed):
 
 
 def test_todays_seed():
-    """A failing one: `python -m hamail.simulation --from SEED --seeds 1`."""
+    """A failing one: `python -m simulator --from SEED --seeds 1`."""
     seed = int(datetime.now(UTC).strftime("%Y%m%d"))
     try:
         Run(draw(seed)).go()
@@ -63,7 +63,7 @@ def test_one_seed_is_one_history():
 
 
 def test_the_number_of_processes_changes_nothing(monkeypatch):
-    monkeypatch.setattr("hamail.simulation.trial.draw.FAULTS", (5,))
+    monkeypatch.setattr("simulator.trial.draw.FAULTS", (5,))
     choice = Choice(only=("power_cut", "isolate"), log="perfect")
 
     def counted(jobs):

@@ -5,17 +5,18 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from hamail.core import membership, pacing
-from hamail.core.effects import Ask, Send
-from hamail.core.engine import Engine
-from hamail.core.pacing import Pace
+from hamail.core.engine import pacing
+from hamail.core.engine.engine import Engine
+from hamail.core.engine.pacing import Pace
+from hamail.core.node.effects import Ask, Send
+from hamail.core.quorum import membership
 from hamail.core.timing import derive
 from hamail.model import commands as c
 from hamail.model.actions import Extend
 from hamail.model.messages import Heartbeat, LeaseRequest
-from hamail.simulation.agenda import MS
-from hamail.simulation.spec import cluster
-from hamail.simulation.world import World
+from simulator.agenda import MS
+from simulator.spec import cluster
+from simulator.world import World
 
 
 def idle_world(log="raft"):

@@ -4,8 +4,8 @@ A role is a place in the cluster at the moment of the fault ("active", "standby"
 nodes, "all"). How a fault is done to a lab is in `nemesis`.
 
 Not here, and why: the step of the wall clock (nodes share the host's kernel and its one realtime clock, and time
-namespaces have no offset for it; tests/unit/test_clock_wall.py covers it), fixed delay (this needs netem or a relay,
-which the lab has not: `slow_link` queues instead, up to two seconds), and a fence device whose *status* lies as well
+namespaces have no offset for it; tests/unit/core/test_clock_wall.py covers it), fixed delay (this needs netem or a
+relay, which the lab has not: `slow_link` queues instead, up to two seconds), and a fence device whose *status* lies too
 (the lab's LUN cannot refuse an older epoch's writes as SCSI reservations do, so it would only destroy the store).
 """
 

@@ -45,7 +45,7 @@ class WarmUp(Action[None], frozen=True):
     agents: tuple[str, ...]
 
 
-class Rehearse(Action[None], frozen=True):
+class PrepareStart(Action[None], frozen=True):
     """Let the agents find out ahead what their start needs to know."""
 
     group: GroupSpec

@@ -54,7 +54,7 @@ class Shutdown(Struct, frozen=True):
     """Stop every group. If nothing is left, the watchdog may be disarmed."""
 
 
-class Evict(Struct, frozen=True):
+class RemoveStray(Struct, frozen=True):
     """Stop these resources of a group that is not held here; the services only if they still run."""
 
     group: GroupSpec
@@ -62,7 +62,7 @@ class Evict(Struct, frozen=True):
     addresses: frozenset[ResourceName]
 
 
-Job: TypeAlias = Recover | Shutdown | Evict
+Job: TypeAlias = Recover | Shutdown | RemoveStray
 
 # ---- news of one resource -------------------------------------------------------------------------------------------
 

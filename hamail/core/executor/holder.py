@@ -13,7 +13,7 @@ from hamail.core.executor.page import Page
 from hamail.core.executor.resources import OpenResources, Resources
 from hamail.core.executor.scheduler import Scheduler, Task, wait
 from hamail.core.executor.sizes import refuse_group, refuse_groups
-from hamail.core.proof import goes_by_time
+from hamail.core.state.evidence_rules import goes_by_time
 from hamail.model import actions as a
 from hamail.model.ids import GroupName, LogIndex
 from hamail.model.kinds import Kind
@@ -74,7 +74,11 @@ class Holder:
 
     def feed_until_ns(self) -> int | None:
         """From when on the watchdog must not be fed; None: no limit. Nothing may run here without a deadline."""
-        return 0 if self.memory.doomed or (self.memory.left and not self.memory.maintenance) else self.deadman.last_ns()
+        return (
+            0
+            if self.memory.reset_pending or (self.memory.left and not self.memory.maintenance)
+            else self.deadman.last_ns()
+        )
 
     def deadline(self, name: GroupName) -> tuple[int, int]:
         deadline = self.deadman.get(name)
@@ -85,7 +89,7 @@ class Holder:
         return "the executor is being stopped" if self._stopping and not isinstance(request, a.Extend) else ""
 
     @property
-    def polices(self) -> bool:
+    def removes_strays(self) -> bool:
         """May things be removed that do not belong here?"""
         return not self.memory.maintenance and not self._stopping
 
@@ -112,8 +116,8 @@ class Holder:
                 task = self._jobs.spawn(self._recover)
             case ev.Shutdown():
                 task = self._jobs.spawn(self._shutdown)
-            case ev.Evict():
-                task = self._leftovers.search(job.group, partial(self._evict, job))
+            case ev.RemoveStray():
+                task = self._leftovers.search(job.group, partial(self._remove_stray, job))
         task.callbacks.append(lambda: self._run.emit(fx.Finished(job, left_by(task))))
 
     async def _recover(self) -> list[str]:
@@ -129,8 +133,8 @@ class Holder:
             if names := ", ".join(held.spec.name for held in self.memory.left):
                 self._run.log("warning", f"an executor has died here while it held {names}: stopping that")
             left = await self._stop_left()
-        if self.memory.doomed:
-            self._doom(self.memory.doomed)
+        if self.memory.reset_pending:
+            self._require_reset(self.memory.reset_pending)
         else:
             self._run.emit(fx.Arm())
         return left
@@ -141,7 +145,7 @@ class Holder:
         if self.memory.maintenance:
             return left  # it has begun again
         if left:
-            self._doom("; ".join(left))
+            self._require_reset("; ".join(left))
         else:
             self.memory.left = ()
             self.memory.save()
@@ -166,8 +170,10 @@ class Holder:
             group.hands_off(on=True)
         return [] if self.memory.maintenance else [*self.held, *(held.spec.name for held in self.memory.left)]
 
-    async def _evict(self, job: ev.Evict, resources: Resources) -> list[str]:
-        return ["maintenance is on: nothing is stopped"] if self.memory.maintenance else await resources.evict(job)
+    async def _remove_stray(self, job: ev.RemoveStray, resources: Resources) -> list[str]:
+        return (
+            ["maintenance is on: nothing is stopped"] if self.memory.maintenance else await resources.remove_stray(job)
+        )
 
     def _observed(self, event: ev.Observed) -> None:
         resources = self._open.get(event.handle)
@@ -219,7 +225,7 @@ class Holder:
             return ""  # nothing will be started here, so there is nothing to find out
         if refused := refuse_group(spec) or self._jobs.busy():
             return refused
-        self._jobs.in_background(fx.Rehearse(spec, frozenset({Kind.ADDRESS})))
+        self._jobs.in_background(fx.PrepareStart(spec, frozenset({Kind.ADDRESS})))
         return ""
 
     def _start_group(self, request: a.StartGroup) -> str | None:
@@ -358,8 +364,8 @@ class Holder:
 
     def _tick(self) -> None:
         self.deadman.check(self._run.now_ns)
-        if not self.memory.doomed and (overdue := self.deadman.overdue(self._run.now_ns)):
-            self._doom(f"group {', '.join(overdue)} was not verified stopped by its hard deadline")
+        if not self.memory.reset_pending and (overdue := self.deadman.overdue(self._run.now_ns)):
+            self._require_reset(f"group {', '.join(overdue)} was not verified stopped by its hard deadline")
         if self.memory.stale:
             self.memory.save()
 
@@ -372,9 +378,9 @@ class Holder:
         self.held[name].emergency_stop(deadline.stop_until_ns(self._run.now_ns))
 
     def _hard_passed(self, name: GroupName, _deadline: Deadline) -> None:
-        self._doom(f"group {name} was not verified stopped by its hard deadline")
+        self._require_reset(f"group {name} was not verified stopped by its hard deadline")
 
-    def _doom(self, why: str) -> None:
+    def _require_reset(self, why: str) -> None:
         """This machine must not go on: a restarted executor will not feed its watchdog either."""
 
         def starved(resets: bool) -> None:
@@ -383,5 +389,5 @@ class Holder:
                 self._run.tell(a.Cleaned(ok=False, detail=f"its watchdog resets it: {why}"))
 
         self._run.call_then(fx.Starve(why), starved)  # first: nothing that may fail comes before it
-        self.memory.doomed = self.memory.doomed or why
+        self.memory.reset_pending = self.memory.reset_pending or why
         self.memory.save()

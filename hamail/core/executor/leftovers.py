@@ -54,7 +54,7 @@ class Leftovers:
         spec, left = resources.spec, await resources.clean()
         if not left:
             self.cleaned[spec.name] = spec
-            self._jobs.in_background(fx.Rehearse(spec, frozenset({Kind.SERVICE, Kind.STORAGE})))
+            self._jobs.in_background(fx.PrepareStart(spec, frozenset({Kind.SERVICE, Kind.STORAGE})))
             self._swept(spec)
         return left
 

@@ -19,7 +19,7 @@ class Memory:
     def __init__(self, run: Scheduler, incarnation: Incarnation, page: Page, held: Mapping[GroupName, Group]) -> None:
         self.cluster = page.cluster
         self.maintenance = page.maintenance
-        self.doomed = page.doomed  # why the watchdog must not be fed any more
+        self.reset_pending = page.reset_pending  # why the watchdog must not be fed any more
         self.epochs = page.epochs | {held.spec.name: held.epoch for held in page.groups}
         self.left = page.groups  # by the executor before this one, and not verified stopped yet
         self.stale = False  # the ledger does not say what it should
@@ -41,7 +41,7 @@ class Memory:
 
     def swept(self, spec: GroupSpec) -> None:
         """Nothing of this group is left here."""
-        if self.doomed and self.left:  # a machine without a watchdog goes on
+        if self.reset_pending and self.left:  # a machine without a watchdog goes on
             self.left = tuple(held for held in self.left if held.spec != spec)
             self.save()
 
@@ -70,6 +70,6 @@ class Memory:
             groups=groups + tuple(held for held in self.left if held.spec.name not in self._held),
             epochs=dict(self.epochs),
             maintenance=self.maintenance,
-            doomed=self.doomed,
+            reset_pending=self.reset_pending,
         )
         self._run.call_then(fx.Save(page), saved)

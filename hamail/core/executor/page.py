@@ -1,6 +1,6 @@
 """What an executor writes down for its successor in the same boot."""
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from hamail.model.ids import Epoch, GroupName
 from hamail.model.spec import GroupSpec
@@ -12,7 +12,7 @@ class Held(Struct, frozen=True, kw_only=True):
 
 
 class Page(Struct, frozen=True, kw_only=True):
-    """`doomed`: why the watchdog must not be fed any more in this boot; "" while it may be."""
+    """`reset_pending`: why the watchdog must not be fed any more in this boot; "" while it may be."""
 
     boot_id: str
     boot: str = ""  # a name for this boot that a container does not share with its host
@@ -20,4 +20,4 @@ class Page(Struct, frozen=True, kw_only=True):
     groups: tuple[Held, ...] = ()
     epochs: dict[GroupName, Epoch] = {}  # the newest that was held, or said to be stopped: never to be started again
     maintenance: bool = False
-    doomed: str = ""
+    reset_pending: str = field(default="", name="doomed")

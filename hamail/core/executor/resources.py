@@ -98,7 +98,7 @@ class Resources:
             self._run.log("warning", f"group {self.spec.name} has leftovers here: {', '.join(sorted(found))}")
         return in_words(await self.stop_ordered(found)) + await self.verify()
 
-    async def evict(self, job: ev.Evict) -> list[str]:
+    async def remove_stray(self, job: ev.RemoveStray) -> list[str]:
         if problem := await self.load():
             return [problem]
         running = await self._run.call(fx.FindRunning(self.handle, job.services))

@@ -11,7 +11,7 @@ import msgspec
 
 from hamail.disk import RealDisk, write_whole
 from hamail.enrol.messages import MAIL_FOLDERS_FILE, MailFolders, MailLink
-from hamail.model.report import NodeReport
+from hamail.model.node_report import NodeReport
 from hamail.model.survey import DovecotSurvey, unpacked
 from hamail.setup.machine import Machine
 from hamail.setup.mail import Folder, MailPlan

@@ -13,7 +13,7 @@ from hamail.cli import act, config, follow, glance, history, look, moves_view, p
 from hamail.cli.app import Exit
 from hamail.cli.main import cli
 from hamail.control import client as module
-from tests.unit.control_fake import SCENES, FakeBackend
+from tests.unit.control.fake import SCENES, FakeBackend
 
 INSTRUMENT = ("hamail.cli", "hamail.control.client", "hamail.control.http_client")
 LENGTH_MAX = 2000

@@ -13,7 +13,7 @@ import structlog
 from hamail.control import actions, previews, server
 from hamail.control.peer import Peer
 from hamail.model.commands import Unknown
-from tests.unit.control_fake import FakeBackend
+from tests.unit.control.fake import FakeBackend
 
 INSTRUMENT = ("hamail.control",)
 LENGTH_MAX = 6000

@@ -5,14 +5,14 @@ time. Nothing may raise: an exception here would be a fail-stop, on every node a
 import msgspec
 from msgspec.structs import replace
 
-from hamail.core.effects import Effect, Propose, SaveBarred, Send
-from hamail.core.engine import Engine
+from hamail.core.engine.engine import Engine
+from hamail.core.node.effects import Effect, Propose, SaveRevokedEpochs, Send
 from hamail.model import commands as c
 from hamail.model.actions import AnyNotice
 from hamail.model.messages import Heartbeat, LeaseAnswer, LeaseRequest, ReleaseAnswer, ReleaseRequest
 from hamail.model.spec import FenceDeviceSpec, GroupSpec, Requirement
 from hamail.model.state import ClusterState
-from hamail.simulation.spec import cluster
+from simulator.spec import cluster
 from tests.fuzz.structs import NUMBERS, ByteDice, sample
 
 INSTRUMENT = ("hamail.core",)
@@ -32,7 +32,7 @@ def one(data: bytes) -> None:
     requires = dice.choice(REQUIRES)
     spec = cluster(requires=requires, levels=2 if requires is Requirement.FENCING else 0)
     me = dice.choice(("n1", "n2", "n3"))
-    engine = Engine(me=me, bootstrap=spec, source="", barred={}, life="life", now_ns=0)
+    engine = Engine(me=me, bootstrap=spec, source="", revoked_epochs={}, life="life", now_ns=0)
     now_ns, index = 0, 1
     engine.apply(index, c.ApplyConfig(at_ms=0, spec=spec, source="", expected_revision=0))
     for _ in range(EVENTS_MAX):
@@ -78,8 +78,8 @@ def _check(effects: list[Effect]) -> None:
     """An answer that a voter gives for good is durable before it is sent."""
     saved: dict[str, int] = {}
     for effect in effects:
-        if isinstance(effect, SaveBarred):
-            saved = effect.barred
+        if isinstance(effect, SaveRevokedEpochs):
+            saved = effect.revoked_epochs
         elif isinstance(effect, Send) and isinstance(effect.message, ReleaseAnswer) and effect.message.yes:
             assert saved.get(effect.message.group, 0) >= effect.message.epoch
         elif isinstance(effect, Propose):

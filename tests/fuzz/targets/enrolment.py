@@ -17,7 +17,7 @@ from hamail.enrol.token import Token, TokenError, read_token, write_token
 from hamail.pki.files import PkiError
 from hamail.pki.request import new_request, requested_key
 from hamail.pki.revocations import statements
-from tests.unit.enrol_kit import Room
+from tests.unit.pki.enrol_kit import Room
 
 INSTRUMENT = ("hamail.enrol", "hamail.pki.request", "hamail.pki.revocations")
 LENGTH_MAX = 4000

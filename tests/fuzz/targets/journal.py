@@ -9,9 +9,9 @@ from random import Random
 
 from hamail.consensus.codec import Proposal, encode_command
 from hamail.consensus.journal import FILE, Journal, JournalError, initialise
-from hamail.consensus.memory_disk import MemoryDisk
 from hamail.consensus.records import ALIGN, HEADER, NONCE_BITS, PAD
 from hamail.model.commands import AnyCommand
+from simulator.memory_disk import MemoryDisk
 from tests.fuzz.structs import sample
 
 INSTRUMENT = ("hamail.consensus.journal", "hamail.consensus.records")

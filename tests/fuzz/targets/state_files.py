@@ -9,12 +9,12 @@ from random import Random
 import msgspec
 
 from hamail.core.executor.page import Page
-from hamail.daemon.barred import _MAGIC, BarredError, BarredFile
+from hamail.daemon.revoked_epochs import _MAGIC, RevokedEpochsError, RevokedEpochsFile
 from hamail.executor.ledger import Ledger
 from hamail.ocf.claim import Claim, ClaimError, conflict, decode, encode
 from tests.fuzz.structs import sample
 
-INSTRUMENT = ("hamail.daemon.barred", "hamail.executor.ledger", "hamail.ocf.claim")
+INSTRUMENT = ("hamail.daemon.revoked_epochs", "hamail.executor.ledger", "hamail.ocf.claim")
 logging.getLogger("hamail").setLevel(logging.CRITICAL + 1)
 _memory = os.memfd_create("fuzz")
 _place = Path(f"/proc/self/fd/{_memory}")
@@ -22,11 +22,11 @@ _place = Path(f"/proc/self/fd/{_memory}")
 
 def seeds() -> list[bytes]:
     rng = Random(5)
-    barred = msgspec.msgpack.encode({"mail": 7, "other": 1})
+    revoked_epochs = msgspec.msgpack.encode({"mail": 7, "other": 1})
     claims = [encode(Claim(cluster="c", group="mail", epoch=e, node="n1")).rstrip() for e in (0, 7, 2**70)]
     pages = [msgspec.json.encode(sample(Page, rng)) for _ in range(20)]
-    whole = _MAGIC + zlib.crc32(barred).to_bytes(4, "big") + barred
-    return [b"b" + whole, b"m" + barred, *(b"c" + x for x in claims), *(b"l" + x for x in pages)]
+    whole = _MAGIC + zlib.crc32(revoked_epochs).to_bytes(4, "big") + revoked_epochs
+    return [b"b" + whole, b"m" + revoked_epochs, *(b"c" + x for x in claims), *(b"l" + x for x in pages)]
 
 
 def one(data: bytes) -> None:
@@ -40,10 +40,10 @@ def one(data: bytes) -> None:
     else:
         _fill(_MAGIC + zlib.crc32(body).to_bytes(4, "big") + body if kind == b"m" else body)
         try:
-            barred = BarredFile(_place).load()
-        except BarredError:
+            revoked_epochs = RevokedEpochsFile(_place).load()
+        except RevokedEpochsError:
             return
-        assert all(isinstance(k, str) and type(v) is int for k, v in barred.items())
+        assert all(isinstance(k, str) and type(v) is int for k, v in revoked_epochs.items())
 
 
 def _claim(body: bytes) -> None:

@@ -16,10 +16,10 @@ from hamail.executor import (
     executor,
     fences,
     ledger,
-    police,
     presence,
     processes,
     resource,
+    stray_cleanup,
     verify,
     watch,
     watchdog,
@@ -298,7 +298,7 @@ def _replacements(world):
     for module in (verify, resource):
         yield module, "cgroup_dirs", cgroup_dirs
     yield resource, "kill_cgroup", kill_cgroup
-    yield police, "socket", Proxy(socket, socket=netlink(kernel))
+    yield stray_cleanup, "socket", Proxy(socket, socket=netlink(kernel))
     yield executor, "MountEvents", lambda: _MountEvents(kernel)
     yield watchdog, "os", _watchdog_os(world)
     yield ledger, "uuid", SimpleNamespace(uuid4=lambda: SimpleNamespace(hex=world.new_id()))

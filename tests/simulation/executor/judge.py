@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from hamail.core.ordering import standing_on
 from hamail.executor.kinds import Kind, addresses_of, kind_of, mount_of
 from hamail.model import actions as a
-from hamail.simulation.checkers.violation import Violation
+from simulator.checkers.violation import Violation
 from tests.simulation.executor.agents import PARAMETERS
 
 GRANULARITY_S = 0.3  # of the watchdog, the executor's pulse and the kernel together
@@ -126,9 +126,9 @@ class Judge:
             if left and not self.maintenance and group not in self.strays:
                 self.fail(f"the watchdog is disarmed while there is {left} of {group}")
 
-    def recovered(self, doomed):
+    def recovered(self, reset_pending):
         """A new executor is ready to serve: what the dead one has left is gone, or the watchdog is left to bite."""
-        if self.maintenance or doomed:
+        if self.maintenance or reset_pending:
             return
         for group in list(self.holds):
             if self.alive(group) and group not in self.strays:

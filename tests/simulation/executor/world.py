@@ -365,7 +365,7 @@ class World:
         self.agenda.at(CHAOS_S + HEAL_S + AUDIT_S, self._audit)
 
     def _power_cycle_if_doomed(self):
-        if self.executor is None or self.executor._core.memory.doomed or not self._is_well():
+        if self.executor is None or self.executor._core.memory.reset_pending or not self._is_well():
             self.reset("the operator resets a machine without a watchdog")
 
     def _is_well(self):
@@ -469,7 +469,7 @@ class World:
         executor.handle = judged
         executor.listen(self.judge.told)
         await executor.recover()
-        self.judge.recovered(executor._ledger.page.doomed or watchdog._starved)
+        self.judge.recovered(executor._ledger.page.reset_pending or watchdog._starved)
         self.server = Server(executor, Path("/run/unused"))
 
         def tell(notice, told=self.server.tell):

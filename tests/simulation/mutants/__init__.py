@@ -43,7 +43,7 @@ NUMBERED: dict[str, tuple[str, ...]] = {
 UNPLANTED: dict[str, str] = {
     "M18 a cloned identity": "No code derives a node's name from its host: it is in its certificate. Two machines "
     "with one certificate are two processes behind one name, which a simulated cluster does not have; the transport "
-    "supersedes one by the other (tests/unit/test_transport_links.py), and a copied disk is looked at by test_logs.py.",
+    "supersedes one by the other (tests/unit/transport/test_links.py), and a copied disk is looked at by test_logs.py.",
 }
 
 MACHINERY = frozenset({"mutant", "hunts", "__main__"})

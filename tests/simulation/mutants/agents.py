@@ -11,7 +11,7 @@ from importlib.util import module_from_spec, spec_from_loader
 from pathlib import Path
 from types import SimpleNamespace
 
-from hamail.executor import trust
+from hamail import trust
 from hamail.network.addresses import parse_addresses
 from hamail.ocf import claim, greeting, prepared
 from hamail.ocf.codes import Failure

@@ -2,19 +2,22 @@
 
 from msgspec.structs import replace
 
-import hamail.core.engine as engine_module
-from hamail.core import apply as apply_module
-from hamail.core import changes_nodes, coordinator, lease, timing
-from hamail.core.effects import SaveBarred
+import hamail.core.engine.engine as engine_module
+from hamail.core import timing
+from hamail.core.decide import coordinator
+from hamail.core.engine.leader import Leader
+from hamail.core.engine.local_node import LocalNode
 from hamail.core.executor.holder import Holder
-from hamail.core.group_duty import GroupDuty
-from hamail.core.lead import Lead
-from hamail.core.local import Local
+from hamail.core.node.effects import SaveRevokedEpochs
+from hamail.core.node.group_duty import GroupDuty
+from hamail.core.quorum import lease
+from hamail.core.state import apply as apply_module
+from hamail.core.state import changes_nodes
 from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.messages import LeaseAnswer
 from hamail.model.spec import Requirement
-from hamail.simulation.daemon import Daemon
+from simulator.daemon import Daemon
 from tests.simulation.mutants.hunts import hunted, planned
 from tests.simulation.mutants.mutant import Mutant
 
@@ -27,14 +30,14 @@ def no_wait(monkeypatch):
 
     def release(voter, state, request, now_ns, hold_ms):
         after, answer = right(replace(voter, promises={}, started_ns=LONG_AGO), state, request, now_ns, hold_ms)
-        return replace(voter, barred=after.barred), answer
+        return replace(voter, revoked_epochs=after.revoked_epochs), answer
 
     monkeypatch.setattr(lease, "release", release)
 
 
 def lease_from_receipt(monkeypatch):
     """The owner counts its lease from the answer, not from before the request."""
-    right = Local.lease_answer
+    right = LocalNode.lease_answer
 
     def lease_answer(self, voter, answer):
         received = lease.receive
@@ -50,7 +53,7 @@ def lease_from_receipt(monkeypatch):
         finally:
             lease.receive = received
 
-    monkeypatch.setattr(Local, "lease_answer", lease_answer)
+    monkeypatch.setattr(LocalNode, "lease_answer", lease_answer)
 
 
 def no_margin(monkeypatch):
@@ -70,7 +73,7 @@ def restarted_voter_does_not_hold(monkeypatch):
 
     def release(voter, state, request, now_ns, hold_ms):
         after, answer = right(replace(voter, started_ns=LONG_AGO), state, request, now_ns, hold_ms)
-        return replace(voter, barred=after.barred), answer
+        return replace(voter, revoked_epochs=after.revoked_epochs), answer
 
     monkeypatch.setattr(lease, "release", release)
 
@@ -96,7 +99,7 @@ def failed_stop_taken_for_stopped(monkeypatch):
 
 def leader_forgets(monkeypatch):
     """A new leader does not know who has promised what, and takes that for nobody."""
-    right = Lead.facts
+    right = Leader.facts
 
     def facts(self):
         found = right(self)
@@ -106,7 +109,7 @@ def leader_forgets(monkeypatch):
                 found["released_by"][key] = self.ctx.state.spec.voters()
         return found
 
-    monkeypatch.setattr(Lead, "facts", facts)
+    monkeypatch.setattr(Leader, "facts", facts)
 
 
 def late_join_counts(monkeypatch):
@@ -151,7 +154,7 @@ def yes_not_durable(monkeypatch):
     right = Daemon._carry_out
 
     def carry_out(self, effect):
-        if not isinstance(effect, SaveBarred):
+        if not isinstance(effect, SaveRevokedEpochs):
             right(self, effect)
 
     monkeypatch.setattr(Daemon, "_carry_out", carry_out)
@@ -162,7 +165,7 @@ def durable_yes_and_no_phases(monkeypatch):
     """No bug: what is left of `yes_not_durable` when the yes is durable. Nothing may be found here."""
 
     def consider(voter, state, sender, request, now_ns, t):
-        if voter.barred.get(request.group, 0) >= request.epoch:
+        if voter.revoked_epochs.get(request.group, 0) >= request.epoch:
             return voter, LeaseAnswer(group=request.group, epoch=request.epoch, nonce=request.nonce, promised=False)
         return _promise(voter, request, now_ns, t)
 

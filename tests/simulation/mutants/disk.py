@@ -14,8 +14,8 @@ from hamail import disk as disk_module
 from hamail.consensus import journal as journal_module
 from hamail.consensus import records
 from hamail.consensus.journal import Journal, JournalError
-from hamail.daemon import barred as barred_module
-from hamail.daemon.barred import BarredError, BarredFile
+from hamail.daemon import revoked_epochs as barred_module
+from hamail.daemon.revoked_epochs import RevokedEpochsError, RevokedEpochsFile
 from tests.consensus import journal_crashes
 from tests.consensus.crash_states import Recorder, Trial
 from tests.simulation.mutants.mutant import Mutant
@@ -66,11 +66,11 @@ def hunt_barred(seed: int) -> None:
     """Old or new at each crash, new for good afterwards, and the next life never bars less."""
     disk = Recorder()
     rng = Random(seed)
-    trial = Trial(lambda after: BarredFile(BARRED, after).load())
+    trial = Trial(lambda after: RevokedEpochsFile(BARRED, after).load())
     old: dict[str, int] = {}
     for _ in range(3):
         new = {f"group-{i}": rng.randrange(1 << 40) for i in range(rng.randrange(1, 120))}
-        trial.crash_in(disk, lambda new=new: BarredFile(BARRED, disk).save(new), old, new)
+        trial.crash_in(disk, lambda new=new: RevokedEpochsFile(BARRED, disk).save(new), old, new)
         old = new
 
 
@@ -127,13 +127,13 @@ def hunt_flipped_bit(seed: int) -> None:
 
 def hunt_damaged_barred(seed: int) -> None:
     disk = Recorder()
-    BarredFile(BARRED, disk).save({"mail": 1_234_567, "web": 7_654_321})
+    RevokedEpochsFile(BARRED, disk).save({"mail": 1_234_567, "web": 7_654_321})
     data = bytearray(disk.files()[BARRED])
     at = Random(seed).randrange(len(data) * 8)
     data[at // 8] ^= 1 << at % 8
     try:
-        found = BarredFile(BARRED, Recorder({BARRED: bytes(data)})).load()
-    except BarredError:
+        found = RevokedEpochsFile(BARRED, Recorder({BARRED: bytes(data)})).load()
+    except RevokedEpochsError:
         return
     raise AssertionError(f"a flipped bit at byte {at // 8} was accepted: {found}")
 
@@ -145,7 +145,9 @@ MUTANTS = [
     Mutant(
         name="barred_not_written",
         breaks="A yes bars the epoch for good, also across a restart.",
-        plant=lambda patch: patch.setattr(BarredFile, "save", lambda self, barred: self._disk.sync_directory(BARRED)),
+        plant=lambda patch: patch.setattr(
+            RevokedEpochsFile, "save", lambda self, revoked_epochs: self._disk.sync_directory(BARRED)
+        ),
         hunt=hunt_barred,
         seeds_max=3,
         quick=(1,),
@@ -223,9 +225,9 @@ MUTANTS = [
         name="checksum_of_barred_not_verified",
         breaks="A damaged file of barred epochs is refused.",
         plant=lambda patch: patch.setattr(
-            BarredFile,
+            RevokedEpochsFile,
             "load",
-            edited(BarredFile.load, 'or int.from_bytes(data[len(_MAGIC) : head], "big") != crc32(body)', ""),
+            edited(RevokedEpochsFile.load, 'or int.from_bytes(data[len(_MAGIC) : head], "big") != crc32(body)', ""),
         ),
         hunt=hunt_damaged_barred,
         quick=tuple(range(8)),

@@ -118,7 +118,7 @@ def only_the_main_process_is_killed(m):
 
 
 def fed_while_overdue(m):
-    m.setattr(Holder, "_doom", lambda _self, _why: None)
+    m.setattr(Holder, "_require_reset", lambda _self, _why: None)
     m.setattr(Holder, "feed_until_ns", lambda _self: None)
 
 

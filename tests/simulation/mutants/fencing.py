@@ -2,10 +2,12 @@
 
 from pathlib import Path
 
-from hamail.core import alone, changes_nodes, proof, refutation, silence
-from hamail.core.survivors import Survivors
+from hamail.core.decide import no_successor
+from hamail.core.node import fence_silence
+from hamail.core.node.fence_survivors import Survivors
+from hamail.core.state import changes_nodes, evidence_rules, refuted_fences
 from hamail.model.spec import Requirement
-from hamail.simulation.script import Script
+from simulator.script import Script
 from tests.simulation.mutants.hunts import hunted
 from tests.simulation.mutants.mutant import Mutant
 
@@ -23,21 +25,21 @@ def told(story):
 
 
 def off_is_believed(m):
-    m.setattr(proof, "disbelief", lambda *_given: "")
+    m.setattr(evidence_rules, "disbelief", lambda *_given: "")
 
 
 def fenced_for_nothing(m):
-    m.setattr(alone, "wanted", lambda *_given: True)
+    m.setattr(no_successor, "wanted", lambda *_given: True)
     m.setattr(changes_nodes, "others_may", lambda *_given: True)
 
 
 def nobody_looks_for_survivors(m):
     m.setattr(Survivors, "step", lambda _self: ())
-    m.setattr(refutation, "lives", lambda *_given: None)
+    m.setattr(refuted_fences, "lives", lambda *_given: None)
 
 
 def heard_and_believed(m):
-    m.setattr(silence, "silent", lambda *_given: True)
+    m.setattr(fence_silence, "silent", lambda *_given: True)
 
 
 MUTANTS = [

@@ -2,11 +2,13 @@
 
 from msgspec.structs import replace
 
-from hamail.core import changes_power, cutting, placement, policy
-from hamail.core.clocks import Clocks
-from hamail.core.departing import Departing
-from hamail.core.served import Served
-from hamail.core.troubles import Troubles
+from hamail.core.decide import placement
+from hamail.core.node import power_requests
+from hamail.core.node.last_served import Served
+from hamail.core.node.shutdown_duty import Departing
+from hamail.core.node.troubles import Troubles
+from hamail.core.quorum.clocks import Clocks
+from hamail.core.state import changes_power, failure_policy
 from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.reason import reason
@@ -21,7 +23,7 @@ F = Requirement.FENCING
 
 def one_of_two_plugs_is_enough(monkeypatch):
     """A server with two power supplies counts as off when one of them has no power."""
-    monkeypatch.setattr(cutting, "_first", lambda found: (found[0], ()))
+    monkeypatch.setattr(power_requests, "_first", lambda found: (found[0], ()))
 
 
 def power_back_too_early(monkeypatch):
@@ -49,7 +51,7 @@ def a_failed_test_is_a_veto(monkeypatch):
 
 def an_orderly_end_is_a_failure(monkeypatch):
     """A move away from a machine that is shut down counts as a failover."""
-    monkeypatch.setattr(policy, "BY_FAILURE", policy.BY_FAILURE | {Trigger.LEFT})
+    monkeypatch.setattr(failure_policy, "BY_FAILURE", failure_policy.BY_FAILURE | {Trigger.LEFT})
 
 
 def busy_is_dead(monkeypatch):

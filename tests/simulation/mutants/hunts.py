@@ -1,10 +1,10 @@
 """How planted bugs are hunted: short trials of the kinds of faults that concern their rule."""
 
-from hamail.simulation.faults import Fault
-from hamail.simulation.trial.draw import focused
-from hamail.simulation.trial.plan import Plan
-from hamail.simulation.trial.run import Run
-from hamail.simulation.trial.settings import Settings
+from simulator.faults import Fault
+from simulator.trial.draw import focused
+from simulator.trial.plan import Plan
+from simulator.trial.run import Run
+from simulator.trial.settings import Settings
 
 
 def hunted(requires, *only, given=None, faults=12, **settings):

@@ -4,14 +4,14 @@ from hamail.consensus import codec, records, snapshots
 from hamail.consensus import journal as journal_module
 from hamail.consensus.codec import Chunk
 from hamail.consensus.journal import Journal
-from hamail.consensus.memory_disk import _File
 from hamail.consensus.proposals import Proposals
 from hamail.consensus.records import Ballot, Heard, Rejoining
 from hamail.consensus.snapshots import Snapshots
 from hamail.consensus.syncobj import SyncObjConsensus
-from hamail.core.engine import Engine
+from hamail.core.engine.engine import Engine
 from hamail.model.commands import Outcome
-from hamail.simulation.disk import SimulatedDisk
+from simulator.disk import SimulatedDisk
+from simulator.memory_disk import _File
 from tests.simulation.mutants.mutant import Mutant
 from tests.simulation.old_copy import OldCopy
 from tests.simulation.storm import KINDS, Storm
@@ -59,7 +59,7 @@ def directory_not_synced(monkeypatch):
         journal_module.initialise(path, cluster, node, disk=disk, **options)
         disk._durable_names = dict(disk._names)
 
-    monkeypatch.setattr("hamail.simulation.logs.raft.initialise", initialise)
+    monkeypatch.setattr("simulator.logs.raft.initialise", initialise)
 
 
 def failed_sync_is_tried_again(monkeypatch):

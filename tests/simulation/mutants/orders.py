@@ -1,10 +1,10 @@
 """Bugs in the orders of operators: a failover, turning back, a restart in place."""
 
-from hamail.core import changes_moves
-from hamail.core.apply import HANDLERS
-from hamail.core.changes_groups import free
-from hamail.core.restart_duty import RestartDuty
-from hamail.core.transitions import What
+from hamail.core.node.restart_duty import RestartDuty
+from hamail.core.state import changes_moves
+from hamail.core.state.apply import HANDLERS
+from hamail.core.state.changes_groups import free
+from hamail.core.state.transitions import What
 from hamail.model import commands as c
 from hamail.model.spec import Requirement
 from hamail.model.state import Evidence, Phase

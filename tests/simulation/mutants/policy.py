@@ -7,12 +7,13 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from hamail.core import changes_orders, coordinator, expiry, placement, policy, policy_notes
-from hamail.core.apply import HANDLERS
+from hamail.core.decide import coordinator, expiry, placement
+from hamail.core.state import changes_orders, failure_counts, failure_policy
+from hamail.core.state.apply import HANDLERS
 from hamail.model import commands as c
 from hamail.model.commands import Lapse
 from hamail.model.state import Trigger
-from hamail.simulation.script import Script
+from simulator.script import Script
 from tests.simulation.mutants.mutant import Mutant
 
 STORIES = Path(__file__).parents[2] / "scenario"
@@ -42,17 +43,17 @@ expect mail active on n1 within 2s
 
 def failovers_never_used_up(monkeypatch):
     """A group may be moved by failures as often as they come."""
-    monkeypatch.setattr(policy, "used_up", lambda spec, g, at_ms: None)
+    monkeypatch.setattr(failure_policy, "used_up", lambda spec, g, at_ms: None)
 
 
 def a_worse_node_is_as_good(monkeypatch):
     """A failed service moves the group to a node where the same service has failed."""
-    monkeypatch.setattr(policy, "no_better", lambda spec, g, node, resource, at_ms: None)
+    monkeypatch.setattr(failure_policy, "no_better", lambda spec, g, node, resource, at_ms: None)
 
 
 def orders_use_failovers_up(monkeypatch):
     """What an operator orders counts as a failover."""
-    monkeypatch.setattr(policy, "BY_FAILURE", policy.BY_FAILURE | {Trigger.SWITCHOVER})
+    monkeypatch.setattr(failure_policy, "BY_FAILURE", failure_policy.BY_FAILURE | {Trigger.SWITCHOVER})
 
 
 def quarantine_keeps_from_nothing(monkeypatch):
@@ -77,7 +78,7 @@ def quarantine_never_ends(monkeypatch):
 
 def returns_are_not_counted(monkeypatch):
     """However often a node is lost and comes back, it is never in quarantine."""
-    monkeypatch.setattr(policy_notes, "ONE_RETURN_MS", 10**9)
+    monkeypatch.setattr(failure_counts, "ONE_RETURN_MS", 10**9)
 
 
 def clear_forgets_no_failovers(monkeypatch):

@@ -2,23 +2,25 @@
 
 from msgspec.structs import replace
 
-from hamail.core import apply as apply_module
-from hamail.core import changes_nodes, changes_orders, coordinator, membership
-from hamail.core.cleaning import Cleaning
-from hamail.core.draft import Rejected
-from hamail.core.engine import Engine
-from hamail.core.group_duty import GroupDuty
-from hamail.core.local import Local
-from hamail.core.transitions import What
+from hamail.core.decide import coordinator
+from hamail.core.engine.engine import Engine
+from hamail.core.engine.local_node import LocalNode
+from hamail.core.node.cleaning import Cleaning
+from hamail.core.node.group_duty import GroupDuty
+from hamail.core.quorum import membership
+from hamail.core.state import apply as apply_module
+from hamail.core.state import changes_nodes, changes_orders
+from hamail.core.state.transaction import Rejected
+from hamail.core.state.transitions import What
 from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.spec import ClusterSpec, Requirement
 from hamail.model.state import Evidence, Maintenance, Phase
-from hamail.simulation.checkers.violation import Violation
-from hamail.simulation.faults import Fault
-from hamail.simulation.trial.plan import Plan
-from hamail.simulation.trial.run import Run
-from hamail.simulation.trial.settings import Settings
+from simulator.checkers.violation import Violation
+from simulator.faults import Fault
+from simulator.trial.plan import Plan
+from simulator.trial.run import Run
+from simulator.trial.settings import Settings
 from tests.simulation.mutants.hunts import hunted
 from tests.simulation.mutants.mutant import Mutant
 
@@ -47,7 +49,7 @@ def one_is_a_majority(monkeypatch):
 
 def wrong_plug(monkeypatch):
     """The order to fence one node is carried out against another."""
-    right = Local.ask
+    right = LocalNode.ask
 
     def ask(self, request):
         if isinstance(request, a.RunFence):
@@ -55,7 +57,7 @@ def wrong_plug(monkeypatch):
             request = replace(request, target=other)
         right(self, request)
 
-    monkeypatch.setattr(Local, "ask", ask)
+    monkeypatch.setattr(LocalNode, "ask", ask)
 
 
 def stop_reported_at_once(monkeypatch):
@@ -97,8 +99,8 @@ def maintenance_forgotten(monkeypatch):
         after, outcome = right_apply(replace(state, maintenance=Maintenance()), index, command)
         return replace(after, maintenance=state.maintenance), outcome
 
-    monkeypatch.setattr("hamail.core.engine.apply", apply)
-    monkeypatch.setattr("hamail.simulation.world.apply", apply)
+    monkeypatch.setattr("hamail.core.engine.engine.apply", apply)
+    monkeypatch.setattr("simulator.world.apply", apply)
 
 
 def half_a_configuration(monkeypatch):

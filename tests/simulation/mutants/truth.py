@@ -5,31 +5,31 @@ from functools import partial
 from msgspec.structs import replace
 
 import hamail.core.executor.group as group_module
-import hamail.simulation.storage as storage_module
+import simulator.storage as storage_module
 from hamail.core import ordering
-from hamail.core.draft import Draft
 from hamail.core.executor.events import Tick
 from hamail.core.executor.group import Group
 from hamail.core.executor.holder import Holder
 from hamail.core.executor.leftovers import Leftovers
 from hamail.core.executor.resources import OpenResources, Resources
 from hamail.core.executor.restarts import Restarts
-from hamail.core.group_duty import GroupDuty
-from hamail.core.repairs import Repairs
-from hamail.core.reports import Reports
+from hamail.core.node.group_duty import GroupDuty
+from hamail.core.node.log_reports import Reports
+from hamail.core.node.repairs import Repairs
+from hamail.core.state.transaction import Transaction
 from hamail.model import actions as a
 from hamail.model.spec import Requirement
 from hamail.model.state import Evidence
 from hamail.ocf import claim as claims
-from hamail.simulation.agents import Fault
-from hamail.simulation.checkers import liveness
-from hamail.simulation.checkers.claims import Hazard
-from hamail.simulation.executor import Executor
-from hamail.simulation.fence_device import FenceDevice
-from hamail.simulation.group import GroupDriver
-from hamail.simulation.spec import cluster
-from hamail.simulation.world import World
 from hamail.wording import say
+from simulator.agents import Fault
+from simulator.checkers import liveness
+from simulator.checkers.claims import Hazard
+from simulator.executor import Executor
+from simulator.fence_device import FenceDevice
+from simulator.group import GroupDriver
+from simulator.spec import cluster
+from simulator.world import World
 from tests.simulation.mutants.hunts import hunted, planned
 from tests.simulation.mutants.mutant import Mutant
 
@@ -39,7 +39,7 @@ F, W, L = Requirement.FENCING, Requirement.WATCHDOG, Requirement.LEASE
 
 
 def watchdog_fed_by_a_timer(patch):
-    patch.setattr(Holder, "_doom", lambda self, why: None)
+    patch.setattr(Holder, "_require_reset", lambda self, why: None)
     patch.setattr(Holder, "feed_until_ns", lambda self: None)
 
 
@@ -89,23 +89,23 @@ def everything_stops_at_once(patch):
 
 def history_written_after_the_deed(patch):
     """The grant leaves no event; only what came of it does."""
-    right = Draft.event
+    right = Transaction.event
 
     def event(self, kind, sentence, **words):
         if " goes to " not in say(sentence):
             right(self, kind, sentence, **words)
 
-    patch.setattr(Draft, "event", event)
+    patch.setattr(Transaction, "event", event)
 
 
 def fences_are_not_in_the_history(patch):
-    right = Draft.event
+    right = Transaction.event
 
     def event(self, kind, sentence, **words):
         if "fence" not in say(sentence):
             right(self, kind, sentence, **words)
 
-    patch.setattr(Draft, "event", event)
+    patch.setattr(Transaction, "event", event)
 
 
 def _conflict(found, ours, *, allow_older):

@@ -1,0 +1,1 @@
+"""What the leader proposes: where a group runs, when a node is fenced, what expires."""

@@ -1,0 +1,247 @@
+"""What the coordinator proposes next, from the replicated state and what it hears.
+
+The coordinator is today's leader of the log. It is no authority: every proposal is checked again by apply against the
+epoch it was made for, so two nodes that both believe to be coordinator can do no harm.
+"""
+
+from hamail.core.decide import decision_facts, expiry, no_successor, phase_limits, placement, power_back
+from hamail.core.decide.facts import Facts
+from hamail.core.decide.log_lag import lost, stuck
+from hamail.core.state import evidence_rules, maintenance_scopes, refuted_fences
+from hamail.core.state.evidence_rules import HELD, expires, trusted
+from hamail.core.timing import watchdog_extra_ms
+from hamail.model import commands as c
+from hamail.model.ids import GroupName, NodeName
+from hamail.model.reason import Text, reason
+from hamail.model.spec import FenceDeviceSpec, Requirement
+from hamail.model.state import ClusterState, Evidence, GroupState, Phase, Trigger
+from hamail.model.timings import Timings
+
+MS = 1_000_000
+READY_MS = 2000  # from the join of a node until its heartbeats surely say that it is ready
+
+
+def decide(state: ClusterState, facts: Facts, t: Timings) -> tuple[c.AnyCommand, ...]:
+    """Commands to propose now. Those that belong together follow each other without waiting for a commit."""
+    result: list[c.AnyCommand] = [*expiry.due(state, facts.at_ms)]
+    if state.maintenance.on:
+        return tuple(result)
+    fences: set[NodeName] = set()  # every group of a lost node asks for the same one
+    for name in sorted(state.spec.groups):
+        for command in _for_group(state, facts, name, t):
+            if isinstance(command, c.OrderFence):
+                if command.target in fences:
+                    continue
+                fences.add(command.target)
+            result.append(command)
+    for target in sorted(state.spec.nodes):
+        result += [
+            *_unfinished_fence(state, facts, target),
+            *_survivor(state, facts, target),
+            *power_back.step(state, facts, target),
+        ]
+    return tuple(decision_facts.with_basis(state, facts, command) for command in result)
+
+
+def decide_for(state: ClusterState, facts: Facts, name: GroupName, t: Timings) -> tuple[c.AnyCommand, ...]:
+    """The part of `decide` that concerns one group."""
+    commands = [] if state.maintenance.on else _for_group(state, facts, name, t)
+    return tuple(decision_facts.with_basis(state, facts, command) for command in commands)
+
+
+def _for_group(state: ClusterState, facts: Facts, name: GroupName, t: Timings) -> list[c.AnyCommand]:
+    g = state.group(name)
+    if maintenance_scopes.from_group(state, name):
+        return []
+    if g.owner is None:  # idle, and only then
+        return _grant(state, facts, name, g)
+    silent = g.phase in HELD and facts.node(g.owner).suspected
+    if silent and no_successor.wanted(state, facts, name) and not no_successor.too_soon(state, facts, name):
+        return _lost(state, facts, name, g.owner)
+    if g.phase in HELD:
+        hung = _hung(state, facts, name, g.owner) if lost(facts, name, g.owner) else []
+        return hung or [*no_successor.news(state, facts, name)]
+    if (
+        _back(facts, g.owner, t)
+        and trusted(g)
+        and state.node(g.owner).fence is None
+        and not _some_released(facts, name, g)
+    ):
+        return [c.OwnerBack(at_ms=facts.at_ms, group=name, node=g.owner, epoch=g.epoch)]
+    over = _wait_over(state, facts, name, t)
+    if over or g.phase is not Phase.FENCING or not no_successor.wanted(state, facts, name):
+        return over
+    return _fence(state, facts, g.owner, g.sentence)
+
+
+def _lost(state: ClusterState, facts: Facts, name: GroupName, node: NodeName) -> list[c.AnyCommand]:
+    owner = facts.node(node)
+    lost = c.OwnerLost(
+        at_ms=facts.at_ms,
+        group=name,
+        node=node,
+        epoch=state.group(name).epoch,
+        silent_ms=owner.silent_ms,
+        voters=owner.accusers,
+    )
+    return [lost, *_fence(state, facts, node, reason("fence.not_heard", node=node))]
+
+
+def _hung(state: ClusterState, facts: Facts, name: GroupName, node: NodeName) -> list[c.AnyCommand]:
+    """It is heard and keeps its lease, but it serves nothing, and can neither learn of an order nor say what failed.
+
+    It is taken out only where that is possible and another node could take over.
+    """
+    g = state.group(name)
+    sure = fence_attempts(state, facts, node) or not evidence_rules.no_expiry(
+        state.spec.groups[name].requires, g, state.node(node), state.maintenance
+    )
+    if not sure or all(placement.obstacle(state, facts, name, n) for n in no_successor.successors(state, facts, name)):
+        return []
+    hung = c.OwnerStuck(
+        at_ms=facts.at_ms,
+        group=name,
+        node=node,
+        epoch=g.epoch,
+        behind_ms=facts.behind_ms[node],
+        detail=facts.node(node).why or "",
+    )
+    return [hung, *_fence(state, facts, node, reason("fence.stuck", node=node))]
+
+
+def _back(facts: Facts, node: NodeName, t: Timings) -> bool:
+    """Is the owner heard and well again?"""
+    owner = facts.node(node)
+    return owner.alive and owner.ready and not owner.suspected and not stuck(facts, node, t)
+
+
+def _some_released(facts: Facts, name: GroupName, g: GroupState) -> bool:
+    """Voters that have said yes never promise this epoch again, so its owner may not get a lease on it any more."""
+    return bool(facts.released_by.get((name, g.epoch)))
+
+
+def _grant(state: ClusterState, facts: Facts, name: GroupName, g: GroupState) -> list[c.AnyCommand]:
+    """Nobody holds it: give it to the best node, or let those that failed try again when it is time."""
+    node = placement.choose(state, facts, name)
+    if node is None:
+        due = facts.retry_in_ms.get(name) == 0
+        return [c.Retry(at_ms=facts.at_ms, group=name, expected_epoch=g.epoch)] if due else []
+    preferred = state.spec.groups[name].nodes[0]
+    cold = g.evidence in (Evidence.NEVER_OWNED, Evidence.REJOINED) and g.trigger is not Trigger.CLEARED
+    could_come = preferred not in g.failed_on and not state.node(preferred).standby
+    if cold and node != preferred and could_come and not facts.settled:
+        return []  # everybody has just started: give the preferred node the time to come up
+    just_back = g.evidence is Evidence.REJOINED and abs(facts.at_ms - g.since_ms) < READY_MS
+    if just_back and node != g.target and name in facts.node(node).unable:
+        return []  # it would fail there, and the former owner is about to be ready
+    return [_granting(state, facts, name, node, g.evidence, ())]
+
+
+def _granting(
+    state: ClusterState,
+    facts: Facts,
+    name: GroupName,
+    node: NodeName,
+    evidence: Evidence,
+    voters: tuple[NodeName, ...],
+) -> c.Grant:
+    ranked = [x for x in placement.candidates(state, facts, name) if x.node in state.spec.groups[name].nodes]
+    chosen = next(x.cause for x in ranked if x.node == node)
+    unclean = evidence_rules.unclean(state.spec.groups[name], name, state.group(name), state.node)
+    others = tuple(
+        reason("grant.passed_over", node=x.node, why=x.cause) for x in ranked if x.node != node and not x.could
+    )
+    return c.Grant(
+        at_ms=facts.at_ms,
+        group=name,
+        node=node,
+        expected_epoch=state.group(name).epoch,
+        evidence=evidence,
+        voters=voters,
+        unheard=tuple(n for n in unclean if not placement.heard_of(facts, n)),
+        sentence=reason("grant.chosen", node=node, why=chosen, others=others),
+    )
+
+
+def _wait_over(state: ClusterState, facts: Facts, name: GroupName, t: Timings) -> list[c.AnyCommand]:
+    """Promises (and, where required, the owner's watchdog) have run out: grant."""
+    g = state.group(name)
+    voters = facts.released_by.get((name, g.epoch), ())
+    if not expires(state, name) or len(voters) < state.spec.majority():
+        return []
+    if state.spec.groups[name].requires is Requirement.WATCHDOG:
+        # When a majority says that its promises have run out, no lease lives; the watchdog was fed until then at most.
+        dog_ms = watchdog_extra_ms(max(state.watchdog_timeout_s_max, t.watchdog_ms // 1000))
+        if facts.now_ns - facts.majority_at_ns[name, g.epoch] < dog_ms * MS:
+            return []
+    node = placement.choose(state, facts, name)
+    return [] if node is None else [_granting(state, facts, name, node, Evidence.EXPIRED, voters)]
+
+
+def _fence(state: ClusterState, facts: Facts, target: NodeName, why: Text) -> list[c.AnyCommand]:
+    """Order the next attempt: devices by level, each with the nodes that can run it; then from the start again."""
+    node = state.node(target)
+    # The pause is between rounds of attempts; without an attempt yet this is a new case, and somebody waits for it.
+    paused = node.fence_attempts and facts.now_ns < facts.fence_retry_at_ns.get(target, 0)
+    if node.fence is not None or paused:
+        return []
+    attempts = fence_attempts(state, facts, target)
+    if not attempts:
+        return []
+    device, by = attempts[node.fence_attempts % len(attempts)]
+    return [
+        c.OrderFence(at_ms=facts.at_ms, target=target, device=device.name, by=by, reason=why),
+    ]
+
+
+def fence_attempts(state: ClusterState, facts: Facts, target: NodeName) -> tuple[tuple[FenceDeviceSpec, NodeName], ...]:
+    """Every (device, executing node) that could fence `target` now, in the order in which they are tried.
+
+    By level, but what failed its last readiness check comes last, as a whole: half of it could cut the power that the
+    rest needs. A node that is itself being fenced fences nobody: the two would switch each other off.
+    """
+    found = []
+    for device in evidence_rules.believed(state.spec, state.node, target):
+        for by in state.spec.fence_executors(device, target):
+            heard = facts.node(by)
+            if heard.alive and heard.ready and not heard.suspected and state.node(by).fence is None:
+                unready = bool(heard.fence_ready.get(device.name, ""))
+                found.append((unready, device.level, device, by))
+    found.sort(key=lambda x: (x[0], x[1]))
+    return tuple((device, by) for _, _, device, by in found)
+
+
+def _survivor(state: ClusterState, facts: Facts, target: NodeName) -> list[c.AnyCommand]:
+    """A node that lives on after its fence, and holds what another one runs: whatever still cuts it off protects that.
+
+    It was told to stop at once, but what it has in memory may still be written.
+    """
+    node = state.node(target)
+    if not refuted_fences.at_large(node) or node.maintenance is not None:
+        return []
+    groups = ((name, state.group(name)) for name in facts.node(target).holds or () if name in state.spec.groups)
+    taken = [
+        reason("fence.held_group", group=name, owner=g.owner)
+        for name, g in groups
+        if g.owner not in (None, target) and g.phase in HELD and not maintenance_scopes.from_group(state, name)
+    ]
+    if taken and facts.node(target).alive:
+        return _fence(state, facts, target, reason("fence.survivor", node=target, groups=tuple(taken)))
+    asked = node.refuted.asked if node.refuted is not None else ""
+    return _fence(state, facts, target, reason("fence.requested", actor=asked)) if asked else []
+
+
+def _unfinished_fence(state: ClusterState, facts: Facts, target: NodeName) -> list[c.AnyCommand]:
+    """An order that will never be answered: close it, so that the next one can go out."""
+    order = state.node(target).fence
+    if order is None:
+        return []
+    device = state.spec.fencing.get(order.device)
+    limit_ms = phase_limits.order_limit_ms(device)
+    if facts.node(order.by).suspected:
+        detail = reason("fence.executor_lost", by=order.by)
+    elif facts.fence_open_ms.get(target, 0) > limit_ms:
+        detail = reason("fence.timed_out", by=order.by, limit_ms=limit_ms)
+    else:
+        return []
+    return [c.FenceDone(at_ms=facts.at_ms, target=target, order=order.id, ok=False, detail=detail)]

@@ -1,0 +1,108 @@
+"""An owner that is not heard, while no other node could take over: nothing is taken from it, and nobody is fenced.
+
+Its lease protects the data meanwhile: without a majority it stops by itself in time. A fence would end the only chance
+that it carries on. If another node becomes able, the takeover begins then.
+
+A test has found that a node could not start the group. It is tried after a while all the same: most silences end
+sooner, the test may be wrong, and without one service the others still run. Only where the storage or the address
+cannot be had, and no retry would change that, nobody is fenced: the test is repeated, and a person who knows better
+orders the failover. The same holds for an owner that is heard, but cannot prove that it has stopped.
+"""
+
+from hamail.core.decide import placement
+from hamail.core.decide.facts import Facts
+from hamail.core.state.evidence_rules import HELD, asked, is_alone
+from hamail.model import power_commands as pc
+from hamail.model.ids import GroupName, NodeName
+from hamail.model.reason import Reason, reason
+from hamail.model.state import ClusterState, Phase
+
+PATIENCE_MS = 30_000  # of silence, before a node that will probably fail is tried
+
+
+def successors(state: ClusterState, facts: Facts, group: GroupName) -> tuple[NodeName, ...]:
+    """Nodes that may and can have the group if its owner is out."""
+    owner = state.group(group).owner
+    able = tuple(x.node for x in placement.candidates(state, facts, group) if x.eligible and x.node != owner)
+    return able or placement.last_resorts(state, facts, group)
+
+
+def wanted(state: ClusterState, facts: Facts, group: GroupName) -> bool:
+    """Is there a reason to make certain that the owner is out?"""
+    g = state.group(group)
+    others = (*successors(state, facts, group), *_again(state, facts, group))
+    return asked(g) or any(n == g.target or group not in facts.node(n).unable for n in others)
+
+
+def too_soon(state: ClusterState, facts: Facts, group: GroupName) -> bool:
+    """Would taking it from its silent owner now most likely only lengthen the outage?"""
+    g = state.group(group)
+    others = successors(state, facts, group)
+    if g.owner is None or asked(g) or not others or g.target in others:
+        return False
+    return facts.node(g.owner).silent_ms < PATIENCE_MS and all(placement.lacks(state, facts, group, n) for n in others)
+
+
+def _again(state: ClusterState, facts: Facts, group: GroupName) -> list[NodeName]:
+    """Nodes where it failed during this move: once nobody has it, they are tried again."""
+    g = state.group(group)
+    return [
+        n
+        for n in g.failed_on
+        if n != g.owner and state.node(n).quarantine is None and not placement.unfit(state, facts, group, n)
+    ]
+
+
+def kept_by_all(state: ClusterState, facts: Facts, group: GroupName) -> Reason:
+    """Why no other node could take over."""
+    owner, listed = state.group(group).owner, state.spec.groups[group].nodes
+    others = [x for x in placement.candidates(state, facts, group) if x.node != owner and x.node in listed]
+    if not others:
+        return reason("alone.only_node")
+    tried = any(x.eligible and x.doubt and group not in facts.node(x.node).unable for x in others)
+    nodes = tuple(_why_not(group, x) for x in others)
+    return reason("alone.others_unable", nodes=nodes, tried_after_ms=PATIENCE_MS if tried else 0)
+
+
+def _why_not(group: GroupName, other: placement.Rating) -> Reason:
+    if other.eligible and other.doubt:
+        return reason("alone.test_failed", node=other.node, group=group, detail=other.doubt)
+    return reason("candidate.refused", node=other.node, why=other.cause)
+
+
+def news(state: ClusterState, facts: Facts, group: GroupName) -> list[pc.OwnerAlone | pc.OwnerHeard]:
+    """What the log does not know yet of an owner that keeps its group."""
+    g = state.group(group)
+    assert g.owner is not None
+    owner = facts.node(g.owner)
+    if owner.suspected and not is_alone(g):
+        return [
+            pc.OwnerAlone(
+                at_ms=facts.at_ms,
+                group=group,
+                node=g.owner,
+                epoch=g.epoch,
+                silent_ms=owner.silent_ms,
+                voters=owner.accusers,
+                reason=kept_by_all(state, facts, group),
+            )
+        ]
+    if owner.alive and not owner.suspected and is_alone(g):
+        return [pc.OwnerHeard(at_ms=facts.at_ms, group=group, node=g.owner, epoch=g.epoch)]
+    return []
+
+
+def why(state: ClusterState, facts: Facts, group: GroupName) -> Reason | None:
+    """Why nothing is done although the owner is not heard, or would have to be fenced."""
+    g = state.group(group)
+    if g.owner is None:
+        return None
+    owner = facts.node(g.owner)
+    if not (owner.suspected or g.phase is Phase.FENCING) or state.node(g.owner).fence is not None:
+        return None
+    if wanted(state, facts, group) and not (g.phase in HELD and too_soon(state, facts, group)):
+        return None
+    others = kept_by_all(state, facts, group)
+    if owner.suspected:
+        return reason("alone.not_heard", node=g.owner, group=group, others=others)
+    return reason("alone.stop_unproven", node=g.owner, group=group, why=owner.why, others=others)

@@ -1,0 +1,219 @@
+"""Who may own a group, ranked, with a reason for every node. Health is a veto or no veto; there is no arithmetic."""
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from hamail.core.decide.facts import Facts
+from hamail.core.state import evidence_rules, failure_policy, vetoes
+from hamail.core.state.decision_record import clip
+from hamail.core.state.evidence_rules import RUNNING
+from hamail.model.ids import GroupName, NodeName
+from hamail.model.reason import Reason, Text, code_of, reason
+from hamail.model.state import ClusterState, Failure, Trigger
+
+DOUBT_CHARS_MAX = 400  # of what a node says of itself: it goes into commands, which have a limit
+VERIFIED_MS = 30_000  # who has not looked for leftovers so long after a change of the configuration cannot
+RECENT_MS = 3_600_000  # for this long a failure is shown in status and makes a switchover to that node warn
+
+
+class Rating(Struct, frozen=True, kw_only=True):
+    """How well a node suits a group. Status shows it as a `Candidate`, where the fields are explained."""
+
+    node: NodeName
+    eligible: bool
+    cause: Reason
+    doubt: str
+    soon: bool
+    unlinked: str
+
+    @property
+    def could(self) -> bool:
+        """Would it take over, as far as is known?"""
+        return (self.eligible or self.soon) and not self.doubt
+
+    @property
+    def named(self) -> Reason:
+        """The cause with the node's name, for lists."""
+        return reason("list.item", name=self.node, why=self.cause)
+
+
+def refusal(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> Reason | None:
+    """Why `node` may not be given `group`."""
+    why = unfit(state, facts, group, node) or vetoes.veto(state, group, node)
+    return None if code_of(why) == vetoes.QUARANTINED and _last_resort(state, facts, group, node) else why
+
+
+def _besides_quarantine(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> Reason | None:
+    """The refusal, apart from quarantine."""
+    return unfit(state, facts, group, node) or vetoes.veto(state, group, node, ignoring={vetoes.QUARANTINED})
+
+
+def _last_resort(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> bool:
+    """Mail on a node that comes and goes is better than no mail: nobody runs it, and nobody else will be able soon."""
+    if state.group(group).phase in RUNNING or not facts.settled:
+        return False
+    others = [n for n in state.spec.groups[group].nodes if n != node]
+    well = (n for n in others if state.node(n).quarantine is None)
+    return all(_besides_quarantine(state, facts, group, n) and not facts.node(n).restarting for n in well)
+
+
+def unfit(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> Reason | None:
+    """Why `node` could not have `group`, whatever happened there before."""
+    return (
+        vetoes.veto(state, group, node, ignoring=vetoes.SOFT)
+        or _unready(facts, node)
+        or _unverified(state, facts, group)
+    )
+
+
+def _unverified(state: ClusterState, facts: Facts, group: GroupName) -> Reason | None:
+    """The group has changed, and some nodes have yet to make sure that nothing of it is left."""
+    unclean = evidence_rules.unclean(state.spec.groups[group], group, state.group(group), state.node)
+    if nodes := tuple(n for n in unclean if heard_of(facts, n)):
+        return reason("veto.unverified", group=group, nodes=nodes, remedy=reason("remedy.see_events", node=nodes[0]))
+    return None
+
+
+def _soon(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> bool:
+    """Is it only that, and has the configuration changed a moment ago?"""
+    recent = 0 <= facts.at_ms - state.config.applied_at_ms < VERIFIED_MS
+    return (
+        recent
+        and code_of(unfit(state, facts, group, node)) == "veto.unverified"
+        and not vetoes.veto(state, group, node)
+    )
+
+
+def _unready(facts: Facts, node: NodeName) -> Reason | None:
+    heard = facts.node(node)
+    if heard.suspected or not heard.alive:
+        return reason("veto.not_heard", silent_ms=heard.silent_ms)
+    if heard.restarting:
+        return reason("veto.restarting")
+    if not heard.ready:
+        return reason("veto.not_ready", why=heard.why)
+    return None
+
+
+def heard_of(facts: Facts, node: NodeName) -> bool:
+    """Can it be asked? One that is lost is not waited for."""
+    return not facts.node(node).suspected
+
+
+def candidates(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Rating, ...]:
+    """All nodes of the cluster, best first. An ordered target comes first, then the order of preference."""
+    g = state.group(group)
+    order = list(state.spec.groups[group].nodes)
+    order += [n for n in sorted(state.spec.nodes) if n not in order]
+    if g.target in order:
+        order.remove(g.target)
+        order.insert(0, g.target)
+    result = []
+    last: list[NodeName] = []
+    for node in order:
+        why_not = refusal(state, facts, group, node)
+        worse, doubted = _worse(state, group, node, facts.at_ms), doubt(facts, group, node)
+        ailing = facts.node(node).why
+        if not why_not and worse:
+            last.append(node)
+        cause = why_not or _good(state, group, node, worse, doubted, ailing)
+        soon = bool(why_not) and _soon(state, facts, group, node)
+        told_doubt = doubted if soon or not why_not else ""
+        unlinked = facts.node(node).unlinked.get(group, "")
+        if unlinked and node != g.target:
+            last.append(node)
+        result.append(
+            Rating(node=node, eligible=not why_not, cause=cause, doubt=told_doubt, soon=soon, unlinked=unlinked)
+        )
+    return tuple(sorted(result, key=lambda c: (not c.eligible, bool(c.doubt) and c.node != g.target, c.node in last)))
+
+
+def doubt(facts: Facts, group: GroupName, node: NodeName) -> str:
+    """Why it could not start the group by its last test, as the programs said; empty when it could, or nobody knows.
+
+    No veto: a test that is wrong must not keep mail down. Whoever passed is taken first.
+    """
+    return clip(facts.node(node).spare.get(group, ""), DOUBT_CHARS_MAX)
+
+
+def lacks(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> bool:
+    """Has its last test found a fault in a critical resource? Without the others the group starts."""
+    faults = facts.node(node).spare_faults.get(group, ())
+    return any(r.critical and r.name in faults for r in state.spec.groups[group].resources)
+
+
+def obstacle(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> str:
+    """The doubt, unless it is about resources that are not critical: those keep no group on an owner that fails."""
+    heard = facts.node(node)
+    faults = heard.spare_faults.get(group)
+    harmless = faults and "" not in faults and not heard.detail and not lacks(state, facts, group, node)
+    return "" if harmless else doubt(facts, group, node)
+
+
+def could(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> bool:
+    """Could it have the group and start it, whatever happened there before?"""
+    return not unfit(state, facts, group, node) and not doubt(facts, group, node)
+
+
+def recent_failure(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> Reason | None:
+    """What of the group has recently failed on the node.
+
+    Only what failed of the group: a node that was lost and is back and ready says nothing against itself.
+    """
+    failure = failed_lately(state, group, node, facts.at_ms)
+    if failure is None:
+        return None
+    ago_ms = max(0, facts.at_ms - failure.at_ms)
+    return reason("candidate.recent_failure", resource=failure.resource, group=group, node=node, ago_ms=ago_ms)
+
+
+def failed_lately(state: ClusterState, group: GroupName, node: NodeName, at_ms: int) -> Failure | None:
+    """The last failure of a resource of the group on the node, if that is not long ago."""
+    failures = [f for f in state.group(group).failures if f.node == node and f.resource]
+    last = max(failures, key=lambda f: f.at_ms, default=None)
+    return last if last is not None and at_ms - last.at_ms < RECENT_MS else None
+
+
+def told(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Rating, ...]:
+    """The candidates as people are to see them: one that may have the group, but could not the last time, says so."""
+    return tuple(
+        replace(c, cause=reason("candidate.failed_recently", why=c.cause, failed=failed))
+        if c.eligible and c.node != state.group(group).owner and (failed := recent_failure(state, facts, group, c.node))
+        else c
+        for c in candidates(state, facts, group)
+    )
+
+
+def _good(
+    state: ClusterState, group: GroupName, node: NodeName, worse: Reason | None, doubted: str, ailing: Text
+) -> Reason:
+    if node == state.group(group).target:
+        return reason("candidate.requested")
+    if state.node(node).quarantine is not None:
+        return reason("candidate.last_resort")
+    if ailing:
+        return reason("candidate.impaired", why=ailing)
+    if doubted:
+        return reason("candidate.test_failed", group=group, detail=doubted)
+    return reason("candidate.ready_although", why=worse) if worse else reason("candidate.ready")
+
+
+def _worse(state: ClusterState, group: GroupName, node: NodeName, at_ms: int) -> Reason | None:
+    """That the resource whose failure has moved the group has failed on this node, too."""
+    g = state.group(group)
+    if g.owner is not None or g.trigger is not Trigger.SERVICE_FAILED or not g.failures:
+        return None
+    return failure_policy.no_better(state.spec.groups[group], g, node, g.failures[-1].resource, at_ms)
+
+
+def last_resorts(state: ClusterState, facts: Facts, group: GroupName) -> tuple[NodeName, ...]:
+    """Nodes in quarantine that would be given it if its owner were out and nobody else could have it."""
+    g = state.group(group)
+    nodes = (n for n in state.spec.groups[group].nodes if n != g.owner and state.node(n).quarantine is not None)
+    return tuple(n for n in nodes if not _besides_quarantine(state, facts, group, n))
+
+
+def choose(state: ClusterState, facts: Facts, group: GroupName) -> NodeName | None:
+    """The node that should get a group that nobody owns; None when no node may have it."""
+    best = candidates(state, facts, group)[:1]
+    return best[0].node if best and best[0].eligible else None

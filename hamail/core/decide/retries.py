@@ -1,0 +1,67 @@
+"""A group that nobody could start is tried again by itself: storage may come late, a full disk may be emptied.
+
+Every node watches with its own clock how long the group has waited, so that each can say when the next try comes; the
+coordinator proposes it. The pause grows with the tries that the log has counted since the group last ran.
+"""
+
+from collections.abc import Callable
+
+from hamail.core.decide import placement
+from hamail.core.decide.facts import Facts
+from hamail.core.quorum.lease import MS
+from hamail.core.state import maintenance_scopes
+from hamail.core.state.failure_counts import pause_ms
+from hamail.model.ids import Epoch, GroupName
+from hamail.model.reason import Reason, reason
+from hamail.model.state import ClusterState, GroupState, Phase
+
+
+def _pause_of(g: GroupState) -> int:
+    """No pause where its resources were changed since the last try: that may have been the repair."""
+    return 0 if g.changed_at > g.epoch else pause_ms(g.retries)
+
+
+def only_failures(state: ClusterState, facts: Facts, group: GroupName) -> bool:
+    """May nobody have the group, and is there a node that could if it had not failed there?"""
+    if not _waits(state, group) or placement.choose(state, facts, group) is not None:
+        return False
+    return any(not placement.unfit(state, facts, group, node) for node in state.group(group).failed_on)
+
+
+def _waits(state: ClusterState, group: GroupName) -> bool:
+    """May be: nobody has it, and something has failed."""
+    g = state.group(group)
+    return g.phase is Phase.IDLE and bool(g.failed_on)
+
+
+def words(state: ClusterState, facts: Facts, group: GroupName) -> Reason | None:
+    """Why it waits, and when the next try comes; None when none will."""
+    left_ms = facts.retry_in_ms.get(group)
+    if left_ms is None:
+        return None
+    return reason(
+        "move.awaits_retry", group=group, in_s=-(-left_ms // 1000), remedy=reason("remedy.retry_now", group=group)
+    )
+
+
+class Retries:
+    def __init__(self) -> None:
+        self._since_ns: dict[tuple[GroupName, Epoch], int] = {}  # since when it could only be tried again
+
+    def step(self, state: ClusterState, facts: Callable[[], Facts], now_ns: int) -> None:
+        """Call at each tick, on every node."""
+        candidates = [n for n in state.spec.groups if _waits(state, n) and not maintenance_scopes.from_group(state, n)]
+        if not candidates:
+            self._since_ns.clear()
+            return
+        known = facts()
+        waiting = [(n, state.group(n).epoch) for n in candidates if only_failures(state, known, n)]
+        self._since_ns = {key: self._since_ns.get(key, now_ns) for key in waiting}
+
+    def in_ms(self, state: ClusterState, now_ns: int) -> dict[GroupName, int]:
+        """How long until the next try, for each group that waits for one; 0 = now."""
+        return {
+            name: max(0, _pause_of(state.group(name)) - (now_ns - since_ns) // MS)
+            for (name, epoch), since_ns in self._since_ns.items()
+            if name in state.spec.groups and state.group(name).epoch == epoch and _waits(state, name)
+        }

@@ -1,0 +1,1 @@
+"""Joins all decisions into one engine: events in, effects out."""

@@ -1,0 +1,88 @@
+"""Two versions of hamail in one cluster, while it is upgraded node by node.
+
+A cluster goes over to the newest rules for its log once every node knows them. Until then hamail 0.1.0 may run
+somewhere: nothing is said that it cannot read, and all nodes come to the same state.
+"""
+
+from typing import Any, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from hamail.core.quorum.membership import Membership
+from hamail.core.state import legacy
+from hamail.model import commands as c
+from hamail.model.edition import EDITION
+from hamail.model.messages import Heartbeat
+from hamail.model.reason import Reason, reason
+from hamail.model.released import without_new_fields
+from hamail.model.spec import ClusterSpec
+from hamail.model.state import ClusterState
+
+OLD = ("", "0.1.0")  # versions that know edition 0 only
+NEWER = (
+    c.Leave,
+    c.Stay,
+    c.OwnerAlone,
+    c.OwnerHeard,
+    c.DeviceSaid,
+    c.FenceRefuted,
+    c.TrustFence,
+    c.WatchdogTold,
+    c.RequestPowerOn,
+    c.OrderPowerOn,
+    c.PowerOnDone,
+)  # kinds that edition 0 has not
+NEWER_FIELDS: dict[type, dict[str, Any]] = {
+    c.Grant: {"served_ms": 0},
+    c.Failed: {"served_ms": 0},
+    c.Released: {"served_ms": 0},
+    c.FenceDone: {"was_off": False},
+}  # and fields, with what stands for nothing
+
+Said = TypeVar("Said", bound=Struct)
+
+
+def plain(state: ClusterState, said: Said) -> Said:
+    """Without what a node of the edition in force cannot read."""
+    if state.edition:
+        return said
+    return legacy.in_sentences(replace(without_new_fields(said), **NEWER_FIELDS.get(type(said), {})))
+
+
+def refusal(state: ClusterState, command: c.AnyCommand) -> Reason | None:
+    """Why this must not enter the log yet; None when it may."""
+    newer = isinstance(command, (*NEWER, c.OrderDrill)) or (isinstance(command, c.ApplyConfig) and _news(command.spec))
+    if state.edition or not newer or not state.config.revision:
+        return None
+    return reason("order.upgrading", version="0.2.0")
+
+
+def _news(spec: ClusterSpec) -> bool:
+    """Does it use settings that 0.1.0 does not know, or leave out one that it needs?"""
+    resources = (r for group in spec.groups.values() for r in group.resources)
+    if any(r.agent.endswith("hamail:vip") and not r.parameters.get("interface") for r in resources):
+        return True
+    return not spec.power_on_after_fence or any(
+        d.together or d.never_suspended or any(not isinstance(plug, str) for plug in d.targets.values())
+        for d in spec.fencing.values()
+    )
+
+
+def known_by(beat: Heartbeat | None) -> int:
+    """The newest edition that the sender of this heartbeat knows."""
+    return 0 if beat is None or beat.version in OLD else beat.edition
+
+
+def first_entry(spec: ClusterSpec, source: str, at_ms: int) -> c.ApplyConfig:
+    """The first configuration of a new cluster, which begins with the newest edition."""
+    why = "first start of the cluster"
+    return c.ApplyConfig(at_ms=at_ms, spec=spec, source=source, expected_revision=0, edition=EDITION, reason=why)
+
+
+def next_one(state: ClusterState, members: Membership, at_ms: int) -> tuple[c.Adopt, ...]:
+    """For the coordinator: adopt the newest edition that every node knows."""
+    if state.edition >= EDITION:
+        return ()
+    common = min((EDITION, *(known_by(peer.heartbeat) for peer in members.peers.values())))
+    return (c.Adopt(at_ms=at_ms, edition=common),) if common > state.edition else ()

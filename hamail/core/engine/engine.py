@@ -1,0 +1,395 @@
+"""One node's brain without I/O: events in, effects out. hamaild and the simulator are shells around it.
+
+Whoever drives it reads the clocks, carries out the effects in their order, and delivers what has arrived before each
+`wake`. The decisions are in the pure modules beside this one; the engine keeps what they need between events.
+"""
+
+from msgspec.structs import replace
+
+from hamail.core.decide.facts import Facts
+from hamail.core.decide.retries import Retries
+from hamail.core.engine import editions, hearing
+from hamail.core.engine.heartbeats import Heartbeats
+from hamail.core.engine.leader import Leader
+from hamail.core.engine.local_node import LocalNode
+from hamail.core.engine.pacing import Pace, Pacer
+from hamail.core.node import outdated_owner
+from hamail.core.node.effects import Effect, Note, Propose, SaveRevokedEpochs, Send
+from hamail.core.orders import maintenance_end
+from hamail.core.quorum import lease, membership
+from hamail.core.quorum.clocks import Clocks
+from hamail.core.quorum.lease import MS, Voter
+from hamail.core.state.apply import apply, empty_state
+from hamail.core.timing import derive
+from hamail.core.why import explain_event
+from hamail.model import commands as c
+from hamail.model.actions import Accepted, AnyNotice
+from hamail.model.edition import EDITION, Edition
+from hamail.model.ids import Epoch, GroupName, LogIndex, NodeName
+from hamail.model.maintenance_preview import Leaving
+from hamail.model.messages import (
+    AnyMessage,
+    Heartbeat,
+    LeaseAnswer,
+    LeaseRequest,
+    Raft,
+    ReleaseAnswer,
+    ReleaseRequest,
+)
+from hamail.model.spec import ClusterSpec
+from hamail.model.state import ClusterState
+from hamail.model.timings import Timings
+from hamail.wording import say
+
+BARRIER = "barrier"
+REFUSED_PAUSE_MS = 500  # before the log is asked again for what it has just refused
+
+
+class Engine:
+    """`bootstrap` and `source` are the configuration file: they name the voters, and enter the log once.
+
+    `edition`: of the rules for the first entries of the log, which may be older than this version.
+    """
+
+    def __init__(
+        self,
+        *,
+        me: NodeName,
+        bootstrap: ClusterSpec,
+        source: str,
+        revoked_epochs: dict[GroupName, Epoch],
+        life: str,
+        now_ns: int,
+        version: str = "",
+        served: dict[GroupName, int] | None = None,
+        edition: Edition = EDITION,
+    ) -> None:
+        self.me = me
+        self.life = life  # unique to this run of hamaild; tells own barriers apart
+        self.version = version
+        self.state: ClusterState = empty_state(edition)
+        self.bootstrap = bootstrap
+        self.source = source
+        self.timings: Timings = derive(bootstrap.detection_ms, bootstrap.watchdog_timeout_s)
+        self.voter = Voter(started_ns=now_ns, revoked_epochs=dict(revoked_epochs))
+        self.members = membership.begin(me, bootstrap.voters(), now_ns)
+        self.now_ns = now_ns
+        self.clocks = Clocks(me, len(bootstrap.voters()))
+        self.wall_ms = 0  # this node's own clock
+        self.at_ms = 0  # the cluster's time
+        self.local = LocalNode(self, self.clocks, self.ask_voters, served or {})
+        self.served = self.local.served
+        self.leading = False
+        self.problem = ""  # of the journal or the log: passive while it is not empty
+        self.rejoining = False  # the log has lost its memory, and so may this voter have lost `revoked_epochs`
+        self.hindrance = ""  # of the log, passing by itself: until then this node learns of nothing that it should do
+        self.crowded = False  # its disk is full: it hands over while it can still say so
+        self.stalled_ms = 0  # for how long the log has waited for the disk
+        self._out: list[Effect] = []
+        self._inflight: dict[str, int] = {}  # key of a proposal -> when to forget it
+        self._refused: dict[str, int] = {}  # key of a proposal -> not again before, unless something changes
+        self._missed_then = (self.members, now_ns, self.timings, frozenset[NodeName]())
+        self.heartbeats = Heartbeats(self, self.local, version)
+        self.lead = Leader(self, self.local, self.served, self.release)
+        self.pacer = Pacer(self, self.local, self.lead, self.heartbeats)
+        self.retries = Retries()
+
+    # ---- events -------------------------------------------------------------------------------------------------
+
+    def wake(self, now_ns: int, at_ms: int) -> list[Effect]:
+        """Do what is due. Call at `pacer.due_ns`, after delivering what has arrived."""
+        self.clocks.look(at_ms, now_ns)
+        self._read_clocks(now_ns, at_ms)
+        self.served.step()
+        self.members = membership.tick(self.members, now_ns, self.timings)
+        if self.pacer.full_tick_due():
+            self._review()
+        else:
+            self.local.renew_leases()
+            if now_ns >= self.heartbeats.due_ns:
+                self.heartbeats.repeat(at_ms)
+        self.pacer.sleep()
+        return self._drain()
+
+    def tick(self, now_ns: int, at_ms: int) -> list[Effect]:
+        """Wake and look at everything, whether it is due or not."""
+        self.pacer.pace = Pace.BUSY
+        return self.wake(now_ns, at_ms)
+
+    def stir(self) -> None:
+        self.pacer.stir()
+
+    def message(self, sender: NodeName, message: AnyMessage, now_ns: int, at_ms: int) -> list[Effect]:
+        """A message from an authenticated peer."""
+        self._read_clocks(now_ns, at_ms)
+        if sender not in self.members.peers:
+            return self._drain()
+        match message:
+            case Heartbeat():
+                self._hear(sender, message, now_ns)
+            case LeaseRequest():
+                self.emit(*self._promise(sender, message))
+            case LeaseAnswer():
+                if not message.promised:
+                    self._news(now_ns, at_ms)
+                if not self.problem:
+                    self.local.lease_answer(sender, message)
+            case ReleaseRequest():
+                self.emit(*self.release(sender, message))
+            case ReleaseAnswer():
+                self.lead.count(sender, message)
+            case Raft():
+                raise AssertionError("raft messages go to the consensus adapter")
+        return self._drain()
+
+    def refused(self, peer: NodeName) -> None:
+        """The machine of a peer has refused a connection: hamaild does not run there."""
+        self.members = membership.refused(self.members, peer, self.timings)
+
+    def notice(self, notice: AnyNotice, now_ns: int, at_ms: int) -> list[Effect]:
+        """The executor on this node says something."""
+        if isinstance(notice, Accepted) and not self.local.awaits(notice.id):
+            return self._drain()  # routine: it follows every renewal of a lease
+        self._news(now_ns, at_ms)
+        self.served.notice(notice)
+        self.local.notice(notice)
+        if not self.problem:
+            self.local.step()
+        return self._drain()
+
+    def executor_lost(self, now_ns: int, at_ms: int) -> list[Effect]:
+        self._news(now_ns, at_ms)
+        self.local.disconnected()
+        return self._drain()
+
+    def apply(self, index: LogIndex, command: c.AnyCommand) -> c.Outcome:
+        """The next entry of the log is committed. Call `react` soon, before the next tick at the latest."""
+        self.stir()
+        self.state, outcome = apply(self.state, index, command)
+        if outcome.accepted:
+            self._refused.clear()
+            self._follow(command)
+        return outcome
+
+    def restore(self, state: ClusterState) -> None:
+        """A snapshot replaces the state."""
+        self.stir()
+        self.state = state
+        self._reconfigure()
+
+    def react(self, now_ns: int, at_ms: int) -> list[Effect]:
+        """Act at once on what was applied."""
+        self._news(now_ns, at_ms)
+        if not self.problem:
+            self.local.step()
+            if self.leading:
+                self._coordinate()
+        return self._drain()
+
+    def proposed(self, key: str, result: c.Outcome | c.Unknown) -> None:
+        """The answer to a Propose effect. Unknown is settled by looking at the state again, never by assuming."""
+        self.stir()
+        self._inflight.pop(key, None)
+        if key == BARRIER and isinstance(result, c.Outcome) and result.accepted:
+            self._caught_up()  # also when a snapshot has swallowed the entry itself
+        if isinstance(result, c.Outcome) and not result.accepted:
+            self._refused[key] = self.now_ns + REFUSED_PAUSE_MS * MS
+            self.note("info", f"the log refused {key}: {'; '.join(map(say, result.reasons))}")
+
+    def leadership(self, leading: bool) -> None:
+        """`leading`: this node leads the log and has committed an entry of its own term."""
+        if leading != self.leading:
+            self.stir()
+            self.leading = leading
+            self.note("info", "this node coordinates now" if leading else "this node does not coordinate any more")
+            self.lead.forget()
+
+    def log_health(self, *, hindrance: str, crowded: bool, rejoining: bool, stalled_ms: int) -> None:
+        """What hinders the log just now."""
+        health = (hindrance, crowded, rejoining, stalled_ms)
+        if health != (self.hindrance, self.crowded, self.rejoining, self.stalled_ms):
+            self.hindrance, self.crowded, self.rejoining, self.stalled_ms = health
+            self.stir()
+
+    def fail(self, problem: str) -> None:
+        """The journal or the log cannot be trusted any more: give everything up, and fall silent.
+
+        No heartbeat is sent from here on, so the others take over as from a dead node; people on this node are told.
+        """
+        if not self.problem:
+            self.note("warning", problem)
+            self.stir()
+            self.problem = problem
+            self.local.abandon(problem)
+
+    def leave(self, now_ns: int, at_ms: int) -> list[Effect]:
+        """hamaild is about to be restarted: tell the others that this is no death, as long as the lease allows it."""
+        self._news(now_ns, at_ms)
+        self.heartbeats.away_until_ns = now_ns + self.timings.restart_grace_ms * MS
+        self.heartbeats.step(at_ms, force=True)
+        return self._drain()
+
+    # ---- the context of the parts -------------------------------------------------------------------------------
+
+    @property
+    def spec(self) -> ClusterSpec:
+        """The configuration in force; the file's until the log has one."""
+        return self.state.spec if self.state.config.revision else self.bootstrap
+
+    @property
+    def caught_up(self) -> bool:
+        """Has this run of hamaild seen its own barrier in the log?"""
+        return self.voter.past_barrier
+
+    def emit(self, *effects: Effect) -> None:
+        self._out.extend(effects)
+
+    def note(self, level: str, text: str) -> None:
+        self._out.append(Note(level, text))
+
+    def propose(self, key: str, command: c.AnyCommand) -> None:
+        """Propose once; again only after an answer or a time-out."""
+        if key in self._inflight or self.now_ns < self._refused.get(key, 0) or editions.refusal(self.state, command):
+            return
+        self._inflight[key] = self.now_ns + 2 * self.timings.propose_ms * MS
+        self._out.append(Propose(key, editions.plain(self.state, command)))
+
+    def ask_voters(self, request: LeaseRequest) -> None:
+        """Send to all voters, this node included."""
+        for peer in self.members.peers:
+            self.emit(Send(peer, request))
+        self.voter, answer = lease.consider(self.voter, self.state, self.me, request, self.now_ns, self.timings)
+        self.local.lease_answer(self.me, answer)
+
+    def majority(self) -> int:
+        return (len(self.members.peers) + 1) // 2 + 1
+
+    def missed(self) -> frozenset[NodeName]:
+        """Nodes that this one misses now."""
+        members, now_ns, timings, missed = self._missed_then
+        if members is not self.members or now_ns != self.now_ns or timings is not self.timings:
+            missed = membership.all_missed(self.members, self.now_ns, self.timings)
+            self._missed_then = (self.members, self.now_ns, self.timings, missed)
+        return missed
+
+    def facts(self) -> Facts:
+        """What this node hears, for the decisions and for people."""
+        accused = membership.accusers(self.members, self.me, self.now_ns, self.timings)
+        own = replace(self.local.own_facts(), accusers=accused, clock_ms=self.clocks.ahead_ms(self.me))
+        return Facts(
+            now_ns=self.now_ns,
+            at_ms=self.at_ms,
+            me=self.me,
+            nodes={self.me: own, **{name: hearing.of_peer(self, self.clocks, name) for name in self.members.peers}},
+            settled=self.now_ns - self.members.began_ns >= self.timings.settle_ms * MS,
+            retry_in_ms=self.retries.in_ms(self.state, self.now_ns),
+            **self.lead.facts(),
+        )
+
+    def maintenance_preview(self, group: GroupName = "", node: NodeName = "") -> Leaving:
+        """What would follow if this maintenance ended now."""
+        resources = hearing.known_resources(self, self.local.resources())
+        return maintenance_end.preview(self.state, self.facts(), self.timings, resources, group=group, node=node)
+
+    # ---- inside --------------------------------------------------------------------------------------------------
+
+    def _read_clocks(self, now_ns: int, at_ms: int) -> None:
+        self.now_ns = max(self.now_ns, now_ns)
+        self.wall_ms, self.at_ms = at_ms, self.clocks.time_ms(at_ms, now_ns)
+
+    def _news(self, now_ns: int, at_ms: int) -> None:
+        """The first step of every event that is not routine."""
+        self._read_clocks(now_ns, at_ms)
+        self.served.step()
+        self.stir()
+
+    def _review(self) -> None:
+        """A full tick."""
+        self._inflight = {key: until for key, until in self._inflight.items() if until > self.now_ns}
+        self._refused = {key: until for key, until in self._refused.items() if until > self.now_ns}
+        if not self.problem:
+            self._catch_up()
+            self.local.step()
+            self.retries.step(self.state, self.facts, self.now_ns)
+            if self.leading:
+                self._coordinate()
+        self.heartbeats.step(self.wall_ms)
+        self.pacer.ticked(proposing=bool(self._inflight or self._refused))
+
+    def _hear(self, sender: NodeName, beat: Heartbeat, now_ns: int) -> None:
+        self.pacer.hear(sender, beat, now_ns)
+        heard = membership.hear(self.members, sender, beat, now_ns)
+        self.members = membership.regain(self.members, heard, now_ns, self.timings)
+        self.clocks.hear(sender, beat.at_ms, now_ns)
+        self.served.hear(beat)
+        if beat.resources:
+            self.emit(*outdated_owner.news(self.state, sender, beat))
+
+    def _drain(self) -> list[Effect]:
+        out, self._out = self._out, []
+        return out
+
+    def _catch_up(self) -> None:
+        """Until an own barrier has been applied, this node may act on an old state: it promises and starts nothing."""
+        if not self.voter.past_barrier:
+            self.propose(BARRIER, c.Barrier(at_ms=self.at_ms, node=self.me, reason=self.life))
+
+    def _caught_up(self) -> None:
+        if not self.voter.past_barrier:
+            self.voter = replace(self.voter, past_barrier=True)
+            self.note("info", "caught up with the log")
+
+    def _follow(self, command: c.AnyCommand) -> None:
+        match command:
+            case c.Barrier(node=self.me, reason=self.life):
+                self._caught_up()
+            case c.ApplyConfig():
+                self._reconfigure()
+            case c.SetMaintenance(on=False) | c.Expire(lapse=c.Lapse.MAINTENANCE):
+                # Links may just be coming back. A node that is really lost is missed one `detection` later.
+                self.members = membership.listen_anew(self.members, self.now_ns)
+            case c.FenceDone() | c.Clear():
+                self.lead.fence_news(command)
+                if isinstance(command, c.Clear):
+                    self.local.repairs.cleared(command.group)
+            case _:
+                pass
+        if self.caught_up:  # until then the log replays the past
+            for event in explain_event.events_of_entry(self.state, self.state.applied):
+                self.note("info", say(event.sentence))
+
+    def _reconfigure(self) -> None:
+        state, spec = self.state, self.state.spec
+        if state.config.revision:
+            before, self.timings = self.timings, derive(spec.detection_ms, spec.watchdog_timeout_s)
+            self.members = membership.hurry(self.members, before, self.now_ns, self.timings)
+            if set(spec.nodes) != set(self.bootstrap.nodes):
+                # Majorities would be counted differently here and elsewhere.
+                theirs, ours = ", ".join(sorted(spec.nodes)), ", ".join(sorted(self.bootstrap.nodes))
+                self.fail(f"the configuration file of this node names {ours}, but the cluster consists of {theirs}")
+        self.local.reconfigure()
+
+    def _hold_ms(self) -> int:
+        """The longest W that was ever in force: a voter that has restarted may have promised for so long."""
+        longest = derive(max(self.state.detection_ms_max, self.state.spec.detection_ms), 0).wait_ms
+        return max(self.timings.wait_ms, longest)
+
+    def _promise(self, sender: NodeName, request: LeaseRequest) -> tuple[Effect, ...]:
+        if self.problem or self.rejoining:  # who has lost a disk may have lost the epochs that it barred
+            return ()
+        self.voter, answer = lease.consider(self.voter, self.state, sender, request, self.now_ns, self.timings)
+        return (Send(sender, answer),)
+
+    def release(self, sender: NodeName, request: ReleaseRequest) -> tuple[Effect, ...]:
+        if self.problem:
+            return ()
+        self.voter, answer = lease.release(self.voter, self.state, request, self.now_ns, self._hold_ms())
+        # Every yes is saved before it is said, also a repeated one: the first may not have reached the disk.
+        save = (SaveRevokedEpochs(self.voter.revoked_epochs),) if answer.yes else ()
+        return (*save, Send(sender, answer))
+
+    def _coordinate(self) -> None:
+        if not self.state.config.revision:
+            self.propose("first configuration", editions.first_entry(self.bootstrap, self.source, self.at_ms))
+        elif self.caught_up:
+            self.lead.coordinate(clock_is_sure=self.clocks.sure)

@@ -1,0 +1,94 @@
+"""What this node says in its heartbeats, and when."""
+
+from msgspec.structs import replace
+
+from hamail.core.engine import editions
+from hamail.core.engine.local_node import LocalNode
+from hamail.core.node.context import Context
+from hamail.core.node.effects import Send
+from hamail.core.quorum import membership
+from hamail.core.quorum.lease import MS
+from hamail.model.edition import EDITION
+from hamail.model.ids import NodeName
+from hamail.model.messages import Heartbeat
+
+LEADER_EARLY_MS = 3  # the leader goes first, so that a follower's heartbeat and its answer to the log travel together
+
+
+class Heartbeats:
+    def __init__(self, ctx: Context, local: LocalNode, version: str) -> None:
+        self.ctx = ctx
+        self._local = local
+        self._version = version
+        self.due_ns = 0
+        self.away_until_ns = 0  # the end of an announced restart
+        self._sent_ns = 0
+        self._sequence = 0
+        self._missed: frozenset[NodeName] = frozenset()  # as of the last heartbeat
+        self._urgent: object = None  # the part of the last heartbeat whose changes are told at once
+        self._content: Heartbeat | None = None
+
+    def step(self, wall_ms: int, *, force: bool = False) -> None:
+        """Send one on time, and at once when this node has begun to miss somebody or has something new to say."""
+        ctx = self.ctx
+        if ctx.problem:
+            return
+        self._content = beat = self._compose()
+        urgent = (beat.ready, beat.detail, beat.spare, beat.resources, beat.troubles)
+        due_ns = min(self.due_ns, self._sent_ns + ctx.timings.heartbeat_ms * MS)
+        if force or ctx.now_ns >= due_ns or ctx.missed() - self._missed or urgent != self._urgent:
+            self._urgent = urgent
+            self.repeat(wall_ms)
+
+    def repeat(self, wall_ms: int) -> None:
+        """Send what the last `step` has found, with the present times."""
+        assert self._content is not None
+        ctx, now_ns = self.ctx, self.ctx.now_ns
+        self._sent_ns, self._missed = now_ns, ctx.missed()
+        self.due_ns = now_ns + (membership.beat_ms(ctx.timings) - (LEADER_EARLY_MS if ctx.leading else 0)) * MS
+        self._sequence += 1
+        beat = replace(
+            self._content,
+            sequence=self._sequence,
+            silent_ms=membership.silences(ctx.members, self._missed, now_ns, ctx.timings),
+            restarting_ms=max(0, self.away_until_ns - now_ns) // MS,
+            at_ms=wall_ms,
+            served_ms=dict(self._local.served.at_ms),
+        )
+        beat = editions.plain(ctx.state, beat)
+        ctx.emit(*[Send(peer, beat) for peer in ctx.members.peers])
+
+    def fall_in(self) -> None:
+        """A peer's heartbeat has woken this process. Sending ours now, if it is half due, saves a wake-up."""
+        if self._sent_ns + self.due_ns <= 2 * self.ctx.now_ns:
+            self.due_ns = self.ctx.now_ns
+
+    def _compose(self) -> Heartbeat:
+        me = self._local.own_facts()
+        return Heartbeat(
+            sequence=0,
+            incarnation=self._local.incarnation,
+            silent_ms={},
+            applied=self.ctx.state.applied,
+            ready=me.ready,
+            fence_ready=me.fence_ready,
+            stalled_ms=self.ctx.stalled_ms,
+            version=self._version,
+            edition=EDITION,
+            detail=me.detail,
+            cause=me.cause,
+            watchdog_armed=me.watchdog_armed,
+            resources=self._local.resources(),
+            troubles=self._local.troubles.known(),
+            spare=me.spare,
+            spare_faults=me.spare_faults,
+            unable=me.unable,
+            unlinked=me.unlinked,
+        )
+
+
+def same_content(before: Heartbeat, beat: Heartbeat) -> bool:
+    """Do they differ in their times only?"""
+    return beat == replace(
+        before, sequence=beat.sequence, silent_ms=beat.silent_ms, at_ms=beat.at_ms, served_ms=beat.served_ms
+    )

@@ -1,0 +1,331 @@
+"""The half of the engine that looks after this node: its executor, its leases, its reports to the log."""
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from hamail.core.decide.facts import NodeFacts
+from hamail.core.node import next_steps, outdated_owner, readiness
+from hamail.core.node.cleaning import Cleaning
+from hamail.core.node.context import Context
+from hamail.core.node.drill_duty import DrillDuty
+from hamail.core.node.effects import Ask
+from hamail.core.node.fence_duty import FenceDuty
+from hamail.core.node.group_duty import GroupDuty
+from hamail.core.node.last_served import Served
+from hamail.core.node.log_reports import Reports
+from hamail.core.node.maintenance_duty import MaintenanceDuty
+from hamail.core.node.preparation import Preparation
+from hamail.core.node.repairs import Repairs
+from hamail.core.node.restart_duty import RestartDuty
+from hamail.core.node.shutdown_duty import Departing
+from hamail.core.node.troubles import Troubles
+from hamail.core.quorum import lease
+from hamail.core.quorum.clocks import Clocks
+from hamail.core.quorum.lease import MS, Ownership
+from hamail.model import actions as a
+from hamail.model import commands as c
+from hamail.model.ids import Epoch, GroupName, NodeName, ResourceName
+from hamail.model.messages import LeaseAnswer, LeaseRequest
+from hamail.model.reason import Reason, Text
+from hamail.model.spare import SpareChecked
+from hamail.model.state import Incarnation
+from hamail.model.trouble import mail_outside
+from hamail.wording import say
+
+ANSWERED = (a.StartGroup, a.StopGroup, a.RestartResource, a.Maintain, a.Practise, a.SwitchPower)
+
+
+class LocalNode:
+    def __init__(
+        self, ctx: Context, clocks: Clocks, ask_voters: Callable[[LeaseRequest], None], served: dict[GroupName, int]
+    ) -> None:
+        self.ctx = ctx
+        self._ask_voters = ask_voters
+        self.connected = False
+        self.incarnation: Incarnation | None = None
+        self.held: dict[GroupName, a.GroupStatus] = {}
+        self.watchdog = a.WatchdogStatus()
+        self.leases: dict[GroupName, Ownership] = {}
+        self.served = Served(ctx, self, served)
+        self.maintenance = MaintenanceDuty(ctx, self)
+        self.cleaning = Cleaning(ctx, self, self.maintenance)
+        self.reports = Reports(ctx, self, self.cleaning)
+        self.groups = GroupDuty(ctx, self, self.cleaning, self.reports, self.served, clocks)
+        self.troubles = Troubles(ctx, self)
+        self.repairs = Repairs(ctx, self, self.reports, self.troubles, self.served)
+        self.restarts = RestartDuty(ctx, self, self.repairs)
+        self.fences = FenceDuty(ctx, self, self.reports)
+        self.drills = DrillDuty(ctx, self)
+        self.preparation = Preparation(ctx, self, self.cleaning)
+        self.departing = Departing(ctx, self, self.maintenance)
+        self.lost_ns = ctx.now_ns  # since when the executor is not connected
+        self.knows_outlets = False  # does it know all requests of this version?
+        self._request = 0
+        self._pending: dict[int, a.AnyRequest] = {}  # until the executor has accepted or refused them
+        self.being_restarted: set[tuple[GroupName, Epoch, ResourceName]] = set()  # and perhaps what stands on them
+
+    # ---- what is known ---------------------------------------------------------------------------------------------
+
+    @property
+    def witness(self) -> bool:
+        spec = self.ctx.spec
+        return self.ctx.me in spec.nodes and spec.nodes[self.ctx.me].witness
+
+    @property
+    def joined(self) -> bool:
+        """Does the log know this life of this node? What an earlier life was granted must not be touched."""
+        return self.incarnation is not None and self.ctx.state.node(self.ctx.me).incarnation == self.incarnation
+
+    def why_passive(self) -> Reason | None:
+        """Why this node could not take a group now."""
+        return readiness.why_passive(self.ctx, self, self.cleaning)
+
+    def own_facts(self) -> NodeFacts:
+        """What this node says of itself."""
+        why = self.why_passive()
+        full = readiness.FULL if self.ctx.crowded else None  # it can take what nobody else can, and fence
+        return NodeFacts(
+            alive=True,
+            ready=not why,
+            detail=say(why or full),
+            cause=why or full,
+            watchdog_armed=readiness.watchdog_armed(self.ctx, self),
+            fence_ready=self.fences.ready,
+            holds=tuple(sorted(self.held)) if self.connected else None,
+            spare=self.preparation.spare.told,
+            spare_faults=self.preparation.spare.faults,
+            unlinked=self.preparation.spare.unlinked,
+            unable=self.preparation.spare.unable,
+            outside=mail_outside(self.troubles.known()),
+        )
+
+    def resources(self) -> dict[GroupName, dict[ResourceName, str]]:
+        return {name: status.resources for name, status in self.held.items()}
+
+    def lease_ms(self, group: GroupName) -> int | None:
+        o = self.leases.get(group)
+        return None if o is None else max(0, o.until_ns - self.ctx.now_ns) // MS
+
+    @property
+    def busy(self) -> bool:
+        """Is more under way on this node than lease renewals and periodic checks?"""
+        if self.departing.how or self.departing.bad_disk() or self.reports.busy:
+            return True
+        if self.witness:
+            return False
+        if not (self.connected and self.joined) or self.maintenance.suspended != self.ctx.state.maintenance.on:
+            return True
+        asked = bool(self._pending) or self.groups.busy
+        running = {name: (status.epoch, status.state) for name, status in self.held.items()}
+        wanted = {name: (o.epoch, "up") for name, o in self.leases.items()}
+        return asked or running != wanted or self.cleaning.busy or self.repairs.busy or self.fences.busy
+
+    def renewals_ns(self) -> list[int]:
+        return [lease.next_ns(o, self.ctx.timings) for o in self.leases.values()]
+
+    def checks_ns(self) -> list[int]:
+        """When the periodic checks are due."""
+        return [] if self.witness else [*self.preparation.spare.checks_ns(), *self.fences.checks_ns()]
+
+    # ---- events ------------------------------------------------------------------------------------------------------
+
+    def disconnected(self) -> None:
+        self.lost_ns = self.ctx.now_ns if self.connected else self.lost_ns
+        self.connected = False
+
+    def abandon(self, why: Text) -> None:
+        """This node is passive from now on: stop what it holds."""
+        for name, status in list(self.held.items()):
+            self.groups.stop(next_steps.Stop(name, status.epoch, why))
+
+    def reconfigure(self) -> None:
+        self.cleaning.reconfigure()
+        self.fences.reconfigure()
+
+    def notice(self, n: a.AnyNotice) -> None:
+        handlers: dict[type, Callable[[Any], None]] = {
+            a.Welcome: self._welcome,
+            a.WatchdogChanged: lambda n: readiness.watchdog_told(self.ctx, self, n.watchdog),
+            a.Cleaned: self.cleaning.notice,
+            a.ResourceUp: self._came_up,
+            a.GroupUp: self.groups.up,
+            a.GroupStartFailed: self.groups.start_failed,
+            a.GroupDown: self.groups.down,
+            a.GroupStopFailed: self.groups.stop_failed,
+            a.ResourceFailed: self.repairs.failed,
+            a.ResourceDegraded: self.troubles.degraded,
+            a.Remark: self.troubles.remark,
+            a.ResourceRestarted: self._restarted,
+            a.FenceResult: self.fences.result,
+            a.FenceChecked: self.fences.checked,
+            a.SwitchedOn: self.fences.switched_on,
+            a.Practised: self.drills.practised,
+            a.DeadlinePassed: self.groups.deadline_passed,
+            a.Stray: self.troubles.stray,
+            SpareChecked: self.preparation.spare.checked,
+            a.Refused: self._refused,
+            a.Accepted: self._accepted,
+            a.FactsGathered: lambda _: None,  # for people; goes to who asked, past the engine
+        }
+        handlers[type(n)](n)
+
+    def lease_answer(self, voter: NodeName, answer: LeaseAnswer) -> None:
+        if not answer.promised:
+            outdated_owner.stop(self.ctx, self, answer.group, answer.epoch)
+        o = self.leases.get(answer.group)
+        if o is None:
+            return
+        extended = lease.receive(o, voter, answer, self.ctx.majority(), self.ctx.timings)
+        self.leases[answer.group] = extended
+        held = self.held.get(answer.group)
+        # Also when the end has not moved: after `detection` was lowered, the soft deadline still does.
+        renewed = extended.upheld_ns > o.upheld_ns
+        if renewed and held is not None and held.epoch == o.epoch:
+            soft, hard = next_steps.deadlines(extended, self.ctx.timings)
+            self.ask(a.Extend(id=self.next_id(), group=o.group, epoch=o.epoch, soft_ns=soft, hard_ns=hard))
+        if extended.until_ns > o.until_ns and o.until_ns == 0:
+            self.step()  # the first lease of a grant: start at once
+
+    def step(self) -> None:
+        """Everything that is due on this node now."""
+        ctx = self.ctx
+        self._keep_leases()
+        if not ctx.caught_up or not ctx.state.config.revision:
+            return
+        self.reports.step()
+        self.departing.step()
+        if self.witness or not self.connected:
+            self.maintenance.acknowledge()
+            return
+        self.cleaning.step()
+        self.maintenance.step(departing=bool(self.departing.how))
+        self._join()
+        self.repairs.step()
+        self.restarts.step()
+        for step in next_steps.steps(ctx.state, ctx.me, self.held, self.leases, ctx.now_ns, ctx.timings):
+            if isinstance(step, next_steps.Stop):
+                self.groups.stop_if_due(step)
+            elif self.cleaning.done and self.joined and not self.maintenance.suspended:
+                self.groups.start(step)
+        self.preparation.step()
+        self.fences.step()
+        self.drills.step()
+
+    # ---- the executor ------------------------------------------------------------------------------------------------
+
+    def next_id(self) -> int:
+        self._request += 1
+        return self._request
+
+    def ask(self, request: a.AnyRequest) -> None:
+        if isinstance(request, ANSWERED):
+            self._pending[request.id] = request
+        if isinstance(request, a.RestartResource):
+            self.being_restarted.add((request.group, request.epoch, request.resource))
+        self.ctx.emit(Ask(request))
+
+    def awaits(self, request: int) -> bool:
+        """Does anything depend on the executor's accepting it?"""
+        return request in self._pending or request == self.cleaning.request
+
+    def mark(self, group: GroupName, epoch: Epoch, resource: ResourceName, state: str) -> None:
+        """Remember how a resource is."""
+        status = self.held.get(group)
+        if status is not None and status.epoch == epoch:
+            self.held[group] = replace(status, resources={**status.resources, resource: state})
+
+    def _welcome(self, n: a.Welcome) -> None:
+        self.connected = True
+        self.knows_outlets = n.outlets
+        self.restarts.disconnected()
+        self.incarnation = n.incarnation
+        self.held = dict(n.groups)
+        self.cleaning.reconnected(n.clean)
+        self.maintenance.reconnected(n.maintenance)
+        self._pending.clear()
+        self.being_restarted.clear()
+        self.groups.reconnected()
+        self.fences.reconnected()
+        self.drills.reconnected()
+        self.repairs.adopt(n.groups)
+        if n.groups:
+            held = ", ".join(f"{name} at epoch {g.epoch}" for name, g in sorted(n.groups.items()))
+            self.ctx.note("info", f"adopted from the executor: {held}")
+        readiness.watchdog_told(self.ctx, self, n.watchdog)
+
+    def _came_up(self, n: a.ResourceUp) -> None:
+        self.mark(n.group, n.epoch, n.resource, "up")
+        self.troubles.over(n.group, n.epoch, n.resource)
+        self.repairs.recovered(n)
+        self.restarts.came_up(n.group, n.epoch, n.resource)
+
+    def _restarted(self, n: a.ResourceRestarted) -> None:
+        self.being_restarted.discard((n.group, n.epoch, n.resource))
+        ordered = self.restarts.concerns(n.group, n.epoch, n.resource)
+        if ordered:
+            self.restarts.restarted(n)
+        if not ordered or not n.ok:  # what an order has left broken is mended like any failure
+            self.repairs.restarted(n, ordered=ordered)
+
+    def _accepted(self, n: a.Accepted) -> None:
+        request = self._pending.pop(n.id, None)
+        if isinstance(request, a.Maintain):
+            self.maintenance.suspended = request.on
+        self.cleaning.answered(n.id, "")
+
+    def _refused(self, n: a.Refused) -> None:
+        """A refused request was surely not carried out."""
+        self.ctx.note("warning", f"the executor refused request {n.id}: {n.why}")
+        self.cleaning.answered(n.id, n.why)
+        self.fences.refused(n.id, n.why)
+        match self._pending.pop(n.id, None):
+            case a.StartGroup() | a.StopGroup() as request:
+                self.groups.refused(request, n.why)
+            case a.Practise() | a.SwitchPower() as drill:
+                self.drills.refused(drill, n.why)
+            case a.RestartResource(group=group, epoch=epoch, resource=resource) as r:
+                self.being_restarted.discard((group, epoch, resource))
+                if self.restarts.concerns(group, epoch, resource):
+                    self.restarts.refused(r, n.why)
+                    return
+                self.repairs.restarted(
+                    a.ResourceRestarted(group=group, epoch=epoch, resource=resource, ok=False, detail=n.why)
+                )
+
+    # ---- the log -----------------------------------------------------------------------------------------------------
+
+    def _join(self) -> None:
+        """A new life of this node joins when it holds nothing; that voids what an earlier life was granted."""
+        if self.incarnation is None or self.joined or not self.cleaning.done or self.held:
+            return
+        join = c.Join(
+            at_ms=self.ctx.at_ms,
+            node=self.ctx.me,
+            incarnation=self.incarnation,
+            after=self.ctx.state.node(self.ctx.me).life,
+            watchdog_armed=readiness.watchdog_armed(self.ctx, self),
+            cleaned=self.cleaning.cleaned,
+        )
+        self.ctx.propose(f"join {self.incarnation.executor_id} {join.after}", join)
+
+    # ---- leases ------------------------------------------------------------------------------------------------------
+
+    def _keep_leases(self) -> None:
+        ctx = self.ctx
+        mine = next_steps.owned(ctx.state, ctx.me) if ctx.caught_up else ()
+        self.leases = {name: self._ownership(name) for name in mine}
+        self.renew_leases()
+
+    def renew_leases(self) -> None:
+        ctx = self.ctx
+        for name in next_steps.renewals(self.leases, ctx.now_ns, ctx.timings):
+            self.leases[name], request = lease.ask(self.leases[name], ctx.now_ns, ctx.timings)
+            self._ask_voters(request)
+
+    def _ownership(self, name: GroupName) -> Ownership:
+        epoch, known = self.ctx.state.group(name).epoch, self.leases.get(name)
+        if known is not None and known.epoch == epoch:
+            return known
+        return Ownership(group=name, epoch=epoch, since_ns=self.ctx.now_ns)

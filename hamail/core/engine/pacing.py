@@ -1,0 +1,158 @@
+"""How often the engine has to look at everything (ADR 33)."""
+
+from collections.abc import Callable
+from enum import Enum
+
+from hamail.core.decide import expiry
+from hamail.core.engine.heartbeats import Heartbeats, same_content
+from hamail.core.engine.leader import Leader
+from hamail.core.engine.local_node import LocalNode
+from hamail.core.node.context import Context
+from hamail.core.node.fence_survivors import life_of
+from hamail.core.quorum import membership
+from hamail.core.quorum.lease import MS
+from hamail.model.ids import NodeName
+from hamail.model.messages import Heartbeat
+from hamail.model.state import Phase
+
+ACCUSATION_MS = 2  # at most, from a peer's word that it misses a node to the next tick
+REVIEW_MS = 5000  # the longest time without a full tick, and so the longest delay of a timer that is not known here
+
+
+class Pace(Enum):
+    BUSY = "a full tick every `tick_ms`"
+    WATCHFUL = "a full tick with every heartbeat"
+    IDLE = "heartbeats and lease renewals only, until `review_ns`"
+
+
+class Pacer:
+    """Keeps the time of the engine's next wake-up."""
+
+    def __init__(self, ctx: Context, local: LocalNode, lead: Leader, heartbeats: Heartbeats) -> None:
+        self.ctx = ctx
+        self.local = local
+        self.lead = lead
+        self.heartbeats = heartbeats
+        self.due_ns = ctx.now_ns  # when the shell must call `wake`
+        self.on_sooner: Callable[[], None] = lambda: None  # tells the shell that an event has brought `due_ns` forward
+        self.pace = Pace.BUSY
+        self.log_pause_ms = 0  # for `Consensus.allow_pause`
+        self.full_ticks = 0
+        self._review_ns = 0
+
+    @property
+    def needs_log(self) -> bool:
+        """Should the log work before `wake`, due or not? A leader's message then travels with its heartbeat."""
+        return self.ctx.leading or self.pace is Pace.BUSY
+
+    def stir(self) -> None:
+        """Something has changed: a full tick is due, one `tick_ms` after the last wake-up."""
+        self.pace = Pace.BUSY
+        self._wake_by(self.ctx.members.ticked_ns + self.ctx.timings.tick_ms * MS)
+
+    def full_tick_due(self) -> bool:
+        return (
+            self.pace is not Pace.IDLE
+            or self.ctx.now_ns >= self._review_ns
+            or bool(self.ctx.missed() or self.ctx.stalled_ms)
+        )
+
+    def ticked(self, *, proposing: bool) -> None:
+        """After a full tick. `proposing`: a proposal is under way or will be repeated."""
+        self.full_ticks += 1
+        self.log_pause_ms = log_pause_ms(self.ctx)
+        self.pace = Pace.BUSY if proposing else choose(self.ctx, self.local)
+        if self.pace is Pace.IDLE:
+            self._review_ns = 0 if self.ctx.leading and self.lead.pending else review_ns(self.ctx, self.local)
+
+    def sleep(self) -> None:
+        """The last step of every wake-up."""
+        if self.pace is Pace.BUSY:
+            dues = [self.ctx.now_ns + self.ctx.timings.tick_ms * MS]
+        else:
+            dues = [self.heartbeats.due_ns, *self.local.renewals_ns()]
+        self.due_ns = min(dues + membership.deadlines_ns(self.ctx.members, self.ctx.now_ns, self.ctx.timings))
+
+    def _wake_by(self, due_ns: int) -> None:
+        if due_ns < self.due_ns:
+            self.due_ns = due_ns
+            self.on_sooner()
+
+    def hear(self, sender: NodeName, beat: Heartbeat, now_ns: int) -> None:
+        """Call before the membership takes note of it."""
+        t, before = self.ctx.timings, self.ctx.members.peers[sender].heartbeat
+        if before is None or membership.missed(self.ctx.members, sender, now_ns, t):
+            self.stir()
+        elif membership.missed_by(beat, t) != membership.missed_by(before, t):
+            self.stir()
+            self._wake_by(now_ns + ACCUSATION_MS * MS)
+        elif not same_content(before, beat):
+            self.stir()
+        elif self.pace is not Pace.BUSY:
+            self.heartbeats.fall_in()
+            self._wake_by(self.heartbeats.due_ns)
+
+
+def choose(ctx: Context, local: LocalNode) -> Pace:
+    """After a full tick that has left no proposal open."""
+    hindered = ctx.problem or ctx.hindrance or ctx.stalled_ms or not ctx.caught_up or not ctx.state.config.revision
+    if hindered or _under_way(ctx) or local.busy or (ctx.leading and _peer_in_trouble(ctx)):
+        return Pace.BUSY
+    return Pace.IDLE if _all_well(ctx) and not local.troubles.pending else Pace.WATCHFUL
+
+
+def review_ns(ctx: Context, local: LocalNode) -> int:
+    """From when on an idle engine makes a full tick again. That waits for the next heartbeat."""
+    ends_ms = (expiry.next_ms(ctx.state), *(move.due_ms for move in ctx.state.scheduled)) if ctx.leading else ()
+    # Half of the way: the wall clock may run faster than the steady one.
+    waits_ms = [(end_ms - ctx.at_ms) // 2 for end_ms in ends_ms if end_ms is not None]
+    return min([ctx.now_ns + min([REVIEW_MS, *waits_ms]) * MS, *local.checks_ns()])
+
+
+def log_pause_ms(ctx: Context) -> int:
+    """How long the leader of the log may be silent; 0: no longer than usual. The same on every node.
+
+    Elections begin later then. So there is no such pause while a group moves, where an election could outlast
+    `detection`, or while a node of 0.1.0 may take part, whose election time-outs are fixed.
+    """
+    t, pause_ms = ctx.timings, membership.beat_ms(ctx.timings)
+    return pause_ms if ctx.state.edition and t.election_max_ms + pause_ms <= t.detection_ms and _all_active(ctx) else 0
+
+
+def _all_active(ctx: Context) -> bool:
+    return all(ctx.state.group(name).phase is Phase.ACTIVE for name in ctx.state.spec.groups)
+
+
+def _under_way(ctx: Context) -> bool:
+    """Does the log show something unfinished in which this node has a part?"""
+    state, maintenance = ctx.state, ctx.state.maintenance
+    coordinates = ctx.leading and not maintenance.on
+    return (
+        (coordinates and not _all_active(ctx))
+        or any(g.owner == ctx.me and g.phase is not Phase.ACTIVE for g in state.groups.values())
+        or any(n.fence is not None and (coordinates or n.fence.by == ctx.me) for n in state.nodes.values())
+        or state.node(ctx.me).left is not None
+        or (ctx.me not in maintenance.acknowledged if maintenance.on else ctx.me in maintenance.suspended)
+    )
+
+
+def _peer_in_trouble(ctx: Context) -> bool:
+    """Does anybody miss an owner, or does a node lag behind the log?"""
+    missed = ctx.missed()
+    beats = [p.heartbeat for name, p in ctx.members.peers.items() if p.heartbeat is not None and name not in missed]
+    accused = missed.union(*(membership.missed_by(beat, ctx.timings) for beat in beats))
+    lags = any(beat.stalled_ms or beat.applied < ctx.state.applied for beat in beats)
+    return lags or any(g.owner in accused for g in ctx.state.groups.values())
+
+
+def _all_well(ctx: Context) -> bool:
+    """Every group runs, every node hears every other, and the log agrees with what the nodes say."""
+    if ctx.missed() or not _all_active(ctx) or ctx.now_ns - ctx.members.began_ns < ctx.timings.settle_ms * MS:
+        return False
+    for name, peer in ctx.members.peers.items():
+        beat, cut = peer.heartbeat, ctx.state.node(name).cut
+        if beat is None or not beat.ready or beat.restarting_ms or membership.missed_by(beat, ctx.timings):
+            return False
+        if cut is not None and cut.life == life_of(ctx, name):
+            return False  # it may have survived its fence
+    return not any(n.power_on is not None and n.power_on.open for n in ctx.state.nodes.values())

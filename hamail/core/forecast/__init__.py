@@ -1,0 +1,1 @@
+"""`hamailctl plan`: the real decisions, run forward over supposed faults."""

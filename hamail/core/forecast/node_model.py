@@ -1,0 +1,244 @@
+"""What nodes do by themselves in the sandbox: start, stop, repair, fence, let promises run out.
+
+It ends as supposed, and where a node has been tested, as its test did.
+"""
+
+from collections.abc import Iterable
+from functools import partial
+
+from hamail.core.decide import partial_start
+from hamail.core.decide.placement import VERIFIED_MS, candidates, doubt
+from hamail.core.forecast import estimates
+from hamail.core.forecast.hypotheses import EVERYWHERE, Hypothesis, Suppose
+from hamail.core.forecast.remains import serves_without
+from hamail.core.forecast.sandbox import Sandbox
+from hamail.core.node import next_steps
+from hamail.core.state import maintenance_scopes
+from hamail.core.state.evidence_rules import HELD, expires, unclean
+from hamail.core.timing import watchdog_extra_ms
+from hamail.model import commands as c
+from hamail.model.ids import Epoch, GroupName, LogIndex, NodeName, ResourceName
+from hamail.model.reason import reason
+from hamail.model.situation import NodeFacts
+from hamail.model.state import Phase
+
+TURNS_MAX = 2000
+SUPPOSED = "it is supposed to fail"
+VERIFY_MS = 100  # that nothing of a group that has changed is left
+
+
+def run(s: Sandbox) -> None:
+    """Run until everything is at rest.
+
+    Groups affect each other only through the nodes. So while many groups move, a step of one is followed by a look at
+    that one alone, unless a node has changed or the last group is served again. That keeps the cost linear.
+    """
+    pretence, everything = Pretence(s), sorted(s.state.spec.groups)
+    s.begin()
+    only, nodes, all_served = "", s.state.nodes, False
+    for _ in range(TURNS_MAX):
+        if s.state.nodes != nodes:
+            only, nodes = "", s.state.nodes
+        for name in [only] if only else everything:
+            s.notice_service(name, pretence.hurt)
+        if all(s.served.values()) != all_served:
+            only, all_served = "", not all_served
+        if s.decide(only) or pretence.step([only] if only else everything):
+            continue
+        if (group := s.advance()) is None:
+            return
+        only = group
+
+
+class Pretence:
+    def __init__(self, sandbox: Sandbox) -> None:
+        self.s = sandbox
+        self._supposed: dict[tuple[Suppose, GroupName], list[Hypothesis]] = {}
+        for h in sandbox.supposed:
+            self._supposed.setdefault((h.suppose, h.group), []).append(h)
+        self._begun: set[tuple[object, ...]] = set()
+        self._partly: set[tuple[GroupName, Epoch]] = set()  # grants under which a group runs without what cannot start
+
+    def step(self, groups: Iterable[GroupName]) -> bool:
+        """Begin what is due in the present state. Was there anything?"""
+        begun = len(self._begun)
+        for name in groups:
+            self._owner(name)
+            self._voters(name)
+            self._verify(name)
+        for target in sorted(self.s.state.spec.nodes):
+            self._fence(target)
+        return len(self._begun) > begun
+
+    def _once(self, *key: object) -> bool:
+        known = key in self._begun
+        self._begun.add(key)
+        return not known
+
+    # ---- owners --------------------------------------------------------------------------------------------------
+
+    def _owner(self, name: GroupName) -> None:
+        s, g = self.s, self.s.state.group(name)
+        owner, maintenance = g.owner, self.s.state.maintenance.on
+        if owner is None or owner in s.off:
+            return
+        if g.phase in HELD and not s.majority(owner) and not maintenance:
+            if self._once("lease", name, g.epoch):
+                s.after(s.t.lease_ms - s.t.stop_budget_ms, lambda: self._out_of_lease(name, owner), name)
+            return
+        if not s.reports(owner) or (maintenance and g.phase is not Phase.STOPPING):
+            return
+        took, epoch = s.estimates[name], g.epoch
+        if g.phase is Phase.STARTING and self._once("start", name, epoch, g.since_ms):
+            assumed = estimates.START in took.assumed
+            s.after(took.start_ms, lambda: self._started(name, owner, epoch), name, assumed=assumed)
+        elif g.phase is Phase.STOPPING and self._once("stop", name, epoch, g.since_ms):
+            assumed = estimates.STOP in took.assumed
+            s.after(took.stop_ms, lambda: self._stopped(name, owner, epoch), name, assumed=assumed)
+        elif g.phase is not Phase.ACTIVE or maintenance_scopes.from_group(s.state, name):
+            return
+        elif (
+            (h := self.broken(name, owner)) and (name, epoch) not in self._partly and self._once("broken", name, epoch)
+        ):
+            self._repair(name, owner, epoch, h, 0)
+
+    def _out_of_lease(self, name: GroupName, owner: NodeName) -> None:
+        if self.s.state.group(name).owner == owner and not self.s.majority(owner) and owner not in self.s.off:
+            self.s.tell(reason("plan.lease_over", owner=owner, group=name), name, owner)
+
+    def broken(self, name: GroupName, owner: NodeName) -> Hypothesis | None:
+        """What is supposed to fail on this node, if something is."""
+        return next(iter(self._about(Suppose.RESOURCE_FAILED, name, owner)), None)
+
+    def hurt(self, name: GroupName, owner: NodeName) -> bool:
+        """Is service gone with it?"""
+        h = self.broken(name, owner)
+        return h is not None and self._critical(name, h)
+
+    def _about(self, suppose: Suppose, name: GroupName, owner: NodeName) -> list[Hypothesis]:
+        mine = self._supposed.get((suppose, name))
+        if not mine:
+            return []
+        at_first = self.s.situation.state.group(name).owner
+        return [h for h in mine if h.node == EVERYWHERE or owner == (h.node or at_first)]
+
+    def _critical(self, name: GroupName, h: Hypothesis) -> bool:
+        return any(r.name == h.resource and r.critical for r in self.s.state.spec.groups[name].resources)
+
+    def _repair(self, name: GroupName, owner: NodeName, epoch: Epoch, h: Hypothesis, done: int) -> None:
+        """Restarts in place, until the group moves or nothing is left but to go on like this."""
+        s, g = self.s, self.s.state.group(name)
+        if (g.owner, g.epoch, g.phase) != (owner, epoch, Phase.ACTIVE):
+            return
+        ranked = candidates(s.state, s.facts(), name)
+        elsewhere = self._critical(name, h) and any(x.could and x.node != owner for x in ranked)
+        what = next_steps.repair(s.state.spec.groups[name], done, False, elsewhere)
+        if what.move:
+            detail = reason("repair.given_up", failure=SUPPOSED, why=what.why)
+            s.put(
+                c.Failed(at_ms=s.at_ms, group=name, node=owner, epoch=epoch, resource=h.resource, detail=detail),
+            )
+        elif done > s.state.spec.groups[name].restarts:
+            s.tell(reason("plan.keeps_failing", resource=h.resource, owner=owner, why=what.why), name, owner)
+        else:
+            s.tell(reason("plan.restart", owner=owner, resource=h.resource, group=name, why=what.why), name, owner)
+            restart_ms = s.estimates[name].restart_ms
+            s.after(restart_ms, lambda: self._repair(name, owner, epoch, h, done + 1), name, assumed=True)
+
+    def _holds(self, name: GroupName, owner: NodeName, epoch: Epoch) -> bool:
+        g = self.s.state.group(name)
+        return (g.owner, g.epoch) == (owner, epoch) and self.s.reports(owner)
+
+    def _started(self, name: GroupName, owner: NodeName, epoch: Epoch) -> None:
+        if not self._holds(name, owner, epoch):
+            return
+        h = self.broken(name, owner)
+        resource = h.resource if h is not None and self._critical(name, h) else ""
+        detail = SUPPOSED if resource else doubt(self.s.facts(), name, owner)
+        if resource and self._serves_without(name, owner, resource):
+            self._partly.add((name, epoch))
+            self.s.tell(reason("plan.partly", owner=owner, group=name, resource=resource), name, owner)
+            detail = ""
+        if not detail:
+            self.s.put(c.Started(at_ms=self.s.at_ms, group=name, node=owner, epoch=epoch))
+            return
+        clean = not self._about(Suppose.STOP_FAILS, name, owner)
+        failed = c.StartFailed(
+            at_ms=self.s.at_ms, group=name, node=owner, epoch=epoch, resource=resource, clean=clean, detail=detail
+        )
+        self.s.put(failed)
+
+    def _serves_without(self, name: GroupName, owner: NodeName, resource: ResourceName) -> bool:
+        allowed = partial_start.allowed(self.s.state, self.s.facts(), name, owner)
+        return allowed and serves_without(self.s.state.spec.groups[name].resources, resource)
+
+    def _stopped(self, name: GroupName, owner: NodeName, epoch: Epoch) -> None:
+        if not self._holds(name, owner, epoch):
+            return
+        at_ms = self.s.at_ms
+        if self._about(Suppose.STOP_FAILS, name, owner):
+            detail = "it is supposed that it cannot be stopped"
+            self.s.put(c.StopFailed(at_ms=at_ms, group=name, node=owner, epoch=epoch, resource="", detail=detail))
+        else:
+            self.s.put(c.Released(at_ms=at_ms, group=name, node=owner, epoch=epoch))
+
+    def _verify(self, name: GroupName) -> None:
+        """A group that has changed is given to nobody before each node that is there has made sure that nothing of it
+        is left, which a former owner can do only now."""
+        s, g = self.s, self.s.state.group(name)
+        before = s.situation.state
+        stuck = s.situation.at_ms - before.config.applied_at_ms > VERIFIED_MS
+        for node_name in unclean(s.state.spec.groups[name], name, g, s.state.node):
+            cannot = stuck and before.group(name).owner != node_name
+            if not cannot and s.reports(node_name) and self._once("verify", name, node_name, g.epoch):
+                s.after(VERIFY_MS, partial(self._verified, name, node_name))
+
+    def _verified(self, name: GroupName, node_name: NodeName) -> None:
+        s, incarnation = self.s, self.s.state.node(node_name).incarnation
+        if incarnation is not None and s.reports(node_name) and s.state.group(name).owner != node_name:
+            cleaned = {name: s.state.group(name).changed_at}
+            s.put(c.CleanedUp(at_ms=s.at_ms, node=node_name, incarnation=incarnation, cleaned=cleaned))
+
+    # ---- fences and promises -------------------------------------------------------------------------------------
+
+    def _fence(self, target: NodeName) -> None:
+        order = self.s.state.node(target).fence
+        if order is None or not self._once("fence", order.id):
+            return
+        took_ms = max((e.fence_ms for e in self.s.estimates.values()), default=estimates.FENCE_MS)
+        assumed = any(estimates.FENCE in e.assumed for e in self.s.estimates.values())
+        self.s.after(took_ms, lambda: self._fenced(target, order.id), assumed=assumed)
+
+    def _fenced(self, target: NodeName, order_id: LogIndex) -> None:
+        order = self.s.state.node(target).fence
+        if order is None or order.id != order_id or not self.s.reports(order.by):
+            return
+        problem = self.s.situation.heard.get(order.by, NodeFacts()).fence_ready.get(order.device, "")
+        device = self.s.state.spec.fencing.get(order.device)
+        cutting = {d.name for d in self.s.state.spec.cutting(device, target)} if device else {order.device}
+        idle = {h.device for h in self.s.supposed if h.suppose is Suppose.FENCE_FAILS and h.device in cutting}
+        if idle:
+            what = "it" if len(cutting) == 1 else " and ".join(sorted(idle))
+            half = f", so {target} is half cut at most, and may run on" if cutting - idle else ""
+            problem = f"{what} is supposed to cut nothing{half}"
+        if not problem:
+            self.s.switch_off(target)
+        detail = problem or "it reports the node off"
+        done = c.FenceDone(at_ms=self.s.at_ms, target=target, order=order_id, ok=not problem, detail=detail)
+        self.s.put(done)
+
+    def _voters(self, name: GroupName) -> None:
+        """Promises to an owner in doubt run out W after its last renewal; its watchdog gets its time on top."""
+        s, g = self.s, self.s.state.group(name)
+        if g.owner is None or not expires(s.state, name) or not self._once("release", name, g.epoch):
+            return
+        owner, epoch = g.owner, g.epoch
+
+        def release() -> None:
+            if expires(s.state, name):
+                s.release(name, epoch)
+                dog_s = max(s.state.watchdog_timeout_s_max, s.t.watchdog_ms // 1000)
+                s.after(watchdog_extra_ms(dog_s) + 1, lambda: None, name)
+
+        silent_ms = s.silent_ms(owner)
+        s.after(max(0, s.t.wait_ms - silent_ms), release, name)

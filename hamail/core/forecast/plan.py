@@ -1,0 +1,263 @@
+"""What would hamail do? The sandbox run to its end, told group by group; and every single failure tried."""
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from hamail.core.decide import no_successor, placement
+from hamail.core.forecast import hypotheses, node_model, plan_times
+from hamail.core.forecast.hypotheses import Hypothesis, Suppose
+from hamail.core.forecast.sandbox import Sandbox
+from hamail.core.state import maintenance_scopes
+from hamail.core.state.evidence_rules import RUNNING
+from hamail.core.state.failure_counts import pause_ms
+from hamail.model.ids import GroupName, NodeName
+from hamail.model.plan import PLAN_SCHEMA, Forecast, Plan, Risk, Service, Step
+from hamail.model.reason import Reason, reason
+from hamail.model.situation import Situation
+from hamail.model.state import Event, Failure, Phase, Stamp, Trigger
+from hamail.wording import say, shown
+
+RISKS_MAX = 64  # single failures that are tried; beyond that, only one for each further group
+
+
+def plan(situation: Situation, supposed: Iterable[Hypothesis] = (), *, ends: bool = True) -> Plan:
+    """Run it forward. Changes nothing anywhere. `ends`: what holds for a time ends when its time is over."""
+    sandbox = Sandbox(situation, supposed, ends=ends)
+    node_model.run(sandbox)
+    events: dict[GroupName, list[Event]] = {}
+    for _, event in sandbox.told:
+        events.setdefault(event.group, []).append(event)
+    groups = tuple(_forecast(sandbox, name, events.get(name, [])) for name in sorted(sandbox.state.spec.groups))
+    return Plan(
+        schema=PLAN_SCHEMA,
+        node=situation.node,
+        at_ms=situation.at_ms,
+        supposed=tuple(str(h) for h in sandbox.supposed),
+        steps=tuple(Step(at_ms=at, event=shown(e), assumed=at >= sandbox.assumed_from_ms) for at, e in sandbox.told),
+        groups=groups,
+        at_rest=sandbox.at_rest,
+        continues=all(f.service is not Service.DOWN for f in groups),
+    )
+
+
+def _forecast(s: Sandbox, name: GroupName, events: list[Event]) -> Forecast:
+    g, gaps = s.state.group(name), s.gaps[name]
+    ended = len(gaps) % 2 == 0
+    moved = {m.id: m for m in s.situation.state.moves if m.group == name}
+    move = next((m for m in reversed(s.state.moves) if m.group == name and moved.get(m.id) != m), None)
+    served = s.served[name]
+    before = s.situation.state.group(name)
+    phases = plan_times.phases(s, name, events)
+    usual_ms = plan_times.total(tuple(p.usual_ms for p in phases))
+    outage_ms = sum(b - a for a, b in zip(gaps[::2], gaps[1::2], strict=True)) if ended else None
+    trigger = str(move.trigger) if move else ""
+    if outage_ms and usual_ms is not None and trigger != Trigger.SERVICE_FAILED:  # there the repairs come before
+        outage_ms = usual_ms
+    nodes, then = _nodes(s, name, served), None if ended else _then(s, name)
+    return Forecast(
+        group=name,
+        before=before.owner if before.phase is Phase.ACTIVE else None,
+        after=served,
+        service=Service.DOWN if not ended else Service.INTERRUPTED if gaps else Service.UNINTERRUPTED,
+        outage_ms=outage_ms,
+        assumed=bool(gaps) and gaps[-1] >= s.assumed_from_ms,
+        phases=phases,
+        usual_ms=usual_ms,
+        limit_ms=plan_times.total(tuple(p.limit_ms for p in phases)),
+        counted_from=plan_times.counted_from(phases, trigger),
+        phase=g.phase,
+        trigger=trigger,
+        result=move.result if move else "",
+        evidence=move.evidence if move else None,
+        nodes={node: say(why) for node, why in nodes.items()},
+        node_causes=nodes,
+        then=say(then),
+        then_cause=then,
+        estimated_from=s.estimates[name].seen,
+    )
+
+
+def _nodes(s: Sandbox, name: GroupName, served: NodeName | None) -> dict[NodeName, Reason]:
+    g, found = s.state.group(name), {}
+    for c in placement.candidates(s.state, s.facts(), name):
+        if c.node == served:
+            found[c.node] = reason("plan.runs")
+        elif c.node in s.off:
+            found[c.node] = reason("plan.off")
+        elif s.coordinator is None:
+            found[c.node] = reason("plan.isolated")
+        elif c.node == g.owner and g.phase not in RUNNING:
+            found[c.node] = reason("plan.may_hold", phase=str(g.phase))
+        elif c.node == g.owner:
+            found[c.node] = reason("plan.not_serving")
+        elif c.eligible and maintenance_scopes.from_group(s.state, name):
+            found[c.node] = reason("plan.able_after_maintenance")
+        elif c.could:
+            found[c.node] = reason("plan.able")
+        elif why := placement.doubt(s.facts(), name, c.node):
+            found[c.node] = reason("plan.test_failed", why=why)
+        else:
+            found[c.node] = reason("plan.refused", why=c.cause)
+    return found
+
+
+def _then(s: Sandbox, name: GroupName) -> Reason:
+    """What would bring it back."""
+    g = s.state.group(name)
+    if s.state.maintenance.on:
+        return reason("plan.cluster_maintenance")
+    if why := maintenance_scopes.from_group(s.state, name):
+        return reason("plan.maintenance", why=why)
+    if s.coordinator is None:
+        return reason("plan.no_majority")
+    if left := no_successor.why(s.state, s.facts(), name):
+        return reason("plan.owner_alone", owner=g.owner, why=left)
+    if g.phase is Phase.FENCING:
+        return reason("plan.fence_failing", owner=g.owner)
+    if g.phase is Phase.BLOCKED:
+        return reason("plan.blocked", owner=g.owner)
+    if g.phase is Phase.IDLE and g.failed_on:
+        seconds = pause_ms(g.retries) // 1000
+        return reason("plan.retry", seconds=seconds, group=name)
+    if g.phase is Phase.IDLE:
+        return reason("plan.no_node")
+    if g.phase is Phase.ACTIVE and g.owner not in s.off:
+        return reason("plan.restarting")
+    return reason("plan.bring_owner_back", owner=g.owner)
+
+
+def single_failures(situation: Situation) -> tuple[Hypothesis, ...]:
+    """One node, one link, one fence device, one service."""
+    spec = situation.state.spec
+    names = sorted(spec.nodes)
+    found = [Hypothesis(suppose=Suppose.NODE_DOWN, node=n) for n in names]
+    found += [Hypothesis(suppose=Suppose.NODE_CUT_OFF, node=n) for n in names]
+    found += [
+        Hypothesis(suppose=Suppose.LINK_DOWN, node=a, other=b) for i, a in enumerate(names) for b in names[i + 1 :]
+    ]
+    found += [Hypothesis(suppose=Suppose.FENCE_FAILS, device=d) for d in sorted(spec.fencing)]
+    for group, g in sorted(spec.groups.items()):
+        tried = [r.name for r in g.resources if r.critical][: max(1, RISKS_MAX - len(found))]
+        found += [Hypothesis(suppose=Suppose.RESOURCE_FAILED, group=group, resource=name) for name in tried]
+    return tuple(found)
+
+
+def risks(situation: Situation) -> tuple[Risk, ...]:
+    """Each single failure tried, those that end in an outage first. Nodes that are lost already are not lost again.
+
+    It is about now: maintenance, bans and the like stay, for what strikes meanwhile does not wait for their end.
+    A node where something of a group has failed of late is no standby: there it is supposed to fail again.
+    """
+    lost = {n for n, heard in situation.heard.items() if heard.suspected}
+    trials, again = _Trials(situation), _again(situation)
+    found = [_risk(trials, h, again) for h in single_failures(situation) if not {h.node, h.other} & lost]
+    return tuple(sorted(found, key=lambda r: (r.continues, -(r.outage_ms or 0))))
+
+
+class _Trials:
+    """Plans for one situation, each made only once."""
+
+    def __init__(self, situation: Situation) -> None:
+        self.situation = situation
+        self._plans: dict[tuple[Hypothesis, ...], Plan] = {}
+        groups = sorted(situation.state.groups.items())
+        self._fencing = {g.owner: name for name, g in groups if g.phase is Phase.FENCING}  # one group for each node
+
+    def plan(self, *supposed: Hypothesis) -> Plan:
+        if supposed not in self._plans:
+            self._plans[supposed] = plan(self.situation, supposed, ends=False)
+        return self._plans[supposed]
+
+    def failure(self, h: Hypothesis, *further: Hypothesis) -> Plan:
+        """A failed resource concerns only its group: the others fare as they would without it. Those that get a node
+        fenced take part all the same."""
+        state = self.situation.state
+        if not h.group or len(state.spec.groups) == 1:
+            return self.plan(h, *further)
+        names = {h.group, *self._fencing.values()}
+        spec = replace(state.spec, groups={name: state.spec.groups[name] for name in names})
+        part = replace(state, spec=spec, groups={name: state.group(name) for name in names})
+        own = plan(replace(self.situation, state=part), (h, *further), ends=False)
+        forecast = next(f for f in own.groups if f.group == h.group)
+        groups = [forecast if f.group == h.group else f for f in self.plan(*further).groups]
+        return replace(own, groups=tuple(groups), continues=Service.DOWN not in {f.service for f in groups})
+
+
+def _risk(trials: _Trials, h: Hypothesis, again: dict[Hypothesis, int]) -> Risk:
+    if h.suppose is Suppose.FENCE_FAILS:
+        return _fence_risk(trials, h)
+    result = trials.failure(h)
+    why = tuple(_why_down(f) for f in result.groups if f.service is Service.DOWN)
+    if result.continues and again:
+        result = trials.failure(h, *again)
+        down = [f.group for f in result.groups if f.service is Service.DOWN]
+        why = tuple(_why_again(a, ago_ms) for a, ago_ms in again.items() if a.group in down)
+    outages = [f.outage_ms for f in result.groups]
+    return Risk(
+        failure=hypotheses.words(h),
+        kind=str(h.suppose),
+        node=h.node,
+        supposed=result.supposed,
+        continues=result.continues,
+        outage_ms=None if None in outages else max(filter(None, outages), default=0),
+        assumed=any(f.assumed for f in result.groups),
+        why="; ".join(map(say, why)),
+        causes=why,
+    )
+
+
+def _again(situation: Situation) -> dict[Hypothesis, int]:
+    """What has failed of late on a node that does not run it now, and has not run there since -> how long ago."""
+    state, found = situation.state, {}
+    for name, spec in sorted(state.spec.groups.items()):
+        critical, owner = {r.name for r in spec.resources if r.critical}, state.group(name).owner
+        for node in spec.nodes if owner else ():
+            failure = placement.failed_lately(state, name, node, situation.at_ms)
+            if node != owner and failure and failure.resource in critical and not _ran_since(situation, name, failure):
+                again = Hypothesis(suppose=Suppose.RESOURCE_FAILED, group=name, resource=failure.resource, node=node)
+                found[again] = max(0, situation.at_ms - failure.at_ms)
+    return found
+
+
+def _ran_since(situation: Situation, group: GroupName, failure: Failure) -> bool:
+    moves = (m for m in situation.state.moves if m.group == group and m.target == failure.node)
+    return any(m.stamps.get(Stamp.DONE, 0) > failure.at_ms for m in moves)
+
+
+def _why_again(a: Hypothesis, ago_ms: int) -> Reason:
+    return reason("plan.fails_again", group=a.group, resource=a.resource, node=a.node, ago_ms=ago_ms)
+
+
+def _why_down(f: Forecast) -> Reason:
+    nodes = tuple(
+        reason("list.item", name=name, why=why.values["why"] if why.code == "plan.refused" else why)
+        for name, why in f.node_causes.items()
+    )
+    phase = "" if f.phase is Phase.ACTIVE else str(f.phase)
+    return reason("plan.down", group=f.group, phase=phase, nodes=nodes, then=f.then_cause)
+
+
+def _fence_risk(trials: _Trials, h: Hypothesis) -> Risk:
+    """A broken fence device alone stops nothing: does the loss of an owner then become an outage?"""
+    spec, weak = trials.situation.state.spec, []
+    for owner in sorted({g.owner for g in trials.situation.state.groups.values() if g.owner is not None}):
+        loss = Hypothesis(suppose=Suppose.NODE_DOWN, node=owner)
+        helped = owner in spec.fencing[h.device].targets and trials.plan(loss).continues
+        if helped and not trials.plan(h, loss).continues:
+            others = [d.name for d in spec.cutting(spec.fencing[h.device], owner) if d.name != h.device]
+            why = reason("plan.only_device", owner=owner)
+            if others:
+                why = reason("plan.one_supply", others=tuple(others), owner=owner)
+            weak.append(reason("plan.device_needed", owner=owner, why=why))
+    return Risk(
+        failure=hypotheses.words(h),
+        kind=str(h.suppose),
+        node=h.node,
+        supposed=(str(h),),
+        continues=True,
+        outage_ms=0,
+        assumed=False,
+        why="; ".join(map(say, weak)),
+        causes=tuple(weak),
+    )

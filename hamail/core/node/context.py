@@ -1,0 +1,65 @@
+"""What the parts of a node's engine may use. A part that needs another part gets it as a constructor argument."""
+
+from typing import Protocol
+
+from hamail.core.decide.facts import Facts
+from hamail.core.node.effects import Effect
+from hamail.core.quorum.lease import Ownership
+from hamail.core.quorum.membership import Membership
+from hamail.model.actions import AnyRequest, GroupStatus, WatchdogStatus
+from hamail.model.commands import AnyCommand
+from hamail.model.ids import Epoch, GroupName, NodeName, ResourceName
+from hamail.model.reason import Text
+from hamail.model.spec import ClusterSpec
+from hamail.model.state import ClusterState, Incarnation
+from hamail.model.timings import Timings
+
+
+class Context(Protocol):
+    """The cluster as this node sees it, and the way to the log. `Engine` provides it and documents the members."""
+
+    me: NodeName
+    state: ClusterState
+    timings: Timings
+    members: Membership
+    now_ns: int
+    at_ms: int
+    leading: bool
+    problem: str
+    hindrance: str
+    crowded: bool
+    stalled_ms: int
+
+    @property
+    def spec(self) -> ClusterSpec: ...
+    @property
+    def caught_up(self) -> bool: ...
+    def majority(self) -> int: ...
+    def missed(self) -> frozenset[NodeName]: ...
+    def facts(self) -> Facts: ...
+    def stir(self) -> None: ...
+    def emit(self, *effects: Effect) -> None: ...
+    def note(self, level: str, text: str) -> None: ...
+    def propose(self, key: str, command: AnyCommand) -> None: ...
+
+
+class Host(Protocol):
+    """What runs on this machine, and the way to its executor. `LocalNode` provides it and documents the members."""
+
+    connected: bool
+    lost_ns: int
+    incarnation: Incarnation | None
+    knows_outlets: bool
+    watchdog: WatchdogStatus
+    held: dict[GroupName, GroupStatus]
+    leases: dict[GroupName, Ownership]
+    being_restarted: set[tuple[GroupName, Epoch, ResourceName]]
+
+    @property
+    def witness(self) -> bool: ...
+    @property
+    def joined(self) -> bool: ...
+    def next_id(self) -> int: ...
+    def ask(self, request: AnyRequest) -> None: ...
+    def mark(self, group: GroupName, epoch: Epoch, resource: ResourceName, state: str) -> None: ...
+    def abandon(self, why: Text) -> None: ...

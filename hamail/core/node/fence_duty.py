@@ -1,0 +1,163 @@
+"""This node's part in fencing: it runs the orders addressed to it, and asks each device whether it would work."""
+
+from msgspec.structs import replace
+
+from hamail.core.node import power_requests
+from hamail.core.node.context import Context, Host
+from hamail.core.node.fence_silence import Silence
+from hamail.core.node.fence_testimony import Testimony
+from hamail.core.node.log_reports import Reports
+from hamail.core.node.power_duty import PowerDuty
+from hamail.core.quorum.lease import MS
+from hamail.core.state import evidence_rules
+from hamail.model import actions as a
+from hamail.model import commands as c
+from hamail.model.ids import DeviceName, LogIndex
+from hamail.model.spec import FenceDeviceSpec
+
+REFUSED_MS = 1_000  # after the executor could not ask a device, e.g. because it asks many already
+HURRY_MS = 5_000  # a device that was asked within this time is not asked again because somebody wants to know
+
+
+class FenceDuty:
+    def __init__(self, ctx: Context, host: Host, reports: Reports) -> None:
+        self.ctx = ctx
+        self.host = host
+        self.reports = reports
+        self.ready: dict[DeviceName, str] = {}  # device -> "" when it would work, else why not
+        self._answers: dict[DeviceName, str] = {}  # the same for each by itself, whatever has to cut together with it
+        self._known_as: dict[DeviceName, FenceDeviceSpec] = {}  # how each was configured when it was asked
+        self._running: set[LogIndex] = set()
+        self._given: dict[int, a.RunFence | a.SwitchOn] = {}  # to the executor, and not ended yet
+        self._check_ns: dict[DeviceName, int] = {}
+        self._asked: dict[DeviceName, int] = {}  # the last request about each
+        self._testimony = Testimony(ctx)
+        self._power = PowerDuty(ctx, host, reports, self.give)
+        self._silence = Silence(ctx, self._done, self._power.give_back)
+
+    def reconfigure(self) -> None:
+        self._check_ns = {}
+        self._testimony.reconfigure()
+        spec = self.ctx.state.spec
+        same = {name for name, device in spec.fencing.items() if self._known_as.get(name) == device}
+        self._answers = {d: why for d, why in self._answers.items() if d in same}  # the others are asked at once
+        self.ready = power_requests.joint(spec, self._answers)
+
+    def reconnected(self) -> None:
+        """Results may be lost: what is still ordered is run again. Cutting the power twice does no harm."""
+        self._running.clear()
+        self._given.clear()
+        self._power.reconnected()
+
+    def give(self, request: a.RunFence | a.SwitchOn) -> None:
+        self._given[request.id] = request
+        self.host.ask(request)
+
+    def _ended(self, order: LogIndex) -> None:
+        self._given = {i: r for i, r in self._given.items() if r.order != order}
+
+    def result(self, n: a.FenceResult) -> None:
+        self._ended(n.order)
+        if n.ok:
+            self._silence.confirmed(n)
+        else:
+            self._done(n)
+
+    def _done(self, n: a.FenceResult) -> None:
+        ctx = self.ctx
+        command = c.FenceDone(
+            at_ms=ctx.at_ms, target=n.target, order=n.order, ok=n.ok, detail=n.detail, was_off=n.was_off
+        )
+        self.reports.tell(f"fence {n.order}", command)
+
+    def switched_on(self, n: a.SwitchedOn) -> None:
+        self._ended(n.order)
+        self._power.switched(n)
+
+    def checked(self, n: a.FenceChecked) -> None:
+        if n.device not in self.ctx.state.spec.fencing:
+            return  # of a configuration that is not in force
+        self._testimony.told(n)
+        self._answers[n.device] = "" if n.ok else n.detail or "no reason given"
+        self.ready = power_requests.joint(self.ctx.state.spec, self._answers)
+
+    def refused(self, request: int, why: str) -> None:
+        """Nothing was done. What is known of a device that was not asked stays, and it is asked again soon."""
+        match self._given.get(request):
+            case a.RunFence(order=order, target=target):
+                self.result(a.FenceResult(order=order, target=target, ok=False, detail=why, took_ms=0))
+            case a.SwitchOn(order=order, target=target):
+                self.switched_on(a.SwitchedOn(order=order, target=target, ok=False, detail=why))
+        for name in [name for name, asked in self._asked.items() if asked == request]:
+            self._check_ns[name] = self.ctx.now_ns + REFUSED_MS * MS
+            if name not in self._answers:
+                self.checked(a.FenceChecked(device=name, ok=False, detail=f"it could not be asked yet: {why}"))
+
+    def hurry(self) -> frozenset[DeviceName]:
+        """Somebody wants to know: ask at the next step. Returns the devices that this node will ask then."""
+        ctx, spec = self.ctx, self.ctx.state.spec
+        ctx.stir()
+        enough_ns = ctx.now_ns + (ctx.timings.fence_check_ms - HURRY_MS) * MS
+        due = {d.name for d in spec.fencing.values() if self._check_ns.get(d.name, 0) <= enough_ns}
+        for name in due:
+            self._check_ns.pop(name, None)
+        mine = {d.name for d in spec.fencing.values() for n in d.targets if ctx.me in spec.fence_executors(d, n)}
+        return frozenset(due & mine)
+
+    @property
+    def busy(self) -> bool:
+        """Is more under way than the periodic checks?"""
+        return self._silence.busy or self._power.busy or self._testimony.busy
+
+    def checks_ns(self) -> list[int]:
+        """When each device is asked next."""
+        return [self._check_ns.get(name, 0) for name in self.ctx.state.spec.fencing]
+
+    def step(self) -> None:
+        self._silence.step()
+        self._run_orders()
+        self._power.step()
+        self._check_devices()
+        self._testimony.step()
+
+    def _run_orders(self) -> None:
+        ctx, spec = self.ctx, self.ctx.state.spec
+        for target, known in sorted(ctx.state.nodes.items()):
+            order = known.fence
+            if order is None or order.by != ctx.me or order.id in self._running or order.device not in spec.fencing:
+                continue
+            self._running.add(order.id)
+            device = spec.fencing[order.device]
+            request = power_requests.fence(self.host.next_id(), order.id, spec, device, target)
+            if self.host.knows_outlets:
+                seen_on = evidence_rules.seen_on(spec, known, device, target)
+                revive = evidence_rules.only_fences(spec, target) and known.refuted is None
+                vouched = device.never_suspended
+                request = replace(
+                    request, seen_on=seen_on, never_suspended=vouched, revive=revive, joined=known.joined_at
+                )
+            if power_requests.needs_new_executor(request) and not self.host.knows_outlets:
+                why = power_requests.OLD_EXECUTOR
+                self.result(a.FenceResult(order=order.id, target=target, ok=False, detail=why, took_ms=0))
+                continue
+            self.give(request)
+
+    def _check_devices(self) -> None:
+        ctx, spec = self.ctx, self.ctx.state.spec
+        for name in self._testimony.late():
+            self._check_ns.pop(name, None)
+        for d in spec.fencing.values():
+            if ctx.now_ns < self._check_ns.get(d.name, 0):
+                continue
+            self._check_ns[d.name] = ctx.now_ns + ctx.timings.fence_check_ms * MS
+            targets = [n for n in d.targets if ctx.me in spec.fence_executors(d, n)]
+            if not targets:
+                continue
+            request = power_requests.check(self.host.next_id(), d, targets)
+            if power_requests.needs_new_executor(request) and not self.host.knows_outlets:
+                self.checked(a.FenceChecked(device=d.name, ok=False, detail=power_requests.OLD_EXECUTOR))
+                continue
+            self._asked[d.name] = request.id
+            self._known_as[d.name] = d
+            self._testimony.asked(d.name, tuple(targets))
+            self.host.ask(request)

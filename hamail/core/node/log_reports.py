@@ -1,0 +1,102 @@
+"""What the log must still be told about this node: repeated until the state shows that it is known."""
+
+from hamail.core.node.cleaning import Cleaning
+from hamail.core.node.context import Context, Host
+from hamail.core.quorum.lease import MS
+from hamail.core.state import maintenance_scopes
+from hamail.core.state.evidence_rules import DOUBTFUL, HELD, RUNNING
+from hamail.model import commands as c
+from hamail.model.ids import Epoch, GroupName, NodeName, ResourceName
+from hamail.model.reason import Text, reason
+from hamail.model.state import ClusterState, Phase
+
+Report = c.Started | c.Failed | c.StartFailed | c.StopFailed | c.Released | c.FenceDone | c.PowerOnDone
+
+
+class Reports:
+    def __init__(self, ctx: Context, host: Host, cleaning: Cleaning) -> None:
+        self.ctx = ctx
+        self.host = host
+        self.cleaning = cleaning
+        self._open: dict[str, Report] = {}
+
+    def tell(self, key: str, command: Report) -> None:
+        """Tell the log, again and again until it knows."""
+        self._open[key] = command
+        self.ctx.propose(key, command)
+
+    def about(self, group: GroupName, epoch: Epoch) -> bool:
+        """Is there still something to be told about this grant?"""
+        return any(
+            getattr(x, "group", None) == group and getattr(x, "epoch", None) == epoch for x in self._open.values()
+        )
+
+    def stop_failed(self, group: GroupName, epoch: Epoch, resource: ResourceName, detail: Text) -> None:
+        ctx = self.ctx
+        failed = c.StopFailed(at_ms=ctx.at_ms, group=group, node=ctx.me, epoch=epoch, resource=resource, detail=detail)
+        self.tell(f"stop failed {group} {epoch}", failed)
+
+    @property
+    def busy(self) -> bool:
+        """Has the log yet to learn something?"""
+        return bool(self._open)
+
+    def step(self) -> None:
+        """Forget what is no news any more; propose the rest, and what can be seen without having been told."""
+        ctx = self.ctx
+        self._doubt()
+        self._open = {key: command for key, command in self._open.items() if is_news(ctx.state, ctx.me, command)}
+        for key, command in list(self._open.items()):
+            waits = isinstance(command, c.Failed) and (
+                ctx.state.group(command.group).phase not in RUNNING
+                or maintenance_scopes.from_group(ctx.state, command.group)
+            )
+            if not waits:
+                ctx.propose(key, command)
+        for name, status in self.host.held.items():
+            g = ctx.state.group(name)
+            if g.owner != ctx.me or g.epoch < status.epoch:
+                continue
+            if g.phase is Phase.STARTING and status.state == "up" and status.epoch == g.epoch:
+                started = c.Started(at_ms=ctx.at_ms, group=name, node=ctx.me, epoch=g.epoch)
+                ctx.propose(f"started {name} {g.epoch}", started)
+            elif g.phase in HELD and status.state == "stop_failed" and not g.stuck and not self.about(name, g.epoch):
+                # Also after an earlier grant: until that is gone nothing of this one can be started.
+                self.stop_failed(name, g.epoch, "", reason("stop.failed_before"))
+
+    def _doubt(self) -> None:
+        """Nobody on this node can stop what it owns, or say that it is stopped: that counts as a failed stop."""
+        host, ctx = self.host, self.ctx
+        why = None
+        if not host.connected and ctx.now_ns - host.lost_ns > ctx.timings.lease_ms * MS:
+            why = reason("stop.no_executor")
+        elif self.cleaning.failed and not host.joined:
+            why = self.cleaning.why
+        if not why or ctx.state.maintenance.on or host.witness:
+            return
+        for name in sorted(ctx.state.spec.groups):
+            g = ctx.state.group(name)
+            if g.owner == ctx.me and g.phase in HELD:
+                self.stop_failed(name, g.epoch, "", why)
+
+
+def is_news(state: ClusterState, me: NodeName, command: Report) -> bool:
+    """Would the log learn something from this report of `me`?"""
+    if isinstance(command, c.FenceDone):
+        order = state.node(command.target).fence
+        return order is not None and order.id == command.order
+    if isinstance(command, c.PowerOnDone):
+        on = state.node(command.target).power_on
+        return on is not None and on.open and on.order == command.order
+    g = state.group(command.group)
+    if g.epoch != command.epoch or g.owner != me:
+        return False
+    match command:
+        case c.Started():
+            return g.phase is Phase.STARTING
+        case c.Failed():
+            return g.phase in RUNNING or g.phase in DOUBTFUL  # in doubt it waits: the owner may yet be heard again
+        case c.StartFailed(clean=False) | c.StopFailed():
+            return g.phase in HELD or not g.stuck
+        case _:
+            return True

@@ -1,0 +1,356 @@
+"""Failed resources of this node's groups: restarted in place, or the group moves."""
+
+from msgspec import Struct
+
+from hamail.core.decide import placement
+from hamail.core.node import next_steps
+from hamail.core.node.context import Context, Host
+from hamail.core.node.last_served import Served
+from hamail.core.node.log_reports import Reports
+from hamail.core.node.troubles import Troubles
+from hamail.core.quorum.lease import MS
+from hamail.core.state import failure_policy, maintenance_scopes
+from hamail.core.state.failure_counts import pause_ms
+from hamail.model import actions as a
+from hamail.model import commands as c
+from hamail.model.ids import GroupName, NodeName, ResourceName
+from hamail.model.kinds import Kind, essentials, kind_of, services
+from hamail.model.reason import Reason, Text, reason
+from hamail.model.trouble import Trouble
+from hamail.wording import say
+
+PAUSE_MS = 5000  # between restarts beyond the allowed number, when no other node could take the group
+HOPELESS_MS = 60_000  # what has not come back for so long is restarted less often
+HOPELESS_PAUSE_MS = 30_000
+PARTLY_MS, PARTLY_MS_MAX = 600_000, 3_600_000  # before the rest of a group is interrupted to try elsewhere; doubled
+DAY_MS = 86_400_000
+OTHERS = "restarting"  # the cause of what others have stopped, which is not counted
+
+
+class Stay(Struct, frozen=True):
+    """Why a failed resource does not move its group."""
+
+    why: Reason
+    kind: str = ""  # "": a matter of course; else the history is told, once for each kind
+    patient: bool = False  # for a while only
+
+
+class RestartFailed(a.ResourceFailed, frozen=True, kw_only=True):
+    """A failure that a restart did not cure. `detail` is what the restart said."""
+
+    first: Text  # why it was restarted
+
+
+def _why_failed(n: a.ResourceFailed) -> Text:
+    return reason("repair.restart_failed", first=n.first, detail=n.detail) if isinstance(n, RestartFailed) else n.detail
+
+
+class Repairs:
+    def __init__(self, ctx: Context, host: Host, reports: Reports, troubles: Troubles, served: Served) -> None:
+        self.ctx = ctx
+        self.host = host
+        self.reports = reports
+        self.troubles = troubles
+        self.served = served
+        self._broken: dict[tuple[GroupName, ResourceName], a.ResourceFailed] = {}  # to be acted upon
+        self._restarts: dict[tuple[GroupName, ResourceName], list[int]] = {}
+        self._why: dict[tuple[GroupName, ResourceName], Text] = {}
+        self._held_ns: dict[tuple[GroupName, ResourceName], int] = {}  # failed for good, but kept here: since when
+        self._down_ns: dict[tuple[GroupName, ResourceName], int] = {}  # since when no restart has helped
+        self._told: dict[tuple[GroupName, ResourceName], str] = {}  # why it stays, as the history was told
+        self._uncounted: set[tuple[GroupName, ResourceName]] = set()  # being restarted, as others have stopped it
+
+    def adopt(self, groups: dict[GroupName, a.GroupStatus]) -> None:
+        """What this hamaild finds at the executor: a failure that an earlier one was told of is still one."""
+        self._broken.clear()
+        for group, status in groups.items():
+            for resource, state in status.resources.items():
+                if state == "failed":
+                    detail = "it had failed before hamaild was restarted"
+                    self.failed(a.ResourceFailed(group=group, epoch=status.epoch, resource=resource, detail=detail))
+
+    def failed(self, n: a.ResourceFailed) -> None:
+        status = self.host.held.get(n.group)
+        if status is None or status.epoch != n.epoch or status.state not in ("starting", "up"):
+            return
+        if status.state == "up" and status.resources.get(n.resource) == "starting":
+            return  # it is being restarted: its end will be told
+        self._broken.setdefault((n.group, n.resource), n)
+        self.host.mark(n.group, n.epoch, n.resource, "failed")
+        if n.fatal and self._hold_back(n) is not None:
+            if self.troubles.of(n.group, n.epoch, n.resource) is None:
+                self._down_ns[n.group, n.resource] = self.ctx.now_ns
+            trouble = Trouble(
+                text=n.detail or say(_why_failed(n)), cause=n.cause, shared=n.shared, down=True, since_ms=self.ctx.at_ms
+            )
+            self.troubles.set(n.group, n.epoch, n.resource, trouble)
+        else:
+            self._down_ns.pop((n.group, n.resource), None)
+            self.troubles.over(n.group, n.epoch, n.resource)
+
+    def forget(self, group: GroupName, resource: ResourceName) -> a.ResourceFailed | None:
+        """An operator has it restarted. What was known to be wrong with it."""
+        return self._broken.pop((group, resource), None)
+
+    def recovered(self, n: a.ResourceUp) -> None:
+        """It works again before anything was done about it, e.g. by the hand of an operator: leave it alone."""
+        broken = self._broken.get((n.group, n.resource))
+        if broken is not None and broken.epoch == n.epoch:
+            del self._broken[n.group, n.resource]
+
+    @property
+    def busy(self) -> bool:
+        """Does a failure wait to be acted on?"""
+        return bool(self._broken)
+
+    def step(self) -> None:
+        """Act on failures, as soon as the group is up and nobody works on it by hand."""
+        self.troubles.step()
+        for key, n in list(self._broken.items()):
+            if maintenance_scopes.from_group(self.ctx.state, n.group):
+                continue
+            status = self.host.held.get(n.group)
+            if status is None or status.epoch != n.epoch:
+                del self._broken[key]
+            elif status.state == "up" and self._pause_over(key, n):
+                del self._broken[key]
+                self._repair(n)
+
+    def _recent(self, key: tuple[GroupName, ResourceName]) -> list[int]:
+        spec = self.ctx.state.spec.groups.get(key[0])
+        window_ns = (spec.restarts_window_ms if spec else 0) * MS
+        return [at for at in self._restarts.get(key, []) if at > self.ctx.now_ns - window_ns]
+
+    def _count(self, key: tuple[GroupName, ResourceName]) -> int:
+        """Restarts within the window, also those of an earlier hamaild."""
+        ctx = self.ctx
+        spec, g = ctx.state.spec.groups[key[0]], ctx.state.group(key[0])
+        return max(len(self._recent(key)), failure_policy.restarts(spec, g, ctx.me, ctx.at_ms).get(key[1], 0))
+
+    def _hold_back(self, n: a.ResourceFailed) -> Stay | None:
+        """Why the group does not move for this; None when it may. The first call starts a limited wait."""
+        ctx = self.ctx
+        if n.group not in ctx.state.spec.groups:
+            return Stay(reason("stay.behind"))
+        if not any(r.name == n.resource and r.critical for r in ctx.state.spec.groups[n.group].resources):
+            return Stay(reason("stay.not_critical", resource=n.resource))
+        if n.shared:
+            return Stay(reason("stay.shared"), "shared")
+        facts = ctx.facts()
+        others = [x.node for x in placement.candidates(ctx.state, facts, n.group) if x.eligible and x.node != ctx.me]
+        if n.fatal:  # here it cannot run at all: a node that comes and goes is better than that
+            others += placement.last_resorts(ctx.state, facts, n.group)
+        if not others:
+            return Stay(reason("stay.no_other_node"))
+        kept = [self._no_better(n, other) for other in others]
+        if any(stay is None for stay in kept):
+            return None
+        if not any(stay is not None and stay.patient for stay in kept):
+            return kept[0]
+        # It cannot run here at all, and what was wrong elsewhere may have been mended: wait, but not for ever.
+        since_ns = self._held_ns.setdefault((n.group, n.resource), ctx.now_ns) if n.fatal else ctx.now_ns
+        return kept[0] if ctx.now_ns - since_ns < self._patience_ms(n) * MS else None
+
+    def _no_better(self, n: a.ResourceFailed, other: NodeName) -> Stay | None:
+        ctx = self.ctx
+        spec, g = ctx.state.spec.groups[n.group], ctx.state.group(n.group)
+        if stay := self._tested(n, other):
+            return stay
+        if why := failure_policy.stays(n.group, spec, g, other, n.resource, ctx.at_ms, fatal=n.fatal):
+            kind = "failed there" if failure_policy.no_better(spec, g, other, n.resource, ctx.at_ms) else "used up"
+            return Stay(why, f"{kind} {other}", patient=n.fatal)
+        failure = placement.failed_lately(ctx.state, n.group, other, ctx.at_ms)
+        if n.fatal and failure is not None and self._serves(n):
+            ago_ms = max(0, ctx.at_ms - failure.at_ms)
+            why = reason("stay.rest_runs", group=n.group, node=other, resource=failure.resource, ago_ms=ago_ms)
+            return Stay(why, f"failed there {other}", patient=True)
+        return None
+
+    def _tested(self, n: a.ResourceFailed, other: NodeName) -> Stay | None:
+        """What the last test of the other node says against a move."""
+        ctx, facts = self.ctx, self.ctx.facts()
+        doubt = placement.obstacle(ctx.state, facts, n.group, other)
+        if not doubt:
+            return None
+        needed = essentials(ctx.state.spec.groups[n.group].resources)
+        faults = facts.node(other).spare_faults.get(n.group, ())
+        if n.fatal and self._ends_all(n) and needed.isdisjoint(faults):
+            return None  # here nobody is served; there only a service may be missing
+        useless = n.group in facts.node(other).unable or (n.resource in faults and self._serves(n))
+        why = reason("stay.test_failed", node=other, detail=doubt)
+        return Stay(why, f"tested {other}", patient=n.fatal and not useless)
+
+    def _ends_all(self, n: a.ResourceFailed) -> bool:
+        """Is nobody served without it? Of several addresses, one is enough."""
+        status, resources = self.host.held.get(n.group), self.ctx.state.spec.groups[n.group].resources
+        addresses = {r.name for r in resources if kind_of(r) is Kind.ADDRESS}
+        others = addresses - {n.resource} if n.resource in addresses else set()
+        reached = status is not None and any(status.resources.get(name) in ("up", "degraded") for name in others)
+        return n.resource in essentials(resources) and not reached
+
+    def _serves(self, n: a.ResourceFailed) -> bool:
+        """Do clients still reach another service of the group, which a move would interrupt?"""
+        status, resources = self.host.held.get(n.group), self.ctx.state.spec.groups[n.group].resources
+        if status is None or self._ends_all(n):
+            return False
+        return any(status.resources.get(name) in ("up", "degraded") for name in services(resources) - {n.resource})
+
+    def _patience_ms(self, n: a.ResourceFailed) -> int:
+        """Before a group that cannot run here moves in spite of its policy: longer with each failover of late."""
+        ctx = self.ctx
+        spec, g = ctx.state.spec.groups[n.group], ctx.state.group(n.group)
+        if self._serves(n):
+            moved = len(failure_policy.recent(g.failovers, ctx.at_ms, DAY_MS))
+            return min(PARTLY_MS << min(max(0, moved - 1), 8), PARTLY_MS_MAX)
+        return pause_ms(max(0, len(failure_policy.recent(g.failovers, ctx.at_ms, failure_policy.memory_ms(spec))) - 1))
+
+    def _tell_held(self, n: a.ResourceFailed, stay: Stay) -> None:
+        """Once, for the history: it would have moved, but for the failure policy."""
+        ctx, key = self.ctx, (n.group, n.resource)
+        if not stay.kind or self._told.get(key) == stay.kind:
+            return
+        self._told[key] = stay.kind
+        sentence = reason(
+            "repair.held",
+            group=n.group,
+            node=ctx.me,
+            resource=n.resource,
+            why=stay.why,
+            pause_ms=PAUSE_MS,
+            patience_ms=self._patience_ms(n) if stay.patient else 0,
+        )
+        ctx.propose(
+            f"held {n.group} {n.resource}",
+            c.Annotate(at_ms=ctx.at_ms, group=n.group, node=ctx.me, event="policy", sentence=sentence),
+        )
+
+    def cleared(self, group: GroupName) -> None:
+        """An operator has cleared the group."""
+        self._restarts = {key: at for key, at in self._restarts.items() if key[0] != group}
+        self._told = {key: why for key, why in self._told.items() if key[0] != group}
+        self._held_ns = {key: at for key, at in self._held_ns.items() if key[0] != group}
+
+    def _pause_over(self, key: tuple[GroupName, ResourceName], n: a.ResourceFailed) -> bool:
+        spec, recent = self.ctx.state.spec.groups.get(n.group), self._recent(key)
+        few = spec is not None and self._count(key) < spec.restarts and not n.fatal
+        if spec is None or not recent or few or _stopped_by_others(n) or not self._hold_back(n):
+            return True
+        now_ns = self.ctx.now_ns
+        hopeless = now_ns - self._down_ns.get(key, now_ns) > HOPELESS_MS * MS
+        return now_ns - recent[-1] >= (HOPELESS_PAUSE_MS if hopeless else PAUSE_MS) * MS
+
+    def _repair(self, n: a.ResourceFailed) -> None:
+        ctx, key = self.ctx, (n.group, n.resource)
+        spec = ctx.state.spec.groups.get(n.group)
+        if spec is None:
+            return
+        if _stopped_by_others(n):  # no fault of this node: nothing is counted, and nothing moves
+            ctx.note("warning", f"{n.resource} of {n.group} is started by hamail: {n.detail}")
+            self._why[key] = n.detail
+            self._uncounted.add(key)
+            self._restart(n)
+            return
+        recent, count, stays = self._recent(key), self._count(key), self._hold_back(n)
+        what = next_steps.repair(spec, count, n.fatal, stays is None)
+        if stays is not None and (n.fatal or count >= spec.restarts):
+            self._tell_held(n, stays)
+        else:
+            self._told.pop(key, None)
+        ctx.note("warning", f"{n.resource} of {n.group} failed: {say(_why_failed(n))}; {say(what.why)}")
+        self._why[key] = _why_failed(n)
+        if what.move:
+            self._move(n, what.why)
+            return
+        self._restarts[key] = [*recent, ctx.now_ns]
+        self._restart(n)
+
+    def _restart(self, n: a.ResourceFailed) -> None:
+        self.host.mark(n.group, n.epoch, n.resource, "starting")
+        self.host.ask(a.RestartResource(id=self.host.next_id(), group=n.group, epoch=n.epoch, resource=n.resource))
+
+    def _move(self, n: a.ResourceFailed, why: Reason) -> None:
+        ctx, detail = self.ctx, reason("repair.given_up", failure=_why_failed(n), why=why)
+        failed = c.Failed(
+            at_ms=ctx.at_ms,
+            group=n.group,
+            node=ctx.me,
+            epoch=n.epoch,
+            resource=n.resource,
+            detail=detail,
+            served_ms=self.served.until_ms(n.group, n.epoch),
+        )
+        self.reports.tell(f"failed {n.group} {n.epoch}", failed)
+        self._held_ns.pop((n.group, n.resource), None)
+
+    def _mended(self, n: a.ResourceRestarted) -> None:
+        """It runs again, and counts like a restart by hamail: one that crashes all the time is better off elsewhere."""
+        ctx, key = self.ctx, (n.group, n.resource)
+        status, spec = self.host.held.get(n.group), ctx.state.spec.groups.get(n.group)
+        if spec is None or status is None or (status.epoch, status.state) != (n.epoch, "up"):
+            return
+        failure = a.ResourceFailed(group=n.group, epoch=n.epoch, resource=n.resource, detail=n.detail)
+        what = next_steps.repair(spec, self._count(key), fatal=False, elsewhere=self._hold_back(failure) is None)
+        if what.move and not maintenance_scopes.from_group(ctx.state, n.group):
+            ctx.note("warning", f"{n.resource} of {n.group} failed: {n.detail}; {say(what.why)}")
+            self._move(failure, what.why)
+            return
+        self._why[key] = n.detail
+        self._restarts[key] = [*self._recent(key), ctx.now_ns]
+        self._tell_restarted(n)
+
+    def restarted(self, n: a.ResourceRestarted, *, ordered: bool = False) -> None:
+        """`ordered`: by an operator, and it went wrong."""
+        if n.ok and n.detail:
+            self._mended(n)
+            return
+        key = (n.group, n.resource)
+        if ordered:
+            self._why[key] = reason("repair.ordered")
+        if not n.ok:
+            first = self._why.get(key, "")
+            match first:
+                case Reason("repair.restart_failed", {"first": Reason() | str() as earlier}):
+                    first = earlier  # the cause, not only what it led to
+            self.host.mark(n.group, n.epoch, n.resource, "up")  # so that the failure is looked at afresh
+            self._uncounted.discard(key)
+            self.failed(
+                RestartFailed(
+                    group=n.group,
+                    epoch=n.epoch,
+                    resource=n.resource,
+                    first=first,
+                    detail=n.detail,
+                    fatal=True,
+                    cause=n.cause,
+                    shared=n.shared,
+                )
+            )
+            return
+        self._broken.pop(key, None)
+        self._held_ns.pop(key, None)
+        self._down_ns.pop(key, None)
+        self.host.mark(n.group, n.epoch, n.resource, "up")
+        self.troubles.over(n.group, n.epoch, n.resource)
+        if key in self._uncounted:
+            self._uncounted.discard(key)
+            why = reason("repair.started_again", resource=n.resource, why=self._why.get(key, ""))
+            self.troubles.annotate(n.group, n.resource, why, warning=True)
+            return
+        self._tell_restarted(n)
+
+    def _tell_restarted(self, n: a.ResourceRestarted) -> None:
+        ctx, key = self.ctx, (n.group, n.resource)
+        done = c.Restarted(
+            at_ms=ctx.at_ms,
+            group=n.group,
+            node=ctx.me,
+            epoch=n.epoch,
+            resource=n.resource,
+            detail=self._why.get(key, ""),
+            count=len(self._restarts.get(key, [])),
+        )
+        ctx.propose(f"restarted {n.group} {n.resource} {ctx.now_ns}", done)
+
+
+def _stopped_by_others(n: a.ResourceFailed) -> bool:
+    return n.cause == OTHERS and not n.fatal

@@ -1,0 +1,157 @@
+"""Could this node really start what it may have to take over? It lets its executor find out, again and again.
+
+What it finds goes with the heartbeat. It decides nothing by itself: a node that "could not" is still taken if nobody
+better is there, see `placement`.
+"""
+
+from hamail.core.node import next_steps, readiness
+from hamail.core.node.cleaning import Cleaning
+from hamail.core.node.context import Context, Host
+from hamail.core.quorum.lease import MS
+from hamail.core.state.decision_record import clip
+from hamail.core.state.evidence_rules import DOUBTFUL, is_alone
+from hamail.model.ids import GroupName, LogIndex, ResourceName
+from hamail.model.kinds import essentials
+from hamail.model.spare import FOLDERS, CheckSpare, SpareChecked, SpareFault
+from hamail.model.state import Incarnation, Phase
+from hamail.wording import say
+
+EVERY_MS = 60_000
+AGAIN_MS = 20_000  # while something is wrong: whoever mends it wants to see that
+SOON_MS = 5_000  # after an answer that says nothing, and after a group has left this node
+IDLE_MS = 1_000  # while there is nothing to test, or no time for it
+ANSWER_MS = 90_000  # above the executor's own limit
+WORDS_CHARS_MAX = 400  # of one group
+HEARTBEAT_CHARS_MAX = 4_000  # of all of them: a heartbeat must stay small
+
+
+class SpareDuty:
+    def __init__(self, ctx: Context, host: Host, cleaning: Cleaning) -> None:
+        self.ctx = ctx
+        self.host = host
+        self.cleaning = cleaning
+        self._found: dict[GroupName, str] = {}  # tested groups -> "" when they could be started here, else why not
+        self.faults: dict[GroupName, tuple[ResourceName, ...]] = {}  # the resources that are wrong; "": the node
+        self.unlinked: dict[GroupName, str] = {}  # groups whose only fault is a missing link to the storage
+        self.unable: tuple[GroupName, ...] = ()  # groups of which no retry would change that
+        self._due_ns = 0
+        self._hurried = False
+        self._asked: tuple[int, int] | None = None  # the request under way, and when it was made
+        self._late: frozenset[tuple[GroupName, ResourceName]] = frozenset()
+        self._held: frozenset[GroupName] = frozenset()
+        self._concerns: tuple[LogIndex, Incarnation | None] = (0, None)  # the configuration and the executor
+
+    @property
+    def told(self) -> dict[GroupName, str]:
+        """Tested groups -> "" when they could be started here, else why they had better go elsewhere."""
+        if not self.ctx.crowded:
+            return self._found
+        mine = (name for name, spec in self.ctx.state.spec.groups.items() if self.ctx.me in spec.nodes)
+        worse = {name: why for name, why in self._found.items() if why}
+        return {**dict.fromkeys(mine, say(readiness.FULL)), **worse}
+
+    def hurry(self) -> int | None:
+        """Somebody wants to know how it is now: test at the next step, or once the test that is under way has ended.
+
+        The answer is that to the first request above the number; None: there is nothing to test, or no time for it.
+        """
+        self._hurried = True
+        self.ctx.stir()
+        return self.host.next_id() if self._wanted() else None
+
+    def checks_ns(self) -> list[int]:
+        """After a step: when the next test is due or is given up, if there is anything to test."""
+        if self._asked is not None:
+            return [self._asked[1] + ANSWER_MS * MS]
+        return [self._due_ns] if self._wanted() else []
+
+    def step(self) -> None:
+        now_ns, held = self.ctx.now_ns, frozenset(self.host.held)
+        if (concerns := self._concerned()) != self._concerns:
+            self._concerns, self._asked, self._due_ns = concerns, None, 0
+        if held != self._held:
+            if self._held - held:
+                self._due_ns = min(self._due_ns, now_ns + SOON_MS * MS)
+            self._held = held
+            self._found = {name: why for name, why in self._found.items() if name not in held}
+            self.faults = {name: which for name, which in self.faults.items() if name not in held}
+            self.unlinked = {name: why for name, why in self.unlinked.items() if name not in held}
+            self.unable = tuple(name for name in self.unable if name not in held)
+        if self._asked is not None and now_ns - self._asked[1] >= ANSWER_MS * MS:
+            self._asked = None
+        if self._asked is not None or (now_ns < self._due_ns and not self._hurried):
+            return
+        wanted, self._hurried = self._wanted(), False
+        if not wanted:
+            self._due_ns = now_ns + IDLE_MS * MS
+            return
+        self._asked = (self.host.next_id(), now_ns)
+        groups = tuple(self.ctx.state.spec.groups[name] for name in wanted)
+        self.host.ask(CheckSpare(id=self._asked[0], groups=groups))
+
+    def checked(self, n: SpareChecked) -> None:
+        if self._asked is None or n.id != self._asked[0]:
+            return  # somebody else's, or too late
+        now_ns, self._asked = self.ctx.now_ns, None
+        if n.unfinished:
+            self._due_ns = now_ns + SOON_MS * MS
+            return
+        late = frozenset((group, f.resource) for group, faults in n.faults.items() for f in faults if f.late)
+        first = late - self._late  # a busy machine explains one late answer, but not two
+        self._late = late
+        known = self.ctx.state.spec.groups
+        found = {
+            group: [f for f in faults if (group, f.resource) not in first]
+            for group, faults in n.faults.items()
+            if group in known and group not in self.host.held
+        }
+        unlinked = [group for group, faults in found.items() if {f.resource for f in faults} == {FOLDERS}]
+        words = _short(
+            {
+                group: "; ".join(f.detail if group in unlinked else _words(f) for f in faults)
+                for group, faults in found.items()
+            }
+        )
+        self.unlinked = {group: words[group] for group in unlinked}
+        self._found = words | dict.fromkeys(unlinked, "")
+        self.faults = {
+            group: tuple(sorted({f.resource for f in found[group]})) for group, why in self._found.items() if why
+        }
+        self.unable = tuple(
+            group
+            for group, why in self._found.items()
+            if why and essentials(known[group].resources) & {f.resource for f in n.faults[group] if f.lasting}
+        )
+        pause_ms = SOON_MS if first else AGAIN_MS if any(found.values()) else EVERY_MS
+        self._due_ns = now_ns + pause_ms * MS
+
+    def _concerned(self) -> tuple[LogIndex, Incarnation | None]:
+        return self.ctx.state.config.index, self.host.incarnation
+
+    def _wanted(self) -> tuple[GroupName, ...]:
+        """Groups that this node may have to take over from others. None while one may be about to come."""
+        state, me = self.ctx.state, self.ctx.me
+        kept = {name for name, g in state.groups.items() if is_alone(g)}  # until this node is able
+        awaited = {name for name in self.unable if state.group(name).phase in DOUBTFUL}  # no fence until it is
+        starting = any(status.state == "starting" for status in self.host.held.values())
+        coming = starting or (not awaited and set(next_steps.expected(state, me)) - kept)
+        knows = self.host.knows_outlets  # an executor of the version before would hang up
+        if coming or not knows or not self.host.joined or not self.cleaning.done:
+            return ()
+        return tuple(
+            name
+            for name, spec in sorted(state.spec.groups.items())
+            if me in spec.nodes and name not in self.host.held and state.group(name).owner != me
+            if state.group(name).phase is Phase.ACTIVE or name in kept | awaited
+        )
+
+
+def _words(fault: SpareFault) -> str:
+    return f"{fault.resource}: {fault.detail}" if fault.resource else fault.detail
+
+
+def _short(told: dict[GroupName, str]) -> dict[GroupName, str]:
+    """As much of each as there is room for."""
+    failing = sum(1 for why in told.values() if why)
+    room = min(WORDS_CHARS_MAX, HEARTBEAT_CHARS_MAX // max(1, failing))
+    return {group: clip(why, room) for group, why in told.items()}

@@ -1,0 +1,1 @@
+"""What is examined before an operator's order: preflight checks, impact, schedule."""

@@ -1,0 +1,100 @@
+"""What would follow at once if a maintenance ended now: shown to the operator before it is ended.
+
+The very decisions that the coordinator would make, on the state without the maintenance. They are not proposed.
+"""
+
+from msgspec.structs import replace
+
+from hamail.core.decide import coordinator, placement, retries
+from hamail.core.decide.facts import Facts
+from hamail.core.state import maintenance_scopes
+from hamail.model import commands as c
+from hamail.model.ids import GroupName, NodeName, ResourceName
+from hamail.model.maintenance_preview import Leaving
+from hamail.model.reason import Reason, reason
+from hamail.model.state import ClusterState, Phase
+from hamail.model.timings import Timings
+from hamail.wording import say
+
+Resources = dict[GroupName, dict[ResourceName, str]]
+
+
+def preview(
+    state: ClusterState, facts: Facts, t: Timings, resources: Resources, *, group: GroupName = "", node: NodeName = ""
+) -> Leaving:
+    """`group`, `node`: the scope that is left; neither: that of the whole cluster."""
+    after = lifted(state, group, node)
+    decided = coordinator.decide(after, facts, t)
+    lines: list[Reason] = []
+    acts = False
+    for name in sorted(state.spec.groups):
+        concerned = not (group or node) or name == group or node in state.spec.groups[name].nodes
+        if not concerned:
+            continue
+        if why := maintenance_scopes.from_group(after, name):
+            lines.append(reason("preview.still_in_maintenance", group=name, why=why))
+        else:
+            found, busy = _group(after, facts, name, decided, resources.get(name, {}))
+            lines += found
+            acts = acts or busy
+    return Leaving(sentences=tuple(map(say, lines)), causes=tuple(lines), acts=acts)
+
+
+def lifted(state: ClusterState, group: GroupName = "", node: NodeName = "") -> ClusterState:
+    """The same state without this maintenance."""
+    if group:
+        return replace(state, groups={**state.groups, group: replace(state.group(group), maintenance=None)})
+    if node:
+        return replace(state, nodes={**state.nodes, node: replace(state.node(node), maintenance=None)})
+    return replace(state, maintenance=replace(state.maintenance, on=False))
+
+
+def _group(
+    state: ClusterState,
+    facts: Facts,
+    name: GroupName,
+    decided: tuple[c.AnyCommand, ...],
+    resources: dict[ResourceName, str],
+) -> tuple[list[Reason], bool]:
+    """What follows, and whether anything is done."""
+    g = state.group(name)
+    lines = []
+    for command in decided:
+        if isinstance(command, c.OrderFence):
+            if command.target == g.owner:
+                lines.append(
+                    reason("preview.fence", group=name, by=command.by, target=command.target, device=command.device)
+                )
+        elif getattr(command, "group", "") == name:
+            lines.append(_decision(name, command))
+    if lines:
+        return lines, True
+    if g.phase is Phase.IDLE:
+        nodes = [x.named for x in placement.candidates(state, facts, name)]
+        wait = retries.words(state, facts, name)
+        down = reason("preview.stays_down", group=name, nodes=tuple(nodes))
+        return [down, *([reason("preview.retry", why=wait)] if wait else [])], False
+    if g.owner is not None and facts.node(g.owner).alive:
+        spec = state.spec.groups[name]
+        ill = [(r.name, resources.get(r.name, "unknown")) for r in spec.resources if resources.get(r.name) != "up"]
+        if not resources:
+            unknown = reason("preview.not_running", group=name, owner=g.owner)
+            return [unknown], True
+        lines = [reason("preview.restart", group=name, resource=r, state=how, owner=g.owner) for r, how in ill]
+    return lines or [reason("preview.unchanged", group=name, phase=str(g.phase), owner=g.owner)], bool(lines)
+
+
+def _decision(name: GroupName, command: c.AnyCommand) -> Reason:
+    match command:
+        case c.Grant(node=node):
+            return reason("preview.start", group=name, node=node)
+        case c.OwnerLost(node=node, silent_ms=silent_ms):
+            return reason("preview.owner_lost", group=name, node=node, silent_ms=silent_ms)
+        case c.OwnerStuck(node=node):
+            return reason("preview.owner_stuck", group=name, node=node)
+        case c.OwnerBack(node=node):
+            return reason("preview.owner_back", group=name, node=node)
+        case c.Retry():
+            return reason("preview.retry_now", group=name)
+        case _:
+            return reason("preview.other", group=name, command=type(command).__name__)

@@ -1,0 +1,134 @@
+"""The part of a preflight that looks at the group and at who owns it now."""
+
+from hamail.core.decide import log_lag
+from hamail.core.decide.coordinator import fence_attempts
+from hamail.core.decide.facts import Facts
+from hamail.core.orders.checks import check
+from hamail.core.state import maintenance_scopes
+from hamail.core.state.evidence_rules import DOUBTFUL, RUNNING, believed, no_device, no_expiry
+from hamail.model.ids import GroupName, NodeName
+from hamail.model.preflight import Check, Verdict
+from hamail.model.reason import Reason, reason
+from hamail.model.state import ClusterState, Phase
+from hamail.model.timings import Timings
+
+
+def maintenance(state: ClusterState, group: GroupName, name: str = "maintenance") -> Check:
+    why = maintenance_scopes.from_group(state, group)
+    if not why:
+        return check(name, Verdict.GOOD, reason("check.no_maintenance"))
+    step = reason("advice.end_maintenance") if state.maintenance.on else None
+    return check(name, Verdict.BAD, why, step)
+
+
+def at_rest(state: ClusterState, group: GroupName) -> Check:
+    """Is another move under way?"""
+    g = state.group(group)
+    name = "other move"
+    if g.phase in (Phase.ACTIVE, Phase.IDLE) and not (g.move and g.phase is Phase.ACTIVE):
+        return check(name, Verdict.GOOD, reason("check.at_rest"))
+    if g.phase is Phase.STARTING:
+        cause = reason("check.still_starting", group=group, owner=g.owner)
+        return check(name, Verdict.WARNING, cause, reason("advice.wait_for_start"))
+    wait = reason("advice.wait_or_cancel", move=g.move) if g.move else reason("advice.wait_or_why", group=group)
+    step = reason("advice.failover", group=group) if g.phase in DOUBTFUL else wait
+    return check(name, Verdict.BAD, reason("check.moving", group=group, phase=str(g.phase), why=g.sentence), step)
+
+
+def ill(state: ClusterState, facts: Facts, t: Timings, node: NodeName) -> Reason | None:
+    """Why the owner cannot be relied upon to stop in order."""
+    heard = facts.node(node)
+    if heard.suspected or not heard.alive:
+        return reason("check.owner_not_heard", node=node, silent_ms=heard.silent_ms)
+    if log_lag.stuck(facts, node, t):
+        return reason("check.owner_stuck", node=node)
+    if not heard.ready and not heard.restarting:
+        return reason("check.owner_not_ready", node=node, why=heard.why)
+    return None
+
+
+def owner_can_stop(state: ClusterState, facts: Facts, t: Timings, group: GroupName) -> Check:
+    owner = state.group(group).owner
+    if owner is None:
+        return check("source", Verdict.NOTE, reason("check.only_started", group=group))
+    why = ill(state, facts, t, owner)
+    if why:
+        step = reason("advice.failover", group=group)
+        return check("source", Verdict.BAD, reason("check.owner_cannot_stop", why=why, group=group), step)
+    return check("source", Verdict.GOOD, reason("check.owner_can_stop", owner=owner, group=group))
+
+
+def owner_is_ill(state: ClusterState, facts: Facts, t: Timings, group: GroupName) -> list[Check]:
+    g, name = state.group(group), "source"
+    if g.owner is None:
+        return [
+            check(
+                name,
+                Verdict.BAD,
+                reason("check.no_owner", group=group),
+                reason("advice.switchover_or_why", group=group),
+            )
+        ]
+    why = ill(state, facts, t, g.owner)
+    if g.phase in DOUBTFUL:
+        return [check(name, Verdict.GOOD, reason("check.failover_under_way", owner=g.owner, why=g.sentence))]
+    if why:
+        return [check(name, Verdict.GOOD, why)]
+    if g.phase in RUNNING:
+        cause = reason("check.owner_healthy", owner=g.owner, group=group)
+        step = reason("advice.switchover", group=group)
+        return [check(name, Verdict.BAD, cause, step)]
+    cause = reason("check.owner_stopping", owner=g.owner, group=group)
+    step = reason("advice.wait_or_fence", owner=g.owner)
+    return [check(name, Verdict.BAD, cause, step)]
+
+
+def unprovable(state: ClusterState, facts: Facts, group: GroupName) -> Reason | None:
+    """Why only a person could prove that its owner is out, were it lost now."""
+    g = state.group(group)
+    if g.owner is None or g.phase not in RUNNING:
+        return None
+    if not no_expiry(state.spec.groups[group].requires, g, state.node(g.owner), state.maintenance):
+        return None
+    found = {
+        d.name: facts.node(by).fence_ready.get(d.name, "") for d, by in reversed(fence_attempts(state, facts, g.owner))
+    }
+    if "" in found.values():
+        return None
+    if not found:
+        return _no_way(state, g.owner)
+    return reason(
+        "check.devices_not_ready", devices=tuple(reason("list.item", name=name, why=why) for name, why in found.items())
+    )
+
+
+def _no_way(state: ClusterState, target: NodeName) -> Reason:
+    """Why nobody could fence it now, where that is so whatever the devices last answered."""
+    if believed(state.spec, state.node, target):
+        return reason("check.nobody_can_fence")
+    return no_device(state.spec, state.node, target)
+
+
+def provable(state: ClusterState, facts: Facts, group: GroupName, owner: NodeName) -> Check:
+    """Can anything prove that the owner is out?"""
+    name = "proof"
+    why_no_wait = no_expiry(state.spec.groups[group].requires, state.group(group), state.node(owner), state.maintenance)
+    devices = state.spec.devices_for(owner)
+    if not devices and why_no_wait:
+        cause = reason("check.owner_no_device", owner=owner)
+        return check(name, Verdict.BAD, cause, reason("advice.switch_off", owner=owner))
+    if not devices:
+        return check(name, Verdict.GOOD, reason("check.expiry", owner=owner))
+    ways = fence_attempts(state, facts, owner)
+    ready = sorted({device.name for device, by in ways if not facts.node(by).fence_ready.get(device.name, "")})
+    if ready:
+        return check(name, Verdict.GOOD, reason("check.owner_fenceable", owner=owner, devices=tuple(ready)))
+    if not why_no_wait:
+        cause = reason("check.expiry_only", owner=owner)
+        return check(name, Verdict.NOTE, cause)
+    if not ways:
+        cause = reason("check.unprovable", owner=owner, why=_no_way(state, owner))
+        return check(name, Verdict.BAD, cause, reason("advice.switch_off", owner=owner))
+    broken = tuple(reason("list.item", name=d.name, why=facts.node(by).fence_ready[d.name]) for d, by in ways)
+    cause = reason("check.owner_devices_failing", owner=owner, devices=broken)
+    return check(name, Verdict.WARNING, cause, reason("advice.confirm_fence", owner=owner))

@@ -1,0 +1,1 @@
+"""The replicated state machine: what each entry of the log changes, and the rules that it checks."""

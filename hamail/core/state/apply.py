@@ -1,0 +1,120 @@
+"""The replicated state machine: (state, index, command) -> (state, outcome). Pure and total; it never raises.
+
+A rejected command changes nothing but `applied`. The epoch of a grant is the index of its entry. What an
+entry has led to it leads to for ever: see `hamail.model.edition`. What each command does is in `changes_groups`,
+`changes_nodes`, `changes_orders` and `changes_policy`.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from hamail.core.state import changes_drills as practice
+from hamail.core.state import changes_groups as groups
+from hamail.core.state import changes_moves as moves
+from hamail.core.state import changes_nodes as nodes
+from hamail.core.state import changes_orders as orders
+from hamail.core.state import changes_policy as policy
+from hamail.core.state import changes_power as power
+from hamail.core.state import changes_restart as restart
+from hamail.core.state import changes_shutdown as leaving
+from hamail.core.state import decision_record, legacy
+from hamail.core.state.transaction import Rejected, Transaction
+from hamail.model import commands as c
+from hamail.model.edition import EDITION, Edition
+from hamail.model.ids import LogIndex
+from hamail.model.reason import Text
+from hamail.model.spec import ClusterSpec
+from hamail.model.state import REQUESTS_KEPT, ClusterState, ConfigRevision
+from hamail.model.texts import with_bounded_reasons
+
+
+def empty_state(edition: Edition = EDITION) -> ClusterState:
+    """Before the first configuration is in the log."""
+    return ClusterState(
+        edition=edition,
+        spec=ClusterSpec(name="", nodes={}, groups={}),
+        config=ConfigRevision(revision=0, index=0, applied_at_ms=0, actor="", reason="", source=""),
+    )
+
+
+def apply(state: ClusterState, index: LogIndex, command: c.AnyCommand) -> tuple[ClusterState, c.Outcome]:
+    """Apply one committed entry."""
+    if command.request:
+        for request, at, refusal in state.requests:
+            if request == command.request:
+                outcome = c.Outcome(index=at, accepted=not refusal, reasons=(refusal,) if refusal else ())
+                return replace(state, applied=index), outcome
+    command = with_bounded_reasons(command) if state.edition else legacy.in_sentences(command)
+    transaction = Transaction(state, index, command)
+    why: Text = ""
+    try:
+        HANDLERS[type(command)](transaction, command)
+        result = transaction.finish()
+    except Rejected as e:
+        result, why = decision_record.refused(replace(state, applied=index), command, e.why), e.why
+    if not result.edition:
+        result, why = legacy.stored(state, result), legacy.sentence(why)
+    if command.request:
+        result = replace(result, requests=(*result.requests[1 - REQUESTS_KEPT :], (command.request, index, why)))
+    return result, c.Outcome(index=index, accepted=not why, reasons=(why,) if why else ())
+
+
+HANDLERS: dict[type, Callable[[Transaction, Any], None]] = {
+    c.Barrier: orders.barrier,
+    c.Join: nodes.join,
+    c.CleanedUp: nodes.cleaned_up,
+    c.Grant: groups.grant,
+    c.Started: groups.started,
+    c.StartFailed: groups.start_failed,
+    c.Failed: groups.failed,
+    c.Restarted: groups.restarted,
+    c.Released: groups.released,
+    c.StopFailed: groups.stop_failed,
+    c.OwnerLost: groups.owner_lost,
+    c.OwnerStuck: groups.owner_stuck,
+    c.OwnerBack: groups.owner_back,
+    c.OrderFence: nodes.order_fence,
+    c.FenceDone: nodes.fence_done,
+    c.FenceConfirmed: nodes.fence_confirmed,
+    c.RequestFence: nodes.request_fence,
+    c.RequestMove: orders.request_move,
+    c.RequestFailover: moves.request_failover,
+    c.ScheduleMove: moves.schedule_move,
+    c.RunScheduled: moves.run_scheduled,
+    c.Cancel: moves.cancel,
+    c.RequestRestart: restart.request_restart,
+    c.RestartEnded: restart.restart_ended,
+    c.SetStandby: orders.set_standby,
+    c.SetMaintenance: orders.set_maintenance,
+    c.AckMaintenance: orders.ack_maintenance,
+    c.Clear: orders.clear,
+    c.Retry: groups.retry,
+    c.SetBan: policy.set_ban,
+    c.LiftBan: policy.lift_ban,
+    c.LiftQuarantine: policy.lift_quarantine,
+    c.HandsOff: policy.set_hands_off,
+    c.Expire: policy.expire,
+    c.NodeBack: policy.node_back,
+    c.ApplyConfig: orders.apply_config,
+    c.Adopt: orders.adopt,
+    c.OrderDrill: practice.order_drill,
+    c.DrillDone: practice.drill_done,
+    c.EndDrill: practice.end_drill,
+    c.RecordDrill: practice.record_drill,
+    c.ChangeIncident: practice.incident,
+    c.ReportAudit: practice.audit_head,
+    c.Leave: leaving.leave,
+    c.Stay: leaving.stay,
+    c.Annotate: orders.annotate,
+    c.OwnerAlone: groups.owner_alone,
+    c.OwnerHeard: groups.owner_heard,
+    c.DeviceSaid: power.device_said,
+    c.FenceRefuted: power.fence_refuted,
+    c.TrustFence: power.trust_fence,
+    c.WatchdogTold: power.watchdog_told,
+    c.RequestPowerOn: power.request_power_on,
+    c.OrderPowerOn: power.order_power_on,
+    c.PowerOnDone: power.power_on_done,
+}

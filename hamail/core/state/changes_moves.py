@@ -1,0 +1,155 @@
+"""What an operator's orders about moves do to the replicated state: failover, scheduled moves, cancelling."""
+
+from hamail.core.state.changes_groups import doubt
+from hamail.core.state.changes_orders import may_receive, ordered_by, request_move
+from hamail.core.state.evidence_rules import DOUBTFUL, believed, no_device, no_expiry, remedy
+from hamail.core.state.failure_counts import off
+from hamail.core.state.move_outcome import ASKED_AWAY
+from hamail.core.state.transaction import Rejected, Transaction
+from hamail.core.state.transitions import What
+from hamail.core.state.vetoes import by_configuration
+from hamail.model import commands as c
+from hamail.model.ids import GroupName, LogIndex, NodeName
+from hamail.model.orders import SCHEDULED_MAX, ScheduledMove
+from hamail.model.reason import Reason, reason
+from hamail.model.state import Move, Phase, Severity, Stamp, Trigger
+
+AHEAD_MS_MAX = 90 * 86_400_000  # a move that is scheduled for later is a slip of the pen
+
+
+def request_failover(d: Transaction, command: c.RequestFailover) -> None:
+    """The owner counts as lost, because an operator says so. What proves that it is out is the same as ever."""
+    name, target = command.group, command.target
+    if name not in d.spec.groups:
+        raise Rejected(reason("refused.unknown_group", group=name))
+    g = d.group(name)
+    if g.epoch != command.expected_epoch:
+        raise Rejected(
+            reason("refused.moved_meanwhile", group=name, epoch=g.epoch, expected_epoch=command.expected_epoch)
+        )
+    may_receive(d, name, target)
+    if g.owner is None:
+        raise Rejected(reason("refused.no_owner", group=name, node=target))
+    if g.owner == target:
+        raise Rejected(reason("refused.already_owner", node=target, group=name, remedy=reason("remedy.see_candidates")))
+    if why := unprovable(d, name, g.owner):
+        raise Rejected(why)
+    d.open_move(name, Trigger.FAILOVER, command, target=target, stamps={Stamp.DETECTED: command.at_ms})
+    d.set_group(name, target=target, failed_on=())
+    if g.phase in DOUBTFUL and d.node(g.owner).fence is None:
+        d.set_node(g.owner, fence_attempts=0)  # a new case: it waits for no pause of the one before
+    doubt(d, name, ordered_by(command))
+
+
+def unprovable(d: Transaction, group: GroupName, owner: NodeName) -> Reason | None:
+    """Why nothing but an operator's word could prove that the owner is out; None when something can."""
+    why_not = no_expiry(d.spec.groups[group].requires, d.group(group), d.node(owner), d.maintenance)
+    if remedy(bool(believed(d.spec, d.node, owner)), why_not) is not What.MUST_ASK:
+        return None
+    return reason("refused.unprovable", owner=owner, waiting=why_not, fencing=no_device(d.spec, d.node, owner))
+
+
+def schedule_move(d: Transaction, command: c.ScheduleMove) -> None:
+    name, target = command.group, command.target
+    if name not in d.spec.groups:
+        raise Rejected(reason("refused.unknown_group", group=name))
+    if target is not None and by_configuration(d.spec, name, target):
+        raise Rejected(reason("refused.may_not_own", node=target, group=name))
+    if not command.at_ms < command.due_ms <= command.at_ms + AHEAD_MS_MAX:
+        raise Rejected(reason("refused.time_out_of_range", due_ms=command.due_ms, days=AHEAD_MS_MAX // 86400000))
+    if len(d.scheduled) >= SCHEDULED_MAX:
+        raise Rejected(reason("refused.too_many_scheduled", count=SCHEDULED_MAX, remedy=reason("remedy.see_scheduled")))
+    order = ScheduledMove(
+        id=d.index,
+        group=name,
+        target=target,
+        due_ms=command.due_ms,
+        force=command.force,
+        actor=command.actor,
+        reason=command.reason,
+        ordered_at_ms=command.at_ms,
+        request=command.request,
+    )
+    d.scheduled = (*d.scheduled, order)
+    words = reason("event.scheduled", actor=command.actor, group=name, node=target, due_ms=order.due_ms)
+    d.event("scheduled", words, group=name, node=target or "", actor=command.actor, reason=command.reason)
+
+
+def run_scheduled(d: Transaction, command: c.RunScheduled) -> None:
+    """Whatever comes of it, it is not scheduled any more."""
+    order = _scheduled(d, command.order)
+    if order is None:
+        raise Rejected(reason("refused.not_scheduled", order=command.order))
+    if command.at_ms < order.due_ms:
+        raise Rejected(reason("refused.not_due", order=order.id, due_ms=order.due_ms))
+    _drop(d, order)
+    why_not = command.refusal or ("" if command.target else reason("schedule.no_target"))
+    if not why_not and command.target:
+        move = c.RequestMove(
+            at_ms=command.at_ms,
+            request=order.request,
+            actor=order.actor,
+            reason=order.reason,
+            group=order.group,
+            target=command.target,
+            expected_epoch=command.expected_epoch,
+        )
+        try:
+            request_move(d, move)
+        except Rejected as e:
+            why_not = e.why
+    if why_not:
+        words = reason(
+            "event.scheduled_not_made", group=order.group, actor=order.actor, due_ms=order.due_ms, why=why_not
+        )
+        d.event("scheduled", words, group=order.group, severity=Severity.WARNING)
+
+
+def cancel(d: Transaction, command: c.Cancel) -> None:
+    order = _scheduled(d, command.order)
+    if order is not None:
+        _drop(d, order)
+        words = reason("event.scheduled_cancelled", actor=command.actor, group=order.group, due_ms=order.due_ms)
+        d.event("cancel", words, group=order.group, actor=command.actor, reason=command.reason)
+        return
+    for name, g in d.groups():
+        if g.restart is not None and g.restart.id == command.order:
+            raise Rejected(reason("refused.restart_irrevocable", owner=g.owner))
+        move = d.open_move_of(name)
+        if move is not None and move.id == command.order:
+            _turn_back(d, name, move, command)
+            return
+    raise Rejected(reason("refused.unknown_order", order=command.order, remedy=reason("remedy.see_numbers")))
+
+
+def _turn_back(d: Transaction, name: GroupName, move: Move, command: c.Cancel) -> None:
+    """Whoever has it or is about to stops it as ever, and it goes back where it came from."""
+    g, back = d.group(name), move.source
+    if move.trigger not in ASKED_AWAY:
+        raise Rejected(reason("refused.move_not_ordered", group=name, trigger=move.trigger))
+    if move.cancelled:
+        raise Rejected(reason("refused.already_cancelled", group=name))
+    if back is None:
+        raise Rejected(reason("refused.no_source", group=name))
+    if g.phase in DOUBTFUL:
+        raise Rejected(reason("refused.takeover_irrevocable", group=name, phase=g.phase, owner=g.owner))
+    if why := off(d, name):
+        raise Rejected(why)
+    if g.owner == back and g.phase is Phase.STARTING:
+        raise Rejected(reason("refused.already_returning", group=name, node=back))
+    may_receive(d, name, back)
+    asked = reason("move.cancelled_by", actor=command.actor, note=command.reason)
+    d.mark(name, cancelled=asked)
+    d.set_group(name, target=back, failed_on=tuple(n for n in g.failed_on if n != back))
+    words = reason("event.move_cancelled", actor=command.actor, group=name, note=command.reason)
+    d.event("cancel", words, group=name, actor=command.actor)
+    if g.phase is Phase.STARTING:
+        d.step(name, What.ORDERED_AWAY, node=g.owner, target=back, why=asked)
+
+
+def _scheduled(d: Transaction, order: LogIndex) -> ScheduledMove | None:
+    return next((s for s in d.scheduled if s.id == order), None)
+
+
+def _drop(d: Transaction, order: ScheduledMove) -> None:
+    d.scheduled = tuple(s for s in d.scheduled if s.id != order.id)

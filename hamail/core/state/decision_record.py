@@ -1,0 +1,141 @@
+"""What the history keeps of every decision: trigger, rule, the facts it stood on, and what was rejected.
+
+Made while a command is applied, from the command and the state alone, so every node keeps the same. Bounded: whatever a
+command carries, its record stays small.
+"""
+
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from hamail.core.state import legacy
+from hamail.model.asked import asked_for
+from hamail.model.commands import Command
+from hamail.model.reason import Reason, Text, Value, bounded, reason
+from hamail.model.state import EVENTS_KEPT, ClusterState, Decision, Event, GroupState
+
+FACTS_MAX = 24  # of one record, and as many rejected alternatives
+KEY_CHARS_MAX = 60
+TEXT_CHARS_MAX = 240
+REFUSALS_LOOKED_AT = (
+    20  # the same refusal among so many events is not recorded again: a loop must not flush the history
+)
+WALL_CLOCK_FROM_MS = 10**11  # a longer duration does not occur
+NO_FACTS = frozenset(
+    {"at_ms", "request", "actor", "reason", "basis", "spec", "source", "sentence", "stamps", "group", "node"}
+)
+
+
+def decision(edition: int, command: Command, about: GroupState, rule: str, *, whole: bool) -> Decision:
+    """`about`: the group concerned. `whole`: with the facts; further events of the same entry only name their rule."""
+    basis = command.basis
+    return Decision(
+        rule=rule or tag(command),
+        trigger=str(about.trigger) if about.move else "",
+        move=about.move,
+        by=basis.by[:KEY_CHARS_MAX] if basis is not None and whole else "",
+        facts=facts(edition, command) if whole else {},
+        rejected=few(edition, basis.rejected) if basis is not None and whole else {},
+    )
+
+
+def tag(command: Command) -> str:
+    return str(command.__struct_config__.tag)
+
+
+def facts(edition: int, command: Command) -> dict[str, Text]:
+    """What the command says, and what its proposer went by."""
+    skipped = NO_FACTS if edition else NO_FACTS | {"was_off"}  # it is never sent under edition 0
+    said = {
+        _key(name): words
+        for name in command.__struct_fields__
+        if name not in skipped and (words := _fact(name, getattr(command, name)))
+    }
+    return few(edition, {**said, **(command.basis.facts if command.basis is not None else {})})
+
+
+def _key(field: str) -> str:
+    return field.removesuffix("_ms").replace("_", " ")
+
+
+def _fact(field: str, value: Any) -> Text:
+    """Empty for what says nothing."""
+    if value in (None, "", (), {}) or (value == 0 and not isinstance(value, bool)):
+        return ""
+    if isinstance(value, Reason):
+        return value
+    if isinstance(value, bool):
+        return reason("fact.flag", value=value)
+    if isinstance(value, int) and field.endswith("_ms"):
+        return (
+            reason("fact.time", at_ms=value)
+            if value >= WALL_CLOCK_FROM_MS
+            else reason("fact.duration", duration_ms=value)
+        )
+    if isinstance(value, tuple):
+        return ", ".join(str(x) for x in value)
+    if isinstance(value, dict):
+        return ", ".join(f"{k} {v}" for k, v in sorted(value.items()))
+    if isinstance(value, msgspec.Struct):
+        return ", ".join(str(x) for x in msgspec.structs.astuple(value))
+    return str(value)
+
+
+def few(edition: int, texts: dict[str, Text]) -> dict[str, Text]:
+    if not edition:
+        texts = legacy.in_sentences(Decision(rule="", facts=texts)).facts
+    return {clip(k, KEY_CHARS_MAX): limited(edition, v, TEXT_CHARS_MAX) for k, v in list(texts.items())[:FACTS_MAX]}
+
+
+def limited(edition: int, text: Text, most: int) -> Text:
+    """As the state keeps it: no string in it is longer than `most`."""
+    if isinstance(text, str):
+        return clip(text, most)
+    return bounded(text, most) if edition else clip(legacy.sentence(text), most)
+
+
+def head(text: Text, most: int) -> Text:
+    """For a text from a command, which already has the form of its edition."""
+    return text[:most] if isinstance(text, str) else bounded(text, most)
+
+
+def clip(text: str, most: int) -> str:
+    return text if len(text) <= most else f"{text[: most - 1]}…"
+
+
+def refused(state: ClusterState, command: Command, why: Reason) -> ClusterState:
+    """An order of a person that was refused is part of the history; nothing else of the state changes."""
+    if not command.request:
+        return state
+    sentence = refusal(state.edition, command.actor, asked_for(command), why)
+    if repeated(state, sentence):
+        return state
+    event = Event(
+        index=state.applied,
+        at_ms=command.at_ms,
+        kind="refused",
+        sentence=sentence,
+        group=clip(str(getattr(command, "group", "")), KEY_CHARS_MAX),
+        node=clip(str(getattr(command, "node", "") or getattr(command, "target", "")), KEY_CHARS_MAX),
+        actor=clip(command.actor, KEY_CHARS_MAX),
+        reason=limited(state.edition, command.reason, 2 * TEXT_CHARS_MAX),
+        decision=decision(state.edition, command, GroupState(), "refused", whole=True),
+    )
+    return replace(state, events=(*state.events, event)[-EVENTS_KEPT:])
+
+
+def refusal(edition: int, actor: str, order: str, why: Text) -> Text:
+    return limited(edition, reason("event.refused", actor=actor, order=order, why=why), 2 * TEXT_CHARS_MAX)
+
+
+def repeated(state: ClusterState, sentence: Text) -> bool:
+    refusals = (e.sentence for e in state.events[-REFUSALS_LOOKED_AT:] if e.kind == "refused")
+    return _timeless(sentence) in map(_timeless, refusals)
+
+
+def _timeless(value: Value) -> object:
+    """Without the times that were measured, such as a node's silence: they differ at each try."""
+    if isinstance(value, Reason):
+        return value.code, {k: _timeless(v) for k, v in value.values.items() if not k.endswith(("_ms", "_us"))}
+    return tuple(map(_timeless, value)) if isinstance(value, tuple) else value

@@ -1,0 +1,159 @@
+"""What proves that an owner which cannot be asked is out: the one place where `requires` is read."""
+
+from collections.abc import Callable
+
+from hamail.core.state.transitions import What
+from hamail.model.fence_kinds import doubt, switches_power
+from hamail.model.ids import DeviceName, GroupName, NodeName
+from hamail.model.power import Said
+from hamail.model.reason import Reason, reason
+from hamail.model.spec import ClusterSpec, FenceDeviceSpec, GroupSpec, Requirement
+from hamail.model.state import ClusterState, GroupState, Maintenance, NodeState, Phase, Trigger
+
+OWNED = frozenset({Phase.STARTING, Phase.ACTIVE, Phase.STOPPING, Phase.FENCING, Phase.WAITING, Phase.BLOCKED})
+RUNNING = frozenset({Phase.STARTING, Phase.ACTIVE})
+HELD = frozenset({Phase.STARTING, Phase.ACTIVE, Phase.STOPPING})
+DOUBTFUL = frozenset({Phase.FENCING, Phase.WAITING, Phase.BLOCKED})
+ORDERED = frozenset({Trigger.FENCE_REQUESTED, Trigger.FAILOVER})
+
+
+def goes_by_time(requires: Requirement) -> bool:
+    """May the group ever start elsewhere because time has passed? Then its owner must be out by the time promised."""
+    return requires is not Requirement.FENCING
+
+
+def no_expiry(requires: Requirement, g: GroupState, owner: NodeState, maintenance: Maintenance) -> Reason | None:
+    """Why it proves nothing that every promise to the owner has run out; None when that is proof enough."""
+    if not goes_by_time(requires):
+        return reason("proof.needs_fence")
+    if g.owner in maintenance.suspended:
+        return reason("proof.switch_suspended", owner=g.owner)
+    if requires is Requirement.WATCHDOG and not owner.watchdog_armed:
+        return reason("proof.no_watchdog", owner=g.owner)
+    if requires is Requirement.LEASE and g.stuck:
+        return reason("proof.not_stopped")
+    return None
+
+
+def expires(state: ClusterState, group: GroupName) -> bool:
+    """May the group start elsewhere once every promise to its owner has run out?"""
+    g = state.group(group)
+    if group not in state.spec.groups or g.owner is None or g.phase not in (Phase.FENCING, Phase.WAITING):
+        return False
+    return not no_expiry(state.spec.groups[group].requires, g, state.node(g.owner), state.maintenance)
+
+
+def disbelief(
+    spec: ClusterSpec, node: Callable[[NodeName], NodeState], device: FenceDeviceSpec, target: NodeName
+) -> Reason | None:
+    """Why it proves nothing when the device says that the target is off; None when it does.
+
+    The same for all that have to cut the target together with it: one that is wrong leaves it running.
+    """
+    for d in spec.cutting(device, target):
+        for name in sorted(spec.nodes):
+            if outlived(node(name), d.name):
+                return reason("proof.ran_on", node=name, device=d.name, remedy=reason("remedy.fence_trust", node=name))
+        said = node(target).said.get(d.name)
+        if said is not None and not said.on:
+            if plugs := some_plugs(spec, d, target, said):
+                return reason("proof.plugs_off", device=d.name, plugs=plugs, node=target)
+            return reason("proof.device_wrong", device=d.name, node=target)
+    return None
+
+
+def some_plugs(spec: ClusterSpec, device: FenceDeviceSpec, target: NodeName, said: Said) -> tuple[str, ...]:
+    """Which plugs are off of a target that has others as well, so that it may well run; empty when all of them are."""
+    if not said.plugs or len(said.plugs) >= sum(len(d.plugs(target)) for d in spec.cutting(device, target)):
+        return ()
+    return said.plugs
+
+
+def miswired(spec: ClusterSpec, node: NodeState, device: FenceDeviceSpec, target: NodeName) -> bool:
+    """Has the target run while all its plugs were off? Then something else feeds it, also when they are on again.
+
+    A hypervisor's "off" shows no such thing: the machine may have been suspended, or on another host.
+    """
+
+    def all_off(d: FenceDeviceSpec) -> bool:
+        said = node.said.get(d.name)
+        return said is not None and not said.on and (not said.plugs or set(said.plugs) >= set(d.plugs(target)))
+
+    return all(switches_power(d.agent) and not doubt(d.agent) and all_off(d) for d in spec.cutting(device, target))
+
+
+def settled(spec: ClusterSpec, node: NodeState, device: FenceDeviceSpec, target: NodeName) -> bool:
+    """Is the device wrong about the target until a person corrects it, whatever it says from now on?"""
+    said = node.said.get(device.name)
+    return said is not None and (said.ran_on or miswired(spec, node, device, target))
+
+
+def outlived(node: NodeState, device: DeviceName) -> bool:
+    """Has the node run on after a fence with the device, and has nobody mended that since?"""
+    said = node.said.get(device)
+    return (node.refuted is not None and device in node.refuted.devices) or (said is not None and said.ran_on)
+
+
+def seen_on(spec: ClusterSpec, node: NodeState, device: FenceDeviceSpec, target: NodeName) -> bool:
+    """Has everything that must cut the target said that it was on while it ran, configured as now?"""
+    return all((said := node.said.get(d.name)) is not None and said.on for d in spec.cutting(device, target))
+
+
+def only_fences(spec: ClusterSpec, target: NodeName) -> bool:
+    """Does nothing of the target's ever start elsewhere before it is certain that the target is off?
+
+    Then it may be switched on until that is certain: what it had in memory has no new owner.
+    """
+    return all(g.requires is Requirement.FENCING for g in spec.groups.values() if target in g.nodes)
+
+
+def believed(spec: ClusterSpec, node: Callable[[NodeName], NodeState], target: NodeName) -> tuple[FenceDeviceSpec, ...]:
+    """One device for each way to fence the target that would prove something."""
+    return tuple(d for d in spec.devices_for(target) if not disbelief(spec, node, d, target))
+
+
+def no_device(spec: ClusterSpec, node: Callable[[NodeName], NodeState], target: NodeName) -> Reason:
+    """Why no fence of the target would prove anything, where none would."""
+    wrong = tuple(why for device in spec.devices_for(target) if (why := disbelief(spec, node, device, target)))
+    return reason("proof.no_trusted_device", devices=wrong) if wrong else reason("proof.no_device")
+
+
+def ways(spec: ClusterSpec, node: Callable[[NodeName], NodeState], target: NodeName) -> int:
+    """How many (device, executing node) there are to fence the target and to prove it; at least 1."""
+    return max(1, sum(len(spec.fence_executors(d, target)) for d in believed(spec, node, target)))
+
+
+def remedy(fenceable: bool, why_no_expiry: Reason | None) -> What:
+    """How to make certain that an owner which cannot be trusted is out."""
+    if fenceable:
+        return What.MUST_FENCE
+    return What.MUST_ASK if why_no_expiry else What.MUST_WAIT
+
+
+def unclean(
+    spec: GroupSpec, group: GroupName, g: GroupState, node: Callable[[NodeName], NodeState]
+) -> tuple[NodeName, ...]:
+    """Nodes where something of the group may run by hand: they have not cleaned up since it was named."""
+    return tuple(
+        name
+        for name in spec.nodes
+        if node(name).incarnation is not None and name != g.owner and node(name).cleaned.get(group, 0) < g.changed_at
+    )
+
+
+def asked(g: GroupState) -> bool:
+    """Does a person want the group taken from its present owner, whatever becomes of it then?
+
+    A trigger outlives its move, and a move may go on after a further grant: then it says nothing about this owner.
+    """
+    return g.trigger in ORDERED and 0 < g.epoch <= g.move
+
+
+def trusted(g: GroupState) -> bool:
+    """May the owner simply keep the group if it is heard again?"""
+    return not asked(g) and g.owner not in g.failed_on
+
+
+def is_alone(g: GroupState) -> bool:
+    """Does the log say that the present owner is not heard, and keeps the group?"""
+    return g.alone is not None and g.alone.since > g.epoch

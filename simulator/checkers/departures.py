@@ -1,0 +1,47 @@
+"""S15: who is shut down in order counts as no failure: it is not fenced for that, and nothing is counted against it."""
+
+from typing import TYPE_CHECKING
+
+from hamail.model import commands as c
+from hamail.model.ids import LogIndex, NodeName
+from hamail.model.state import ClusterState, Trigger
+
+if TYPE_CHECKING:
+    from simulator.checkers.checker import Checker
+    from simulator.machine import Machine
+
+
+class Departures:
+    def __init__(self, checker: "Checker") -> None:
+        self._c = checker
+        self._gone: set[NodeName] = set()  # had said so, and had nothing left, when their power went
+        self._asked: set[NodeName] = set()  # a person wants them fenced all the same
+
+    def ends(self, machine: "Machine", *, overdue: bool) -> None:
+        """Its shutdown has come to the point where the power goes: nothing holds it up any more."""
+        held = machine.executor.groups if machine.executor is not None else {}
+        running = [name for name, group in sorted(held.items()) if group.state != "stop_failed"]
+        if machine.daemon is not None and not machine.daemon.hung and running and not overdue:
+            self._c.found("S15", running[0], f"{machine.name} is off in order, but did not stop {', '.join(running)}")
+        known = self._c.world.state.node(machine.name).left is not None
+        if known and not machine.premises.things:
+            self._gone.add(machine.name)
+
+    def committed(self, before: ClusterState, command: c.AnyCommand, index: LogIndex, state: ClusterState) -> None:
+        match command:
+            case c.RequestFence(target=target):
+                self._asked.add(target)
+            case c.OrderFence(target=target) if target in self._gone - self._asked:
+                self._c.found("S15", "", f"{target} is to be fenced, but it has been shut down in order")
+            case c.Grant(group=group):
+                left = before.group(group).trigger is Trigger.LEFT
+                if left and len(state.group(group).failovers) > len(before.group(group).failovers):
+                    self._c.found("S15", group, f"entry {index} counts an orderly shutdown as a failover of {group}")
+            case c.Join(node=node):
+                self._asked.discard(node)
+                fenced = before.node(node).fenced_at > before.node(node).joined_at  # judged when it was ordered
+                if node in self._gone and not fenced and state.node(node).returns != before.node(node).returns:
+                    self._c.found("S15", "", f"{node} was shut down in order; its return counts as that of a lost node")
+                self._gone.discard(node)
+            case _:
+                pass

@@ -1,0 +1,102 @@
+"""S2: only a device confirms a fence. S12: it hits whom it is meant for, no valid holder, and never the last two."""
+
+from typing import TYPE_CHECKING
+
+from hamail.core.state.evidence_rules import DOUBTFUL, HELD
+from hamail.core.state.evidence_rules import asked as asked_for
+from hamail.model import actions as a
+from hamail.model import commands as c
+from hamail.model.ids import GroupName, LogIndex, NodeName
+from hamail.model.state import ClusterState, Phase, Trigger
+from simulator.checkers.claims import Hazard
+
+if TYPE_CHECKING:
+    from simulator.checkers.checker import Checker
+
+
+def _may(state: ClusterState, groups: list[GroupName], name: NodeName) -> bool:
+    node = state.node(name)
+    banned = all(name in state.group(group).bans for group in groups)
+    return node.incarnation is not None and not node.standby and node.maintenance is None and not banned
+
+
+class Fences:
+    def __init__(self, checker: "Checker") -> None:
+        self._c = checker
+        self._orders: dict[LogIndex, NodeName] = {}
+        self._confirmed: set[LogIndex] = set()  # by a device
+        self._off_by_fence: set[NodeName] = set()
+        self._lies: dict[LogIndex, bool] = {}  # a device has said that it is done, and it is not; was that known of it?
+        self.cuts: list[tuple[int, LogIndex, NodeName]] = []  # (at_ns, order, who lost its power)
+
+    def ordered(self, command: c.OrderFence, index: LogIndex, state: ClusterState) -> None:
+        target = command.target
+        self._orders[index] = target
+        if command.by == target:
+            self._c.found("S12", "", f"{target} is to fence itself")
+        owned = [(name, g) for name, g in state.groups.items() if g.owner == target]
+        taken = [name for name, g in owned if g.phase is Phase.FENCING and not asked_for(g)]
+        others = {n for name in taken for n in state.spec.groups[name].nodes if n != target}
+        if taken and len(taken) == len(owned) and not any(_may(state, taken, n) for n in others):
+            self._c.found("S12", taken[0], f"{target} is to be fenced, but no other node may have {taken[0]}")
+        asked = any(g.trigger is Trigger.FENCE_REQUESTED for _, g in owned)
+        if owned and not asked and all(g.phase in HELD for _, g in owned):
+            names = ", ".join(f"{name} ({g.phase})" for name, g in owned)
+            self._c.found("S12", owned[0][0], f"{target} is to be fenced though it validly holds all it owns: {names}")
+
+    def lied(self, order: LogIndex, *, known: bool) -> None:
+        """`known`: the cluster knows that the device is wrong: its word may be passed on, but must prove nothing.
+
+        Otherwise nobody can see through it, unless the target is still heard.
+        """
+        self._lies[order] = known
+
+    def proposed(self, by: NodeName, command: c.FenceDone) -> None:
+        """A node is about to tell that the target is off."""
+        order, target = command.order, command.target
+        if self._lies.get(order) is not False or order in self._confirmed:
+            return
+        if self._c.world.state.node(target).joined_at < order and self._c.hearing.heard(target, by):
+            self._c.found("S2", "", f"{by} says that {target} is off, but {target} is heard all the time")
+        self._confirmed.add(order)
+        self._c.hazard(Hazard.FENCE_LIES)
+
+    def told(self, notice: a.FenceResult) -> None:
+        if not notice.ok or notice.order in self._lies:
+            return
+        self._confirmed.add(notice.order)
+        if not any(order == notice.order and hit == notice.target for _, order, hit in self.cuts):
+            self._c.found("S2", "", f"an executor says that {notice.target} is off; no device has said so")
+
+    def done(self, command: c.FenceDone, index: LogIndex, state: ClusterState) -> None:
+        cut = state.node(command.target).cut
+        disbelieved = command.order in self._lies and (cut is None or cut.since != index)
+        if command.ok and command.order not in self._confirmed and not disbelieved:
+            self._c.found("S2", "", f"{command.target} counts as fenced, but no device has said so")
+
+    def power_back(self, command: c.OrderPowerOn, state: ClusterState) -> None:
+        """It would begin to use again what is being taken from it."""
+        taken = [name for name, g in state.groups.items() if g.owner == command.target and g.phase in DOUBTFUL]
+        if taken:
+            why = f"{command.target} is to get its power back while {', '.join(taken)} is being taken from it"
+            self._c.found("S12", taken[0], why)
+
+    def cut(self, order: a.RunFence, by: NodeName, hit: NodeName) -> None:
+        """A device is about to cut the power of `hit`."""
+        world = self._c.world
+        self._lies.pop(order.order, None)  # of an earlier try
+        if hit != order.target:
+            self._c.hazard(Hazard.FENCE_WRONG)
+            self.lied(order.order, known=False)
+            self._c.found("S12", "", f"{by} fences {order.target}, and {hit} loses its power")
+        if self._orders.get(order.order) != order.target:
+            self._c.found("S12", "", f"{by} fences {order.target} without an order in the log")
+        if world.machines[hit].powered:
+            self._off_by_fence.add(hit)
+        self.cuts.append((world.now_ns, order.order, hit))
+        mail = [n for n, m in world.machines.items() if not m.witness]
+        if all(n in self._off_by_fence for n in mail):
+            self._c.found("S12", "", f"{' and '.join(mail)} have fenced each other: nobody is left")
+
+    def powered_on(self, node: NodeName) -> None:
+        self._off_by_fence.discard(node)

@@ -1,0 +1,58 @@
+"""S16: what works is left alone: nothing is restarted or moved for a service that nobody has found failed."""
+
+from typing import TYPE_CHECKING
+
+from hamail.model import actions as a
+from hamail.model import commands as c
+from hamail.model.ids import GroupName, NodeName, ResourceName
+
+if TYPE_CHECKING:
+    from simulator.checkers.checker import Checker
+    from simulator.machine import Machine
+
+ON_ITS_WAY_NS = 1_000_000_000  # what was decided just before the service was well again
+LATE_NS = 12_000_000_000  # and what the log has taken late
+
+Key = tuple[NodeName, GroupName, ResourceName]
+
+
+class Harm:
+    def __init__(self, checker: "Checker") -> None:
+        self._c = checker
+        self._failed: dict[Key, int | None] = {}  # as an executor has told; since when that is over
+
+    def told(self, machine: "Machine", notice: a.AnyNotice) -> None:
+        match notice:
+            case a.ResourceFailed(group=group, resource=resource):
+                self._failed[machine.name, group, resource] = None
+            case a.ResourceUp(group=group, resource=resource):
+                self._well((machine.name, group, resource))
+            case a.ResourceRestarted(group=group, resource=resource, ok=ok):
+                if ok:
+                    self._well((machine.name, group, resource))
+                else:
+                    self._failed[machine.name, group, resource] = None
+            case _:
+                pass
+
+    def _well(self, key: Key) -> None:
+        if self._failed.get(key, 0) is None:
+            self._failed[key] = self._c.world.now_ns
+
+    def _had_failed(self, key: Key, within_ns: int) -> bool:
+        over_ns = self._failed.get(key, 0)
+        return over_ns is None or (key in self._failed and self._c.world.now_ns - over_ns <= within_ns)
+
+    def restarts(self, machine: "Machine", group: GroupName, resource: ResourceName) -> None:
+        """The executor is asked to restart it."""
+        ordered = self._c.world.state.group(group).restart is not None
+        if not ordered and not self._had_failed((machine.name, group, resource), ON_ITS_WAY_NS):
+            why = f"{resource} of {group} is restarted on {machine.name}, where it has not failed"
+            self._c.found("S16", group, why)
+
+    def committed(self, command: c.AnyCommand) -> None:
+        if isinstance(command, c.Failed):
+            key = (command.node, command.group, command.resource)
+            if not self._had_failed(key, LATE_NS):
+                why = f"{command.group} leaves {command.node} for {command.resource}, which has not failed there"
+                self._c.found("S16", command.group, why)

@@ -1,0 +1,59 @@
+"""O3: the outage that the history tells has begun no later than the true one."""
+
+from typing import TYPE_CHECKING
+
+from hamail.model import commands as c
+from hamail.model.ids import GroupName, LogIndex
+from hamail.model.state import ClusterState
+from simulator.checkers.claims import Hazard
+
+if TYPE_CHECKING:
+    from simulator.checkers.checker import Checker
+    from simulator.machine import Machine
+
+GRACE_MS = 500  # an owner learns of it at its next tick
+
+
+class Outages:
+    def __init__(self, checker: "Checker") -> None:
+        self._c = checker
+        self._since_ms: dict[GroupName, int] = {}  # a group that was whole somewhere has been in pieces since then
+        self._looked_at: set[tuple[GroupName, LogIndex]] = set()
+
+    def _whole(self, machine: "Machine", group: GroupName) -> bool:
+        spec = self._c.world.state.spec.groups.get(group)
+        return spec is not None and len(machine.premises.of(group)) == len(spec.resources)
+
+    def placed(self, machine: "Machine", group: GroupName) -> None:
+        if self._whole(machine, group):
+            self._since_ms.pop(group, None)
+
+    def taking(self, machine: "Machine", group: GroupName) -> None:
+        """Something of it is about to go."""
+        if machine.executor is not None and machine.executor.core.memory.maintenance:
+            return  # nothing is watched: nobody can know it
+        others = (m for m in self._c.world.machines.values() if m is not machine)
+        if self._whole(machine, group) and not any(self._whole(m, group) for m in others):
+            self._since_ms.setdefault(group, self._c.world.wall_ms)
+
+    def stands_still(self, machine: "Machine") -> None:
+        for group in machine.premises.things:
+            self.taking(machine, group)
+
+    def goes_on(self, machine: "Machine") -> None:
+        for group in machine.premises.things:
+            self.placed(machine, group)
+
+    def committed(self, command: c.AnyCommand, state: ClusterState) -> None:
+        unsure = self._c.terms.wrong or Hazard.MONITOR_LIES in self._c.hazards
+        if unsure or not isinstance(command, c.Grant | c.Released):
+            return
+        group = command.group
+        move = next((m for m in reversed(state.moves) if m.group == group), None)
+        if move is None or not move.served_ms or (group, move.id) in self._looked_at or group not in self._since_ms:
+            return
+        self._looked_at.add((group, move.id))
+        late_ms = move.served_ms - self._since_ms[group]
+        if late_ms > GRACE_MS:
+            why = f"{group} was served until {late_ms / 1000:.1f} s after it was last whole, says the history"
+            self._c.found("O3", group, why)

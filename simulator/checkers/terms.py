@@ -1,0 +1,38 @@
+"""S17: what was set for a while does not end early, nor comes early what was ordered for later, for one wrong clock."""
+
+from typing import TYPE_CHECKING
+
+from hamail.core.decide import expiry
+from hamail.core.quorum.clocks import TOLERANCE_MS
+from hamail.model import commands as c
+from hamail.model.ids import NodeName
+from hamail.model.state import ClusterState
+
+if TYPE_CHECKING:
+    from simulator.checkers.checker import Checker
+    from simulator.machine import Machine
+
+GRACE_MS = TOLERANCE_MS + 1000
+
+
+class Terms:
+    def __init__(self, checker: "Checker") -> None:
+        self._c = checker
+        self.wrong: set[NodeName] = set()  # whose clock has ever been wrong: others may still count by what it said
+
+    def clock_set(self, machine: "Machine") -> None:
+        self.wrong.add(machine.name)
+
+    def committed(self, before: ClusterState, command: c.AnyCommand) -> None:
+        if not isinstance(command, c.Expire | c.RunScheduled) or 2 * len(self.wrong) >= len(self._c.world.machines):
+            return
+        if isinstance(command, c.Expire):
+            what = (command.lapse, command.group, command.node, command.since)
+            ends = [until_ms for *known, until_ms in expiry.limited(before) if tuple(known) == what]
+        else:
+            ends = [order.due_ms for order in before.scheduled if order.id == command.order]
+        early_ms = max(ends, default=0) - self._c.world.wall_ms
+        if early_ms > GRACE_MS:
+            named = command.lapse if isinstance(command, c.Expire) else f"the scheduled move {command.order}"
+            wrong = f"; the clock of {', '.join(self.wrong)} is wrong" if self.wrong else ""
+            self._c.found("S17", command.group, f"{named} comes {early_ms / 1000:.1f} s early{wrong}")

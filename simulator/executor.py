@@ -1,0 +1,270 @@
+"""The simulator's shell around the executor's core, hamail.core.executor: a simulated machine takes the effects."""
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from hamail.core.executor import effects as fx
+from hamail.core.executor import events as ev
+from hamail.core.executor.holder import Holder
+from hamail.core.executor.scheduler import MS
+from hamail.model import actions as a
+from hamail.model.ids import GroupName, ResourceName
+from hamail.model.kinds import Kind, kind_of
+from hamail.model.spare import CheckSpare, SpareChecked, SpareFault
+from hamail.model.state import Incarnation
+from simulator import feeds
+from simulator.checkers.claims import Hazard
+from simulator.group import GroupDriver
+from simulator.premises import End
+
+if TYPE_CHECKING:
+    from simulator.machine import Machine
+
+CHECK_FENCE_MS = 50.0
+CHECK_SPARE_MS = 500.0
+FAREWELL_MS = 5.0
+POLICE_MS = 10.0  # from a change of an address to the look at it
+PATROL_MS = 1000.0  # until an address that could not be removed is tried again
+OVERDUE = "a group should have been stopped"
+
+
+class Executor:
+    def __init__(self, machine: "Machine", incarnation: Incarnation) -> None:
+        self.m = machine
+        self.core = Holder(incarnation, machine.ledger)
+        self.groups = self.core.held
+        self.alive = True
+        self.recovered = False
+        self.calls: set[int] = set()  # under way
+        self._drivers: dict[int, GroupDriver] = {}
+        self._effects: deque[fx.Effect] = deque()
+        self._performing = False
+        self._jobs: dict[int, Callable[[list[str]], None]] = {}  # by the identity of the job
+        self._timer_ns: int | None = None
+        self._watchdog_open = False
+        self._starved = ""
+        self._unremovable: set[GroupName] = set()
+
+    def after(self, delay_ms: float, deed: Callable[[], None]) -> None:
+        def still() -> None:
+            if self.alive:
+                deed()
+
+        self.m.after_ms(delay_ms, still)
+
+    def tell(self, notice: a.AnyNotice) -> None:
+        self.m.world.checker.told(self.m, notice)
+        self.m.tell_daemon(notice)
+
+    def driver(self, group: GroupName) -> GroupDriver:
+        return self._drivers[self.groups[group].resources.handle]
+
+    # ---- life ---------------------------------------------------------------------------------------------------
+
+    def recover(self, then: Callable[[], None]) -> None:
+        def recovered(_left: list[str]) -> None:
+            self.recovered = True
+            then()
+
+        self._job(ev.Recover(), recovered)
+
+    def shut_down(self, then: Callable[[bool], None]) -> None:
+        """`then` is told whether the watchdog may be disarmed, once hamaild has had time to read the last notices."""
+        self._job(ev.Shutdown(), lambda left: self.after(FAREWELL_MS, partial(then, not left)))
+
+    # ---- requests -----------------------------------------------------------------------------------------------
+
+    def request(self, r: a.AnyRequest) -> None:
+        if isinstance(r, ev.Order):
+            if isinstance(r, a.RestartResource) and self.core.removes_strays:
+                held = self.groups.get(r.group)
+                if held is not None and held.epoch == r.epoch:
+                    self.m.world.checker.harm.restarts(self.m, r.group, r.resource)
+            self.step(r)
+        elif isinstance(r, a.Hello):
+            self.tell(self.core.welcome(self._watchdog()))
+        elif why := self.core.refusal(r):
+            self.tell(a.Refused(id=r.id, why=why))
+        else:
+            self._begin(r)
+            self.tell(a.Accepted(id=r.id))
+
+    def _begin(self, r: a.AnyRequest) -> None:
+        match r:
+            case a.RunFence():
+                self._run_fence(r)
+            case a.CheckFence():
+                self.after(CHECK_FENCE_MS, lambda: self.tell(feeds.check(self, r)))
+            case a.SwitchOn():
+                feeds.switch_on(self, r)
+            case CheckSpare():
+                self.after(CHECK_SPARE_MS, lambda: self.tell(self._checked(r)))
+
+    def _checked(self, r: CheckSpare) -> SpareChecked:
+        faults = tuple(
+            SpareFault(resource=name, detail=why, lasting=self.m.spare_lasting)
+            for name, why in sorted(self.m.spare_faults.items())
+        )
+        return SpareChecked(id=r.id, faults={group.name: faults for group in r.groups})
+
+    # ---- events in, effects out ---------------------------------------------------------------------------------
+
+    def step(self, event: ev.Event) -> None:
+        if not self.alive:
+            return
+        now_ns = self.m.local_ns
+        self._effects.extend(self.core.step(event, now_ns, self.m.world.wall_ms))
+        if self._performing:
+            return  # an effect has caused this event: the effects before its own come first
+        self._performing = True
+        try:
+            while self._effects and self.alive:
+                self._perform(self._effects.popleft())
+        finally:
+            self._performing = False
+        self._watch_deadlines(now_ns)
+
+    def _job(self, job: ev.Job, then: Callable[[list[str]], None]) -> None:
+        self._jobs[id(job)] = then
+        self.step(job)
+
+    def _perform(self, effect: fx.Effect) -> None:
+        match effect:
+            case fx.Answer(request, why):
+                self.tell(a.Refused(id=request, why=why) if why else a.Accepted(id=request))
+            case fx.Call(call, action):
+                self._call(call, action)
+            case fx.Tell(notice):
+                self._note_slow_stop(notice)
+                self.tell(notice)
+            case fx.Log(error=error) if error is not None:
+                raise error  # a bug in the core
+            case fx.Cancel(call):
+                self._returned(call, None)
+            case fx.Open(handle):
+                self._drivers[handle] = GroupDriver(self, effect)
+            case fx.Close(handle):
+                self._drivers.pop(handle).monitored.clear()
+            case fx.Monitor(handle):
+                self._drivers[handle].monitor(effect)
+            case fx.Arm():
+                self._watchdog_open = True
+                self.m.feed_watchdog("no executor")
+            case fx.Finished(job, left):
+                self._jobs.pop(id(job))(left)
+
+    def _call(self, call: int, action: fx.Action[Any]) -> None:
+        def after(delay_ms: float, deed: Callable[[], None]) -> None:
+            self.m.after_ms(delay_ms, lambda: deed() if self.alive and call in self.calls else None)
+
+        self.calls.add(call)
+        done = partial(self._returned, call)
+        match action:
+            case fx.GroupAction():
+                self._drivers[action.handle].perform(call, action, after, done)
+            case fx.Save():
+                self.m.ledger = action.page
+                done("")
+            case fx.Starve():
+                done(self._starve(action.why))
+            case fx.Sleep():
+                after(action.ms, partial(done, None))
+            case _:
+                done(None)  # simulated agents have nothing to prepare
+
+    def _returned(self, call: int, result: object) -> None:
+        if call in self.calls:
+            self.calls.remove(call)
+            self.step(ev.Returned(call, result))
+
+    # ---- deadlines and the watchdog -----------------------------------------------------------------------------
+
+    def _watch_deadlines(self, now_ns: int) -> None:
+        """The simulated watchdog counts as fed until it is told otherwise, so it needs no pulse."""
+        due_ns, until_ns = self.core.next_ns(), self.core.feed_until_ns()
+        if until_ns is not None and now_ns >= until_ns:
+            self.m.starve_watchdog(OVERDUE)
+        else:
+            self.m.feed_watchdog(OVERDUE)
+            if until_ns is not None and (due_ns is None or until_ns < due_ns):
+                due_ns = until_ns
+        if due_ns is not None and (self._timer_ns is None or due_ns < self._timer_ns):  # an early tick does no harm
+            self._timer_ns = due_ns
+            self.m.at_local(due_ns, partial(self._timer_fired, due_ns))
+
+    def _timer_fired(self, due_ns: int) -> None:
+        if self._timer_ns == due_ns:
+            self._timer_ns = None
+            self.step(ev.Tick())
+
+    def _starve(self, why: str) -> bool:
+        before, self._starved = self._watchdog(), self._starved or why
+        self.m.starve_watchdog("doomed")
+        watchdog = self._watchdog()
+        if watchdog != before:
+            self.tell(a.WatchdogChanged(watchdog=watchdog))
+        return watchdog.starved
+
+    def _watchdog(self) -> a.WatchdogStatus:
+        if not (self.m.watchdog and self._watchdog_open):
+            return a.WatchdogStatus()
+        return a.WatchdogStatus(
+            device="/dev/watchdog",
+            armed=not self._starved,
+            timeout_s=self.m.world.spec.watchdog_timeout_s,
+            detail=self._starved and f"not fed any more: {self._starved}",
+            starved=bool(self._starved),
+        )
+
+    def _note_slow_stop(self, notice: a.AnyNotice) -> None:
+        if isinstance(notice, a.DeadlinePassed):
+            soft_ns, hard_ns = self.core.deadline(notice.group)
+            if not self.driver(notice.group).fits((hard_ns - soft_ns) / MS):  # to begin late is no excuse
+                self.m.world.checker.hazard(Hazard.SLOW_STOP)
+
+    # ---- what happens to the machine ----------------------------------------------------------------------------
+
+    def crash_resource(self, group: GroupName, resource: ResourceName) -> None:
+        """It dies, or vanishes; a pidfd or the kernel's events tell at once. A mount stays."""
+        held, thing = self.groups.get(group), self.m.premises.of(group).get(resource)
+        if held is None or held.state != "up" or thing is None or resource not in held.resources.specs:
+            return
+        if thing.kind is not Kind.STORAGE:
+            self.m.premises.take(group, resource, End.GONE)
+        if thing.kind is Kind.ADDRESS:
+            self.after(0, partial(self.driver(group).report, resource, ev.Vanished((resource,))))
+        else:
+            self.driver(group).lost(resource, "its main process ended by signal 9")
+
+    def others_restart(self, group: GroupName, resource: ResourceName, away_ms: float) -> None:
+        """Through systemd, which the executor sees: it waits for the end of that."""
+        held, thing = self.groups.get(group), self.m.premises.of(group).get(resource)
+        if held is not None and held.state == "up" and thing is not None and thing.kind is Kind.SERVICE:
+            self.driver(group).others.restart(held.resources.specs[resource], away_ms)
+
+    def addresses_changed(self) -> None:
+        self.after(POLICE_MS, self._patrol)
+
+    def _patrol(self) -> None:
+        """An address of a group that is not held here is removed."""
+        for spec in self.core.free_groups() if self.core.removes_strays else ():
+            here = self.m.premises.of(spec.name)
+            if strays := frozenset(r.name for r in spec.resources if kind_of(r) is Kind.ADDRESS and r.name in here):
+                self._job(ev.RemoveStray(spec, frozenset(), strays), partial(self._evicted, spec.name, strays))
+
+    def _evicted(self, group: GroupName, strays: frozenset[ResourceName], left: list[str]) -> None:
+        if not left or group not in self._unremovable:
+            for name in sorted(strays):
+                self.tell(a.Stray(group=group, what=f"address {name}", removed=not left))
+        self._unremovable.discard(group)
+        if left:
+            self._unremovable.add(group)
+            self.after(PATROL_MS, self._patrol)
+
+    def _run_fence(self, r: a.RunFence) -> None:
+        def result(ok: bool, detail: str, took_ms: float) -> None:
+            self.tell(a.FenceResult(order=r.order, target=r.target, ok=ok, detail=detail, took_ms=int(took_ms)))
+
+        feeds.fence(self, r, result)

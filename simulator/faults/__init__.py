@@ -1,0 +1,41 @@
+"""The fault catalogue: what can be done to a simulated cluster, one topic a file."""
+
+from hamail.model.spec import Requirement
+from simulator.faults.agents import agents
+from simulator.faults.clocks import clocks
+from simulator.faults.configuration import configuration
+from simulator.faults.disks import disks
+from simulator.faults.fault import Fault, Kind
+from simulator.faults.fencing import fencing
+from simulator.faults.network import network
+from simulator.faults.operators import operators
+from simulator.faults.orders import orders
+from simulator.faults.policies import policies
+from simulator.faults.power import power
+from simulator.faults.processes import processes
+from simulator.faults.storage import storage
+
+TOPICS = (
+    power,
+    processes,
+    network,
+    clocks,
+    disks,
+    storage,
+    agents,
+    fencing,
+    operators,
+    orders,
+    policies,
+    configuration,
+)
+KINDS: dict[str, Kind] = {kind.name: kind for topic in TOPICS for kind in topic.kinds}
+assert len(KINDS) == sum(len(topic.kinds) for topic in TOPICS), "two kinds of one name"
+
+
+def kinds_for(requires: Requirement) -> list[Kind]:
+    """Those under which a cluster with this requirement claims to be safe."""
+    return [kind for kind in KINDS.values() if requires in kind.survived]
+
+
+__all__ = ["KINDS", "Fault", "Kind", "kinds_for"]

@@ -1,0 +1,214 @@
+"""The resources of one group on a simulated machine: what becomes of the actions that the executor's core asks for."""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from hamail.core.executor import effects as fx
+from hamail.core.executor import events as ev
+from hamail.core.executor.events import Failure, State
+from hamail.core.executor.group import EMERGENCY, EMERGENCY_BUDGET_MIN_MS
+from hamail.core.executor.scheduler import MS
+from hamail.model.ids import ResourceName
+from hamail.model.kinds import Kind, kind_of
+from hamail.model.spec import ResourceSpec
+from simulator.agents import STOP_TIMEOUT_MS, After
+from simulator.others import Others
+from simulator.premises import End
+
+if TYPE_CHECKING:
+    from simulator.executor import Executor
+
+PROBE_MS = 5.0
+BUSY_MS = 5.0  # between looks whether an earlier action on a resource has ended
+VERIFY_WAIT_MS = 1000.0  # how long a stop looks before it says that something is left
+TERM_GRACE_MS = 500.0
+STOP_SHARE = {Kind.ADDRESS: 0.1, Kind.SERVICE: 0.5, Kind.STORAGE: 0.4}  # of the time that a whole stop takes
+
+Done = Callable[[object], None]
+
+
+class GroupDriver:
+    def __init__(self, executor: "Executor", opened: fx.Open) -> None:
+        self.x = executor
+        self.m = executor.m
+        self.handle = opened.handle
+        self.spec = opened.group
+        self.name = opened.group.name
+        self.epoch = opened.epoch
+        self.specs = {r.name: r for r in self.spec.resources}
+        self.states = dict.fromkeys(self.specs, State.DOWN)
+        self.monitored: set[ResourceName] = set()
+        self.others = Others(self)
+        self._last_call: dict[ResourceName, int] = {}
+        self._round_due = False
+
+    def report(self, name: ResourceName, news: ev.News) -> None:
+        self.x.step(ev.Observed(self.handle, name, news))
+
+    def _set(self, name: ResourceName, state: State) -> None:
+        self.states[name] = state
+        self.others.forget(name)
+        self.report(name, ev.Changed(state))
+
+    def left_over(self, name: ResourceName) -> list[str]:
+        """What the kernel shows."""
+        return ["its processes do not end"] if name in self.m.premises.of(self.name) else []
+
+    # ---- actions ------------------------------------------------------------------------------------------------
+
+    def perform(self, call: int, action: fx.GroupAction[Any], after: After, done: Done) -> None:
+        match action:
+            case fx.ResourceAction():
+                self._act(call, action, after, done)
+            case fx.Load():
+                self.states = dict.fromkeys(self.specs, State.DOWN)
+                done("")
+            case fx.Find():
+                after(PROBE_MS, lambda: done([name for name in self.specs if name in self.m.premises.of(self.name)]))
+            case fx.FindRunning():
+                done(frozenset(filter(self.left_over, action.services)))
+            case fx.Verify():
+                done({name: left for name in self.specs if (left := self.left_over(name))})
+
+    def _busy(self, name: ResourceName) -> bool:
+        return self._last_call.get(name) in self.x.calls
+
+    def _act(self, call: int, action: fx.ResourceAction[Any], after: After, done: Done) -> None:
+        name = action.resource
+        if self._busy(name):
+            after(BUSY_MS, lambda: self._act(call, action, after, done))
+            return
+        self._last_call[name] = call
+        match action:
+            case fx.Start():
+                self._start(self.specs[name], after, done)
+            case fx.Stop():
+                self._stop(self.specs[name], action.budget_ms, after, done)
+            case fx.IsGone():
+                done(self.states[name] is not State.UP and not self.left_over(name))
+            case fx.IsBroken():
+                done(bool(self._monitor_once(name)))
+
+    def _start(self, spec: ResourceSpec, after: After, done: Done) -> None:
+        began_ns = self.m.world.now_ns
+
+        def ended(why: str) -> None:
+            why = why or self._missing(spec.name)
+            self._set(spec.name, State.FAILED if why else State.UP)
+            took_ms = (self.m.world.now_ns - began_ns) // MS
+            done(
+                fx.StartResult(
+                    ok=not why, transient=True, took_ms=took_ms, failure=Failure(spec.name, why, fatal=False)
+                )
+            )
+
+        self._set(spec.name, State.STARTING)
+        self.m.agents.start(self.spec, spec, self.epoch, after, ended)
+
+    def _missing(self, name: ResourceName) -> str:
+        """Whatever its start said: only what the kernel shows counts, and whose the storage is."""
+        thing = self.m.premises.of(self.name).get(name)
+        if thing is None:
+            return "its start said that it worked, but it is not there"
+        if thing.mount is not None:
+            claim = self.m.world.lun(self.name).claim
+            if claim is None or (claim.epoch, claim.node) != (self.epoch, self.m.name):
+                return "its start said that it worked, but the storage is not claimed for it"
+        return ""
+
+    def _stop(self, spec: ResourceSpec, budget_ms: int | None, after: After, done: Done) -> None:
+        name, began_ns = spec.name, self.m.world.now_ns
+        limit_ms = spec.stop_timeout_ms or STOP_TIMEOUT_MS
+        limit_ms = limit_ms if budget_ms is None else min(budget_ms, limit_ms)
+        held = self.x.core.held.get(self.name)
+        restart = held is not None and held.state == "up"
+        end = End.FORCED if restart or budget_ms is not None else End.STOPPED
+
+        def ended() -> None:
+            left = self.left_over(name)
+            self._set(name, State.FAILED if left else State.DOWN)
+            done(left)
+
+        def verify() -> None:
+            if self.left_over(name):
+                spent_ms = (self.m.world.now_ns - began_ns) / MS
+                after(
+                    VERIFY_WAIT_MS if budget_ms is None else max(0.0, min(VERIFY_WAIT_MS, budget_ms - spent_ms)), ended
+                )
+            else:
+                ended()
+
+        def kill() -> None:
+            if not self.m.agents.stays(name):
+                self.m.premises.take(self.name, name, end)
+            verify()
+
+        def said(_stopped: bool) -> None:
+            if self.left_over(name) and kind_of(spec) is Kind.SERVICE:
+                after(TERM_GRACE_MS if budget_ms is None else 0.0, kill)
+            else:
+                verify()
+
+        self.monitored.discard(name)
+        self._set(name, State.STOPPING)
+        self.m.agents.stop(self.spec, spec, self.m.stop_ms * STOP_SHARE[kind_of(spec)], limit_ms, end, after, said)
+
+    def fits(self, budget_ms: float) -> bool:
+        """Can an emergency stop succeed in so much time, as long as the agents here take?"""
+        rest_ms = budget_ms
+        for kind, share in EMERGENCY:
+            if not any(kind_of(r) is kind for r in self.spec.resources):
+                continue
+            takes_ms, limit_ms = self.m.stop_ms * STOP_SHARE[kind], max(EMERGENCY_BUDGET_MIN_MS, rest_ms * share)
+            if takes_ms > limit_ms and kind is not Kind.SERVICE:  # a service is killed, the rest cannot be forced
+                return False
+            rest_ms -= min(takes_ms, limit_ms)
+        return True
+
+    # ---- monitors -----------------------------------------------------------------------------------------------
+
+    def monitor(self, effect: fx.Monitor) -> None:
+        name = effect.resource
+        if effect.presume_up:
+            self._set(name, State.UP)
+        if effect.after_ms is None:
+            self.monitored.discard(name)
+            return
+        self.monitored.add(name)
+        if effect.after_ms == 0:
+            self.x.after(0, lambda: self._look(name))
+        self._plan_round()
+
+    def _plan_round(self) -> None:
+        """One timer for all monitors of the group keeps quiet hours cheap."""
+        if self.monitored and not self._round_due:
+            self._round_due = True
+            self.x.after(min(r.monitor_interval_ms for r in self.spec.resources), self._round)
+
+    def _round(self) -> None:
+        self._round_due = False
+        for name in self.specs:
+            self._look(name)
+        self._plan_round()
+
+    def _look(self, name: ResourceName) -> None:
+        if name in self.monitored and not self._busy(name):
+            self._monitor_once(name)
+
+    def _monitor_once(self, name: ResourceName) -> str:
+        why = self.m.agents.monitor(self.name, self.specs[name])
+        if name in self.others.away:
+            return why
+        if why:
+            self.lost(name, why)
+        elif self.states[name] is State.FAILED:
+            self._set(name, State.UP)
+            self.report(name, ev.Recovered(0))
+        elif self.states[name] is State.UP:
+            self.others.heed(name)
+        return why
+
+    def lost(self, name: ResourceName, detail: str) -> None:
+        if self.states.get(name) is State.UP:
+            self._set(name, State.FAILED)
+            self.report(name, Failure(name, detail, fatal=False))

@@ -1,0 +1,112 @@
+"""How fast faults follow each other. Each pace shows what the others are too slow or too short for.
+
+- *swarm*: any mixture at any distance, two faults at once, a systematic sweep of pairs: what breaks rules.
+- *dense*: one takeover after the other, with other faults in the middle of some: what happens once in 100,000 moves.
+- *rapid*: quick machines lose their owner as soon as the spare node is back: the most failovers for the time.
+- *sparse*: hours of ordinary life between faults, with the detection time of a careful site: what piles up.
+"""
+
+import random
+from typing import Literal
+
+import msgspec
+
+from hamail.model.spec import Requirement
+from simulator.faults import Fault, kinds_for
+from simulator.faults.dice import Dice
+from simulator.logs.build import LogKind
+from simulator.trial.draw import BLOWS, draw
+from simulator.trial.plan import Plan
+from simulator.trial.settings import takeover_ms
+
+Pace = Literal["swarm", "dense", "sparse", "rapid"]
+PACES: tuple[Pace, ...] = ("swarm", "dense", "sparse", "rapid")
+SHARES = (30, 30, 30, 10)  # of the seeds
+DENSE_FAULTS = 1000
+DENSE_DETECTION_MS = (1000, 2000)
+COMPANION_SHARE = 0.25  # of the takeovers: something else happens in the middle of it
+SPARSE_FAULTS = 120
+SPARSE_PAUSE_MS = 600_000
+SPARSE_DETECTION_MS = (10_000, 30_000, 30_000)
+RAPID_GAP_MS = (2000, 2600)
+RAPID_BLOW_MS = 1600  # long enough for the owner to be missed and fenced
+LIMITED_SHARE = 0.2  # of the dense ones: the failure policy holds most of what happens there back
+MAIL_EVERY_MS: dict[Pace, int] = {"swarm": 500, "dense": 500, "sparse": 2000, "rapid": 200}
+
+
+def pace_of(seed: int) -> Pace:
+    return random.Random(f"pace {seed}").choices(PACES, SHARES)[0]  # noqa: S311 - reproducible on purpose
+
+
+def plan(seed: int, pace: Pace, log: LogKind | None = None, requires: Requirement | None = None) -> Plan:
+    """`log`, `requires`: instead of what would be drawn."""
+    if pace == "swarm":
+        drawn = draw(seed, (), log, requires)
+    elif pace == "rapid":
+        drawn = _rapid(draw(seed, (), log or "perfect", requires or Requirement.FENCING))
+    else:
+        drawn = draw(seed, (), log or "perfect", requires)
+        rng = random.Random(f"{pace} {seed}")  # noqa: S311
+        detection_ms = rng.choice(DENSE_DETECTION_MS if pace == "dense" else SPARSE_DETECTION_MS)
+        limited = pace == "sparse" or rng.random() < LIMITED_SHARE
+        settings = msgspec.structs.replace(drawn.settings, detection_ms=detection_ms, limited=limited)
+        dice = Dice(rng, settings.spec())
+        gap_ms = takeover_ms(settings.requires, dice.t)
+        faults = _dense(dice, settings.requires, gap_ms) if pace == "dense" else _sparse(dice, settings.requires)
+        drawn = msgspec.structs.replace(
+            drawn, settings=settings, faults=faults, chaos_ms=faults[-1].at_ms + gap_ms, helped_ms=dice.of(2000, 5000)
+        )
+    settings = msgspec.structs.replace(drawn.settings, mail_every_ms=MAIL_EVERY_MS[pace])
+    return msgspec.structs.replace(drawn, settings=settings)
+
+
+def _rapid(drawn: Plan) -> Plan:
+    s = drawn.settings
+    settings = msgspec.structs.replace(
+        s,
+        detection_ms=1000,
+        limited=False,
+        late_share=0.0,
+        returns_ms=dict.fromkeys(s.returns_ms, 200),
+        start_ms=dict.fromkeys(s.mail, 20),
+        stop_ms=dict.fromkeys(s.mail, 20),
+    )
+    dice = Dice(random.Random(f"rapid {s.seed}"), settings.spec())  # noqa: S311
+    wait_ms = takeover_ms(s.requires, dice.t) - takeover_ms(Requirement.FENCING, dice.t)
+    able = {kind.name for kind in kinds_for(s.requires)}
+    blows = [(name, key, given) for name, given in BLOWS for key in given if key.endswith("_ms") and name in able]
+    faults, at_ms = [], 0.0
+    for _ in range(DENSE_FAULTS):
+        name, lasts, given = dice.of(*blows)
+        faults.append(Fault(int(at_ms), name, {**given, lasts: RAPID_BLOW_MS + wait_ms}))
+        at_ms += wait_ms + dice.between(*RAPID_GAP_MS)
+    return msgspec.structs.replace(drawn, settings=settings, faults=tuple(faults), chaos_ms=int(at_ms), helped_ms=2000)
+
+
+def _dense(dice: Dice, requires: Requirement, gap_ms: int) -> tuple[Fault, ...]:
+    able = kinds_for(requires)
+    names = {kind.name for kind in able}
+    blows = [(name, given) for name, given in BLOWS if name in names]
+    faults: list[Fault] = []
+    at_ms = 0.0
+    for _ in range(DENSE_FAULTS):
+        name, given = dice.of(*blows)
+        if given.get("for_ms") == 0:
+            given = {**given, "for_ms": int(gap_ms * dice.of(0.7, 1.0, 1.3))}
+        faults.append(Fault(int(at_ms), name, given))
+        if dice.share(COMPANION_SHARE):
+            kind = dice.of(*able)
+            faults.append(Fault(int(at_ms + gap_ms * dice.rng.uniform(-0.3, 0.6)), kind.name, kind.draw(dice)))
+        at_ms += gap_ms * dice.rng.uniform(0.8, 1.5)
+    return tuple(sorted((f for f in faults if f.at_ms >= 0), key=lambda f: f.at_ms))
+
+
+def _sparse(dice: Dice, requires: Requirement) -> tuple[Fault, ...]:
+    able = kinds_for(requires)
+    faults: list[Fault] = []
+    at_ms = 0.0
+    for _ in range(SPARSE_FAULTS):
+        kind = dice.of(*able)
+        faults.append(Fault(int(at_ms), kind.name, kind.draw(dice)))
+        at_ms += dice.rng.uniform(0, SPARSE_PAUSE_MS)
+    return tuple(faults)

@@ -1,0 +1,12 @@
+"""The status of the scripted cluster, with the changes that a test asks for."""
+
+from msgspec.structs import replace
+
+from hamail.model.status import Status
+from tests.unit.control.fake import FakeBackend
+
+
+def status(nodes: dict | None = None, group: dict | None = None, **changes) -> Status:
+    backend = FakeBackend()
+    backend.node_changes, backend.group_changes, backend.status_changes = nodes or {}, group or {}, changes
+    return replace(backend.status(), alerts=())

@@ -1,0 +1,211 @@
+"""What `hamailctl init` asks: a wrong answer costs one answer, and a fence device is tried before it goes on."""
+
+from ipaddress import ip_interface
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+
+from hamail.cli.app import App
+from hamail.cli.questions import Questions
+from hamail.config import parse_cluster
+from hamail.setup.answers import Answers
+from hamail.setup.draft import cluster_toml
+from hamail.setup.fence_trial import Trial
+from hamail.setup.problem import SetupError
+from tests.unit.setup.kit import DEVICE, Bench, make_bench
+
+NOTHING = {
+    "cluster": "", "nodes": (), "witness": "", "vips": (), "interface": "", "device": "", "mount": "", "fstype": "",
+    "fences": (), "no_fencing": "", "watchdog": None,
+}  # fmt: skip
+SERVERS = ["mail", "n1=10.0.0.11", "n2=10.0.0.12", "n3=10.0.0.13", "10.0.0.100/24", DEVICE, "/srv/mail"]
+
+
+@pytest.fixture
+def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Bench:
+    monkeypatch.setattr("hamail.cli.questions.sys", SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True)))
+    folder = tmp_path / "sbin"
+    folder.mkdir()
+    for name in ("fence_apc_snmp", "fence_ipmilan", "fence_pve"):
+        (folder / name).touch()
+    monkeypatch.setattr("hamail.cli.fence_questions.FOLDER", folder)
+    return make_bench(tmp_path)
+
+
+def asked(bench: Bench, *typed: str, check=lambda _: None, **options: object) -> tuple[Answers, str]:
+    """What came of it, and all that was said."""
+    with CliRunner().isolation(input="".join(f"{line}\n" for line in typed)) as streams:
+        answers = Questions(App("/nowhere"), bench, yes=False).ask(NOTHING | options, check)
+        return answers, "".join(stream.getvalue().decode() for stream in streams[:2])
+
+
+@pytest.fixture
+def trials(monkeypatch: pytest.MonkeyPatch) -> list[Trial]:
+    """What the devices answer, one after the other; then all is well."""
+    found: list[Trial] = []
+    monkeypatch.setattr("hamail.setup.fence_trial.ask", lambda _fence: found.pop(0) if found else Trial())
+    return found
+
+
+def test_a_wrong_answer_is_asked_for_again_and_the_others_are_kept(bench: Bench) -> None:
+    typed = [
+        *("Mail One", "mail"),
+        *("mx1.example.org=10.0.0.11", "10.0.0.11"),
+        *("n2=10.0.0.11", "n2=mail2", "n2=10.0.0.12"),
+        *("n3", "n3=10.0.0.13"),
+        *("10.0.0.100", "10.0.0.100/24"),
+        *("/dev/sdb1", DEVICE),
+        *("/srv/mail", "", "a test"),
+    ]
+    answers, said = asked(bench, *typed)
+    assert answers.nodes == {"n1": "10.0.0.11", "n2": "10.0.0.12"} and answers.witness == {"n3": "10.0.0.13"}
+    assert (answers.cluster, answers.vips, answers.interface) == ("mail", ("10.0.0.100/24",), "")
+    assert (answers.device, answers.unsafe_reason, answers.fences) == (DEVICE, "a test", ())
+    for words in ("use 'mx1'", "already used for another", "'mail2' is not an IP address", "has no prefix"):
+        assert words in said
+    assert "may be another disk after the next boot" in said
+
+
+def test_a_strip_in_parts_with_two_power_supplies(bench: Bench, trials: list[Trial]) -> None:
+    strip = ["fence_apc_smnp", "apc_snmp", "10.0.0.250", "hamail", "canary", "1,3", "2,4", "", "n"]
+    answers, said = asked(bench, *SERVERS, *strip)
+    (fence,) = answers.fences
+    assert fence.targets == {"n1": ("1", "3"), "n2": ("2", "4")} and fence.typed == {"password": "canary"}
+    assert fence.parameters["snmp_version"] == "3", "without it the agent ignores user and password"
+    assert "Perhaps: fence_apc_snmp" in said and "canary" not in said + repr(answers)
+    spec = parse_cluster(cluster_toml(answers), "made")
+    assert spec.fencing["pdu"].plugs("n1") == ("1", "3")
+    assert spec.fencing["pdu"].secret_files == {"password": "/etc/hamail/secrets/pdu"}
+
+
+def test_two_strips_cut_together(bench: Bench, trials: list[Trial]) -> None:
+    first = ["apc_snmp", "10.0.0.250", "hamail", "x", "1", "2", "", "y"]
+    answers, _ = asked(bench, *SERVERS, *first, "10.0.0.251", "hamail", "x", "1", "2", "", "n")
+    spec = parse_cluster(cluster_toml(answers), "made")
+    (way,) = spec.devices_for("n2")
+    assert [d.name for d in spec.cutting(way, "n2")] == ["pdu", "pdu-2"]
+
+
+def test_each_board_has_an_address_of_its_own(bench: Bench, trials: list[Trial]) -> None:
+    boards = ["ipmilan", "10.1.0.11", "root", "x", "", "10.1.0.12", "root", "y", ""]
+    answers, _ = asked(bench, *SERVERS, *boards)
+    assert [(f.name, f.parameters["ip"], f.targets) for f in answers.fences] == [
+        ("board-n1", "10.1.0.11", {"n1": ("n1",)}),
+        ("board-n2", "10.1.0.12", {"n2": ("n2",)}),
+    ]
+    assert set(parse_cluster(cluster_toml(answers), "made").fencing) == {"board-n1", "board-n2"}
+
+
+def test_a_device_that_does_not_work_is_asked_about_again(bench: Bench, trials: list[Trial]) -> None:
+    """The second answer is that of an outlet which feeds nothing: this machine is running."""
+    trials += [Trial(why="login denied"), Trial(off={"n1": ("7",)})]
+    strip = ["apc_snmp", "10.0.0.250", "hamail", "wrong", "7", "2", ""]
+    again = ["y", "", "", "right", "", "", "", "y", "", "", "", "1", "", "", "n"]
+    answers, said = asked(bench, *SERVERS, *strip, *again)
+    assert "login denied" in said and "it says that plug 7 is off, but n1 is running" in said
+    (fence,) = answers.fences
+    assert fence.targets == {"n1": ("1",), "n2": ("2",)} and fence.typed == {"password": "right"}
+    assert fence.parameters["ip"] == "10.0.0.250", "kept from the first round"
+
+
+def test_whether_machines_are_ever_suspended_is_asked_of_hypervisors(bench: Bench, trials: list[Trial]) -> None:
+    host = ["pve", "10.0.0.5", "root", "x", "mail1", "mail2", "", "y"]
+    answers, said = asked(bench, *SERVERS, *host)
+    assert "it goes on writing to the storage" in said
+    assert parse_cluster(cluster_toml(answers), "made").fencing["fence"].never_suspended
+
+
+def test_enter_takes_the_suggestion(bench: Bench) -> None:
+    typed = ["Acme Mail", "", "MX1.example.org=10.0.0.11", "", *SERVERS[2:4], "10.0.0.100", "", "/dev/sdb1", "", ""]
+    answers, _ = asked(bench, *typed, no_fencing="a test")
+    assert (answers.cluster, answers.nodes["mx1"], answers.vips) == ("acme-mail", "10.0.0.11", ("10.0.0.100/24",))
+    assert answers.device == "/dev/disk/by-uuid/1234-5678"
+
+
+@pytest.mark.parametrize(
+    ("position", "wrong", "words"),
+    [
+        (0, "mail\x1b[D", "U+001B"),
+        (1, "10.0.0.99", "not an address of this machine"),
+        (2, "FD00:0::11", "another address of this machine"),
+        (4, "10.0.0.11/24", "first give the server a new address"),
+        (4, "10.0.0.255/24", "broadcast"),
+        (4, "10.0.0.100/24, fd00::100/64", "different interfaces"),
+        (5, "nas:/export/mail", "NFS"),
+        (5, "/dev/sda1", "needs for itself"),
+        (5, "7", "neither a number from the list"),
+        (6, "/var/vmail/", "would hide 'anna'"),
+        (6, "/opt/mail", "not allowed to mount"),
+    ],
+)
+def test_each_answer_is_checked_at_once(bench: Bench, position: int, wrong: str, words: str) -> None:
+    bench.path("/var/vmail/anna").mkdir(parents=True)
+    answers, said = asked(bench, *SERVERS[:position], wrong, *SERVERS[position:], no_fencing="a test")
+    assert words in said and answers == asked(bench, *SERVERS, no_fencing="a test")[0]
+
+
+def test_disks_are_listed_and_a_mounted_one_stays_where_it_is(bench: Bench) -> None:
+    for name in ("sda1", "sdc"):
+        bench.path(f"/dev/{name}").touch()
+        bench.path(f"/dev/disk/by-uuid/of-{name}").symlink_to(f"../../{name}")
+    with bench.path("/proc/self/mountinfo").open("a") as mounts:
+        mounts.write("22 21 8:32 / /var/vmail rw - ext4 /dev/sdc rw\n")
+    bench.path("/var/vmail/acme.test").mkdir(parents=True)
+    bench.said["blockdev",] = (0, f"{200 << 30}\n")
+    bench.said["debugfs",] = (0, "/2/040755/0/0/.//\n/11/040700/0/0/lost+found//\n")
+    bench.said["blkid", "-o", "value", "-s", "LABEL"] = (0, "")
+    answers, said = asked(bench, *SERVERS[:5], "2", "", no_fencing="a test")
+    assert "1  sdb1, 200.0 GiB, ext4, empty" in said and "sda1" not in said
+    assert "2  sdc, 200.0 GiB, ext4, mounted at /var/vmail, contains acme.test" in said
+    assert (answers.device, answers.mount) == ("/dev/disk/by-uuid/of-sdc", "/var/vmail")
+
+
+def test_a_refused_plan_costs_one_answer(bench: Bench, trials: list[Trial]) -> None:
+    def check(answers: Answers) -> None:
+        if "n2" in answers.nodes:
+            raise SetupError("not like this", reasons=("because of n2",))
+
+    strip = ["apc_snmp", "10.0.0.250", "hamail", "canary", "1", "2", "", "n"]
+    answers, said = asked(bench, *SERVERS, *strip, "", "3", "mx2=10.0.0.12", check=check)
+    assert said.count("because of n2") == 2 and "canary" not in said
+    assert answers.fences[0].targets == {"n1": ("1",), "mx2": ("2",)}
+    with pytest.raises(SetupError, match="not like this"):
+        asked(bench, *SERVERS, *strip, "q", check=check)
+
+
+def test_a_host_name_in_an_option_gets_one_suggestion(bench: Bench) -> None:
+    options = {"cluster": "mail", "nodes": ("MX2.example.org=10.0.0.12", "n1=10.0.0.11"), "witness": "n3=10.0.0.13"}
+    options |= {"vips": ("10.0.0.100/24",), "device": DEVICE, "mount": "/srv/mail", "no_fencing": "a test"}
+    assert list(asked(bench, "", **options)[0].nodes) == ["mx2", "n1"]
+    with pytest.raises(SetupError, match=r"use 'mx2'$"):
+        Questions(App("/nowhere"), bench, yes=True).ask(NOTHING | options)
+
+
+def test_a_failing_option_and_a_wrong_agent_can_be_replaced(bench: Bench, trials: list[Trial]) -> None:
+    trials += [Trial(why="login denied"), Trial(why="no answer")]
+    board = ["y", "ipmilan", "10.1.0.11", "root", "x", "", "n", "n"]
+    strip = ["apc_snmp", "https://pdu/", "pdu", "", "", "1", "1", "2", "--ssl", "snmp_priv_passwd=s", "n"]
+    answers, said = asked(bench, *SERVERS, *board, *strip, fences=("pdu fence_pve n1=1 n2=2",))
+    (fence,) = answers.fences
+    assert (fence.parameters, fence.typed) == ({"ip": "pdu"}, {"snmp_priv_passwd": "s"})
+    assert "1 already belongs to n1" in said and "'--ssl' is not of the form" in said
+
+
+def test_the_nodes_may_have_a_network_of_their_own(bench: Bench) -> None:
+    bench.here["ens19"] = (ip_interface("192.0.2.11/24"),)
+    for vip, checked in (("192.0.2.25/24", False), ("10.0.0.100/24", True)):
+        answers, _ = asked(bench, *SERVERS[:4], vip, *SERVERS[5:], no_fencing="a test")
+        resources = parse_cluster(cluster_toml(answers), "made").groups["mail"].resources
+        assert all(resource.network_check for resource in resources) == checked
+
+
+def test_an_answer_can_be_changed_after_the_plan_was_shown(bench: Bench) -> None:
+    with CliRunner().isolation(input="\n".join([*SERVERS, "", "a test", "5", "10.0.0.99/24", "q\n"])):
+        questions = Questions(App("/nowhere"), bench, yes=False)
+        before = questions.ask(NOTHING)
+        assert questions.reconsider()
+        after = questions.ask(NOTHING)
+        assert after.vips == ("10.0.0.99/24",) and after.nodes == before.nodes
+        assert not questions.reconsider()

@@ -1,0 +1,43 @@
+"""Moves that one entry opens for several groups. Under edition 0 the results are those of hamail 0.1.0."""
+
+import pytest
+from msgspec.structs import replace
+
+from hamail.core.state.apply import apply
+from hamail.model import commands as c
+from hamail.model.state import Evidence, Phase
+from hamail.wording import shown
+from simulator.script import Script
+
+TWO_GROUPS = """cluster nodes=n1,n2 witness=n3 groups=lists,mail
+start
+run until mail active on n1
+run until lists active on n1
+"""
+
+
+@pytest.mark.parametrize(("edition", "phase"), [(0, Phase.STARTING), (1, Phase.STOPPING)])
+def test_a_second_cancel_of_a_shared_number(edition, phase):
+    script = Script()
+    script.run(TWO_GROUPS)
+    state = replace(shown(script.world.state, causes=False), edition=edition)
+
+    def enter(command):
+        nonlocal state
+        state, outcome = apply(state, state.applied + 1, command)
+        return outcome.accepted
+
+    def hand_over(group, node):
+        epoch = state.group(group).epoch
+        assert enter(c.Released(at_ms=1, group=group, node="n1", epoch=epoch))
+        assert enter(c.Grant(at_ms=1, group=group, node=node, expected_epoch=epoch, evidence=Evidence.RELEASED))
+
+    assert enter(c.SetStandby(at_ms=1, node="n1", standby=True))
+    cancel = c.Cancel(at_ms=1, order=state.applied)
+    assert enter(c.SetStandby(at_ms=1, node="n1", standby=False))
+    assert enter(cancel)
+    hand_over("lists", "n1")
+    assert enter(c.Started(at_ms=1, group="lists", node="n1", epoch=state.group("lists").epoch))
+    hand_over("mail", "n2")
+    assert enter(cancel) == bool(edition)
+    assert state.group("mail").phase is phase

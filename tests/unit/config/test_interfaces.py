@@ -1,0 +1,58 @@
+"""A floating address without `interface`: every part finds the card by its network."""
+
+import subprocess
+from ipaddress import ip_interface
+
+import pytest
+
+from hamail.config import parse_cluster
+from hamail.config.local import check_local
+from hamail.machine import network
+from hamail.model.interfaces import interface_for
+from hamail.runbook import content
+from tests.unit.config.samples import GOOD
+
+SPEC = parse_cluster(GOOD.replace(', interface = "eth0"', ""), "c.toml")
+VIP = next(resource for resource in SPEC.groups["mail"].resources if resource.agent == "hamail:vip")
+
+
+def cards(given):
+    return {name: tuple(map(ip_interface, text.split())) for name, text in given.items()}
+
+
+@pytest.mark.parametrize(
+    ("floating", "here", "found"),
+    [
+        ("10.0.0.100/24", {"vpn": "10.1.0.2/8", "ens18:1": "10.0.0.2/24"}, "ens18"),
+        ("10.0.0.100/32", {"a": "10.1.0.2/24", "b": "10.0.0.2/24"}, "b"),
+        ("10.0.0.100/24 fd00::9/64", {"a": "10.0.0.3/24", "b": "10.0.0.2/24 fd00::2/64"}, "b"),
+        ("10.0.0.100/24", {"a": "10.0.0.100/24"}, ""),
+    ],
+)
+def test_which_card(floating, here, found):
+    assert interface_for([ip_interface(word) for word in floating.split()], cards(here)) == found
+
+
+def test_a_node_fits_if_any_card_is_in_the_network():
+    assert check_local(SPEC, cards({"ens18": "10.0.0.12/24"}), "n2") == ()
+    (problem,) = check_local(SPEC, cards({"ens18": "10.0.0.12/16"}), "n2")
+    assert "no interface of n2 is in the network of 10.0.0.100/24; it has 10.0.0.0/16 on ens18" in problem.reason
+    (problem,) = check_local(parse_cluster(GOOD, "c.toml"), cards({"ens18": "10.0.0.12/24"}), "n2")
+    assert "without `interface` it would use ens18" in problem.reason
+
+
+def test_doctor_looks_at_the_manager_of_that_card(monkeypatch):
+    monkeypatch.setattr(network.rivals, "networks", lambda: {"lo": ("10.0.0.12/24",)})
+    monkeypatch.setattr(network, "drops_foreign", lambda _index, _root: True)
+    assert network.dropping((SPEC.groups["mail"],)) == ("lo",)
+
+
+@pytest.mark.root
+def test_the_commands_of_the_runbook_work():
+    find, add, _announce = (step.command for step in content._start(VIP))
+    card = "ip link add ens18 up type veth; ip address add 10.0.0.12/24 dev ens18"
+    show = "ip -brief -4 address show ens18"
+    script = "\n".join((card, find, add, show, content._stop(VIP).command, show))
+    done = subprocess.run(["unshare", "--net", "sh", "-ec", script], capture_output=True, text=True, check=True)
+    shown = [line.split()[2:] for line in done.stdout.splitlines()[1:]]
+    assert shown == [["10.0.0.12/24", "10.0.0.100/24"], ["10.0.0.12/24"]]

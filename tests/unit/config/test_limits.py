@@ -1,0 +1,35 @@
+"""What an executor would refuse is refused before it takes effect, with the executor's own numbers."""
+
+import pytest
+from msgspec.structs import replace
+
+from hamail.config.lines import Lines
+from hamail.config.problem import Problems
+from hamail.config.rules import check_new
+from hamail.model.limits import GROUPS_MAX, RESOURCES_MAX
+from hamail.model.spec import Requirement
+from simulator.spec import cluster
+
+
+def problems_of(groups: int, resources: int = 1) -> list[str]:
+    spec = cluster(requires=Requirement.LEASE)
+    one = spec.groups["mail"]
+    few = tuple(
+        replace(one.resources[0], name=f"r{i}", agent="hamail:postfix", parameters={}) for i in range(resources)
+    )
+    found = Problems("cluster.toml", Lines(""))
+    check_new(replace(spec, groups={f"g{i}": replace(one, name=f"g{i}", resources=few) for i in range(groups)}), found)
+    return [str(p) for p in found.found()]
+
+
+@pytest.mark.parametrize(("groups", "resources"), [(GROUPS_MAX, 1), (1, RESOURCES_MAX)])
+def test_as_many_as_an_executor_takes(groups: int, resources: int) -> None:
+    assert not [p for p in problems_of(groups, resources) if "more than" in p]
+
+
+def test_one_more_is_refused_with_its_number() -> None:
+    assert any(
+        f"groups: {GROUPS_MAX + 1} groups are more than the {GROUPS_MAX}" in p for p in problems_of(GROUPS_MAX + 1)
+    )
+    said = problems_of(1, RESOURCES_MAX + 1)
+    assert any(f"groups.g0.resources: {RESOURCES_MAX + 1} resources are more than" in p for p in said), said

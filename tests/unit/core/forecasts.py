@@ -1,0 +1,42 @@
+"""A simulated cluster that runs, and what `plan` says about it."""
+
+from msgspec.structs import replace
+
+from hamail.core.forecast import hypotheses, plan
+from hamail.model.situation import SITUATION_SCHEMA, Situation
+from hamail.model.spec import Requirement
+from simulator.spec import cluster
+from simulator.world import World
+
+HEALTHY_MS = 10_000
+
+CHECKED_MS = 5_000  # every fence device has been asked whether it would work
+
+
+def running(spec=None, quiet_ms=CHECKED_MS) -> World:
+    world = World(spec or cluster())
+    world.start_all()
+    assert world.run_until(lambda: world.active_on("mail") == "n1", HEALTHY_MS)
+    world.run_ms(quiet_ms)
+    return world
+
+
+def situation(world: World, me="n3") -> Situation:
+    engine = world.machines[me].daemon.engine
+    facts = engine.facts()
+    return Situation(
+        schema=SITUATION_SCHEMA, cluster="simulated", node=me, at_ms=facts.at_ms, coordinator=world.log.leader,
+        state=replace(engine.state, events=(), requests=()), heard=facts.nodes,
+    )  # fmt: skip
+
+
+def foretold(seen: Situation, *texts: str):
+    return plan.plan(seen, [hypotheses.parse(text, seen.state.spec) for text in texts])
+
+
+FENCING, TWO, LEASE, WATCHDOG = (
+    cluster(),
+    cluster(levels=2),
+    cluster(requires=Requirement.LEASE, levels=0),
+    cluster(requires=Requirement.WATCHDOG, levels=0),
+)

@@ -1,0 +1,40 @@
+"""An engine on the spare node, and the answers to its checks."""
+
+from hamail.core.node import spare_duty as duty
+from hamail.model import commands as c
+from hamail.model.spare import CheckSpare, SpareChecked, SpareFault
+from hamail.model.state import Evidence, Incarnation
+from tests.unit.core.bench import Bench
+
+
+def spare_node():
+    """n1 is the spare node; mail runs on n2."""
+    made = Bench().joined()
+    made.e.local.knows_outlets = True
+    grant = c.Grant(at_ms=0, group="mail", node="n2", expected_epoch=0, evidence=Evidence.NEVER_OWNED)
+    made.commit(c.Join(at_ms=0, node="n2", incarnation=Incarnation("boot-2", "x2"), after=0))
+    assert made.commit(grant).accepted
+    made.tick(2000)
+    assert not made.take(CheckSpare)  # it still starts there
+    epoch = made.e.state.group("mail").epoch
+    assert made.commit(c.Started(at_ms=0, group="mail", node="n2", epoch=epoch)).accepted
+    made.peers_are_there()
+    return made
+
+
+def asked(bench, ms=duty.IDLE_MS):
+    """The checks that were asked for within this time."""
+    for _ in range(max(1, ms // 1000)):
+        bench.tick(min(ms, 1000))
+    found = bench.take(CheckSpare)
+    bench.forget()
+    return found
+
+
+def answer(bench, request, *faults, **fields):
+    told = {group.name: faults for group in request.groups}
+    bench.notice(SpareChecked(id=request.id, faults=told, **fields))
+
+
+def fault(detail="main.cf is wrong", **fields):
+    return SpareFault(resource="smtp", detail=detail, **fields)

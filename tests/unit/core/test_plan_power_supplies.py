@@ -1,0 +1,31 @@
+"""What `plan` says of servers with two power supplies on two strips: one strip alone cuts nobody off."""
+
+from msgspec.structs import replace
+
+from hamail.core.forecast import plan
+from tests.unit.core.forecasts import foretold, running, situation
+
+
+def two_strips():
+    """Seen while all is well. The cluster that runs has one strip; the other is a copy of it."""
+    seen = situation(running())
+    pdu = seen.state.spec.fencing["pdu"]
+    strips = {name: replace(pdu, name=name, together="strips") for name in ("pdu", "strip-b")}
+    return replace(seen, state=replace(seen.state, spec=replace(seen.state.spec, fencing=strips)))
+
+
+def test_a_server_that_is_half_cut_stays_the_owner():
+    seen = two_strips()
+    assert foretold(seen, "node-down=n1").continues
+    for strip in ("pdu", "strip-b"):
+        found = foretold(seen, f"fence-fails={strip}", "node-down=n1")
+        assert not found.continues
+        assert f"{strip} is supposed to cut nothing, so n1 is half cut at most" in str(found)
+
+
+def test_the_risk_names_the_strip_that_would_be_left():
+    risks = {r.supposed: r for r in plan.risks(two_strips())}
+    assert (
+        "without it the loss of n1 would be an outage: pdu would cut one power supply only, and n1 might run on"
+        in risks["fence-fails=strip-b",].why
+    )

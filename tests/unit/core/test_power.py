@@ -1,0 +1,57 @@
+"""Whose business it is to give a fenced node its power back."""
+
+import pytest
+from msgspec.structs import replace
+
+from hamail.core.decide import power_back
+from hamail.model import actions as a
+from hamail.model import commands as c
+from hamail.model.power import Cut
+from hamail.model.spec import Requirement
+from hamail.model.state import Evidence, NodeState
+from hamail.wording import say
+from tests.unit.core.testimony_world import World, behind
+
+
+def whose(agent="fence_x", requires=Requirement.FENCING, never_suspended=False, **cut):
+    spec = World().e.state.spec
+    groups = {name: replace(g, requires=requires) for name, g in spec.groups.items()}
+    pdu = replace(spec.fencing["pdu"], agent=agent, never_suspended=never_suspended)
+    spec = replace(spec, groups=groups, fencing=spec.fencing | {"pdu": pdu}, power_on_after_fence=True)
+    node = NodeState(cut=Cut(since=5, at_ms=0, devices=("pdu",), **cut))
+    return say(power_back.whose(spec, node, "n2", 0))
+
+
+def test_hamail_gives_back_what_it_has_cut():
+    assert whose() == ""
+    assert whose("fence_ipmilan", was_off=True) == "", "a server without power is not suspended"
+    assert "was being shut down" in whose(shut_down=True)
+
+
+@pytest.mark.parametrize("agent", ["fence_pve", "fence_vmware_soap"])
+def test_what_may_only_be_suspended_is_not_resumed_beside_the_new_owner(agent):
+    """Such a fence is certain only where the machine could be switched on and off again before the takeover."""
+    assert whose(agent) == ""
+    why = whose(agent, Requirement.LEASE)
+    assert "suspended" in why and "hamailctl fence on n2" in why
+    assert whose(agent, Requirement.LEASE, never_suspended=True) == ""
+    assert whose("fence_vmware_rest", Requirement.LEASE) == ""
+
+
+def test_who_was_off_already_is_left_to_a_person():
+    """An administrator has said that nobody suspends it. If he is wrong, hamail does not make it worse."""
+    w = behind("fence_vmware_rest")
+    w.e.local.knows_outlets = True
+    grant = c.Grant(at_ms=0, group="mail", node="n2", expected_epoch=0, evidence=Evidence.NEVER_OWNED)
+    assert w.commit(grant).accepted
+    lost = c.OwnerLost(at_ms=0, group="mail", node="n2", epoch=w.index, silent_ms=1000, voters=("n1", "n3"))
+    assert w.commit(lost).accepted
+    w.forget()
+    assert w.commit(c.OrderFence(at_ms=0, target="n2", device="pdu", by="n1")).accepted
+    order = w.take(a.RunFence)[-1].order
+    w.notice(a.FenceResult(order=order, target="n2", ok=True, detail="off", took_ms=5, was_off=True))
+    w.tick(1000)  # it is silent
+    assert w.commit(w.take(c.FenceDone)[-1]).accepted and w.e.state.group("mail").owner is None, "it is taken over"
+    words = say(power_back.words(w.e.state, "n2", 0))
+    assert "n2" in words and "was off already when hamail fenced it with pdu" in words
+    assert "it stays off" in words and "suspended" in words and "hamailctl fence on n2" in words

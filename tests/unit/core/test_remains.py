@@ -1,0 +1,13 @@
+"""Which service is left when another one can start nowhere: told by plans, done by the executor."""
+
+import pytest
+
+from hamail.core.forecast import remains
+from simulator.spec import cluster
+
+
+@pytest.mark.parametrize(
+    ("missing", "left"), [("postfix", True), ("dovecot", True), ("store", False), ("address", False)]
+)
+def test_what_is_of_use_without_it(missing: str, left: bool) -> None:
+    assert remains.serves_without(cluster().groups["mail"].resources, missing) is left

@@ -1,0 +1,175 @@
+"""The device says that n2 is off: what n1, which ran it, tells the log, and when."""
+
+import pytest
+from msgspec.structs import replace
+
+from hamail.core.node.fence_silence import HEARD_BEATS, SILENT_BEATS
+from hamail.model import actions as a
+from hamail.model import commands as c
+from hamail.model.messages import Heartbeat
+from hamail.model.spec import Requirement
+from hamail.model.state import Evidence, Incarnation, Phase
+from hamail.wording import say
+from tests.unit.core.bench import Bench
+
+LIFE, NEXT = Incarnation("boot-a", "x1"), Incarnation("boot-b", "x2")
+
+
+class World(Bench):
+    """n2 owns mail and could not stop it, so n1 fences it. n3 is the witness."""
+
+    def __init__(self, agent="", levels=1):
+        super().__init__(Requirement.FENCING, levels)
+        if agent:
+            devices = {name: replace(d, agent=agent) for name, d in self.spec.fencing.items()}
+            spec = replace(self.spec, fencing=devices)
+            assert self.commit(c.ApplyConfig(at_ms=0, spec=spec, source="", expected_revision=1)).accepted
+        self.joined()
+        assert self.commit(c.Join(at_ms=0, node="n2", incarnation=LIFE)).accepted
+        self.beat_ms = self.e.timings.heartbeat_ms
+        self.beats = 0
+        self.heard()
+        grant = c.Grant(at_ms=0, group="mail", node="n2", expected_epoch=0, evidence=Evidence.NEVER_OWNED)
+        assert self.commit(grant).accepted
+        failed = c.StopFailed(at_ms=0, group="mail", node="n2", epoch=self.index, resource="", detail="it hangs")
+        assert self.commit(failed).accepted
+
+    def fence(self):
+        assert self.commit(c.OrderFence(at_ms=0, target="n2", device="pdu", by="n1")).accepted
+        self.order = self.index
+        self.tick()
+        assert self.take(a.RunFence)
+        self.forget()
+
+    def off(self):
+        self.notice(a.FenceResult(order=self.order, target="n2", ok=True, detail="it is off", took_ms=1))
+
+    def time(self, beats, *, n2=None, witness_hears=False):
+        """Heartbeats go by. `n2`: the life in which it is heard."""
+        for _ in range(beats):
+            self.beats += 1
+            if n2 is not None:
+                self.hear("n2", Heartbeat(sequence=self.beats, incarnation=n2, silent_ms={}, applied=0, ready=True))
+            silent = 0 if n2 is not None or witness_hears else self.now - self.spoke_ms
+            told = Heartbeat(sequence=self.beats, incarnation=None, silent_ms={"n2": silent}, applied=0, ready=True)
+            self.hear("n3", told)
+            if n2 is not None:
+                self.spoke_ms = self.now
+            for _ in range(4):
+                self.tick(self.beat_ms // 4 + 1)
+
+    def heard(self, beats=1, life=LIFE):
+        self.time(beats, n2=life)
+
+    def told(self):
+        """What it says of the fence."""
+        return [x.ok for x in self.take(c.FenceDone)][-1:]
+
+
+def test_of_a_node_that_was_silent_before_it_tells_at_once():
+    w = World()
+    w.time(SILENT_BEATS + 1)
+    w.fence()
+    w.off()
+    assert w.told() == [True], "in the same moment, not at the next tick"
+
+
+def test_a_node_that_falls_silent_is_off():
+    w = World()
+    w.heard(5)
+    w.fence()
+    w.off()
+    assert not w.told()
+    w.heard(1)  # what was on its way
+    w.time(SILENT_BEATS - 1)
+    assert not w.told()
+    w.time(2)
+    assert w.told() == [True]
+
+
+@pytest.mark.parametrize("only_by_the_witness", [False, True])
+def test_a_node_that_is_heard_on_was_not_cut_off(only_by_the_witness):
+    w = World(levels=2)
+    w.heard(5)
+    if only_by_the_witness:
+        w.time(10, witness_hears=True)  # the link from here to n2 is dead
+    w.fence()
+    w.off()
+    w.time(HEARD_BEATS + 1, n2=None if only_by_the_witness else LIFE, witness_hears=True)
+    assert not w.told(), "the device comes first: it would be tried again otherwise"
+    assert w.commit(w.take(c.DeviceSaid)[-1]).accepted
+    assert w.told() == [False]
+    done = w.take(c.FenceDone)[-1]
+    assert "n2 is still heard" in done.detail
+    assert w.commit(done).accepted
+    assert w.e.state.group("mail").phase is Phase.FENCING
+    assert w.e.state.node("n2").fence_attempts == 0, "the first of the other ways is next"
+    again = c.OrderFence(at_ms=0, target="n2", device="pdu", by="n1")
+    assert "n2 ran on after a fence with pdu" in say(w.commit(again).reasons[0])
+    for on in (True, False):  # a check says nothing new of a device whose cuts prove nothing
+        assert not w.commit(c.DeviceSaid(at_ms=0, node="n1", device="pdu", target="n2", on=on)).accepted
+    assert w.commit(c.TrustFence(at_ms=0, target="n2")).accepted
+    assert w.commit(again).accepted
+
+
+def test_what_was_cut_of_a_node_that_runs_on_is_switched_on_again():
+    w = World(levels=2)
+    w.e.local.knows_outlets = True
+    w.heard(5)
+    w.fence()
+    w.off()
+    w.heard(HEARD_BEATS + 1)
+    assert w.commit(w.take(c.DeviceSaid)[-1]).accepted
+    assert w.commit(w.take(c.FenceDone)[-1]).accepted
+    assert w.commit(c.OrderFence(at_ms=0, target="n2", device="ipmi", by="n1")).accepted
+    w.heard(300)
+    assert not w.take(a.SwitchOn), "nobody gives power to what is being fenced"
+    assert w.commit(c.FenceDone(at_ms=0, target="n2", order=w.index, ok=False, detail="no answer")).accepted
+    w.heard(1)
+    (request,) = w.take(a.SwitchOn)
+    assert [x.device for x in request.outlets] == ["pdu"]
+    w.notice(a.SwitchedOn(order=request.order, target="n2", ok=True))
+    w.forget()
+    w.heard(300)
+    assert not w.take(a.SwitchOn) and not w.take(c.PowerOnDone)
+
+
+def test_to_stand_still_is_not_to_listen():
+    w = World()
+    w.heard(5)
+    w.fence()
+    w.off()
+    w.tick(60_000)
+    w.time(SILENT_BEATS + 2)
+    assert w.told() == [True]
+    assert not w.take(c.DeviceSaid)
+
+
+def test_a_node_in_its_next_life_accuses_nobody():
+    w = World()
+    w.heard(5)
+    w.fence()
+    w.off()
+    w.heard(HEARD_BEATS + 1, NEXT)
+    assert w.told() == [False]
+    assert not w.take(c.DeviceSaid)
+
+
+def test_a_node_that_has_joined_anew_holds_nothing_that_would_be_taken():
+    w = World()
+    w.heard(5)
+    w.fence()
+    w.off()
+    w.heard(1, NEXT)
+    assert w.commit(c.Join(at_ms=0, node="n2", incarnation=NEXT, after=w.e.state.node("n2").life)).accepted
+    assert w.told() == [True]
+    assert w.commit(w.take(c.FenceDone)[-1]).accepted
+    assert w.e.state.node("n2").incarnation == NEXT
+
+
+def test_a_node_that_is_only_cut_off_from_its_storage_may_be_heard():
+    w = World("fence_scsi")
+    w.heard(5)
+    w.fence()
+    w.off()
+    assert w.told() == [True]

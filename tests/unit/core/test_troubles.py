@@ -1,0 +1,113 @@
+"""What ails a resource, as hamaild keeps it and tells it; and when a group may run in part."""
+
+from msgspec.structs import replace
+
+from hamail.core.decide import partial_start
+from hamail.core.node.troubles import LATER_MS, TOLD_AGAIN_MS
+from hamail.model import actions as a
+from hamail.model import commands as c
+from hamail.model.messages import Heartbeat
+from hamail.model.trouble import Trouble
+from hamail.wording import say
+from tests.unit.core.bench import LIFE, Bench, n2_joins, up
+
+BUSY = Trouble(text="100 of 100 processes are taken", cause="busy", shared=True, since_ms=5)
+
+
+def ails(b, trouble):
+    b.notice(a.ResourceDegraded(group="mail", epoch=b.epoch, resource="postfix", trouble=trouble))
+
+
+def sentences(b):
+    b.tick(LATER_MS)
+    told = [say(note.sentence) for note in b.take(c.Annotate)]
+    b.forget()
+    return told
+
+
+def test_it_is_told_and_nothing_is_done_about_it():
+    b = up()
+    ails(b, BUSY)
+    assert b.e.local.held["mail"].resources["postfix"] == "degraded"
+    b.tick()
+    assert b.take(Heartbeat)[-1].troubles == {"mail": {"postfix": BUSY}}
+    assert not b.take(a.RestartResource) and not b.take(c.Failed)
+    assert sentences(b) == ["postfix of mail runs on n1, but not as it should: 100 of 100 processes are taken."]
+    ails(b, replace(BUSY, text="99 of 100 processes are taken", since_ms=9))
+    assert b.e.local.troubles.of("mail", b.epoch, "postfix").since_ms == 5 and sentences(b) == []
+    ails(b, None)
+    assert b.e.local.held["mail"].resources["postfix"] == "up" and b.e.local.troubles.known() == {}
+    assert sentences(b) == ["postfix of mail on n1 is well again."]
+
+
+def test_a_long_start_is_not_called_running():
+    b = up()
+    ails(b, Trouble(text="42%", cause="starting"))
+    assert b.e.local.held["mail"].resources["postfix"] == "starting"
+    assert sentences(b) == ["postfix of mail is still starting on n1: 42%."]
+
+
+def test_what_comes_and_goes_is_told_to_the_history_once_in_a_while():
+    b = up()
+    for _ in range(5):
+        ails(b, BUSY)
+        ails(b, None)
+    assert len(sentences(b)) == 2
+    b.tick(TOLD_AGAIN_MS)
+    ails(b, BUSY)
+    assert len(sentences(b)) == 1
+
+
+def test_a_word_about_another_grant_says_nothing():
+    b = up()
+    b.notice(a.ResourceDegraded(group="mail", epoch=b.epoch - 1, resource="postfix", trouble=BUSY))
+    ails(b, None)
+    assert b.e.local.troubles.known() == {} and sentences(b) == []
+
+
+def test_another_hamaild_finds_it_at_the_executor():
+    b = up()
+    found = a.GroupStatus(epoch=b.epoch, state="up", resources={"postfix": "degraded"}, troubles={"postfix": BUSY})
+    b.welcome(LIFE, groups={"mail": found})
+    assert b.e.local.troubles.known() == {"mail": {"postfix": BUSY}}
+    ails(b, None)
+    assert b.e.local.troubles.known() == {}
+
+
+def test_a_remark_goes_into_the_history_also_when_the_group_has_gone():
+    b = up()
+    b.notice(a.GroupDown(group="mail", epoch=b.epoch, took_ms=1))
+    words = "storage, at its stop: killed 12 (/bin/bash)"
+    b.notice(a.Remark(group="mail", epoch=b.epoch, resource="storage", text=words))
+    assert not b.take(c.Annotate), "the log has better to do while a group moves"
+    b.tick(LATER_MS)
+    (told,) = b.take(c.Annotate)
+    assert (say(told.sentence), told.event, told.node) == (f"{words}.", "trouble", "n1")
+
+
+def test_a_group_may_run_in_part_only_where_no_other_node_could_run_all():
+    b = Bench().joined()
+    assert partial_start.allowed(b.e.state, b.e.facts(), "mail", "n1")
+    n2_joins(b)
+    b.peers_are_there()
+    assert not partial_start.allowed(b.e.state, b.e.facts(), "mail", "n1")
+    tested = {"mail": "postfix: fatal: bad string"}
+    b.hear("n2", Heartbeat(sequence=9, incarnation=None, silent_ms={}, applied=0, ready=True, spare=tested))
+    assert partial_start.allowed(b.e.state, b.e.facts(), "mail", "n1"), "by its last test n2 could not"
+
+
+def test_it_may_run_in_part_once_every_node_has_failed():
+    b = Bench().joined()
+    n2_joins(b)
+    g = replace(b.e.state.group("mail"), retries=1)
+    assert partial_start.allowed(replace(b.e.state, groups={"mail": g}), b.e.facts(), "mail", "n1")
+
+
+def test_the_start_says_so():
+    b = Bench().joined().granted()
+    b.e.local.knows_outlets = True
+    assert b.leased().take(a.StartGroup)[-1].partly
+
+
+def test_an_executor_of_the_version_before_is_not_told_what_it_does_not_know():
+    assert not Bench().joined().granted().leased().take(a.StartGroup)[-1].partly

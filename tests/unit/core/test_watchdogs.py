@@ -1,0 +1,87 @@
+"""What the log knows of watchdogs follows the devices: a takeover may rely on it."""
+
+import pytest
+
+from hamail.model import actions as a
+from hamail.model.state import Phase
+from hamail.wording import say
+from simulator.script import Script
+
+RUNNING = """cluster nodes=n1,n2 witness=n3 devices=0 requires=watchdog watchdogs={dogs}
+start
+run until mail active on n1
+wait 1s
+"""
+
+
+class Case:
+    def __init__(self, dogs: str) -> None:
+        self.script = Script()
+        self.script.run(RUNNING.format(dogs=dogs))
+
+    @property
+    def world(self):
+        return self.script.world
+
+    def dog_of_n1(self, *, armed: bool, starved: bool = False) -> None:
+        machine = self.world.machines["n1"]
+        machine.dog.armed = armed or starved
+        status = a.WatchdogStatus(
+            device="/dev/watchdog",
+            armed=armed,
+            timeout_s=self.world.spec.watchdog_timeout_s,
+            detail="" if armed else "a word for people",
+            starved=starved,
+        )
+        machine.daemon.notice(a.WatchdogChanged(watchdog=status))
+
+    def state(self):
+        return self.world.machines["n2"].daemon.engine.state
+
+    def run(self, text: str) -> str:
+        return self.script.run(text)
+
+
+def test_a_watchdog_that_has_fallen_silent_proves_nothing():
+    case = Case("n1,n2")
+    case.dog_of_n1(armed=False)
+    case.run("wait 1s\nstops fail on n1\nisolate n1\nwait 120s\n")
+    assert not case.state().node("n1").watchdog_armed
+    assert case.state().group("mail").phase is Phase.BLOCKED
+    assert "n1 has no armed watchdog" in say(case.state().group("mail").sentence)
+
+
+def test_the_last_word_of_a_lost_node_counts():
+    case = Case("n1,n2")
+    case.run("isolate n1\nwait 3s\n")
+    assert case.state().group("mail").phase is Phase.WAITING
+    peer = case.world.machines["n2"].daemon.engine.members.peers["n1"]
+    assert peer.heartbeat is not None and peer.heartbeat.watchdog_armed
+
+
+def test_a_watchdog_that_answers_late_counts_from_then_on():
+    case = Case("n2")
+    case.dog_of_n1(armed=True)
+    case.run("wait 5s\n")
+    assert not case.state().node("n1").watchdog_armed, "it may fall silent again"
+    case.run("wait 10s\n")
+    assert case.state().node("n1").watchdog_armed
+    case.run("isolate n1\nwait 60s\nexpect mail active on n2 within 1s\n")
+
+
+def test_one_that_is_not_fed_any_more_resets_the_machine_all_the_same():
+    case = Case("n1,n2")
+    case.dog_of_n1(armed=False, starved=True)
+    case.run("wait 5s\n")
+    assert case.state().node("n1").watchdog_armed
+
+
+@pytest.mark.parametrize("phase", [Phase.WAITING, Phase.BLOCKED])
+def test_what_is_in_doubt_follows_the_watchdog(phase):
+    """n1 is heard, cannot stop mail, and has no fence device."""
+    case = Case("n1,n2" if phase is Phase.WAITING else "n2")
+    case.run("stops fail on n1\nswitchover mail to n2\nwait 2s\n")
+    assert case.state().group("mail").phase is phase
+    case.dog_of_n1(armed=phase is Phase.BLOCKED)
+    case.run("wait 25s\n")
+    assert case.state().group("mail").phase is not phase

@@ -1,0 +1,243 @@
+"""All mail nodes take a configuration or none: whole hamailds ask each other over real links."""
+
+import asyncio
+import stat
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from hamail.config import parse_cluster, rules
+from hamail.config.allow import Allow
+from hamail.control.client import ControlClient, Refused
+from hamail.daemon import config_checks, questions, trials
+from hamail.daemon.config_checks import ASKED_MAX, ConfigChecks
+from hamail.executor.policy import ANYTHING, Policy
+from hamail.model import actions as a
+from hamail.model.messages import AnyMessage, ConfigAsk, ConfigTold
+from hamail.model.order_requests import ConfigRequest
+from hamail.model.spare import CheckSpare, SpareChecked, SpareFault
+from hamail.model.spec import GroupSpec
+from simulator.spec import cluster
+from tests.unit.daemon.world import World
+
+AGENT = "#!/bin/sh\necho '<resource-agent name=\"thing\"><parameters/></resource-agent>'\n"
+
+
+@pytest.fixture
+async def pair(world: World, monkeypatch: pytest.MonkeyPatch) -> World:
+    """Both mail nodes have the agent lab:thing, and may run it."""
+    monkeypatch.setattr(rules, "RULES", tuple(r for r in rules.RULES if r.__name__ != "node_addresses"))  # all here
+    await world.until_whole()
+    for name in ("n1", "n2"):
+        agent = world.root / name / "agents" / "lab" / "thing"
+        agent.parent.mkdir(parents=True)
+        agent.write_text(AGENT)
+        agent.chmod(agent.stat().st_mode | stat.S_IXUSR)
+        configure(world, name, ANYTHING)
+    return world
+
+
+def configure(world: World, name: str, policy: Policy) -> None:
+    checks = world.daemons[name].configs
+    checks._agent_dirs, checks._policy = (world.root / name / "agents",), policy
+
+
+def source(world: World) -> str:
+    nodes = (
+        f'[nodes.{n.name}]\naddress = "127.0.0.1"\nport = {n.port}\nwitness = {str(n.witness).lower()}\n'
+        for n in world.spec.nodes.values()
+    )
+    group = '[groups.mail]\nnodes = ["n1", "n2"]\nrequires = "lease"\nshared_storage = false\n'
+    group += '[groups.mail.resources.x]\nagent = "lab:thing"\n'
+    return '[cluster]\nname = "mail"\n' + "".join(nodes) + group
+
+
+def client(world: World, name: str) -> ControlClient:
+    return ControlClient(world.root / name / "control.sock")
+
+
+async def test_what_another_node_would_refuse_is_refused_before_it_is_applied(pair: World) -> None:
+    given = source(pair)
+    for asked in ("n1", "n3"):
+        found = await asyncio.to_thread(client(pair, asked).check_config, given)
+        assert (found.problems, found.unknown) == ((), ()) and found.changes
+    configure(pair, "n2", Policy(**msgspec.structs.asdict(Allow())))
+    for asked in ("n1", "n3"):
+        found = await asyncio.to_thread(client(pair, asked).check_config, given)
+        (problem,) = found.problems
+        assert problem.startswith("n2: groups.mail.resources.x: agent lab:thing is not allowed on this node")
+    with pytest.raises(Refused) as caught:
+        await asyncio.to_thread(client(pair, "n1").order, ConfigRequest(source=given))
+    assert caught.value.reasons[0].startswith("n2: ")
+    assert pair.daemons["n1"].engine.state.config.revision == 1, "nothing was applied"
+    (pair.root / "n2" / "agents" / "lab" / "thing").unlink()
+    configure(pair, "n2", ANYTHING)
+    found = await asyncio.to_thread(client(pair, "n1").check_config, given)
+    assert "n2: groups.mail.resources.x: there is no agent lab:thing" in found.problems[0]
+
+
+async def test_what_the_log_cannot_take_is_refused_when_it_is_checked(pair: World) -> None:
+    given = source(pair)
+    assert not (await asyncio.to_thread(client(pair, "n1").check_config, f"{given}{'# x' * 40_000}\n")).problems
+    found = await asyncio.to_thread(client(pair, "n1").check_config, f"{given}{'# x' * 43_000}\n")
+    assert "KiB in the log, which takes 124 KiB" in found.problems[0]
+
+
+async def test_who_cannot_be_asked_is_told_and_holds_nothing_up(pair: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    given, configs = source(pair), pair.daemons["n1"].configs
+    monkeypatch.setattr(config_checks, "ANSWER_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(pair.daemons["n2"].configs, "hear", lambda sender, message: None)
+    problems, (unknown,) = await configs.elsewhere(given)
+    assert not problems and unknown == "whether n2 could use it is unknown: it has not answered within 0.2 s"
+    monkeypatch.setattr(questions, "__version__", "9.9")
+    _, (unknown,) = await configs.elsewhere(given)
+    assert "it runs hamail" in unknown and "this node 9.9" in unknown
+    pair.power_off("n1")
+
+
+async def test_a_change_of_comments_is_a_revision(pair: World) -> None:
+    given = source(pair)
+    done = await asyncio.to_thread(client(pair, "n1").order, ConfigRequest(source=given))
+    assert not (await asyncio.to_thread(client(pair, "n1").check_config, given)).changes
+    found = await asyncio.to_thread(client(pair, "n1").check_config, f"# why\n{given}")
+    assert found.changes == ("only the text itself: comments, order or layout",)
+    again = await asyncio.to_thread(client(pair, "n1").order, ConfigRequest(source=f"# why\n{given}"))
+    assert again.revision == done.revision + 1
+    assert pair.daemons["n1"].engine.state.config.source.startswith("# why")
+
+
+async def test_a_flood_of_questions_is_bounded_and_a_false_answer_changes_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    sent: list[AnyMessage] = []
+    checks = ConfigChecks(type("E", (), {"me": "n1"})(), lambda _, m: bool(sent.append(m)) or True)  # type: ignore[arg-type]
+    monkeypatch.setattr(checks, "_look", lambda text: (text * 2000,) * 99)
+    checks.hear("n2", ConfigTold(nonce=1, problems=()))
+    for nonce in range(ASKED_MAX * 3):
+        checks.hear("n2", ConfigAsk(nonce=nonce, source="x"))
+    while checks._tasks:
+        await asyncio.sleep(0.01)
+    assert len(sent) == ASKED_MAX
+    assert all(isinstance(m, ConfigTold) and len(m.problems) == 50 and len(m.problems[0]) == 1000 for m in sent)
+    checks.close()
+
+
+async def test_what_could_not_be_started_anywhere_is_refused_in_the_words_of_its_agent(pair: World) -> None:
+    def device(group: GroupSpec) -> tuple[SpareFault, ...]:
+        wrong = [r.name for r in group.resources if r.agent == "lab:thing"]
+        return tuple(SpareFault(resource=name, detail="there is no /dev/lnu") for name in wrong)
+
+    given = source(pair)
+    for name in ("n1", "n2"):
+        pair.executors[name].unfit = device
+        pair.daemons[name].reports.trials._passed = ((), 0.0)  # so long ago that it is tried again
+        for asked in ("n1", "n3"):
+            found = await asyncio.to_thread(client(pair, asked).check_config, given)
+            assert found.problems == (f"{name}: groups.mail.resources.x: there is no /dev/lnu",)
+        pair.executors[name].unfit = lambda group: ()
+    found = await asyncio.to_thread(client(pair, "n1").check_config, given)
+    assert not found.problems and not found.unknown
+
+
+async def test_what_fails_on_a_node_already_is_no_fault_of_the_change(pair: World) -> None:
+    """Its storage is out of reach, say: people must be able to go on changing things, and are told."""
+    pair.executors["n2"].unfit = lambda group: tuple(
+        SpareFault(resource=r.name, detail="the disk does not answer") for r in group.resources
+    )
+    given = source(pair).replace("resources.x", f"resources.{pair.spec.groups['mail'].resources[0].name}")
+    found = await asyncio.to_thread(client(pair, "n1").check_config, given)
+    assert not found.problems and found.changes
+    assert found.unknown[0].startswith("whether n2 could use it is unknown: groups.mail.resources.")
+    assert found.unknown[0].endswith("the disk does not answer")
+
+
+@pytest.mark.parametrize("late", [False, True])
+async def test_an_old_error_excuses_no_new_one(pair: World, late: bool) -> None:
+    pair.executors["n2"].unfit = lambda group: tuple(
+        SpareFault(resource=r.name, detail=r.agent, late=late and r.agent == "lab:thing") for r in group.resources
+    )
+    given = source(pair).replace("resources.x", f"resources.{pair.spec.groups['mail'].resources[0].name}")
+    found = await asyncio.to_thread(client(pair, "n1").check_config, given)
+    assert found.problems and found.problems[0].endswith("lab:thing")
+
+
+@pytest.mark.parametrize("how", ["silent", "disturbed", "disturbed once"])
+async def test_what_was_not_tried_does_not_pass(pair: World, monkeypatch: pytest.MonkeyPatch, how: str) -> None:
+    before, asked = pair.executors["n2"].answer, []
+
+    def answer(r: a.AnyRequest) -> list[a.AnyNotice]:
+        if not (isinstance(r, CheckSpare) and r.proposed) or (asked and how != "disturbed"):
+            return before(r)
+        asked.append(r)
+        monkeypatch.setattr(trials, "ANSWER_TIMEOUT_S", 8.0)  # only the first trial is short of time
+        return [] if how == "silent" else [SpareChecked(id=r.id, faults={}, unfinished="mail is starting")]
+
+    spec = parse_cluster(source(pair), "given")
+    pair.executors["n2"].answer = answer  # type: ignore[method-assign]
+    monkeypatch.setattr(trials, "ANSWER_TIMEOUT_S", 8.0 if how == "disturbed once" else 0.3)
+    found = await pair.daemons["n2"].reports.trials.of(spec)
+    assert not found.doubts and bool(found.problems) == (how != "disturbed once")
+
+
+async def test_an_executor_that_does_not_answer_is_told(pair: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trials, "ANSWER_TIMEOUT_S", 0.2)
+    before = pair.executors["n2"].answer
+    pair.executors["n2"].answer = lambda r: [] if isinstance(r, CheckSpare) else before(r)  # type: ignore[method-assign]
+    found = await asyncio.to_thread(client(pair, "n1").check_config, source(pair))
+    assert not found.problems
+    assert found.unknown == ("whether n2 could use it is unknown: its executor has not answered within 0.2 s",)
+
+
+async def test_an_executor_of_the_version_before_is_not_asked_what_it_does_not_know(pair: World) -> None:
+    pair.daemons["n2"].engine.local.knows_outlets = False
+    found = await asyncio.to_thread(client(pair, "n1").check_config, source(pair))
+    assert not found.problems
+    assert found.unknown == (f"whether n2 could use it is unknown: {trials.OLD_EXECUTOR}",)
+
+
+def test_only_what_a_node_would_start_otherwise_is_tried() -> None:
+    old = cluster()
+    mail = old.groups["mail"]
+
+    def changed(**fields: object) -> dict[str, frozenset[str]]:
+        first = replace(mail.resources[0], **fields)  # type: ignore[arg-type]
+        group = replace(mail, resources=(first, *mail.resources[1:]))
+        return dict(trials.changes(old, replace(old, groups={"mail": group}), "n1"))
+
+    assert changed() == changed(monitor_interval_ms=500) == {}
+    assert changed(parameters={"device": "/dev/lnu"}) == {"mail": {mail.resources[0].name}}
+    moved = replace(old, groups={"mail": replace(mail, nodes=("n2",))})
+    assert trials.changes(old, moved, "n1") == {}
+    assert trials.changes(moved, old, "n1") == {"mail": {r.name for r in mail.resources}}
+
+
+async def test_a_fence_device_that_does_not_answer_is_refused_unless_it_does_not_today(pair: World) -> None:
+    silent = ["pdu as proposed"]
+
+    def answer(r: a.AnyRequest) -> list[a.AnyNotice]:
+        if isinstance(r, a.CheckFence) and r.device in silent:
+            return [a.FenceChecked(device=r.device, ok=False, detail="login denied")]
+        return before(r)
+
+    before = pair.executors["n1"].answer
+    pair.executors["n1"].answer = answer  # type: ignore[method-assign]
+    given = source(pair) + '[fencing.pdu]\nagent = "fence_pdu"\ntargets = { n2 = "5" }\n'
+    spec = parse_cluster(given, "given")
+    found = await pair.daemons["n1"].reports.trials.of(spec)
+    assert found.problems == ("fencing.pdu: login denied",)
+    assert not (await pair.daemons["n2"].reports.trials.of(spec)).problems, "it would not have to fence itself"
+    await pair.until(lambda: "pdu" in pair.daemons["n1"].engine.local.fences.ready)
+    assert set(pair.daemons["n1"].engine.local.fences.ready) == {"pdu"}, "what is only proposed is no news"
+    pair.daemons["n1"].engine.local.fences.ready = {"pdu": "no answer"}
+    found = await pair.daemons["n1"].reports.trials.of(spec)
+    assert found == ((), ("fencing.pdu: login denied",))
+
+
+async def test_new_spellings_wait_until_every_node_can_read_them(pair: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    given = source(pair) + 'monitor_interval = "30 sec"\n'
+    assert (await asyncio.to_thread(client(pair, "n1").check_config, given)).problems == ()
+    upgrading = msgspec.structs.replace(pair.daemons["n1"].engine.state, edition=0)
+    monkeypatch.setattr("hamail.daemon.backend.DaemonBackend.state", lambda _: upgrading)
+    (problem,) = (await asyncio.to_thread(client(pair, "n1").check_config, given)).problems
+    assert "until every node is upgraded, write 30s" in problem

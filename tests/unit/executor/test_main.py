@@ -1,0 +1,269 @@
+"""The whole process: readiness, SIGTERM, a crash and its restart, the watchdog's magic close, its size."""
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import msgspec
+import psutil
+import pytest
+from click.testing import CliRunner
+
+from hamail.executor import main as main_module
+from hamail.executor import options
+from hamail.executor.clock import boottime_ns
+from hamail.executor.executor import Executor, Settings
+from hamail.executor.processes import Processes
+from hamail.model.actions import Accepted, Cleaned, CleanUp, Configure, GroupUp, Maintain, Refused, StartGroup
+from hamail.model.spec import GroupSpec, ResourceSpec
+from hamail.model.state import Evidence
+from tests.unit.executor.process import SERVICE, Process, remove_leftovers
+from tests.unit.executor.world import PATIENCE_S, Client, root_folder, write_agent
+
+pytestmark = pytest.mark.root
+S = 10**9
+
+
+@pytest.fixture
+def process():
+    with root_folder() as folder:
+        write_agent(folder / "agents", "hamail", "service", SERVICE)
+        (folder / "watchdog").touch()
+        process = Process(folder)
+        process.start()
+        try:
+            yield process
+        finally:
+            if process.child and process.child.poll() is None:
+                process.stop()
+            process.notify.close()
+            remove_leftovers(folder)
+
+
+def group_in(folder: Path) -> GroupSpec:
+    resource = ResourceSpec(name="smtp", agent="hamail:service", parameters={"state": str(folder / "smtp.state")})
+    return GroupSpec(name="mail", nodes=("n1", "n2"), resources=(resource,))
+
+
+async def bring_up(process: Process, epoch: int = 1) -> int:
+    client = await Client.connect(process.socket)
+    group = group_in(process.folder)
+    client.send(Configure(id=1, cluster="c", groups=(group,)))
+    client.send(CleanUp(id=2))
+    assert (await client.next(Cleaned)).ok
+    now = boottime_ns()
+    client.send(
+        StartGroup(
+            id=3, group=group, epoch=epoch, soft_ns=now + 600 * S, hard_ns=now + 605 * S, evidence=Evidence.RELEASED
+        )
+    )
+    await client.next(GroupUp)
+    return int((process.folder / "smtp.state").read_text().split()[0])
+
+
+def gone(pid: int) -> bool:
+    return not psutil.pid_exists(pid) or psutil.Process(pid).status() == "zombie"
+
+
+async def test_sigterm_stops_what_is_held_and_closes_the_watchdog(process):
+    pid = await bring_up(process)
+    assert process.stop() == 0
+    assert gone(pid)
+    assert "verified stopped" in process.log()
+    assert not process.socket.exists()
+
+
+async def test_crash_leaves_services_and_the_next_life_cleans_up(process):
+    pid = await bring_up(process)
+    first = (await Client.connect(process.socket)).welcome.incarnation
+    servers = psutil.Process(process.child.pid).children()
+    assert len(servers) == 1
+    process.stop(signal.SIGKILL)
+    assert not gone(pid)
+    servers[0].wait(PATIENCE_S)  # the agent server does not outlive its executor
+    process.start()
+    assert gone(pid)  # before it was ready, and without any word of hamaild
+    client = await Client.connect(process.socket)
+    assert client.welcome.groups == {} and not client.welcome.clean
+    assert client.welcome.incarnation.boot_id == first.boot_id
+    assert client.welcome.incarnation.executor_id != first.executor_id
+    assert client.welcome.incarnation.boot == first.boot
+    await bring_up(process, epoch=2)
+
+
+async def test_a_restarted_executor_does_not_feed_a_watchdog_that_was_given_up(process):
+    await bring_up(process)
+    process.stop(signal.SIGKILL)
+    ledger = process.folder / "run-executor" / "executor.held"
+    page = msgspec.json.decode(ledger.read_bytes())
+    assert [held["epoch"] for held in page["groups"]] == [1]
+    ledger.write_bytes(msgspec.json.encode(page | {"doomed": "a group was not stopped in time"}))
+    process.start()
+    watchdog = (await Client.connect(process.socket)).welcome.watchdog
+    assert not watchdog.armed and watchdog.detail == "not fed any more: a group was not stopped in time"
+    process.stop(signal.SIGKILL)
+    ledger.write_bytes(msgspec.json.encode(page | {"doomed": "x", "groups": [], "boot_id": "the boot before"}))
+    process.start()
+    assert "not fed" not in (await Client.connect(process.socket)).welcome.watchdog.detail
+    process.stop(signal.SIGKILL)
+    ledger.write_bytes(b"garbage")
+    process.start()
+    assert "cannot be read" in (await Client.connect(process.socket)).welcome.watchdog.detail
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+async def test_an_executor_replaced_during_maintenance_touches_nothing(process, number):
+    pid = await bring_up(process)
+    client = await Client.connect(process.socket)
+    client.send(Maintain(id=4, on=True))
+    await client.next(Accepted)
+    assert process.stop(number) == (0 if number == signal.SIGTERM else -number)
+    for _life in range(2):  # and the one after it knows it as well
+        process.start()
+        client = await Client.connect(process.socket)
+        assert client.welcome.maintenance and not client.welcome.clean
+        client.send(Configure(id=1, cluster="c", groups=(group_in(process.folder),)))
+        client.send(CleanUp(id=2))
+        assert "maintenance" in (await client.next(Refused)).why
+        assert not gone(pid)
+        process.stop(signal.SIGKILL)
+    process.start()
+    client = await Client.connect(process.socket)
+    client.send(Maintain(id=1, on=False))
+    client.send(Configure(id=2, cluster="c", groups=(group_in(process.folder),)))
+    client.send(CleanUp(id=3))
+    assert (await client.next(Cleaned)).ok
+    assert gone(pid)
+
+
+async def test_only_one_executor_per_node(process):
+    second = subprocess.run(
+        [sys.executable, "-m", "hamail.executor", "--config", str(process.folder / "node.toml"), "--no-systemd"],
+        env=os.environ | {"PYTHONPATH": os.getcwd()},
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=PATIENCE_S,
+    )
+    assert second.returncode == 1 and "another hamail-executor runs already" in second.stderr
+
+
+async def test_size_of_executor_and_agent_server(process):
+    await bring_up(process)
+    main = psutil.Process(process.child.pid)
+    pss = sum(p.memory_full_info().pss for p in [main, *main.children()]) / 1e6
+    assert pss < 45
+
+
+def test_only_root_runs_it(monkeypatch):
+    monkeypatch.setattr(main_module, "forbid_core_dumps", lambda: None)  # it would be for the whole test run
+    monkeypatch.setattr(main_module.os, "geteuid", lambda: 65534)
+    done = CliRunner().invoke(options.main, ["--no-systemd"])
+    assert done.exit_code == 1 and "must run as root" in done.output
+
+
+def test_what_is_wrong_with_its_configuration_is_told(tmp_path):
+    (tmp_path / "node.toml").write_text('node = "n1"\nwatchdog_timeout = "soon"\ncolour = "blue"\n')
+    done = subprocess.run(
+        [sys.executable, "-m", "hamail.executor", "--config", str(tmp_path / "node.toml")],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=PATIENCE_S,
+    )
+    assert done.returncode == 1 and "watchdog_timeout" in done.stderr and "colour" in done.stderr
+    assert "Traceback" not in done.stderr
+
+
+def test_memory_that_cannot_be_locked_is_told_and_no_reason_to_stop(monkeypatch, caplog):
+    class Refuses:
+        def mlockall(self, _flags):
+            main_module.ctypes.set_errno(12)
+            return -1
+
+    monkeypatch.setattr(main_module.ctypes, "CDLL", lambda *_a, **_k: Refuses())
+    with caplog.at_level("INFO"):
+        main_module._lock_memory()
+    assert "memory is not locked: Cannot allocate memory" in caplog.text
+
+
+async def served(folder, agents, watchdog_device=None):
+    settings = Settings(node="n1", agent_dirs=(agents,), watchdog_device=watchdog_device, watchdog_timeout_s=5)
+    place = main_module.Place(folder, folder / "executor.sock", settings)
+    return await main_module._serve(place, Processes.fork((agents,)), main_module.notify.Notifier(None))
+
+
+async def test_a_bug_in_the_pulse_ends_the_process_and_leaves_the_watchdog_armed(monkeypatch, caplog):
+    """What feeds the watchdog is gone, so it must bite, whatever was verified on the way out."""
+
+    async def bug(_executor):
+        raise ValueError("a bug")
+
+    disarmed = []
+    monkeypatch.setattr(Executor, "run", bug)
+    monkeypatch.setattr(main_module.Watchdog, "disarm", lambda _self: disarmed.append(1))
+    with root_folder() as folder:
+        assert await served(folder, folder / "agents") == 1
+    assert disarmed == []
+    assert "the executor's pulse has ended" in caplog.text and "ValueError: a bug" in caplog.text
+    assert "the watchdog stays armed" in caplog.text
+
+
+async def test_what_is_not_verified_stopped_leaves_the_watchdog_armed(monkeypatch, caplog):
+    async def not_clean(executor):
+        os.kill(os.getpid(), signal.SIGTERM)
+        await asyncio.sleep(1000)
+
+    async def unverified(_executor):
+        return False
+
+    disarmed = []
+    monkeypatch.setattr(Executor, "run", not_clean)
+    monkeypatch.setattr(Executor, "shutdown", unverified)
+    monkeypatch.setattr(main_module.Watchdog, "disarm", lambda _self: disarmed.append(1))
+    with root_folder() as folder:
+        assert await served(folder, folder / "agents") == 1
+    assert disarmed == [] and "not everything is verified stopped" in caplog.text
+
+
+async def test_while_the_machine_ends_the_watchdog_is_kept_until_it_bites(monkeypatch):
+    """systemd would take a free device over and feed it."""
+
+    class Device:
+        starved, resets = "", True
+
+        def starve(self, why):
+            self.starved = why
+
+        def status(self):
+            return main_module.Watchdog("/dev/null", 0).status()
+
+    monkeypatch.setattr(main_module, "_BITE_SLACK_S", 0.2)
+    device, began_s = Device(), time.monotonic()
+    await main_module._keep_from_systemd(device)
+    assert "could be stopped" in device.starved
+    assert time.monotonic() - began_s >= 0.2
+
+
+@pytest.mark.parametrize(
+    ("said", "ends"),
+    [
+        ("stopping", True),
+        ("running", False),
+        ("degraded", False),
+        ("", True),
+        ("unknown", True),
+        ("; exec sleep 1000", True),
+    ],
+)
+def test_the_end_of_the_machine_is_known_from_systemd(monkeypatch, tmp_path, said, ends):
+    """No answer counts as the end: systemd would feed the watchdog for ten minutes."""
+    monkeypatch.setattr(main_module, "_ASK_TIMEOUT_S", 0.05 if "sleep" in said else PATIENCE_S)
+    (tmp_path / "systemctl").write_text(f"#!/bin/sh\necho {said}\n")
+    (tmp_path / "systemctl").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:/usr/bin:/bin")
+    assert main_module._machine_ends() is ends

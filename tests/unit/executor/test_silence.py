@@ -1,0 +1,145 @@
+"""A monitor without a verdict says nothing of the service: it is asked again, and people are told when it goes on."""
+
+import asyncio
+import os
+import signal
+
+import pytest
+
+from hamail.executor import repeats, silence
+from hamail.executor.agents import ActionResult
+from hamail.executor.repeats import Repeats
+from hamail.executor.silence import Silence
+from hamail.model.actions import GroupUp, ResourceDegraded, ResourceFailed, ResourceUp, RestartResource
+from tests.unit.agents.support import on_an_idle_machine
+from tests.unit.executor.process_clock import until, virtual_clock  # noqa: F401
+from tests.unit.executor.world import World, root_folder, service_agent, world, write_agent
+
+pytestmark = pytest.mark.root
+
+
+@pytest.fixture(autouse=True)
+def idle(monkeypatch):
+    on_an_idle_machine(monkeypatch)
+
+
+@pytest.fixture
+def folder(monkeypatch):
+    monkeypatch.setattr(silence, "AGAIN_S", 0.1)
+    monkeypatch.setattr("hamail.executor.resource.AGAIN_S", 0.1)
+    with root_folder() as made:
+        yield made
+
+
+async def up(w: World, *resources) -> None:
+    assert (await w.clean(w.group(*resources))).ok
+    assert w.start(w.group(*resources)) == ""
+    await w.wait_for(GroupUp)
+
+
+def failures(w: World):
+    return [n for n in w.notices if isinstance(n, ResourceFailed)]
+
+
+async def test_the_end_of_the_agent_server_is_no_failure_of_a_service(folder):
+    async with world(folder) as w:
+        await up(w, w.resource("smtp", monitor_interval_ms=500))
+        asked = w.log("smtp").count("monitor")
+        with w.gate("smtp", "monitor"):
+            await until(lambda: w.log("smtp").count("monitor") > asked)
+            os.kill(w.executor._tools.processes._server_pid, signal.SIGKILL)
+            await until(lambda: w.executor._tools.processes._replacement)
+        asked = w.log("smtp").count("monitor")
+        while w.log("smtp").count("monitor") < asked + 2:
+            await asyncio.sleep(0.01)
+        assert not failures(w) and w.executor.welcome().groups["mail"].resources == {"smtp": "up"}
+
+
+@pytest.fixture
+def slow(folder):
+    """An agent whose monitor hangs while the file `late` exists."""
+    waits = (
+        f'    if action == "monitor" and os.path.exists("{folder}/late"):\n'
+        '        os.execvp("sleep", ["sleep", "1000"])\n'
+    )
+    text = service_agent("late").replace(
+        '    if mode == action + "-hang":\n', f'{waits}    if mode == action + "-hang":\n'
+    )
+    write_agent(folder / "agents", "hamail", "late", text)
+    return {"agent": "hamail:late", "monitor_interval_ms": 500, "monitor_timeout_ms": 300}
+
+
+async def test_one_late_monitor_is_nothing_and_more_of_them_are_told(folder, slow):
+    async with world(folder) as w:
+        await up(w, w.resource("smtp", **slow))
+        (folder / "late").touch()
+        trouble = (await w.wait_for(ResourceDegraded)).trouble
+        assert trouble is not None and trouble.cause == "unwatched"
+        assert trouble.text == "whether it works cannot be found out: monitor timed out after 300 ms"
+        (folder / "late").unlink()
+        assert (await w.wait_for(ResourceDegraded)).trouble is None
+        assert not failures(w)
+
+
+async def test_a_service_that_is_silent_for_long_has_failed(folder, slow, monkeypatch):
+    monkeypatch.setattr(silence, "SILENCE_MAX_S", 1.5)
+    async with world(folder) as w:
+        await up(w, w.resource("smtp", **slow))
+        (folder / "late").touch()
+        assert "monitor timed out" in (await w.wait_for(ResourceFailed)).detail
+        (folder / "late").unlink()
+        assert w.ask(RestartResource, group="mail", epoch=1, resource="smtp") == ""
+        await w.wait_for(ResourceUp, lambda n: n.resource == "smtp")
+
+
+async def test_a_process_that_ends_is_a_failure_at_once_also_while_its_monitor_is_silent(folder, slow):
+    async with world(folder) as w:
+        await up(w, w.resource("smtp", **slow))
+        (folder / "late").touch()
+        await w.wait_for(ResourceDegraded)
+        os.kill(w.pid("smtp"), signal.SIGKILL)
+        assert "has ended" in (await w.wait_for(ResourceFailed, wait_s=0.5)).detail
+
+
+async def test_what_stands_on_a_restarted_service_is_not_restarted_for_a_late_monitor(folder, slow):
+    async with world(folder) as w:
+        await up(w, w.resource("db"), w.resource("smtp", after=("db",), **slow))
+        (folder / "late").touch()
+        before = w.pid("smtp")
+        assert w.ask(RestartResource, group="mail", epoch=1, resource="db") == ""
+        await w.wait_for(ResourceUp, lambda n: n.resource == "db")
+        await asyncio.sleep(0.5)
+        assert w.pid("smtp") == before and not failures(w)
+
+
+def result(**given) -> ActionResult:
+    fields = {"action": "monitor", "exit_code": None, "detail": "", "timed_out": True, "took_ms": 20_000} | given
+    return ActionResult(**fields)
+
+
+def test_when_silence_is_a_failure(monkeypatch):
+    clock = [1000.0]
+    monkeypatch.setattr(silence.time, "monotonic", lambda: clock[0])
+    service = Silence(storage=False)
+    assert not service.fails(result(took_ms=400_000)), "once is never enough"
+    assert service.fails(result())
+    service.over()
+    assert not service.fails(result())
+    clock[0] += 159
+    assert not service.fails(result(stuck=("x",)))
+    for _ in range(3):
+        clock[0] += 100
+        assert not service.fails(result(timed_out=False)), "what was not run accuses nobody"
+        assert not service.fails(result(exit_code=126, timed_out=False))
+    assert service.fails(result())
+    assert Silence(storage=True).fails(result(stuck=("x",))), "dead storage keeps its monitor in the kernel"
+
+
+def test_a_warning_is_news_once_a_day(monkeypatch):
+    clock = [0.0]
+    monkeypatch.setattr(repeats.time, "monotonic", lambda: clock[0])
+    warned = Repeats()
+    assert [warned.is_news(f"login took {s} s") for s in ("2.3", "2.4", "12.0")] == [True, False, False]
+    assert sum(warned.is_news(f"{'x' * i} is odd") for i in range(100)) == repeats.KEPT - 1
+    clock[0] += repeats.DAY_S
+    assert warned.is_news("login took 2.3 s")

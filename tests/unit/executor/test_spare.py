@@ -1,0 +1,207 @@
+"""Could it be started here? The executor asks agents without starting anything, and gives way to what starts."""
+
+import asyncio
+import os
+import time
+from functools import partial
+
+import pytest
+
+from hamail.executor.executor import Settings
+from hamail.executor.spare import full_disks, standing_on_storage
+from hamail.model.actions import GroupUp
+from hamail.model.kinds import Kind, parts_of
+from hamail.model.spare import CheckSpare, SpareChecked, SpareFault
+from hamail.model.spec import ResourceSpec
+from tests.unit.executor.process_clock import virtual_clock  # noqa: F401
+from tests.unit.executor.world import root_folder, world, write_agent
+
+pytestmark = pytest.mark.root
+
+META = """<resource-agent name="{name}"><parameters><parameter name="state"/><parameter name="mode"/></parameters>
+<actions><action name="start" timeout="5s"/></actions></resource-agent>"""
+
+# Each action ends as `mode` says: "validate-all=5 monitor=7"; what is not named ends with 0.
+ANSWERING = '''\
+#!/usr/bin/env python3
+import os, sys, time
+
+
+def main(argv, environ):
+    action = argv[1]
+    if action == "meta-data":
+        print("""{meta}""")
+        return 0
+    told = [environ["OCF_RESKEY_CRM_meta_hamail_" + key] for key in ("evidence", "group")]
+    with open(environ["OCF_RESKEY_state"] + ".log", "a") as log:
+        print(action, os.nice(0), *told, file=log)
+    ends = dict(word.split("=") for word in environ.get("OCF_RESKEY_mode", "").split())
+    if ends.get(action) == "slow":
+        time.sleep(100)
+    if action in ends:
+        print(f"ocf-exit-reason:{action} says {ends[action]}", file=sys.stderr)
+    return int(ends.get(action, 0))
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv, os.environ))
+'''
+
+
+@pytest.fixture
+def folder():
+    with root_folder() as made:
+        for provider, name in (("hamail", "answers"), ("heartbeat", "answers"), ("hamail", "filesystem")):
+            write_agent(made / "agents", provider, name, ANSWERING.replace("{meta}", META.replace("{name}", name)))
+        yield made
+
+
+async def checked(w, *groups, **fields):
+    assert w.ask(CheckSpare, groups=groups, **fields) == ""
+    told = await w.wait_for(SpareChecked, lambda n: n.id == w._id)
+    assert not told.unfinished
+    return {name: [f for f in faults if f.resource] for name, faults in told.faults.items()}
+
+
+def seen(w, name):
+    path = w.folder / f"{name}.state.log"
+    return path.read_text().splitlines() if path.exists() else []
+
+
+async def test_agents_are_asked_and_their_own_words_are_told(folder):
+    async with world(folder) as w:
+        good = w.group(w.resource("smtp", "hamail:answers", mode=""))
+        bad = w.group(
+            w.resource("smtp", "hamail:answers", mode="validate-all=2"),
+            w.resource("other", "hamail:answers", mode="validate-all=3"),  # it has no such action
+            name="web",
+        )
+        told = await checked(w, good, bad)
+        assert told == {"mail": [], "web": [SpareFault(resource="smtp", detail="validate-all says 2", lasting=True)]}
+        assert seen(w, "smtp")[0] == f"validate-all {min(19, os.nice(0) + 10)} spare mail"
+        assert w.executor.welcome().groups == {}
+
+
+async def test_what_may_not_run_here_is_told(folder):
+    async with world(folder) as w:
+        absent = w.resource("smtp", "hamail:absent")
+        wrong = w.resource("imap", "hamail:answers", parameters={"colour": "red"})
+        told = await checked(w, w.group(absent, wrong))
+        assert [f.resource for f in told["mail"]] == ["smtp", "imap"]
+        assert "no agent hamail:absent" in told["mail"][0].detail and "no parameter colour" in told["mail"][1].detail
+
+
+async def test_an_agent_of_others_is_not_blamed_for_missing_storage(folder):
+    """Without the storage its validate-all says no on a healthy node as well; a probe is made for such nodes."""
+    async with world(folder) as w:
+        disk = w.resource("disk", "hamail:filesystem")
+
+        async def found(mode, agent="heartbeat:answers", after=("disk",)):
+            group = w.group(disk, w.resource("db", agent, mode=mode, after=after))
+            return [f.detail for f in (await checked(w, group))["mail"]]
+
+        assert await found("validate-all=5 monitor=7") == []
+        assert await found("validate-all=5 monitor=5") == ["monitor says 5"]
+        assert await found("validate-all=5 monitor=7", after=()) == ["validate-all says 5"]
+        assert await found("validate-all=5 monitor=7", agent="hamail:answers") == ["validate-all says 5"]
+        assert await found("validate-all=2 monitor=7", agent="hamail:filesystem") == []  # its volume is elsewhere
+
+
+async def test_a_start_ends_a_check_and_does_not_wait(folder):
+    async with world(folder) as w:
+        slow = w.group(w.resource("smtp", "hamail:answers", mode="validate-all=slow"), name="web")
+        group = w.group(w.resource("imap"))
+        assert (await w.clean(group)).ok
+        assert w.ask(CheckSpare, groups=(slow,)) == ""
+        while not seen(w, "smtp"):
+            await asyncio.sleep(0.01)
+        began = time.monotonic()
+        assert w.start(group) == ""
+        assert (await w.wait_for(SpareChecked)).unfinished == "something is to start or to stop here"
+        await w.wait_for(GroupUp)
+        assert time.monotonic() - began < 2
+        again = await checked(w, w.group(w.resource("db", "hamail:answers"), name="db"))  # and it can go on afterwards
+        assert again == {"db": []}
+
+
+async def test_one_at_a_time_and_a_proposed_configuration_goes_first(folder):
+    async with world(folder) as w:
+        slow = w.group(w.resource("smtp", "hamail:answers", mode="validate-all=slow"))
+        quick = w.group(w.resource("imap", "hamail:answers"))
+        assert w.ask(CheckSpare, groups=(slow,)) == ""
+        assert w.ask(CheckSpare, groups=(quick,)) == ""
+        assert (await w.wait_for(SpareChecked)).unfinished == "another check is under way"
+        assert await checked(w, quick, proposed=True) == {"mail": []}
+        assert (await w.wait_for(SpareChecked)).unfinished == "somebody waits for another check"
+
+
+async def test_an_agent_that_does_not_answer_is_late(folder, monkeypatch):
+    monkeypatch.setattr("hamail.executor.spare.ACTION_TIMEOUT_MS", 300)
+    async with world(folder) as w:
+        told = await checked(w, w.group(w.resource("smtp", "hamail:answers", mode="validate-all=slow")))
+        assert [(f.resource, f.late) for f in told["mail"]] == [("smtp", True)]
+        assert "timed out after 300 ms" in told["mail"][0].detail
+
+
+def test_full_disks():
+    table = """Mounted on  Avail Inodes IFree
+/          5000000 100000 90000
+/run           900 100000 90000
+/var/my logs 500000 100000 12
+/var/lib   5000000      0     0
+/          5000000 100000 90000
+"""
+    told = [fault.detail for fault in full_disks(table)]
+    assert told == ["/run is full: 0 MiB are left", "/var/my logs has no room for more files: 12 are left"]
+
+
+def test_what_stands_on_storage():
+    def made(name, agent, *after):
+        return ResourceSpec(name=name, agent=agent, after=after)
+
+    resources = (
+        made("lvm", "heartbeat:LVM-activate"),
+        made("disk", "heartbeat:Filesystem", "lvm"),
+        made("db", "heartbeat:mysql", "disk"),
+        made("smtp", "heartbeat:postfix", "db"),
+        made("ip", "heartbeat:IPaddr2"),
+    )
+    assert standing_on_storage(resources) == {"disk", "db", "smtp"}
+
+
+@pytest.mark.parametrize("opener", ["heartbeat:crypt", "hamail:systemd"])
+def test_what_brings_a_volume_up_belongs_to_the_storage(opener):
+    resources = (
+        ResourceSpec(name="ip", agent="hamail:vip"),
+        ResourceSpec(name="key", agent="hamail:systemd", after=("ip",)),
+        ResourceSpec(name="open", agent=opener, after=("key",)),
+        ResourceSpec(name="disk", agent="hamail:filesystem", after=("open",)),
+        ResourceSpec(name="smtp", agent="hamail:postfix", after=("disk",)),
+    )
+    assert standing_on_storage(resources) == {"open", "disk", "smtp"}
+    parts = parts_of(resources)
+    assert {name for name, part in parts.items() if part is Kind.STORAGE} == {"key", "open", "disk"}
+    assert (parts["ip"], parts["smtp"]) == (Kind.ADDRESS, Kind.SERVICE)
+
+
+async def test_an_agent_that_gives_up_waiting_by_itself_is_late(folder):
+    async with world(folder) as w:
+        told = await checked(w, w.group(w.resource("smtp", "hamail:answers", mode="validate-all=126")))
+        assert [(f.late, f.lasting) for f in told["mail"]] == [(True, False)]
+
+
+async def test_the_disk_of_the_configured_state_folder_is_looked_at(folder, monkeypatch):
+    monkeypatch.setattr("executor_world.Settings", partial(Settings, state_dir=folder / "state"))
+    monkeypatch.setattr("hamail.executor.spare.DF", ("/usr/bin/printf", "%s 0 0 0\n"))  # all are full
+    async with world(folder) as w:
+        assert w.ask(CheckSpare, groups=(w.group(w.resource("smtp", "hamail:answers")),)) == ""
+        assert f"{folder}/state is full" in (await w.wait_for(SpareChecked)).faults["mail"][-1].detail
+
+
+async def test_a_trial_that_nobody_waits_for_any_more_gives_way_to_the_next(folder):
+    async with world(folder) as w:
+        slow = w.group(w.resource("smtp", "hamail:answers", mode="validate-all=slow"))
+        assert w.ask(CheckSpare, groups=(slow,), proposed=True) == ""
+        while not seen(w, "smtp"):
+            await asyncio.sleep(0.01)
+        assert await checked(w, w.group(w.resource("smtp", "hamail:answers")), proposed=True) == {"mail": []}

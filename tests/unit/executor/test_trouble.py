@@ -1,0 +1,599 @@
+"""What ails a resource without being a failure, what others do to it, and a group that runs in part."""
+
+import asyncio
+import fcntl
+import os
+import re
+import struct
+import time
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from hamail.executor import absence, intruders, pid1, units
+from hamail.executor.agents import result_of, warnings
+from hamail.executor.clock import boottime_ns
+from hamail.executor.processes import Finished
+from hamail.executor.resource import failure_of
+from hamail.model.actions import (
+    Configure,
+    GroupDown,
+    GroupStartFailed,
+    GroupUp,
+    Maintain,
+    Remark,
+    ResourceDegraded,
+    ResourceFailed,
+    ResourceRestarted,
+    ResourceUp,
+    RestartResource,
+    StartGroup,
+    StopGroup,
+    Stray,
+)
+from hamail.model.state import Evidence
+from hamail.ocf import marks
+from tests.unit.executor.process_clock import virtual_clock  # noqa: F401
+from tests.unit.executor.world import World, root_folder, service_agent, world, write_agent
+
+pytestmark = pytest.mark.root
+
+# An action ends as the file STATE.ACTION says: "code|standard output|standard error"
+TOLD = """\
+    said = state + "." + action + os.environ["OCF_CHECK_LEVEL"].replace("0", "")
+    if os.path.exists(said):
+        code, out, err = open(said).read().split("|")
+        print(out, flush=True)
+        print(err, file=sys.stderr, flush=True)
+        return globals()[action](state, mode) or int(code) if code in ("0", "190") else int(code)
+    return globals()[action](state, mode)
+"""
+UNIT = "smtp.service"
+
+
+@pytest.fixture
+def folder():
+    with root_folder() as made:
+        text = service_agent("told").replace("    return globals()[action](state, mode)\n", TOLD)
+        deep = '<action name="monitor" timeout="2000ms" interval="1" depth="1"/></actions>'
+        write_agent(made / "agents", "hamail", "told", text.replace("</actions>", deep))
+        write_agent(made / "agents", "heartbeat", "told", text)
+        write_agent(made / "agents", "hamail", "lvm", text)
+        write_agent(made / "agents", "hamail", "vip", text)
+        yield made
+
+
+def says(folder, name, action, code=0, out="", err=""):
+    path = folder / f"{name}.state.{action}"
+    path.with_suffix(".new").write_text(f"{code}|{out}|{err}")
+    path.with_suffix(".new").rename(path)
+
+
+def start(w: World, *resources, partly=False, epoch=1) -> None:
+    now = boottime_ns()
+    group = w.group(*resources)
+    fields = {"soft_ns": now + 60 * 10**9, "hard_ns": now + 65 * 10**9, "evidence": Evidence.RELEASED}
+    assert w.ask(StartGroup, group=group, epoch=epoch, partly=partly, **fields) == ""
+
+
+def told(w: World, name: str, agent: str = "hamail:told", **given):
+    return w.resource(name, agent=agent, **{"monitor_interval_ms": 500} | given)
+
+
+async def up(w: World, *resources, **how) -> None:
+    assert (await w.clean(w.group(*resources))).ok
+    start(w, *resources, **how)
+    await w.wait_for(GroupUp)
+
+
+def failures(w: World):
+    return [n for n in w.notices if isinstance(n, ResourceFailed)]
+
+
+def state_of(w: World):
+    return w.executor.welcome().groups["mail"]
+
+
+async def test_what_ails_it_is_told_with_its_cause_and_is_no_failure(folder):
+    async with world(folder) as w:
+        await up(w, told(w, "smtp"))
+        says(folder, "smtp", "monitor", 190, "hamail-cause: busy", "ocf-exit-reason:100 of 100 processes are taken")
+        began = (await w.wait_for(ResourceDegraded)).trouble
+        assert began is not None and began.shared and not began.down
+        assert (began.cause, began.text) == ("busy", "100 of 100 processes are taken")
+        assert state_of(w).resources == {"smtp": "degraded"} and state_of(w).troubles == {"smtp": began}
+        (folder / "smtp.state.monitor").unlink()
+        assert (await w.wait_for(ResourceDegraded)).trouble is None
+        assert state_of(w).resources == {"smtp": "up"} and not failures(w)
+
+
+async def test_agents_of_others_have_their_own_words(folder):
+    async with world(folder) as w:
+        await up(w, told(w, "smtp", agent="heartbeat:told"))
+        says(folder, "smtp", "monitor", 190, "", "it limps")
+        trouble = (await w.wait_for(ResourceDegraded)).trouble
+        assert trouble is not None and (trouble.cause, trouble.text, trouble.shared) == ("", "it limps", False)
+
+
+async def test_a_shallow_look_does_not_end_what_a_deep_one_has_found(folder):
+    async with world(folder) as w:
+        await up(w, told(w, "smtp"))
+        says(folder, "smtp", "monitor1", 190, "hamail-cause: storage-full", "ocf-exit-reason:no room")
+        assert (await w.wait_for(ResourceDegraded)).trouble is not None
+        shallow = w.log("smtp").count("monitor")
+        while w.log("smtp").count("monitor") < shallow + 4:
+            await asyncio.sleep(0.05)
+        assert not [n for n in w.notices if isinstance(n, ResourceDegraded)]
+        (folder / "smtp.state.monitor1").unlink()
+        assert (await w.wait_for(ResourceDegraded)).trouble is None
+
+
+async def test_warnings_of_actions_that_succeeded_are_told(folder):
+    async with world(folder) as w:
+        says(folder, "smtp", "start", 0, "", "hamail-warning: the file system had errors\nchatter")
+        says(folder, "smtp", "stop", 0, "", "hamail-warning: killed 12 (/bin/bash)")
+        says(folder, "smtp", "monitor", 0, "", "hamail-warning: again and again")
+        await up(w, told(w, "smtp"))
+        assert (await w.wait_for(Remark)).text == "smtp, at its start: the file system had errors"
+        assert (await w.wait_for(Remark)).text == "smtp, when it was looked at: again and again"
+        seen = w.log("smtp").count("monitor")
+        while w.log("smtp").count("monitor") < seen + 2:
+            await asyncio.sleep(0.05)
+        assert not [n for n in w.notices if isinstance(n, Remark)]
+        assert w.ask(StopGroup, group="mail", epoch=1, why="test") == ""
+        await w.wait_for(GroupDown)
+        assert (await w.wait_for(Remark)).text == "smtp, at its stop: killed 12 (/bin/bash)"
+
+
+def test_warnings_of_others_are_those_that_they_log_as_such():
+    lines = ("fs[12]:\t2026/01/01 INFO: fine", "fs[12]:\t2026/01/01 WARNING: killed 7\x1b", "ocf-exit-reason:x")
+    assert warnings("\n".join(lines)) == ("killed 7?",)
+
+
+# -- in part -----------------------------------------------------------------------------------------------------------
+
+
+def mail(w: World):
+    return (
+        told(w, "store", agent="hamail:lvm"),
+        told(w, "imap", after=("store",)),
+        told(w, "smtp", after=("store",)),
+        told(w, "vip", agent="hamail:vip", after=("imap", "smtp"), state=str(w.folder / "vip.state")),
+    )
+
+
+async def test_what_can_run_runs_where_no_other_node_could_run_all(folder):
+    async with world(folder) as w:
+        says(folder, "smtp", "start", 1, "", "ocf-exit-reason:fatal: unknown inet_protocols")
+        await up(w, *mail(w), partly=True)
+        failed = await w.wait_for(ResourceFailed)
+        assert failed.resource == "smtp" and failed.fatal and "unknown inet_protocols" in failed.detail
+        assert state_of(w).resources == {"store": "up", "imap": "up", "smtp": "failed", "vip": "up"}
+        assert w.ask(RestartResource, group="mail", epoch=1, resource="smtp") == ""
+        assert not (await w.wait_for(ResourceRestarted)).ok
+        os.kill(w.pid("store"), 9)  # everything on it is restarted, and the missing one keeps nothing down
+        await w.wait_for(ResourceFailed, lambda n: n.resource == "store")
+        assert w.ask(RestartResource, group="mail", epoch=1, resource="store") == ""
+        assert (await w.wait_for(ResourceRestarted)).ok
+        assert state_of(w).resources == {"store": "up", "imap": "up", "smtp": "failed", "vip": "up"}
+        (folder / "smtp.state.start").unlink()
+        assert w.ask(RestartResource, group="mail", epoch=1, resource="smtp") == ""
+        assert (await w.wait_for(ResourceRestarted)).ok
+        assert set(state_of(w).resources.values()) == {"up"}
+
+
+async def test_it_goes_elsewhere_where_another_node_may_run_all(folder):
+    async with world(folder) as w:
+        says(folder, "smtp", "start", 1)
+        assert (await w.clean(w.group(*mail(w)))).ok
+        start(w, *mail(w))
+        failed = await w.wait_for(GroupStartFailed)
+        assert failed.resource == "smtp" and failed.clean
+
+
+async def test_a_cause_that_the_other_node_shares_moves_nothing(folder):
+    async with world(folder) as w:
+        says(folder, "smtp", "start", 1, "hamail-cause: storage-full", "ocf-exit-reason:no room")
+        await up(w, *mail(w))
+        failed = await w.wait_for(ResourceFailed)
+        assert failed.resource == "smtp" and failed.shared and failed.cause == "storage-full"
+
+
+@pytest.mark.parametrize("broken", ["store", "vip"])
+async def test_without_storage_or_address_nothing_is_of_use(folder, broken):
+    async with world(folder) as w:
+        says(folder, broken, "start", 1)
+        assert (await w.clean(w.group(*mail(w)))).ok
+        start(w, *mail(w), partly=True)
+        failed = await w.wait_for(GroupStartFailed)
+        assert failed.resource == broken and failed.clean
+        assert w.log("imap").count("start") == (broken == "vip")
+
+
+async def test_a_restart_that_fails_is_tried_once_more(folder):
+    async with world(folder) as w:
+        await up(w, told(w, "smtp"))
+        says(folder, "smtp", "start", 1, "", "ocf-exit-reason:the port is in use")
+        os.kill(w.pid("smtp"), 9)
+        await w.wait_for(ResourceFailed)
+        assert w.ask(RestartResource, group="mail", epoch=1, resource="smtp") == ""
+        while w.log("smtp").count("start") < 2:
+            await asyncio.sleep(0.01)
+        (folder / "smtp.state.start").unlink()
+        assert (await w.wait_for(ResourceRestarted)).ok
+
+
+# -- what others do with its unit --------------------------------------------------------------------------------------
+
+
+class Systemd:
+    """Answers on a socket like that of systemd, as far as it is asked here."""
+
+    def __init__(self, path) -> None:
+        self.path = path
+        self.job, self.active, self.main_pid = 0, "active", 0
+        self.restarts, self.result = 0, "success"
+        self.left = self.main_ended = 2  # when it was active last, and when its main process has ended
+        self.asked: list[str] = []
+
+    async def open(self):
+        self.server = await asyncio.start_unix_server(self._serve, self.path)
+
+    async def _serve(self, reader, writer):
+        assert await reader.readuntil(b"BEGIN\r\n") == b"\0AUTH EXTERNAL 30\r\nBEGIN\r\n"
+        writer.write(b"OK 0123\r\n")
+        try:
+            while True:
+                head = await reader.readexactly(16)
+                _order, kind, _flags, version, size, serial, fields = struct.unpack("<cBBBIII", head)
+                assert (kind, version) == (1, 1)
+                names = await reader.readexactly(fields + -fields % 8)
+                body = await reader.readexactly(size)
+                assert b"/org/freedesktop/systemd1/unit/smtp_2eservice\0" in names
+                wanted = re.findall(rb"[A-Za-z]+", body)[-1].decode()
+                self.asked.append(wanted)
+                writer.write(self._answer(wanted, serial))
+        except asyncio.IncompleteReadError:
+            writer.close()
+
+    def _answer(self, wanted: str, serial: int) -> bytes:
+        if wanted.endswith("Job"):
+            path = b"/org/freedesktop/systemd1/job/7"
+            value = b"\x04(uo)\0\0\0" + struct.pack("<II", self.job, len(path)) + path + b"\0"
+        elif wanted in ("ActiveState", "Result"):
+            said = self.active if wanted == "ActiveState" else self.result
+            value = b"\x01s\0\0" + struct.pack("<I", len(said)) + said.encode() + b"\0"
+        elif wanted.endswith("Monotonic"):
+            moment = self.left if wanted.startswith("Active") else self.main_ended
+            value = b"\x01t\0\0\0\0\0\0" + struct.pack("<Q", moment)
+        else:
+            value = b"\x01u\0\0" + struct.pack("<I", self.main_pid if wanted == "MainPID" else self.restarts)
+        field = b"\x05\x01u\0" + struct.pack("<I", serial)
+        return struct.pack("<cBBBIII", b"l", 2, 1, 1, len(value), 1, len(field)) + field + value
+
+
+@pytest.fixture
+async def systemd(folder, monkeypatch):
+    made = Systemd(folder / "private")
+    await made.open()
+    monkeypatch.setattr(pid1, "SOCKET", made.path)
+    monkeypatch.setattr(units, "BOOTED", folder)
+    monkeypatch.setattr(units, "PACKAGE_LOCKS", (folder / "dpkg",))
+    says(folder, "smtp", "start", 0, f"hamail-cgroup: {UNIT}")
+    yield made
+    made.server.close()
+
+
+def comes_back(folder):
+    """What its start leaves, made by somebody else."""
+    os.system(f"OCF_CHECK_LEVEL=0 OCF_RESKEY_state={folder}/smtp.state {folder}/agents/hamail/told start >/dev/null")
+
+
+async def test_a_crash_is_a_failure_at_once(folder, systemd):
+    async with world(folder) as w:
+        await up(w, told(w, "smtp", monitor_interval_ms=60_000))
+        began = time.monotonic()
+        os.kill(w.pid("smtp"), 9)
+        assert "has ended" in (await w.wait_for(ResourceFailed)).detail
+        assert systemd.asked == list(units._STATE)
+        assert time.monotonic() - began < 0.1
+
+
+async def test_a_restart_by_others_is_accepted(folder, systemd):
+    async with world(folder) as w:
+        await up(w, told(w, "smtp"))
+        before = w.pid("smtp")
+        systemd.job, systemd.active = 7, "deactivating"
+        os.kill(before, 15)
+        await asyncio.sleep(absence.TOLD_AFTER_S + 1)
+        trouble = (await w.wait_for(ResourceDegraded)).trouble
+        assert trouble is not None and trouble.cause == "restarting" and trouble.text == absence.BEING_RESTARTED
+        comes_back(folder)
+        systemd.job, systemd.active = 0, "active"
+        remark = await w.wait_for(Remark)
+        assert "was restarted through systemd, not by hamail" in remark.text and not remark.warning
+        assert not failures(w) and state_of(w).resources == {"smtp": "up"}
+        after = w.pid("smtp")
+        assert after != before
+        os.kill(after, 9)  # and it is watched
+        assert str(after) in (await w.wait_for(ResourceFailed)).detail
+
+
+async def test_what_systemd_has_already_restarted_is_taken_over(folder, systemd):
+    async with world(folder) as w:
+        await up(w, told(w, "smtp", monitor_interval_ms=60_000))
+        systemd.main_pid = 1
+        os.kill(w.pid("smtp"), 9)
+        await asyncio.sleep(0.1)
+        comes_back(folder)
+        await w.wait_for(Remark)
+        assert not failures(w)
+
+
+async def test_a_crash_that_systemd_has_mended_is_told_as_one(folder, systemd):
+    async with world(folder) as w:
+        await up(w, told(w, "smtp", monitor_interval_ms=60_000))
+        systemd.main_pid, systemd.restarts = 1, 1
+        os.kill(w.pid("smtp"), 9)
+        await asyncio.sleep(0.1)
+        comes_back(folder)
+        mended = await w.wait_for(ResourceRestarted)
+        assert mended.ok and "has ended; systemd has started it again after" in mended.detail
+        assert not failures(w) and not [n for n in w.notices if isinstance(n, Remark)]
+        os.kill(w.pid("smtp"), 9)  # and it is watched
+        await asyncio.sleep(0.1)
+        comes_back(folder)
+        await w.wait_for(ResourceRestarted)
+
+
+async def test_a_crash_that_systemd_gives_up_on_is_a_failure_that_counts(folder, systemd):
+    async with world(folder) as w:
+        await up(w, told(w, "smtp"))
+        systemd.job, systemd.active, systemd.restarts = 7, "activating", 5
+        os.kill(w.pid("smtp"), 9)
+        await asyncio.sleep(0.2)
+        systemd.job, systemd.active, systemd.result = 0, "failed", "start-limit-hit"
+        failed = await w.wait_for(ResourceFailed)
+        assert failed.cause == "" and "systemd has tried to start it again" in failed.detail
+
+
+async def test_what_was_stopped_on_purpose_is_started_after_a_while(folder, systemd, monkeypatch):
+    monkeypatch.setattr(absence, "STOPPED_S", 3.0)
+    async with world(folder) as w:
+        await up(w, told(w, "smtp"))
+        systemd.job, systemd.active = 7, "deactivating"
+        began = time.monotonic()
+        os.kill(w.pid("smtp"), 15)
+        await asyncio.sleep(0.2)
+        systemd.job, systemd.active = 0, "inactive"
+        failed = await w.wait_for(ResourceFailed)
+        assert time.monotonic() - began > 3 and failed.cause == "restarting"
+        assert "smtp.service was stopped by others, and nobody has started it again" in failed.detail
+        assert w.ask(RestartResource, group="mail", epoch=1, resource="smtp") == ""
+        assert (await w.wait_for(ResourceRestarted)).ok
+
+
+async def test_a_stop_that_was_over_before_anybody_looked_is_no_crash(folder, systemd, monkeypatch):
+    """Without commands of its own for a stop a unit is down as soon as its process has ended."""
+    monkeypatch.setattr(absence, "STOPPED_S", 4.0)
+    async with world(folder) as w:
+        await up(w, told(w, "smtp"))
+        systemd.active, systemd.left = "inactive", 1
+        os.kill(w.pid("smtp"), 15)
+        assert "which starts it if nobody else does" in (await w.wait_for(ResourceDegraded)).trouble.text
+        failed = await w.wait_for(ResourceFailed)
+        assert failed.cause == "restarting" and "was stopped by others" in failed.detail
+
+
+async def test_an_upgrade_has_its_time_and_what_it_leaves_stopped_is_started(folder, systemd, monkeypatch):
+    monkeypatch.setattr(absence, "STOPPED_S", 0.5)
+    async with world(folder) as w:
+        await up(w, told(w, "smtp"))
+        with (folder / "dpkg").open("w") as lock:
+            fcntl.lockf(lock, fcntl.LOCK_EX)
+            assert units.packages_change()
+            systemd.job, systemd.active = 7, "deactivating"
+            os.kill(w.pid("smtp"), 15)
+            await asyncio.sleep(0.2)
+            systemd.job, systemd.active = 0, "inactive"
+            trouble = (await w.wait_for(ResourceDegraded, lambda n: n.trouble is not None)).trouble
+            while trouble.text != absence.UPGRADED:
+                trouble = (await w.wait_for(ResourceDegraded)).trouble
+            assert not failures(w)
+        assert not units.packages_change()
+        await w.wait_for(ResourceFailed)
+
+
+async def test_a_stop_by_hamail_does_not_wait_for_others(folder, systemd):
+    async with world(folder) as w:
+        await up(w, told(w, "smtp"))
+        systemd.job, systemd.active = 7, "deactivating"
+        os.kill(w.pid("smtp"), 15)
+        await asyncio.sleep(0.2)
+        assert w.ask(StopGroup, group="mail", epoch=1, why="test") == ""
+        await w.wait_for(GroupDown, wait_s=2)
+        assert not failures(w)
+
+
+async def test_maintenance_ends_the_wait_for_others(folder, systemd):
+    async with world(folder) as w:
+        await up(w, told(w, "smtp"))
+        systemd.job, systemd.active = 7, "deactivating"
+        os.kill(w.pid("smtp"), 15)
+        await w.wait_for(ResourceDegraded)
+        assert w.ask(Maintain, on=True) == ""
+        comes_back(folder)
+        systemd.job, systemd.active = 0, "active"
+        assert w.ask(Maintain, on=False) == ""
+        assert (await w.wait_for(ResourceDegraded)).trouble is None
+        assert state_of(w).resources == {"smtp": "up"} and not failures(w)
+
+
+async def test_what_was_stopped_in_maintenance_is_started_after_it_and_not_counted(folder, systemd):
+    async with world(folder) as w:
+        await up(w, told(w, "smtp"))
+        assert w.ask(Maintain, on=True) == ""
+        systemd.active, systemd.left = "inactive", 1
+        os.kill(w.pid("smtp"), 15)
+        await asyncio.sleep(0.5)
+        assert not failures(w)
+        assert w.ask(Maintain, on=False) == ""
+        failed = await w.wait_for(ResourceFailed, wait_s=3)
+        assert (failed.detail, failed.cause) == ("smtp.service was stopped by others", "restarting")
+
+
+async def test_where_systemd_does_not_answer_it_is_a_failure(folder, systemd):
+    async with world(folder) as w:
+        await up(w, told(w, "smtp", monitor_interval_ms=60_000))
+        systemd.server.close()
+        systemd.path.unlink()
+        os.kill(w.pid("smtp"), 9)
+        await w.wait_for(ResourceFailed)
+        assert w.ask(RestartResource, group="mail", epoch=1, resource="smtp") == ""
+        await w.wait_for(ResourceUp, lambda n: n.resource == "smtp")
+
+
+# -- services that run where their group is not held -------------------------------------------------------------------
+
+
+@pytest.fixture
+def quick(monkeypatch):
+    monkeypatch.setattr(intruders, "EVERY_S", 0.2)
+    monkeypatch.setattr(intruders, "SURE_S", 0.1)
+
+
+def alive(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
+    except FileNotFoundError:
+        return False
+
+
+async def patrols(w: World, seconds: float) -> None:
+    until = time.monotonic() + seconds
+    while time.monotonic() < until:
+        await w.executor._patrol()
+        await asyncio.sleep(0.02)
+
+
+async def test_a_service_of_a_group_that_is_not_held_is_stopped_and_told(folder, quick):
+    async with world(folder) as w:
+        assert (await w.clean(w.group(*mail(w)))).ok
+        comes_back(folder)
+        pid = w.pid("smtp")
+        await patrols(w, 1.5)
+        stray = await w.wait_for(Stray)
+        assert (stray.what, stray.removed) == ("service smtp", True)
+        assert not alive(pid)
+        assert w.log("store").count("stop") == 0, "nothing else was touched"
+
+
+async def test_it_is_left_alone_while_packages_are_upgraded(folder, quick, monkeypatch):
+    monkeypatch.setattr(units, "packages_change", lambda: True)
+    async with world(folder) as w:
+        assert (await w.clean(w.group(*mail(w)))).ok
+        comes_back(folder)
+        await patrols(w, 1)
+        assert alive(w.pid("smtp"))
+        monkeypatch.setattr(units, "packages_change", lambda: False)
+        await patrols(w, 1)
+        assert not alive(w.pid("smtp"))
+
+
+async def test_where_the_group_is_its_services_are_no_intruders(folder, quick):
+    async with world(folder) as w:
+        await up(w, *mail(w))
+        await patrols(w, 1)
+        assert alive(w.pid("smtp")) and not [n for n in w.notices if isinstance(n, Stray)]
+
+
+def pair(w: World):
+    """Two groups that name the same service."""
+    return w.group(told(w, "smtp"), name="mail"), w.group(told(w, "smtp"), name="lists")
+
+
+async def test_what_another_group_runs_here_is_no_intruder(folder, quick):
+    async with world(folder) as w:
+        mail, lists = pair(w)
+        assert (await w.clean(mail, lists)).ok
+        assert w.start(mail) == ""
+        await w.wait_for(GroupUp)
+        pid = w.pid("smtp")
+        await patrols(w, 1)
+        assert w.ask(StopGroup, group="lists", epoch=3, why="is it gone?") == ""
+        await w.wait_for(GroupDown)
+        assert (await w.clean(mail, lists)).ok
+        assert alive(pid) and not failures(w) and not [n for n in w.notices if isinstance(n, Stray)]
+        assert w.ask(StopGroup, group="mail", epoch=1, why="test") == ""
+        await w.wait_for(GroupDown)
+        assert not alive(pid)
+        comes_back(folder)  # now it is nobody's
+        await patrols(w, 1)
+        await w.wait_for(Stray)
+        assert not alive(w.pid("smtp"))
+
+
+async def test_what_a_start_of_another_group_has_just_made_is_no_intruder(folder, quick):
+    told_late = '    if mode != "silent":\n        print(f'
+    text = service_agent("late").replace(
+        told_late, f"    fcntl.flock(open(state + '.gate-end'), fcntl.LOCK_SH)\n{told_late}"
+    )
+    write_agent(folder / "agents", "hamail", "late", text)
+    async with world(folder) as w:
+        smtp = w.resource("smtp", agent="hamail:late")
+        mail, lists = w.group(smtp, name="mail"), w.group(smtp, name="lists")
+        assert (await w.clean(mail, lists)).ok
+        with w.gate("smtp", "end"):
+            assert w.start(mail) == ""
+            await patrols(w, 1.4)
+        pid = w.pid("smtp")
+        await w.wait_for(GroupUp)
+        await patrols(w, 0.5)
+        assert alive(pid) and not [n for n in w.notices if isinstance(n, Stray)]
+
+
+async def test_a_group_of_other_nodes_is_no_concern_here(folder, quick):
+    async with world(folder) as w:
+        theirs = replace(w.group(told(w, "smtp"), name="lists"), nodes=("n3", "n4"))
+        assert (await w.clean(theirs)).ok
+        comes_back(folder)
+        await patrols(w, 1)
+        assert alive(w.pid("smtp"))
+
+
+async def test_whoever_works_by_hand_keeps_his_service(folder, quick):
+    async with world(folder) as w:
+        mail = w.group(told(w, "smtp"))
+        assert (await w.clean(mail)).ok
+        assert w.ask(Configure, cluster="test", groups=(mail,), hands_off=("mail",)) == ""
+        comes_back(folder)
+        pid = w.pid("smtp")
+        await patrols(w, 1)
+        assert alive(pid)
+        assert w.ask(Configure, cluster="test", groups=(mail,)) == ""
+        await patrols(w, 1)
+        assert not alive(pid)
+
+
+async def test_systemd_may_start_what_is_no_concern_of_hamail_here(folder, monkeypatch):
+    monkeypatch.setattr(marks, "FOLDER", folder)
+    mark = folder / "only-hamail-starts-told"
+    async with world(folder) as w:
+        mail = w.group(told(w, "smtp"))
+        for given, kept in (
+            ({"groups": (mail,)}, True),
+            ({"groups": (mail,), "hands_off": ("mail",)}, False),
+            ({"groups": (replace(mail, nodes=("n3", "n4")),)}, False),
+            ({"groups": ()}, False),
+        ):
+            mark.touch()
+            assert w.ask(Configure, cluster="test", **given) == ""
+            assert mark.exists() == kept
+
+
+def test_what_hangs_in_the_kernel_is_no_case_for_a_restart():
+    """It would only wait for the stop, which waits for the same disk."""
+    ended = Finished(exit_code=1, stuck=("sync (12)",))
+    assert failure_of("storage", result_of("monitor", ended)).fatal
+    assert not failure_of("storage", result_of("monitor", Finished(exit_code=1))).fatal

@@ -1,0 +1,284 @@
+"""The watchdog through the real ioctls of a FUSE file, and what happens when the device is missing or odd."""
+
+import errno
+import os
+import struct
+import subprocess
+import sys
+import threading
+import time
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from hamail.executor import watchdog as module
+from hamail.executor.watchdog import (
+    FEED_WAIT_S,
+    WDIOC_GETSUPPORT,
+    WDIOC_GETTIMEOUT,
+    WDIOC_KEEPALIVE,
+    WDIOC_SETTIMEOUT,
+    Watchdog,
+    toothless,
+)
+from tests import ROOT
+from tests.unit.executor.world import PATIENCE_S, root_folder
+
+SERVER = ROOT / "tests/unit/executor/fuse_watchdog.py"
+NOW_NS = 1000 * 10**9
+
+
+@pytest.fixture(autouse=True)
+def no_hurry(monkeypatch):
+    """The watchdog's clocks stand still, and it waits for its thread, unless a test says otherwise."""
+    monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: 1000.0))
+    monkeypatch.setattr(module, "boottime_ns", lambda: NOW_NS)
+    monkeypatch.setattr(module, "OPEN_WAIT_S", PATIENCE_S)
+    monkeypatch.setattr(module, "FEED_WAIT_S", PATIENCE_S)
+
+
+@pytest.fixture
+def device():
+    if not os.path.exists("/dev/fuse"):
+        pytest.fail("this machine has no /dev/fuse")
+    with root_folder() as folder:
+        path, log = folder / "watchdog", folder / "log"
+        server = subprocess.Popen([sys.executable, str(SERVER), str(path), str(log)])
+        try:
+            wait_for(lambda: log.exists() and "ready" in log.read_text())
+            yield path, lambda: [line.split(maxsplit=1)[1] for line in log.read_text().splitlines()]
+        finally:
+            subprocess.run(["umount", "-l", str(path)], check=False)
+            server.terminate()
+            server.wait()
+
+
+def wait_for(condition):
+    until = time.monotonic() + PATIENCE_S
+    while not condition():
+        assert time.monotonic() < until, "it did not happen in time"
+        time.sleep(0.01)
+
+
+@pytest.mark.root
+def test_real_ioctls_feed_and_magic_close(device):
+    path, log = device
+    watchdog = Watchdog(str(path), 3)
+    watchdog.arm()
+    status = watchdog.status()
+    assert (status.armed, status.timeout_s, status.identity, status.detail) == (True, 3, "test watchdog", "")
+    assert watchdog.feed_interval_s == 0.75
+    watchdog.feed()
+    watchdog.feed()
+    assert log().count("keepalive") == 2 and "settimeout 3" in log()
+    watchdog.disarm()
+    wait_for(lambda: log()[-1] == "closed, disarmed")
+    assert not watchdog.status().armed
+
+
+@pytest.mark.root
+def test_starved_watchdog_expires_and_cannot_be_disarmed(device):
+    path, log = device
+    watchdog = Watchdog(str(path), 1)
+    watchdog.arm()
+    watchdog.starve("a test")
+    watchdog.feed()
+    watchdog.disarm()
+    watchdog.starve("another reason")
+    assert watchdog.status().detail == "not fed any more: a test" and not watchdog.status().armed
+    wait_for(lambda: "expired" in log())
+    assert "keepalive" not in log() and "write" not in log()
+
+
+@pytest.mark.root
+def test_busy_device(device):
+    path, _log = device
+    first = Watchdog(str(path), 3)
+    first.arm()
+    second = Watchdog(str(path), 3)
+    second.arm()
+    assert not second.status().armed and "cannot be opened" in second.status().detail
+    assert "busy" in second.status().detail
+    first.disarm()
+
+
+def test_missing_device_and_none(tmp_path):
+    watchdog = Watchdog(str(tmp_path / "nothing"), 5)
+    watchdog.arm()
+    watchdog.feed()
+    assert not watchdog.status().armed and "load its driver" in watchdog.status().detail
+    none = Watchdog(None, 5)
+    none.arm()
+    none.feed()
+    none.disarm()
+    assert none.status().detail == "no watchdog device is configured"
+
+
+def test_timeout_is_what_the_driver_says(tmp_path):
+    (tmp_path / "watchdog").touch()
+
+    def ioctl(_fd, request, data):
+        if request == WDIOC_GETSUPPORT:
+            return struct.pack("=II32s", 0, 0, b"coarse")
+        if request == WDIOC_GETTIMEOUT:
+            return struct.pack("=i", 8)  # it can only do multiples of 8
+        return data
+
+    watchdog = Watchdog(str(tmp_path / "watchdog"), 5, ioctl)
+    watchdog.arm()
+    assert watchdog.status().timeout_s == 8 and watchdog.status().armed
+
+
+def test_a_driver_that_cannot_be_disarmed_gets_all_the_time_that_it_takes(tmp_path, monkeypatch):
+    """What else a shutdown has to stop may need longer than hamail's timeout."""
+    (tmp_path / "watchdog").touch()
+    timeouts = []
+
+    def ioctl(_fd, request, data):
+        if request == WDIOC_SETTIMEOUT:
+            (wanted,) = struct.unpack("=i", data)
+            if wanted > 255:
+                raise OSError(errno.EINVAL, "Invalid argument")
+            timeouts.append(wanted)
+        return struct.pack("=II32s", 0, 0, b"") if request == WDIOC_GETSUPPORT else struct.pack("=i", timeouts[-1])
+
+    monkeypatch.setattr("hamail.executor.watchdog.no_way_out", lambda _device: True)
+    watchdog = Watchdog(str(tmp_path / "watchdog"), 5, ioctl)
+    watchdog.arm()
+    watchdog.disarm()
+    assert timeouts == [5, 120]
+    assert "cannot be disarmed" in watchdog.status().detail and "120 s" in watchdog.status().detail
+
+
+def test_device_without_watchdog_ioctls_is_not_armed(tmp_path):
+    (tmp_path / "watchdog").touch()
+    watchdog = Watchdog(str(tmp_path / "watchdog"), 5)
+    watchdog.arm()
+    assert not watchdog.status().armed and "does not take the watchdog ioctls" in watchdog.status().detail
+
+
+def test_driver_without_keepalive_is_fed_by_writing(tmp_path):
+    (tmp_path / "watchdog").touch()
+
+    def ioctl(_fd, request, data):
+        if request not in (WDIOC_GETSUPPORT, WDIOC_SETTIMEOUT, WDIOC_GETTIMEOUT):
+            raise OSError(errno.ENOTTY, "no such ioctl")
+        return struct.pack("=II32s", 0, 0, b"old") if request == WDIOC_GETSUPPORT else struct.pack("=i", 5)
+
+    watchdog = Watchdog(str(tmp_path / "watchdog"), 5, ioctl)
+    watchdog.arm()
+    watchdog.feed()
+    assert (tmp_path / "watchdog").read_bytes() == b"\0"
+
+
+def test_late_feed_is_warned_about(tmp_path, caplog):
+    (tmp_path / "watchdog").touch()
+
+    def ioctl(_fd, request, _data):
+        return struct.pack("=II32s", 0, 0, b"x") if request == WDIOC_GETSUPPORT else struct.pack("=i", 5)
+
+    watchdog = Watchdog(str(tmp_path / "watchdog"), 5, ioctl)
+    watchdog.arm()
+    watchdog._fed_at_s -= 3.5
+    watchdog.feed()
+    assert "fed late: after 3.50 s of 5 s" in caplog.text
+
+
+class Board:
+    """A driver that waits for its device, as that of a management board does."""
+
+    def __init__(self, folder, options=0x8180, identity=b"board"):
+        (folder / "board").touch()
+        self.answers, self.fed, self.support = threading.Event(), 0, struct.pack("=II32s", options, 0, identity)
+        self.answers.set()
+        self.watchdog = Watchdog(str(folder / "board"), 5, self.ioctl)
+
+    def ioctl(self, _fd, request, _data):
+        self.answers.wait(PATIENCE_S)
+        self.fed += request == WDIOC_KEEPALIVE
+        return self.support if request == WDIOC_GETSUPPORT else struct.pack("=i", 5)
+
+
+def test_a_device_that_does_not_answer_holds_nobody_up(tmp_path, monkeypatch):
+    board = Board(tmp_path)
+    board.watchdog.arm()
+    board.watchdog.feed()
+    assert board.fed == 1
+    board.answers.clear()
+    with monkeypatch.context() as patch:
+        patch.setattr(module, "FEED_WAIT_S", FEED_WAIT_S)
+        patch.setattr(board.watchdog, "_do", asked := Mock(wraps=board.watchdog._do))
+        for _time in range(100):
+            board.watchdog.feed()
+    assert board.fed == 1 and sum(call.args[1] for call in asked.call_args_list) < 0.5
+    board.watchdog._asked_s -= 1.5
+    assert not board.watchdog.status().armed and "does not answer" in board.watchdog.status().detail
+    board.answers.set()
+    wait_for(lambda: board.watchdog.status().armed)
+    assert board.fed == 2, "what was said meanwhile is void"
+    board.watchdog.feed()
+    assert board.fed == 3
+
+
+def test_nothing_is_fed_after_the_moment_at_which_a_group_had_to_be_stopped(tmp_path):
+    board = Board(tmp_path)
+    board.watchdog.arm()
+    board.watchdog.feed(until_ns=NOW_NS + 10**9)
+    board.watchdog.feed(until_ns=NOW_NS - 1)
+    assert board.fed == 1
+
+
+def test_opening_and_closing_do_not_hang_either(tmp_path, monkeypatch):
+    monkeypatch.setattr(module, "OPEN_WAIT_S", 0.05)
+    monkeypatch.setattr(module, "FEED_WAIT_S", FEED_WAIT_S)
+    board = Board(tmp_path)
+    board.answers.clear()
+    board.watchdog.arm()
+    assert not board.watchdog.status().armed
+    board.answers.set()
+    wait_for(lambda: board.watchdog.status().armed and board.watchdog._asked_s is None)
+    board.answers.clear()
+    board.watchdog.feed()
+    board.watchdog.disarm()
+    assert board.fed == 0 and board.watchdog.status().detail != "disarmed", "it has not waited for the device"
+    board.answers.set()
+    wait_for(lambda: board.watchdog.status().detail == "disarmed")
+
+
+def test_a_watchdog_that_only_raises_an_alarm_does_not_count(tmp_path):
+    board = Board(tmp_path, options=0x8000 | 0x0400 | 0x0080, identity=b"iamt_wdt")
+    board.watchdog.arm()
+    assert not board.watchdog.status().armed and "only raises an alarm" in board.watchdog.status().detail
+
+
+def test_what_stops_when_it_is_closed_does_not_count_unless_nothing_can_stop_it(tmp_path):
+    assert "stops by itself" in toothless("/dev/watchdog1", "some", 0x8080, tmp_path)
+    for number in (0, 1):
+        (tmp_path / f"sys/class/watchdog/watchdog{number}").mkdir(parents=True)
+    (tmp_path / "sys/class/watchdog/watchdog1/nowayout").write_text("1\n")
+    assert toothless("/dev/watchdog1", "some", 0x8080, tmp_path) == ""
+    assert "stops by itself" in toothless("/dev/watchdog0", "some", 0x8080, tmp_path)
+
+
+def test_a_management_board_counts_unless_it_is_told_to_do_nothing(tmp_path):
+    assert toothless("/dev/watchdog", "IPMI", 0, tmp_path) == ""
+    (tmp_path / "sys/module/ipmi_watchdog/parameters").mkdir(parents=True)
+    (tmp_path / "sys/module/ipmi_watchdog/parameters/action").write_text("none\n")
+    assert "action=reset" in toothless("/dev/watchdog", "IPMI", 0, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("file", "text"),
+    [
+        ("etc/modprobe.d/softdog.conf", "# a test\noptions softdog soft_margin=60 soft_noboot=1\n"),
+        ("proc/cmdline", "root=/dev/sda1 softdog.soft_noboot=1 quiet\n"),
+    ],
+)
+def test_a_softdog_that_only_writes_to_the_log_does_not_count(tmp_path, file, text):
+    assert toothless("/dev/watchdog", "Software Watchdog", 0x8180, tmp_path) == ""
+    (tmp_path / file).parent.mkdir(parents=True)
+    (tmp_path / file).write_text(text)
+    assert "only writes to the log" in toothless("/dev/watchdog", "Software Watchdog", 0x8180, tmp_path)
+    (tmp_path / file).write_text(text.replace("soft_noboot=1", "soft_noboot=0"))
+    assert toothless("/dev/watchdog", "Software Watchdog", 0x8180, tmp_path) == ""

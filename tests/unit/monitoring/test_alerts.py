@@ -1,0 +1,307 @@
+"""What wants attention: which alerts are pending, since when, and that nothing else is said twice."""
+
+import re
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+from structlog.testing import capture_logs
+
+from hamail.model.alert import KINDS, Alert, alert
+from hamail.model.drills import Incident
+from hamail.model.power import Cut, Refuted
+from hamail.model.state import Departure, Maintenance, Phase, Severity, Term
+from hamail.model.status import BudgetView, Candidate, PolicyView
+from hamail.model.trouble import Trouble
+from hamail.monitoring.alerts import CERTIFICATE_MS, DAY_MS, MAINTENANCE_LONG_MS, pending
+from hamail.monitoring.board import Board
+from hamail.monitoring.standbys import FORGOTTEN_MS
+from tests.unit.cli.status_samples import status
+from tests.unit.control.fake import T0, FakeBackend
+
+SILENT = {"alive": False, "silent_ms": 2500}
+NOBODY = (Candidate(node="n1", eligible=True, reason=""), Candidate(node="n2", eligible=False, reason="not heard"))
+UNFIT = (NOBODY[0], Candidate(node="n2", eligible=True, reason="", doubt="postfix: bad value: ipv8"))
+WELL = Candidate(node="n3", eligible=True, reason="")
+NOW = FakeBackend().status().at_ms
+LONG = Term(since=1, since_ms=NOW - MAINTENANCE_LONG_MS, actor="root", reason="new disk")
+SHORT = replace(LONG, since_ms=LONG.since_ms + 1)
+
+
+FAILED = {"vip": "up", "postfix": "failed"}
+GONE = {"postfix": Trouble(text="fatal: bad string length 0 < 1: myhostname", down=True)}
+FULL = Trouble(text="/srv/mail has no room left", cause="storage-full", shared=True)
+BUSY = Trouble(text="100 of 100 processes serve clients", cause="busy", shared=True)
+
+
+def told(found: tuple[Alert, ...]) -> list[tuple[str, str]]:
+    return [(a.name, a.subject) for a in found]
+
+
+def policy(**changes) -> PolicyView:
+    return PolicyView(restarts="3 in 10m", **changes)
+
+
+def budget(limit: int, used: int) -> BudgetView:
+    return BudgetView(allowed=f"{limit} in 15m", limit=limit, window_ms=900_000, used=used)
+
+
+def test_a_healthy_cluster_has_none():
+    assert pending(status()) == ()
+
+
+@pytest.mark.parametrize(
+    ("seen", "name", "subject", "text"),
+    [
+        ({"nodes": {"n2": SILENT}}, "node-not-heard", "n2", "n2 has not been heard for 2.5 s"),
+        ({"nodes": {"n2": {"alive": False, "silent_ms": 734_000}}}, "node-not-heard", "n2", "been heard for 12 min"),
+        ({"nodes": {"n3": SILENT}}, "witness-lost", "n3", "witness n3 has not been heard for 2.5 s"),
+        ({"nodes": {"n2": {"ready": False, "detail": "full"}}}, "node-not-ready", "n2", "n2 is not ready: full"),
+        ({"nodes": {"n2": {"fence_devices": {"pdu": "no answer", "ipmi": ""}}}}, "fence-not-ready", "n2",
+         "if n2 had to be fenced now, it would fail with pdu: no answer"),
+        ({"nodes": {"n2": {"watchdog": "not armed"}}}, "watchdog-not-armed", "n2", "would not reset n2 in time"),
+        ({"nodes": {"n2": {"clock_ms": 7_300_000}}}, "clock-wrong", "n2", "clock of n2 is 2 h ahead of that of"),
+        ({"nodes": {"n3": {"clock_ms": -2500}}}, "clock-wrong", "n3", "the clock of n3 is 2.5 s behind that of the"),
+        ({"nodes": {"n2": {"quarantine": replace(LONG, until_ms=T0)}}}, "quarantined", "n2", "quarantine until"),
+        ({"nodes": {"n2": {"ran_on": "n2 ran on although a fence"}}}, "fence-refuted", "n2", "n2 ran on although"),
+        ({"nodes": {"n2": {"fence_devices": {"pdu": "why"}, "wrong_devices": {"pdu": "it said off"}}}}, "fence-wrong",
+         "n2", "no takeover from n2 relies on pdu: it said off"),
+        ({"group": {"left_alone": "n1 is not heard"}}, "group-not-active", "mail", "probably down: n1 is not heard"),
+        ({"nodes": {"n1": {"fence_failure": "pdu: off"}}}, "fence-failed", "n1", "n1 could not be fenced, and is"),
+        ({"nodes": {"n2": {"certificate_expires_ms": NOW + CERTIFICATE_MS - 1}}}, "certificate-expires", "n2",
+         "expires in 59 days"),
+        ({"nodes": {"n2": {"certificate_expires_ms": NOW - 1}}}, "certificate-expired", "n2", "EXPIRED on"),
+        ({"nodes": {"n2": {"certificate_revoked": True}}}, "certificate-revoked", "n2", "no other node talks to it"),
+        ({"group": {"candidates": NOBODY}}, "no-standby", "mail",
+         "mail has no standby: n2 could not take over (not heard); if n1 fails, mail stops"),
+        ({"nodes": {"n2": {"quarantine": LONG}}, "group": {"candidates": NOBODY, "last_resorts": ("n2",)}},
+         "no-standby", "mail", ": new disk; if n1 fails, n2 is used all the same"),
+        ({"group": {"candidates": UNFIT}}, "no-standby", "mail",
+         "mail has no standby: n2 could not start it (postfix: bad value: ipv8)"),
+        ({"group": {"candidates": (*UNFIT, WELL)}}, "standby-unfit", "mail",
+         "mail has one standby fewer: n2 could not start it (postfix: bad value: ipv8)"),
+        ({"group": {"candidates": (Candidate(node="n2", eligible=True, reason="", unlinked="no link"),)}},
+         "mail-not-linked", "mail", "a takeover by n2 would hide mail: no link"),
+        ({"group": {"phase": Phase.BLOCKED}}, "group-blocked", "mail", "only you can say whether n1 is off"),
+        ({"group": {"phase": Phase.IDLE, "owner": None}}, "group-not-active", "mail", "mail is down: no node runs it"),
+        ({"group": {"phase": Phase.IDLE, "owner": None, "retry": "mail waits; next try"}}, "group-not-active", "mail",
+         "mail waits; next try"),
+        ({"group": {"phase": Phase.FENCING}}, "group-not-active", "mail", "n1 may still hold it and is being fenced"),
+        ({"group": {"denied": True}}, "group-gone", "mail", "does not run on n1 any more"),
+        ({"group": {"resources": FAILED}}, "service-failed", "mail", "postfix of mail has failed on n1, and hamail is"),
+        ({"group": {"resources": FAILED, "policy": policy(hands_off="mail is in maintenance", maintenance=SHORT)}},
+         "service-down", "mail", "postfix of mail has failed on n1, and nothing is done about it: mail is in maint"),
+        ({"group": {"resources": FAILED, "optional": ("postfix",), "policy": policy(hands_off="why")}},
+         "service-failed", "mail", "nothing is done about it: why"),
+        ({"group": {"resources": FAILED, "troubles": GONE}}, "service-missing", "mail",
+         "postfix of mail cannot run on n1, the rest does; it is tried again and again. postfix: fatal: bad string"),
+        ({"group": {"resources": FAILED, "troubles": GONE, "optional": ("postfix",)}}, "service-failed", "mail",
+         "postfix of mail has failed on n1"),
+        ({"group": {"troubles": {"postfix": FULL, "storage": FULL}}}, "storage-full", "mail",
+         "mail on n1: /srv/mail has no room left"),
+        ({"group": {"troubles": {"postfix": BUSY}}}, "service-degraded", "mail",
+         "postfix of mail on n1: 100 of 100 processes serve clients"),
+        ({"broken_links": (("n1", "n2"),)}, "link-broken", "n1-n2", "the link between n1 and n2 is broken"),
+        ({"broken_links": (("n1", "n2"),), "nodes": {"n2": SILENT}}, "link-broken", "n1-n2", "both live"),
+        ({"group": {"policy": policy(used_up="mail has used up", failovers=(budget(1, 1),))}}, "failovers-used-up",
+         "mail", "mail has used up: it moves for no failed service"),
+        ({"maintenance": Maintenance(on=True, since_ms=LONG.since_ms)}, "maintenance-on-long", "mail-pair", "since"),
+        ({"group": {"policy": policy(maintenance=LONG)}}, "maintenance-on-long", "mail", "by root (new disk)"),
+        ({"nodes": {"n2": {"maintenance": LONG}}}, "maintenance-on-long", "n2", "by root (new disk)"),
+        ({"maintenance": Maintenance(suspended=("n2",))}, "deadman-suspended", "n2", "may still be suspended"),
+        ({"fault": "its journal is damaged"}, "fail-stop", "n1", "n1 takes no part: its journal is damaged"),
+        ({"quorum": False}, "no-coordinator", "n1", "nothing is decided: n1 knows of no coordinator"),
+        ({"nodes": {"n2": SILENT, "n3": SILENT}}, "no-majority", "n1", "n1 decides nothing"),
+        ({"incidents": (Incident(id=4, title="slow", opened_ms=T0, actor="root", since=4),)}, "incident-open", "4",
+         "incident 4 is open since 2026-11-18 11:06:40 UTC: slow"),
+    ],
+)  # fmt: skip
+def test_each_is_told_alone_with_what_to_do_next(seen, name, subject, text):
+    found = pending(status(**seen))
+    assert told(found) == [(name, subject)]
+    assert text in found[0].text and found[0].severity is KINDS[name].severity
+    assert found[0].next_step and "{" not in found[0].next_step
+
+
+@pytest.mark.parametrize(
+    "seen",
+    [
+        {"nodes": {"n2": {"certificate_expires_ms": NOW + CERTIFICATE_MS}}},
+        {"nodes": {"n2": {**SILENT, "restarting": True}}},  # it has said so
+        {"nodes": {"n2": {"standby": True}}},
+        {"nodes": {"n3": {"watchdog": "none"}}},
+        {"group": {"policy": policy(bans={"n2": LONG})}},
+        {"group": {"policy": policy(used_up="mail never moves", failovers=(budget(0, 0),))}},  # as it is configured
+        {"group": {"policy": policy(maintenance=SHORT)}},
+        {"nodes": {"n2": {"maintenance": SHORT}}},
+        {"maintenance": Maintenance(on=True, since_ms=SHORT.since_ms)},
+        {"group": {"unsafe_reason": "a test"}},
+        {"group": {"resources": {"vip": "up", "postfix": "starting"}}},
+    ],
+)
+def test_what_was_ordered_or_passes_by_itself_is_none(seen):
+    assert pending(status(**seen)) == ()
+
+
+def test_what_is_down_in_maintenance_names_the_scope_that_ends_it():
+    def step(**seen) -> str:
+        return next(a.next_step for a in pending(status(**seen)) if a.name == "service-down")
+
+    down = {"resources": {"postfix": "down"}}
+    held = {**down, "policy": policy(hands_off="why")}
+    assert step(group={**down, "policy": policy(hands_off="why", maintenance=SHORT)}).endswith("off --group mail")
+    assert step(group=held, nodes={"n1": {"maintenance": SHORT}}).endswith("off --node n1")
+    assert step(group=held, maintenance=Maintenance(on=True, since_ms=SHORT.since_ms)).endswith("maintenance off")
+
+
+def test_the_resources_of_an_owner_that_is_not_heard_are_not_known():
+    found = pending(status(node="n2", nodes={"n1": SILENT}, group={"resources": FAILED}))
+    assert "service-failed" not in {a.name for a in found}
+
+
+def test_without_a_majority_a_node_tells_of_itself_only():
+    lost = {"n2": SILENT, "n3": SILENT}
+    (only,) = pending(status(nodes=lost, group={"phase": Phase.FENCING}, quorum=False))
+    assert (only.name, only.subject) == ("no-majority", "n1")
+    (worse,) = pending(status(nodes=lost, quorum=False, fault="its disk is full"))
+    assert worse.name == "fail-stop", "why it is silent, not what follows from it"
+
+
+def test_while_a_leader_is_elected_the_rest_is_still_told():
+    found = pending(status(nodes={"n2": SILENT}, quorum=False, coordinator=None))
+    assert told(found) == [("no-coordinator", "n1"), ("node-not-heard", "n2")]
+
+
+def test_the_worst_comes_first():
+    found = pending(status(nodes={"n2": {**SILENT, "fence_failure": "x"}}, group={"candidates": NOBODY}))
+    assert told(found) == [("fence-failed", "n2"), ("no-standby", "mail")]
+    ranks = [kind.severity for kind in KINDS.values()]
+    assert ranks == sorted(ranks, key=[Severity.CRITICAL, Severity.WARNING].index)
+
+
+def test_one_cause_is_one_alert():
+    """What ails a node is told with the group that suffers from it, and its next step goes along."""
+    (lost,) = pending(status(nodes={"n2": SILENT}, group={"candidates": NOBODY}))
+    assert lost.text == "mail has no standby: n2 has not been heard for 2.5 s; if n1 fails, mail stops"
+    assert lost.next_step == KINDS["node-not-heard"].step.format(subject="n2")
+    broken = {"fence_devices": {"pdu": "no answer"}}
+    failing = {"n1": {**SILENT, **broken, "fence_failure": "pdu: no answer"}, "n2": broken}
+    (down,) = pending(status(node="n2", nodes=failing, group={"phase": Phase.FENCING}))
+    assert down.text == "mail is down: n1 could not be fenced, and is tried again (pdu: no answer)"
+    assert down.next_step == "make sure that n1 is off, then: hamailctl fence confirm n1"
+    other = {**failing, "n2": {"fence_devices": {"pdu": "no answer", "ipmi": "login denied"}}}
+    found = pending(status(node="n2", nodes=other, group={"phase": Phase.FENCING}))
+    assert told(found) == [("group-not-active", "mail"), ("fence-not-ready", "n2")], "that is another cause"
+    assert "ipmi" in found[1].text and "pdu" not in found[1].text
+
+
+def test_a_device_that_ails_for_several_nodes_is_told_once():
+    silent = {"fence_devices": {"pdu": "no answer"}}
+    (one,) = pending(status(nodes={"n1": silent, "n2": silent}))
+    assert (one.name, one.subject) == ("fence-not-ready", "n1-n2")
+    assert one.text == "if n1 or n2 had to be fenced now, it would fail with pdu: no answer"
+    (wrong,) = pending(status(nodes={n: {"wrong_devices": {"pdu": f"it said off of {n}"}} for n in ("n1", "n2")}))
+    assert (wrong.name, wrong.subject) == ("fence-wrong", "n1-n2") and "n1 and n2" in wrong.next_step
+    assert wrong.text == "no takeover from n1 or n2 relies on pdu: it said off of n1; it said off of n2"
+
+
+@pytest.mark.parametrize(
+    ("seen", "first"),
+    [
+        ({"joined": False}, "switch n2 off at once; then check the mailboxes"),
+        ({"joined": True}, "check the mailboxes"),
+        ({"joined": False, "cut": Cut(since=3, at_ms=NOW, devices=("ipmi",))}, "check the mailboxes"),
+    ],
+    ids=["it still runs", "it has joined again", "it was cut off since"],
+)
+def test_a_node_that_outlived_its_fence_is_switched_off_first(seen, first):
+    refuted = Refuted(since=2, at_ms=NOW, cut_at_ms=NOW, devices=("pdu",))
+    node = {"ran_on": "n2 ran on although", "refuted": refuted, "cut": Cut(since=1, at_ms=NOW, devices=("pdu",))}
+    found = next(x for x in pending(status(nodes={"n2": node | seen})) if x.name == "fence-refuted")
+    assert found.next_step.startswith(first)
+
+
+def test_a_device_that_a_refuted_fence_names_is_not_told_again():
+    refuted = Refuted(since=1, at_ms=NOW, cut_at_ms=NOW, devices=("pdu",), heard=True)
+    wrong = {"wrong_devices": {"pdu": "n2 ran on"}}
+    nodes = {"n1": wrong, "n2": {**wrong, "ran_on": "n2 ran on although", "refuted": refuted}}
+    assert told(pending(status(nodes=nodes))) == [("fence-refuted", "n2")]
+    nodes["n1"] = {"wrong_devices": {"pdu": "n2 ran on", "ipmi": "it said off"}}
+    assert told(pending(status(nodes=nodes))) == [("fence-refuted", "n2"), ("fence-wrong", "n1")]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "group", "step"),
+    [
+        ({"left": Departure(since=1, since_ms=0, how="reboot")}, {}, "on n2: power, network"),
+        ({"standby": True, "standby_term": LONG}, {}, "hamailctl unstandby n2"),
+        ({"maintenance": SHORT}, {}, "hamailctl maintenance off --node n2"),
+        ({}, {"policy": policy(bans={"n2": LONG})}, "hamailctl unban mail n2"),
+    ],
+)
+def test_what_follows_from_an_order_is_told_once_the_order_looks_forgotten(nodes, group, step):
+    def at(since_ms: int) -> tuple[Alert, ...]:
+        def moved(given: dict) -> dict:
+            return {
+                k: replace(v, since_ms=since_ms) if isinstance(v, Term | Departure) else v for k, v in given.items()
+            }
+
+        rules = group.get("policy")
+        held = {"policy": replace(rules, bans=moved(rules.bans))} if rules else {}
+        return pending(status(nodes={"n2": moved(nodes)}, group={"candidates": NOBODY, **held}))
+
+    assert at(NOW - FORGOTTEN_MS) == ()
+    (late,) = at(NOW - FORGOTTEN_MS - 1)
+    assert late.name == "no-standby" and late.next_step.startswith(step) and "if n1 fails, mail stops" in late.text
+
+
+def test_every_kind_comes_up_in_a_test():
+    marks = test_each_is_told_alone_with_what_to_do_next.pytestmark
+    assert {name for mark in marks for _, name, _, _ in mark.args[1]} == set(KINDS)
+
+
+def test_names_are_for_rules():
+    assert all(re.fullmatch(r"[a-z]+(-[a-z]+)*", name) for name in KINDS)
+
+
+node_views = st.fixed_dictionaries(
+    {
+        "alive": st.booleans(), "ready": st.booleans(), "witness": st.booleans(), "restarting": st.booleans(),
+        "watchdog": st.sampled_from(("armed", "not armed", "none")),
+        "fence_failure": st.sampled_from(("", "why")), "fence_devices": st.sampled_from(({}, {"a": "x", "b": "y"})),
+        "quarantine": st.sampled_from((None, LONG)), "maintenance": st.sampled_from((None, LONG)),
+        "certificate_expires_ms": st.sampled_from((0, 1, NOW + DAY_MS)),
+    }
+)  # fmt: skip
+group_views = st.fixed_dictionaries(
+    {
+        "phase": st.sampled_from(Phase), "owner": st.sampled_from((None, "n1", "n2")), "denied": st.booleans(),
+        "candidates": st.sampled_from(((), NOBODY)), "last_resorts": st.sampled_from(((), ("n2",))),
+        "retry": st.sampled_from(("", "soon")),
+        "policy": st.sampled_from((None, policy(maintenance=LONG, used_up="x", failovers=(budget(1, 1),)))),
+    }
+)  # fmt: skip
+
+
+@settings(max_examples=200, deadline=None)
+@given(st.dictionaries(st.sampled_from(("n1", "n2", "n3")), node_views), group_views, st.booleans(), st.booleans())
+def test_whatever_there_is_no_two_have_the_same_name_and_subject(nodes, group, quorum, maintenance):
+    """They are labels of metrics: twice the same would make Prometheus refuse all of them."""
+    held = Maintenance(on=maintenance, since_ms=1, suspended=("n1", "n2"))
+    found = pending(status(nodes, group, quorum=quorum, maintenance=held))
+    assert len(told(found)) == len(set(told(found)))
+
+
+def test_an_alert_lasts_since_it_was_first_seen():
+    board, first, second = Board(), alert("no-standby", "mail", "a"), alert("node-not-heard", "n2", "b")
+    with capture_logs() as lines:
+        assert board.see((first,), 1000) == (replace(first, since_ms=1000),)
+        changed = replace(first, text="other words")
+        assert [a.since_ms for a in board.see((changed, second), 2000)] == [1000, 2000]
+        assert [a.since_ms for a in board.see((second,), 3000)] == [2000]
+        assert [a.since_ms for a in board.see((first,), 4000)] == [4000], "it has come again"
+    assert [(x["event"], x["alert"]) for x in lines] == [
+        ("alert", "no-standby"), ("alert", "node-not-heard"), ("alert is over", "no-standby"),
+        ("alert is over", "node-not-heard"), ("alert", "no-standby"),
+    ]  # fmt: skip

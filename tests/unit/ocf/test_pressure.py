@@ -1,0 +1,181 @@
+"""On an overloaded machine a late answer is no failure; on an idle one it is, in the end."""
+
+import os
+import signal
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+from hamail.executor.agents import ActionResult
+from hamail.executor.silence import Silence
+from hamail.ocf import detached, patience, pressure
+from hamail.ocf.process import Process, find, own
+from tests.unit.agents.support import Answer, call, load
+
+IDLE = {"memory": 0.0, "io": 4.2, "cpu": 12.5}
+
+
+def tell(folder: Path, suffix: str = "", **waited: float) -> None:
+    folder.mkdir(exist_ok=True)
+    for kind, percent in (IDLE | waited).items():
+        text = (
+            f"some avg10=0.00 avg60={percent:.2f} avg300=99.00 total=1\nfull avg10=0.00 avg60=99.00 avg300=0 total=0\n"
+        )
+        (folder / f"{kind}{suffix}").write_text(text)
+
+
+class Machine:
+    """What the kernel tells of this machine, and of the control group of this process."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.group = folder / "pressure", folder / "groups/dovecot.service"
+        self.group.mkdir(parents=True)
+        (folder / "proc" / str(os.getpid())).mkdir(parents=True)
+        (folder / "proc" / str(os.getpid()) / "cgroup").write_text("1:cpu:/\n0::/dovecot.service\n")
+        self.waits()
+        self.service_waits()
+
+    def waits(self, **percent: float) -> None:
+        tell(self.folder, **percent)
+
+    def service_waits(self, **percent: float) -> None:
+        tell(self.group, ".pressure", **percent)
+
+
+@pytest.fixture
+def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
+    made = Machine(tmp_path)
+    monkeypatch.setattr(pressure, "PRESSURE", made.folder)
+    monkeypatch.setattr(pressure, "GROUPS", (tmp_path / "absent", tmp_path / "groups"))
+    monkeypatch.setattr(pressure, "PROC", tmp_path / "proc")
+    monkeypatch.setattr(pressure.os, "getloadavg", lambda: (0.0, 0.0, 0.0))
+    monkeypatch.setattr(detached, "RUN", tmp_path / "notes")
+    return made
+
+
+@pytest.mark.parametrize(
+    ("kind", "words"),
+    [("memory", "short of memory"), ("io", "disks of this machine are overloaded")],
+)
+def test_what_the_machine_is_short_of_is_named(machine: Machine, kind: str, words: str) -> None:
+    assert pressure.overload([own()]) == ("", "")
+    machine.waits(**{kind: 80})
+    cause, said = pressure.overload([own()])
+    assert cause == "overloaded" and words in said
+
+
+def test_programs_that_calculate_make_nobody_late(machine: Machine) -> None:
+    machine.waits(cpu=99)
+    machine.service_waits(cpu=3)
+    assert pressure.overload([own()]) == ("", "")
+    machine.service_waits(cpu=70)
+    assert "processor time" in pressure.overload([own()])[1]
+
+
+@pytest.mark.parametrize(
+    ("kind", "file", "setting"), [("cpu", "cpu.max", "CPUQuota="), ("memory", "memory.high", "MemoryHigh=")]
+)
+def test_a_limit_of_the_service_itself_is_named(machine: Machine, kind: str, file: str, setting: str) -> None:
+    machine.waits(**{kind: 80})
+    machine.service_waits(**{kind: 80})
+    (machine.group / file).write_text("max 100000\n")
+    assert "this machine" in pressure.overload([own()])[1]
+    (machine.group / file).write_text("20000 100000\n")
+    assert f"{setting}: systemctl edit dovecot.service" in pressure.overload([own()])[1]
+
+
+@pytest.mark.parametrize("untold", ["pressure/memory", "groups/dovecot.service/cpu.pressure"])
+def test_where_the_kernel_does_not_tell_the_load_average_counts(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, untold: str
+) -> None:
+    (machine.folder.parent / untold).unlink()
+    monkeypatch.setattr(pressure.os, "cpu_count", lambda: 4)
+    monkeypatch.setattr(pressure.os, "getloadavg", lambda: (3.0, 99.0, 99.0))
+    assert pressure.overload([own()]) == ("", "")
+    monkeypatch.setattr(pressure.os, "getloadavg", lambda: (21.0, 0.0, 0.0))
+    assert pressure.overload([own()])[0] == "overloaded"
+
+
+# -- what the agents make of it ----------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def hung() -> Iterator[Process]:
+    """A master that lives and does nothing."""
+    sleeper = subprocess.Popen(["sleep", "100"])
+    found = find(sleeper.pid)
+    assert found is not None
+    yield found
+    sleeper.kill()
+    sleeper.wait()
+
+
+@pytest.fixture(params=["dovecot", "postfix"])
+def agent(request: pytest.FixtureRequest, hung: Process, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
+    """Its service takes connections and never greets; nothing of the service explains that."""
+    made = load(request.param)
+    if request.param == "dovecot":
+        monkeypatch.setattr(made, "known_settings", lambda _call: made.Settings("/run/x", "/usr/lib/x"))
+        monkeypatch.setattr(made, "master_of", lambda _settings: hung if hung.alive() else None)
+    else:
+        known = made.Settings("/var/spool/postfix", "/d", "/x", "postfix", "all")
+        monkeypatch.setattr(made, "known_settings", lambda _call: known)
+        monkeypatch.setattr(made, "masters", lambda _settings: [hung] if hung.alive() else [])
+    monkeypatch.setattr(made, "processes", lambda _settings: [])
+    monkeypatch.setattr(made, "trouble", lambda *_given: ("", ""))
+    return made
+
+
+@pytest.fixture
+def endpoint() -> Iterator[str]:
+    import socket
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        yield f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+def ask(agent: ModuleType, endpoint: str) -> Answer:
+    given = {"imap": endpoint, "greeting_timeout": "1"}
+    if "postfix" in agent.__name__:
+        given = {"banner": endpoint, "banner_timeout": "1"}
+    return call(agent, "monitor", unit="none", **given)
+
+
+def test_on_an_overloaded_machine_late_is_no_failure(
+    agent: ModuleType, endpoint: str, machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(patience, "SILENCE_MAX_S", 0.0)
+    machine.waits(io=95)
+    for _ in range(3):
+        answer = ask(agent, endpoint)
+        assert answer.code == 190 and "hamail-cause: overloaded" in answer.out, answer
+        assert "disks of this machine are overloaded" in answer.reason
+    machine.waits()
+    assert ask(agent, endpoint).code == 190, "it has its time anew when the load is over"
+    assert ask(agent, endpoint).code == 1, "silent for long on an idle machine: it hangs"
+
+
+def test_on_an_overloaded_machine_a_service_that_is_gone_or_halted_has_failed_at_once(
+    agent: ModuleType, endpoint: str, machine: Machine, hung: Process
+) -> None:
+    machine.waits(memory=95, io=95, cpu=99)
+    os.kill(hung.pid, signal.SIGSTOP)
+    while not hung.halted():
+        pass
+    assert ask(agent, endpoint).code == 1
+    os.kill(hung.pid, signal.SIGKILL)
+    while hung.alive():
+        pass
+    assert ask(agent, endpoint).code == 7
+
+
+def test_monitors_that_take_too_long_on_an_overloaded_machine_accuse_nobody(machine: Machine) -> None:
+    late = ActionResult(action="monitor", exit_code=None, detail="", timed_out=True, took_ms=400_000)
+    service = Silence(storage=False)
+    machine.waits(memory=60)
+    assert not any(service.fails(late) for _ in range(5))
+    machine.waits()
+    assert [service.fails(late), service.fails(late)] == [False, True]

@@ -1,0 +1,82 @@
+"""No code takes one of hamail's own sentences apart. Decide by `Reason.code`, a flag or an exception type."""
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+import hamail
+
+DECIDING = {"core", "model", "monitoring", "control", "daemon", "drills", "cli", "doctor"}
+PARSING = re.compile(r"(starts|ends)with|r?(partition|split|find)|remove(prefix|suffix)")
+SENTENCE = re.compile(
+    r"(.*\.)?(sentence|reason|why|why_not|detail|next_step|refusal|stays|doubt|note)|.*\.(text|rule|error)"
+    r"|(.*\.)?(say|statement|remedy)\(.*\)|str\(error\)"
+)
+PROSE = re.compile(r"[a-z] [a-z]|[;:.] | \(|^;$")
+ALLOWED = {
+    # These only avoid printing the same words twice.
+    "group.reason not in group.sentence",
+    "group.troubles[name].text.removeprefix(f'{name}: ')",
+    # A fixed marker that other versions of hamail write and read. It must never be reworded.
+    "n.maintenance.reason == command(n.name)",
+    # Not hamail's sentences: a DNS record, the key of a question, and what a test story expects to be shown.
+    "record.split(';')",
+    "'Mounted at' in self._typed",
+    "words in say(e.sentence)",
+}
+
+
+def is_prose(node):
+    parts = node.values if isinstance(node, ast.JoinedStr) else [node]
+    return any(isinstance(p, ast.Constant) and isinstance(p.value, str) and PROSE.search(p.value) for p in parts)
+
+
+def is_sentence(node):
+    return SENTENCE.fullmatch(ast.unparse(node))
+
+
+def parses(node, deciding):
+    match node:
+        case ast.Call(func=ast.Attribute(value=ast.Name(id="re")), args=[_, text]):
+            return is_sentence(text)
+        case ast.Call(func=ast.Attribute(value=text, attr=method), args=[part, *_]) if PARSING.fullmatch(method):
+            return is_sentence(text) or (deciding and is_prose(part))
+        case ast.Compare(left=part, ops=[ast.In() | ast.NotIn()], comparators=[text]):
+            return is_sentence(text) or (deciding and is_prose(part))
+        case ast.Compare(left=text, ops=[ast.Eq() | ast.NotEq()], comparators=[other]):
+            return (is_prose(other) or isinstance(other, ast.Call)) and is_sentence(text)
+    return False
+
+
+def findings(source, deciding=True):
+    return [ast.unparse(node) for node in ast.walk(ast.parse(source)) if parses(node, deciding)]
+
+
+def test_nothing_parses_a_sentence():
+    root = Path(hamail.__file__).parent
+    found = [
+        f"{path}: {code}"
+        for path in root.rglob("*.py")
+        if path.name != "legacy.py"  # edition 0 of the log holds sentences (ADR 30)
+        for code in findings(path.read_text(), path.relative_to(root).parts[0] in DECIDING)
+        if code not in ALLOWED
+    ]
+    assert not found, "\n".join(found)
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "event.decision.rule.startswith(FENCE)",
+        "words.partition('; ')",
+        "stays.startswith(group)",
+        "'standby' in say(cause)",
+        "' is running' in rival",
+        "link.why == revocation_of(peer)",
+        "re.search(pattern, move.detail)",
+    ],
+)
+def test_the_search_finds(code):
+    assert findings(code) == [code]

@@ -1,0 +1,83 @@
+"""A fence device is asked before a cluster relies on it, with a real agent in a process of its own."""
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from hamail.config import parse_cluster
+from hamail.setup import fence_trial
+from hamail.setup.answers import Fence
+from hamail.setup.draft import cluster_toml
+from hamail.setup.fence_trial import Trial
+from hamail.setup.problem import SetupError
+from tests.unit.setup.kit import answers
+
+AGENT = """#!/usr/bin/env python3
+import sys
+given = dict(line.rstrip("\\n").split("=", 1) for line in sys.stdin)
+if given["action"] == "metadata":
+    print('<resource-agent><parameters><parameter name="plug"/></parameters><actions><action name="off"/>'
+          '<action name="status"/></actions></resource-agent>')
+elif given["password"] != "canary":
+    sys.exit("login with " + given["password"] + " denied")
+else:
+    sys.exit(2 if given["plug"] == "7" else 0)
+"""
+
+
+@pytest.fixture
+def agent(tmp_path: Path) -> str:
+    file = tmp_path / "fence_x"
+    file.write_text(AGENT)
+    file.chmod(0o755)
+    return str(file)
+
+
+def device(agent: str, *plugs: str, password: str = "canary") -> Fence:
+    return Fence(name="pdu", agent=agent, targets={"n1": plugs}, parameters={}, typed={"password": password})
+
+
+def test_it_tells_what_is_off(agent: str) -> None:
+    trial = fence_trial.ask(device(agent, "1", "7"))
+    assert trial == Trial(off={"n1": ("7",)})
+    assert fence_trial.wrong_for("n1", trial) == "it says that plug 7 is off, but n1 is running"
+    assert fence_trial.wrong_for("n2", trial) == ""
+
+
+def test_a_wrong_password_shows_at_once_and_is_not_repeated(agent: str) -> None:
+    why = fence_trial.ask(device(agent, "1", password="hunter2")).why
+    assert "status of n1" in why and "denied" in why and "hunter2" not in why
+
+
+def test_an_agent_that_is_not_there(tmp_path: Path) -> None:
+    assert "there is no fence_not_here" in fence_trial.ask(device("fence_not_here", "1")).why
+    assert fence_trial.ask(device(str(tmp_path / "fence_gone"), "1")).why
+
+
+def test_what_is_wrong_is_said_before_anything_is_written(tmp_path: Path, agent: str) -> None:
+    (remark,) = fence_trial.remarks(answers(tmp_path, fences=(device(agent, "7"),)), "n1")
+    assert remark == "pdu: a fence would fail: it says that plug 7 is off, but n1 is running"
+
+
+def test_a_secret_that_cannot_be_read(agent: str) -> None:
+    with pytest.raises(SetupError, match="No such file"):
+        fence_trial.ask(Fence(name="pdu", agent=agent, targets={}, parameters={}, secrets={"password": "/nowhere"}))
+
+
+def test_a_password_file_saved_on_windows(tmp_path: Path) -> None:
+    (fence,) = answers(tmp_path).fences
+    for encoding in ("utf-8-sig", "utf-16"):
+        Path(fence.secrets["password"]).write_bytes("canary\r\n".encode(encoding))
+        assert fence_trial.secrets_of(fence) == {"password": "canary"}
+
+
+def test_a_joining_node_tests_the_devices_that_it_would_use(tmp_path: Path, agent: str) -> None:
+    given = answers(tmp_path)
+    spec = parse_cluster(cluster_toml(given), "made")
+    plugs, files = {"n1": "1", "n2": "7"}, given.fences[0].secrets
+    spec.fencing["pdu"] = replace(spec.fencing["pdu"], agent=agent, targets=plugs, secret_files=files, parameters={})
+    assert "plug 7 is off, but n2 is running" in fence_trial.remarks_here(spec, "n2")[0]
+    Path(files["password"]).unlink()
+    assert "No such file" in fence_trial.remarks_here(spec, "n2")[0]
+    assert fence_trial.remarks_here(spec, "n3") == ()

@@ -1,0 +1,177 @@
+"""Files as editors and Windows save them, and text as people paste it."""
+
+import html
+import re
+from pathlib import Path
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+from markdown_it import MarkdownIt
+
+from hamail.config import ConfigError, load_cluster, load_node, parse_cluster
+from hamail.config.advice import warnings
+from hamail.config.own_agents import check_own_agents
+from hamail.fencing.agent import Device, Ended, explain
+from hamail.model.ids import NAME_PATTERN
+from hamail.probe import records
+from hamail.probe.services import read_password
+from hamail.support.sources import known_secrets
+from hamail.text.files import TextError, decode, read_lines, read_secret
+from hamail.text.names import suggest, wrong_name
+from hamail.text.typed import markdown_text, one_line
+from tests.unit.config.samples import NODES, PDU
+from tests.unit.text.support import STEADY
+
+GOOD = f"""\
+[cluster]
+name = "mail"
+detection = "1s"
+{NODES}
+{PDU}
+[groups.mail]
+nodes = ["n1", "n2"]
+failovers = "1 in 90m,3 in 24h"
+[groups.mail.resources.storage]
+agent = "hamail:filesystem"
+parameters = {{ device = "/dev/lun", directory = "/srv/mail", fstype = "ext4" }}
+[contacts]
+storage = "Jörg, +49 30"
+"""
+MARKDOWN = MarkdownIt("commonmark").enable(["table", "strikethrough"])
+
+
+@pytest.mark.parametrize("ending", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_every_kind_of_file_is_read_however_it_was_saved(tmp_path, encoding, ending):
+    def saved(text) -> Path:
+        file = tmp_path / "secrets/file"
+        file.parent.mkdir(exist_ok=True)
+        file.write_bytes(text.replace("\n", ending).encode(encoding))
+        file.chmod(0o600)
+        return file
+
+    assert load_cluster(saved(GOOD)) == (parse_cluster(GOOD, ""), GOOD)
+    assert load_node(saved('node = "n1"\n')).node == "n1"
+    password = " pä\xa0ss “word” "
+    file = saved(f"{password}\n  \n")
+    assert read_secret(file) == read_password(file) == password
+    assert known_secrets(tmp_path) == [password.strip()], "or it would not be removed from a report"
+    end = records.End(at_ms=1)
+    line = records.msgspec.json.encode(end).decode()
+    assert list(records.read(read_lines(saved(f"{line}\n\n{line}")), "")) == [end, end]
+
+
+def test_a_code_page_is_refused_with_the_position_but_a_password_is_not_shown(tmp_path):
+    with pytest.raises(TextError, match=r"line 21, column 13 has the byte 0xF6 \('ö'"):
+        decode(GOOD.encode("cp1252"))
+    (tmp_path / "secret").write_bytes("Jörg".encode("cp1252"))
+    with pytest.raises(TextError, match="line 1, column 2 has an invalid byte"):
+        read_secret(tmp_path / "secret")
+
+
+def test_a_failed_fence_agent_points_at_an_invisible_character_in_its_password():
+    device = Device(name="pdu", agent="fence_x", parameters={}, secrets={"password": "sesame\xa0open"})
+    said = explain(device, Ended(exit_code=1, why="", stdout="", stderr="bad login: sesame\xa0open"))
+    assert "U+00A0 (no-break space) at line 1, column 7" in said and "sesame" not in said
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "said"),
+    [
+        ('"mail"', "“mail”", "c:2: is not TOML: column 8 has U+201C"),
+        ('"mail"', '"mail”', "column 13 has U+201D"),
+        ('"1",', '"1”,', "column 20 has U+201D"),
+        ("name = ", "name =\xa0", "column 7 has U+00A0 (no-break space); use a plain space"),
+        ("/srv/mail", "/srv/mail\xa0", "directory: character 10 is U+00A0"),
+        ("targets = {", "targets = {\n", "on one line"),
+        ('"2" }', '"2", }', "without a comma"),
+        ('"1s"', "1s", "put the value in quotes"),
+        ("[cluster]", "```toml\n[cluster]", "code block in Markdown"),
+        ('mail", fstype = "', "mail”, fstype = “", "directory: character 10 is U+201D"),
+        ('"1",', '"“1”",', "targets.n1: character 1 is U+201C"),
+        ('"n1", "n2"', '"n1”, “n2"', "character 3 is U+201D"),
+        ('"1",', '"1\xa0",', "targets.n1: character 2 is U+00A0"),
+        ("[cluster]", "[Cluster]", "c:1: Cluster: keys are lowercase"),
+        ("[nodes.n1]", "[Nodes.n1]", "write 'nodes'"),
+        ("witness", "Witness", "write 'witness'"),
+        ("[cluster]", "{\\rtf1\\ansi", "Rich Text"),
+        ("[cluster]", "ï»¿[cluster]", "damaged byte-order mark"),
+        ('"1s"\n', '"1s"\u2028', "use a plain line break"),
+        ('"1s"', '"1s" ; fast', "comments begin with #"),
+        ("Jörg", "CORP\\user", "write a backslash twice"),
+        ("true", "True", "write true or false"),
+        ("n1", "mx1.example.org", "use 'mx1'"),
+        ("nodes.n1", 'nodes."mx1.example.org"', "use 'mx1'"),
+        ("n1", "N1", "c:4: nodes.N1: 'N1' is not a name"),
+        ("{ n1", "{ n1.example.org", "use 'n1'"),
+        ('["n1"', '["N1"', "use 'n1'"),
+        ("resources.storage", "resources.Mail_Store", "use 'mail-store'"),
+        ("/dev/lun", "LABEL=mail", "write '/dev/disk/by-label/mail'"),
+        ("/dev/lun", "/dev/disk/by-uuid/5f0c3c2e-8f0f-4b43-9d3b-9a7d6f5a1cll", "is not a UUID"),
+        ("ext4", "EXT4", "c:19: groups.mail.resources.storage.parameters.fstype: is 'EXT4'"),
+        ("fstype", "fs_type", "did you mean 'fstype'"),
+        ('fstype = "ext4"', 'options = "noatime, nodev"', "write 'noatime,nodev'"),
+        ("hamail:filesystem", "hamail:Filesystem", "did you mean 'filesystem'"),
+    ],
+)
+def test_one_slip_gets_one_message_with_its_cause(old, new, said):
+    text = GOOD.replace(old, new)
+    try:
+        problems = check_own_agents(parse_cluster(text, "c"), text, "c")
+    except ConfigError as error:
+        problems = error.problems
+    assert len(problems) == 1 and said in str(problems[0]), problems
+
+
+def test_a_typographic_quote_does_not_stop_a_cluster_that_already_has_it(tmp_path):
+    (tmp_path / "c").write_bytes(GOOD.replace('"1",', '"“1”",').encode())
+    doubts = []
+    load_cluster(tmp_path / "c", doubts)
+    assert "U+201C" in doubts[0].reason
+
+
+def test_a_typographic_quote_in_node_toml_is_named(tmp_path):
+    (tmp_path / "n").write_bytes('node = "n1"  # “fine”\n[allow]\nunits = ["x", "a”, “b"]'.encode())
+    doubts = []
+    load_node(tmp_path / "n", doubts)
+    assert len(doubts) == 1 and "n:3: allow.units: character 2 is U+201D" in str(doubts[0])
+
+
+@pytest.mark.parametrize(("device", "said"), [("/dev/by–id", "8 is U+2013"), ("/dev/lun ", "9 is U+0020")])
+def test_dashes_and_outer_spaces_in_a_parameter_get_a_warning(device, said):
+    assert f"parameters.device: character {said}" in warnings(parse_cluster(GOOD.replace("/dev/lun", device), "c"))[0]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "remedy"), [("1s", "1 sec", "write 1s"), ("90m", "1,5h", "write 90m"), ("+49 ", "+49\xa0", "U.00A0")]
+)
+def test_new_spellings_mean_the_same_and_wait_for_the_end_of_an_upgrade(old, new, remedy):
+    text = GOOD.replace(old, new)
+    assert parse_cluster(text, "c") == parse_cluster(GOOD, "c", upgrading=True)
+    with pytest.raises(ConfigError, match=f"until every node is upgraded.*{remedy}"):
+        parse_cluster(text, "c", upgrading=True)
+
+
+@STEADY
+@given(st.text("aZ9-._ é", max_size=40))
+@example("a" * 31 + "-b")
+def test_suggestions_are_valid_names(name):
+    assert not suggest(name) or re.fullmatch(NAME_PATTERN, suggest(name))
+    assert bool(wrong_name(name)) != bool(re.fullmatch(NAME_PATTERN, name))
+
+
+def test_pasted_text_is_accepted_and_control_characters_are_named():
+    assert one_line("changé\xa0! 👩\u200d💻 so\xadft \u202a+49\u202c", 80) == "changé ! 👩\u200d💻 so\xadft +49"
+    for character in "\n\x1b\x9b\u2028\udcff":
+        with pytest.raises(ValueError, match="character 3 is"):
+            one_line(f"ab{character}", 80)
+
+
+@STEADY
+@given(st.text("a1 \\`*_[]()<>&;|~#+-.!:@=", min_size=1).map(str.strip).filter(bool))
+@example("bounced for <jo@host> <img src=x> [link](x) *bold* _it_ ~~no~~ `a` &amp; a\\|b #")
+@example("1. first")
+def test_text_stays_text_in_markdown(text):
+    for tag, form in (("p", "{}"), ("h1", "# {}"), ("li", "- {}"), ("td", "| a |\n|---|\n| {} |")):
+        assert f"<{tag}>{html.escape(text)}</{tag}>" in MARKDOWN.render(form.format(markdown_text(text)))
