@@ -89,8 +89,9 @@ schemas: venv ## docs/schemas anew: what every command prints with --json
 diagrams: venv ## docs/diagrams anew, from the code's own tables
 	@$(BIN)/python tools/diagrams.py
 
-reference: venv ## docs/reference anew, from the code
+reference: venv ## docs/reference and the table of packages in ARCHITECTURE.md anew, from the code
 	@$(BIN)/python tools/reference.py
+	@$(BIN)/python tools/layers.py
 
 deb: venv ## Debian package: dist/hamail_VERSION_ARCH.deb (TARGET_PYTHON=3.13 for another release of Debian)
 	@PYTHON="$(BIN)/python" TARGET_PYTHON="$(TARGET_PYTHON)" TARGET_ARCH="$(TARGET_ARCH)" tools/deb.sh dist

@@ -1,1 +1,1 @@
-"""hamailctl."""
+"""hamailctl: its commands and screens."""

@@ -1,1 +1,1 @@
-"""The replicated log behind a narrow port; PySyncObj is one way to have it."""
+"""The replicated log: PySyncObj behind a narrow interface, and the journal on disk."""

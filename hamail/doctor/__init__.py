@@ -1,1 +1,1 @@
-"""`hamailctl doctor`: gathers facts, and judges them by small pure functions. `checks.py` is the list of all checks."""
+"""`hamailctl doctor`: gathers facts about the cluster and judges them."""

@@ -1,1 +1,1 @@
-"""How a machine becomes a node: tokens, the issuer that answers them, and whoever asks it."""
+"""How a machine becomes a node: join tokens, the issuer of certificates, and its clients."""

@@ -1,1 +1,1 @@
-"""Driving fence agents by the standard protocol."""
+"""Runs fence agents by the standard protocol."""

@@ -1,1 +1,1 @@
-"""Plain frozen data that every other package speaks. No behaviour, no I/O."""
+"""Frozen data that all packages share: configuration, commands, state, messages."""

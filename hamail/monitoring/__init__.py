@@ -1,1 +1,1 @@
-"""What operators and graphs look at."""
+"""Alerts and metrics, computed from the status."""

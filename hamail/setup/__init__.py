@@ -1,1 +1,1 @@
-"""From a bare machine to a node: what `hamailctl init` and `join` look at, propose and write."""
+"""From a bare machine to a node: what `hamailctl init` and `join` examine, propose and write."""
