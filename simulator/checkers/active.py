@@ -2,8 +2,10 @@
 
 from typing import TYPE_CHECKING
 
+from hamail.core.executor.events import State
 from hamail.executor.kinds import Kind
 from hamail.model.ids import GroupName, NodeName, ResourceName
+from hamail.model.kinds import kind_of
 
 if TYPE_CHECKING:
     from simulator.checkers.checker import Checker
@@ -49,9 +51,17 @@ class Active:
         here = machine.premises.of(group)
         for below in self._order(group).get(name, ()):
             if below not in here and (machine.name, group, below) not in self._crashed:
+                if here[name].kind is not Kind.STORAGE and self._failed_service(machine, group, below):
+                    continue  # a group may run without it (`ordering.left_out`), also if its start left no process
                 self._c.found(
                     "S6", group, f"{machine.name} starts {name} of {group} without {below}, on which it stands"
                 )
+
+    def _failed_service(self, machine: "Machine", group: GroupName, name: ResourceName) -> bool:
+        if machine.executor is None or group not in machine.executor.groups:
+            return False
+        driver = machine.executor.driver(group)
+        return driver.states.get(name) is State.FAILED and kind_of(driver.specs[name]) is Kind.SERVICE
 
     def _order(self, group: GroupName) -> dict[ResourceName, tuple[ResourceName, ...]]:
         if group not in self._recovery:

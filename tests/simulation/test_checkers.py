@@ -9,6 +9,7 @@ from hamail.model import commands as c
 from hamail.model.spec import Requirement
 from hamail.model.state import Evidence, FenceOrder, Maintenance, NodeState, Phase
 from hamail.ocf.claim import Claim
+from simulator.agents import Fault
 from simulator.checkers import liveness
 from simulator.checkers.claims import PRICE, Hazard, unclaimed
 from simulator.checkers.mail import audit
@@ -591,3 +592,11 @@ def test_l9_nothing_grows():
     assert liveness.grown(before, liveness.sizes(world)) == {}
     world.machines["n1"].daemon.engine.local.groups._begun |= {("mail", n) for n in range(100)}
     assert list(liveness.grown(before, liveness.sizes(world))) == ["n1 groups _begun"]
+
+
+def test_s6_a_group_that_nobody_else_can_run_starts_without_a_service_whose_start_did_nothing():
+    world = running()
+    world.machines["n2"].agents.add("postfix", Fault.START_EMPTY)
+    world.power_off("n1")
+    assert world.run_until(lambda: "address" in world.machines["n2"].premises.of("mail"), 20_000)
+    world.checker.look()
