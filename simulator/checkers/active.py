@@ -20,7 +20,7 @@ class Active:
         self._c = checker
         self._active: dict[GroupName, NodeName | None] = {}
         self._crashed: set[tuple[NodeName, GroupName, ResourceName]] = set()  # gone by themselves
-        self._recovery: dict[GroupName, dict[ResourceName, tuple[ResourceName, ...]]] = {}  # resource -> its `after`
+        self._needs: dict[GroupName, dict[ResourceName, tuple[ResourceName, ...]]] = {}  # resource -> its `after`
         self.intervals: list[tuple[GroupName, NodeName, int, int | None]] = []  # (group, node, from_ns, to_ns)
 
     def placed(self, machine: "Machine", group: GroupName, name: ResourceName, thing: "Thing") -> None:
@@ -64,14 +64,14 @@ class Active:
         return driver.states.get(name) is State.FAILED and kind_of(driver.specs[name]) is Kind.SERVICE
 
     def _order(self, group: GroupName) -> dict[ResourceName, tuple[ResourceName, ...]]:
-        if group not in self._recovery:
+        if group not in self._needs:
             specs = {**self._c.world.spec.groups, **self._c.world.state.spec.groups}
             found = specs.get(group)
-            self._recovery[group] = {r.name: r.after for r in found.resources} if found else {}
-        return self._recovery[group]
+            self._needs[group] = {r.name: r.after for r in found.resources} if found else {}
+        return self._needs[group]
 
     def reconfigured(self) -> None:
-        self._recovery.clear()
+        self._needs.clear()
 
     def note(self, group: GroupName) -> None:
         """Keep the timeline."""
