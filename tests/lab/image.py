@@ -175,9 +175,9 @@ class Images:
             shutil.rmtree(target, ignore_errors=True)
             raise RuntimeError(f"mmdebstrap failed (whole log: {log}):\n{log.read_text()[-2000:]}")
 
-    def _build_package(self, target: Path, source: Path = SOURCE) -> None:
+    def _build_package(self, target: Path, source: Path = SOURCE, python: str = sys.executable) -> None:
         self.say("building hamail's package")
-        choice = {"PYTHON": sys.executable, "TARGET_PYTHON": PYTHONS[SUITE], "COMPRESSION": "none"}
+        choice = {"PYTHON": python, "TARGET_PYTHON": PYTHONS[SUITE], "COMPRESSION": "none"}
         result = subprocess.run(
             ["tools/deb.sh", str(target)],
             check=False,

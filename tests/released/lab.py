@@ -4,6 +4,7 @@ import shutil
 import subprocess
 import tarfile
 import tempfile
+import venv
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -35,7 +36,11 @@ class ReleasedImages(Images):
         archive = subprocess.run(["git", "archive", COMMIT], cwd=SOURCE, check=True, capture_output=True).stdout
         with tempfile.TemporaryDirectory() as source:
             subprocess.run(["tar", "-xC", source], input=archive, check=True)
-            self._build_package(target, Path(source))
+            venv.create(f"{source}/.venv", with_pip=True)  # its build imports libraries that this version does not need
+            python = f"{source}/.venv/bin/python"
+            lists = ["-r", "requirements/run.txt", "-r", "requirements/build.txt"]
+            subprocess.run([python, "-m", "pip", "install", "-q", "--no-compile", *lists], cwd=source, check=True)
+            self._build_package(target, Path(source), python)
 
 
 class ReleasedLab(Lab):
