@@ -2,8 +2,8 @@
 
 One wrong clock changes nothing then, whoever coordinates: neither one that is ahead or behind, nor one that is set
 while the cluster runs. Every heartbeat carries its sender's clock. That of a node that is lost counts on, by this
-node's steady clock. That may run wrong, so it is never all there is: while no majority is heard, the time goes on by
-this node's wall clock, apart from its steps.
+node's steady clock. That clock may run fast. So while no majority is heard, the time also never advances faster than
+this node's wall clock does, apart from its steps.
 """
 
 from hamail.core.timing import HEARTBEAT_MS_MAX, RATE_ERROR_PERCENT
@@ -35,12 +35,12 @@ class Clocks:
         """At each tick, when everything that has arrived was heard."""
         own = at_ms - now_ns // MS
         heard = sum(now_ns - at_ns <= HEARD_MS * MS for at_ns in self._heard_ns.values())
-        if self.sure and 1 + heard < self._majority:
-            ahead_ms = self._set_by_ms(at_ms, now_ns) - self.shift_ms
-        else:
-            reached = sorted((own, *self._others.values()), reverse=True)
-            self.sure = len(reached) >= self._majority
-            ahead_ms = own - reached[self._majority - 1] if self.sure else 0
+        cut_off = self.sure and 1 + heard < self._majority
+        reached = sorted((own, *self._others.values()), reverse=True)
+        self.sure = len(reached) >= self._majority
+        ahead_ms = own - reached[self._majority - 1] if self.sure else 0
+        if cut_off:
+            ahead_ms = max(ahead_ms, self._set_by_ms(at_ms, now_ns) - self.shift_ms)
         self._own, self._looked_ns = own, now_ns
         self.shift_ms = -ahead_ms if abs(ahead_ms) > TOLERANCE_MS else 0
 

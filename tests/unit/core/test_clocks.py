@@ -2,7 +2,7 @@
 
 import pytest
 
-from hamail.core.quorum.clocks import CLOCK_MS_MAX, MS, Clocks
+from hamail.core.quorum.clocks import CLOCK_MS_MAX, MS, TOLERANCE_MS, Clocks
 from hamail.model.state import Trigger
 from simulator.script import Script
 
@@ -44,6 +44,19 @@ def test_a_lost_node_s_clock_counts_on():
     known = clocks(n2=0, n3=0)
     known.hear("n2", NOW + 60_000, 60_000 * MS)
     assert at(known, NOW + 60_000 + 2 * HOUR_MS, 60_000) == 0
+
+
+@pytest.mark.parametrize("wrong_ms", [0, -2 * HOUR_MS, 2 * HOUR_MS])
+@pytest.mark.parametrize(
+    ("steady_rate", "wall_rate", "step_ms"), [(1.049, 1, 0), (1, 1.083, 0), (1, 1, HOUR_MS), (1, 1, -HOUR_MS)]
+)
+def test_a_cut_off_node_keeps_the_time_with_one_wrong_clock(wrong_ms, steady_rate, wall_rate, step_ms):
+    known = clocks(n2=0, n3=0)
+    for true_ms in range(0, 600_000, 500):
+        wall_ms = NOW + wrong_ms + int(true_ms * wall_rate) + step_ms * (true_ms > 60_000)
+        steady_ns = int(true_ms * steady_rate) * MS
+        known.look(wall_ms, steady_ns)
+        assert abs(known.time_ms(wall_ms, steady_ns) - NOW - true_ms) <= TOLERANCE_MS
 
 
 def test_a_clock_that_is_set_between_two_ticks():
