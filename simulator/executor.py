@@ -78,6 +78,8 @@ class Executor:
 
     def request(self, r: a.AnyRequest) -> None:
         if isinstance(r, ev.Order):
+            if isinstance(r, a.StartGroup):
+                self.m.world.checker.active.ordered(self.m, r)
             if isinstance(r, a.RestartResource) and self.core.removes_strays:
                 held = self.groups.get(r.group)
                 if held is not None and held.epoch == r.epoch:

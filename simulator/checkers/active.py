@@ -3,9 +3,9 @@
 from typing import TYPE_CHECKING
 
 from hamail.core.executor.events import State
-from hamail.executor.kinds import Kind
-from hamail.model.ids import GroupName, NodeName, ResourceName
-from hamail.model.kinds import kind_of
+from hamail.model.actions import StartGroup
+from hamail.model.ids import Epoch, GroupName, NodeName, ResourceName
+from hamail.model.kinds import Kind, kind_of
 
 if TYPE_CHECKING:
     from simulator.checkers.checker import Checker
@@ -21,7 +21,12 @@ class Active:
         self._active: dict[GroupName, NodeName | None] = {}
         self._crashed: set[tuple[NodeName, GroupName, ResourceName]] = set()  # gone by themselves
         self._needs: dict[GroupName, dict[ResourceName, tuple[ResourceName, ...]]] = {}  # resource -> its `after`
+        self._partly: dict[tuple[NodeName, GroupName], Epoch] = {}  # the last start that was allowed to be partial
         self.intervals: list[tuple[GroupName, NodeName, int, int | None]] = []  # (group, node, from_ns, to_ns)
+
+    def ordered(self, machine: "Machine", start: StartGroup) -> None:
+        if start.partly:
+            self._partly[machine.name, start.group.name] = start.epoch
 
     def placed(self, machine: "Machine", group: GroupName, name: ResourceName, thing: "Thing") -> None:
         for other in self._c.world.machines.values():
@@ -51,17 +56,19 @@ class Active:
         here = machine.premises.of(group)
         for below in self._order(group).get(name, ()):
             if below not in here and (machine.name, group, below) not in self._crashed:
-                if here[name].kind is not Kind.STORAGE and self._failed_service(machine, group, below):
+                if here[name].kind is not Kind.STORAGE and self._left_out(machine, group, below):
                     continue  # a group may run without it (`ordering.left_out`), also if its start left no process
                 self._c.found(
                     "S6", group, f"{machine.name} starts {name} of {group} without {below}, on which it stands"
                 )
 
-    def _failed_service(self, machine: "Machine", group: GroupName, name: ResourceName) -> bool:
+    def _left_out(self, machine: "Machine", group: GroupName, name: ResourceName) -> bool:
+        """A service that has failed, in a start that hamaild has allowed to be partial."""
         if machine.executor is None or group not in machine.executor.groups:
             return False
         driver = machine.executor.driver(group)
-        return driver.states.get(name) is State.FAILED and kind_of(driver.specs[name]) is Kind.SERVICE
+        allowed = self._partly.get((machine.name, group)) == driver.epoch
+        return allowed and driver.states.get(name) is State.FAILED and kind_of(driver.specs[name]) is Kind.SERVICE
 
     def _order(self, group: GroupName) -> dict[ResourceName, tuple[ResourceName, ...]]:
         if group not in self._needs:

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from hamail.core.executor.group import Group
 from hamail.executor.kinds import Kind
 from hamail.model import actions as a
 from hamail.model import commands as c
@@ -600,3 +601,18 @@ def test_s6_a_group_that_nobody_else_can_run_starts_without_a_service_whose_star
     world.power_off("n1")
     assert world.run_until(lambda: "address" in world.machines["n2"].premises.of("mail"), 20_000)
     world.checker.look()
+
+
+def test_s6_a_start_goes_on_without_a_service_although_it_must_be_whole(monkeypatch):
+    world = running()
+    start = Group._start_ordered
+    monkeypatch.setattr(Group, "_start_ordered", lambda self, _partly: start(self, True))
+    world.machines["n2"].agents.add("postfix", Fault.START_EMPTY)
+    with pytest.raises(Violation, match="S6"):
+        world.order(
+            c.RequestMove(
+                at_ms=world.wall_ms, group="mail", target="n2", expected_epoch=world.state.group("mail").epoch
+            )
+        )
+        world.run_ms(20_000)
+        world.checker.look()
