@@ -26,7 +26,7 @@ FORBIDDEN = "drills are not allowed on this node: [allow] drills = true in its n
 log = logging.getLogger("hamail.executor.practice")
 
 
-class Practice:
+class DrillFaults:
     """`held`: the group of this name, if it is up here under this epoch."""
 
     def __init__(

@@ -16,7 +16,7 @@ from hamail.executor import verify
 from hamail.executor.agents import AgentError, Agents, Context
 from hamail.executor.cgroups import ProcessSets
 from hamail.executor.clock import BootTimer, boottime_ns, wall_ms
-from hamail.executor.drill_faults import Practice
+from hamail.executor.drill_faults import DrillFaults
 from hamail.executor.fences import Fences
 from hamail.executor.groups import GroupDriver
 from hamail.executor.intruders import Intruders
@@ -59,7 +59,7 @@ class Executor:
         agents = Agents(settings.agent_dirs, processes, sets, settings.policy)
         self._tools = Tools(processes, sets, agents, state_dir=settings.state_dir)
         self._fences = Fences(processes, sets, self.tell, settings.policy)
-        self._practice = Practice(settings.policy, agents, processes, sets, self._fences, self._find_up, self.tell)
+        self._drills = DrillFaults(settings.policy, agents, processes, sets, self._fences, self._find_up, self.tell)
         self._looks = Looks(settings.policy, self._tools, self._context, self.tell)
         self._core = Holder(ledger.next_incarnation(), ledger.page)
         self._effects: deque[fx.Effect] = deque()
@@ -162,7 +162,7 @@ class Executor:
             case a.RunFence() | a.CheckFence() | a.SwitchOn():
                 return self._fences.handle(request)
             case a.Practise() | a.SwitchPower() | a.EndPractice():
-                return self._practice.handle(request, self._core.memory.maintenance)
+                return self._drills.handle(request, self._core.memory.maintenance)
             case a.GatherFacts() | CheckSpare():
                 return self._looks.begin(request, self._core.configured.values(), self._core.held.values())
             case a.Hello():

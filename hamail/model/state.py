@@ -211,9 +211,9 @@ class Severity(StrEnum):
 
 
 class Decision(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What an entry of the history stood on, so that any node can explain it from the log alone. See `core.record`."""
+    """What an entry of the history stood on, so that any node can explain it from the log alone."""
 
-    rule: str  # the row of `core.transitions`, or a name in `core.rules`
+    rule: str  # the row of `core.state.transitions`, or a name in `core.state.command_rules`
     trigger: str = ""  # of the move that it belongs to
     move: LogIndex = 0
     by: NodeName = ""  # whose facts they are

@@ -64,7 +64,7 @@ def test_no_pickle_is_reachable():
 
 def test_library_is_touched_in_one_file_only():
     for path in Path(hamail.consensus.__file__).parent.parent.rglob("*.py"):
-        if path.name != "seams.py":
+        if path.name != "pysyncobj_patches.py":
             text = path.read_text()
             assert "import pysyncobj" not in text and "from pysyncobj" not in text, path
 

@@ -59,7 +59,7 @@ def with_atheris(name: str, options: argparse.Namespace) -> None:
 
     modules = importlib.import_module(f"tests.fuzz.targets.{name}").INSTRUMENT
     for module in sorted(sys.modules):  # instrumentation works on import only: import those again
-        if module.startswith(("hamail", "tests.", "control_fake")):  # whoever holds a class of hamail
+        if module.startswith(("hamail", "tests.")):  # whoever holds a class of hamail
             del sys.modules[module]
     with atheris.instrument_imports(include=list(modules), enable_loader_override=False):
         for module in modules:

@@ -18,7 +18,7 @@ class Absence(Struct, frozen=True):
     life: LogIndex
 
 
-class Returns:
+class NodeFlaps:
     def __init__(self) -> None:
         self._missed: dict[NodeName, Absence] = {}
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from hamail.core.decide import coordinator, power_back
-from hamail.core.decide.node_flaps import Returns
+from hamail.core.decide.node_flaps import NodeFlaps
 from hamail.core.engine import editions
 from hamail.core.engine.lag_meter import LogLag
 from hamail.core.engine.watchdogs import Watchdogs
@@ -48,7 +48,7 @@ class Leader:
         self._transfer_ns = ctx.now_ns
         self._fence_retry_at_ns: dict[NodeName, int] = {}
         self.lag = LogLag(ctx, served)
-        self.returns = Returns()
+        self.returns = NodeFlaps()
         self._survivors = Survivors(ctx)
         self._watchdogs = Watchdogs(ctx, host)
         self._fence_seen_ns: dict[LogIndex, int] = {}  # open orders -> since when this node has known them

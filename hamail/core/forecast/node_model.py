@@ -33,24 +33,24 @@ def run(s: Sandbox) -> None:
     Groups affect each other only through the nodes. So while many groups move, a step of one is followed by a look at
     that one alone, unless a node has changed or the last group is served again. That keeps the cost linear.
     """
-    pretence, everything = Pretence(s), sorted(s.state.spec.groups)
+    model, everything = NodeModel(s), sorted(s.state.spec.groups)
     s.begin()
     only, nodes, all_served = "", s.state.nodes, False
     for _ in range(TURNS_MAX):
         if s.state.nodes != nodes:
             only, nodes = "", s.state.nodes
         for name in [only] if only else everything:
-            s.notice_service(name, pretence.hurt)
+            s.notice_service(name, model.hurt)
         if all(s.served.values()) != all_served:
             only, all_served = "", not all_served
-        if s.decide(only) or pretence.step([only] if only else everything):
+        if s.decide(only) or model.step([only] if only else everything):
             continue
         if (group := s.advance()) is None:
             return
         only = group
 
 
-class Pretence:
+class NodeModel:
     def __init__(self, sandbox: Sandbox) -> None:
         self.s = sandbox
         self._supposed: dict[tuple[Suppose, GroupName], list[Hypothesis]] = {}

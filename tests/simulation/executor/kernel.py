@@ -29,7 +29,7 @@ class Proc:
     session: int = 0
     deaf: bool = False  # ignores SIGTERM
     stuck_until_s: float = 0.0  # in the kernel: not even SIGKILL ends it before that
-    reset_pending: bool = False
+    killed: bool = False
     gone: bool = False
     ended: object = None  # called with the wait status
     held: list = field(default_factory=list)  # write ends of pipes that it has open
@@ -231,12 +231,12 @@ class Kernel:
         proc = self.procs.get(pid)
         if proc is None:
             raise ProcessLookupError
-        if number == 0 or proc.reset_pending or (number == signal.SIGTERM and proc.deaf):
+        if number == 0 or proc.killed or (number == signal.SIGTERM and proc.deaf):
             return
         left_s = proc.stuck_until_s - self.world.agenda.now_s
         if left_s > 0 and number != signal.SIGKILL:
             return
-        proc.reset_pending = True
+        proc.killed = True
         self.world.agenda.after(max(left_s, 0.0) + _RELEASE_S, lambda: self.end(proc, -number))
 
     def killpg(self, session, number):

@@ -50,7 +50,11 @@ def readers(path: Path) -> set[str]:
 
 
 def test_nothing_reads_the_wall_clock_but_what_is_listed() -> None:
-    files = [*ROOT.glob("hamail/**/*.py"), *(p for p in ROOT.glob("agents/*") if p.is_file())]
+    files = [
+        *ROOT.glob("hamail/**/*.py"),
+        *ROOT.glob("simulator/**/*.py"),
+        *(p for p in ROOT.glob("agents/*") if p.is_file()),
+    ]
     assert len(files) > 100
     surprising = {}
     for path in files:

@@ -298,7 +298,7 @@ def test_the_last_resort():
 
 
 def test_a_node_that_owns_nothing_is_watched():
-    watch, state = node_flaps.Returns(), active()
+    watch, state = node_flaps.NodeFlaps(), active()
     assert watch.step(state, facts(n2=NodeFacts(suspected=True, silent_ms=1500))) == ()
     assert watch.missing == {"n2"}
     (back,) = watch.step(state, replace(facts(), now_ns=2_000_000_000))
@@ -309,7 +309,7 @@ def test_a_node_that_owns_nothing_is_watched():
 
 
 def test_a_node_that_is_only_given_time_has_not_come_back():
-    watch, state = node_flaps.Returns(), active()
+    watch, state = node_flaps.NodeFlaps(), active()
     watch.step(state, facts(n2=NodeFacts(suspected=True, silent_ms=1500)))
     still_silent = facts(n2=NodeFacts(alive=True, ready=True, silent_ms=2500))
     assert watch.step(state, replace(still_silent, now_ns=1_000_000_000)) == ()

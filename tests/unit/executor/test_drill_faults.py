@@ -121,7 +121,7 @@ async def test_the_network_comes_back_at_once_when_told(w: World) -> None:
 
 async def test_without_root_s_word_nothing_is_done(w: World) -> None:
     """The default: a hostile hamaild cannot have this node break its own services."""
-    w.executor._practice._policy = Policy(agents=("hamail:*",), mounts=(), units=(), secrets=(), fence_parameters=())
+    w.executor._drills._policy = Policy(agents=("hamail:*",), mounts=(), units=(), secrets=(), fence_parameters=())
     for fault in Fault:
         assert ask(w, fault, number=20) == FORBIDDEN
         assert ask(w, fault, number=20, rehearse=True) == FORBIDDEN

@@ -94,13 +94,12 @@ def test_this_test_can_fail():
 
 
 def test_every_row_of_the_failure_catalogue_has_its_test():
-    rows = re.findall(r"`(test_\w+\.py)::(test_\w+)`", (ROOT / "docs" / "failures.md").read_text())
+    rows = re.findall(r"`([\w/]+\.py)::(test_\w+)`", (ROOT / "docs" / "failures.md").read_text())
     assert len(rows) > 20
     lines = re.findall(r"^\| (?!what \||---).*", (ROOT / "docs" / "failures.md").read_text(), re.MULTILINE)
     assert len(lines) == len(rows), "a row without a test, or one with two"
     for file, name in rows:
-        found = (path.read_text() for path in (ROOT / "tests").rglob(file))
-        assert any(f"def {name}(" in text for text in found), f"{file}::{name}"
+        assert f"def {name}(" in (ROOT / "tests" / file).read_text(), f"{file}::{name}"
 
 
 def test_the_example_of_an_agent_works(tmp_path):

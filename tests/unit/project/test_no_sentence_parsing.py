@@ -21,10 +21,9 @@ ALLOWED = {
     "group.troubles[name].text.removeprefix(f'{name}: ')",
     # A fixed marker that other versions of hamail write and read. It must never be reworded.
     "n.maintenance.reason == command(n.name)",
-    # Not hamail's sentences: a DNS record, the key of a question, and what a test story expects to be shown.
+    # Not hamail's sentences: a DNS record, and the key of a question.
     "record.split(';')",
     "'Mounted at' in self._typed",
-    "words in say(e.sentence)",
 }
 
 
