@@ -94,10 +94,12 @@ def released() -> Iterator[World]:
     except Missing as error:
         missing(error)
     finally:
-        if world.nodes:
-            world.save_logs(BUILD / "cluster-logs" / "upgrade.txt")
-        world.stop()
-        world.lab.down()
+        try:
+            if world.nodes:  # the mail programs have logged each of the probe's many connections
+                world.save_logs(BUILD / "cluster-logs" / "upgrade.txt", mail=False)
+        finally:
+            world.stop()
+            world.lab.down()
 
 
 def stored(world: World, node: str) -> dict[str, Any]:

@@ -259,9 +259,9 @@ class World:
         except NoAnswer as error:
             return f"-- nobody answers: {error}"
 
-    def save_logs(self, file: Path) -> None:
+    def save_logs(self, file: Path, *, mail: bool = True) -> None:
         """What the nodes have written since this test began, for the reader of a failure."""
-        units = "-u hamaild -u hamail-executor -u postfix* -u dovecot"
+        units = "-u hamaild -u hamail-executor" + (" -u postfix* -u dovecot" if mail else "")
         parts = [self.story()]
         for name, node in self.nodes.items():
             command = ["journalctl", "-D", f"{node.root}/var/log/journal", "--no-pager", "-o", "short-precise"]
