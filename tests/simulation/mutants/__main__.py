@@ -1,5 +1,6 @@
 """`make mutants`: hunts every planted bug and says what came of it. Ends with 1 if one survives.
 
+A find counts only if the same seed passes without the bug.
 NAMES on the command line choose some of them. `--jobs N`: so many processes; the result is the same for any N.
 `--clean`: plant nothing; then no hunt may find anything.
 """
@@ -10,6 +11,7 @@ import os
 import statistics
 import sys
 import time
+from dataclasses import replace
 from functools import partial
 
 from tests.simulation.mutants import every, said, search
@@ -20,7 +22,13 @@ CLEAN_SEEDS_MAX = 10
 
 def hunt(index: int) -> Search:
     mutant = every()[index]
-    return search(mutant, range(mutant.seeds_max))
+    found = search(mutant, range(mutant.seeds_max))
+    if found.seed is not None:
+        try:
+            mutant.hunt(found.seed)
+        except Exception as alarm:
+            return replace(found, seed=None, what=f"seed {found.seed} fails without the planted bug: {said(alarm)}")
+    return found
 
 
 def hunt_nothing(seeds: int, index: int) -> tuple[str, int | None, str]:

@@ -107,7 +107,7 @@ def hunt_vip(seed):
         "state": lambda present, address, _link: "" if address in present else "it is missing",
         "appearances": lambda _present, _address, _link: [],
         "task": lambda _call: "mutant.vip",
-        "note": lambda _name: None,
+        "note": lambda *_given: None,
         "detach": lambda *_given, **_how: None,
         "prepared": SimpleNamespace(take=lambda _name: None),
     }
