@@ -147,8 +147,9 @@ def test_agent_that_prints_gigabytes_and_one_that_leaves_children(odd: World) ->
     assert memory_kb(world, owner) < before_kb + 20_000, "output is bounded"
     # Now with children that ignore TERM.
     set_mode(world, "children")
+    flood_started = world.group(name="odd")["phase"] == "active"  # else the next try starts it with children
     world.ctl(active, "clear odd", code=None)
-    if world.group(name="odd")["phase"] == "active":
+    if flood_started:
         target = "n2" if owner == "n1" else "n1"
         world.ctl(active, f"switchover odd --to {target} --yes")
     world.until(lambda: world.group(name="odd").get("phase") == "active", 20, "its start says success")

@@ -5,6 +5,7 @@ without the hosts losing carrier; `unplug` takes the carrier too.
 """
 
 import hashlib
+import ipaddress
 import subprocess
 from pathlib import Path
 
@@ -32,7 +33,7 @@ class Addresses:
 
     @property
     def vip6(self) -> str:
-        return f"fd88:0:0:{self.number:x}::{VIP}"
+        return str(ipaddress.ip_address(f"fd88:0:0:{self.number:x}::{VIP}"))  # as `ip` prints it
 
 
 class Switch:
