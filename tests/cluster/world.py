@@ -255,7 +255,8 @@ class World:
     def story(self) -> str:
         """What happened in this test, for the report of a failure."""
         try:
-            return f"-- events:\n{self.told()}\n-- why:\n{self.why()}"
+            alerts = "\n".join(alert["text"] for alert in self.ask("status")["alerts"])
+            return f"-- events:\n{self.told()}\n-- why:\n{self.why()}\n-- alerts:\n{alerts}"
         except NoAnswer as error:
             return f"-- nobody answers: {error}"
 
