@@ -1,0 +1,59 @@
+"""The checker of the order of starts and stops (S6) finds what it must, and accepts an allowed partial start."""
+
+import pytest
+
+from hamail.core.executor.group import Group
+from hamail.executor.kinds import Kind
+from hamail.model import commands as c
+from simulator.agents import Fault
+from simulator.checkers.violation import Violation
+from simulator.premises import End, Thing
+from tests.simulation.test_checkers import (
+    clean,
+    epoch,
+    found,
+    running,
+)
+
+
+def test_s6_the_address_before_the_mount():
+    world = running()
+    world.machines["n1"].premises.take("mail", "address")
+    world.machines["n1"].premises.take("mail", "postfix")
+    world.machines["n1"].premises.put("mail", "address", Thing(Kind.ADDRESS, epoch(world)))
+    found(world, "S6")
+
+
+def test_s6_the_mount_goes_before_the_services():
+    world = running()
+    world.machines["n1"].premises.take("mail", "store")
+    found(world, "S6")
+
+
+def test_s6_a_crash_is_no_stop():
+    world = running()
+    world.machines["n1"].premises.take("mail", "postfix", End.GONE)
+    clean(world)
+
+
+def test_s6_a_group_that_nobody_else_can_run_starts_without_a_service_whose_start_did_nothing():
+    world = running()
+    world.machines["n2"].agents.add("postfix", Fault.START_EMPTY)
+    world.power_off("n1")
+    assert world.run_until(lambda: "address" in world.machines["n2"].premises.of("mail"), 20_000)
+    world.checker.look()
+
+
+def test_s6_a_start_goes_on_without_a_service_although_it_must_be_whole(monkeypatch):
+    world = running()
+    start = Group._start_ordered
+    monkeypatch.setattr(Group, "_start_ordered", lambda self, _partly: start(self, True))
+    world.machines["n2"].agents.add("postfix", Fault.START_EMPTY)
+    with pytest.raises(Violation, match="S6"):
+        world.order(
+            c.RequestMove(
+                at_ms=world.wall_ms, group="mail", target="n2", expected_epoch=world.state.group("mail").epoch
+            )
+        )
+        world.run_ms(20_000)
+        world.checker.look()
