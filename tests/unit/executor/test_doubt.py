@@ -141,7 +141,7 @@ async def test_what_cannot_be_stopped_after_maintenance_starves_the_watchdog(fol
     async with world(folder) as w:
         assert w.ask(Maintain, on=False) == ""
         async with asyncio.timeout(5):
-            while not Ledger(folder / "held", "test-boot").page.reset_pending:
+            while not Ledger(folder / "held", "test-boot").page.given_up:
                 await asyncio.sleep(0.01)
         assert "there is no agent other:none" in w.executor.watchdog.status().detail
 
@@ -300,7 +300,7 @@ async def test_given_up_runs_leave_no_descriptor_when_the_agent_server_dies(fold
         os.kill(processes._server_pid, signal.SIGSTOP)  # it reports no end any more
         run.cancel()
         await asyncio.wait((run,))
-        assert any(r.reset_pending for r in processes._running.values())
+        assert any(r.given_up for r in processes._running.values())
         os.kill(processes._server_pid, signal.SIGKILL)
         async with asyncio.timeout(5):
             while processes._running:
@@ -393,11 +393,11 @@ async def test_doomed_is_written_down_as_soon_as_that_works(folder, monkeypatch)
         w.executor._timer_fired()
         monkeypatch.undo()
         w.executor.feed()
-        assert "hard deadline" in Ledger(folder / "held", "test-boot").page.reset_pending
+        assert "hard deadline" in Ledger(folder / "held", "test-boot").page.given_up
         assert w.ask(StopGroup, group="mail", epoch=1, why="test") == ""
         await w.wait_for(GroupDown)
         page = Ledger(folder / "held", "test-boot").page
-        assert page.groups == () and page.reset_pending, "being stopped in the end takes nothing back"
+        assert page.groups == () and page.given_up, "being stopped in the end takes nothing back"
 
 
 async def test_names_whose_process_sets_could_be_those_of_others_are_refused(folder):
