@@ -59,7 +59,7 @@ def test_what_the_cluster_would_refuse_is_said_before():
     changed = with_resource("store", device="/dev/other")
     assert refusals(active(), changed) == ()
     moving = run(active(), LOST, start=20)
-    assert refusals(moving, changed) == ("mail is fencing: wait until that is over",)
+    assert [say(why) for why in refusals(moving, changed)] == ["mail is fencing: wait until that is over"]
     assert apply(moving, 99, c.ApplyConfig(at_ms=0, spec=changed, source="", expected_revision=1))[1].accepted is False
 
 
