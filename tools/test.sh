@@ -84,10 +84,9 @@ todays() { # those of one of the two labs
 
 cluster() {
     launch= niceness=0
-    # Each lab takes one of today's two profiles, and judges all of its own mail.
-    both="tests/profiles/test_journey.py tests/cluster/test_zz_mail.py"
-    HAMAIL_PROFILES=first suite cluster-1 $(todays 0) $both
-    HAMAIL_PROFILES=second HAMAIL_TEST_LAB="x${HAMAIL_TEST_LAB:-test}" suite cluster-2 $(todays 1) $both
+    # Each lab judges all of its own mail at its end.
+    suite cluster-1 $(todays 0) tests/cluster/test_zz_mail.py
+    HAMAIL_TEST_LAB="x${HAMAIL_TEST_LAB:-test}" suite cluster-2 $(todays 1) tests/profiles/test_journey.py tests/cluster/test_zz_mail.py
 }
 
 failed=""

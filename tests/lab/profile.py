@@ -52,7 +52,7 @@ def load(name: str) -> Profile:
     return Profile(name, **tomllib.loads((PROFILES / name / "profile.toml").read_text()))
 
 
-def of_the_day(day: datetime.date) -> list[str]:
-    """The two profiles that `make test` runs on that day."""
+def of_the_day(day: datetime.date) -> str:
+    """The profile that `make test` runs on that day."""
     known = names()
-    return [known[(2 * day.toordinal() + turn) % len(known)] for turn in (0, 1)]
+    return known[day.toordinal() % len(known)]

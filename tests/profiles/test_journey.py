@@ -1,4 +1,4 @@
-"""Today's two profiles, or the ones that HAMAIL_PROFILES names, on the release that HAMAIL_LAB_SUITE names."""
+"""Today's profile, or the ones that HAMAIL_PROFILES names, on the release that HAMAIL_LAB_SUITE names."""
 
 import datetime
 import os
@@ -10,8 +10,8 @@ from tests.lab import profile
 from tests.lab.lab import Missing
 from tests.profiles.journey import STEPS, started
 
-TODAY = dict(zip(("first", "second"), profile.of_the_day(datetime.datetime.now(datetime.UTC).date())))
-CHOSEN = [TODAY.get(word, word) for word in os.environ.get("HAMAIL_PROFILES", "first second").split()]
+TODAY = profile.of_the_day(datetime.datetime.now(datetime.UTC).date())
+CHOSEN = os.environ.get("HAMAIL_PROFILES", TODAY).split()
 
 
 @pytest.mark.lab

@@ -97,8 +97,8 @@ def test_a_wrong_verdict_of_doctor_is_noticed(line: str, lost: str) -> None:
 
 def test_every_profile_has_its_turn() -> None:
     names = profile.names()
-    days = [datetime.date(2026, 12, 30) + datetime.timedelta(days) for days in range((len(names) + 1) // 2)]
-    assert {name for day in days for name in profile.of_the_day(day)} == set(names)
+    days = [datetime.date(2026, 12, 30) + datetime.timedelta(days) for days in range(len(names))]
+    assert {profile.of_the_day(day) for day in days} == set(names)
 
 
 @pytest.mark.parametrize("name", profile.names())
