@@ -98,9 +98,12 @@ class App:
 
     def emit(self, value: Any, name: str = "") -> None:
         """One JSON document. `name`: of its schema, when it is not that of the command."""
-        text = msgspec.json.format(msgspec.json.encode(_named(value, name)), indent=2).decode()
+        self.write(msgspec.json.format(msgspec.json.encode(_named(value, name)), indent=2).decode())
+
+    def write(self, text: str) -> None:
+        """Finished lines, with the colours that they have."""
         try:
-            click.echo(text)
+            click.echo(text, color=True)
         except BrokenPipeError:
             self.unread()
 

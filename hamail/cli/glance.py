@@ -3,10 +3,8 @@
 from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
-from rich.console import RenderableType
-from rich.table import Table
-from rich.text import Text
 
+from hamail.cli.layout import Block, Text, point
 from hamail.cli.words import ago, counted, moment, took
 from hamail.core.forecast.plan import risks
 from hamail.model.drills import DrillRecord
@@ -78,7 +76,7 @@ def _limit(what: str, term: Term, *, group: GroupName = "", node: NodeName = "")
     )
 
 
-def render(glance: Glance, status: Status, lines_max: int = RISKS_SHOWN) -> Iterator[RenderableType]:
+def render(glance: Glance, status: Status, lines_max: int = RISKS_SHOWN) -> Iterator[Block]:
     if any(group.phase is Phase.ACTIVE for group in status.groups):  # what is down cannot get worse
         ordered = [o for g in status.groups for o in standbys.recent(standbys.orders(g, status), status)]
         if ordered and worst(glance.risks):  # whoever ordered it knows, and the list is long then
@@ -96,7 +94,7 @@ def render(glance: Glance, status: Status, lines_max: int = RISKS_SHOWN) -> Iter
     yield Text(drill_words(status.last_drill, status.at_ms), style=DIM)
 
 
-def _risks(found: Sequence[Risk], lines_max: int) -> Iterator[RenderableType]:
+def _risks(found: Sequence[Risk], lines_max: int) -> Iterator[Block]:
     bad = worst(found)
     if not found:
         return
@@ -108,7 +106,7 @@ def _risks(found: Sequence[Risk], lines_max: int) -> Iterator[RenderableType]:
     else:
         yield Text("ONE FAILURE AWAY FROM AN OUTAGE:", style=BAD)
     for risk in bad[:lines_max]:
-        yield _point(f"{risk.failure}: {risk.why}", BAD)
+        yield point(f"{risk.failure}: {risk.why}", BAD)
     if len(bad) > lines_max:
         yield Text(f"  and {len(bad) - lines_max} more: hamailctl status --json", style=BAD)
     for risk in [r for r in found if r.continues and r.why][: max(1, lines_max - len(bad))]:
@@ -135,9 +133,3 @@ def drill_words(drill: DrillRecord | None, at_ms: int) -> str:
         return "last drill: none yet"
     rto = f", service back after {took(drill.rto_ms)}" if drill.rto_ms is not None else ""
     return f"last drill: {drill.name} of {drill.group} {ago(max(0, at_ms - drill.at_ms))} ago, {drill.verdict}{rto}"
-
-
-def _point(text: str, style: str) -> RenderableType:
-    grid = Table.grid(padding=(0, 1))
-    grid.add_row(Text("!", style=style), Text(text, style=style))
-    return grid

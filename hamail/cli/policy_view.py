@@ -1,7 +1,6 @@
 """The failure policy of a group with its counts, for the screens of `status`."""
 
-from rich.text import Text
-
+from hamail.cli.layout import Text
 from hamail.cli.words import listed, moment, roughly
 from hamail.model.state import Term
 from hamail.model.status import GroupView, NodeView, PolicyView

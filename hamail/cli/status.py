@@ -42,7 +42,7 @@ def status(app: App, watch: bool, save: Path | None) -> None:
     if app.json:
         app.emit(as_json(now, glance))
     else:
-        app.console.print(_rendered(now, glance))
+        app.write(_rendered(app, now, glance))
     if any(alert.severity == "critical" for alert in now.alerts):
         sys.exit(Exit.FAILED)
 
@@ -78,24 +78,23 @@ def as_json(now: "Status", glance: "Glance | None") -> dict[str, Any]:
     return {**msgspec.to_builtins(now), **(msgspec.to_builtins(glance) if glance is not None else {})}
 
 
-def _rendered(now: "Status", seen: "Glance | None") -> Any:
-    from hamail.cli import glance
+def _rendered(app: App, now: "Status", seen: "Glance | None") -> str:
+    from hamail.cli import glance, layout
     from hamail.cli.status_view import render
 
-    return render(now, glance.render(seen, now) if seen is not None and now.quorum else ())
+    blocks = render(now, glance.render(seen, now) if seen is not None and now.quorum else ())
+    return layout.printable(blocks, app.times.convert)
 
 
 def _watch(app: App) -> None:
     shown = app.client.status()  # a hamaild that is down from the start is an error; later it is part of the picture
     if app.json or not app.console.is_terminal:
-        from rich.text import Text
-
         glances = Glances()
         while True:
             if app.json:
                 app.emit_line(as_json(shown, glances.look(app)))
             else:
-                app.console.print(_rendered(shown, glances.look(app)), Text())
+                app.write(_rendered(app, shown, glances.look(app)) + "\n")
             shown = _next_status(app, shown.applied)
     _live(app, shown)
 
@@ -114,7 +113,8 @@ def _live(app: App, shown: "Status") -> None:
         while True:
             try:
                 situation, recent = client.situation(), client.events()
-                live.update(Screen(shown, situation, glances.of(app, situation), recent.events), refresh=True)
+                screen = Screen(shown, situation, glances.of(app, situation), recent.events, app.times.convert)
+                live.update(screen, refresh=True)
                 client.events(shown.applied, MOVING_MS if _moving(situation) else WATCH_MS)
                 shown = client.status()
             except (Failed, SurelyNotDone) as error:

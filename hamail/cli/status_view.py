@@ -2,12 +2,8 @@
 
 from collections.abc import Iterable, Iterator
 
-from rich.console import Group, RenderableType
-from rich.padding import Padding
-from rich.table import Table
-from rich.text import Text
-
 from hamail.cli import policy_view
+from hamail.cli.layout import Block, Table, Text, point
 from hamail.cli.words import ago, counted, listed, moment, roughly, took
 from hamail.model.spare import OUTSIDE
 from hamail.model.state import Phase, Severity
@@ -27,12 +23,8 @@ DOWN = {
 }
 
 
-def render(status: Status, at_a_glance: Iterable[RenderableType] = ()) -> RenderableType:
+def render(status: Status, at_a_glance: Iterable[Block] = ()) -> Iterator[Block]:
     """`at_a_glance`: what comes after the alerts; see `glance`."""
-    return Group(*_parts(status, at_a_glance))
-
-
-def _parts(status: Status, at_a_glance: Iterable[RenderableType]) -> Iterator[RenderableType]:
     for group in status.groups:
         yield headline(group, status)
     if not status.config_revision:
@@ -49,6 +41,7 @@ def _parts(status: Status, at_a_glance: Iterable[RenderableType]) -> Iterator[Re
     yield from at_a_glance
     for group in status.groups:
         yield Text()
+        yield Text(group.name, style="bold")
         yield _group(group, status)
     yield Text()
     yield nodes(status)
@@ -72,7 +65,7 @@ def headline(group: GroupView, status: Status) -> Text:
     line = Text(f"{group.name} is active on {group.owner}", style=f"bold {GOOD}")
     if broken := [name for name, state in group.resources.items() if state == "failed"]:
         line = Text(f"{group.name} is on {group.owner}, but {listed(broken)} FAILED there", style=BAD)
-    line = Text.assemble(line, "; ")
+    line = Text().append(line).append("; ")
     if _hands_off(group, status):
         return line.append("nobody takes over: maintenance is on", style=POOR)
     others = [c for c in group.candidates if c.node != group.owner]
@@ -86,12 +79,12 @@ def headline(group: GroupView, status: Status) -> Text:
         help_needed = f"but only with your help: nothing could fence {group.owner} ({group.unprovable})"
         return line.append(f"{listed(able)} could take over, {help_needed}", style=BAD)
     if able:
-        return line.append_text(_takers(group, able))
+        return line.append(_takers(group, able))
     if group.last_resorts:
         return line.append(f"only {listed(group.last_resorts)} could take over, in quarantine", style=POOR)
     if doubted := [c.node for c in others if c.doubt]:
         return line.append(f"nobody could take over: {listed(doubted)} could not start it", style=BAD)
-    return line.append_text(_nobody(group, status))
+    return line.append(_nobody(group, status))
 
 
 def _takers(group: GroupView, able: list[str]) -> Text:
@@ -132,7 +125,7 @@ def _without_majority(group: GroupView, status: Status) -> str:
     return f"{group.name} is down: without a majority {group.owner} had to stop it"
 
 
-def attention(status: Status) -> Iterator[RenderableType]:
+def attention(status: Status) -> Iterator[Block]:
     """What somebody has switched off, and the alerts that are pending."""
     maintenance = status.maintenance
     if maintenance.on:
@@ -158,18 +151,13 @@ def attention(status: Status) -> Iterator[RenderableType]:
         )
 
 
-def _point(text: str, style: str, step: str = "") -> RenderableType:
-    grid = Table.grid(padding=(0, 1))
-    grid.add_row(Text("!", style=style), Text(text, style=style))
-    if step:
-        grid.add_row("", Text(f"next: {step}", style=DIM))
-    return grid
+def _point(text: str, style: str, step: str = "") -> Table:
+    table = point(text, style)
+    return table.add_row(Text(), Text(f"next: {step}", style=DIM)) if step else table
 
 
-def _group(group: GroupView, status: Status) -> RenderableType:
-    grid = Table.grid(padding=(0, 2))
-    grid.add_column(style=DIM, no_wrap=True)
-    grid.add_column(overflow="fold")
+def _group(group: GroupView, status: Status) -> Table:
+    grid = Table(wrapped=(1,), indent=2)
     known = status.quorum and not group.left_alone
     phase = Text(group.phase.value.upper(), style=PHASE_STYLE.get(group.phase, BAD) if known else DIM)
     if group.owner is not None:
@@ -178,25 +166,27 @@ def _group(group: GroupView, status: Status) -> RenderableType:
         phase.append(f" for {ago(max(0, status.at_ms - group.since_ms))}, since {moment(group.since_ms)}")
     if not known:
         phase.append(" (last known)")
-    grid.add_row("state", phase)
+    grid.add_row(Text("state", DIM), phase)
     asked = f", asked by {group.actor}" if group.actor not in ("", "hamail") else ""
     because = f" ({group.reason.rstrip('.')})" if group.reason and group.reason not in group.sentence else ""
-    grid.add_row("why", Text(f"{group.trigger}{asked}{because}. {group.sentence}".strip()))
+    grid.add_row(Text("why", DIM), Text(f"{group.trigger}{asked}{because}. {group.sentence}".strip()))
     owner = next((node for node in status.nodes if node.name == group.owner), None)
-    grid.add_row("standby", _candidates(group, status))
+    grid.add_row(Text("standby", DIM), _candidates(group, status))
     if group.lease_ms is not None and not status.maintenance.on:
         style = "" if group.lease_ms > 0 else BAD
-        grid.add_row("lease", Text(f"{took(group.lease_ms)} left, if no majority renews it", style=style))
+        grid.add_row(Text("lease", DIM), Text(f"{took(group.lease_ms)} left, if no majority renews it", style=style))
     guard = Text(f"kept away by {group.protection} (requires = {group.requires})")
     if group.unsafe_reason is not None:
         guard.append(f"\nLESS THAN FENCING on shared storage, accepted because: {group.unsafe_reason}", style=POOR)
-    grid.add_row("split brain", guard)
+    grid.add_row(Text("split brain", DIM), guard)
     if group.policy is not None:
         if away := policy_view.kept_away(group, status.at_ms):
-            grid.add_row("kept away", away)
-        grid.add_row("policy", policy_view.line(group.policy))
-    grid.add_row("resources", _resources(group, heard=owner is None or (owner.alive and not owner.restarting)))
-    return Group(Text(group.name, style="bold"), Padding(grid, (0, 0, 0, 2)))
+            grid.add_row(Text("kept away", DIM), away)
+        grid.add_row(Text("policy", DIM), policy_view.line(group.policy))
+    grid.add_row(
+        Text("resources", DIM), _resources(group, heard=owner is None or (owner.alive and not owner.restarting))
+    )
+    return grid
 
 
 def _candidates(group: GroupView, status: Status) -> Text:
@@ -226,17 +216,12 @@ def _resources(group: GroupView, heard: bool) -> Text:
 
 
 def nodes(status: Status) -> Table:
-    table = Table(box=None, padding=(0, 2, 0, 0), header_style=DIM)
-    table.add_column("node", no_wrap=True, style="bold")
-    table.add_column("role", no_wrap=True)
-    table.add_column("state", overflow="fold", ratio=2, min_width=9)
-    table.add_column("watchdog", no_wrap=True)
-    table.add_column("fencing it", overflow="fold", ratio=2, min_width=10)
-    table.add_column("heard", no_wrap=True)
+    table = Table(wrapped=(2, 4))
+    table.add_row(*(Text(title, DIM) for title in ("node", "role", "state", "watchdog", "fencing it", "heard")))
     for node in status.nodes:
-        role = _role(node, status)
+        name, role = Text(node.name, "bold"), Text(_role(node, status))
         heard = Text("here", style=DIM) if node.name == status.node else _heard(node)
-        table.add_row(node.name, role, _state(node, status.at_ms), _watchdog(node), _fencing(node), heard)
+        table.add_row(name, role, _state(node, status.at_ms), _watchdog(node), _fencing(node), heard)
     return table
 
 

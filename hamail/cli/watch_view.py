@@ -1,13 +1,14 @@
 """The live screen: what matters most on top, cut to the height of the terminal, the newest events below."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
-from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
+from rich.console import Console, ConsoleOptions, RenderResult
 from rich.segment import Segment
+from rich.style import Style
 from rich.table import Table
 from rich.text import Text
 
-from hamail.cli import chart, glance
+from hamail.cli import chart, glance, layout
 from hamail.cli.chart import Span
 from hamail.cli.glance import Glance
 from hamail.cli.moves_view import SILENT, path, phases
@@ -36,15 +37,24 @@ Line = list[Segment]
 
 
 class Screen:
-    def __init__(self, status: Status, situation: Situation, seen: Glance | None, events: Sequence[Event]) -> None:
+    def __init__(
+        self,
+        status: Status,
+        situation: Situation,
+        seen: Glance | None,
+        events: Sequence[Event],
+        convert: Callable[[str], str] = str,
+    ) -> None:
+        """`convert` puts the times in a text into the local zone."""
+        self._convert = convert
         self._status, self._situation, self._seen, self._events = status, situation, seen, events
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         height = options.height or console.height
         width = options.update(height=None)
         lines: list[Line] = []
-        for part in self._top(console):
-            lines += console.render_lines(part, width, pad=False)
+        for text_line in layout.lines(self._top(console), width.max_width, self._convert):
+            lines.append([Segment(text, Style.parse(style)) for text, style in text_line.pieces])
         lines = lines[: max(1, height - EVENT_LINES_MIN - 1)]
         lines.append([Segment("")])
         lines += self._newest(console, width, height - len(lines))
@@ -53,13 +63,13 @@ class Screen:
             if number < min(height, len(lines)) - 1:
                 yield Segment.line()
 
-    def _top(self, console: Console) -> Iterator[RenderableType]:
+    def _top(self, console: Console) -> Iterator[layout.Block]:
         status = self._status
         for group in status.groups:
             yield headline(group, status)
         for move in self._running():
             yield progress(move, self._situation, chart.unicode_works(console.encoding))
-        yield Text(
+        yield layout.Text(
             f"cluster {status.cluster} seen by {status.node} at {moment(status.at_ms)}, coordinator"
             f" {status.coordinator or 'nobody'}",
             style=DIM,
@@ -89,7 +99,7 @@ class Screen:
         return found
 
 
-def progress(move: Move, situation: Situation, fancy: bool) -> RenderableType:
+def progress(move: Move, situation: Situation, fancy: bool) -> layout.Text:
     """What is being done, for how long already, and how long it usually takes."""
     g = situation.state.group(move.group)
     now_ms = max(situation.at_ms, *move.stamps.values(), move.started_at_ms)
@@ -100,14 +110,11 @@ def progress(move: Move, situation: Situation, fancy: bool) -> RenderableType:
     whole_ms = max((s.end_ms for s in spans), default=0) + max(spent_ms, usual_ms or 0)
     what = PHASE_WORDS[g.phase].format(source=move.source or "nobody", target=move.target or "a node")
     usually = f" of about {took(usual_ms)}" if usual_ms else ""
-    grid = Table.grid(padding=(0, 1))
-    grid.add_column(overflow="fold")
-    grid.add_row(Text(f"move {move.id} of {move.group} {path(move)} ({move.trigger})", style="bold cyan"))
+    title = layout.Text(f"move {move.id} of {move.group} {path(move)} ({move.trigger})\n", style="bold cyan")
     last_ms = max((s.end_ms for s in spans), default=0)
     now = Span(name="now", begin_ms=last_ms, end_ms=last_ms + spent_ms, open=True)
     done = "".join(chart.bar(Span(name="", begin_ms=0, end_ms=now.end_ms), whole_ms, 30, fancy))
-    grid.add_row(Text(f"[{done}] {what}, {took(spent_ms)}{usually}", style="cyan"))
-    return grid
+    return title.append(f"[{done}] {what}, {took(spent_ms)}{usually}", style="cyan")
 
 
 def budget_ms(situation: Situation, move: Move, phase: Phase) -> int | None:

@@ -42,7 +42,7 @@ def test_status_loads_no_other_command_and_no_large_library(backend, path):
     loaded = set(done.stderr.split())
     assert "mail is active" in done.stdout
     assert [name for name, place in COMMANDS.items() if place.partition(":")[0] in loaded] == ["status"]
-    assert not loaded & {"http.client", "ssl", "asyncio", "cryptography", "hamail.config"}
+    assert not loaded & {"http.client", "ssl", "asyncio", "cryptography", "rich", "hamail.config"}
 
 
 def test_every_command_is_listed_under_its_own_name():

@@ -1,0 +1,149 @@
+"""Coloured text and tables for `hamailctl status`, which cannot afford to import rich (ADR 34).
+
+A style is a row of words, as in rich: "bold red".
+"""
+
+import os
+import re
+import sys
+import unicodedata
+from collections.abc import Callable, Iterable, Iterator
+from itertools import groupby, zip_longest
+
+import click
+
+from hamail.cli.app import COLUMNS_UNKNOWN
+
+ATTRIBUTES = ("bold", "dim")  # any other word of a style is a colour
+CELLS_MIN = 9  # of a column that wraps
+_WORD = re.compile(r"\S+\s*|\s+")
+
+
+class Text:
+    """Pieces of text, each with its style. `style` also applies to what is appended without one."""
+
+    def __init__(self, text: str = "", style: str = "") -> None:
+        self.style = style
+        self.pieces: list[tuple[str, str]] = []
+        self.append(text)
+
+    def append(self, more: "str | Text", style: str = "") -> "Text":
+        if isinstance(more, Text):
+            self.pieces += more.pieces
+        elif more:
+            self.pieces.append((more, style or self.style))
+        return self
+
+    @property
+    def plain(self) -> str:
+        return "".join(text for text, _ in self.pieces)
+
+    def __str__(self) -> str:
+        return self.plain
+
+    def __bool__(self) -> bool:
+        return bool(self.pieces)
+
+
+class Table:
+    """Columns that are as wide as their content. Those in `wrapped` become narrower if the screen is too small."""
+
+    def __init__(self, *, wrapped: tuple[int, ...], gap: int = 2, indent: int = 0) -> None:
+        self.wrapped, self.gap, self.indent = wrapped, gap, indent
+        self.rows: list[tuple[Text, ...]] = []
+
+    def add_row(self, *cells: Text) -> "Table":
+        self.rows.append(cells)
+        return self
+
+
+Block = Text | Table
+
+
+def point(text: str, style: str) -> Table:
+    """Text behind an exclamation mark."""
+    return Table(wrapped=(1,), gap=1).add_row(Text("!", style), Text(text, style))
+
+
+def lines(blocks: Iterable[Block], width: int, convert: Callable[[str], str] = str) -> Iterator[Text]:
+    """The lines of a screen. `convert` is applied to each piece of text before it is measured."""
+    for block in blocks:
+        table = block if isinstance(block, Table) else Table(wrapped=(0,)).add_row(block)
+        rows = [[_converted(cell, convert) for cell in row] for row in table.rows]
+        widths = _widths(table, rows, width)
+        for row in rows:
+            for cells in zip_longest(*map(_wrap, row, widths), fillvalue=Text()):
+                line = Text(" " * table.indent)
+                for cell, room in zip(cells, widths, strict=True):
+                    line.append(cell).append(" " * (room + table.gap - _cells(cell.plain)))
+                yield _part(line, 0, len(line.plain.rstrip()))
+
+
+def printable(blocks: Iterable[Block], convert: Callable[[str], str]) -> str:
+    """As wide as standard output, and coloured if that is a terminal."""
+    terminal, wanted = sys.stdout.isatty(), os.environ.get("COLUMNS", "")
+    width = int(wanted) if wanted.isdecimal() else os.get_terminal_size(sys.stdout.fileno()).columns if terminal else 0
+    coloured = (terminal or os.environ.get("FORCE_COLOR")) and not os.environ.get("NO_COLOR")
+    show = _ansi if coloured and os.environ.get("TERM") not in ("dumb", "unknown") else str
+    return "\n".join(map(show, lines(blocks, width or COLUMNS_UNKNOWN, convert)))
+
+
+def _ansi(line: Text) -> str:
+    return "".join(_styled(text, style.split()) if style else text for text, style in line.pieces)
+
+
+def _styled(text: str, words: list[str]) -> str:
+    colour = next((word for word in words if word not in ATTRIBUTES), None)
+    return click.style(text, fg=colour, bold="bold" in words or None, dim="dim" in words or None)
+
+
+def _converted(cell: Text, convert: Callable[[str], str]) -> Text:
+    result = Text()
+    for style, pieces in groupby(cell.pieces, key=lambda piece: piece[1]):
+        result.append(convert("".join(text for text, _ in pieces)).replace("\t", " "), style)
+    return result
+
+
+def _widths(table: Table, rows: list[list[Text]], width: int) -> list[int]:
+    columns = zip(*rows, strict=True)
+    widths = [min(width, max(_cells(line) for cell in cells for line in cell.plain.split("\n"))) for cells in columns]
+    for column in table.wrapped:
+        widths[column] = max(widths[column], CELLS_MIN)
+    for _ in range(table.indent + sum(widths) + table.gap * (len(widths) - 1) - width):
+        widest = max(table.wrapped, key=widths.__getitem__)
+        if widths[widest] > CELLS_MIN:
+            widths[widest] -= 1
+    return widths
+
+
+def _wrap(cell: Text, width: int) -> Iterator[Text]:
+    """Breaks between words, and within a word only if it is longer than a line."""
+    text, start = cell.plain, 0
+    for paragraph in text.split("\n"):
+        end = start + len(paragraph)
+        for word in _WORD.finditer(text, start, end) if _cells(paragraph) > width else ():
+            last = word.start() + len(word[0].rstrip())
+            if word.start() > start and _cells(text[start:last]) > width:
+                yield _part(cell, start, start + len(text[start : word.start()].rstrip()))
+                start = word.start()
+            while _cells(text[start:last]) > width:
+                fitting = next((n for n in range(width, 1, -1) if _cells(text[start : start + n]) <= width), 1)
+                yield _part(cell, start, start + fitting)
+                start += fitting
+        yield _part(cell, start, start + len(text[start:end].rstrip()))
+        start = end + 1
+
+
+def _part(whole: Text, start: int, end: int) -> Text:
+    part = Text()
+    for text, style in whole.pieces:
+        part.append(text[max(0, start) : max(0, end)], style)
+        start, end = start - len(text), end - len(text)
+    return part
+
+
+def _cells(text: str) -> int:
+    """How wide it is on a terminal."""
+    if text.isascii():
+        return len(text)
+    return sum(0 if unicodedata.combining(c) else 2 if unicodedata.east_asian_width(c) in "WF" else 1 for c in text)

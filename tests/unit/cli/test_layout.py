@@ -1,0 +1,59 @@
+"""The layout of `hamailctl status`: nothing is lost, nothing is wider than the screen and colours are optional."""
+
+import sys
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from rich.cells import cell_len
+from rich.text import Text as RichText
+
+from hamail.cli import layout
+from hamail.cli.layout import Table, Text
+from tests.unit.text.support import STEADY
+
+WORDS = st.text("ab-é漢 \n\t", max_size=150)
+
+
+def shown(block, width, **how):
+    return [line.plain for line in layout.lines([block], width, **how)]
+
+
+@STEADY
+@given(WORDS, WORDS, st.integers(20, 100))
+def test_wrapping_keeps_every_character_with_its_style_and_fits_the_screen(red, green, width):
+    table = Table(wrapped=(1,), indent=2).add_row(Text("why"), Text(red, "red").append(green, "green"))
+    lines = list(layout.lines([table], width))
+    assert max(cell_len(line.plain) for line in lines) <= width
+    for style, text in (("red", red), ("green", green)):
+        kept = "".join(piece for line in lines for piece, its in line.pieces if its == style)
+        assert "".join(kept.split()) == "".join(text.split())
+
+
+def test_lines_break_between_words_and_columns_stay_aligned():
+    table = Table(wrapped=(1,)).add_row(Text("n1"), Text("its executor is not running"), Text("here"))
+    table.add_row(Text("漢字"), Text("ready"), Text("1 s ago"))
+    assert shown(table, 30) == ["n1    its executor is  here", "      not running", "漢字  ready            1 s ago"]
+
+
+def test_times_are_converted_before_they_are_measured():
+    table = Table(wrapped=(0,)).add_row(Text("12:00 UTC"), Text("a")).add_row(Text("-"), Text("b"))
+    assert shown(table, 80, convert=lambda text: text.replace("UTC", "CEST")) == ["12:00 CEST  a", "-           b"]
+
+
+@pytest.mark.parametrize(
+    ("terminal", "environment", "coloured"),
+    [
+        (True, {}, True),
+        (False, {}, False),
+        (False, {"FORCE_COLOR": "1"}, True),
+        (True, {"NO_COLOR": "1"}, False),
+        (True, {"TERM": "dumb"}, False),
+    ],
+)
+def test_colours(monkeypatch, terminal, environment, coloured):
+    monkeypatch.setattr("os.environ", {"COLUMNS": "80", **environment})
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: terminal)
+    seen = RichText.from_ansi(layout.printable([Text("mail ").append("is down", "bold red")], str))
+    assert seen.plain == "mail is down"
+    assert [(span.start, str(span.style)) for span in seen.spans] == ([(5, "bold color(1)")] if coloured else [])
