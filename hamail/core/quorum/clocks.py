@@ -23,6 +23,8 @@ class Clocks:
         self._own: int | None = None  # the same of this node, at the last tick
         self._heard_ns: dict[NodeName, int] = {}
         self._looked_ns = 0
+        self._agreed = 0  # the cluster's time minus the steady clock, when a majority was last heard
+        self._wall_ahead_ms = 0  # how far the wall clock was ahead then, plus its steps since
         self.shift_ms = 0  # from this node's wall clock to the cluster's time
         self.sure = False  # a majority of the clocks is known
 
@@ -35,12 +37,14 @@ class Clocks:
         """At each tick, when everything that has arrived was heard."""
         own = at_ms - now_ns // MS
         heard = sum(now_ns - at_ns <= HEARD_MS * MS for at_ns in self._heard_ns.values())
-        cut_off = self.sure and 1 + heard < self._majority
-        reached = sorted((own, *self._others.values()), reverse=True)
-        self.sure = len(reached) >= self._majority
-        ahead_ms = own - reached[self._majority - 1] if self.sure else 0
-        if cut_off:
-            ahead_ms = max(ahead_ms, self._set_by_ms(at_ms, now_ns) - self.shift_ms)
+        if self.sure and 1 + heard < self._majority:
+            self._wall_ahead_ms += self._set_by_ms(at_ms, now_ns)
+            ahead_ms = max(own - self._agreed, self._wall_ahead_ms)
+        else:
+            reached = sorted((own, *self._others.values()), reverse=True)
+            self.sure = len(reached) >= self._majority
+            self._agreed = reached[self._majority - 1] if self.sure else own
+            self._wall_ahead_ms = ahead_ms = own - self._agreed
         self._own, self._looked_ns = own, now_ns
         self.shift_ms = -ahead_ms if abs(ahead_ms) > TOLERANCE_MS else 0
 

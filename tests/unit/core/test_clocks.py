@@ -59,6 +59,22 @@ def test_a_cut_off_node_keeps_the_time_with_one_wrong_clock(wrong_ms, steady_rat
         assert abs(known.time_ms(wall_ms, steady_ns) - NOW - true_ms) <= TOLERANCE_MS
 
 
+@pytest.mark.parametrize(("steady_rate", "wall_rate"), [(0.951, 1), (1, 0.917)])
+def test_a_cut_off_node_with_a_slow_clock_is_never_ahead(steady_rate, wall_rate):
+    known = clocks(n2=0, n3=0)
+    for true_ms in range(0, 600_000, 500):
+        wall_ms, steady_ns = NOW + int(true_ms * wall_rate), int(true_ms * steady_rate) * MS
+        known.look(wall_ms, steady_ns)
+        assert known.time_ms(wall_ms, steady_ns) <= NOW + true_ms
+
+
+def test_a_cut_off_node_that_knows_one_other_clock_ignores_a_step_back_and_its_correction():
+    known = clocks(n2=0)
+    for after_ms in range(0, 120_000, 500):
+        assert at(known, NOW + after_ms - HOUR_MS * (30_000 <= after_ms < 60_000), after_ms) == 0
+    assert known.ahead_ms("n1") == 0
+
+
 def test_a_clock_that_is_set_between_two_ticks():
     known = clocks(n2=0, n3=0)
     known.look(NOW, 0)
