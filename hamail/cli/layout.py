@@ -16,6 +16,8 @@ from hamail.cli.app import COLUMNS_UNKNOWN
 
 ATTRIBUTES = ("bold", "dim")  # any other word of a style is a colour
 CELLS_MIN = 9  # of a column that wraps
+COLUMNS_SERIAL = 80  # of a terminal that does not tell its size
+_CONTROL = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f]")
 _WORD = re.compile(r"\S+\s*|\s+")
 
 
@@ -82,10 +84,11 @@ def lines(blocks: Iterable[Block], width: int, convert: Callable[[str], str] = s
 def printable(blocks: Iterable[Block], convert: Callable[[str], str]) -> str:
     """As wide as standard output, and coloured if that is a terminal."""
     terminal, wanted = sys.stdout.isatty(), os.environ.get("COLUMNS", "")
-    width = int(wanted) if wanted.isdecimal() else os.get_terminal_size(sys.stdout.fileno()).columns if terminal else 0
-    coloured = (terminal or os.environ.get("FORCE_COLOR")) and not os.environ.get("NO_COLOR")
-    show = _ansi if coloured and os.environ.get("TERM") not in ("dumb", "unknown") else str
-    return "\n".join(map(show, lines(blocks, width or COLUMNS_UNKNOWN, convert)))
+    width = int(wanted) if wanted.isdecimal() else 0
+    if not width:
+        width = (os.get_terminal_size(sys.stdout.fileno()).columns or COLUMNS_SERIAL) if terminal else COLUMNS_UNKNOWN
+    styled = (terminal or os.environ.get("FORCE_COLOR")) and os.environ.get("TERM") not in ("dumb", "unknown")
+    return "\n".join(map(_ansi if styled else str, lines(blocks, width, convert)))
 
 
 def _ansi(line: Text) -> str:
@@ -93,14 +96,14 @@ def _ansi(line: Text) -> str:
 
 
 def _styled(text: str, words: list[str]) -> str:
-    colour = next((word for word in words if word not in ATTRIBUTES), None)
+    colour = None if os.environ.get("NO_COLOR") else next((word for word in words if word not in ATTRIBUTES), None)
     return click.style(text, fg=colour, bold="bold" in words or None, dim="dim" in words or None)
 
 
 def _converted(cell: Text, convert: Callable[[str], str]) -> Text:
     result = Text()
     for style, pieces in groupby(cell.pieces, key=lambda piece: piece[1]):
-        result.append(convert("".join(text for text, _ in pieces)).replace("\t", " "), style)
+        result.append(_CONTROL.sub(" ", convert("".join(text for text, _ in pieces))), style)
     return result
 
 
@@ -146,4 +149,5 @@ def _cells(text: str) -> int:
     """How wide it is on a terminal."""
     if text.isascii():
         return len(text)
-    return sum(0 if unicodedata.combining(c) else 2 if unicodedata.east_asian_width(c) in "WF" else 1 for c in text)
+    spacing = (c for c in text if unicodedata.category(c) not in ("Mn", "Me", "Cf"))
+    return sum(2 if unicodedata.east_asian_width(c) in "WF" else 1 for c in spacing)

@@ -1,5 +1,6 @@
 """The layout of `hamailctl status`: nothing is lost, nothing is wider than the screen and colours are optional."""
 
+import os
 import sys
 
 import pytest
@@ -42,18 +43,30 @@ def test_times_are_converted_before_they_are_measured():
 
 
 @pytest.mark.parametrize(
-    ("terminal", "environment", "coloured"),
+    ("terminal", "environment", "styles"),
     [
-        (True, {}, True),
-        (False, {}, False),
-        (False, {"FORCE_COLOR": "1"}, True),
-        (True, {"NO_COLOR": "1"}, False),
-        (True, {"TERM": "dumb"}, False),
+        (True, {}, ["bold color(1)"]),
+        (False, {}, []),
+        (False, {"FORCE_COLOR": "1"}, ["bold color(1)"]),
+        (True, {"NO_COLOR": "1"}, ["bold"]),
+        (True, {"TERM": "dumb"}, []),
     ],
 )
-def test_colours(monkeypatch, terminal, environment, coloured):
+def test_colours(monkeypatch, terminal, environment, styles):
     monkeypatch.setattr("os.environ", {"COLUMNS": "80", **environment})
     monkeypatch.setattr(sys.stdout, "isatty", lambda: terminal)
     seen = RichText.from_ansi(layout.printable([Text("mail ").append("is down", "bold red")], str))
     assert seen.plain == "mail is down"
-    assert [(span.start, str(span.style)) for span in seen.spans] == ([(5, "bold color(1)")] if coloured else [])
+    assert [(span.start, str(span.style)) for span in seen.spans] == [(5, style) for style in styles]
+
+
+def test_control_characters_do_not_reach_the_terminal():
+    assert shown(Text("a\rb\x08c\x1b[2J"), 80) == ["a b c [2J"]
+
+
+def test_a_serial_console_gets_80_columns(monkeypatch):
+    master, slave = os.openpty()  # of size 0x0
+    with open(master), open(slave, "w") as console, monkeypatch.context() as patch:
+        patch.delenv("COLUMNS", raising=False)
+        patch.setattr(sys, "stdout", console)
+        assert layout.printable([Text("x" * 100)], str) == "x" * 80 + "\n" + "x" * 20
