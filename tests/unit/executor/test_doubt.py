@@ -141,7 +141,7 @@ async def test_what_cannot_be_stopped_after_maintenance_starves_the_watchdog(fol
     async with world(folder) as w:
         assert w.ask(Maintain, on=False) == ""
         async with asyncio.timeout(5):
-            while not Ledger(folder / "held", "test-boot").page.given_up:
+            while not Ledger(folder / "held", "test-boot").page.reset_pending:
                 await asyncio.sleep(0.01)
         assert "there is no agent other:none" in w.executor.watchdog.status().detail
 
@@ -393,11 +393,11 @@ async def test_doomed_is_written_down_as_soon_as_that_works(folder, monkeypatch)
         w.executor._timer_fired()
         monkeypatch.undo()
         w.executor.feed()
-        assert "hard deadline" in Ledger(folder / "held", "test-boot").page.given_up
+        assert "hard deadline" in Ledger(folder / "held", "test-boot").page.reset_pending
         assert w.ask(StopGroup, group="mail", epoch=1, why="test") == ""
         await w.wait_for(GroupDown)
         page = Ledger(folder / "held", "test-boot").page
-        assert page.groups == () and page.given_up, "being stopped in the end takes nothing back"
+        assert page.groups == () and page.reset_pending, "being stopped in the end takes nothing back"
 
 
 async def test_names_whose_process_sets_could_be_those_of_others_are_refused(folder):
