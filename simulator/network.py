@@ -5,6 +5,7 @@ under way on a broken connection, or to a process that has ended, is lost; the n
 """
 
 import random
+from collections import defaultdict
 from collections.abc import Callable
 from typing import TypeAlias
 
@@ -19,6 +20,16 @@ Pair: TypeAlias = tuple[NodeName, NodeName]  # sender, receiver
 REPEAT_MS = 200  # first repetition of a lost packet; each one after it takes twice as long
 REPEATS_MAX = 5  # then the connection breaks
 REDIAL_MS = (20.0, 500.0)
+
+
+class Link:
+    """The connections of one sender to one receiver."""
+
+    def __init__(self) -> None:
+        self.connection = 0  # number of the one that lives
+        self.last_ns = 0  # when the last thing that was sent arrives
+        self.down_until_ns = 0
+        self.next_flap_ns: int | None = None
 
 
 class Network:
@@ -36,10 +47,7 @@ class Network:
         self.loss: dict[Pair, float] = {}  # share of packets that get lost on their way
         self.flap_ms: dict[Pair, float] = {}  # the connection breaks again and again, on average after so long
         self._blocked: set[Pair] = set()
-        self._last_ns: dict[Pair, int] = {}
-        self._connection: dict[Pair, int] = {}  # number of the one that lives
-        self._down_until_ns: dict[Pair, int] = {}
-        self._next_flap_ns: dict[Pair, int] = {}
+        self._links: defaultdict[NodeName, defaultdict[NodeName, Link]] = defaultdict(lambda: defaultdict(Link))
 
     # ---- faults -------------------------------------------------------------------------------------------------
 
@@ -56,21 +64,22 @@ class Network:
 
     def drop(self, sender: NodeName, receiver: NodeName) -> None:
         """The connection breaks now; a new one is dialled."""
-        pair = (sender, receiver)
-        self._connection[pair] = self._connection.get(pair, 0) + 1
-        self._down_until_ns[pair] = self._agenda.now_ns + int(self._rng.uniform(*REDIAL_MS) * MS)
+        link = self._links[sender][receiver]
+        link.connection += 1
+        link.down_until_ns = self._agenda.now_ns + int(self._rng.uniform(*REDIAL_MS) * MS)
 
     def heal(self) -> None:
         self._blocked.clear()
         for faults in (self.slow_ms, self.jitter_ms, self.loss, self.flap_ms):
             faults.clear()
-        self._next_flap_ns.clear()
-        self._down_until_ns.clear()
+        for links in self._links.values():
+            for link in links.values():
+                link.down_until_ns, link.next_flap_ns = 0, None
 
     # ---- what goes over it --------------------------------------------------------------------------------------
 
     def open(self, sender: NodeName, receiver: NodeName) -> bool:
-        return sender == receiver or (sender, receiver) not in self._blocked
+        return not self._blocked or sender == receiver or (sender, receiver) not in self._blocked
 
     def both_ways(self, a: NodeName, b: NodeName) -> bool:
         return self.open(a, b) and self.open(b, a)
@@ -78,51 +87,49 @@ class Network:
     def some_delay_ms(self, sender: NodeName, receiver: NodeName) -> float:
         """How long something sent now takes."""
         pair = (sender, receiver)
-        delay_ms = self._rng.uniform(*self.delay_ms) + self.slow_ms.get(pair, 0.0)
-        if pair in self.jitter_ms:
+        delay_ms = self._rng.uniform(*self.delay_ms) + (self.slow_ms.get(pair, 0.0) if self.slow_ms else 0.0)
+        if self.jitter_ms and pair in self.jitter_ms:
             delay_ms += self._rng.uniform(0, self.jitter_ms[pair])
         return delay_ms
 
     def under_way_ns(self, sender: NodeName, receiver: NodeName) -> int:
         """Until the last thing that was sent has arrived; what arrives until then may be as old as that."""
-        return max(0, self._last_ns.get((sender, receiver), 0) - self._agenda.now_ns)
+        return max(0, self._links[sender][receiver].last_ns - self._agenda.now_ns)
 
     def send(self, sender: NodeName, receiver: NodeName, message: AnyMessage) -> bool:
         """False: not connected, the message is dropped."""
-        pair = (sender, receiver)
-        if pair in self._blocked:
+        pair, link = (sender, receiver), self._links[sender][receiver]
+        if not self.open(sender, receiver):
             return False
         arrives = self._agenda.now_ns + int(self.some_delay_ms(sender, receiver) * MS)
         life = self._life(receiver)
-        if life is None or not self._connected(pair):
+        if life is None or not self._connected(pair, link):
             return False
-        if pair in self.loss:
+        if self.loss and pair in self.loss:
             repeats = self._repeats(self.loss[pair])
             if repeats > REPEATS_MAX:
                 self.drop(sender, receiver)
                 return True  # the sender does not know
             arrives += ((1 << repeats) - 1) * REPEAT_MS * MS
-        arrives = max(arrives, self._last_ns.get(pair, 0))
-        self._last_ns[pair] = arrives
-        connection = self._connection.get(pair, 0)
+        link.last_ns = arrives = max(arrives, link.last_ns)
+        connection = link.connection
 
         def arrive() -> None:
-            alive = connection == self._connection.get(pair, 0) and self._life(receiver) is life
-            if alive and pair not in self._blocked:
+            if connection == link.connection and self._life(receiver) is life and self.open(sender, receiver):
                 self._deliver(sender, receiver, message)
 
         self._agenda.at(arrives, arrive)
         return True
 
-    def _connected(self, pair: Pair) -> bool:
-        if pair in self.flap_ms:
-            due_ns = self._next_flap_ns.get(pair)
+    def _connected(self, pair: Pair, link: Link) -> bool:
+        if self.flap_ms and pair in self.flap_ms:
+            due_ns = link.next_flap_ns
             if due_ns is None or self._agenda.now_ns >= due_ns:
                 pause_ms = self._rng.expovariate(1 / self.flap_ms[pair])
-                self._next_flap_ns[pair] = self._agenda.now_ns + int(pause_ms * MS)
+                link.next_flap_ns = self._agenda.now_ns + int(pause_ms * MS)
                 if due_ns is not None:
                     self.drop(*pair)
-        return self._agenda.now_ns >= self._down_until_ns.get(pair, 0)
+        return self._agenda.now_ns >= link.down_until_ns
 
     def _repeats(self, loss: float) -> int:
         repeats = 0

@@ -151,7 +151,8 @@ class World:
     def failpoint(self, machine: Machine, effect: fx.Effect) -> None:
         if isinstance(effect, fx.Propose):
             self.checker.proposed(machine, effect.command)
-        self.failpoints = [f for f in self.failpoints if not f(machine, effect)]
+        if self.failpoints:
+            self.failpoints = [f for f in self.failpoints if not f(machine, effect)]
 
     def daemon_dies_at(self, node: NodeName, kind: str, back_ms: float) -> None:
         """hamaild on `node` is killed when it is about to propose a command of this kind; the proposal is lost."""

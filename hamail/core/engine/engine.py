@@ -319,7 +319,9 @@ class Engine:
     def _hear(self, sender: NodeName, beat: Heartbeat, now_ns: int) -> None:
         self.pacer.hear(sender, beat, now_ns)
         heard = membership.hear(self.members, sender, beat, now_ns)
-        self.members = membership.regain(self.members, heard, now_ns, self.timings)
+        if membership.after_a_gap(self.members, sender, now_ns, self.timings):
+            heard = membership.regain(self.members, heard, now_ns, self.timings)
+        self.members = heard
         self.clocks.hear(sender, beat.at_ms, now_ns)
         self.served.hear(beat)
         if beat.resources:

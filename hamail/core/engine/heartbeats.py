@@ -56,7 +56,8 @@ class Heartbeats:
             served_ms=dict(self._local.served.at_ms),
         )
         beat = editions.plain(ctx.state, beat)
-        ctx.emit(*[Send(peer, beat) for peer in ctx.members.peers])
+        for peer in ctx.members.peers:
+            ctx.emit(Send(peer, beat))
 
     def fall_in(self) -> None:
         """A peer's heartbeat has woken this process. Sending ours now, if it is half due, saves a wake-up."""

@@ -122,8 +122,11 @@ class LocalNode:
         wanted = {name: (o.epoch, "up") for name, o in self.leases.items()}
         return asked or running != wanted or self.cleaning.busy or self.repairs.busy or self.fences.busy
 
-    def renewals_ns(self) -> list[int]:
-        return [lease.next_ns(o, self.ctx.timings) for o in self.leases.values()]
+    def next_renewal_ns(self, latest_ns: int) -> int:
+        """When a lease is to be renewed, or `latest_ns`."""
+        for o in self.leases.values():
+            latest_ns = min(latest_ns, lease.next_ns(o, self.ctx.timings))
+        return latest_ns
 
     def checks_ns(self) -> list[int]:
         """When the periodic checks are due."""
@@ -320,7 +323,7 @@ class LocalNode:
 
     def renew_leases(self) -> None:
         ctx = self.ctx
-        for name in next_steps.renewals(self.leases, ctx.now_ns, ctx.timings):
+        for name in next_steps.renewals(self.leases, ctx.now_ns, ctx.timings) if self.leases else ():
             self.leases[name], request = lease.ask(self.leases[name], ctx.now_ns, ctx.timings)
             self._ask_voters(request)
 

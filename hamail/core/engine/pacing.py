@@ -68,10 +68,10 @@ class Pacer:
     def sleep(self) -> None:
         """The last step of every wake-up."""
         if self.pace is Pace.BUSY:
-            dues = [self.ctx.now_ns + self.ctx.timings.tick_ms * MS]
+            due_ns = self.ctx.now_ns + self.ctx.timings.tick_ms * MS
         else:
-            dues = [self.heartbeats.due_ns, *self.local.renewals_ns()]
-        self.due_ns = min(dues + membership.deadlines_ns(self.ctx.members, self.ctx.now_ns, self.ctx.timings))
+            due_ns = self.local.next_renewal_ns(self.heartbeats.due_ns)
+        self.due_ns = membership.next_deadline_ns(self.ctx.members, self.ctx.now_ns, due_ns, self.ctx.timings)
 
     def _wake_by(self, due_ns: int) -> None:
         if due_ns < self.due_ns:

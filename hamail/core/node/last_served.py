@@ -10,9 +10,9 @@ owner tells the log so when it gives the group up.
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamail.core.node import next_steps
 from hamail.core.node.context import Context, Host
 from hamail.core.quorum.lease import MS
+from hamail.core.state.evidence_rules import HELD
 from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.ids import Epoch, GroupName, ResourceName
@@ -44,6 +44,7 @@ class Served:
         self.host = host
         self.at_ms = dict(known)  # by the cluster's time
         self._answered: dict[tuple[GroupName, ResourceName], Answered] = {}
+        self._executor_ends = False  # it stops its groups without being asked, and says so only afterwards
 
     def hear(self, beat: Heartbeat) -> None:
         for group, at_ms in beat.served_ms.items():
@@ -53,20 +54,29 @@ class Served:
     def step(self) -> None:
         """Before this node learns of anything new, and before it acts."""
         ctx = self.ctx
+        if not self.host.held or not self.host.connected or self._executor_ends:
+            return
         if ctx.now_ns - ctx.members.ticked_ns > STALL_MS * MS:
             return  # it has stood still: what has happened to the group meanwhile is still to be heard
-        for group in next_steps.owned(ctx.state, ctx.me):
-            status, spec = self.host.held.get(group), ctx.state.spec.groups[group]
-            if status is None or status.state != "up" or status.epoch != ctx.state.group(group).epoch:
-                continue
-            away = {name for name, state in status.resources.items() if state in NOT_SERVED}
-            away |= {name for name, trouble in status.troubles.items() if trouble.cause == AWAY}
-            away |= {name for g, epoch, name in self.host.being_restarted if (g, epoch) == (group, status.epoch)}
-            if self.host.connected and not any(r.critical and r.name in away for r in spec.resources):
+        for group, status in self.host.held.items():
+            if status.state == "up" and self._owns(group, status.epoch) and not self._lacks_something(group, status):
                 self._note(group, ctx.at_ms)
+
+    def _owns(self, group: GroupName, epoch: Epoch) -> bool:
+        g = self.ctx.state.group(group)
+        return g.owner == self.ctx.me and g.epoch == epoch and g.phase in HELD and group in self.ctx.state.spec.groups
+
+    def _lacks_something(self, group: GroupName, status: a.GroupStatus) -> bool:
+        """Is a critical resource away?"""
+        away = [name for name, state in status.resources.items() if state in NOT_SERVED]
+        away += [name for name, trouble in status.troubles.items() if trouble.cause == AWAY]
+        away += [name for g, epoch, name in self.host.being_restarted if (g, epoch) == (group, status.epoch)]
+        return bool(away) and any(r.critical and r.name in away for r in self.ctx.state.spec.groups[group].resources)
 
     def notice(self, n: a.AnyNotice) -> None:
         """What the executor says, before anything is done about it."""
+        if isinstance(n, a.Welcome | a.Cleaned):
+            self._executor_ends = isinstance(n, a.Cleaned) and not n.ok and not n.config
         if not isinstance(n, About) or n.group not in self.ctx.state.spec.groups:
             return
         spec = next((r for r in self.ctx.state.spec.groups[n.group].resources if r.name == n.resource), None)

@@ -113,7 +113,8 @@ def deadlines(ownership: Ownership, t: Timings) -> tuple[int, int]:
 
 
 def renewals(leases: dict[GroupName, Ownership], now_ns: int, t: Timings) -> tuple[GroupName, ...]:
-    return tuple(name for name in sorted(leases) if lease.due(leases[name], now_ns, t))
+    due = [name for name, ownership in leases.items() if lease.due(ownership, now_ns, t)]
+    return tuple(sorted(due)) if due else ()
 
 
 class Repair(Struct, frozen=True):

@@ -36,7 +36,7 @@ class Clocks:
     def look(self, at_ms: int, now_ns: int) -> None:
         """At each tick, when everything that has arrived was heard."""
         own = at_ms - now_ns // MS
-        heard = sum(now_ns - at_ns <= HEARD_MS * MS for at_ns in self._heard_ns.values())
+        heard = len([at_ns for at_ns in self._heard_ns.values() if now_ns - at_ns <= HEARD_MS * MS])
         if self.sure and 1 + heard < self._majority:
             self._wall_ahead_ms += self._set_by_ms(at_ms, now_ns)
             ahead_ms = max(own - self._agreed, self._wall_ahead_ms)

@@ -17,6 +17,7 @@ from hamail.model.timings import Timings
 MS = 1_000_000
 DEAF_BEATS = 3  # so many heartbeats of a majority must be missing: this node hears nobody
 STALL_MS = 1000  # after so long without a tick, what this node reads may have waited for it
+NOBODY: frozenset[NodeName] = frozenset()
 
 
 class Peer(Struct, frozen=True, kw_only=True):
@@ -72,6 +73,11 @@ def _sent_ns(m: Membership, before: Peer, beat: Heartbeat, now_ns: int) -> int:
     return min(now_ns, max(m.ticked_ns, before.sent_ns + (beat.at_ms - last.at_ms) * MS))
 
 
+def after_a_gap(m: Membership, sender: NodeName, now_ns: int, t: Timings) -> bool:
+    """Was it silent for so long that its heartbeat may end a time without a majority?"""
+    return now_ns - m.peers[sender].spoke_ns >= DEAF_BEATS * t.heartbeat_ms * MS
+
+
 def regain(before: Membership, m: Membership, now_ns: int, t: Timings) -> Membership:
     """A heartbeat has led from `before` to `m`. If it ends a time without a majority, that time is nobody's silence.
 
@@ -98,7 +104,7 @@ def regain(before: Membership, m: Membership, now_ns: int, t: Timings) -> Member
 
 def _majority_ns(m: Membership) -> int:
     """When this node last had heard enough others to be a majority with them."""
-    return sorted((p.spoke_ns for p in m.peers.values()), reverse=True)[(len(m.peers) + 1) // 2 - 1]
+    return sorted([p.spoke_ns for p in m.peers.values()], reverse=True)[(len(m.peers) + 1) // 2 - 1]
 
 
 def refused(m: Membership, node: NodeName, t: Timings) -> Membership:
@@ -184,9 +190,14 @@ def _missed_from_ns(peer: Peer, t: Timings) -> int:
     return max(peer.excused_until_ns, peer.heard_ns + limit_ms * MS)
 
 
-def deadlines_ns(m: Membership, now_ns: int, t: Timings) -> list[int]:
-    """The coming moments at which a node's silence begins to count, unless it is heard before."""
-    return [at for p in m.peers.values() for at in (_missed_from_ns(p, t), p.awaited_until_ns) if at > now_ns]
+def next_deadline_ns(m: Membership, now_ns: int, latest_ns: int, t: Timings) -> int:
+    """The next moment at which a node's silence begins to count unless it is heard before, or `latest_ns`."""
+    for peer in m.peers.values():
+        if now_ns < (missed_ns := _missed_from_ns(peer, t)) < latest_ns:
+            latest_ns = missed_ns
+        if now_ns < peer.awaited_until_ns < latest_ns:
+            latest_ns = peer.awaited_until_ns
+    return latest_ns
 
 
 def silences(m: Membership, missing: frozenset[NodeName], now_ns: int, t: Timings) -> dict[NodeName, int]:
@@ -205,7 +216,8 @@ def missed_by(beat: Heartbeat, t: Timings) -> list[NodeName]:
 
 def all_missed(m: Membership, now_ns: int, t: Timings) -> frozenset[NodeName]:
     """Everybody whom this node misses."""
-    return frozenset(n for n in m.peers if missed(m, n, now_ns, t))
+    found = [n for n in m.peers if missed(m, n, now_ns, t)]
+    return frozenset(found) if found else NOBODY
 
 
 def accusers(m: Membership, node: NodeName, now_ns: int, t: Timings) -> tuple[NodeName, ...]:

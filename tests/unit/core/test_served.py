@@ -77,6 +77,15 @@ def test_the_active_server_is_lost_while_systemd_restarts_a_service():
     assert abs(told_ms - true_ms) < BEAT_MS
 
 
+def test_the_executor_is_restarted_and_stops_the_group_slowly():
+    _, world = begun()
+    world.machines["n1"].stop_ms = 1000
+    world.machines["n1"].restart_executor(50)
+    assert world.run_until(lambda: world.active_on("mail") is None, 1000)
+    told_ms, true_ms = lasted(world, world.now_ns)
+    assert true_ms > 1000 and abs(told_ms - true_ms) < BEAT_MS
+
+
 def test_hamaild_hangs_while_the_deadline_passes():
     """What it knew when it stood still is no news when it goes on."""
     script, world = begun()
