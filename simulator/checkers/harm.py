@@ -46,7 +46,9 @@ class Harm:
     def restarts(self, machine: "Machine", group: GroupName, resource: ResourceName) -> None:
         """The executor is asked to restart it."""
         ordered = self._c.world.state.group(group).restart is not None
-        if not ordered and not self._had_failed((machine.name, group, resource), ON_ITS_WAY_NS):
+        held = machine.executor.groups.get(group) if machine.executor is not None else None
+        stuck = held is not None and held.resources.states.get(resource) == "failed"  # its stop, in another's restart
+        if not ordered and not stuck and not self._had_failed((machine.name, group, resource), ON_ITS_WAY_NS):
             why = f"{resource} of {group} is restarted on {machine.name}, where it has not failed"
             self._c.found("S16", group, why)
 

@@ -86,6 +86,9 @@ class Restarts:
         resources, standing = self._resources, self._above(name)
         needed = {name, *filter(self._is_up, standing)}
         again = [name, *standing] if resources.kinds[name] is Kind.STORAGE else [name]
+        if not self._is_up(name):
+            # If a stop above it fails, its monitor must not call off the repair: what was stopped would stay down.
+            self._run.emit(fx.Monitor(resources.handle, name, None))
         if left := await resources.stop_ordered(again):
             return _not_stopped(name, left)
         if failure := await self._start_below(name):
