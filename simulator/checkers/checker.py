@@ -140,7 +140,7 @@ class Checker:
                 self.fences.ordered(command, index, state)
             case c.FenceDone():
                 self.fences.done(command, index, state)
-            case c.OrderPowerOn():
+            case c.RequestPowerOn() | c.OrderPowerOn():
                 self.fences.power_back(command, state)
             case c.AckMaintenance(on=True, node=node):
                 self.hands_off.acknowledged(node)

@@ -7,6 +7,7 @@ from hamail.core.state.evidence_rules import asked as asked_for
 from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.ids import GroupName, LogIndex, NodeName
+from hamail.model.spec import Requirement
 from hamail.model.state import ClusterState, Phase, Trigger
 from simulator.checkers.claims import Hazard
 
@@ -74,11 +75,17 @@ class Fences:
         if command.ok and command.order not in self._confirmed and not disbelieved:
             self._c.found("S2", "", f"{command.target} counts as fenced, but no device has said so")
 
-    def power_back(self, command: c.OrderPowerOn, state: ClusterState) -> None:
-        """It would begin to use again what is being taken from it."""
-        taken = [name for name, g in state.groups.items() if g.owner == command.target and g.phase in DOUBTFUL]
-        if taken:
-            why = f"{command.target} is to get its power back while {', '.join(taken)} is being taken from it"
+    def power_back(self, command: c.RequestPowerOn | c.OrderPowerOn, state: ClusterState) -> None:
+        """It would begin to use again what is being taken from it.
+
+        Between two fences a person may switch it on, if nothing but a fence can free its groups.
+        """
+        target, node = command.target, state.node(command.target)
+        taken = [name for name, g in state.groups.items() if g.owner == target and g.phase in DOUBTFUL]
+        by_hand = node.power_on is not None and bool(node.power_on.actor)
+        waits = all(g.requires is Requirement.FENCING for g in state.spec.groups.values() if target in g.nodes)
+        if taken and not (by_hand and waits and node.fence is None):
+            why = f"{target} is to get its power back while {', '.join(taken)} is being taken from it"
             self._c.found("S12", taken[0], why)
 
     def cut(self, order: a.RunFence, by: NodeName, hit: NodeName) -> None:

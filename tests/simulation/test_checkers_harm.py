@@ -4,6 +4,7 @@ from msgspec.structs import replace
 
 from hamail.model import actions as a
 from hamail.model import commands as c
+from hamail.model.power import PowerOn
 from hamail.model.state import Evidence, Phase
 from simulator.agents import Fault
 from simulator.ending import shut_down
@@ -23,6 +24,15 @@ def test_s12_power_comes_back_while_something_is_taken():
     order = c.OrderPowerOn(at_ms=0, target="n1", devices=("pdu",), by="n2", after=1)
     world.checker.fences.power_back(order, replace(world.state, groups=lost))
     found(world, "S12")
+
+
+def test_s12_a_person_may_switch_it_on_between_two_fences():
+    world = running()
+    lost = {"mail": replace(world.state.group("mail"), phase=Phase.BLOCKED)}
+    wanted = replace(world.state.node("n1"), power_on=PowerOn(since=1, at_ms=0, actor="a person"))
+    state = replace(world.state, groups=lost, nodes={**world.state.nodes, "n1": wanted})
+    world.checker.fences.power_back(c.RequestPowerOn(at_ms=0, target="n1"), state)
+    clean(world)
 
 
 def test_s15_a_node_that_left_in_order_is_fenced():
