@@ -75,7 +75,22 @@ class Status:
             blind = not engine.local.connected or not engine.local.cleaning.done
             if here and not blind and group not in engine.local.held:
                 found.append((group, f"nothing of {group} is held here, where it runs"))
+            if not blind and _lacks_something(machine, group) and _shown_whole(daemon, group):
+                found.append((group, f"all of {group} is up here, where its executor has something down"))
         return found
+
+
+def _lacks_something(machine: "Machine", group: GroupName) -> bool:
+    """And nothing is being done about it."""
+    held = machine.executor.groups.get(group) if machine.executor is not None else None
+    if held is None or held.state != "up" or held.resources.hands_off:
+        return False
+    return "down" in held.resources.states.values() and not held.restarts.under_way()
+
+
+def _shown_whole(daemon: "Daemon", group: GroupName) -> bool:
+    status = daemon.engine.local.held.get(group)
+    return status is not None and status.state == "up" and set(status.resources.values()) == {"up"}
 
 
 def _shown_down(daemon: "Daemon", group: GroupName) -> bool:

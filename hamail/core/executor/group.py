@@ -77,6 +77,7 @@ class Group:
         """Maintenance: monitor nothing. Afterwards presume that everything is up, and look at once."""
         resources = self.resources
         resources.hands_off = on
+        failed = [name for name, state in resources.states.items() if state is State.FAILED]
         for name, state in resources.states.items():
             if on:
                 self._run.emit(fx.Monitor(resources.handle, name, None))
@@ -84,10 +85,15 @@ class Group:
                 self._run.emit(fx.Monitor(resources.handle, name, 0, presume_up=state is State.FAILED))
                 if state is State.FAILED:
                     resources.tell_up(name, 0)
+        if not on and self.state == "up":
+            self.restarts.after_maintenance(failed)
 
     def status(self, soft_ns: int, hard_ns: int) -> a.GroupStatus:
         troubles = dict(self.resources.troubles)
         states = {name: "degraded" if name in troubles else str(s) for name, s in self.resources.states.items()}
+        if self.state == "up":  # a hamaild that has just started must learn what waits for a repair
+            waiting = self.resources.told_failed - self.restarts.under_way().keys()
+            states |= {name: str(State.FAILED) for name in sorted(waiting) if states[name] == State.DOWN}
         return a.GroupStatus(
             epoch=self.epoch, state=self.state, resources=states, soft_ns=soft_ns, hard_ns=hard_ns, troubles=troubles
         )

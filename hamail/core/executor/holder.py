@@ -181,8 +181,13 @@ class Holder:
             return  # late news of a group that has ended
         if not isinstance(event.news, ev.Vanished):
             resources.observe(event.resource, event.news)
-        elif (group := self.held.get(resources.spec.name)) and group.resources is resources and group.state == "up":
+        group = self.held.get(resources.spec.name)
+        if group is None or group.resources is not resources or group.state != "up":
+            return
+        if isinstance(event.news, ev.Vanished):
             group.restarts.put_back(event.resource, event.news.addresses)
+        elif isinstance(event.news, ev.Recovered):
+            group.restarts.report_left_behind()
 
     # ---- orders -----------------------------------------------------------------------------------------------------
 

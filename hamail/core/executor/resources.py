@@ -24,6 +24,7 @@ class Resources:
         self.kinds = {r.name: kind_of(r) for r in spec.resources}
         self.states: dict[ResourceName, State] = {}  # empty until the agents are loaded
         self.troubles: dict[ResourceName, Trouble] = {}
+        self.told_failed: set[ResourceName] = set()  # hamaild sees to their repair
         self.hands_off = False  # maintenance: nothing is monitored, and failures only go to the log
         self._run = run
         run.emit(fx.Open(self.handle, spec, epoch, evidence))
@@ -111,7 +112,9 @@ class Resources:
         match news:
             case ev.Changed(state):
                 self.states[name] = state
-                if state is not State.UP:
+                if state is State.UP:
+                    self.told_failed.discard(name)
+                else:
                     self.troubles.pop(name, None)
             case Failure():
                 self.tell_failed(news)
@@ -147,6 +150,7 @@ class Resources:
         group = self.spec.name
         self._run.log("warning", f"resource {failure.resource} of group {group} has failed: {failure.detail}")
         if not self.hands_off:
+            self.told_failed.add(failure.resource)
             self._run.tell(
                 a.ResourceFailed(
                     group=group,
@@ -161,6 +165,7 @@ class Resources:
 
     def tell_up(self, name: ResourceName, took_ms: int) -> None:
         run, group, agent = self._run, self.spec.name, self.specs[name].agent
+        self.told_failed.discard(name)
         run.log("info", f"{name} is up after {took_ms} ms")
         run.tell(
             a.ResourceUp(group=group, epoch=self.epoch, resource=name, agent=agent, at_ms=run.wall_ms, took_ms=took_ms)

@@ -18,6 +18,8 @@ PUT_BACK_MS = 1_000  # for how long an address is put back again and again
 PUT_BACK_PAUSE_MS = 50
 ONCE_MORE_PAUSE_MS = 1_000  # before a start that failed is tried once more
 ONCE_MORE_MS = 3_000  # unless it took longer than this to fail
+LEFT_BEHIND = "it did not come back with the restart of another resource"
+NOT_ITS_FAULT = "restarting"  # the cause for which hamaild starts it without counting a failure
 
 
 class Restarts:
@@ -41,13 +43,45 @@ class Restarts:
             return f"{name} is being restarted already"
         related = {*self._below(name), *self._above(name)}
         before = [task for other, task in self.under_way().items() if other in related]
-        self._tasks[name] = self._spawn(partial(self._restart, name, before))
+        self._begin(name, partial(self._restart, name, before))
         return ""
 
     def put_back(self, name: ResourceName, gone: tuple[str, ...]) -> None:
         """An address that others have removed is no failure as long as it can be put back."""
         if self._is_up(name) and not self._resources.hands_off and name not in self.under_way():
-            self._tasks[name] = self._spawn(partial(self._put_back, name, ", ".join(gone)))
+            self._begin(name, partial(self._put_back, name, ", ".join(gone)))
+
+    def report_left_behind(self, ended: ResourceName = "") -> None:
+        """A restart that ends halfway leaves resources down that no monitor looks at: each needs a repair of its own.
+
+        Not those that wait for a failed one: its repair starts them, or they are reported once it is up.
+        """
+        resources = self._resources
+        if resources.hands_off or self.under_way().keys() - {ended}:
+            return
+        seen_to = resources.left_out(name for name in resources.told_failed if not self._is_up(name))
+        left = [n for n, state in resources.states.items() if state in (State.DOWN, State.FAILED) and n not in seen_to]
+        for name in left:
+            if not any(other in left for other in self._below(name)):
+                resources.tell_failed(Failure(name, LEFT_BEHIND, fatal=False, cause=NOT_ITS_FAULT))
+
+    def after_maintenance(self, presumed_up: list[ResourceName]) -> None:
+        """What is down may have waited for one of these, which a person may have repaired."""
+
+        async def look() -> None:
+            for name in presumed_up:
+                await self._run.call(fx.IsBroken(self._resources.handle, name))
+            self.report_left_behind()
+
+        if State.DOWN in self._resources.states.values():
+            self._spawn(look)
+
+    def _begin(self, name: ResourceName, repair: Procedure[None]) -> None:
+        async def whole() -> None:
+            await repair()
+            self.report_left_behind(name)
+
+        self._tasks[name] = self._spawn(whole)
 
     async def _put_back(self, name: ResourceName, gone: str) -> None:
         """The agent's start adds what is missing, and waits for an interface that is down for a moment."""
@@ -75,6 +109,7 @@ class Restarts:
         if failure is None:
             self._run.log("info", f"restarted {name} in {self._run.ms_since(began_ns)} ms")
         else:
+            self._resources.told_failed.add(name)
             notice = replace(notice, ok=False, detail=failure.detail, cause=failure.cause, shared=failure.shared)
         self._run.tell(notice)
 
@@ -86,9 +121,6 @@ class Restarts:
         resources, standing = self._resources, self._above(name)
         needed = {name, *filter(self._is_up, standing)}
         again = [name, *standing] if resources.kinds[name] is Kind.STORAGE else [name]
-        if not self._is_up(name):
-            # If a stop above it fails, its monitor must not call off the repair: what was stopped would stay down.
-            self._run.emit(fx.Monitor(resources.handle, name, None))
         if left := await resources.stop_ordered(again):
             return _not_stopped(name, left)
         if failure := await self._start_below(name):
@@ -98,7 +130,7 @@ class Restarts:
             if other in resources.left_out(missing) - missing:
                 continue
             if other not in again:
-                if not await self._run.call(fx.IsBroken(resources.handle, other)):
+                if self._waits(other) or not await self._run.call(fx.IsBroken(resources.handle, other)):
                     continue
                 if left := await resources.stop_ordered([other]):
                     return _not_stopped(name, left)
@@ -142,6 +174,11 @@ class Restarts:
             result = await self._resources.start(name)
         self._hopeless[name] = not self._is_up(name)
         return result
+
+    def _waits(self, name: ResourceName) -> bool:
+        """Is it down together with something under it that nobody has tried to start yet?"""
+        states, told = self._resources.states, self._resources.told_failed
+        return states[name] is State.DOWN and any(states[n] is State.DOWN and n not in told for n in self._below(name))
 
     def _is_up(self, name: ResourceName) -> bool:
         return self._resources.states[name] is State.UP

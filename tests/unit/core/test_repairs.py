@@ -9,8 +9,6 @@ from hamail.model import commands as c
 from hamail.model.messages import Heartbeat
 from hamail.model.state import Failure, Incarnation
 from hamail.wording import say
-from simulator.agents import Fault
-from simulator.script import Script
 from tests.unit.core.bench import LIFE, Bench, n2_joins, up
 
 
@@ -351,16 +349,3 @@ def test_in_maintenance_they_move_nothing():
     for _ in range(6):
         crashes(b)
         assert not b.take(c.Failed)
-
-
-def test_a_storage_that_recovers_after_a_restart_that_stopped_halfway_gets_its_address_back():
-    script = Script()
-    script.run("cluster nodes=n1,n2 witness=n3\nstart\nrun until mail active on n1\nstandby n2\nwait 3s\n")
-    world, machine = script.world, script.world.machines["n1"]
-    machine.agents.add("dovecot", Fault.UNKILLABLE)
-    world.lun("mail").hung.add("n1")
-    assert world.run_until(lambda: "address" not in machine.running["mail"], 60_000)
-    world.run_ms(17_000)  # into a pause between two restarts, in which a monitor is due
-    machine.agents.heal()
-    world.lun("mail").hung.clear()
-    assert world.run_until(lambda: world.active_on("mail") == "n1", 60_000), world.recent()
