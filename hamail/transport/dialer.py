@@ -10,7 +10,7 @@ from hamail.model.ids import NodeName
 from hamail.transport.certificates import CertificateError, Identity, explain, identity, revocation_of
 from hamail.transport.channel import Channel
 from hamail.transport.quiet import QuietLog
-from hamail.transport.sockets import NOBODY_LISTENS, UNACKED_MAX_MS, Address, Progress, begin_connect, outcome
+from hamail.transport.sockets import UNACKED_MAX_MS, Address, Progress, begin_connect, outcome
 
 BACKOFF_FIRST_MS = 50
 BACKOFF_CAP_MS = 400  # under half a second, so that a peer that comes back is found within that
@@ -141,7 +141,7 @@ class Dialer:
         try:
             connecting = begin_connect(self.address, self._source)
         except OSError as error:
-            self._failed(explain(error))
+            self._not_connected(error)
             return
         self._attempt = connecting
         self._timer = self._loop.call_later(CONNECT_MAX_MS / 1000, self._failed, "no answer")
@@ -151,8 +151,8 @@ class Dialer:
         connecting = self._attempt
         assert isinstance(connecting, socket.socket)
         self._loop.remove_writer(connecting.fileno())
-        if why := outcome(connecting):
-            self._failed(why)
+        if failure := outcome(connecting):
+            self._not_connected(failure)
             return
         self._cancel_timer()
         self._timer = self._loop.call_later(HANDSHAKE_MAX_MS / 1000, self._failed, "handshake not finished in time")
@@ -222,6 +222,11 @@ class Dialer:
             self._backoff_ms = BACKOFF_FIRST_MS
         self._pause(0)
 
+    def _not_connected(self, error: OSError) -> None:
+        self._failed(explain(error))
+        if isinstance(error, ConnectionRefusedError) and not self._stopped:
+            self._on_refused(self.peer)  # last: if it fails, dialling still goes on
+
     def _failed(self, why: str) -> None:
         self._drop_attempt(why)
         self._cancel_timer()
@@ -234,8 +239,6 @@ class Dialer:
             self._logged = (why, now_ns)
             self._log.warning(now_ns, "cannot connect", peer=self.peer, address=self.address, reason=why)
         self._pause((now_ns - self._attempt_at_ns) // 1_000_000)
-        if why == NOBODY_LISTENS:
-            self._on_refused(self.peer)  # last: if it fails, dialling still goes on
 
     def _pause(self, spent_ms: int) -> None:
         """Half of the backoff is jitter, so that two nodes do not dial in step; time spent failing counts as waited."""

@@ -1,7 +1,6 @@
 """Kernel side of a link: non-blocking TCP sockets, tuned so that a dead path shows itself within seconds."""
 
 import contextlib
-import errno
 import ipaddress
 import os
 import socket
@@ -12,7 +11,6 @@ KEEPALIVE_IDLE_S = 1
 KEEPALIVE_INTERVAL_S = 1
 KEEPALIVE_PROBES = 3
 BACKLOG = 128
-NOBODY_LISTENS = os.strerror(errno.ECONNREFUSED)
 
 # struct tcp_info (linux/tcp.h), stable since 4.6: tcpi_retransmits, tcpi_unacked, tcpi_bytes_acked, tcpi_notsent_bytes
 _TCP_INFO_BYTES = 148
@@ -65,10 +63,10 @@ def begin_connect(address: Address, source: str | None) -> socket.socket:
     return connecting
 
 
-def outcome(connecting: socket.socket) -> str:
-    """Empty when connected, else why not."""
+def outcome(connecting: socket.socket) -> OSError | None:
+    """None when connected, else why not."""
     failure = connecting.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-    return os.strerror(failure) if failure else ""
+    return OSError(failure, os.strerror(failure)) if failure else None
 
 
 def tune(link: socket.socket) -> None:

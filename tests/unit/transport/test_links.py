@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import errno
+import os
 
 import pytest
 from structlog.testing import capture_logs
@@ -42,7 +44,7 @@ async def test_each_pair_is_up_at_once_although_one_side_starts_late(pki, monkey
     """The late one dials, and the early one must not sit out its backoff."""
     monkeypatch.setattr(dialer, "BACKOFF_FIRST_MS", 3_600_000)
     async with Node(pki, "n1", PORTS) as one:
-        await until(lambda: one.transport.links()["n2"].why == dialer.NOBODY_LISTENS)
+        await until(lambda: one.transport.links()["n2"].why == os.strerror(errno.ECONNREFUSED))
         async with Node(pki, "n2", PORTS) as two:
             await until(lambda: one.up("n2") and two.up("n1"))
 
