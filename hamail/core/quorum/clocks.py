@@ -2,8 +2,8 @@
 
 One wrong clock changes nothing then, whoever coordinates: neither one that is ahead or behind, nor one that is set
 while the cluster runs. Every heartbeat carries its sender's clock. That of a node that is lost counts on, by this
-node's steady clock. That clock may run fast. So while no majority is heard, the time also never advances faster than
-this node's wall clock does, apart from its steps.
+node's steady clock. That clock may run fast. So what is counted on never advances faster than this node's wall clock
+does, apart from its steps.
 """
 
 from hamail.core.timing import HEARTBEAT_MS_MAX, RATE_ERROR_PERCENT
@@ -22,6 +22,8 @@ class Clocks:
         self._others: dict[NodeName, int] = {}  # wall clock of each, minus this node's steady clock
         self._own: int | None = None  # the same of this node, at the last tick
         self._heard_ns: dict[NodeName, int] = {}
+        self._gained_ms = 0  # by the wall clock on the steady one, without its steps
+        self._gained_then_ms: dict[NodeName, int] = {}  # when each was last heard
         self._looked_ns = 0
         self._agreed = 0  # the cluster's time minus the steady clock, when a majority was last heard
         self._wall_ahead_ms = 0  # how far the wall clock was ahead then, plus its steps since
@@ -32,21 +34,28 @@ class Clocks:
         if at_ms and abs(at_ms) <= CLOCK_MS_MAX:
             self._others[sender] = at_ms - now_ns // MS
             self._heard_ns[sender] = now_ns
+            self._gained_then_ms[sender] = self._gained_ms
 
     def look(self, at_ms: int, now_ns: int) -> None:
         """At each tick, when everything that has arrived was heard."""
         own = at_ms - now_ns // MS
+        set_by_ms = self._set_by_ms(at_ms, now_ns)
+        self._gained_ms += 0 if self._own is None else own - self._own - set_by_ms
         heard = len([at_ns for at_ns in self._heard_ns.values() if now_ns - at_ns <= HEARD_MS * MS])
         if self.sure and 1 + heard < self._majority:
-            self._wall_ahead_ms += self._set_by_ms(at_ms, now_ns)
+            self._wall_ahead_ms += set_by_ms
             ahead_ms = max(own - self._agreed, self._wall_ahead_ms)
         else:
-            reached = sorted((own, *self._others.values()), reverse=True)
+            reached = sorted([own, *[self._of(node) for node in self._others]], reverse=True)
             self.sure = len(reached) >= self._majority
             self._agreed = reached[self._majority - 1] if self.sure else own
             self._wall_ahead_ms = ahead_ms = own - self._agreed
         self._own, self._looked_ns = own, now_ns
         self.shift_ms = -ahead_ms if abs(ahead_ms) > TOLERANCE_MS else 0
+
+    def _of(self, node: NodeName) -> int:
+        """Its wall clock minus this node's steady clock, counted on by the slower of this node's two clocks."""
+        return self._others[node] + min(0, self._gained_ms - self._gained_then_ms[node])
 
     def time_ms(self, at_ms: int, now_ns: int) -> int:
         """The cluster's time when this node's wall clock shows `at_ms`."""

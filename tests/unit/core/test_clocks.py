@@ -40,6 +40,16 @@ def test_of_two_that_differ_the_earlier_counts():
     assert at(clocks(n2=0), NOW + 2 * HOUR_MS) == 0
 
 
+def test_a_fast_steady_clock_does_not_push_a_lost_node_s_clock_ahead():
+    """The clock of n3 is wrong, so that of the lost n2 decides."""
+    known = clocks(n2=0, n3=HOUR_MS)
+    for second in range(600):
+        wall_ms, steady_ns = NOW + 1000 * second, 1049 * second * MS
+        known.hear("n3", wall_ms + HOUR_MS, steady_ns)
+        known.look(wall_ms, steady_ns)
+    assert known.time_ms(wall_ms, steady_ns) == wall_ms
+
+
 def test_a_lost_node_s_clock_counts_on():
     known = clocks(n2=0, n3=0)
     known.hear("n2", NOW + 60_000, 60_000 * MS)
