@@ -29,6 +29,11 @@ def _names(f: Findings) -> tuple[tuple[str, str, tuple[str, ...]], ...]:
 
 def device(f: Findings) -> Opinions:
     for name, path, nodes in _names(f):
+        if path.startswith("/dev/drbd") and not any(f.resources("hamail:drbd")):
+            text = (
+                f"{path} is a DRBD device that hamail does not manage: an old copy could be mounted, and mail be lost"
+            )
+            yield fail(name, text, "add a resource with the agent hamail:drbd, and name it in `after`")
         if UNSTABLE.fullmatch(path):
             yield warn(
                 name,

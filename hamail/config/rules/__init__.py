@@ -24,7 +24,7 @@ RULES = (
 )
 
 # Versions before have accepted what these refuse. A cluster that has it must still start after an upgrade.
-RULES_FOR_NEW = (fencing.proofs, limits.sizes, typography.quotes)
+RULES_FOR_NEW = (fencing.proofs, groups.drbd_devices, limits.sizes, typography.quotes)
 
 
 def check(spec: ClusterSpec, problems: Problems) -> None:
