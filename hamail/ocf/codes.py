@@ -13,8 +13,11 @@ class Code(IntEnum):
     INSTALLED = 5  # software is missing on this node
     CONFIGURED = 6  # the parameters can work nowhere
     NOT_RUNNING = 7
+    PROMOTED = 8  # of a monitor: it runs as the primary
+    FAILED_PROMOTED = 9
     UNKNOWN = 126  # of a monitor or a spare test: it could not find out, which says nothing of the service
     DEGRADED = 190  # works, but needs attention
+    DEGRADED_PROMOTED = 191
 
 
 NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
