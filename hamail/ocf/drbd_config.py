@@ -1,0 +1,188 @@
+"""DRBD's configuration: the resource file that hamail wants, and what is wrong with one that somebody else wrote."""
+
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from hamail.ocf.replica import Mistake
+
+HANDLER = "/usr/lib/hamail/bin/hamail-drbd-fence-peer"
+FOLDER = Path("/etc/drbd.d")
+MAIN_FILE = Path("/etc/drbd.conf")
+PORT = 7789
+_WORD = re.compile(r'#.*|"((?:[^"\\]|\\.)*)"|([{};])|([^\s{};"#]+)')
+
+_RESOURCE = """\
+# Written for hamail, which starts and promotes this resource. Keep the file the same on both nodes.
+resource "{name}" {{
+    device {device};
+    meta-disk internal;
+{options}    handlers {{
+        fence-peer "{handler}";
+        split-brain "{handler} split-brain";
+        local-io-error "{handler} local-io-error";
+    }}
+    net {{
+        protocol C;
+{net}        ping-int 1;
+        ping-timeout 20;
+        connect-int 2;
+        socket-check-timeout 2;
+    }}
+    disk {{
+{disk}        on-io-error call-local-io-error;
+        c-fill-target 1M;
+        c-min-rate 4M;
+    }}
+{hosts}}}
+"""
+_HOST = """\
+    on "{name}" {{
+{number}        address {address};
+        disk "{disk}";
+    }}
+"""
+_FENCING = "        fencing resource-and-stonith;\n"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Host:
+    name: str  # as `uname -n` prints it there
+    address: str  # IPv4 or IPv6
+    disk: str  # the backing device; DRBD keeps its metadata at the end of it
+    port: int = PORT
+
+
+def render(name: str, device: str, hosts: Sequence[Host], major: int = 8, secret: str = "") -> str:
+    """The text of FOLDER/NAME.res. `major`: of the kernel module. With a `secret`, give the file mode 0600."""
+    for text in (name, device, secret, *(word for host in hosts for word in (host.name, host.address, host.disk))):
+        if re.search(r'[\s"\\;{}#]', text):
+            raise ValueError('a name, path or secret for DRBD contains a space or one of " \\ ; { } #')
+    nine = major >= 9
+    login = f'        cram-hmac-alg sha256;\n        shared-secret "{secret}";\n' if secret else ""
+    return _RESOURCE.format(
+        name=name,
+        device=device,
+        handler=HANDLER,
+        options="    options {\n        auto-promote no;\n    }\n" if nine else "",
+        net=(_FENCING if nine else "") + login,
+        disk="" if nine else _FENCING,
+        hosts="".join(
+            _HOST.format(
+                name=host.name,
+                number=f"        node-id {number};\n" if nine else "",
+                address=f"ipv6 [{host.address}]:{host.port}" if ":" in host.address else f"{host.address}:{host.port}",
+                disk=host.disk,
+            )
+            for number, host in enumerate(hosts)
+        ),
+    )
+
+
+@dataclass
+class Section:
+    """A statement of the configuration, with those inside its braces."""
+
+    words: list[str] = field(default_factory=list)
+    inside: list["Section"] = field(default_factory=list)
+
+    def find(self, keyword: str) -> Iterator["Section"]:
+        """At any depth."""
+        for section in self.inside:
+            if section.words[:1] == [keyword]:
+                yield section
+            yield from section.find(keyword)
+
+    def values(self, keyword: str) -> list[str]:
+        return [" ".join(section.words[1:]) for section in self.find(keyword)]
+
+
+def parse(text: str) -> Section:
+    """What `drbdadm dump` or `drbdsetup show` prints."""
+    open_sections = [Section()]
+    words: list[str] = []
+    for match in _WORD.finditer(text):
+        quoted, mark, word = match.groups()
+        if mark == "}":
+            del open_sections[max(1, len(open_sections) - 1) :]
+        elif mark:
+            open_sections[-1].inside.append(Section(words))
+            if mark == "{":
+                open_sections.append(open_sections[-1].inside[-1])
+            words = []
+        elif quoted is not None or word:
+            words.append(word or quoted)
+    return open_sections[0]
+
+
+def minor_of(device: str) -> int | None:
+    match = re.fullmatch(r"/dev/drbd([0-9]{1,7})", device)
+    return int(match[1]) if match else None
+
+
+@dataclass(frozen=True)
+class _Rule:
+    option: str
+    default: str
+    wanted: str
+    otherwise: str
+
+
+_DISCARDS = "DRBD may throw away the current data after a split brain"
+_RULES = (
+    _Rule("protocol", "C", "C", "a write is acknowledged before the other node has it"),
+    _Rule("fencing", "dont-care", "resource-and-stonith", "the primary goes on alone before hamail knows of it"),
+    _Rule("allow-two-primaries", "no", "no", "both nodes can write at the same time"),
+    _Rule("on-congestion", "block", "block", "the primary leaves a slow copy behind"),
+    _Rule("after-sb-0pri", "disconnect", "disconnect", _DISCARDS),
+    _Rule("after-sb-1pri", "disconnect", "disconnect", _DISCARDS),
+    _Rule("after-sb-2pri", "disconnect", "disconnect", _DISCARDS),
+)
+_AUTO_PROMOTE = _Rule("auto-promote", "yes", "no", "any program that opens the device promotes an old copy")
+_HANDLER = _Rule("fence-peer", "not set", HANDLER, "hamail does not decide when the primary may go on alone")
+
+
+def mistakes(dump: str, name: str, device: str, major: int) -> list[Mistake]:
+    """`dump`: what `drbdadm dump` prints for all resources, which includes the section `common`."""
+    top = parse(dump)
+    resource = next((section for section in top.inside if section.words == ["resource", name]), None)
+    if resource is None:
+        return [Mistake("resource", f"DRBD has no resource {name}", f"describe it in {FOLDER}/{name}.res", True)]
+    common = next(top.find("common"), Section())
+    found = list(_broken(name, (*_rules(major), _HANDLER), resource, common))
+    minors = {words.rpartition(" ")[2].removeprefix("/dev/drbd") for words in resource.values("device")}
+    volumes = set(resource.values("volume"))
+    if len(volumes) > 1 or len(resource.values("on")) != 2:
+        text = f"DRBD resource {name} does not have exactly one volume and two hosts"
+        found.append(Mistake("shape", text, "give each volume its own resource, with two sections `on`", True))
+    elif minors != {str(minor_of(device))}:
+        text = f"DRBD resource {name} is not {device} on both nodes"
+        found.append(Mistake("device", text, "correct the parameter `device`, or the resource file", True))
+    for event, loss in (("split-brain", "a split brain"), ("local-io-error", "a failed disk")):
+        if not any(HANDLER in value for value in resource.values(event) or common.values(event)):
+            text = f"DRBD does not tell hamail about {loss} of {name}"
+            found.append(Mistake(event, text, f'add {event} "{HANDLER} {event}"; to its handlers'))
+    return found
+
+
+def running_mistakes(shown: str, name: str, major: int) -> list[Mistake]:
+    """`shown`: what `drbdsetup show NAME` prints. The kernel's settings need not be those of the file."""
+    return [
+        Mistake(mistake.name, f"in the kernel, {mistake.text}", f"run drbdadm adjust {name}", True)
+        for mistake in _broken(name, _rules(major), parse(shown), Section())
+    ]
+
+
+def _rules(major: int) -> tuple[_Rule, ...]:
+    return (*_RULES, _AUTO_PROMOTE) if major >= 9 else _RULES
+
+
+def _broken(name: str, rules: Sequence[_Rule], resource: Section, common: Section) -> Iterator[Mistake]:
+    for rule in rules:
+        values = resource.values(rule.option) or common.values(rule.option) or [rule.default]
+        wrong = [value or "yes" for value in values if value.lower() != rule.wanted.lower()]
+        if wrong:
+            text = f"{rule.option} of DRBD resource {name} is {wrong[0]}, so {rule.otherwise}"
+            remedy = f"set {rule.option} to {rule.wanted} on both nodes and run drbdadm adjust {name}"
+            yield Mistake(rule.option, text, remedy, unsafe=True)
