@@ -4,6 +4,7 @@ import ipaddress
 import re
 
 from hamail.config.rules.secrets import looks_secret
+from hamail.pacemaker import replicated
 from hamail.pacemaker.cib import Primitive
 from hamail.pacemaker.draft import Draft, Kind, Resource, unwritable
 
@@ -17,11 +18,6 @@ WITHOUT_STORAGE = {
     *("ocf:heartbeat:dummy", "ocf:pacemaker:dummy", "systemd:haproxy"),
 }
 NEED_PACEMAKER = re.compile(r"ocf:pacemaker:(remote|pingd?|attribute|ClusterMon|Health\w+|SysInfo|ifspeed|controld)")
-# hamail:filesystem reads the disk on the spare, and before it mounts it.
-DRBD = (
-    "hamail needs a disk that both nodes can read, which a DRBD secondary does not allow, even with auto-promote. "
-    "Keep Pacemaker running until the data is on a shared disk"
-)
 FOREIGN_MOUNTS = {"bind", "rbind", "loop", "ro"}  # options that hamail:filesystem refuses
 
 
@@ -44,6 +40,8 @@ def resource(draft: Draft, primitive: Primitive, name: str) -> Resource | None:
         made = _file_system(draft, primitive, name)
     elif primitive.standard == "ocf" and primitive.provider == "heartbeat" and kind in MAIL:
         made = _mail(draft, primitive, name)
+    elif primitive.agent == replicated.THEIRS:
+        made = replicated.resource(draft, primitive.id, name, primitive.parameters)
     elif primitive.standard == "ocf" and primitive.provider:
         made = _foreign(draft, primitive, name)
     else:
@@ -116,8 +114,6 @@ def _file_system(draft: Draft, primitive: Primitive, name: str) -> Resource:
         given["device"] = f"/dev/disk/by-{'uuid' if 'U' in found[1] else 'label'}/{found[2]}"
     fstype = given.get("fstype", "")
     device, directory = given.get("device", ""), given.get("directory", "")
-    if device.startswith("/dev/drbd"):
-        draft.note(Kind.TO_DO, primitive.id, f"replace {device}: {DRBD}")
     special = ",".join(option for option in given.get("options", "").split(",") if option in FOREIGN_MOUNTS)
     if special or fstype not in OWN_FILE_SYSTEMS or not device.startswith("/") or not directory.startswith("/"):
         what = f"with the option {special} it" if special else fstype or "this"

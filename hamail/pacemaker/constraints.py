@@ -75,7 +75,7 @@ class Units:
         return ""
 
     def _follow_clone(self, name: str, end: End) -> None:
-        """All that runs with the one DRBD primary runs on one node, even though the clone itself is left out."""
+        """All that runs with the one primary runs on one node, even though the clone itself is left out."""
         clone = self._cib.clones.get(self._cib.top(end[0]))
         if clone is None or _unusable(self._cib, name):
             return

@@ -27,7 +27,7 @@ def _role(ledger: Ledger, element: Element, key: str = "role") -> str:
 def _location(cib: Cib, ledger: Ledger, element: Element) -> None:
     sets, rules = ledger.children(element, "resource_set"), ledger.children(element, "rule")
     if any(_role(ledger, one) for one in (element, *sets, *rules)):
-        ledger.leave(element, "a location constraint for a role: hamail does not promote")
+        ledger.leave(element, "a location constraint for a role: hamail promotes where the group runs")
         return
     if not all(map(_names_a_node, rules)):
         ledger.leave(element, "a location constraint with a rule: hamail chooses nodes by name only")

@@ -3,7 +3,7 @@
 import ipaddress
 from dataclasses import replace
 
-from hamail.pacemaker import agents, devices, disabled, nodes, options
+from hamail.pacemaker import agents, devices, disabled, nodes, options, replicated
 from hamail.pacemaker.cib import Cib, boolean
 from hamail.pacemaker.constraints import Locations, Orders, Units
 from hamail.pacemaker.draft import Draft, GroupDraft, Kind, Resource, plain_name
@@ -19,6 +19,7 @@ PARTS = {
 
 def translate(cib: Cib, addresses: dict[str, str], witness: tuple[str, str] | None) -> Draft:
     """`addresses`: Pacemaker's node -> numeric address, if known. `witness`: name and address. Raises Unreadable."""
+    cib = replicated.as_members(cib)
     draft = Draft(plain_name(nodes.short(cib.properties.get("cluster-name", "mail")), set()))
     draft.addresses = {*addresses.values(), *(witness or ())}
     draft.addresses |= {value for p in cib.primitives.values() for value in p.parameters.values()}
@@ -51,8 +52,7 @@ def _clones(draft: Draft, cib: Cib) -> None:
             continue
         what = ", ".join(cib.primitives[service].agent for service in inside) or "no agent"
         if clone.kind == "promotable clone":
-            why = f"a promotable clone ({what}): hamail does not promote"
-            why += f"; {agents.DRBD}" if "drbd" in what else ""
+            why = f"a promotable clone ({what}): {replicated.advice(what)}"
         elif agents.NEED_PACEMAKER.fullmatch(what):
             why = f"a {clone.kind} ({what}) runs on several nodes at once, and works only while Pacemaker runs"
         else:
@@ -70,7 +70,8 @@ def _groups(draft: Draft, cib: Cib, names: dict[str, str]) -> None:
     orders, locations = Orders(draft, cib, units), Locations(draft, cib, names, units)
     written: dict[str, Resource] = {}
     used: set[str] = set()
-    for root, joined in units.joined().items():
+    for first, joined in units.joined().items():
+        root = next((unit for unit in (first, *joined) if not replicated.is_disk(cib, unit)), first)
         group = GroupDraft(plain_name(root, used), [], [], origin=root)
         members = [member for unit in joined for member in cib.services(unit)]
         for unit in joined:
@@ -84,6 +85,7 @@ def _groups(draft: Draft, cib: Cib, names: dict[str, str]) -> None:
         for member, resource in resources.items():
             resource.after = orders.after(member)
         group.resources = list(resources.values())
+        replicated.connect(draft, group)
         group.shared_storage = not units.with_clone.isdisjoint(joined) or any(
             agents.may_use_storage(cib.primitives[member]) for member in members
         )

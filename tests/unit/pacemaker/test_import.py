@@ -136,6 +136,7 @@ def test_the_json_of_pcs(tmp_path: Path) -> None:
     group = spec.groups["mail"]
     assert group.nodes == ("n1", "n2")
     assert {r.name: r.agent for r in group.resources} == {
+        "drbd": "hamail:drbd",
         "fs": "hamail:filesystem",
         "ip": "hamail:vip",
         "postfix": "hamail:postfix",
@@ -144,13 +145,15 @@ def test_the_json_of_pcs(tmp_path: Path) -> None:
     }
     assert spec.fencing["f-n1"].targets == {"n1": "n1"} and spec.fencing["f-n2"].secret_files
     lost = said(notes, "not carried over")
-    assert "drbd-clone: a promotable clone (ocf:linbit:drbd)" in lost
-    assert "c1: mail with drbd-clone" in lost and "o1: drbd-clone before mail" in lost
+    assert "drbd" not in lost
     assert "os1: an order constraint with resource sets" in lost
     assert "db: monitor_password is a secret" in lost and "o2: mail before db: kind=Optional" in lost
     assert "secret-" not in result.output
     todo = said(notes, "to do")
-    assert group.resources[1].parameters == {"address": "10.20.0.25/24"}, "each node finds the interface"
+    by_name = {r.name: r for r in group.resources}
+    assert by_name["drbd"].parameters == {"resource": "r0", "device": "/dev/drbd0"} and by_name["fs"].after == ("drbd",)
+    assert "put the last primary first" in todo
+    assert by_name["ip"].parameters == {"address": "10.20.0.25/24"}, "each node finds the interface"
     assert "node n1: its address is not in the file" in todo and "witness" in todo
 
 

@@ -108,7 +108,8 @@ def test_something_unknown_is_listed_wherever_it_stands(addition: str) -> None:
         (cib(A + B, tag("rsc_colocation id=c rsc=a with-rsc=b score=INFINITY node-attribute=x")), "node-attribute=x"),
         (cib(A + B + C, tag("rsc_colocation id=x rsc=a with-rsc=b score=-5") + TOGETHER), "cannot be kept apart"),
         (cib(A + B + C, TOGETHER + tag("rsc_order id=o first=a then=b symmetrical=false")), "symmetrical=false"),
-        (cib(A + DRBD), "Keep Pacemaker running"),
+        (cib(A + DRBD), "in the group that has to run with that primary"),
+        (cib(A + tag("master id=m", ocf("p", kind="pgsqlms"))), "as docs/postgresql.md says"),
         (cib(A + tag("clone id=c", tag("primitive id=p class=ocf provider=pacemaker type=ping"))), "while Pacemaker"),
         (cib(A + tag("primitive id=f class=stonith type=external/ipmi")), "take fence_ipmilan"),
         (cib(A, at("n9", "5")), "l: 'n9' is not one of"),
@@ -280,7 +281,28 @@ def test_mounts_that_the_own_agent_cannot_make(tmp_path: Path) -> None:
     bind = ocf("b", pairs("device=/srv/db directory=/db fstype=ext4 options=rw,bind"), kind="Filesystem")
     spec, notes, _ = imported(tmp_path, cib(disk + bind))
     assert spec.groups["b"].resources[0].agent == "heartbeat:Filesystem"
-    assert "a: replace /dev/drbd0" in said(notes, "to do")
+    assert [(r.agent, r.after) for r in spec.groups["a"].resources] == [
+        ("hamail:drbd", ()),
+        ("hamail:filesystem", ("a-disk",)),
+    ]
+    assert "r0 was assumed" in said(notes, "to do")
+
+
+@pytest.mark.parametrize("primaries", ["1", "2"])
+def test_drbd_as_its_guide_sets_it_up(tmp_path: Path, primaries: str) -> None:
+    monitors = ops("monitor interval=29 role=Master", "monitor interval=31 role=Slave")
+    drbd = tag("primitive id=d class=ocf provider=linbit type=drbd", pairs("drbd_resource=mail"), monitors)
+    clone = tag("master id=m", meta(f"master-max={primaries} clone-max=2 notify=true target-role=Master"), drbd)
+    mail = tag("group id=g", ocf("v", kind="LVM-activate"), A)
+    rules = tag("rsc_colocation id=c rsc=g with-rsc=m with-rsc-role=Master score=INFINITY")
+    rules += tag("rsc_order id=o first=m first-action=promote then=g then-action=start")
+    spec, notes, _ = imported(tmp_path, cib(clone + mail, rules))
+    found = {r.name: r for r in spec.groups["g"].resources}
+    if primaries == "2":
+        assert "d" not in found and "with one primary" in said(notes, LOST)
+    else:
+        assert found["d"].parameters == {"resource": "mail", "device": "/dev/drbd/by-res/mail/0"}
+        assert found["v"].after == ("d",) and not said(notes, LOST) and "drbdadm sh-dev mail" in said(notes, "to do")
 
 
 def test_a_single_ipv6_address_on_ipv4_nodes(tmp_path: Path) -> None:
