@@ -14,10 +14,9 @@ PORT = 7789
 _WORD = re.compile(r'#.*|"((?:[^"\\]|\\.)*)"|([{};])|([^\s{};"#]+)')
 
 _RESOURCE = """\
-# Written for hamail, which starts and promotes this resource. Keep the file the same on both nodes.
+# Written for hamail, which starts and promotes this resource.
 resource "{name}" {{
     device {device};
-    meta-disk internal;
 {options}    handlers {{
         fence-peer "{handler}";
         split-brain "{handler} split-brain";
@@ -38,9 +37,9 @@ resource "{name}" {{
 {hosts}}}
 """
 _HOST = """\
-    on "{name}" {{
-{number}        address {address};
-        disk "{disk}";
+    {head} {{
+{number}{address}        disk "{disk}";
+        meta-disk {meta_disk};
     }}
 """
 _FENCING = "        fencing resource-and-stonith;\n"
@@ -48,18 +47,20 @@ _FENCING = "        fencing resource-and-stonith;\n"
 
 @dataclass(frozen=True, kw_only=True)
 class Host:
-    name: str  # as `uname -n` prints it there
     address: str  # IPv4 or IPv6
-    disk: str  # the backing device; DRBD keeps its metadata at the end of it
+    disk: str  # the backing device. Each node uses only its own entry
+    name: str = ""  # as `uname -n` prints it there. Unless all hosts have one, DRBD recognises them by their addresses
+    meta_disk: str = ""  # a device for DRBD's metadata; without one it lies at the end of `disk`
     port: int = PORT
 
 
 def render(name: str, device: str, hosts: Sequence[Host], major: int = 8, secret: str = "") -> str:
     """The text of FOLDER/NAME.res. `major`: of the kernel module. With a `secret`, give the file mode 0600."""
-    for text in (name, device, secret, *(word for host in hosts for word in (host.name, host.address, host.disk))):
+    words = (word for host in hosts for word in (host.name, host.address, host.disk, host.meta_disk))
+    for text in (name, device, secret, *words):
         if re.search(r'[\s"\\;{}#]', text):
             raise ValueError('a name, path or secret for DRBD contains a space or one of " \\ ; { } #')
-    nine = major >= 9
+    nine, named = major >= 9, all(host.name for host in hosts)
     login = f'        cram-hmac-alg sha256;\n        shared-secret "{secret}";\n' if secret else ""
     return _RESOURCE.format(
         name=name,
@@ -68,15 +69,18 @@ def render(name: str, device: str, hosts: Sequence[Host], major: int = 8, secret
         options="    options {\n        auto-promote no;\n    }\n" if nine else "",
         net=(_FENCING if nine else "") + login,
         disk="" if nine else _FENCING,
-        hosts="".join(
-            _HOST.format(
-                name=host.name,
-                number=f"        node-id {number};\n" if nine else "",
-                address=f"ipv6 [{host.address}]:{host.port}" if ":" in host.address else f"{host.address}:{host.port}",
-                disk=host.disk,
-            )
-            for number, host in enumerate(hosts)
-        ),
+        hosts="".join(_host(host, number if nine else None, named) for number, host in enumerate(hosts)),
+    )
+
+
+def _host(host: Host, number: int | None, named: bool) -> str:
+    address = f"ipv6 [{host.address}]:{host.port}" if ":" in host.address else f"{host.address}:{host.port}"
+    return _HOST.format(
+        head=f'on "{host.name}"' if named else f"floating {address}",
+        number="" if number is None else f"        node-id {number};\n",
+        address=f"        address {address};\n" if named else "",
+        disk=host.disk,
+        meta_disk=f'"{host.meta_disk}"' if host.meta_disk else "internal",
     )
 
 
@@ -153,9 +157,9 @@ def mistakes(dump: str, name: str, device: str, major: int) -> list[Mistake]:
     found = list(_broken(name, (*_rules(major), _HANDLER), resource, common))
     minors = {words.rpartition(" ")[2].removeprefix("/dev/drbd") for words in resource.values("device")}
     volumes = set(resource.values("volume"))
-    if len(volumes) > 1 or len(resource.values("on")) != 2:
+    if len(volumes) > 1 or len(resource.values("on") + resource.values("floating")) != 2:
         text = f"DRBD resource {name} does not have exactly one volume and two hosts"
-        found.append(Mistake("shape", text, "give each volume its own resource, with two sections `on`", True))
+        found.append(Mistake("shape", text, "give each volume its own resource, with two hosts", True))
     elif minors != {str(minor_of(device))}:
         text = f"DRBD resource {name} is not {device} on both nodes"
         found.append(Mistake("device", text, "correct the parameter `device`, or the resource file", True))
