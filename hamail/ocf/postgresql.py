@@ -1,0 +1,197 @@
+"""The actions of hamail:postgresql. See docs/postgresql.md."""
+
+import os
+import re
+from pathlib import Path
+
+from hamail.ocf import postgresql_links as links
+from hamail.ocf import postgresql_server as servers
+from hamail.ocf import postgresql_settings as settings
+from hamail.ocf import process, replica, units
+from hamail.ocf.agent import Call
+from hamail.ocf.codes import Code, Failure
+from hamail.ocf.postgresql_cluster import Cluster, chosen, names, read_settings
+from hamail.ocf.postgresql_server import Server
+from hamail.ocf.postgresql_wire import NoAnswer
+from hamail.ocf.replica import CopyReport, Data, Role, Terms
+
+NODE = re.compile(r"[a-z0-9-]{1,32} [0-9A-Fa-f:.]+")  # name and address
+
+
+def act(call: Call) -> Code | None:
+    """Where nothing is set up there is nothing to stop: a server that runs there is not hamail's."""
+    name = "monitor" if call.action == "status" else call.action
+    idle = name in ("monitor", "stop", "demote", "abort")
+    try:
+        cluster = _cluster(call)
+    except Failure:
+        if not idle or _any_prepared(call):
+            raise
+        stopped = CopyReport(role=Role.STOPPED, data=Data.PARTIAL, detail="PostgreSQL is not set up for hamail here")
+        return replica.report(call, stopped) if name == "monitor" else None
+    try:
+        return ACTIONS[name](call, cluster)
+    except NoAnswer as error:
+        raise Failure(Code.GENERIC, f"{cluster} does not answer: {error}") from None
+
+
+def _any_prepared(call: Call) -> bool:
+    return not call.text("cluster") and any(Cluster(name).prepared for name in names())
+
+
+def _cluster(call: Call) -> Cluster:
+    cluster = chosen(call.text("cluster"), call.text("certificates"))
+    if cluster is None:
+        raise Failure(Code.INSTALLED, f"this node has no PostgreSQL cluster {call.text('cluster')}".strip())
+    if not cluster.prepared:
+        raise Failure(Code.INSTALLED, f"{cluster} is not set up for hamail on this node: see docs/postgresql.md")
+    return cluster
+
+
+def terms_of(call: Call) -> Terms:
+    """Names and addresses go into queries and configuration files."""
+    terms = replica.terms(call)
+    if terms.node not in terms.nodes:
+        raise Failure(Code.CONFIGURED, "it has not been told the nodes of its group: only hamail can run this agent")
+    for name, address in terms.nodes.items():
+        if not NODE.fullmatch(f"{name} {address}"):
+            raise Failure(Code.CONFIGURED, f"{name}={address} is not a node's name and IP address")
+    return terms
+
+
+def _refresh(call: Call, cluster: Cluster) -> tuple[Terms, Server | None]:
+    """Certificates get renewed, and nodes join or leave the group."""
+    terms, server = terms_of(call), servers.find(cluster)
+    if (settings.copy_certificates(cluster) | settings.admit(cluster, terms.nodes)) and server is not None:
+        server.reload()
+    return terms, server
+
+
+def _is_copy(cluster: Cluster) -> bool:
+    return not links.was_promoted(cluster) and servers.control_state(cluster) == servers.IN_ARCHIVE_RECOVERY
+
+
+def _name_processes(call: Call, server: Server) -> None:
+    call.watch(server.main)
+    if process.in_unit(server.main.pid, server.cluster.unit):
+        lines = process.kernel_lines(process.PROC / str(server.main.pid) / "cgroup")
+        call.cgroup(next(line.split(":", 2)[2] for line in lines if line.endswith(server.cluster.unit)))
+
+
+def start(call: Call, cluster: Cluster) -> None:
+    from hamail.ocf.postgresql_copy import Follower
+
+    terms, server = _refresh(call, cluster)
+    if server is not None and (links.was_promoted(cluster) or servers.control_state(cluster) == servers.IN_PRODUCTION):
+        call.warn(f"{cluster} ran as a primary here: it is started afresh, as a copy")
+        stop(call, cluster)
+    elif server is None:
+        servers.kill(cluster)
+    links.forget_all(cluster)
+    Follower(call, cluster, terms).start()
+
+
+def promote(call: Call, cluster: Cluster) -> None:
+    from hamail.ocf import postgresql_primary as primary
+
+    terms, server = _refresh(call, cluster)
+    if server is None:
+        raise Failure(Code.GENERIC, f"{cluster} does not run, so it cannot be promoted")
+    primary.promote(call, server, terms)
+    _name_processes(call, server)
+
+
+def demote(call: Call, cluster: Cluster) -> None:
+    """PostgreSQL cannot turn from a primary into a standby while it runs."""
+    if not _is_copy(cluster):
+        stop(call, cluster)
+
+
+def abort(call: Call, cluster: Cluster) -> None:
+    del call
+    if not _is_copy(cluster):
+        servers.kill(cluster)
+
+
+def stop(call: Call, cluster: Cluster) -> None:
+    servers.shut_down(call, cluster)
+    links.forget_all(cluster)
+    try:
+        settings.write_role(cluster, settings.role())
+    except OSError as error:
+        call.warn(f"{cluster.role_settings} cannot be written: {error.strerror}")
+
+
+def monitor(call: Call, cluster: Cluster) -> Code:
+    server = servers.find(cluster)
+    if server is not None and servers.control_state(cluster) == servers.IN_PRODUCTION:
+        _name_processes(call, server)
+    seen = links.look(cluster, server, replica.terms(call))
+    code = replica.report(call, seen)
+    if seen.role is Role.FAILED:
+        raise Failure(code if _is_copy(cluster) else Code.FAILED_PROMOTED, f"{cluster}: {seen.detail}")
+    return code
+
+
+def replicate(call: Call, cluster: Cluster) -> None:
+    from msgspec.structs import replace
+
+    from hamail.ocf import postgresql_primary as primary
+    from hamail.ocf.postgresql_copy import Follower, Unreachable
+
+    terms, server = _refresh(call, cluster)
+    detail = ""
+    if server is not None and servers.control_state(cluster) == servers.IN_PRODUCTION:
+        if links.was_promoted(cluster):  # what somebody else has promoted must go on waiting
+            primary.wait_for(server, terms)
+    elif server is not None:
+        try:
+            if Follower(call, cluster, terms).follow(server):
+                stop(call, cluster)  # a rewind takes too long for this action: the next start does it
+        except Unreachable as error:
+            detail = error.reason
+    seen = links.look(cluster, servers.find(cluster), terms)
+    replica.report(call, replace(seen, detail=seen.detail or detail))
+
+
+def seed(call: Call, cluster: Cluster) -> None:
+    from hamail.ocf.postgresql_copy import Follower
+
+    terms, server = _refresh(call, cluster)
+    if server is not None and servers.control_state(cluster) == servers.IN_PRODUCTION:
+        raise Failure(Code.GENERIC, f"{cluster} runs as a primary here: its data is not replaced")
+    links.forget_all(cluster)
+    Follower(call, cluster, terms).seed()
+
+
+def certificates(call: Call, cluster: Cluster) -> None:
+    del call
+    if settings.copy_certificates(cluster) and (server := servers.find(cluster)):
+        server.reload()
+
+
+def validate(call: Call, cluster: Cluster) -> None:
+    del call
+    for name in ("postgres", "psql", "pg_rewind", "pg_basebackup"):
+        if not os.access(cluster.program(name), os.X_OK):
+            raise Failure(Code.INSTALLED, f"{cluster.program(name)} is not installed on this node")
+    if not units.systemd_runs():
+        raise Failure(Code.INSTALLED, "systemd does not run on this node, and PostgreSQL is started through its unit")
+    settings.certificates(cluster)
+    configured = read_settings(cluster.etc / "postgresql.conf")
+    if Path(configured.get("ssl_ca_file", "")) != cluster.state / "ca.pem":
+        raise Failure(Code.ARGUMENTS, f"{cluster} does not read {cluster.fixed_settings}, or overrides it")
+
+
+ACTIONS = {
+    "start": start,
+    "promote": promote,
+    "demote": demote,
+    "abort": abort,
+    "stop": stop,
+    "monitor": monitor,
+    "replicate": replicate,
+    "seed": seed,
+    "certificates": certificates,
+    "validate-all": validate,
+}

@@ -1,0 +1,129 @@
+"""PostgreSQL as the primary: the promotion, and whom its commits wait for."""
+
+import os
+import time
+from contextlib import suppress
+
+from hamail.ocf import postgresql_history as history
+from hamail.ocf import postgresql_links as links
+from hamail.ocf import postgresql_server as servers
+from hamail.ocf import postgresql_settings as settings
+from hamail.ocf import process
+from hamail.ocf.agent import Call
+from hamail.ocf.codes import Code, Failure
+from hamail.ocf.postgresql_cluster import Cluster, put, read_settings, text_of
+from hamail.ocf.postgresql_copy import DROP_SLOTS, OUR_SLOTS, history_file, newest_timeline, slot_queries
+from hamail.ocf.postgresql_server import POLL_S, Server
+from hamail.ocf.postgresql_wire import NoAnswer, Session
+from hamail.ocf.process import boottime_s
+from hamail.ocf.replica import Data, Terms
+
+CONFIRM_S = 2.0
+CHECKPOINTER = "SELECT pid, wait_event FROM pg_stat_activity WHERE backend_type = 'checkpointer'"
+RESTS = ("CheckpointerMain", "CheckpointWriteDelay")
+
+
+def promote(call: Call, server: Server, terms: Terms) -> None:
+    """It opens while it waits for a standby that does not exist, so no commit succeeds before `wait_for`."""
+    cluster = server.cluster
+    data, why = settings.condition(cluster)
+    if data is Data.PARTIAL or (data is not Data.WHOLE and not terms.forced):
+        raise Failure(Code.GENERIC, f"{cluster} is not promoted: {why}")
+    links.note_promotion(cluster)
+    promoted = servers.control_state(cluster) != servers.IN_PRODUCTION
+    if promoted:
+        _hold_commits(server, terms)
+        _mark(cluster, f"{history.FORCED if terms.forced else 'promoted'} {terms.node} {os.urandom(8).hex()}")
+        _end_recovery(call, server)
+    servers.keep_read_only(cluster)
+    settings.set_condition(cluster, Data.WHOLE)
+    wait_for(server, terms, seconds=0)
+    if promoted:
+        _mark(cluster, "")
+        with server.session() as session:
+            session.send("CHECKPOINT")  # pg_rewind needs one on the new timeline, on both sides
+
+
+def _hold_commits(server: Server, terms: Terms) -> None:
+    if not server.answers():
+        settings.write_role(server.cluster, settings.role())
+        server.reload()
+        return
+    waited = read_settings(server.cluster.role_settings).get("synchronous_standby_names")
+    settings.apply_role(server, settings.role())
+    with server.session() as session:
+        _keep_wal(session, terms)
+        if not waited and not _checkpointer_knows(session, CONFIRM_S):
+            raise Failure(Code.GENERIC, f"{server.cluster} has not yet taken the order to wait for its copies")
+
+
+def _mark(cluster: Cluster, mark: str) -> None:
+    """In every history that the next timeline may continue; without a mark, in the one that it has continued."""
+    newest = newest_timeline(cluster)
+    with cluster.as_owner():
+        files = {*(cluster.data / "pg_wal").glob("????????.history"), history_file(cluster, newest)}
+        for file in files:
+            if not mark or int(file.stem, 16) >= newest:
+                text = history.marked(text_of(file), mark)
+                if text:
+                    put(file, text, 0o600, durable=False)
+                else:
+                    file.unlink(missing_ok=True)
+
+
+def _end_recovery(call: Call, server: Server) -> None:
+    """PostgreSQL replays all WAL that it has received first, whatever delay or pause was set."""
+    cluster, asked = server.cluster, False
+    while server.main.alive() and call.remaining_s() > 0.1:
+        state = servers.control_state(cluster)
+        if state == servers.IN_PRODUCTION:
+            with suppress(NoAnswer), server.session() as session:
+                if session.value("SELECT pg_is_in_recovery()") == "f":
+                    return
+        elif state == servers.IN_ARCHIVE_RECOVERY and not asked:
+            code, said = servers.run(cluster, ["pg_ctl", "promote", "-W", "-D", str(cluster.data)], call.remaining_s)
+            if code:
+                raise Failure(Code.GENERIC, f"{cluster} could not be promoted: {servers.last_line(said)}")
+            asked = True
+        time.sleep(POLL_S)
+    raise Failure(Code.GENERIC, f"the promotion of {cluster} has not ended: {servers.last_words(cluster)}")
+
+
+def wait_for(server: Server, terms: Terms, seconds: float = CONFIRM_S) -> None:
+    """Make commits wait for exactly the peers that the log names. Within `seconds`, find out from where on they do."""
+    names = settings.standby_names(terms.wait_for)
+    before = links.ordered(server)
+    if before is not None and before.names != names:
+        links.order(server, before.names, None)  # if this action is killed, the old proof must not count again
+    settings.apply_role(server, settings.role(names=names))
+    with server.session() as session:
+        if before is None or before.names != names or before.since is None or not links.commits_wait(session):
+            links.order(server, names, None)
+            if names and _checkpointer_knows(session, seconds) and links.commits_wait(session):
+                links.order(server, names, history.position_of(session.value("SELECT pg_current_wal_flush_lsn()")))
+        _keep_wal(session, terms)
+
+
+def _checkpointer_knows(session: Session, seconds: float) -> bool:
+    """Commits skip all waiting until the checkpointer has read the setting, which it puts off while it is busy. No view
+    shows that. But it does not go to rest with a reload undone: so look for it sleeping, after the signal, at rest."""
+    end_s = boottime_s() + seconds
+    pid = session.value(CHECKPOINTER)
+    checkpointer = process.find(int(pid)) if pid else None
+    while checkpointer is not None:
+        sleep = servers.asleep_since(checkpointer)
+        rests = any(row == [pid, event] for row in session.ask(CHECKPOINTER) for event in RESTS)
+        if sleep and rests and servers.asleep_since(checkpointer) == sleep:
+            return True
+        if boottime_s() > end_s:
+            break
+        time.sleep(POLL_S)
+    return False
+
+
+def _keep_wal(session: Session, terms: Terms) -> None:
+    """For the peers, and for no node that has left the group."""
+    wanted = ", ".join(f"'{settings.slot_of(peer)}'" for peer in terms.peers)
+    queries = [f"{DROP_SLOTS} {OUR_SLOTS} AND slot_name <> ALL (ARRAY[{wanted}]::name[])"]
+    with suppress(NoAnswer):  # a copy may be making its slot at this moment, and each does before it connects
+        session.ask("; ".join(queries + [query for peer in terms.peers for query in slot_queries(peer)]))

@@ -1,0 +1,94 @@
+"""Queries over PostgreSQL's unix socket. A monitor runs every second, and psql would cost more than all the rest."""
+
+import socket
+import struct
+
+HEADER = struct.Struct("!cI")
+PROTOCOL = 3 << 16
+NULL = -1
+
+Row = list[str]
+
+
+class NoAnswer(Exception):
+    """The server cannot be reached, refuses, or is too slow."""
+
+
+class Session:
+    """Logs in by peer authentication. Raises NoAnswer. A query is never cancelled: on a timeout it is only left."""
+
+    def __init__(self, path: str, user: str, seconds: float) -> None:
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        self._socket.settimeout(seconds)
+        self._reader = self._socket.makefile("rb")
+        options = {"user": user, "database": "postgres", "application_name": "hamail", "search_path": "pg_catalog"}
+        options |= {"statement_timeout": "0", "jit": "off"}
+        body = struct.pack("!I", PROTOCOL) + "".join(f"{k}\0{v}\0" for k, v in options.items()).encode() + b"\0"
+        try:
+            self._socket.connect(path)
+            self._socket.sendall(struct.pack("!I", len(body) + 4) + body)
+            self._rows()
+        except (OSError, NoAnswer) as error:
+            self.close()
+            raise NoAnswer(str(error)) from None
+
+    def __enter__(self) -> "Session":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self._reader.close()
+        self._socket.close()
+
+    def send(self, query: str) -> None:
+        """Without waiting for the result."""
+        body = query.encode() + b"\0"
+        try:
+            self._socket.sendall(HEADER.pack(b"Q", len(body) + 4) + body)
+        except OSError as error:
+            raise NoAnswer(str(error)) from None
+
+    def ask(self, query: str) -> list[Row]:
+        """All values are text, and NULL is empty."""
+        self.send(query)
+        return self._rows()
+
+    def value(self, query: str) -> str:
+        rows = self.ask(query)
+        return rows[0][0] if rows else ""
+
+    def _rows(self) -> list[Row]:
+        rows: list[Row] = []
+        while True:
+            kind, length = HEADER.unpack(self._read(HEADER.size))
+            body = self._read(length - 4)
+            if kind == b"Z":
+                return rows
+            if kind == b"D":
+                rows.append(_row(body))
+            elif kind == b"E":
+                fields = {field[:1]: field[1:] for field in body.split(b"\0")}
+                raise NoAnswer(fields.get(b"M", b"unknown error").decode(errors="replace"))
+            elif kind == b"R" and any(body):
+                raise NoAnswer("it asks for a password where pg_hba.conf should say peer")
+
+    def _read(self, size: int) -> bytes:
+        try:
+            data = self._reader.read(size)
+        except OSError as error:
+            raise NoAnswer(str(error)) from None
+        if len(data) < size:
+            raise NoAnswer("it has closed the connection")
+        return data
+
+
+def _row(body: bytes) -> Row:
+    values, at = [], 2
+    while at < len(body):
+        (length,) = struct.unpack_from("!i", body, at)
+        end = at + 4 + (0 if length == NULL else length)
+        values.append(body[at + 4 : end].decode(errors="replace"))
+        at = end
+    return values

@@ -1,0 +1,1 @@
+"""What `init`, `join` and `dissolve` do for each kind of replicated data."""
