@@ -1,6 +1,7 @@
 """The resources of one group on a simulated machine: what becomes of the actions that the executor's core asks for."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from hamail.core.executor import effects as fx
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from simulator.executor import Executor
 
 PROBE_MS = 5.0
+FROZEN_MS = 50.0  # between looks whether a replicated disk takes writes again
 BUSY_MS = 5.0  # between looks whether an earlier action on a resource has ended
 VERIFY_WAIT_MS = 1000.0  # how long a stop looks before it says that something is left
 TERM_GRACE_MS = 500.0
@@ -38,6 +40,7 @@ class GroupDriver:
         self.specs = {r.name: r for r in self.spec.resources}
         self.states = dict.fromkeys(self.specs, State.DOWN)
         self.monitored: set[ResourceName] = set()
+        self.terms = dict(opened.copies)
         self.others = Others(self)
         self._last_call: dict[ResourceName, int] = {}
         self._round_due = False
@@ -88,12 +91,33 @@ class GroupDriver:
                 done(self.states[name] is not State.UP and not self.left_over(name))
             case fx.IsBroken():
                 done(bool(self._monitor_once(name)))
+            case fx.Tend():
+                self._tend(action, after, done)
+            case fx.Abort():
+                self.m.world.store(self.spec).replicas[self.m.name].aborted = True
+                done(None)
+
+    def _tend(self, action: fx.Tend, after: After, done: Done) -> None:
+        """What it changes takes effect halfway, and its report is a moment old when it arrives."""
+        store, half_ms = self.m.world.store(self.spec), PROBE_MS if action.job == "monitor" else self.m.start_ms / 2
+
+        def work() -> None:
+            problem = store.tend(self.m.name, action.job, action.terms)
+            after(half_ms, partial(done, fx.Tended(store.report(self.m.name), problem)))
+
+        self.terms[action.resource] = action.terms
+        if self.epoch and self.states[action.resource] is not State.UP:
+            done(fx.Tended(None, "it is not up"))
+        else:
+            after(half_ms, work)
 
     def _start(self, spec: ResourceSpec, after: After, done: Done) -> None:
         began_ns = self.m.world.now_ns
 
         def ended(why: str) -> None:
             why = why or self._missing(spec.name)
+            if spec.replication is not None and not why:
+                why = self._promote(spec.name)
             self._set(spec.name, State.FAILED if why else State.UP)
             took_ms = (self.m.world.now_ns - began_ns) // MS
             done(
@@ -104,6 +128,13 @@ class GroupDriver:
 
         self._set(spec.name, State.STARTING)
         self.m.agents.start(self.spec, spec, self.epoch, after, ended)
+
+    def _promote(self, name: ResourceName) -> str:
+        store, terms = self.m.world.store(self.spec), self.terms[name]
+        why = store.refuses_promotion(self.m.name, terms)
+        if not why:
+            store.promote(self.m.name, terms)
+        return why
 
     def _missing(self, name: ResourceName) -> str:
         """Whatever its start said: only what the kernel shows counts, and whose the storage is."""
@@ -151,7 +182,19 @@ class GroupDriver:
 
         self.monitored.discard(name)
         self._set(name, State.STOPPING)
-        self.m.agents.stop(self.spec, spec, self.m.stop_ms * STOP_SHARE[kind_of(spec)], limit_ms, end, after, said)
+        store = self.m.world.stores.get(self.name)
+
+        def stop() -> None:
+            rest_ms = limit_ms - (self.m.world.now_ns - began_ns) / MS
+            if store is None or kind_of(spec) is not Kind.STORAGE or not store.blocks(self.m.name):
+                takes_ms = self.m.stop_ms * STOP_SHARE[kind_of(spec)]
+                self.m.agents.stop(self.spec, spec, takes_ms, rest_ms, end, after, said)
+            elif rest_ms > FROZEN_MS:
+                after(FROZEN_MS, stop)
+            else:
+                said(False)
+
+        stop()
 
     def fits(self, budget_ms: float) -> bool:
         """Can an emergency stop succeed in so much time, as long as the agents here take?"""

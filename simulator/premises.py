@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 
 from hamail.executor.kinds import Kind
 from hamail.model.ids import Epoch, GroupName, ResourceName
+from simulator.replicas import RESOURCE
 from simulator.storage import Mount
 
 if TYPE_CHECKING:
@@ -52,6 +53,8 @@ class Premises:
         self._m.world.checker.outages.taking(self._m, group)
         if thing.kind is Kind.STORAGE:
             self._m.world.lun(group).unmount(self._m.name)
+        if name == RESOURCE and group in self._m.world.stores:
+            self._m.world.stores[group].end(self._m.name, orderly=end is not End.GONE)
         del self.things[group][name]
         if not self.things[group]:
             del self.things[group]
@@ -63,3 +66,5 @@ class Premises:
                 self._m.world.lun(group).power_lost(self._m.name)
             for name in reversed(list(things)):
                 self.take(group, name, End.GONE)
+        for store in self._m.world.stores.values() if not self._m.witness else ():
+            store.end(self._m.name, orderly=False)

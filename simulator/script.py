@@ -17,15 +17,16 @@ from hamail.core.why import explain
 from hamail.model import commands as c
 from hamail.model.ids import NodeName
 from hamail.model.preflight import Preflight
-from hamail.model.spec import ClusterSpec, Requirement, ResourceSpec
+from hamail.model.spec import ClusterSpec, Replication, Requirement, ResourceSpec
 from hamail.model.state import Phase
 from hamail.wording import say
 from simulator.checkers.claims import Hazard
 from simulator.ending import EndingLines
 from simulator.fence_device import Mood
 from simulator.machine import Machine
+from simulator.script_copies import CopyLines
 from simulator.script_policy import PolicyLines, budgets, quarantine
-from simulator.spec import cluster
+from simulator.spec import cluster, replicated
 from simulator.world import WALL_START_MS, World
 
 DEFAULT_LIMIT_MS = 15_000
@@ -51,6 +52,7 @@ class Script:
         self.commands: tuple[tuple[str, Callable[..., None]], ...] = (
             *PolicyLines(self).commands,
             *EndingLines(self).commands,
+            *CopyLines(self).commands,
             (r"cluster (.+)", self._cluster),
             (r"start(?: (.+))?", self._start),
             (r"run until (\S+) active(?: on (\S+))?(?: within (\S+))?", self._until_active),
@@ -161,6 +163,9 @@ class Script:
             power_on=given.pop("power", "") == "back",
         )
         spec = _not_critical(spec, given.pop("uncritical", ""))
+        if "copies" in given:
+            loss_ms = int(duration_ms(given.pop("loss", "0s")))
+            spec = replicated(spec, given.pop("copies"), Replication(loss_ms=loss_ms))
         if "detection" in given:
             spec = changed(spec, {"detection": given.pop("detection")})
         dogs = frozenset(x for x in given.pop("watchdogs", "").split(",") if x)

@@ -1,5 +1,7 @@
 """Small cluster specs for simulations: mail nodes, witnesses, one group with the usual resources."""
 
+from msgspec.structs import replace
+
 from hamail.model.ids import NodeName
 from hamail.model.spec import (
     DEFAULT_FAILOVERS,
@@ -9,6 +11,7 @@ from hamail.model.spec import (
     FenceDeviceSpec,
     GroupSpec,
     NodeSpec,
+    Replication,
     Requirement,
     ResourceSpec,
 )
@@ -36,6 +39,18 @@ def mail_group(
         restarts=restarts,
         failovers=failovers,
     )
+
+
+def replicated(spec: ClusterSpec, flavour: str, replication: Replication) -> ClusterSpec:
+    """Each group gets a replicated store: a disk under its file system, or a database beside it."""
+    data = ResourceSpec(name="data", agent=f"hamail:{flavour}", replication=replication)
+    above = ("store",) if flavour == "disk" else ("postfix", "dovecot")
+
+    def with_store(group: GroupSpec) -> GroupSpec:
+        rest = (replace(r, after=(*r.after, data.name)) if r.name in above else r for r in group.resources)
+        return replace(group, resources=(*rest, data))
+
+    return replace(spec, groups={name: with_store(group) for name, group in spec.groups.items()})
 
 
 def cluster(

@@ -8,7 +8,7 @@ from hamail.core.state.apply import apply, empty_state
 from hamail.model import commands as c
 from hamail.model.ids import DeviceName, GroupName, LogIndex, NodeName
 from hamail.model.messages import AnyMessage, Heartbeat
-from hamail.model.spec import ClusterSpec
+from hamail.model.spec import ClusterSpec, GroupSpec
 from hamail.model.state import ClusterState
 from simulator.agenda import MS, Agenda
 from simulator.checkers.checker import Checker
@@ -19,6 +19,7 @@ from simulator.logs.build import LogKind, build
 from simulator.machine import Machine
 from simulator.mail import EVERY_MS, Clients
 from simulator.network import Network
+from simulator.replicas import FLAVOURS, RESOURCE, Store
 from simulator.storage import Lun
 from simulator.switch import Switch
 from simulator.trace import Trace
@@ -48,6 +49,7 @@ class World:
         self.devices: dict[DeviceName, FenceDevice] = {name: FenceDevice(name) for name in spec.fencing}
         self.feeds = Feeds(self)
         self.luns: dict[GroupName, Lun] = {}  # shared storage
+        self.stores: dict[GroupName, Store] = {}  # replicated ones
         self.switch = Switch()
         self.clients: dict[GroupName, Clients] = {}
         self.remarks: list[tuple[int, str]] = []  # what the world did, as opposed to hamail
@@ -74,6 +76,9 @@ class World:
         self.log_kind = log
         self.log = build(log, self)
         self.log.start()
+        for group in spec.groups.values():
+            if any(r.replication for r in group.resources):
+                self.store(group)
 
     @property
     def now_ns(self) -> int:
@@ -89,6 +94,15 @@ class World:
             rng = random.Random(f"{self.seed} {group}")  # noqa: S311
             self.luns[group] = Lun(group, rng, self.checker.gate)
         return self.luns[group]
+
+    def store(self, group: GroupSpec) -> Store:
+        """Of a group with a replicated resource. The type of its agent is the flavour."""
+        if group.name not in self.stores:
+            agent = next(r.agent for r in group.resources if r.name == RESOURCE)
+            flavour = next(f for f in FLAVOURS if agent.endswith(f))
+            nodes = tuple(name for name, machine in self.machines.items() if not machine.witness)
+            self.stores[group.name] = Store(self, group.name, flavour, nodes)
+        return self.stores[group.name]
 
     def begin_mail(self, group: GroupName, every_ms: int = EVERY_MS) -> Clients:
         """Clients send and read from now on."""

@@ -21,6 +21,7 @@ COMMANDS = {
     "cancel": "hamail.cli.moves:cancel",
     "clear": "hamail.cli.act:clear",
     "config": "hamail.cli.revisions:config",  # with the commands for revisions added
+    "copies": "hamail.cli.copies:copies",
     "dissolve": "hamail.cli.dissolve:dissolve",
     "doctor": "hamail.cli.doctor:doctor",
     "drill": "hamail.cli.drill:drill",

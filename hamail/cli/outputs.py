@@ -23,7 +23,7 @@ from hamail.model.preflight import Preflight
 from hamail.model.reason import Reason
 from hamail.model.situation import Situation
 from hamail.model.state import ConfigRevision, Event, Evidence, Term
-from hamail.model.status import STATUS_SCHEMA, Status
+from hamail.model.status import STATUS_SCHEMA, CopyView, Status
 from hamail.model.timings import Timings
 
 VERSION = 1
@@ -269,9 +269,14 @@ class DrillAbortDocument(Struct, frozen=True, kw_only=True):
     node: NodeName
 
 
+class CopiesDocument(Struct, frozen=True, kw_only=True):
+    groups: dict[GroupName, tuple[CopyView, ...]]
+
+
 ORDERS = (
     "switchover", "failover", "restart", "cancel", "standby", "unstandby", "maintenance", "clear", "fence-node",
     "fence-confirm", "fence-on", "fence-trust", "ban", "unban", "quarantine",
+    "copies-suspend", "copies-resume", "copies-seed", "copies-use",
 )  # fmt: skip
 DOCUMENTS: dict[str, type[Struct]] = {
     "status": StatusDocument,
@@ -288,6 +293,7 @@ DOCUMENTS: dict[str, type[Struct]] = {
     "preflight": PreflightDocument,
     "scheduled": Scheduled,
     "quarantine-list": QuarantineDocument,
+    "copies": CopiesDocument,
     "leaving": LeavingDocument,
     "config-check": ConfigCheckDocument,
     "config-apply": ConfigApplyDocument,

@@ -2,13 +2,13 @@
 
 from collections.abc import Iterable, Iterator
 
-from hamail.cli import policy_view
+from hamail.cli import copies_view, policy_view
 from hamail.cli.layout import Block, Table, Text, point
 from hamail.cli.words import ago, counted, listed, moment, roughly, took
 from hamail.model.spare import OUTSIDE
 from hamail.model.state import Phase, Severity
 from hamail.model.status import GroupView, NodeView, Status
-from hamail.monitoring import alerts, standbys
+from hamail.monitoring import alerts, copies, standbys
 
 GOOD, POOR, BAD, DIM = "green", "yellow", "bold red", "dim"
 PHASE_STYLE = {Phase.ACTIVE: f"bold {GOOD}", Phase.STARTING: f"bold {POOR}", Phase.STOPPING: f"bold {POOR}"}
@@ -43,6 +43,9 @@ def render(status: Status, at_a_glance: Iterable[Block] = ()) -> Iterator[Block]
         yield Text()
         yield Text(group.name, style="bold")
         yield _group(group, status)
+        if group.copies:
+            yield Text()
+            yield copies_view.table(group.copies, indent=2)
     yield Text()
     yield nodes(status)
 
@@ -53,6 +56,8 @@ def headline(group: GroupView, status: Status) -> Text:
         return Text(_without_majority(group, status), style=BAD)
     if group.phase is not Phase.BLOCKED and status.quorum and (why := alerts.neglected(group, status)):
         return Text(why, style=BAD)
+    if status.quorum and (stale := copies.only_old(group, status)):
+        return Text(stale.text, style=BAD)
     if group.left_alone and group.phase is not Phase.BLOCKED:
         return Text(f"{group.name} is probably down: {group.left_alone}", style=BAD)
     if alerts.unfenced(group, status):

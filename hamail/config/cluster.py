@@ -1,6 +1,6 @@
 """From the TOML text of a cluster to its ClusterSpec. The shape is checked here, the meaning in `rules`."""
 
-from hamail.config import policy, promises
+from hamail.config import policy, promises, replication
 from hamail.config.section import Section
 from hamail.model.ids import DeviceName, GroupName, NodeName, ResourceName
 from hamail.model.spec import ClusterSpec, FenceDeviceSpec, GroupSpec, NodeSpec, Requirement, ResourceSpec
@@ -101,9 +101,10 @@ def _restarts(section: Section) -> tuple[int, int]:
 
 
 def _resource(name: ResourceName, section: Section) -> ResourceSpec:
+    agent = section.text("agent")
     spec = ResourceSpec(
         name=name,
-        agent=section.text("agent"),
+        agent=agent,
         parameters=section.parameters("parameters"),
         after=section.references("after"),
         monitor_interval_ms=section.duration_ms("monitor_interval", "10s", "200ms", "1h"),
@@ -112,6 +113,7 @@ def _resource(name: ResourceName, section: Section) -> ResourceSpec:
         stop_timeout_ms=section.optional_duration_ms("stop_timeout", "100ms", "1h"),
         critical=section.boolean("critical", True),
         network_check=section.one_of("network_check", ("on", "off"), "on") == "on",
+        replication=replication.read(section, agent),
     )
     section.finish()
     return spec

@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from hamail.model.spec import Budget, ClusterSpec
+from hamail.model.spec import Budget, ClusterSpec, Replication, ResourceSpec
 from hamail.text.durations import format_duration
 
 OFF_IF_EMPTY = ("quarantine", "failovers")  # as the file says it: without the key there is a default
@@ -23,11 +23,18 @@ def _plain(spec: ClusterSpec) -> dict[str, Any]:
     plain["objectives"] = msgspec.structs.asdict(spec.objectives)
     plain["fencing"] = {name: msgspec.structs.asdict(device) for name, device in spec.fencing.items()}
     plain["groups"] = {
-        name: msgspec.structs.asdict(group)
-        | {"resources": {r.name: msgspec.structs.asdict(r) for r in group.resources}}
+        name: msgspec.structs.asdict(group) | {"resources": {r.name: _resource(r) for r in group.resources}}
         for name, group in spec.groups.items()
     }
     return plain
+
+
+def _resource(spec: ResourceSpec) -> dict[str, Any]:
+    plain = msgspec.structs.asdict(spec)
+    limit = plain.pop("replication") or Replication()
+    loss = f"{limit.loss_bytes}B" if limit.loss_bytes else format_duration(limit.loss_ms) if limit.loss_ms else "none"
+    delays = {node: format_duration(delay_ms) for node, delay_ms in limit.delays_ms.items()}
+    return plain | {"replicated": bool(spec.replication), "loss": "any" if limit.any_loss else loss, "delay": delays}
 
 
 def _fields(path: str, what: str, old: dict[str, Any], new: dict[str, Any]) -> list[str]:

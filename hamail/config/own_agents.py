@@ -21,14 +21,14 @@ FOLDERS = (  # of a source tree, a wheel, the Debian package
     Path(sys.prefix) / "share/hamail/agents",
     Path("/usr/lib/ocf/resource.d/hamail"),
 )
-_AGENTS = ("dovecot", "filesystem", "postfix", "systemd", "vip")
+_AGENTS = ("dovecot", "drbd", "filesystem", "mariadb", "postfix", "postgresql", "systemd", "vip")
 _BY_UUID = "/dev/disk/by-uuid/"
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")  # of ext4 and XFS, as udev spells it
 
 
 def check_own_agents(spec: ClusterSpec, text: str, place: str) -> tuple[Problem, ...]:
     """`text` and `place`: the file, for line numbers. Finds nothing on a machine without the agents."""
-    folder = next((folder for folder in FOLDERS if all((folder / name).is_file() for name in _AGENTS)), None)
+    folder = next((folder for folder in FOLDERS if (folder / "filesystem").is_file()), None)
     if folder is None:
         return ()
     problems = Problems(place, Lines(text))
@@ -39,7 +39,7 @@ def check_own_agents(spec: ClusterSpec, text: str, place: str) -> tuple[Problem,
             provider, _, kind = resource.agent.partition(":")
             if provider != "hamail":
                 continue
-            if kind in _AGENTS:
+            if kind in _AGENTS and (folder / kind).is_file():
                 if kind not in declared:
                     declared[kind] = runpy.run_path(str(folder / kind))["AGENT"].parameters
                 for key, why in _wrong(resource, declared[kind]):

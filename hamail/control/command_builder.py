@@ -108,6 +108,16 @@ class CommandBuilder:
                 return self._config(body)
             case r.DrillRequest():
                 return self._drill(body)
+            case r.CopyRequest():
+                name, epoch = group(body.group), state.group(body.group).epoch
+                return c.ChangeCopy(
+                    **head,
+                    what=body.what,
+                    group=name,
+                    node=node(body.node),
+                    resource=body.resource,
+                    expected_epoch=epoch,
+                )
             case r.EndDrillRequest():
                 return c.EndDrill(**head)
             case r.DrillRecordRequest():

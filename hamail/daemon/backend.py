@@ -18,7 +18,7 @@ from hamail.core.state import decision_record, evidence_rules, failure_policy, r
 from hamail.core.state.authorization import operator_refusal
 from hamail.core.state.changes_orders import NODES_ARE_FIXED
 from hamail.core.state.shutdown_reasons import told
-from hamail.core.why import explain, explain_event, policy_view
+from hamail.core.why import copy_view, explain, explain_event, policy_view
 from hamail.daemon.config_checks import ConfigChecks, too_large
 from hamail.daemon.node_reports import Reports
 from hamail.daemon.shell import Shell
@@ -300,6 +300,7 @@ class DaemonBackend:
             unprovable=say(unprovable),
             unprovable_cause=unprovable,
             nodes=spec.nodes,
+            copies=copy_view.views(state, facts, name),
         )
 
     def _troubles(self, state: ClusterState, name: GroupName) -> dict[str, Trouble]:

@@ -6,11 +6,14 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from pathlib import Path
 
+import msgspec
+
 from hamail.executor.cgroups import ProcessSets
 from hamail.executor.kinds import mount_of, short_name
 from hamail.executor.metadata import METADATA_BYTES_MAX, BadMetadata, Metadata, parse
 from hamail.executor.policy import Policy
 from hamail.executor.processes import Finished, Job, Processes
+from hamail.model.copy_reports import CopyReport, CopyTerms
 from hamail.model.ids import NAME_PATTERN
 from hamail.model.spec import GroupSpec, ResourceSpec
 from hamail.ocf.trouble import CAUSES
@@ -29,6 +32,8 @@ _PARAMETER = re.compile(r"[A-Za-z_][A-Za-z0-9_-]{0,63}")
 _WATCH_LINE = re.compile(r"^hamail-watch: pid=(\d{1,9}) start=(\d{1,20})\s*$", re.MULTILINE)
 _CGROUP_LINE = re.compile(r"^hamail-cgroup: (\S.{0,500}?)\s*$", re.MULTILINE)
 _CAUSE_LINE = re.compile(r"^hamail-cause: ([a-z][a-z-]{0,63})\s*$", re.MULTILINE)
+_COPY_LINE = re.compile(r"^hamail-copy: (.{2,4000})$", re.MULTILINE)
+COPY_WORD_CHARS_MAX = 200
 _WARNING = "hamail-warning:"
 _WARNING_OF_OTHERS = re.compile(r"\b(?:WARNING|ERROR|CRIT): (\S.*)")  # as their shell functions log it
 _EXIT_REASON = "ocf-exit-reason:"
@@ -81,6 +86,7 @@ class Context:
     node: str
     patience_ms: int = 0  # `detection`: what lasts no longer than that is no failure
     mounts: tuple[str, ...] = ()
+    copy: CopyTerms | None = None
 
     def with_mounts(self, group: GroupSpec) -> "Context":
         points = (mount.directory for mount in map(mount_of, group.resources) if mount is not None)
@@ -103,6 +109,7 @@ class ActionResult:
     said: str = ""  # the agent's own reason, without how the action ended
     cause: str = ""  # a word of hamail.ocf.trouble
     warnings: tuple[str, ...] = ()  # what else an operator should hear, also of an action that succeeded
+    copy: CopyReport | None = None
 
     @property
     def severity(self) -> Severity:
@@ -192,10 +199,22 @@ class Agents:
             if not _PARAMETER.fullmatch(key) or "\0" in value:
                 raise AgentError(f"parameter {key!r} of {spec.name} cannot be passed on")
         metadata = await self.metadata(spec.agent)
-        refused = metadata.refuse(spec.parameters) or self._policy.refuse_resource(spec)
+        refused = (
+            metadata.refuse(spec.parameters) or _not_replicable(spec, metadata) or self._policy.refuse_resource(spec)
+        )
         if refused:
             raise AgentError(f"resource {spec.name}: {refused}")
         return metadata
+
+
+def _not_replicable(spec: ResourceSpec, metadata: Metadata) -> str:
+    if spec.replication is None:
+        return ""
+    if not {"promote", "demote"} <= metadata.timeouts_ms.keys():
+        return f"{spec.agent} cannot be replicated: it has no actions promote and demote"
+    if "replicate" not in metadata.timeouts_ms and not spec.replication.any_loss:
+        return f'{spec.agent} has no action replicate, so it cannot wait for a copy; loss = "any" accepts that'
+    return ""
 
 
 def base_environment(path: Path) -> dict[str, str]:
@@ -239,8 +258,39 @@ def action_environment(
         "OCF_RESKEY_CRM_meta_hamail_patience": str(context.patience_ms),
         "OCF_RESKEY_CRM_meta_hamail_mounts": "\n".join(context.mounts),
         "OCF_RESKEY_CRM_meta_hamail_progress": "1",
+        **(_copy_environment(context.copy or CopyTerms()) if spec.replication is not None else {}),
         **{f"OCF_RESKEY_{key}": value for key, value in spec.parameters.items()},
     }
+
+
+def _copy_environment(terms: CopyTerms) -> dict[str, str]:
+    """The last four are how agents of others know that they run as a promotable clone."""
+    told = {
+        "hamail_nodes": " ".join(f"{node}={address}" for node, address in terms.nodes.items()),
+        "hamail_primary": terms.primary,
+        "hamail_alone": " ".join(terms.alone),
+        "hamail_superseded": str(int(terms.superseded)),
+        "hamail_forced": str(int(terms.forced)),
+        "hamail_delay": str(terms.delay_ms),
+        "clone_max": str(len(terms.nodes) or 2),
+        "clone_node_max": "1",
+        "master_max": "1",
+        "promoted_max": "1",
+    }
+    return {f"OCF_RESKEY_CRM_meta_{name}": value.replace("\0", "") for name, value in told.items()}
+
+
+def copy_report(stdout: str) -> CopyReport | None:
+    """None also for a line that cannot be read."""
+    try:
+        lines = _COPY_LINE.findall(stdout)
+        seen = msgspec.json.decode(lines[-1], type=CopyReport) if lines else None
+    except (msgspec.DecodeError, UnicodeError):
+        return None
+    if seen is None or len(seen.run) > COPY_WORD_CHARS_MAX:
+        return None
+    generation = _printable(seen.generation[:COPY_WORD_CHARS_MAX])
+    return msgspec.structs.replace(seen, generation=generation, detail=_printable(seen.detail))
 
 
 def result_of(action: str, finished: Finished) -> ActionResult:
@@ -259,6 +309,7 @@ def result_of(action: str, finished: Finished) -> ActionResult:
         said=exit_reason(finished.stderr),
         cause=(_CAUSE_LINE.findall(finished.stdout) or [""])[-1],
         warnings=warnings(finished.stderr),
+        copy=copy_report(finished.stdout),
     )
 
 

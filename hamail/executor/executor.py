@@ -229,9 +229,11 @@ class Executor:
             case fx.Cancel(call):
                 self._cancelled.add(call)
                 self._calls[call].cancel()
-            case fx.Open(handle, group, epoch, evidence):
+            case fx.Open(handle, group, epoch, evidence, copies):
                 context = self._context(group.name, epoch, evidence)
-                self._drivers[handle] = GroupDriver(group, context, self._tools, partial(self._observed, handle))
+                self._drivers[handle] = GroupDriver(
+                    group, context, self._tools, partial(self._observed, handle), copies
+                )
             case fx.Close(handle):
                 self._drivers.pop(handle).close()
             case fx.Monitor(handle):

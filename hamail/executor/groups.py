@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,9 @@ from hamail.core.executor.events import News, State, Vanished
 from hamail.executor.agents import INSTALLED, NOT_RUNNING, AgentError, Context, Severity
 from hamail.executor.kinds import Kind, is_own
 from hamail.executor.metadata import Metadata
+from hamail.executor.promotable import Promotable
 from hamail.executor.resource import Resource, Tools, failure_of, runs
+from hamail.model.copy_reports import CopyTerms
 from hamail.model.spec import GroupSpec, ResourceSpec
 
 _NO_METADATA = Metadata(name="", parameters={}, timeouts_ms={})
@@ -24,13 +27,19 @@ class GroupDriver:
     """`report` is given the name of a resource and what has happened to it."""
 
     def __init__(
-        self, spec: GroupSpec, context: Context, tools: Tools, report: Callable[[str, News], None] = lambda *_: None
+        self,
+        spec: GroupSpec,
+        context: Context,
+        tools: Tools,
+        report: Callable[[str, News], None] = lambda *_: None,
+        copies: dict[str, CopyTerms] | None = None,
     ) -> None:
         self.spec = spec
         self.resources: dict[str, Resource] = {}
         self._context = context.with_mounts(spec)
         self._tools = tools
         self._report = report
+        self._copies = copies or {}
 
     async def perform(self, action: fx.GroupAction[Any]) -> object:
         match action:
@@ -51,7 +60,18 @@ class GroupDriver:
             case fx.IsBroken():
                 seen = await self.resources[action.resource].monitor_once()
                 return seen.verdict and seen.severity is not Severity.OK
+            case fx.Tend() | fx.Abort():
+                return await self._replicated(action)
         raise TypeError(f"unknown action {action!r}")
+
+    async def _replicated(self, action: fx.Tend | fx.Abort) -> fx.Tended | None:
+        resource = self.resources.get(action.resource)
+        if not isinstance(resource, Promotable):
+            return fx.Tended(None, "its group is only beginning to start")
+        if isinstance(action, fx.Tend):
+            return await resource.tend(action.job, action.terms)
+        await resource.abort(action.budget_ms)
+        return None
 
     def monitor(self, effect: fx.Monitor) -> None:
         resource = self.resources[effect.resource]
@@ -109,7 +129,9 @@ class GroupDriver:
         return ""
 
     def _resource(self, spec: ResourceSpec, path: Path, metadata: Metadata) -> Resource:
-        return Resource(spec, path, metadata, self._context, self._tools, partial(self._report, spec.name))
+        kind = Resource if spec.replication is None else Promotable
+        context = replace(self._context, copy=self._copies.get(spec.name))
+        return kind(spec, path, metadata, context, self._tools, partial(self._report, spec.name))
 
     async def _find(self) -> list[str]:
         async def is_here(resource: Resource) -> bool:

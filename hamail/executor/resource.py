@@ -30,7 +30,7 @@ from hamail.executor.agents import (
     action_environment,
     result_of,
 )
-from hamail.executor.cgroups import ProcessSets, cgroup_dirs, kill_cgroup
+from hamail.executor.cgroups import ProcessSet, ProcessSets, cgroup_dirs, kill_cgroup
 from hamail.executor.clock import wall_ms
 from hamail.executor.in_use import InUse
 from hamail.executor.kinds import Kind, MountPoint, addresses_of, is_own, kind_of, mount_of
@@ -42,6 +42,7 @@ from hamail.executor.watch import PidWatch, kill_exactly
 from hamail.model.spec import ResourceSpec
 from hamail.model.trouble import Trouble
 from hamail.ocf.claim import Claim
+from hamail.ocf.codes import LONG_ACTIONS
 from hamail.ocf.parameters import FALSE_WORDS
 from hamail.tasks import Supervisor
 
@@ -451,18 +452,31 @@ class Resource:
         keep_children: bool = False,
         grace_ms: int = GRACE_MS,
     ) -> ActionResult:
+        processes = self._service if keep_children else self._action
+        return await self._job(action, timeout_ms, processes, interval_ms, level, keep_children, grace_ms)
+
+    async def _job(
+        self,
+        action: str,
+        timeout_ms: int,
+        processes: ProcessSet,
+        interval_ms: int = 0,
+        level: int = 0,
+        keep_children: bool = False,
+        grace_ms: int = GRACE_MS,
+    ) -> ActionResult:
         environment = action_environment(
             self._path, self.spec, self._context, action, timeout_ms=timeout_ms, interval_ms=interval_ms, level=level
         )
         job = Job(
             path=self._path,
-            arguments=(action,),
+            arguments=(str(action),),
             environment=environment,
-            processes=self._service if keep_children else self._action,
+            processes=processes,
             timeout_ms=timeout_ms,
             keep_children=keep_children,
             grace_ms=grace_ms,
-            progress=(lambda text: self._report(ev.Progressed(text))) if action == "start" else None,
+            progress=(lambda text: self._report(ev.Progressed(text))) if action in LONG_ACTIONS else None,
         )
         return result_of(action, await self._tools.processes.run(job))
 

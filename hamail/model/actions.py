@@ -9,6 +9,8 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
+from hamail.model.copy_actions import CopySeen, TendCopy
+from hamail.model.copy_reports import CopyTerms
 from hamail.model.drills import Fault
 from hamail.model.fence_actions import CheckFence as CheckFence
 from hamail.model.fence_actions import FenceChecked as FenceChecked
@@ -69,6 +71,7 @@ class StartGroup(Request, frozen=True, kw_only=True, tag="start_group"):
     hard_ns: int
     evidence: Evidence
     partly: bool = False  # no other node could run all of it: what cannot start does not keep the rest from running
+    copies: dict[ResourceName, CopyTerms] = {}  # for the promotion of its replicated resources
 
 
 class Extend(Request, frozen=True, kw_only=True, tag="extend"):
@@ -150,6 +153,7 @@ AnyRequest: TypeAlias = (
     | EndPractice
     | Maintain
     | GatherFacts
+    | TendCopy
 )
 
 
@@ -180,6 +184,7 @@ class Welcome(Notice, frozen=True, kw_only=True, tag="welcome"):
     clean: bool  # a CleanUp of this incarnation has succeeded
     maintenance: bool = False
     outlets: bool = False  # it knows nodes with several plugs, and SwitchOn; the version before did not
+    copies: bool = False  # it knows replicated resources
 
 
 class WatchdogChanged(Notice, frozen=True, kw_only=True, tag="watchdog_changed"):
@@ -346,4 +351,5 @@ AnyNotice: TypeAlias = (
     | Stray
     | FactsGathered
     | Practised
+    | CopySeen
 )

@@ -8,7 +8,7 @@ from hamail.model.state import Severity
 
 class Kind(Struct, frozen=True, kw_only=True):
     severity: Severity
-    about: str  # what its subject is: node | nodes, as in n1-n2 | link | group | incident | cluster
+    about: str  # its subject: node | nodes (n1-n2) | link | group | copy (mail/disk@n2) | incident | cluster
     meaning: str
     step: str  # what a person does next; {subject} is filled in
 
@@ -59,6 +59,11 @@ KINDS: dict[str, Kind] = {
         "nothing proves that its owner is off: only a person can decide",
         "make sure that {node} is off, then: hamailctl fence confirm {node}; or: hamailctl clear {subject}",
     ),
+    "only-old-copy": _critical(
+        "group",
+        "it is down, because the nodes that are left lack acknowledged writes: only a person can accept that loss",
+        "{wait}accept the loss: hamailctl copies use {subject} {node}",
+    ),
     "group-not-active": _critical(
         "group", "no node serves it: it is down, or on its way to a node", "hamailctl why {subject}"
     ),
@@ -106,6 +111,25 @@ KINDS: dict[str, Kind] = {
         "if the active node fails as well, mail stops",
         "hamailctl why {subject} shows for each node why it could not take over",
     ),
+    "writes-wait": _warning(
+        "copy",
+        "the primary holds writes back until a copy returns or is recorded as old; a few seconds are normal",
+        "hamailctl copies; if it lasts, on {node}: journalctl -u hamaild -u hamail-executor",
+    ),
+    "copy-diverged": _warning(
+        "copy",
+        "it may have writes that the primary lacks, or is another data set; it is not touched until it is seeded",
+        "save what you need from {node}, then: hamailctl copies seed {group} {node} {resource}",
+    ),
+    "copy-old": _warning(
+        "copy",
+        "its node is up, but it lacks writes and is not catching up: stopped, disconnected (StandAlone) or broken",
+        "check the link between the copies; on {node}: journalctl -u hamail-executor",
+    ),
+    "copy-catching-up": _warning(
+        "copy", "it is being filled or resynchronised, and cannot take over until that ends", "hamailctl copies"
+    ),
+    "copy-suspended": _warning("copy", "somebody has stopped it", "hamailctl copies resume {group} {node} {resource}"),
     "standby-unfit": _warning(
         "group",
         "a node was tested and could not take it over; another one still could",

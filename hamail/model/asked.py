@@ -21,7 +21,7 @@ def asked_for(order: Struct) -> str:
         case r.MaintenanceRequest() | r.HandsOffRequest() | c.SetMaintenance() | c.HandsOff():
             name += " on" if order.on else " off"
             flags = {"group": "--group ", "node": "--node "}
-        case r.IncidentRequest() | c.ChangeIncident():
+        case r.IncidentRequest() | c.ChangeIncident() | r.CopyRequest() | c.ChangeCopy():
             name += f" {order.what}"
         case r.CancelRequest() | c.Cancel():
             name += f" {order.order}"

@@ -10,6 +10,10 @@ from msgspec import Struct
 
 from hamail.model.command import Basis as Basis
 from hamail.model.command import Command as Command
+from hamail.model.copies import ChangeCopy as ChangeCopy
+from hamail.model.copies import CopyCurrent as CopyCurrent
+from hamail.model.copies import CopyOld as CopyOld
+from hamail.model.copies import SeedEnded as SeedEnded
 from hamail.model.drill_commands import ChangeIncident as ChangeIncident
 from hamail.model.drill_commands import DrillDone as DrillDone
 from hamail.model.drill_commands import EndDrill as EndDrill
@@ -344,6 +348,10 @@ AnyCommand: TypeAlias = (
     | RequestPowerOn
     | TrustFence
     | WatchdogTold
+    | CopyOld
+    | CopyCurrent
+    | ChangeCopy
+    | SeedEnded
 )
 
 

@@ -7,6 +7,7 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
+from hamail.model.copy_reports import CopyReport
 from hamail.model.ids import DeviceName, Epoch, GroupName, LogIndex, NodeName, ResourceName
 from hamail.model.mailtest import MailTest, MailTestRequest
 from hamail.model.node_report import NodeReport
@@ -43,6 +44,7 @@ class Heartbeat(Message, frozen=True, kw_only=True, tag="heartbeat"):
     spare_faults: dict[GroupName, tuple[ResourceName, ...]] = {}  # the resources that this is about
     unlinked: dict[GroupName, str] = {}  # groups that it could start, but with mail out of sight -> which mail
     unable: tuple[GroupName, ...] = ()  # groups of which no retry would change that
+    copies: dict[GroupName, dict[ResourceName, CopyReport]] = {}  # of replicated resources, as their agents report
 
 
 class LeaseRequest(Message, frozen=True, kw_only=True, tag="lease_request"):

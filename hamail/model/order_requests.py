@@ -4,6 +4,7 @@ from typing import Literal, TypeAlias
 
 from msgspec import Struct
 
+from hamail.model.copies import Change
 from hamail.model.drills import DrillRecord, Fault
 from hamail.model.ids import DeviceName, Epoch, GroupName, LogIndex, NodeName, RequestId, ResourceName
 
@@ -149,6 +150,13 @@ class IncidentRequest(Request, frozen=True, kw_only=True):
     since: LogIndex = 0
 
 
+class CopyRequest(Request, frozen=True, kw_only=True):
+    what: Change
+    group: GroupName
+    node: NodeName
+    resource: ResourceName = ""  # "": every replicated resource of the group
+
+
 AnyOrder: TypeAlias = (
     MoveRequest
     | StandbyRequest
@@ -171,4 +179,5 @@ AnyOrder: TypeAlias = (
     | EndDrillRequest
     | DrillRecordRequest
     | IncidentRequest
+    | CopyRequest
 )

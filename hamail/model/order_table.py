@@ -184,5 +184,13 @@ ORDERS = (
         command=c.ChangeIncident,
         rule="An incident is kept by the cluster; it decides nothing.",
     ),
+    Order(
+        "copies",
+        path="copies",
+        request=r.CopyRequest,
+        command=c.ChangeCopy,
+        permission=Permission.MAIL_NODE,
+        rule="A person may suspend or replace a copy that is not the primary, and accept an old one if that is lost.",
+    ),
 )
 ORDER_OF: dict[type, Order] = {kind: order for order in ORDERS for kind in (order.request, order.command)}

@@ -2,6 +2,7 @@
 
 from msgspec import Struct
 
+from hamail.model.copy_reports import CopyReport
 from hamail.model.ids import DeviceName, GroupName, NodeName, ResourceName
 from hamail.model.reason import Reason, Text
 from hamail.model.state import ClusterState
@@ -30,6 +31,7 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     unlinked: dict[GroupName, str] = {}  # groups that it could start, but with mail out of sight -> which mail
     unable: tuple[GroupName, ...] = ()  # groups of which no retry would change that
     outside: dict[GroupName, str] = {}  # groups that it runs with mail folders outside the storage -> which
+    copies: dict[GroupName, dict[ResourceName, CopyReport]] = {}
 
     @property
     def why(self) -> Text:

@@ -47,6 +47,19 @@ class NodeSpec(Struct, frozen=True, kw_only=True):
     watchdog_device: str | None = None
 
 
+class Replication(Struct, frozen=True, kw_only=True):
+    """How much an old copy may lack and still be promoted without a person. With no limit: nothing."""
+
+    loss_bytes: int = 0
+    loss_ms: int = 0
+    any_loss: bool = False  # the agent cannot wait for a copy: the log keeps no record, and any copy that runs will do
+    delays_ms: dict[NodeName, int] = {}  # copies that apply writes later, on purpose
+
+    @property
+    def limited(self) -> bool:
+        return bool(self.loss_bytes or self.loss_ms)
+
+
 class ResourceSpec(Struct, frozen=True, kw_only=True):
     """One thing started and stopped by a resource agent (OCF)."""
 
@@ -60,6 +73,7 @@ class ResourceSpec(Struct, frozen=True, kw_only=True):
     stop_timeout_ms: int | None = None
     critical: bool = True  # False: its failure is shown but moves nothing
     network_check: bool = True  # False: the operator means it when a floating IP is outside the nodes' networks
+    replication: Replication | None = None  # it runs on every node of the group, as the primary or as a copy
 
 
 class GroupSpec(Struct, frozen=True, kw_only=True):

@@ -8,6 +8,7 @@ from enum import StrEnum
 
 from msgspec import Struct
 
+from hamail.model.copies import Copy
 from hamail.model.drills import AuditHead, DrillOrder, DrillRecord, Incident
 from hamail.model.edition import Edition
 from hamail.model.ids import DeviceName, Epoch, GroupName, LogIndex, NodeName, RequestId, ResourceName
@@ -184,6 +185,7 @@ class GroupState(Struct, frozen=True, kw_only=True):
     pardoned: bool = False  # as earlier versions have stored it; nothing goes by it
     restart: RestartOrder | None = None  # an operator's order that the owner carries out in place
     alone: Term | None = None  # its owner is not heard, and keeps it: nobody could take over (`reason` says why)
+    copies: dict[ResourceName, dict[NodeName, Copy]] = {}  # of its replicated resources
     sentence: Text = ""  # the last transition
     cause: Reason | None = None
     since_ms: int = 0  # wall clock, for display only

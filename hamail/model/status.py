@@ -93,6 +93,26 @@ class Candidate(Struct, frozen=True, kw_only=True):
         return (self.eligible or self.soon) and not self.doubt
 
 
+class CopyView(Struct, frozen=True, kw_only=True):
+    """One node's copy of a replicated resource."""
+
+    resource: ResourceName
+    node: NodeName
+    role: str  # primary | copy | stopped | failed | unknown
+    current: bool  # by the log: it has every acknowledged write
+    since_ms: int  # since when it is current, or old; 0: it has never been current
+    state: str  # in words
+    cause: Reason | None = None  # the same as a code
+    generation: str = ""
+    link: str = ""  # as the primary sees it: in-step | close | catching-up | away | left-behind
+    lag_bytes: int | None = None  # what it has not received; None: not known
+    lag_ms: int | None = None
+    replay_ms: int | None = None  # how far it is behind in applying what it has received
+    delay_ms: int = 0  # by how much it is meant to be
+    waiting: bool = False  # it is the primary, and its writes wait for a copy
+    detail: str = ""  # what its agent says is wrong
+
+
 class GroupView(Struct, frozen=True, kw_only=True):
     name: GroupName
     phase: Phase
@@ -125,6 +145,7 @@ class GroupView(Struct, frozen=True, kw_only=True):
     unprovable: str = ""  # why nothing but a person could prove that its owner is out, should it be lost
     unprovable_cause: Reason | None = None
     nodes: tuple[NodeName, ...] = ()  # which may own it by the configuration
+    copies: tuple[CopyView, ...] = ()
 
 
 class Status(Struct, frozen=True, kw_only=True):

@@ -15,7 +15,7 @@ from hamail.model.alert import AFTER_REFUTED_FENCE, KINDS, Alert, alert
 from hamail.model.reason import Text, cause_of
 from hamail.model.state import Maintenance, Phase, Term
 from hamail.model.status import GroupView, NodeView, Status
-from hamail.monitoring import devices, standbys, troubles
+from hamail.monitoring import copies, devices, standbys, troubles
 from hamail.wording import say, statement
 from hamail.wording.times import about, clock
 
@@ -59,6 +59,7 @@ def _of_nodes_and_groups(status: Status) -> Iterator[Alert]:
     for group in status.groups:
         yield from _of_group(group, status)
         yield from _of_resources(group, status)
+        yield from copies.of_group(group, status)
         for found in standbys.of_group(group, status, ailing):
             yield found
             if found.name == "no-standby":
@@ -147,6 +148,8 @@ def _of_group(group: GroupView, status: Status) -> Iterator[Alert]:
         keep = dissolving.survivor(status)
         step = dissolving.command(keep) if keep else f"hamailctl maintenance off {_scope(group, status)}"
         yield _with_step(alert("group-not-active", name, why, cause_of(_hands_off(group))), step)
+    elif stale := copies.only_old(group, status):
+        yield stale
     elif group.left_alone:
         ways = [order.step for order in standbys.orders(group, status)]
         if any(c.doubt for c in group.candidates):

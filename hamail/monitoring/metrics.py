@@ -40,6 +40,7 @@ def _families(status: Status) -> Iterable[tuple[str, str, list[Sample]]]:
     yield from _cluster(status)
     yield from _nodes(status.nodes)
     yield from _groups(status)
+    yield from _copies(status)
 
 
 def _cluster(status: Status) -> Iterable[tuple[str, str, list[Sample]]]:
@@ -117,6 +118,16 @@ def _groups(status: Status) -> Iterable[tuple[str, str, list[Sample]]]:
         for r, s in g.resources.items()
     ]
     yield "hamail_resources", "State of each resource of the groups, as a label.", resources
+
+
+def _copies(status: Status) -> Iterable[tuple[str, str, list[Sample]]]:
+    copies = [({"group": g.name, "resource": c.resource, "node": c.node}, c) for g in status.groups for c in g.copies]
+    current = [(labels, float(c.current)) for labels, c in copies]
+    yield "hamail_copy_current", "1 when the copy has every acknowledged write.", current
+    lag = [(labels, float(c.lag_bytes)) for labels, c in copies if c.lag_bytes is not None]
+    yield "hamail_copy_lag_bytes", "What the copy has not received, where that is known.", lag
+    lag = [(labels, c.lag_ms / 1000) for labels, c in copies if c.lag_ms is not None]
+    yield "hamail_copy_lag_seconds", "The age of what the copy has not received, where that is known.", lag
 
 
 def _standbys(group: GroupView) -> int:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from hamail.ocf import metadata
-from hamail.ocf.codes import SHORTAGE, Code, Failure
+from hamail.ocf.codes import LONG_ACTIONS, SHORTAGE, Code, Failure
 from hamail.ocf.parameters import DIGITS_MAX, PREFIX, Parameter, Value, parse
 from hamail.ocf.process import Process, printable
 
@@ -97,7 +97,7 @@ class Call:
 
     def progress(self, words: str) -> None:
         """A long start is getting on. hamail shows `words` in its status and starts the timeout again."""
-        if self.action == "start" and self.meta("hamail_progress"):
+        if self.action in LONG_ACTIONS and self.meta("hamail_progress"):
             self._began_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
             self.say(f"hamail-progress: {' '.join(words.split())}")
 

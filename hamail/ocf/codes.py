@@ -20,6 +20,7 @@ class Code(IntEnum):
     DEGRADED_PROMOTED = 191
 
 
+LONG_ACTIONS = frozenset({"start", "promote", "seed"})  # they go on for as long as they report progress
 NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
 SHORTAGE = NO_ROOM | {errno.ENOMEM, errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOBUFS}  # of the node
 

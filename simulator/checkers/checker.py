@@ -14,6 +14,7 @@ from simulator.checkers.active import Active
 from simulator.checkers.audit import Audit
 from simulator.checkers.claims import Hazard, unclaimed
 from simulator.checkers.configuration import Configuration
+from simulator.checkers.copies import Copies
 from simulator.checkers.departures import Departures
 from simulator.checkers.doubt import Doubt
 from simulator.checkers.fences import Fences
@@ -54,6 +55,7 @@ class Checker:
         self.harm = Harm(self)
         self.terms = Terms(self)
         self.outages = Outages(self)
+        self.copies = Copies(self)
         self._finding: Violation | None = None
 
     # ---- findings -----------------------------------------------------------------------------------------------
@@ -133,6 +135,7 @@ class Checker:
         self.harm.committed(command)
         self.terms.committed(before, command)
         self.outages.committed(command, state)
+        self.copies.committed(before, command)
         match command:
             case c.Grant():
                 self.grants.granted(before, command, index)

@@ -4,6 +4,7 @@ from hamail.model.spec import Requirement
 from simulator.faults.agents import agents
 from simulator.faults.clocks import clocks
 from simulator.faults.configuration import configuration
+from simulator.faults.copies import copies
 from simulator.faults.disks import disks
 from simulator.faults.fault import Fault, Kind
 from simulator.faults.fencing import fencing
@@ -31,6 +32,7 @@ TOPICS = (
 )
 KINDS: dict[str, Kind] = {kind.name: kind for topic in TOPICS for kind in topic.kinds}
 assert len(KINDS) == sum(len(topic.kinds) for topic in TOPICS), "two kinds of one name"
+EVERY_KIND = KINDS | {kind.name: kind for kind in copies.kinds}
 
 
 def kinds_for(requires: Requirement) -> list[Kind]:
@@ -38,4 +40,4 @@ def kinds_for(requires: Requirement) -> list[Kind]:
     return [kind for kind in KINDS.values() if requires in kind.survived]
 
 
-__all__ = ["KINDS", "Fault", "Kind", "kinds_for"]
+__all__ = ["EVERY_KIND", "KINDS", "Fault", "Kind", "kinds_for"]

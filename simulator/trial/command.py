@@ -19,6 +19,7 @@ from hamail.model.spec import Requirement
 from simulator.checkers.violation import Violation
 from simulator.logs.build import LogKind
 from simulator.logs.quiet import quiet
+from simulator.trial.copies import with_copies
 from simulator.trial.draw import draw
 from simulator.trial.pace import PACES, Pace, pace_of, plan
 from simulator.trial.plan import Plan, load
@@ -59,8 +60,12 @@ class Choice(Struct, frozen=True):
     log: str = ""
     requires: str = ""
     pace: str = ""
+    copies: bool = False
 
     def plan(self, seed: int) -> Plan:
+        return with_copies(self._plain(seed)) if self.copies else self._plain(seed)
+
+    def _plain(self, seed: int) -> Plan:
         log: LogKind | None = self.log or None  # type: ignore[assignment]  # argparse has checked it
         requires = Requirement(self.requires) if self.requires else None
         if self.only:
@@ -152,6 +157,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--requires", choices=[str(r) for r in Requirement], default="")
     parser.add_argument("--pace", choices=PACES, default="", help="how fast faults follow each other; mixed by default")
     parser.add_argument("--only", nargs="*", default=(), help="these kinds of faults only")
+    parser.add_argument("--copies", action="store_true", help="with a replicated disk or database in each group")
     parser.add_argument("--no-shrink", action="store_true")
     parser.add_argument("--plan", type=Path, help="run the plan in this file instead, and tell it")
     given = parser.parse_args(arguments)
@@ -160,7 +166,7 @@ def main(arguments: list[str]) -> int:
         regression = load(given.plan)
         say(timeline(regression.plan, regression))
         return 0
-    choice = Choice(tuple(given.only), given.log, given.requires, given.pace)
+    choice = Choice(tuple(given.only), given.log, given.requires, given.pace, given.copies)
     goal = Goal(hours=given.hours, failovers=given.failovers) if given.hours or given.failovers else Goal(given.seeds)
     code = {"commit": commit(), "python": f"{platform.python_implementation()} {platform.python_version()}"}
     say(f"simulate: commit {code['commit']}, {code['python']}, seeds from {given.first}")

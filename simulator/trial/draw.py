@@ -7,7 +7,7 @@ import random
 
 from hamail.model.ids import NodeName
 from hamail.model.spec import Requirement
-from simulator.faults import KINDS, Fault, Kind, kinds_for
+from simulator.faults import EVERY_KIND, KINDS, Fault, Kind, kinds_for
 from simulator.faults.clocks import RATE_PPM_MAX
 from simulator.faults.dice import Dice
 from simulator.faults.fault import Parameters
@@ -81,7 +81,7 @@ def focused(settings: Settings, only: tuple[str, ...], faults: int = 12, **given
     `given`: parameters that are not drawn, for the kinds that have them.
     """
     dice = Dice(random.Random(f"focus {settings.seed}"), settings.spec())  # noqa: S311
-    used = [KINDS[name] for name in only]
+    used = [EVERY_KIND[name] for name in only]
     gap_ms = takeover_ms(settings.requires, dice.t)
     series, at_ms = [], 0.0
     for _ in range(faults):
@@ -136,7 +136,7 @@ def _swarm(dice: Dice, settings: Settings, only: tuple[str, ...]) -> tuple[Fault
     if not dice.devices:
         able = [k for k in able if 33 not in k.rows and 34 not in k.rows and k.name != "device_out_of_reach"]
     if only:
-        used = [KINDS[name] for name in only]
+        used = [EVERY_KIND[name] for name in only]
     else:
         share = dice.rng.uniform(0.15, 0.8)
         used = [k for k in able if dice.rng.random() < share] or able

@@ -8,6 +8,7 @@ from simulator.faults.clocks import RATE_PPM_MAX
 from simulator.faults.disks import renew, usual_speed
 from simulator.fence_device import Mood
 from simulator.machine import Machine
+from simulator.trial.copies import see_to_copies
 from simulator.watchdog import Dog
 from simulator.world import World
 
@@ -80,6 +81,7 @@ class Operators:
         self._look_ms = look_ms
         self._was_led = True  # at the look before
         self._at_work = True
+        self.lost_for_good: set[NodeName] = set()
         self._look()
 
     def leave(self) -> None:
@@ -104,6 +106,8 @@ class Operators:
             self._trust_devices()
         for name in state.spec.groups:
             self._see_to(name)
+            if name in self._world.stores:
+                see_to_copies(self._world, name, self.lost_for_good)
         self._was_led = self._world.log.leader is not None
 
     def _trust_devices(self) -> None:

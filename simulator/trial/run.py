@@ -10,7 +10,8 @@ from simulator.agenda import MS
 from simulator.checkers.liveness import served
 from simulator.checkers.mail import audit
 from simulator.checkers.violation import Violation
-from simulator.faults import KINDS, Fault
+from simulator.faults import EVERY_KIND, Fault
+from simulator.trial.copies import not_current
 from simulator.trial.plan import Plan
 from simulator.trial.repair import Operators, break_for_good, mend_links, repair_devices, repair_machine
 from simulator.trial.settings import recovery_ms, takeover_ms
@@ -70,13 +71,16 @@ class Run:
         if helpers is not None:
             helpers.leave()
         world.peace = True
+        for store in world.stores.values():
+            store.link_cut = False
         world.failpoints.clear()
         world.log.late_share = 0.0
         if self.plan.settings.log == "malicious":
             return  # nothing but the storage's own claim is to be expected of it
         operators = Operators(world, OPERATORS_LOOK_MS)
         if self.plan.broken:
-            self._heal_core(set(world.machines) - set(self.plan.broken))
+            self._heal_core(set(world.machines) - set(self.plan.broken), operators)
+        operators.lost_for_good = set()
         self._heal_all()
         world.run_ms(LAST_ORDERS_MS + OPERATORS_LOOK_MS)  # they take back what is still on its way, too
         operators.leave()
@@ -91,15 +95,16 @@ class Run:
             self._moves.look(self.world.state)
         if self._struck % AUDIT_EVERY == 0:
             self._audit_mail()
-        KINDS[fault.kind].strike(self.world, **fault.parameters)
+        EVERY_KIND[fault.kind].strike(self.world, **fault.parameters)
 
     # ---- afterwards ---------------------------------------------------------------------------------------------
 
-    def _heal_core(self, core: set[NodeName]) -> None:
+    def _heal_core(self, core: set[NodeName], operators: Operators) -> None:
         """A majority of nodes and the devices work again, the rest stays broken: the groups must be served."""
         world = self.world
         world.remark(f"{', '.join(sorted(core))} and the devices are repaired")
         repair_devices(world)
+        operators.lost_for_good = set(self.plan.broken)
         for name, how in self.plan.broken.items():
             break_for_good(world, name, how)
         for name in sorted(core):
@@ -110,6 +115,10 @@ class Run:
         except NoProgress:
             daemons = (world.machines[name].daemon for name in core)
             replaced = sum(daemon is not None and daemon.engine.rejoining for daemon in daemons)
+            if any(
+                all(store.replicas[n].partial for n in core & store.replicas.keys()) for store in world.stores.values()
+            ):
+                return  # a disk that is half copied is of no use without its source
             if not replaced or len(core) - replaced >= world.spec.majority():  # a new disk has no vote yet: ADR 14
                 raise
 
@@ -150,6 +159,8 @@ class Run:
             if now != place:
                 raise NoProgress(f"{name} left {place} for {now} although nothing was wrong\n{world.recent()}")
         self._no_order_forgotten()
+        if old := not_current(world):
+            raise NoProgress(f"the copy of {', '.join(old)} has not become current\n{world.recent()}")
         for clients in world.clients.values():
             clients.stop()
         world.run_ms(LAST_MAIL_MS)

@@ -4,10 +4,11 @@ from msgspec import Struct
 
 from hamail.core.timing import derive, stretched, watchdog_extra_ms
 from hamail.model.ids import GroupName, NodeName
-from hamail.model.spec import DEFAULT_FAILOVERS, DEFAULT_QUARANTINE, ClusterSpec, Requirement
+from hamail.model.spec import DEFAULT_FAILOVERS, DEFAULT_QUARANTINE, ClusterSpec, Replication, Requirement
 from hamail.model.timings import Timings
 from simulator.logs.build import LogKind
-from simulator.spec import cluster
+from simulator.replicas import Flavour
+from simulator.spec import cluster, replicated
 from simulator.world import World
 
 FENCE_MS = 10_000  # time-out of the simulated devices
@@ -32,9 +33,11 @@ class Settings(Struct, frozen=True, kw_only=True):
     power_on: bool = True  # hamail gives a fenced node its power back
     limited: bool = True  # failovers and returns of nodes are, as configured by default
     mail_every_ms: int = 0  # each client's pause between two steps of a mail; 0 = no clients
+    copies: Flavour | None = None  # of a replicated store in each group
+    replication: Replication = Replication()
 
     def spec(self) -> ClusterSpec:
-        return cluster(
+        spec = cluster(
             self.mail,
             self.witnesses,
             requires=self.requires,
@@ -46,6 +49,7 @@ class Settings(Struct, frozen=True, kw_only=True):
             strips=self.strips and self.requires is Requirement.FENCING,
             power_on=self.power_on,
         )
+        return replicated(spec, self.copies, self.replication) if self.copies else spec
 
     def world(self) -> World:
         dogs = frozenset(self.mail) if self.requires is Requirement.WATCHDOG else frozenset[NodeName]()

@@ -1,7 +1,7 @@
 """What a configuration must obey beyond its shape. Each rule notes every breach with its place and reason."""
 
 from hamail.config.problem import Problems
-from hamail.config.rules import addresses, cluster, fencing, groups, limits, protection, typography
+from hamail.config.rules import addresses, cluster, fencing, groups, limits, protection, replication, typography
 from hamail.model.spec import ClusterSpec
 
 RULES = (
@@ -18,13 +18,14 @@ RULES = (
     groups.order,
     groups.parameters,
     groups.shared_devices,
+    replication.resources,
     protection.shared_storage,
     protection.requirement,
     addresses.floating,
 )
 
 # Versions before have accepted what these refuse. A cluster that has it must still start after an upgrade.
-RULES_FOR_NEW = (fencing.proofs, groups.drbd_devices, limits.sizes, typography.quotes)
+RULES_FOR_NEW = (fencing.proofs, replication.drbd_devices, limits.sizes, typography.quotes)
 
 
 def check(spec: ClusterSpec, problems: Problems) -> None:

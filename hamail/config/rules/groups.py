@@ -6,10 +6,9 @@ from hamail.config.problem import Problems, dotted
 from hamail.config.rules.secrets import looks_secret
 from hamail.config.section import nearest, wrong_path
 from hamail.core import ordering
-from hamail.model.spec import ClusterSpec, GroupSpec, ResourceSpec
+from hamail.model.spec import ClusterSpec, GroupSpec
 
 FILESYSTEM = "hamail:filesystem"
-DRBD = "hamail:drbd"
 _AGENT = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}:[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
 _FSTAB_TAG = re.compile(r'(UUID|LABEL|PARTUUID|PARTLABEL|ID)="?([^"]+)"?', re.IGNORECASE)
 _ABSOLUTE = ("device", "directory")  # parameters of the filesystem agent
@@ -81,26 +80,6 @@ def parameters(spec: ClusterSpec, problems: Problems) -> None:
                     problems.add((*path, key), f"{value!r} only works in fstab; write {link!r}")
                 elif resource.agent == FILESYSTEM and key in _ABSOLUTE and (why := wrong_path(value)):
                     problems.add((*path, key), why)
-
-
-def drbd_devices(spec: ClusterSpec, problems: Problems) -> None:
-    """Only the agent hamail:drbd keeps an old copy from being mounted."""
-    for name, group in sorted(spec.groups.items()):
-        by_name = {r.name: r for r in group.resources}
-        for resource in group.resources:
-            device = resource.parameters.get("device", "")
-            if not mounts(resource) or not device.startswith("/dev/drbd"):
-                continue
-            if not any(by_name[under].agent == DRBD for under in ordering.below(group.resources, resource.name)):
-                problems.add(
-                    ("groups", name, "resources", resource.name, "parameters", "device"),
-                    f"{device} is a DRBD device: a failover could mount an old copy, and mail would be lost. "
-                    f"Add a resource with the agent {DRBD}, and name it in `after`",
-                )
-
-
-def mounts(resource: ResourceSpec) -> bool:
-    return resource.agent.rpartition(":")[2].lower() == "filesystem"
 
 
 def shared_devices(spec: ClusterSpec, problems: Problems) -> None:

@@ -1,6 +1,6 @@
 """When a group may run without what cannot start: IMAP is better than nothing."""
 
-from hamail.core.decide import placement
+from hamail.core.decide import copy_vetoes, placement
 from hamail.core.decide.facts import Facts
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.state import ClusterState
@@ -13,5 +13,7 @@ def allowed(state: ClusterState, facts: Facts, group: GroupName, me: NodeName) -
     """
     if state.group(group).retries:
         return True
-    others = [c.node for c in placement.candidates(state, facts, group) if c.could and c.node != me]
+    # The copy of a former owner is about to be started again.
+    rated = [c for c in placement.candidates(state, facts, group) if c.node != me]
+    others = [c.node for c in rated if c.could or c.cause.code == copy_vetoes.DOWN]
     return not others and not [n for n in placement.last_resorts(state, facts, group) if n != me]

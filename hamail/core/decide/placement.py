@@ -3,8 +3,9 @@
 from msgspec import Struct
 from msgspec.structs import replace
 
+from hamail.core.decide import copy_vetoes
 from hamail.core.decide.facts import Facts
-from hamail.core.state import evidence_rules, failure_policy, vetoes
+from hamail.core.state import copy_rules, evidence_rules, failure_policy, vetoes
 from hamail.core.state.decision_record import clip
 from hamail.core.state.evidence_rules import RUNNING
 from hamail.model.ids import GroupName, NodeName
@@ -39,13 +40,14 @@ class Rating(Struct, frozen=True, kw_only=True):
 
 def refusal(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> Reason | None:
     """Why `node` may not be given `group`."""
-    why = unfit(state, facts, group, node) or vetoes.veto(state, group, node)
+    why = unfit(state, facts, group, node) or vetoes.veto(state, group, node, ignoring={copy_rules.TOLERABLE})
     return None if code_of(why) == vetoes.QUARANTINED and _last_resort(state, facts, group, node) else why
 
 
 def _besides_quarantine(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> Reason | None:
     """The refusal, apart from quarantine."""
-    return unfit(state, facts, group, node) or vetoes.veto(state, group, node, ignoring={vetoes.QUARANTINED})
+    ignoring = {vetoes.QUARANTINED, copy_rules.TOLERABLE}
+    return unfit(state, facts, group, node) or vetoes.veto(state, group, node, ignoring)
 
 
 def _last_resort(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> bool:
@@ -63,6 +65,7 @@ def unfit(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -
         vetoes.veto(state, group, node, ignoring=vetoes.SOFT)
         or _unready(facts, node)
         or _unverified(state, facts, group)
+        or copy_vetoes.veto(state, facts, group, node)
     )
 
 
@@ -120,7 +123,7 @@ def candidates(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Rat
         soon = bool(why_not) and _soon(state, facts, group, node)
         told_doubt = doubted if soon or not why_not else ""
         unlinked = facts.node(node).unlinked.get(group, "")
-        if unlinked and node != g.target:
+        if (unlinked or copy_vetoes.lags(state, group, node)) and node != g.target:
             last.append(node)
         result.append(
             Rating(node=node, eligible=not why_not, cause=cause, doubt=told_doubt, soon=soon, unlinked=unlinked)

@@ -32,6 +32,10 @@ NEWER = (
     c.RequestPowerOn,
     c.OrderPowerOn,
     c.PowerOnDone,
+    c.CopyOld,
+    c.CopyCurrent,
+    c.ChangeCopy,
+    c.SeedEnded,
 )  # kinds that edition 0 has not
 NEWER_FIELDS: dict[type, dict[str, Any]] = {
     c.Grant: {"served_ms": 0},
@@ -61,7 +65,7 @@ def refusal(state: ClusterState, command: c.AnyCommand) -> Reason | None:
 def _news(spec: ClusterSpec) -> bool:
     """Does it use settings that 0.1.0 does not know, or leave out one that it needs?"""
     resources = (r for group in spec.groups.values() for r in group.resources)
-    if any(r.agent.endswith("hamail:vip") and not r.parameters.get("interface") for r in resources):
+    if any(r.replication or (r.agent.endswith("hamail:vip") and not r.parameters.get("interface")) for r in resources):
         return True
     return not spec.power_on_after_fence or any(
         d.together or d.never_suspended or any(not isinstance(plug, str) for plug in d.targets.values())

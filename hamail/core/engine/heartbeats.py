@@ -34,7 +34,7 @@ class Heartbeats:
         if ctx.problem:
             return
         self._content = beat = self._compose()
-        urgent = (beat.ready, beat.detail, beat.spare, beat.resources, beat.troubles)
+        urgent = (beat.ready, beat.detail, beat.spare, beat.resources, beat.troubles, _roles(beat))
         due_ns = min(self.due_ns, self._sent_ns + ctx.timings.heartbeat_ms * MS)
         if force or ctx.now_ns >= due_ns or ctx.missed() - self._missed or urgent != self._urgent:
             self._urgent = urgent
@@ -85,7 +85,12 @@ class Heartbeats:
             spare_faults=me.spare_faults,
             unable=me.unable,
             unlinked=me.unlinked,
+            copies=me.copies,
         )
+
+
+def _roles(beat: Heartbeat) -> list[object]:
+    return [(r.role, r.data, r.run, r.waiting) for reports in beat.copies.values() for r in reports.values()]
 
 
 def same_content(before: Heartbeat, beat: Heartbeat) -> bool:

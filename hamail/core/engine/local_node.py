@@ -9,6 +9,7 @@ from hamail.core.decide.facts import NodeFacts
 from hamail.core.node import next_steps, outdated_owner, readiness
 from hamail.core.node.cleaning import Cleaning
 from hamail.core.node.context import Context
+from hamail.core.node.copy_duty import CopyDuty
 from hamail.core.node.drill_duty import DrillDuty
 from hamail.core.node.effects import Ask
 from hamail.core.node.fence_duty import FenceDuty
@@ -26,6 +27,7 @@ from hamail.core.quorum.clocks import Clocks
 from hamail.core.quorum.lease import MS, Ownership
 from hamail.model import actions as a
 from hamail.model import commands as c
+from hamail.model.copy_actions import CopySeen
 from hamail.model.ids import Epoch, GroupName, NodeName, ResourceName
 from hamail.model.messages import LeaseAnswer, LeaseRequest
 from hamail.model.reason import Reason, Text
@@ -53,6 +55,7 @@ class LocalNode:
         self.cleaning = Cleaning(ctx, self, self.maintenance)
         self.reports = Reports(ctx, self, self.cleaning)
         self.groups = GroupDuty(ctx, self, self.cleaning, self.reports, self.served, clocks)
+        self.copies = CopyDuty(ctx, self, self.cleaning)
         self.troubles = Troubles(ctx, self)
         self.repairs = Repairs(ctx, self, self.reports, self.troubles, self.served)
         self.restarts = RestartDuty(ctx, self, self.repairs)
@@ -62,6 +65,7 @@ class LocalNode:
         self.departing = Departing(ctx, self, self.maintenance)
         self.lost_ns = ctx.now_ns  # since when the executor is not connected
         self.knows_outlets = False  # does it know all requests of this version?
+        self.knows_copies = False
         self._request = 0
         self._pending: dict[int, a.AnyRequest] = {}  # until the executor has accepted or refused them
         self.being_restarted: set[tuple[GroupName, Epoch, ResourceName]] = set()  # and perhaps what stands on them
@@ -98,6 +102,7 @@ class LocalNode:
             spare_faults=self.preparation.spare.faults,
             unlinked=self.preparation.spare.unlinked,
             unable=self.preparation.spare.unable,
+            copies=self.copies.reports(),
             outside=mail_outside(self.troubles.known()),
         )
 
@@ -130,7 +135,8 @@ class LocalNode:
 
     def checks_ns(self) -> list[int]:
         """When the periodic checks are due."""
-        return [] if self.witness else [*self.preparation.spare.checks_ns(), *self.fences.checks_ns()]
+        duties = () if self.witness else (self.preparation.spare, self.fences, self.copies)
+        return [due_ns for duty in duties for due_ns in duty.checks_ns()]
 
     # ---- events ------------------------------------------------------------------------------------------------------
 
@@ -168,6 +174,7 @@ class LocalNode:
             a.DeadlinePassed: self.groups.deadline_passed,
             a.Stray: self.troubles.stray,
             SpareChecked: self.preparation.spare.checked,
+            CopySeen: self.copies.seen,
             a.Refused: self._refused,
             a.Accepted: self._accepted,
             a.FactsGathered: lambda _: None,  # for people; goes to who asked, past the engine
@@ -207,11 +214,12 @@ class LocalNode:
         self._join()
         self.repairs.step()
         self.restarts.step()
+        self.copies.step()
         for step in next_steps.steps(ctx.state, ctx.me, self.held, self.leases, ctx.now_ns, ctx.timings):
             if isinstance(step, next_steps.Stop):
                 self.groups.stop_if_due(step)
             elif self.cleaning.done and self.joined and not self.maintenance.suspended:
-                self.groups.start(step)
+                self.groups.start(step, self.copies)
         self.preparation.step()
         self.fences.step()
         self.drills.step()
@@ -241,7 +249,8 @@ class LocalNode:
 
     def _welcome(self, n: a.Welcome) -> None:
         self.connected = True
-        self.knows_outlets = n.outlets
+        self.knows_outlets, self.knows_copies = n.outlets, n.copies
+        self.copies.reconnected()
         self.restarts.disconnected()
         self.incarnation = n.incarnation
         self.held = dict(n.groups)
@@ -283,6 +292,7 @@ class LocalNode:
         self.ctx.note("warning", f"the executor refused request {n.id}: {n.why}")
         self.cleaning.answered(n.id, n.why)
         self.fences.refused(n.id, n.why)
+        self.copies.refused(n.id, n.why)
         match self._pending.pop(n.id, None):
             case a.StartGroup() | a.StopGroup() as request:
                 self.groups.refused(request, n.why)

@@ -10,6 +10,8 @@ from msgspec import Struct
 from hamail.core.executor.events import Failure, Job
 from hamail.core.executor.page import Page
 from hamail.model.actions import AnyNotice
+from hamail.model.copy_actions import CopyJob
+from hamail.model.copy_reports import CopyReport, CopyTerms
 from hamail.model.ids import Epoch, ResourceName
 from hamail.model.kinds import Kind
 from hamail.model.spec import GroupSpec
@@ -105,6 +107,24 @@ class IsBroken(ResourceAction[bool], frozen=True):
     """Does its monitor say now that it does not work?"""
 
 
+class Tended(Struct, frozen=True):
+    report: CopyReport | None
+    problem: str = ""
+
+
+class Tend(ResourceAction[Tended], frozen=True):
+    """Of a replicated resource. Every later action goes by these terms."""
+
+    job: CopyJob
+    terms: CopyTerms
+
+
+class Abort(ResourceAction[None], frozen=True):
+    """Make the writes fail that a primary keeps waiting: nothing that uses it could be stopped before."""
+
+    budget_ms: int
+
+
 class Call(Struct, frozen=True):
     """Begin this. Exactly one `Returned` must follow."""
 
@@ -123,6 +143,7 @@ class Open(Struct, frozen=True):
     group: GroupSpec
     epoch: Epoch  # 0: it is not held, only searched for
     evidence: str
+    copies: dict[ResourceName, CopyTerms] = {}
 
 
 class Close(Struct, frozen=True):

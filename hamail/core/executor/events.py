@@ -6,6 +6,7 @@ from typing import TypeAlias
 from msgspec import Struct
 
 from hamail.model import actions as a
+from hamail.model.copy_actions import TendCopy
 from hamail.model.ids import ResourceName
 from hamail.model.spec import GroupSpec
 from hamail.model.trouble import Trouble
@@ -118,6 +119,14 @@ class Observed(Struct, frozen=True):
 
 
 Order: TypeAlias = (
-    a.Configure | a.CleanUp | a.Prepare | a.StartGroup | a.Extend | a.StopGroup | a.RestartResource | a.Maintain
+    a.Configure
+    | a.CleanUp
+    | a.Prepare
+    | a.StartGroup
+    | a.Extend
+    | a.StopGroup
+    | a.RestartResource
+    | a.Maintain
+    | TendCopy
 )
 Event: TypeAlias = Order | Tick | Returned | Job | Observed

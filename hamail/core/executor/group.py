@@ -24,6 +24,7 @@ EMERGENCY_RETRY_MS = 500
 EMERGENCY_TRIES_MAX = 120
 # share of the time left until the hard deadline that each phase of an emergency stop may use
 EMERGENCY = ((Kind.ADDRESS, 0.2), (Kind.SERVICE, 0.5), (Kind.STORAGE, 0.8))
+ABORT_SHARE = 0.8
 _STAMPS = {Kind.STORAGE: Stamp.STORAGE, Kind.SERVICE: Stamp.SERVICES, Kind.ADDRESS: Stamp.ADDRESS}
 
 
@@ -68,6 +69,10 @@ class Group:
         self.state = "stopping"
         self._failure_owed = True
         self._emergency_task = self._replace(partial(self._emergency, hard_ns))
+
+    @property
+    def in_emergency(self) -> bool:
+        return self._emergency_task is not None
 
     def restart(self, name: ResourceName) -> str:
         """Returns why not; "" when it has begun."""
@@ -253,6 +258,7 @@ class Group:
         self.state = "stopping"
         for number in range(EMERGENCY_TRIES_MAX):
             least_ms = min(EMERGENCY_BUDGET_MIN_MS << number, EMERGENCY_BUDGET_MAX_MS)
+            self._abort_writes(max(least_ms, int((hard_ns - self._run.now_ns) / MS * ABORT_SHARE)))
             left = {} if self.known else await self._stop_unknown()
             for kind, share in EMERGENCY:
                 budget_ms = max(least_ms, int((hard_ns - self._run.now_ns) / MS * share))
@@ -260,6 +266,12 @@ class Group:
             if await self._stop_ended(left, began_ns):
                 return
             await self._run.call(fx.Sleep(EMERGENCY_RETRY_MS))
+
+    def _abort_writes(self, budget_ms: int) -> None:
+        """Not waited for: the stops that it frees go on beside it, and the demotion follows it."""
+        for name in self.resources.begun():
+            if self.resources.specs[name].replication is not None:
+                self._run.call(fx.Abort(self.resources.handle, name, budget_ms))
 
     async def _stop_kind(self, kind: Kind, names: list[ResourceName], budget_ms: int) -> Left:
         if kind is Kind.STORAGE:

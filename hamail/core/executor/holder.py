@@ -4,17 +4,20 @@ from functools import partial
 
 from hamail.core.executor import effects as fx
 from hamail.core.executor import events as ev
+from hamail.core.executor.copies import Copies
 from hamail.core.executor.deadman import Deadline, Deadman
 from hamail.core.executor.group import Group
 from hamail.core.executor.jobs import BUSY, Jobs, left_by
 from hamail.core.executor.leftovers import Leftovers
 from hamail.core.executor.memory import Memory
+from hamail.core.executor.news import observe
 from hamail.core.executor.page import Page
 from hamail.core.executor.resources import OpenResources, Resources
 from hamail.core.executor.scheduler import Scheduler, Task, wait
 from hamail.core.executor.sizes import refuse_group, refuse_groups
 from hamail.core.state.evidence_rules import goes_by_time
 from hamail.model import actions as a
+from hamail.model.copy_actions import TendCopy
 from hamail.model.ids import GroupName, LogIndex
 from hamail.model.kinds import Kind
 from hamail.model.spec import GroupSpec
@@ -40,6 +43,7 @@ class Holder:
         self._jobs = Jobs(self._run)
         self._open = OpenResources(self._run)
         self._leftovers = Leftovers(self._run, self._jobs, self._open, self.held, self.memory.swept)
+        self._copies = Copies(self._run, self._jobs, self._open)
         self._config: LogIndex = 0  # the entry of the log that put `configured` into force
         self._unknown = "nobody has said yet which groups there are"  # why not all groups are known
         self._clean = False
@@ -61,7 +65,7 @@ class Holder:
             case ev.Returned():
                 self._run.returned(event)
             case ev.Observed():
-                self._observed(event)
+                observe(event, self._open, self.held)
             case _:
                 self._begin(event)
         return self._run.run()
@@ -106,6 +110,7 @@ class Holder:
             clean=self._clean,
             maintenance=self.memory.maintenance,
             outlets=True,
+            copies=True,
         )
 
     # ---- jobs and news ----------------------------------------------------------------------------------------------
@@ -175,20 +180,6 @@ class Holder:
             ["maintenance is on: nothing is stopped"] if self.memory.maintenance else await resources.remove_stray(job)
         )
 
-    def _observed(self, event: ev.Observed) -> None:
-        resources = self._open.get(event.handle)
-        if resources is None:
-            return  # late news of a group that has ended
-        if not isinstance(event.news, ev.Vanished):
-            resources.observe(event.resource, event.news)
-        group = self.held.get(resources.spec.name)
-        if group is None or group.resources is not resources or group.state != "up":
-            return
-        if isinstance(event.news, ev.Vanished):
-            group.restarts.put_back(event.resource, event.news.addresses)
-        elif isinstance(event.news, ev.Recovered):
-            group.restarts.report_left_behind()
-
     # ---- orders -----------------------------------------------------------------------------------------------------
 
     def _order(self, request: ev.Order) -> str | None:
@@ -211,6 +202,9 @@ class Holder:
                 return self._restart_resource(request)
             case a.Maintain():
                 return self._maintain(request)
+            case TendCopy():
+                spec, held = self.configured.get(request.group), self.held.get(request.group)
+                return self._copies.begin(request, spec, held, maintenance=self.memory.maintenance)
 
     def _extend(self, request: a.Extend) -> str:
         return self.deadman.extend(request.group, request.epoch, request.soft_ns, request.hard_ns, self._run.now_ns)
@@ -243,7 +237,7 @@ class Holder:
         patient = not goes_by_time(request.group.requires)
         if refused := self._may_not_start(request) or self.deadman.arm(name, request.epoch, *times_ns, patient=patient):
             return refused
-        resources = self._open.open(request.group, request.epoch, str(request.evidence))
+        resources = self._open.open(request.group, request.epoch, str(request.evidence), request.copies)
         group = self.held[name] = Group(self._run, resources, self._ended)
         before, self.memory.epochs = self.memory.epochs, self.memory.epochs | {name: request.epoch}
 
@@ -253,9 +247,8 @@ class Holder:
                 self.memory.epochs = before
             else:
                 clean_first = self._leftovers.cleaned.pop(name, None) != request.group
-                group.start(
-                    list(self._leftovers.searches.get(name, ())), clean_first=clean_first, partly=request.partly
-                )
+                earlier = [*self._leftovers.searches.get(name, ()), *self._copies.give_way(name)]
+                group.start(earlier, clean_first=clean_first, partly=request.partly)
             self._run.emit(fx.Answer(request.id, problem and f"{problem}; nothing was started"))
 
         self.memory.save(saved)
@@ -287,7 +280,7 @@ class Holder:
                 return f"group {name} is held under epoch {held.epoch}, which is newer"
             self.memory.never_start(name, request.epoch)
             if held.state != "stopping" and request.at_once:
-                held.emergency_stop(self._run.now_ns)  # no time is left: another node has the storage
+                self._emergency_stop(name, self._run.now_ns)  # no time is left: another node has the storage
             elif held.state != "stopping":
                 held.stop(request.why, request.epoch)
             return ""
@@ -309,6 +302,7 @@ class Holder:
     def _release(self, group: Group) -> None:
         del self.held[group.spec.name]
         self.deadman.disarm(group.spec.name)
+        self._copies.give_way(group.spec.name)
         self._open.close(group.resources)
 
     def _restart_resource(self, request: a.RestartResource) -> str:
@@ -380,7 +374,11 @@ class Holder:
             "error", f"dead-man's switch: the lease on group {name} was not renewed in time{why}, stopping it"
         )
         self._run.tell(a.DeadlinePassed(group=name, epoch=deadline.epoch))
-        self.held[name].emergency_stop(deadline.stop_until_ns(self._run.now_ns))
+        self._emergency_stop(name, deadline.stop_until_ns(self._run.now_ns))
+
+    def _emergency_stop(self, name: GroupName, until_ns: int) -> None:
+        self._copies.give_way(name)
+        self.held[name].emergency_stop(until_ns)
 
     def _hard_passed(self, name: GroupName, _deadline: Deadline) -> None:
         self._require_reset(f"group {name} was not verified stopped by its hard deadline")

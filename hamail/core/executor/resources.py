@@ -9,14 +9,17 @@ from hamail.core.executor.effects import Left
 from hamail.core.executor.events import Failure, State
 from hamail.core.executor.scheduler import Future, Scheduler, first
 from hamail.model import actions as a
+from hamail.model.copy_reports import CopyTerms
 from hamail.model.ids import Epoch, ResourceName
 from hamail.model.kinds import Kind, kind_of
 from hamail.model.spec import GroupSpec
 from hamail.model.trouble import Trouble
 
+Terms = dict[ResourceName, CopyTerms]
+
 
 class Resources:
-    def __init__(self, run: Scheduler, spec: GroupSpec, epoch: Epoch, evidence: str) -> None:
+    def __init__(self, run: Scheduler, spec: GroupSpec, epoch: Epoch, evidence: str, copies: Terms) -> None:
         self.spec = spec
         self.epoch = epoch
         self.handle = run.number()
@@ -27,7 +30,7 @@ class Resources:
         self.told_failed: set[ResourceName] = set()  # hamaild sees to their repair
         self.hands_off = False  # maintenance: nothing is monitored, and failures only go to the log
         self._run = run
-        run.emit(fx.Open(self.handle, spec, epoch, evidence))
+        run.emit(fx.Open(self.handle, spec, epoch, evidence, copies))
 
     def begun(self) -> list[ResourceName]:
         return [name for name, state in self.states.items() if state is not State.DOWN]
@@ -186,8 +189,8 @@ class OpenResources:
     def get(self, handle: int) -> Resources | None:
         return self._open.get(handle)
 
-    def open(self, spec: GroupSpec, epoch: Epoch, evidence: str) -> Resources:
-        resources = Resources(self._run, spec, epoch, evidence)
+    def open(self, spec: GroupSpec, epoch: Epoch, evidence: str, copies: Terms | None = None) -> Resources:
+        resources = Resources(self._run, spec, epoch, evidence, copies or {})
         self._open[resources.handle] = resources
         return resources
 

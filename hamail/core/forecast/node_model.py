@@ -6,6 +6,8 @@ It ends as supposed, and where a node has been tested, as its test did.
 from collections.abc import Iterable
 from functools import partial
 
+from msgspec.structs import replace
+
 from hamail.core.decide import partial_start
 from hamail.core.decide.placement import VERIFIED_MS, candidates, doubt
 from hamail.core.forecast import estimates
@@ -13,7 +15,7 @@ from hamail.core.forecast.hypotheses import EVERYWHERE, Hypothesis, Suppose
 from hamail.core.forecast.remains import serves_without
 from hamail.core.forecast.sandbox import Sandbox
 from hamail.core.node import next_steps
-from hamail.core.state import maintenance_scopes
+from hamail.core.state import copy_rules, maintenance_scopes
 from hamail.core.state.evidence_rules import HELD, expires, unclean
 from hamail.core.timing import watchdog_extra_ms
 from hamail.model import commands as c
@@ -64,6 +66,7 @@ class NodeModel:
         begun = len(self._begun)
         for name in groups:
             self._owner(name)
+            self._copies(name)
             self._voters(name)
             self._verify(name)
         for target in sorted(self.s.state.spec.nodes):
@@ -101,6 +104,27 @@ class NodeModel:
             (h := self.broken(name, owner)) and (name, epoch) not in self._partly and self._once("broken", name, epoch)
         ):
             self._repair(name, owner, epoch, h, 0)
+
+    def _copies(self, name: GroupName) -> None:
+        """An owner that serves records the copies that it cannot reach as old."""
+        s, g = self.s, self.s.state.group(name)
+        if g.owner is None or g.phase is not Phase.ACTIVE or not s.reports(g.owner):
+            return
+        for resource, copies in g.copies.items():
+            for node, copy in copies.items():
+                if copy.current and not s.hears(g.owner, node) and self._once("old", name, resource, node, copy.mark):
+                    limited = copy_rules.replicated(s.state.spec.groups[name])[resource].limited
+                    old = c.CopyOld(
+                        at_ms=s.at_ms,
+                        group=name,
+                        node=g.owner,
+                        epoch=g.epoch,
+                        resource=resource,
+                        copy=node,
+                        mark=copy.mark,
+                    )
+                    old = replace(old, tolerable=limited, reason=reason("copy.away"))
+                    s.after(s.t.detection_ms, partial(s.put, old), name)
 
     def _out_of_lease(self, name: GroupName, owner: NodeName) -> None:
         if self.s.state.group(name).owner == owner and not self.s.majority(owner) and owner not in self.s.off:

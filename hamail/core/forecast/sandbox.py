@@ -17,6 +17,7 @@ from hamail.core.forecast.hypotheses import Hypothesis, Suppose
 from hamail.core.state.apply import apply
 from hamail.core.timing import derive
 from hamail.model import commands as c
+from hamail.model.copy_reports import CopyReport, Role
 from hamail.model.ids import Epoch, GroupName, NodeName
 from hamail.model.reason import Reason, reason
 from hamail.model.situation import NodeFacts, Situation
@@ -224,6 +225,7 @@ class Sandbox:
         deaf = late and not self.majority(name)
         return replace(
             heard,
+            copies={g: {r: _demoted(seen) for r, seen in each.items()} for g, each in heard.copies.items()},
             alive=name == me or silent_ms < self.t.detection_ms,
             silent_ms=silent_ms,
             accusers=accusers,
@@ -252,3 +254,8 @@ class Sandbox:
         self.served[name] = g.owner if up else None
         if up != (len(self.gaps[name]) % 2 == 0):
             self.gaps[name].append(self.now_ms)
+
+
+def _demoted(seen: CopyReport) -> CopyReport:
+    """What a primary would report once its group has left: reports count only for nodes that do not own it."""
+    return replace(seen, role=Role.COPY) if seen.role is Role.PRIMARY else seen

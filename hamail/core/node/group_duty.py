@@ -6,6 +6,7 @@ from hamail.core.decide import partial_start
 from hamail.core.node import next_steps
 from hamail.core.node.cleaning import Cleaning
 from hamail.core.node.context import Context, Host
+from hamail.core.node.copy_duty import CopyDuty
 from hamail.core.node.last_served import Served
 from hamail.core.node.log_reports import Reports
 from hamail.core.quorum.clocks import Clocks
@@ -60,13 +61,15 @@ class GroupDuty:
                 if (status := self.host.held.get(group)) is not None and status.state == "stopping":
                     self.host.held[group] = replace(status, state="up")
 
-    def start(self, step: next_steps.Start) -> None:
+    def start(self, step: next_steps.Start, copies: CopyDuty) -> None:
         key = (step.group, step.epoch)
         if self.reports.about(*key):
             return  # it has ended: the log does not know yet
         if key in self._begun:
             if key not in self._failing:  # nobody has said how it ended
                 self.stop(next_steps.Stop(step.group, step.epoch, reason("stop.start_unknown")))
+            return
+        if (terms := copies.terms_for_start(step.group)) is None:
             return
         self._begun.add(key)
         spec, g = self.ctx.state.spec.groups[step.group], self.ctx.state.group(step.group)
@@ -80,6 +83,7 @@ class GroupDuty:
                 soft_ns=soft,
                 hard_ns=hard,
                 evidence=g.evidence,
+                copies=terms,
                 partly=self.host.knows_outlets
                 and partial_start.allowed(self.ctx.state, self.ctx.facts(), step.group, self.ctx.me),
             )

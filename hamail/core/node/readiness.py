@@ -24,6 +24,8 @@ def why_passive(ctx: Context, host: Host, cleaning: Cleaning) -> Reason | None:
         return None
     if not host.connected:
         return reason("unready.no_executor")
+    if not host.knows_copies and any(r.replication for g in ctx.spec.groups.values() for r in g.resources):
+        return reason("unready.executor_too_old")
     if not cleaning.done:
         return cleaning.why
     for name, status in sorted(host.held.items()):

@@ -2,11 +2,12 @@
 
 from collections.abc import Container
 
+from hamail.core.state import copy_rules
 from hamail.core.state.failure_counts import off
 from hamail.core.state.transaction import Transaction
 from hamail.core.state.vetoes import vetoes
 from hamail.model.ids import GroupName, NodeName
-from hamail.model.reason import Reason, Value
+from hamail.model.reason import Reason, Value, reason
 
 # In the order in which hamail 0.1.0 looked: the state keeps the answer to an order.
 REFUSALS = {
@@ -35,4 +36,5 @@ def objection(d: Transaction, group: GroupName, node: NodeName, ignoring: Contai
                 return Reason(refusal, {**veto.values, **listed, "node": node}, veto.remedy)
         return None
 
-    return first(REFUSALS) or off(d, group) or first(AFTER_MAINTENANCE) or next(iter(found.values()), None)
+    lack = next((reason("refused.copy", node=node, why=v) for v in found.values() if v.code in copy_rules.CODES), None)
+    return first(REFUSALS) or off(d, group) or first(AFTER_MAINTENANCE) or lack or next(iter(found.values()), None)

@@ -10,6 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from hamail.core.state import changes_copies as copies
 from hamail.core.state import changes_drills as practice
 from hamail.core.state import changes_groups as groups
 from hamail.core.state import changes_moves as moves
@@ -117,4 +118,8 @@ HANDLERS: dict[type, Callable[[Transaction, Any], None]] = {
     c.RequestPowerOn: power.request_power_on,
     c.OrderPowerOn: power.order_power_on,
     c.PowerOnDone: power.power_on_done,
+    c.CopyOld: copies.copy_old,
+    c.CopyCurrent: copies.copy_current,
+    c.ChangeCopy: copies.change_copy,
+    c.SeedEnded: copies.seed_ended,
 }

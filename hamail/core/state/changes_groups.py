@@ -1,6 +1,6 @@
 """What commands about the life of a group do to the replicated state: grants, and the reports of owners."""
 
-from hamail.core.state import failure_counts, legacy
+from hamail.core.state import copy_records, failure_counts, legacy
 from hamail.core.state.admission import objection
 from hamail.core.state.evidence_rules import (
     HELD,
@@ -85,6 +85,7 @@ def grant(d: Transaction, command: c.Grant) -> None:
     if g.target is not None and g.target != node:
         d.blame(name, g.target, reason("move.not_taken", why=_passed_over(command.sentence, g.target)), again=False)
     d.stamp(name, {Stamp.GRANTED: command.at_ms}, target=node)
+    copy_records.granted(d, name, node, evidence)
     failure_counts.granted(d, name, former, node)
     failure_counts.served(d, name, command.served_ms)
     d.mark(name, evidence=evidence, epoch=d.index, result="running")
@@ -298,6 +299,7 @@ def owner_heard(d: Transaction, command: pc.OwnerHeard) -> None:
     if not is_alone(d.group(command.group)):
         raise Rejected(reason("refused.not_missed", node=command.node))
     d.set_group(command.group, alone=None)
+    copy_records.forget_acceptance(d, command.group)
     d.event(
         "alone",
         reason("event.owner_heard", node=command.node, group=command.group),
@@ -342,4 +344,5 @@ def owner_back(d: Transaction, command: c.OwnerBack) -> None:
     if not trusted(g) or (d.edition == 0 and g.trigger in ORDERED):
         raise Rejected(reason("refused.owner_not_trusted", node=command.node, group=command.group))
     d.step(command.group, What.OWNER_BACK, node=command.node)
+    copy_records.forget_acceptance(d, command.group)
     _fence_over(d, command.node)

@@ -2,8 +2,9 @@
 
 from msgspec.structs import replace
 
-from hamail.core.state import evidence_rules, refuted_fences
+from hamail.core.state import copy_records, evidence_rules, refuted_fences
 from hamail.core.state.changes_groups import free, others_may
+from hamail.core.state.copy_rules import copies_on
 from hamail.core.state.evidence_rules import DOUBTFUL, HELD, OWNED, is_alone, no_expiry
 from hamail.core.state.failure_counts import failure, off, returned
 from hamail.core.state.transaction import Rejected, Transaction
@@ -51,6 +52,8 @@ def join(d: Transaction, command: c.Join) -> None:
         returned(d, command.node)
     d.set_node(command.node, left=None)
     for name, g in d.groups():
+        if any(copy.current and not copy.accepted for copy in copies_on(g, command.node).values()):
+            copy_records.forget_acceptance(d, name)
         if d.edition and command.node in g.failed_on:  # in an earlier life
             d.set_group(name, failed_on=tuple(n for n in g.failed_on if n != command.node))
         if g.owner == command.node and g.phase in OWNED:

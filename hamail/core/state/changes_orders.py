@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from hamail.core.state import changes_power
+from hamail.core.state import changes_power, copy_records
 from hamail.core.state.admission import objection
 from hamail.core.state.changes_nodes import known
 from hamail.core.state.evidence_rules import DOUBTFUL, RUNNING
@@ -187,6 +187,7 @@ def apply_config(d: Transaction, command: c.ApplyConfig) -> None:
     )
     d.keep_groups(set(command.spec.groups))
     changes_power.reconfigured(d, before)
+    copy_records.reconfigured(d, before)
     if current.revision:  # before the first one nobody can join: whoever does has cleaned up under it
         for name, group in command.spec.groups.items():
             if name not in before.groups or not _named_by(group) <= _named_by(before.groups[name]):
@@ -207,6 +208,11 @@ def _named_by(group: GroupSpec) -> set[tuple[str, tuple[tuple[str, str], ...]]]:
     return {(r.agent, tuple(sorted(r.parameters.items()))) for r in group.resources}
 
 
+def _replicated(group: GroupSpec) -> set[tuple[str, str, bool]]:
+    """The executor keeps a group as it was started, so it could not look after a primary that is added meanwhile."""
+    return {(r.name, r.agent, r.replication.any_loss) for r in group.resources if r.replication is not None}
+
+
 def _check_change(d: Transaction, spec: ClusterSpec) -> None:
     """What may not change under a running cluster."""
     if spec.nodes != d.spec.nodes or spec.name != d.spec.name:
@@ -217,6 +223,8 @@ def _check_change(d: Transaction, spec: ClusterSpec) -> None:
             raise Rejected(reason("refused.removes_owned_group", group=name, phase=g.phase))
         if changed != d.spec.groups[name] and g.phase not in (Phase.IDLE, Phase.ACTIVE):
             raise Rejected(reason("refused.group_busy", group=name, phase=g.phase))
+        if changed is not None and g.owner is not None and _replicated(changed) != _replicated(d.spec.groups[name]):
+            raise Rejected(reason("refused.replication_changes", group=name, owner=g.owner))
         if changed is not None and g.owner is not None and g.owner not in changed.nodes:
             raise Rejected(reason("refused.removes_owner", owner=g.owner, group=name))
     for name in d.spec.nodes:

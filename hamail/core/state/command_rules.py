@@ -91,6 +91,13 @@ RULES: dict[type[c.AnyCommand], Rule] = {
     ),
     c.OwnerHeard: Rule(Permission.LEADER, "An owner that is heard again carries on with what it has."),
     c.PowerOnDone: Rule(Permission.ASSIGNEE, "How a node was switched on again is told by who did it."),
+    c.CopyOld: Rule(
+        Permission.SUBJECT, "A primary acknowledges writes without a copy only after the log has recorded it as old."
+    ),
+    c.CopyCurrent: Rule(
+        Permission.SUBJECT, "A copy is current once it has every write, and the primary waits for it again."
+    ),
+    c.SeedEnded: Rule(Permission.SUBJECT, "How a seed ended is told by the node that carried it out."),
     c.WatchdogTold: Rule(
         Permission.LEADER, "Time proves that a lost node is out only if its watchdog was armed by its own last word."
     ),

@@ -6,6 +6,7 @@ The state machine judges log entries by these rules, so a change here needs a ne
 from collections.abc import Container, Iterator
 from typing import Protocol
 
+from hamail.core.state import copy_rules
 from hamail.core.state.shutdown_reasons import gone
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.reason import Reason, reason
@@ -14,7 +15,7 @@ from hamail.model.state import GroupState, NodeState
 
 FAILED_THERE = "veto.failed_there"  # an operator's order or a retry overrides it
 QUARANTINED = "veto.quarantined"  # overridden when no other node can have the group
-SOFT = frozenset({FAILED_THERE, QUARANTINED})
+SOFT = frozenset({FAILED_THERE, QUARANTINED, copy_rules.TOLERABLE})
 
 
 class View(Protocol):
@@ -51,6 +52,7 @@ def vetoes(view: View, group: GroupName, node: NodeName) -> Iterator[Reason]:
         yield reason("veto.banned", actor=ban.actor, group=group, until_ms=ban.until_ms, why=ban.reason, remedy=lift)
     if n.maintenance is not None:
         yield reason("veto.maintenance", remedy=reason("remedy.end_node_maintenance", node=node))
+    yield from copy_rules.vetoes(group, g, node)
     if node in g.failed_on:
         yield reason("veto.failed_there", group=group, remedy=reason("remedy.clear", group=group))
     if n.quarantine is not None:

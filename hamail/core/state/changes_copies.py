@@ -1,0 +1,105 @@
+"""What reports and orders about copies do to the replicated state."""
+
+from hamail.core.state.changes_groups import owned_at
+from hamail.core.state.changes_nodes import known
+from hamail.core.state.copy_records import change, forget_acceptance, make_old
+from hamail.core.state.copy_rules import copies_on
+from hamail.core.state.decision_record import clip
+from hamail.core.state.evidence_rules import HELD, is_alone
+from hamail.core.state.transaction import DETAIL_CHARS_MAX, Rejected, Transaction
+from hamail.model.copies import ChangeCopy, Copy, CopyCurrent, CopyNews, CopyOld, SeedEnded
+from hamail.model.ids import ResourceName
+from hamail.model.reason import reason
+from hamail.model.state import Severity
+
+WORD_CHARS_MAX = 200  # of a run or a generation
+
+
+def _reported(d: Transaction, news: CopyNews) -> Copy:
+    """An owner that is taken for lost reports nothing: its writes wait, and its successor's copy stays current."""
+    owned_at(d, news.group, news.node, news.epoch)
+    g = d.group(news.group)
+    if g.phase not in HELD:
+        raise Rejected(reason("refused.group_busy", group=news.group, phase=g.phase))
+    copy = g.copies.get(news.resource, {}).get(news.copy)
+    if copy is None or copy.mark != news.mark:
+        raise Rejected(reason("refused.stale_copy_report", resource=news.resource, node=news.copy))
+    forget_acceptance(d, news.group)
+    return copy
+
+
+def copy_old(d: Transaction, news: CopyOld) -> None:
+    copy = _reported(d, news)
+    if news.copy == news.node:
+        raise Rejected(reason("refused.copy_is_primary", resource=news.resource, node=news.node))
+    tolerable = news.tolerable and (copy.current or copy.tolerable)
+    generation = clip(news.generation, WORD_CHARS_MAX) if copy.current else copy.generation
+    make_old(d, news.group, news.resource, news.copy, news.reason, tolerable=tolerable, generation=generation)
+    if copy.tolerable and not tolerable:
+        words = reason("event.copy_beyond_limit", resource=news.resource, node=news.copy)
+        d.event("copy", words, group=news.group, node=news.copy, resource=news.resource, severity=Severity.WARNING)
+
+
+def copy_current(d: Transaction, news: CopyCurrent) -> None:
+    copy, own = _reported(d, news), news.copy == news.node
+    if copy.diverged:
+        raise Rejected(reason("refused.stale_copy_report", resource=news.resource, node=news.copy))
+    place = (news.group, news.resource, news.copy)
+    generation, run = clip(news.generation, WORD_CHARS_MAX), clip(news.run, WORD_CHARS_MAX)
+    change(d, *place, mark=d.index, generation=generation, run=run, primary=own, forced=False, tolerable=False)
+    if not copy.current:
+        change(d, *place, current=True, since=d.index, since_ms=d.at_ms)
+        words = reason("event.copy_current", resource=news.resource, node=news.copy)
+        d.event("copy", words, group=news.group, node=news.copy, resource=news.resource)
+
+
+def change_copy(d: Transaction, order: ChangeCopy) -> None:
+    for resource, copy in _chosen(d, order).items():
+        place = (order.group, resource, order.node)
+        if order.what == "use":
+            change(d, *place, accepted=d.index)
+        elif order.what == "resume":
+            change(d, *place, suspended=False)
+        elif copy.primary or d.group(order.group).owner == order.node:
+            raise Rejected(reason("refused.copy_is_primary", resource=resource, node=order.node))
+        elif order.what == "suspend":
+            change(d, *place, suspended=True)
+        else:
+            change(d, *place, seed=copy.seed or d.index, suspended=False)
+    words = reason("event.copy_order", actor=order.actor, what=order.what, node=order.node, resource=order.resource)
+    d.event("copy", words, group=order.group, node=order.node, actor=order.actor, reason=order.reason)
+
+
+def _chosen(d: Transaction, order: ChangeCopy) -> dict[ResourceName, Copy]:
+    name = order.group
+    if name not in d.spec.groups:
+        raise Rejected(reason("refused.unknown_group", group=name))
+    known(d, order.node)
+    g = d.group(name)
+    if g.epoch != order.expected_epoch:
+        raise Rejected(
+            reason("refused.moved_meanwhile", group=name, epoch=g.epoch, expected_epoch=order.expected_epoch)
+        )
+    copies = copies_on(g, order.node) if order.node in d.spec.groups[name].nodes else {}
+    copies = {resource: copy for resource, copy in copies.items() if order.resource in ("", resource)}
+    if not copies:
+        raise Rejected(reason("refused.no_such_copy", group=name, node=order.node, resource=order.resource))
+    if order.what == "use" and g.phase in HELD and not is_alone(g):
+        raise Rejected(reason("refused.primary_lives", group=name, owner=g.owner))
+    if order.what == "resume" and not any(copy.suspended for copy in copies.values()):
+        raise Rejected(reason("refused.copy_not_suspended", node=order.node))
+    return copies
+
+
+def seed_ended(d: Transaction, news: SeedEnded) -> None:
+    copy = d.group(news.group).copies.get(news.resource, {}).get(news.node)
+    if copy is None or not copy.seed or copy.seed != news.order:
+        raise Rejected(reason("refused.stale_copy_report", resource=news.resource, node=news.node))
+    change(d, news.group, news.resource, news.node, seed=0, diverged=copy.diverged and bool(news.problem))
+    if news.problem:
+        problem = clip(news.problem, DETAIL_CHARS_MAX)
+        words = reason("event.seed_failed", resource=news.resource, node=news.node, problem=problem)
+    else:
+        words = reason("event.seeded", resource=news.resource, node=news.node)
+    severity = Severity.WARNING if news.problem else Severity.INFO
+    d.event("copy", words, group=news.group, node=news.node, resource=news.resource, severity=severity)

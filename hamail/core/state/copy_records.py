@@ -1,0 +1,84 @@
+"""How grants and configurations change the record of the copies."""
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from hamail.core.state.copy_rules import copies_on, replicated
+from hamail.core.state.transaction import Transaction
+from hamail.model.copies import Copy
+from hamail.model.ids import GroupName, NodeName, ResourceName
+from hamail.model.reason import Text, reason
+from hamail.model.spec import ClusterSpec
+from hamail.model.state import Evidence, Severity, Trigger
+
+
+def change(d: Transaction, group: GroupName, resource: ResourceName, node: NodeName, **changes: Any) -> None:
+    copies = d.group(group).copies
+    changed = replace(copies[resource][node], **changes)
+    d.set_group(group, copies={**copies, resource: {**copies[resource], node: changed}})
+
+
+def make_old(d: Transaction, group: GroupName, resource: ResourceName, node: NodeName, why: Text, **more: Any) -> None:
+    if d.group(group).copies[resource][node].current:
+        change(d, group, resource, node, current=False, primary=False, since=d.index, since_ms=d.at_ms)
+        words = reason("event.copy_old", resource=resource, node=node, why=why)
+        d.event("copy", words, group=group, node=node, resource=resource, severity=Severity.WARNING)
+    change(d, group, resource, node, mark=d.index, **more)
+
+
+def granted(d: Transaction, group: GroupName, node: NodeName, evidence: Evidence) -> None:
+    """A former primary stays current only after an orderly stop: recovery from a crash may drop its last writes."""
+    orderly = evidence is Evidence.RELEASED and d.group(group).trigger is not Trigger.LEASE_LOST
+    limits = replicated(d.spec.groups[group])
+    for resource, own in copies_on(d.group(group), node).items():
+        forced = not own.current or bool(own.accepted)
+        if forced:
+            _take_as_it_is(d, group, resource, node)
+        change(d, group, resource, node, suspended=False, seed=0)
+        for other, copy in d.group(group).copies[resource].items():
+            if other == node:
+                continue
+            if forced:
+                why = reason("copy.other_forced", node=node)
+                make_old(d, group, resource, other, why, diverged=bool(copy.since), tolerable=False)
+            elif copy.primary and not orderly:
+                why = reason("copy.took_over", node=node)
+                make_old(d, group, resource, other, why, tolerable=limits[resource].limited)
+            elif copy.primary:
+                change(d, group, resource, other, primary=False, run="")
+    forget_acceptance(d, group)
+
+
+def _take_as_it_is(d: Transaction, group: GroupName, resource: ResourceName, node: NodeName) -> None:
+    copy = d.group(group).copies[resource][node]
+    words = reason("event.copy_forced", resource=resource, node=node, since_ms=0 if copy.current else copy.since_ms)
+    d.event("copy", words, group=group, node=node, resource=resource, severity=Severity.CRITICAL)
+    new = Copy(current=True, since=d.index, since_ms=d.at_ms, mark=d.index, generation=copy.generation, forced=True)
+    copies = d.group(group).copies
+    d.set_group(group, copies={**copies, resource: {**copies[resource], node: new}})
+
+
+def forget_acceptance(d: Transaction, group: GroupName) -> None:
+    """A person has accepted the loss as things stood: not once better data is back, and not for a later failover."""
+    for resource, copies in d.group(group).copies.items():
+        for node in (node for node, copy in copies.items() if copy.accepted):
+            change(d, group, resource, node, accepted=0)
+
+
+def reconfigured(d: Transaction, before: ClusterSpec) -> None:
+    """The data of a new replicated resource is where the group runs or last ran, or else on its first node."""
+    for name, spec in d.spec.groups.items():
+        g, agents = d.group(name), {r.name: r.agent for r in spec.resources}
+        earlier = {r.name: r.agent for r in before.groups[name].resources} if name in before.groups else {}
+        home = next(node for node in (g.owner, g.former, *spec.nodes) if node in spec.nodes)
+        first = {home: Copy(current=True, primary=True, since=d.index, since_ms=d.at_ms, mark=d.index)}
+        copies = {}
+        for resource, replication in replicated(spec).items():
+            if not replication.any_loss:
+                known = g.copies.get(resource, first) if earlier.get(resource) == agents[resource] else first
+                copies[resource] = {node: known.get(node, Copy(mark=d.index)) for node in spec.nodes}
+                if name in before.groups and replicated(before.groups[name]).get(resource) != replication:
+                    copies[resource] = {n: replace(c, tolerable=False) for n, c in copies[resource].items()}
+        if copies != g.copies:
+            d.set_group(name, copies=copies)

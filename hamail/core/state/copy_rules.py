@@ -1,0 +1,50 @@
+"""What the log's record of the copies means for a node (ADR 36)."""
+
+from collections.abc import Iterator
+
+from hamail.model.copies import Copy
+from hamail.model.copy_reports import Peer
+from hamail.model.ids import NodeName, ResourceName
+from hamail.model.reason import Reason, reason
+from hamail.model.spec import GroupSpec, Replication
+from hamail.model.state import GroupState
+
+OLD = "veto.copy_old"
+NEVER = "veto.copy_never"
+DIVERGED = "veto.copy_diverged"
+TOLERABLE = "veto.copy_tolerable"  # overridden when no current copy is left
+CODES = frozenset({OLD, NEVER, DIVERGED, TOLERABLE})
+
+
+def replicated(spec: GroupSpec) -> dict[ResourceName, Replication]:
+    return {r.name: r.replication for r in spec.resources if r.replication is not None}
+
+
+def copies_on(g: GroupState, node: NodeName) -> dict[ResourceName, Copy]:
+    """Resources with `loss = "any"` have no record."""
+    return {resource: copies.get(node, Copy()) for resource, copies in g.copies.items()}
+
+
+def vetoes(group: str, g: GroupState, node: NodeName) -> Iterator[Reason]:
+    for resource, copy in sorted(copies_on(g, node).items()):
+        if not copy.current and not copy.accepted:
+            yield lack(group, resource, node, copy)
+
+
+def lack(group: str, resource: ResourceName, node: NodeName, copy: Copy) -> Reason:
+    """What is the matter with a copy that is not current."""
+    if copy.diverged:
+        seed = reason("remedy.seed", group=group, node=node, resource=resource)
+        return reason("veto.copy_diverged", resource=resource, remedy=seed)
+    if not copy.since_ms:
+        return reason("veto.copy_never", resource=resource)
+    if copy.tolerable:
+        return reason("veto.copy_tolerable", resource=resource, since_ms=copy.since_ms)
+    return reason("veto.copy_old", resource=resource, since_ms=copy.since_ms)
+
+
+def within(limit: Replication, peer: Peer) -> bool:
+    """Is what an old copy lacks within the limit? What is not known is not."""
+    if limit.loss_bytes:
+        return peer.lag_bytes is not None and peer.lag_bytes <= limit.loss_bytes
+    return peer.lag_ms is not None and limit.loss_ms > 0 and peer.lag_ms <= limit.loss_ms

@@ -1,0 +1,57 @@
+"""Alerts about the copies of replicated resources."""
+
+from collections.abc import Iterator
+
+from hamail.core.decide import copy_vetoes
+from hamail.model.alert import Alert, alert
+from hamail.model.reason import code_of
+from hamail.model.state import Phase
+from hamail.model.status import CopyView, GroupView, Status
+from hamail.wording import statement
+
+BY_STANDING = {
+    "standing.diverged": "copy-diverged",
+    "standing.old": "copy-old",
+    "standing.never": "copy-old",
+    "standing.doubted": "copy-old",
+    "standing.suspended": "copy-suspended",
+    "standing.catching_up": "copy-catching-up",
+    "standing.seeding": "copy-catching-up",
+}
+
+
+def only_old(group: GroupView, status: Status) -> Alert | None:
+    """The group is down, and what keeps it from a node that is there is that node's copy."""
+    down = group.phase is Phase.IDLE or bool(group.left_alone)
+    alive = {node.name for node in status.nodes if node.alive}
+    others = [c for c in group.candidates if c.node != group.owner]
+    stale = [c for c in others if c.node in alive and code_of(c.cause) in copy_vetoes.CODES]
+    if not down or not stale or any(c.eligible for c in others):
+        return None
+    lacking = {c.node for c in stale} | {copy.node for copy in group.copies if not copy.current}
+    better = [node for node in group.nodes if node not in lacking]
+    if any(node in alive and node != group.owner for node in better):
+        return None  # it is there, and something else keeps the group from it
+    whys = "; ".join(f"{c.node} is not used, because {statement(c.cause)}" for c in stale)
+    where = f"the current data is on {' and '.join(better)}" if better else "no copy is known to be complete"
+    text = f"{group.name} is down: {where}; {whys}"
+    wait = f"bring {' or '.join(better)} back; or " if better else ""
+    return alert("only-old-copy", group.name, text, *(c.cause for c in stale), wait=wait, node=stale[0].node)
+
+
+def of_group(group: GroupView, status: Status) -> Iterator[Alert]:
+    """Not of a node that is away: that has an alert of its own."""
+    alive = {node.name for node in status.nodes if node.alive}
+    for copy in group.copies if group.phase is Phase.ACTIVE and not group.left_alone else ():
+        if copy.waiting:
+            text = f"writes to {copy.resource} on {copy.node} wait for a copy"
+            yield _about("writes-wait", group, copy, text)
+        elif copy.node in alive and (name := BY_STANDING.get(code_of(copy.cause))):
+            detail = f" ({copy.detail})" if copy.detail and copy.detail not in copy.state else ""
+            text = f"the copy of {copy.resource} on {copy.node} is {statement(copy.cause)}{detail}"
+            yield _about(name, group, copy, text)
+
+
+def _about(name: str, group: GroupView, copy: CopyView, text: str) -> Alert:
+    subject = f"{group.name}/{copy.resource}@{copy.node}"
+    return alert(name, subject, text, copy.cause, group=group.name, node=copy.node, resource=copy.resource)

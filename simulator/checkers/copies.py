@@ -1,0 +1,74 @@
+"""S18: a copy that the log calls current has every acknowledged write, and so has whoever is promoted.
+
+S19: what a forced promotion leaves behind stays on its node until a person has that copy seeded.
+"""
+
+from typing import TYPE_CHECKING
+
+from hamail.core.state import copy_rules
+from hamail.core.timing import derive, stretched
+from hamail.model import commands as c
+from hamail.model.ids import GroupName, NodeName
+from hamail.model.state import ClusterState
+from simulator.replicas import BEAT_MS, RESOURCE, WRITE_BYTES, Store, Write
+
+if TYPE_CHECKING:
+    from simulator.checkers.checker import Checker
+
+UNSEEN_MS = 15_000  # besides a lease: from a write beyond the limit until every node has heard of it
+
+
+class Copies:
+    def __init__(self, checker: "Checker") -> None:
+        self._checker = checker
+        self._given_up: dict[GroupName, list[Write]] = {}  # acknowledged, and missing on a primary that was forced
+
+    def acknowledges(self, store: Store, node: NodeName, write: Write) -> None:
+        if not write.includes(store.acknowledged):
+            self._checker.found("S18", store.group, f"{node} acknowledges a write, but lacks an earlier one")
+        self._current_have(store, write)
+
+    def committed(self, before: ClusterState, command: c.AnyCommand) -> None:
+        store = self._checker.world.stores.get(getattr(command, "group", ""))
+        if store is None:
+            return
+        if isinstance(command, c.Grant):
+            self._granted(store, before, command.node)
+        if isinstance(command, c.Grant | c.CopyCurrent):
+            self._current_have(store, store.acknowledged)
+
+    def _current_have(self, store: Store, write: Write) -> None:
+        """A copy whose run has ended counts no more, although the log may not know yet."""
+        for node, copy in self._checker.world.state.group(store.group).copies.get(RESOURCE, {}).items():
+            replica = store.replicas[node]
+            ended = bool(replica.run) and (replica.run != copy.run or replica.role == "stopped")
+            if copy.current and not copy.forced and not ended and not replica.head.includes(write):
+                self._checker.found(
+                    "S18", store.group, f"the log calls the copy on {node} current, but it lacks a write"
+                )
+
+    def _granted(self, store: Store, before: ClusterState, node: NodeName) -> None:
+        """Without a person's word no more may be missing than `loss` allows."""
+        copy, head = before.group(store.group).copies[RESOURCE][node], store.replicas[node].head
+        if copy.current or copy.accepted:
+            return
+        limit = copy_rules.replicated(before.spec.groups[store.group])[RESOURCE]
+        slack_ms = stretched(derive(before.detection_ms_max, 0).lease_ms) + UNSEEN_MS
+        allowed_ms = limit.loss_ms + limit.loss_bytes // WRITE_BYTES * 2 * BEAT_MS + slack_ms
+        missing = store.acknowledged.number - head.number
+        if not limit.limited or missing * 2 * BEAT_MS > allowed_ms:
+            self._checker.found("S18", store.group, f"{node} is granted the group, but its copy lacks {missing} writes")
+
+    def promoted(self, store: Store, node: NodeName, *, forced: bool) -> None:
+        head = store.replicas[node].head
+        if head.includes(store.acknowledged):
+            return
+        if not forced:
+            self._checker.found("S18", store.group, f"{node} is promoted, but lacks an acknowledged write")
+        self._given_up[store.group] = [*self._given_up.get(store.group, ())[-3:], store.acknowledged]
+        store.acknowledged = head
+
+    def overwrites(self, store: Store, node: NodeName, by: Write) -> None:
+        head = store.replicas[node].head
+        if any(head.includes(lost) and not by.includes(lost) for lost in self._given_up.get(store.group, ())):
+            self._checker.found("S19", store.group, f"acknowledged writes that only {node} has left are overwritten")

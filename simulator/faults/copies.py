@@ -1,0 +1,75 @@
+"""Replicated stores. These kinds are only drawn for clusters that have one."""
+
+from typing import TYPE_CHECKING
+
+from hamail.model import commands as c
+from hamail.model.copies import Change
+from hamail.model.copy_reports import Role
+from hamail.model.ids import GroupName, NodeName
+from simulator.faults.dice import Dice
+from simulator.faults.fault import Catalogue, Parameters
+from simulator.faults.places import later, where
+
+if TYPE_CHECKING:
+    from simulator.world import World
+
+copies = Catalogue()
+
+
+def _draw(d: Dice) -> Parameters:
+    return {"group": d.of(*d.groups), "for_ms": d.spell_ms()}
+
+
+@copies.kind(63, draw=_draw)
+def replication_link_cut(world: "World", group: GroupName, for_ms: float) -> None:
+    """While the nodes hear each other."""
+    store = world.stores[group]
+    world.remark(f"the copies of {group} lose their link")
+    store.link_cut = True
+    later(world, for_ms, lambda: setattr(store, "link_cut", False))
+
+
+@copies.kind(63, draw=lambda d: {**_draw(d), "every_ms": d.of(300, 900, 1700, 2900)})
+def replication_link_flaps(world: "World", group: GroupName, for_ms: float, every_ms: float) -> None:
+    for number in range(int(for_ms // every_ms // 2) + 1):
+        later(world, 2 * number * every_ms, lambda: replication_link_cut(world, group, every_ms))
+
+
+@copies.kind(64, draw=lambda d: {"group": d.of(*d.groups), "node": d.of("standby", d.mail_node())})
+def copy_crashes(world: "World", group: GroupName, node: NodeName) -> None:
+    name, store = where(world, node), world.stores[group]
+    if name in store.replicas and store.replicas[name].role is Role.COPY:
+        world.remark(f"the copy of {group} on {name} crashes")
+        store.end(name, orderly=False)
+
+
+@copies.kind(65, draw=lambda d: {"after_ms": d.of(0, 300, 1500, 4000), "for_ms": d.spell_ms()})
+def copy_away_then_primary(world: "World", after_ms: float, for_ms: float) -> None:
+    """The spare node goes, then the owner, and the spare node is the first to return."""
+    spare, owner = world.machines[where(world, "standby")], world.machines[where(world, "owner")]
+    world.remark(f"{spare.name} loses its power, and then {owner.name}")
+
+    def owner_goes() -> None:
+        usual, owner.returns_ms = owner.returns_ms, for_ms + 5000
+        owner.power_off()
+        owner.returns_ms = usual
+        spare.power_on()
+
+    spare.power_off()
+    later(world, after_ms, owner_goes)
+
+
+@copies.kind(66, draw=lambda d: {**_draw(d), "what": d.of("suspend", "seed", "use")}, planned=True)
+def copy_order(world: "World", group: GroupName, for_ms: float, what: Change) -> None:
+    node = where(world, "standby")
+    order(world, what, group, node)
+    if what == "suspend":
+        later(world, for_ms, lambda: order(world, "resume", group, node))
+
+
+def order(world: "World", what: Change, group: GroupName, node: NodeName) -> None:
+    if world.log.leader is not None:
+        world.remark(f"operator: copies {what} {group} {node}")
+        epoch = world.state.group(group).epoch
+        command = c.ChangeCopy(at_ms=world.wall_ms, what=what, group=group, node=node, expected_epoch=epoch)
+        world.log.propose(world.log.leader, command, lambda _result: None)

@@ -1,0 +1,217 @@
+"""A replicated store with one copy on each node of its group, and a client that writes to it all the time.
+
+It does what it is told and protects nothing by itself: it promotes old data, and drops whatever the primary lacks.
+Only hamail's rule keeps acknowledged writes, and the checker looks at every one.
+"""
+
+from typing import TYPE_CHECKING, Literal
+
+from hamail.model.copy_actions import CopyJob
+from hamail.model.copy_reports import CopyReport, CopyTerms, Data, Link, Peer, Role
+from hamail.model.ids import GroupName, NodeName
+
+if TYPE_CHECKING:
+    from simulator.world import World
+
+Flavour = Literal["disk", "database", "relay"]
+FLAVOURS: tuple[Flavour, ...] = ("disk", "database", "relay")  # like DRBD, PostgreSQL and MariaDB
+RESOURCE = "data"
+BEAT_MS = 200
+CATCH_UP_BEATS = 2
+WRITE_BYTES = 1000
+
+
+class Write:
+    """A write together with all before it."""
+
+    __slots__ = ("at_ms", "before", "number")
+
+    def __init__(self, before: "Write | None", at_ms: int) -> None:
+        self.before = before
+        self.number: int = before.number + 1 if before is not None else 0
+        self.at_ms = at_ms
+
+    def includes(self, other: "Write") -> bool:
+        write = self
+        while write.number > other.number and write.before is not None:
+            write = write.before
+        return write is other
+
+
+class Replica:
+    def __init__(self, first: Write) -> None:
+        self.head = first  # all that it has confirmed
+        self.applied = first  # of a relay: what a restart leaves of that
+        self.role = Role.STOPPED
+        self.alone: tuple[NodeName, ...] = ()
+        self.follows = ""
+        self.superseded = False
+        self.behind = 0  # beats that it has been catching up
+        self.partial = False
+        self.crashed = False  # as the primary
+        self.aborted = False
+        self.starts = 0
+        self.run = ""
+
+
+class Store:
+    def __init__(self, world: "World", group: GroupName, flavour: Flavour, nodes: tuple[NodeName, ...]) -> None:
+        self._w = world
+        self.group = group
+        self.flavour = flavour
+        self.acknowledged = Write(None, 0)
+        self.count = 0  # of acknowledgements
+        self.replicas = {node: Replica(self.acknowledged) for node in nodes}
+        self.link_cut = False
+        self._unanswered: dict[NodeName, Write] = {}
+        world.agenda.after_ms(BEAT_MS, self._beat)
+
+    # ---- replication ------------------------------------------------------------------------------------------------
+
+    def _beat(self) -> None:
+        """A write is made in one beat, and sent and acknowledged in the next."""
+        self._w.agenda.after_ms(BEAT_MS, self._beat)
+        for node, primary in self.replicas.items():
+            if primary.role is not Role.PRIMARY or primary.aborted or self._w.machines[node].paused:
+                continue
+            for peer in self.replicas:
+                if peer != node and self.connected(node, peer):
+                    self._send(primary, peer)
+            if node not in self._unanswered:
+                primary.head = self._unanswered[node] = Write(primary.head, self._w.wall_ms)
+            elif not self._missing(node):
+                self._w.checker.copies.acknowledges(self, node, self._unanswered.pop(node))
+                self.acknowledged, self.count = primary.head, self.count + 1
+
+    def _missing(self, node: NodeName) -> list[NodeName]:
+        primary = self.replicas[node]
+        others = (peer for peer in self.replicas if peer != node and peer not in primary.alone)
+        return [
+            peer for peer in others if not self.connected(node, peer) or self.replicas[peer].head is not primary.head
+        ]
+
+    def connected(self, node: NodeName, peer: NodeName) -> bool:
+        copy, machine = self.replicas[peer], self._w.machines[peer]
+        if copy.role is not Role.COPY or machine.paused or self.link_cut or not self._w.network.both_ways(node, peer):
+            return False
+        if self.flavour == "disk":
+            return True
+        return copy.follows == node and (copy.superseded or self.replicas[node].head.includes(copy.head))
+
+    def _send(self, primary: Replica, peer: NodeName) -> None:
+        copy = self.replicas[peer]
+        near = copy.head is primary.head or copy.head is primary.head.before
+        if not near and copy.behind < CATCH_UP_BEATS:
+            copy.behind += 1
+            copy.partial = copy.partial or self.flavour == "disk"
+            return
+        if not near:
+            self._w.checker.copies.overwrites(self, peer, primary.head)
+        copy.applied, copy.head = copy.head if near else primary.head, primary.head
+        copy.behind, copy.partial = 0, False
+
+    def waits(self, node: NodeName) -> bool:
+        primary = self.replicas[node]
+        absent = (not self.connected(node, peer) for peer in self._missing(node))
+        return primary.role is Role.PRIMARY and not primary.aborted and any(absent)
+
+    def blocks(self, node: NodeName) -> bool:
+        """A file system on a disk whose writes wait cannot be unmounted."""
+        return self.flavour == "disk" and self.waits(node)
+
+    # ---- what its agent does ----------------------------------------------------------------------------------------
+
+    def tend(self, node: NodeName, job: CopyJob, terms: CopyTerms) -> str:
+        """Returns why it has failed, or ""."""
+        replica = self.replicas[node]
+        if job is CopyJob.START:
+            self._start(node, terms)
+        elif job is CopyJob.STOP:
+            self.end(node, orderly=True)
+        elif job is CopyJob.SEED:
+            return self._seed(node, terms)
+        elif job is CopyJob.REPLICATE and replica.role is Role.PRIMARY:
+            replica.alone = terms.alone
+        elif job is CopyJob.REPLICATE and replica.role is Role.COPY:
+            replica.follows, replica.superseded = terms.primary, terms.superseded
+            if self.flavour == "relay" and not replica.run:
+                replica.run, replica.applied = f"run {replica.starts}", replica.head
+        return ""
+
+    def _start(self, node: NodeName, terms: CopyTerms) -> None:
+        replica = self.replicas[node]
+        if replica.role is not Role.STOPPED:
+            return
+        replica.role, replica.follows, replica.starts = Role.COPY, "", replica.starts + 1
+        if self.flavour == "relay" and replica.crashed and terms.superseded and replica.head.before is not None:
+            self._w.checker.copies.overwrites(self, node, replica.head.before)
+            replica.head = replica.head.before
+        replica.crashed = False
+        replica.run = replica.run and f"run {replica.starts}"
+
+    def _seed(self, node: NodeName, terms: CopyTerms) -> str:
+        source = self.replicas.get(terms.primary)
+        if source is None or source.role is not Role.PRIMARY or not self._w.network.both_ways(node, terms.primary):
+            return "the primary cannot be reached"
+        self.end(node, orderly=True)
+        replica = self.replicas[node]
+        replica.head = replica.applied = source.head
+        replica.partial = replica.crashed = False
+        return ""
+
+    def refuses_promotion(self, node: NodeName, terms: CopyTerms) -> str:
+        """Starts it where it is stopped, as the executor does."""
+        self._start(node, terms)
+        replica = self.replicas[node]
+        if replica.partial:
+            return "its data is half copied"
+        if terms.run is not None and replica.role is Role.COPY and replica.run != terms.run:
+            return "its server was restarted"
+        apart = set(self.report(node).apart) - set(terms.alone)
+        return f"it would have to wait for {', '.join(sorted(apart))}" if apart else ""
+
+    def promote(self, node: NodeName, terms: CopyTerms) -> None:
+        replica = self.replicas[node]
+        self._w.checker.copies.promoted(self, node, forced=terms.forced)
+        replica.role, replica.alone, replica.follows, replica.run = Role.PRIMARY, terms.alone, "", ""
+        replica.aborted = False
+
+    def end(self, node: NodeName, *, orderly: bool) -> None:
+        """Its server ends. A disk that is demoted in order stays a copy."""
+        replica = self.replicas[node]
+        if replica.role is Role.PRIMARY:
+            replica.crashed = not orderly or self.waits(node)
+            self._unanswered.pop(node, None)
+            if self.flavour == "disk" and orderly and not replica.aborted:
+                replica.role = Role.COPY
+                return
+        elif replica.run:
+            replica.head = replica.applied
+        replica.role, replica.behind = Role.STOPPED, 0
+
+    def report(self, node: NodeName) -> CopyReport:
+        replica, others = self.replicas[node], [peer for peer in self.replicas if peer != node]
+        if replica.role is Role.PRIMARY:
+            peers = {peer: self._peer(node, peer) for peer in others}
+            return CopyReport(role=Role.PRIMARY, waiting=self.waits(node), peers=peers)
+        joined = self.flavour != "disk" or (replica.role is Role.COPY and all(self.connected(node, n) for n in others))
+        following = self.flavour == "disk" and any(self.replicas[n].role is Role.PRIMARY for n in others)
+        reached = following and replica.role is Role.COPY and all(self.connected(n, node) for n in others)
+        return CopyReport(
+            role=replica.role,
+            data=Data.PARTIAL if replica.partial else Data.WHOLE,
+            run=replica.run,
+            apart=() if joined or reached else tuple(others),
+        )
+
+    def _peer(self, node: NodeName, peer: NodeName) -> Peer:
+        primary, copy = self.replicas[node], self.replicas[peer]
+        lag_bytes = max(0, primary.head.number - copy.head.number) * WRITE_BYTES
+        if not self.connected(node, peer):
+            return Peer(link=Link.AWAY, lag_bytes=lag_bytes)
+        if copy.partial or not (copy.head is primary.head or copy.head is self._before_unanswered(node)):
+            return Peer(link=Link.CATCHING_UP, lag_bytes=lag_bytes)
+        return Peer(link=Link.CLOSE if peer in primary.alone else Link.IN_STEP, lag_bytes=0)
+
+    def _before_unanswered(self, node: NodeName) -> Write | None:
+        return self._unanswered[node].before if node in self._unanswered else None

@@ -1,0 +1,47 @@
+"""The lines of a scenario that are about copies. The cluster's line needs `copies=disk`, `database` or `relay`."""
+
+from typing import TYPE_CHECKING
+
+from hamail.core.why import copy_view
+from hamail.model import commands as c
+from hamail.model.copies import Change
+
+if TYPE_CHECKING:
+    from simulator.script import Script
+
+
+class CopyLines:
+    def __init__(self, script: "Script") -> None:
+        self._s = script
+        self.commands = (
+            (r"copies (\S+)", self._show),
+            (r"copies (suspend|resume|seed|use) (\S+) (\S+)", self._order),
+            (r"replication link of (\S+) (breaks|heals)", self._link),
+            (r"copy of (\S+) crashes on (\S+)", self._crash),
+            (r"expect (no )?writes to (\S+) in (\d+)ms", self._writes),
+        )
+
+    def _show(self, group: str) -> None:
+        engine = next(m.daemon for m in self._s.world.machines.values() if m.votes and m.daemon is not None).engine
+        for copy in copy_view.views(engine.state, engine.facts(), group):
+            self._s.show(f"{copy.node} {copy.role}: {copy.state}")
+
+    def _order(self, what: Change, group: str, node: str) -> None:
+        world = self._s.world
+        epoch = world.state.group(group).epoch
+        self._s.order(
+            c.ChangeCopy(at_ms=world.wall_ms, actor="anna", what=what, group=group, node=node, expected_epoch=epoch)
+        )
+
+    def _link(self, group: str, how: str) -> None:
+        self._s.world.stores[group].link_cut = how == "breaks"
+
+    def _crash(self, group: str, node: str) -> None:
+        self._s.world.stores[group].end(node, orderly=False)
+
+    def _writes(self, none: str | None, group: str, duration_ms: str) -> None:
+        store = self._s.world.stores[group]
+        before = store.count
+        self._s.world.run_ms(int(duration_ms))
+        if (store.count == before) != bool(none):
+            raise AssertionError(f"{store.count - before} writes were acknowledged\n{self._s.world.recent()}")
