@@ -1,0 +1,250 @@
+"""A pair of nodes with a replicated database under the real hamail, and the stories that are the same for every kind.
+
+The evidence is the clients': they write through the floating address, and note each row that was acknowledged.
+"""
+
+import itertools
+import os
+import select
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+
+from tests.cluster.conftest import NAME, SAY, missing
+from tests.cluster.world import BUILD, World
+from tests.lab import cluster
+from tests.lab.cluster import MAIL_NODES, WITNESS
+from tests.lab.instruments import other
+from tests.lab.lab import Lab, Missing
+from tests.lab.node import ENVIRONMENT, Node
+
+ROUNDS = int(os.environ.get("HAMAIL_ROUNDS", "2"))
+WRITERS = 4
+PAUSE_S = 0.01
+GIVE_UP_S = 3.0  # a client leaves a connection that says nothing
+PATIENCE_S = 120.0
+REFUSED_S = 8.0  # for how long an old copy is watched
+ROWS = 40  # acknowledged before a story goes on
+GROUP = """\
+[groups.mail]
+failovers = "off"
+nodes = ["n1", "n2"]
+
+[groups.mail.resources.database]
+agent = "hamail:{agent}"
+
+[groups.mail.resources.vip]
+agent = "hamail:vip"
+parameters = {{ address = "{vip}/24", interface = "eth0" }}
+after = ["database"]
+"""
+PREPARE = "from hamail.setup.replication.{} import prepare; prepare({{}}, {!r}, {!r}, first={})"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Database:
+    agent: str  # also the name of its module in hamail.setup.replication
+    packages: Sequence[str]
+    furnish: Callable[[Node], None]  # before the first boot: the server must listen on the floating address
+    schema: str  # a shell command on n1: a table `notes (id bigint primary key)`, and a user who may write from afar
+    client: Callable[[str], list[str]]  # for an address: reads statements, prints bare rows at once, ends at an error
+    local: Sequence[str]  # followed by a query: prints its rows on a node
+    kept: str  # a shell pattern for the data folders that seeds have put aside
+    seeds_itself: bool = True  # a further node needs no `hamailctl copies seed`
+
+
+class Writers:
+    """They use the witness's programs in the client's network."""
+
+    def __init__(self, lab: Lab, database: Database) -> None:
+        self.lab = lab
+        self.database = database
+        self.acknowledged: list[int] = []
+        self.moments: list[float] = []
+        self._numbers = itertools.count(1)
+        self._going = threading.Event()
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        threads = [threading.Thread(target=self._write) for _ in range(WRITERS)]
+        self._going.set()
+        for thread in threads:
+            thread.start()
+        try:
+            yield
+        finally:
+            self._going.clear()
+            for thread in threads:
+                thread.join()
+
+    def _write(self) -> None:
+        enter = ["nsenter", "-t", str(self.lab.nodes[WITNESS].init()), "-m"]
+        command = self.lab.enter("client", [*enter, *self.database.client(self.lab.addresses.vip)])
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
+        while self._going.is_set():
+            with subprocess.Popen(command, env=ENVIRONMENT, bufsize=0, **pipes) as client:
+                with suppress(BrokenPipeError):
+                    while self._going.is_set() and self._insert(client):
+                        time.sleep(PAUSE_S)
+                client.kill()
+            time.sleep(0.3)
+
+    def _insert(self, client: subprocess.Popen) -> bool:
+        number = next(self._numbers)
+        client.stdin.write(f"INSERT INTO notes VALUES ({number});\nSELECT {number};\n".encode())
+        if not select.select([client.stdout], [], [], GIVE_UP_S)[0] or client.stdout.readline() != b"%d\n" % number:
+            return False
+        self.acknowledged.append(number)
+        self.moments.append(time.monotonic())
+        return True
+
+    def longest_pause_s(self, since_s: float) -> float:
+        moments = [since_s, *sorted(moment for moment in self.moments if moment > since_s)]
+        return max(later - earlier for earlier, later in itertools.pairwise(moments))
+
+
+class Pair(World):
+    def __init__(self, lab: Lab, database: Database) -> None:
+        super().__init__(lab)
+        self.database = database
+        self.writers = Writers(lab, database)
+
+    def start(self) -> None:
+        lab, database = self.lab, self.database
+        lab.up(hamail=False, packages=database.packages, furnish=self._furnish, volatile=True)
+        self.nodes, self.began_at = lab.nodes, time.time()
+        lab.run("n1", database.schema)
+        addresses = {name: lab.addresses.v4(name) for name in MAIL_NODES}
+        for name in MAIL_NODES:
+            script = PREPARE.format(database.agent, name, addresses, name == "n1")
+            lab.run(name, ["/usr/lib/hamail/bin/python", "-c", script], timeout_s=PATIENCE_S)
+        for name, node in lab.nodes.items():
+            node.run("runuser -u hamail -- hamaild --initialise")
+            node.run(["systemctl", "enable", "--now", *cluster.UNITS[name == WITNESS]])
+        self.until_active("n1", PATIENCE_S)
+        if not database.seeds_itself:
+            self.wait_healthy(PATIENCE_S)
+            self.ctl("n1", "copies seed mail n2 --yes", timeout_s=PATIENCE_S)
+        self.until_whole()
+
+    def _furnish(self, node: Node) -> None:
+        file = node.root / "etc/hamail/cluster.toml"
+        group = GROUP.format(agent=self.database.agent, vip=self.lab.addresses.vip)
+        file.write_text(file.read_text().partition("[groups.mail]")[0] + group)
+        self.database.furnish(node)
+
+    def copy(self, node: str) -> dict:
+        return next((copy for copy in self.group().get("copies", ()) if copy["node"] == node), {})
+
+    def until_whole(self) -> None:
+        self.until(lambda: all(self.copy(name).get("current") for name in MAIL_NODES), PATIENCE_S, "current copies")
+        self.wait_healthy(PATIENCE_S)
+
+    def until_written(self) -> None:
+        goal = len(self.writers.acknowledged) + ROWS
+        self.until(lambda: len(self.writers.acknowledged) >= goal, PATIENCE_S, "writes are acknowledged")
+
+    def rows(self, node: str) -> set[int]:
+        return set(map(int, self.nodes[node].run([*self.database.local, "SELECT id FROM notes"]).stdout.split()))
+
+    def kept(self, node: str) -> list[str]:
+        return self.nodes[node].run(f"ls -d {self.database.kept}", check=False).stdout.split()
+
+    def check_nothing_lost(self, node: str) -> None:
+        acknowledged = set(self.writers.acknowledged)
+        lost = acknowledged - self.rows(node)
+        assert not lost, f"{node} lacks {len(lost)} of {len(acknowledged)} acknowledged rows\n{self.story()}"
+
+    def check_equal(self) -> None:
+        """While nobody writes."""
+        self.until(lambda: self.rows("n1") == self.rows("n2"), PATIENCE_S, "both nodes have the same rows")
+
+
+@contextmanager
+def started(database: Database) -> Iterator[Pair]:
+    """For a fixture of a module that is marked `alone`. The nodes' journals are left in build/cluster-logs."""
+    pair = Pair(Lab(f"{NAME[:7]}d", **SAY), database)
+    try:
+        pair.start()
+        yield pair
+    except Missing as error:
+        missing(error)
+    finally:
+        try:
+            if pair.nodes:
+                pair.save_logs(BUILD / "cluster-logs" / f"{database.agent}.txt", mail=False)
+        finally:
+            pair.lab.down()
+
+
+def power_cuts(pair: Pair) -> None:
+    """The primary loses power under load, and comes back as a copy without being seeded."""
+    kept = {name: pair.kept(name) for name in MAIL_NODES}
+    with pair.writers.writing():
+        for turn in range(ROUNDS):
+            pair.until_written()
+            lost, cut_s = pair.active, time.monotonic()
+            pair.lab.cut(lost)
+            pair.until_active(other(lost), PATIENCE_S)
+            pair.until_written()
+            pair.check_nothing_lost(other(lost))
+            pause_s, count = pair.writers.longest_pause_s(cut_s), len(pair.writers.acknowledged)
+            print(f"power cut {turn + 1}: no write for {pause_s:.1f} s; all {count} acknowledged rows are there")
+            pair.lab.on(lost)
+            pair.until_whole()
+            assert pair.kept(lost) == kept[lost], f"{lost} was copied in full"
+    pair.check_equal()
+
+
+def switchover(pair: Pair) -> None:
+    source = pair.active
+    kept = pair.kept(source)
+    with pair.writers.writing():
+        pair.until_written()
+        began_s = time.monotonic()
+        pair.ctl(source, f"switchover mail --to {other(source)} --reason test --yes", timeout_s=PATIENCE_S)
+        pair.until_active(other(source), PATIENCE_S)
+        pair.until_written()
+        pair.check_nothing_lost(other(source))
+        pair.until_whole()
+        print(f"switchover: no write for {pair.writers.longest_pause_s(began_s):.1f} s")
+    assert pair.kept(source) == kept
+    pair.check_equal()
+
+
+def old_copy_alone(pair: Pair) -> list[int]:
+    """The copy is away, the primary dies, the old copy boots. Returns the rows that the operator has given up."""
+    primary = pair.active
+    old, kept = other(primary), pair.kept(primary)
+    with pair.writers.writing():
+        pair.until_written()
+        pair.lab.cut(old)
+        pair.until(lambda: pair.copy(old).get("current") is False, PATIENCE_S, "the copy is recorded as old")
+        pair.until_written()
+        pair.lab.cut(primary)
+    count = len(pair.writers.acknowledged)
+    pair.lab.on(old)
+    pair.until(lambda: pair.view(old).get("ready"), PATIENCE_S, f"{old} is back")
+    with pair.writers.writing():
+        pair.never(lambda: pair.active == old, REFUSED_S, "the old copy was promoted")
+    assert len(pair.writers.acknowledged) == count, "a write was acknowledged by the old copy"
+    pair.ctl(old, f"copies use mail {old} --reason test --yes", timeout_s=PATIENCE_S)
+    pair.until_active(old, PATIENCE_S)
+    given_up = sorted(set(pair.writers.acknowledged) - pair.rows(old))
+    assert given_up, "the story needs rows that only the former primary has"
+    with pair.writers.writing():
+        pair.until_written()
+    pair.lab.on(primary)
+    pair.until(lambda: "diverged" in str(pair.copy(primary)), PATIENCE_S, f"{primary} says that it has diverged")
+    assert not pair.copy(primary)["current"] and pair.kept(primary) == kept
+    assert pair.rows(primary) >= set(given_up), "the former primary has dropped acknowledged rows"
+    pair.ctl(old, f"copies seed mail {primary} --yes", timeout_s=PATIENCE_S)
+    pair.until_whole()
+    assert len(pair.kept(primary)) == len(kept) + 1
+    pair.check_equal()
+    pair.writers.acknowledged = sorted(set(pair.writers.acknowledged) - set(given_up))
+    pair.check_nothing_lost(primary)
+    return given_up
