@@ -51,6 +51,8 @@ def see_to_copies(world: World, group: GroupName, lost_for_good: set[str]) -> No
     if world.active_on(group) is None and set(records) <= {*stale, *lost_for_good}:
         reports = {n: copy_vetoes.report_of(facts, group, RESOURCE, n) for n in stale if n not in lost_for_good}
         whole = [n for n, seen in reports.items() if seen is not None and seen.data is not Data.PARTIAL]
+        if whole and (owner := state.group(group).owner) in lost_for_good and owner is not None:
+            world.power_off(owner)
         if whole:
             order(world, "use", group, max(whole, key=lambda n: (records[n].current, records[n].since)))
 

@@ -158,7 +158,8 @@ class CopyDuty:
         if g.phase is Phase.ACTIVE:
             return g.owner
         seen = copy_vetoes.report_of(self.ctx.facts(), t.group, t.resource, g.owner)
-        return g.owner if seen is not None and seen.waiting else ""
+        slow = self.ctx.now_ns - t.changed_ns >= self.ctx.timings.detection_ms * MS
+        return g.owner if slow and seen is not None and seen.waiting else ""
 
     def _terms(self, t: Tended) -> CopyTerms:
         spec, copy = self.ctx.spec.groups[t.group], self._copy(t)

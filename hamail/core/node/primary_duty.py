@@ -20,6 +20,7 @@ from hamail.model.reason import Reason, reason
 from hamail.model.state import Phase
 
 RETRY_MS = 5000  # before the primary waits again for a copy that did not get in step
+MOVING_PATIENCE = 3  # times `detection`: a former primary begins to follow only after the first
 UNKNOWN = Peer(link=Link.AWAY)
 
 
@@ -148,11 +149,13 @@ class Primary:
             return reason("copy.left_behind")
         why = copy_vetoes.own_word(self.resource, copy, seen) if copy.current and seen is not None else None
         why = why or (None if peer.link is Link.IN_STEP else reason("copy.away"))
-        if why is None or not (own.waiting or ctx.state.group(self.group).phase is Phase.ACTIVE):
+        active = ctx.state.group(self.group).phase is Phase.ACTIVE
+        if why is None or not (own.waiting or active):
             self._astray_ns.pop(node, None)
             return None
         since_ns = self._astray_ns.setdefault(node, ctx.now_ns)
-        return why if ctx.now_ns - since_ns >= ctx.timings.detection_ms * MS else None
+        patience_ms = ctx.timings.detection_ms * (1 if active else MOVING_PATIENCE)
+        return why if ctx.now_ns - since_ns >= patience_ms * MS else None
 
     def _tolerable(self, node: NodeName, copy: Copy, own: CopyReport | None) -> bool:
         limit = copy_rules.replicated(self.ctx.spec.groups[self.group])[self.resource]
