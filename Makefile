@@ -4,6 +4,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 LAB ?= lab
 export HAMAIL_LAB := $(LAB)
+ON_STORAGE = $(if $(STORAGE),--storage $(STORAGE))
 
 .DEFAULT_GOAL := help
 .PHONY: schemas diagrams help venv packages check test unit-test model cluster-test profiles bench-migration demo bench simulate mutants soak fuzz coverage lab exec lab-down lab-status reference pictures deb wheel install lock audit clean
@@ -68,8 +69,8 @@ coverage: venv ## branch coverage of core, consensus and executor; fails below 9
 soak: packages venv ## failovers on real nodes under random faults (FAILOVERS=n SEED=s LABS=k MINUTES=m KINDS=a,b PLANT=bug)
 	@$(BIN)/python -m tests.soak $(if $(FAILOVERS),--failovers $(FAILOVERS)) $(if $(SEED),--seed $(SEED)) $(if $(LABS),--labs $(LABS)) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(KINDS),--kinds $(KINDS)) $(if $(PLANT),--plant $(PLANT))
 
-lab: packages venv ## a running cluster of three real nodes (LAB=name for another one)
-	@$(BIN)/python -m tests.lab up $(UP)
+lab: packages venv ## a running cluster of three real nodes (LAB=name for another one, STORAGE=drbd)
+	@$(BIN)/python -m tests.lab up $(ON_STORAGE) $(UP)
 
 exec: venv ## make exec NODE=n1 CMD='hamailctl status'
 	@$(BIN)/python -m tests.lab exec $(or $(NODE),n1) $(if $(CMD),'$(subst ','\'',$(CMD))')

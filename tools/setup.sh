@@ -16,6 +16,8 @@ mke2fs:e2fsprogs
 arping:iputils-arping
 losetup:mount
 nsenter:util-linux
+qemu-system-x86_64:qemu-system-x86
+zstd:zstd
 "
 
 # The agents are tried on real services and file systems, in namespaces of their own; the model is checked with spin.

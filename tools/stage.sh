@@ -115,6 +115,7 @@ for folder in . prometheus grafana; do
     find "$data/samples/$folder" -maxdepth 1 -type f -exec install -D -m 0644 -t "$dest/usr/share/hamail/samples/$folder" {} +
 done
 install -D -m 0644 packaging/needrestart.conf "$dest/etc/needrestart/conf.d/hamail.conf"
+install -m 0755 packaging/drbd-fence-peer "$dest$home/bin/hamail-drbd-fence-peer"
 
 # Man pages and completion come from the commands and the configuration's reader themselves.
 libraries=

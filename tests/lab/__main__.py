@@ -6,7 +6,7 @@ import shlex
 import sys
 
 from tests.lab import cgroup, features, lun, profile
-from tests.lab.lab import Lab, LabError, labs, top_folder
+from tests.lab.lab import STORAGES, Lab, LabError, labs, top_folder
 from tests.lab.node import ENVIRONMENT, REBOOT_STATUS, NodeError
 from tests.lab.pdu import Mode, Pdu
 
@@ -35,6 +35,7 @@ def parser() -> argparse.ArgumentParser:
     up.add_argument("--watchdog-resets", action="store_true", help="an expired watchdog boots its node again")
     up.add_argument("--profile", choices=profile.names(), help="an ordinary mail server on n1, hamail not yet set up")
     up.add_argument("--lun-mb", type=int, default=lun.SIZE_BYTES >> 20, help="size of the LUN (default: %(default)s)")
+    up.add_argument("--storage", choices=STORAGES, default="lun", help="a shared LUN, or a disk in each mail node")
     command("down", "remove every trace of the lab")
     command("list", "labs on this machine")
     command("check", "can this machine host a lab?")
@@ -51,6 +52,7 @@ def parser() -> argparse.ArgumentParser:
     )
     command("slow", "limit the rate to a host, as 256kbit", "node", "rate")
     command("unplug", "carrier loss at a host", "node")
+    command("cut-replication", "only DRBD's link, without carrier loss")
     command("heal", "take all network faults back")
     command("san-off", "the node's path to the LUN is gone", "node")
     command("san-hang", "the node's I/O on the LUN hangs", "node")
@@ -101,7 +103,8 @@ def act(lab: Lab, options: argparse.Namespace) -> int:
             say(f"users {', '.join(chosen.users)}, password {profile.PASSWORD}. To make a pair, run on n1:")
             print(shlex.join(ordinary.init_command(lab, chosen)))
         case "up":
-            lab.up(options.detection, options.mmp, options.watchdog_resets, lun_bytes=options.lun_mb << 20)
+            storage = {"lun_bytes": options.lun_mb << 20, "storage": options.storage}
+            lab.up(options.detection, options.mmp, options.watchdog_resets, **storage)
         case "down":
             lab.down()
         case "list":
@@ -122,6 +125,8 @@ def act(lab: Lab, options: argparse.Namespace) -> int:
             lab.switch.slow(options.node, options.rate)
         case "unplug":
             lab.switch.unplug(options.node)
+        case "cut-replication":
+            lab.switch.cut_replication()
         case "heal":
             lab.heal()
         case "freeze":

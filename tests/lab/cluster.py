@@ -47,9 +47,7 @@ timeout = "10s"
 failovers = "off"
 nodes = ["n1", "n2"]
 
-[groups.mail.resources.storage]
-agent = "hamail:filesystem"
-parameters = {{ device = "/dev/lun", directory = "/srv/mail", fstype = "ext4" }}
+{storage}
 
 [groups.mail.resources.dovecot]
 agent = "hamail:dovecot"
@@ -65,6 +63,20 @@ parameters = {{ address = "{vip}/24 {vip6}/64", interface = "eth0" }}
 after = ["dovecot"]
 """
 
+LUN = """\
+[groups.mail.resources.storage]
+agent = "hamail:filesystem"
+parameters = { device = "/dev/lun", directory = "/srv/mail", fstype = "ext4" }"""
+DRBD = """\
+[groups.mail.resources.disk]
+agent = "hamail:drbd"
+parameters = { resource = "r0", device = "/dev/drbd0" }
+
+[groups.mail.resources.storage]
+agent = "hamail:filesystem"
+parameters = { device = "/dev/drbd0", directory = "/srv/mail", fstype = "ext4" }
+after = ["disk"]"""
+
 NODE = """\
 node = "{node}"
 """
@@ -72,9 +84,9 @@ WATCHDOG = 'watchdog_device = "/dev/watchdog"\n'
 ALLOW = '[allow]\nagents = ["lab:*"]\ndrills = true\n'  # the tests' own agents
 
 
-def cluster_toml(addresses: Addresses, detection: str) -> str:
+def cluster_toml(addresses: Addresses, detection: str, storage: str = LUN) -> str:
     hosts = {host: addresses.v4(host) for host in (*NODES, "pdu")}
-    names = {"name": NAME, "detection": detection, "user": pdu.USER}
+    names = {"name": NAME, "detection": detection, "user": pdu.USER, "storage": storage}
     return CLUSTER.format(**hosts, **names, vip=addresses.vip, vip6=addresses.vip6)
 
 

@@ -49,6 +49,7 @@ BUILD_TIMEOUT_S = 900
 MAIL_PACKAGES = ("postfix", "dovecot-core", "dovecot-imapd", "dovecot-lmtpd")
 ARCHIVES = "/var/cache/mail-packages"  # on the nodes of a profile: the packages of Postfix and Dovecot
 KEPT = {"base": 2, "package": 8, "hamail": 8, "lists": 2, "software": 14, "server": 14, "installed": 14}
+KEPT |= {"kernel": 2, "machine": 4}
 RECENT_S = 1800  # another work tree may be about to mount a layer that it has just built or looked up
 
 SOFTWARE = f"""
@@ -109,10 +110,27 @@ class Images:
 
     def _build_software(self, target: Path, base: Path, names: list[str]) -> None:
         self.say(f"installing {' '.join(names)} into a layer")
-        lists = self._cached("lists", [SUITE, str(datetime.datetime.now(datetime.UTC).date())], apt.update)
         with tempfile.TemporaryDirectory() as archives:
-            apt.download(lists, base, names, Path(archives))
+            apt.download(self._lists(), base, names, Path(archives))
             self._run_in_layer(target, [base], Path(archives), SOFTWARE)
+
+    def _lists(self) -> Path:
+        return self._cached("lists", [SUITE, str(datetime.datetime.now(datetime.UTC).date())], apt.update)
+
+    def storage_machine(self) -> Path:
+        """The folder with what a storage machine boots; built where it is not cached."""
+        from tests.lab import storage_image  # it imports hamail, which the lab's small servers cannot
+
+        self.folder.mkdir(parents=True, exist_ok=True)
+        base = self._cached("base", self._base_key(), self._build_base)
+
+        def fetch(target: Path) -> None:
+            self.say("fetching Debian's kernel and drbd-utils for the storage machines (once a week)")
+            storage_image.fetch(target, self._lists(), base)
+
+        packages = self._cached("kernel", [base.name, *storage_image.PACKAGES, *storage_image.UNPACKED], fetch)
+        key = [packages.name, *(file.read_text() for file in storage_image.SOURCES)]
+        return self._cached("machine", key, lambda to: storage_image.build(to, packages, base))
 
     def package(self) -> Path:
         """The folder with hamail's package, as `make deb` builds it; built where it is not cached."""

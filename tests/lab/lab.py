@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from tests.lab import cgroup, cluster, features, lun, mailhost, pdu
+from tests.lab import cgroup, cluster, drbd, features, lun, mailhost, pdu
 from tests.lab.cgroup import HIERARCHIES, Cgroup
 from tests.lab.fuse import unmount
 from tests.lab.image import SOURCE, Images
@@ -30,6 +30,7 @@ LAB_NUMBERS = 256
 PDU_TIMEOUT_S = 10.0
 HEALTHY_TIMEOUT_S = 60.0
 POLL_S = 0.05
+STORAGES = ("lun", "drbd", "drbd-empty")
 
 
 class LabError(Exception):
@@ -70,7 +71,8 @@ class Lab:
         self.plugs = cluster.MAIL_NODES
 
     def _node(self, name: str) -> Node:
-        image = self.image if name in cluster.MAIL_NODES else None
+        disk = self.image if self.storage == "lun" else self.folder / name / "disk.img"
+        image = disk if name in cluster.MAIL_NODES else None
         return Node(self.name, self.prefix, name, self.folder / name, self.switch, image)
 
     # Life
@@ -95,6 +97,7 @@ class Lab:
         lun_bytes: int = lun.SIZE_BYTES,
         volatile: bool = False,
         packages: Sequence[str] = (),
+        storage: str = "lun",
     ) -> None:
         """Build what is not cached and boot everything, in place of an older lab of this name.
 
@@ -102,13 +105,18 @@ class Lab:
         not leave its node off but boots it again. `furnish` may change a node's disk before the first boot. Raises
         Missing where the machine cannot host a lab. `profile`: the nodes have its software and mail configuration, and
         the LUN is empty (see `ordinary.up`). `volatile`: see `Node.mount_root`. `packages`: further Debian packages
-        for nodes without a profile.
+        for nodes without a profile. `storage`: a shared "lun"; "drbd", set up and in sync (see `drbd.py`); or
+        "drbd-empty", with DRBD's tools and two empty disks.
         """
+        if storage not in STORAGES:
+            raise LabError(f"there is no storage {storage!r}: {', '.join(STORAGES)}")
         layers = self.build(profile, packages)
+        machine = None if storage == "lun" else self._build_storage_machine()
         self.down()
         started_s = time.monotonic()
-        self._bind(self._claim_number())
-        self._save(detection=detection, mmp=mmp, watchdog_resets=watchdog_resets)
+        number = self._claim_number()
+        self._save(detection=detection, mmp=mmp, watchdog_resets=watchdog_resets, storage=storage)
+        self._bind(number)
         cluster.make_password(self.pdu_password_file)
         self.switch.up()
         for host in ("client", "pdu"):
@@ -117,9 +125,15 @@ class Lab:
             node.folder.mkdir(parents=True, exist_ok=True)
             (node.folder / "layers").write_text("\n".join(map(str, layers)))
             node.mount_root(volatile)
+            if node.replicates:
+                drbd.furnish(node, machine, configured=storage == "drbd")
         with ThreadPoolExecutor() as pool:
             content = None if profile else layers[0] / mailhost.LUN_CONTENT
-            made = pool.submit(lun.create, self.image, content, mmp, lun_bytes)
+            if machine:
+                disks = [self.nodes[name].image for name in cluster.MAIL_NODES]
+                made = pool.submit(drbd.create, disks, machine, content if storage == "drbd" else None, lun_bytes)
+            else:
+                made = pool.submit(lun.create, self.image, content, mmp, lun_bytes)
             cluster.make_certificates(self.folder / "pki")
             list(pool.map(lambda node: self._furnish(node, detection, hamail, furnish), self.nodes.values()))
             made.result()
@@ -133,6 +147,13 @@ class Lab:
         if lacks:
             raise Missing(features.sentence(lacks))
         return Images(top_folder() / "images", self.say).layers(profile, packages)
+
+    def _build_storage_machine(self) -> Path:
+        if not (shutil.which("qemu-system-x86_64") and Path("/dev/net/tun").exists() and os.uname()[4] == "x86_64"):
+            raise Missing(
+                "a lab on DRBD needs an amd64 machine with /dev/net/tun and qemu-system-x86 (`make packages`)"
+            )
+        return Images(top_folder() / "images", self.say).storage_machine()
 
     def down(self) -> None:
         """Remove every trace, also of a lab that was left half-made or whose processes were killed."""
@@ -156,6 +177,9 @@ class Lab:
     def _furnish(self, node: Node, detection: str, hamail: bool, furnish: Callable[[Node], None] | None) -> None:
         certificates = self.folder / "pki"
         cluster.configure(node.root, node.name, self.addresses, detection, certificates, self.pdu_password_file)
+        if self.storage == "drbd":
+            text = cluster.cluster_toml(self.addresses, detection, cluster.DRBD)
+            cluster.write(node.root / "etc/hamail/cluster.toml", text)
         if furnish:
             furnish(node)
         if hamail:
@@ -212,6 +236,10 @@ class Lab:
     @property
     def detection(self) -> str:
         return self._state()["detection"]
+
+    @property
+    def storage(self) -> str:
+        return self._state().get("storage", "lun")
 
     @property
     def watchdog_resets(self) -> bool:
@@ -338,6 +366,8 @@ class Lab:
             for group in status["groups"]:
                 if group["phase"] != "active":
                     return f"{name} sees group {group['name']} {group['phase']}: {group['sentence']}"
+                if old := [copy["node"] for copy in group.get("copies", ()) if not copy["current"]]:
+                    return f"{name} sees an old copy of group {group['name']} on {old[0]}"
                 owners.add(group["owner"])
             for view in status["nodes"]:
                 ready = view["witness"] or (view["joined"] and view["ready"] and not view["standby"])

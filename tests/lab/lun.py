@@ -10,6 +10,8 @@ import os
 import struct
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from tests.lab.arrivals import Arrivals
@@ -17,6 +19,7 @@ from tests.lab.fuse import DIRECT_IO, FSYNC, OPEN, READ, WRITE, FuseFile
 
 SIZE_BYTES = 256 << 20
 LOOP_CLR_FD = 0x4C01
+BLKROSET = 0x125D
 PRIORITY = -10  # a SAN has processors of its own: without it the replay of a journal takes seconds on a busy machine
 MKE2FS_TIMEOUT_S = 60
 
@@ -60,21 +63,20 @@ def attach(path: Path) -> str:
     return subprocess.run(command, check=True, capture_output=True, text=True, timeout=10).stdout.strip()
 
 
+def loops(path: Path) -> Iterator[str]:
+    """The loop devices over `path`."""
+    for backing in Path("/sys/block").glob("loop*/loop/backing_file"):
+        with suppress(OSError):  # freed meanwhile
+            if backing.read_text().strip().removesuffix(" (deleted)") == str(path):
+                yield f"/dev/{backing.parts[-3]}"
+
+
 def detach(path: Path) -> None:
     """Free every loop device over `path`; one that is still in use goes by itself with its last user."""
-    for backing in Path("/sys/block").glob("loop*/loop/backing_file"):
-        try:
-            if backing.read_text().strip().removesuffix(" (deleted)") != str(path):
-                continue
-            device = os.open(f"/dev/{backing.parts[-3]}", os.O_RDONLY)
-        except OSError:
-            continue  # freed meanwhile
-        try:
+    for loop in loops(path):
+        with suppress(OSError), open(loop, "rb", buffering=0) as device:
+            fcntl.ioctl(device, BLKROSET, struct.pack("i", 0))  # the flag would stay for the device's next user
             fcntl.ioctl(device, LOOP_CLR_FD)
-        except OSError:
-            pass
-        finally:
-            os.close(device)
 
 
 if __name__ == "__main__":

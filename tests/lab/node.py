@@ -49,7 +49,7 @@ class Node:
         self.name = name
         self.folder = folder
         self.switch = switch
-        self.image = image  # of the LUN; None: a node without storage and watchdog, such as the witness
+        self.image = image  # of the LUN or its own disk; None: a node without storage and watchdog, such as the witness
         self.root = folder / "root"
         self.log = folder / "node.log"
         self.machine = Cgroup(f"{prefix}-{name}")
@@ -143,6 +143,11 @@ class Node:
             self.watchdog.send(signal.SIGUSR2)
 
     # Storage
+
+    @property
+    def replicates(self) -> bool:
+        """It has a disk of its own and a storage machine with DRBD, in place of a path to the LUN."""
+        return self.image is not None and self.image.parent == self.folder
 
     def san_off(self) -> None:
         """The path to the LUN is gone: I/O errors until the node is power-cycled."""
@@ -240,6 +245,9 @@ class Node:
         for file in ("lun", "watchdog"):
             lun.detach(self.folder / file)
             unmount(self.folder / file)
+        if self.replicates:
+            lun.detach(self.image)
+            (self.folder / "storage/commands").unlink(missing_ok=True)
         for group in (self.path, self.machine):
             group.remove()
         self.watchdog.kill()
@@ -261,12 +269,26 @@ class Node:
         (self.folder / "generation.new").rename(self.folder / "generation")  # others read it at any moment
         binds = []
         if self.image is not None:
-            file = self._serve("lun", self.path, ["tests.lab.lun", str(self.folder / "lun"), str(self.image)])
-            binds.append(f"--bind={lun.attach(file)}:/dev/lun")
+            binds += self._start_storage_machine() if self.replicates else self._start_path()
             order = [self.lab, self.name, str(generation)]
             file = self._serve("watchdog", self.watchdog, ["tests.lab.watchdog", str(self.folder / "watchdog"), *order])
             binds.append(f"--bind={file}:/dev/watchdog")
         self._boot(binds, generation)
+
+    def _start_path(self) -> list[str]:
+        file = self._serve("lun", self.path, ["tests.lab.lun", str(self.folder / "lun"), str(self.image)])
+        return [f"--bind={lun.attach(file)}:/dev/lun"]
+
+    def _start_storage_machine(self) -> list[str]:
+        self.switch.attach_storage(self.name)
+        (self.folder / "storage").mkdir(exist_ok=True)
+        server = ["tests.lab.storage_machine", str(self.folder / "lun"), self.lab, self.name]
+        return [
+            f"--bind={lun.attach(self._serve('lun', self.path, server))}:/dev/drbd0",
+            f"--bind={lun.attach(self.image)}:/dev/lun",
+            f"--bind={self.folder}/storage:/run/storage-machine",
+            f"--bind-ro={self.folder}/modules:/sys/module",
+        ]
 
     def mount_root(self, volatile: bool = False) -> None:
         """The disk: its own layer over those of the image, named in `layers` by the lab.
@@ -302,6 +324,8 @@ class Node:
         nspawn += ["--resolv-conf=off", "--timezone=off", "--link-journal=no", *binds]
         ended = [sys.executable, "-m", "tests.lab", "--lab", self.lab, "power-lost", self.name, str(generation)]
         silent = f"sleep {self.firmware_s}; " if generation > 1 and self.firmware_s else ""
+        if self.replicates:
+            silent += f"until [ -S {shlex.quote(str(self.folder))}/storage/commands ]; do sleep 0.1; done; "
         script = f"{silent}{shlex.join(nspawn)}; exec {shlex.join(ended)} $?"
         self._spawn(self.machine, ["sh", "-c", script])
 

@@ -24,13 +24,16 @@ DEFERRED, HELD = "deferred@pdu.lab", "held@pdu.lab"  # no mail server runs there
 SIEVE = 'require "fileinto";\nif header :contains "subject" "newsletter" { fileinto "News"; }\n'
 
 
-def up(lab: Lab, profile: Profile, lun_bytes: int = lun.SIZE_BYTES, volatile: bool = True) -> None:
+def up(
+    lab: Lab, profile: Profile, lun_bytes: int = lun.SIZE_BYTES, volatile: bool = True, storage: str = "lun"
+) -> None:
     lab.up(
         hamail=False,
         furnish=lambda node: furnish(lab, node, profile),
         profile=profile,
         lun_bytes=lun_bytes,
         volatile=volatile,
+        storage=storage,
     )
     first = lab.nodes["n1"]
     if profile.mounted:

@@ -1,7 +1,8 @@
 """The lab's switch: a bridge in a network namespace of its own; the host has no address on it.
 
 Hosts hang on it by ports `p-NAME`. Frames between ports can be dropped one way, both ways, in part, or slowed down,
-without the hosts losing carrier; `unplug` takes the carrier too.
+without the hosts losing carrier; `unplug` takes the carrier too. The storage machines of a lab on DRBD hang on a second
+bridge by ports `d-NAME`, and share every fault of their node's port.
 """
 
 import hashlib
@@ -50,9 +51,8 @@ class Switch:
 
     def up(self) -> None:
         run("ip", "netns", "add", self.namespace)
-        self._ip(
-            "link set lo up", "link add br0 type bridge stp_state 0 forward_delay 0 mcast_snooping 0", "link set br0 up"
-        )
+        bridge = "link add {} up type bridge stp_state 0 forward_delay 0 mcast_snooping 0"
+        self._ip("link set lo up", bridge.format("br0"), bridge.format("br1"))
         self._nft(f"add table bridge {TABLE}; add chain bridge {TABLE} wire {{ type filter hook forward priority 0; }}")
 
     def attach(self, host: str) -> None:
@@ -72,6 +72,11 @@ class Switch:
             f"addr add {self.addresses.v4(host)}/24 dev eth0",
             f"addr add {self.addresses.v6(host)}/64 dev eth0 nodad",
         )
+
+    def attach_storage(self, host: str) -> None:
+        """A port for the storage machine of `host`, which has the same addresses. It stays until the lab goes down."""
+        run("ip", "-n", self.namespace, "tuntap", "add", f"d-{host}", "mode", "tap", check=False)
+        self._ip(f"link set d-{host} master br1 up")
 
     def detach(self, host: str) -> None:
         run("ip", "-n", self.namespace, "link", "del", f"p-{host}", check=False)
@@ -93,6 +98,7 @@ class Switch:
     def unplug(self, host: str) -> None:
         """Carrier loss at the host."""
         run("ip", "-n", self.namespace, "link", "set", f"p-{host}", "down", check=False)
+        run("ip", "-n", self.namespace, "link", "set", f"d-{host}", "down", check=False)
 
     def disconnect(self, host: str) -> None:
         """For good, until it is attached again: `heal` must not bring a machine back on the wire that is off, since its
@@ -101,11 +107,12 @@ class Switch:
 
     def plug(self, host: str) -> None:
         run("ip", "-n", self.namespace, "link", "set", f"p-{host}", "up")
+        run("ip", "-n", self.namespace, "link", "set", f"d-{host}", "up", check=False)
 
     def drop(self, source: str, destination: str = "any", percent: int = 100) -> None:
         """One way: frames from `source` to `destination` vanish, or `percent` of them. `any` stands for every host."""
-        match = [f"iifname p-{source}"] if source != "any" else []
-        match += [f"oifname p-{destination}"] if destination != "any" else []
+        match = [f"iifname {ports(source)}"] if source != "any" else []
+        match += [f"oifname {ports(destination)}"] if destination != "any" else []
         match += [f"numgen random mod 100 < {percent}"] if percent < 100 else []
         self._nft(f"add rule bridge {TABLE} wire {' '.join(match)} counter drop")
 
@@ -114,27 +121,33 @@ class Switch:
         rules = []
         for a in left:
             for b in right:
-                rules += [f"iifname p-{a} oifname p-{b}", f"iifname p-{b} oifname p-{a}"]
+                rules += [f"iifname {ports(x)} oifname {ports(y)}" for x, y in ((a, b), (b, a))]
         self._nft("; ".join(f"add rule bridge {TABLE} wire {rule} counter drop" for rule in rules))
 
     def isolate(self, host: str) -> None:
         """From everyone, the client and the PDU included, without carrier loss."""
         self._nft(
-            f"add rule bridge {TABLE} wire iifname p-{host} counter drop; "
-            f"add rule bridge {TABLE} wire oifname p-{host} counter drop"
+            f"add rule bridge {TABLE} wire iifname {ports(host)} counter drop; "
+            f"add rule bridge {TABLE} wire oifname {ports(host)} counter drop"
         )
+
+    def cut_replication(self) -> None:
+        """Only between the storage machines, as when DRBD has a cable of its own."""
+        self._nft(f'add rule bridge {TABLE} wire iifname "d-*" counter drop')
 
     def slow(self, host: str, rate: str) -> None:
         """Limit what goes to `host` to a rate in tc's notation, e.g. 256kbit."""
         limit = ("tbf", "rate", rate, "burst", "4kb", "latency", "2s")
         run("tc", "-n", self.namespace, "qdisc", "replace", "dev", f"p-{host}", "root", *limit)
+        run("tc", "-n", self.namespace, "qdisc", "replace", "dev", f"d-{host}", "root", *limit, check=False)
 
     def heal(self) -> None:
         """Take back drop, partition, isolate, slow and unplug."""
         self._nft(f"flush chain bridge {TABLE} wire")
         listing = run("ip", "-n", self.namespace, "-br", "link", "show", "type", "veth").stdout
         for port in (line.split("@")[0] for line in listing.splitlines()):
-            run("tc", "-n", self.namespace, "qdisc", "del", "dev", port, "root", check=False)
+            for device in (port, port.replace("p-", "d-", 1)):
+                run("tc", "-n", self.namespace, "qdisc", "del", "dev", device, "root", check=False)
             self.plug(port.removeprefix("p-"))
 
     def _ip(self, *commands: str) -> None:
@@ -142,6 +155,10 @@ class Switch:
 
     def _nft(self, rules: str) -> None:
         run("ip", "netns", "exec", self.namespace, "nft", rules)
+
+
+def ports(host: str) -> str:
+    return f"{{ p-{host}, d-{host} }}"
 
 
 def ip_batch(namespace: str, *commands: str) -> None:

@@ -1,0 +1,308 @@
+"""The actions of hamail:drbd. docs/drbd.md explains how they keep the rule for copies."""
+
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from hamail.ocf import commands, drbd_config, drbd_state, prepared, replica, units
+from hamail.ocf.agent import Call
+from hamail.ocf.codes import Code, Failure
+from hamail.ocf.drbd_notes import Notes
+from hamail.ocf.drbd_state import State
+from hamail.ocf.replica import Data, Mistake, Role
+
+VERSION = Path("/sys/module/drbd/version")
+FILES = (drbd_config.MAIN_FILE, drbd_config.FOLDER)
+POLL_S = 0.05
+HANDLER_WAIT_S = 2.0
+CONNECT_WAIT_S = 5.0
+SEED_WAIT_S = 30.0
+CLOSE_WAIT_S = 3.0  # udev opens the device for a moment after its last writer has closed it
+
+
+def major() -> int:
+    """Of the kernel module; 0 while it is not loaded."""
+    try:
+        return int(VERSION.read_text().partition(".")[0])
+    except FileNotFoundError:
+        return 0
+
+
+class Resource:
+    def __init__(self, call: Call) -> None:
+        self.call = call
+        self.name, self.device = call.text("resource"), call.text("device")
+        self.minor = str(drbd_config.minor_of(self.device))
+        self.terms = replica.terms(call)
+        self.notes = Notes(self.name)
+
+    @property
+    def alone(self) -> bool:
+        """The log has the other copy as old."""
+        return bool(self.terms.peers) and not self.terms.wait_for
+
+    def monitor(self) -> Code:
+        return self._report(self._look())
+
+    def validate(self) -> None:
+        self._load()
+        self._check_files()
+        if not os.access(drbd_config.HANDLER, os.X_OK):
+            raise Failure(Code.INSTALLED, f"{drbd_config.HANDLER} is missing: install hamail's package")
+
+    def start(self) -> None:
+        self._load()
+        state = self._look()
+        if state.primary:
+            self.demote()
+            state = self._look()
+        if not drbd_state.running(state, self.notes):
+            self._check_files(remembered=True)
+            self._up(state)
+
+    def stop(self) -> None:
+        self.demote()
+        if self._look().role:
+            self._run("drbdsetup", "down", self.name)
+
+    def promote(self) -> None:
+        self._check_files(remembered=True)
+        state = self._look()
+        if state.primary and state.disk == "UpToDate":
+            self._check_kernel()
+            self._lead(state)
+            return
+        self._check_data(state)
+        try:
+            state = self._promote_alone(state) if self.alone else self._promote_together(state)
+        except Failure:
+            self.notes.end_promotion()
+            raise
+        self.notes.failed.remove()
+        self.notes.split.remove()
+        self._connect(state)
+
+    def replicate(self) -> Code:
+        was_alone = bool(self.notes.alone)
+        if not self.alone:
+            self.notes.alone.remove()  # first: only what is seen after this proves that the peer is waited for
+        state = self._look()
+        if state.primary and not self.notes.detached:
+            if self.alone and not was_alone and state.in_sync:
+                self._permit()
+                state = self._disconnect()  # hamail has missed the peer before DRBD has, and writes hang meanwhile
+            state = self._lead(state)
+            if state.in_sync and not self.alone:
+                self._check_kernel()
+        elif drbd_state.running(state, self.notes) and self._data(state) is not Data.DIVERGED:
+            self._connect(state)
+        self._report(state)
+        return Code.SUCCESS
+
+    def abort(self) -> None:
+        self.notes.end_promotion()
+        state = self._look()
+        if state.primary:
+            # The link may be dead without DRBD knowing it yet. Once disconnected, it is frozen now or never.
+            self._thaw(state if state.connection == "StandAlone" else self._disconnect())
+
+    def demote(self) -> None:
+        self.notes.end_promotion()
+        state = self._look()
+        if state.primary and state.suspended:
+            self.abort()
+            state = self._look()
+        if state.primary:
+            self._release("secondary", self.name if major() >= 9 else self.minor)
+        if state.role and self.notes.detached:
+            self._release("down", self.name)
+
+    def seed(self) -> None:
+        self._load()
+        self._check_files()
+        state = self._look()
+        if state.primary or self.terms.primary in {"", self.terms.node}:
+            raise Failure(Code.GENERIC, f"{self.name} is only seeded while another node is its primary")
+        if self.notes.split and state.disk in {*drbd_state.WHOLE_DISKS, "Outdated"}:
+            self._discard(state)
+            return
+        self.notes.failed.put()
+        if state.role:
+            self._run("drbdsetup", "down", self.name)
+        self._run("drbdadm", "create-md", "--force", self.name)
+        self._up(State())
+
+    def _discard(self, state: State) -> None:
+        """After a split brain only the blocks that either side has changed need to be copied."""
+        if state.connection != "StandAlone":
+            self._disconnect()
+        self._run("drbdadm", "connect", "--discard-my-data", self.name)
+        if not self._until(lambda seen: seen.connected, SEED_WAIT_S).connected:
+            self._disconnect()  # or it would discard the data later, whoever is the primary then
+            raise Failure(Code.GENERIC, f"DRBD resource {self.name} does not reach {self.terms.primary}")
+
+    def _up(self, state: State) -> None:
+        self.notes.detached.put()
+        self.notes.split.remove()
+        if state.role:
+            self._run("drbdsetup", "down", self.name)
+        try:
+            self._run("drbdadm", "up", self.name)
+        except Failure:
+            commands.run(["drbdsetup", "down", self.name], self.call.remaining_s(0))
+            raise
+        self.notes.detached.remove()
+
+    def _promote_alone(self, state: State) -> State:
+        if state.connection not in {"StandAlone", "Connecting"}:
+            state = self._disconnect()  # DRBD would wait for an answer of the peer, which may be dead
+        elif state.disk == "Outdated" and state.connection != "StandAlone":
+            state = self._disconnect()  # no resync may begin between this look and the use of force
+        self._check_data(state)
+        self._permit()
+        self._primary(*(["--force"] if state.disk == "Outdated" else []))
+        return state
+
+    def _promote_together(self, state: State) -> State:
+        self.notes.alone.remove()
+        if not state.in_sync:
+            self._connect(state)
+            state = self._until(lambda seen: seen.in_sync, CONNECT_WAIT_S)
+        if not state.in_sync:
+            raise Failure(
+                Code.GENERIC,
+                f"DRBD resource {self.name} is not in sync with the other node ({state.connection}, its disk "
+                f"{state.peer_disk}), whose copy hamail has not recorded as old",
+            )
+        self._check_kernel()
+        self.notes.promoted.put()
+        self._primary()
+        return state
+
+    def _primary(self, *options: str) -> None:
+        self._run("drbdsetup", "primary", self.name if major() >= 9 else self.minor, *options)
+
+    def _permit(self) -> None:
+        self.notes.alone.put()
+        self.notes.promoted.put()
+
+    def _lead(self, state: State) -> State:
+        """Make a primary wait for its peer, or not, as the log says."""
+        if self.alone:
+            self._permit()
+            if state.frozen:
+                state = self._until(lambda seen: not seen.frozen, HANDLER_WAIT_S)
+            if state.frozen:  # the handler is gone, and DRBD does not ask again
+                self._run("drbdsetup", "resume-io", self.minor)
+                state = self._look()
+        else:
+            self.notes.alone.remove()
+            self.notes.promoted.put()
+        self._connect(state)
+        return state
+
+    def _thaw(self, state: State) -> None:
+        """Make the writes of a disconnected primary fail. Without its disk it cannot begin a new data generation."""
+        if not state.suspended:
+            return
+        from hamail.ocf import drbd_users, unmount
+
+        if users := drbd_users.kill(self.device, self.call.remaining_s()):
+            self.call.warn(f"{self.device} is frozen and has to stop; killed its users: {unmount.describe(users)}")
+        self.notes.detached.put()
+        forced = ["drbdsetup", "secondary", self.name, "--force"]  # since DRBD 9.1.7
+        if major() >= 9 and commands.run(forced, self.call.remaining_s()).code == 0:
+            return
+        if state.disk not in drbd_state.LOST_DISKS:
+            self._run("drbdsetup", "detach", self.minor, "--force")
+        self._run("drbdsetup", "resume-io", self.minor)
+
+    def _release(self, *words: str) -> None:
+        end_s = time.monotonic() + min(CLOSE_WAIT_S, self.call.remaining_s())
+        while True:
+            try:
+                self._run("drbdsetup", *words)
+                return
+            except Failure:
+                if time.monotonic() > end_s:
+                    raise
+            time.sleep(POLL_S)
+
+    def _connect(self, state: State) -> None:
+        if state.connection == "StandAlone":
+            done = commands.run(["drbdadm", "connect", self.name], self.call.remaining_s())
+            if done.code:
+                self.call.warn(f"DRBD resource {self.name} cannot connect: {done.output}")
+
+    def _disconnect(self) -> State:
+        done = commands.run(["drbdadm", "disconnect", "--force", self.name], self.call.remaining_s())
+        state = self._look()
+        if state.connection != "StandAlone":
+            raise Failure(Code.GENERIC, f"DRBD resource {self.name} does not disconnect: {done.last_line}")
+        return state
+
+    def _check_data(self, state: State) -> None:
+        if not drbd_state.running(state, self.notes):
+            raise Failure(Code.GENERIC, f"DRBD resource {self.name} is not started")
+        seen = drbd_state.judge(state, self.terms, self.notes)
+        if seen.data is Data.PARTIAL or (seen.data is not Data.WHOLE and not self.terms.forced):
+            raise Failure(Code.GENERIC, f"DRBD resource {self.name} is not promoted: {seen.detail}")
+
+    def _check_files(self, remembered: bool = False) -> None:
+        """`remembered`: what an earlier check has read will do, if the files have not changed since."""
+        note = f"drbd-{self.name}"
+        dump = prepared.recall(note, *FILES) if remembered else None
+        if dump is None:
+            mark = prepared.fingerprint(*FILES)
+            dump = self._run("drbdadm", "dump", code=Code.ARGUMENTS)
+            prepared.remember(note, dump, mark)
+        _refuse(drbd_config.mistakes(dump, self.name, self.device, major()))
+
+    def _check_kernel(self) -> None:
+        _refuse(drbd_config.running_mistakes(self._run("drbdsetup", "show", self.name), self.name, major()))
+
+    def _load(self) -> None:
+        """Agents may not load modules, so systemd does it."""
+        commands.need("drbdadm")
+        if not major():
+            units.systemctl(["start", "modprobe@drbd.service"], self.call.remaining_s())
+        if not major():
+            raise Failure(Code.INSTALLED, "the kernel module drbd cannot be loaded: see what `modprobe drbd` says")
+
+    def _look(self) -> State:
+        state = State()
+        if major():
+            events = self._run("drbdsetup", "events2", "--now", "--statistics", self.name, code=Code.UNKNOWN)
+            state = drbd_state.parse(events)
+        drbd_state.update(self.notes, state)
+        return state
+
+    def _until(self, reached: Callable[[State], bool], seconds: float) -> State:
+        end_s = time.monotonic() + min(seconds, self.call.remaining_s(3))
+        while True:
+            time.sleep(POLL_S)
+            state = self._look()
+            if reached(state) or time.monotonic() > end_s:
+                return state
+
+    def _data(self, state: State) -> Data:
+        return drbd_state.judge(state, self.terms, self.notes).data
+
+    def _report(self, state: State) -> Code:
+        seen = drbd_state.judge(state, self.terms, self.notes)
+        code = replica.report(self.call, seen)
+        return Code.FAILED_PROMOTED if seen.role is Role.FAILED else code
+
+    def _run(self, *words: str, code: Code = Code.GENERIC) -> str:
+        done = commands.run(list(words), self.call.remaining_s())
+        if done.code:
+            said = " ".join((done.complaint or done.answer).split())[-400:]
+            raise Failure(code, f"{' '.join(words)} failed: {said} (rc {done.code})")
+        return done.answer
+
+
+def _refuse(mistakes: list[Mistake]) -> None:
+    for mistake in mistakes:
+        if mistake.unsafe:
+            raise Failure(Code.ARGUMENTS, f"{mistake.text}: {mistake.remedy}")

@@ -1,0 +1,125 @@
+"""The state of a DRBD resource, and what it means for hamail's rule for copies."""
+
+from dataclasses import dataclass
+
+from hamail.ocf.drbd_notes import Notes
+from hamail.ocf.replica import CopyReport, Data, Link, Peer, Role, Terms
+
+WHOLE_DISKS = frozenset({"UpToDate", "Consistent"})
+LOST_DISKS = frozenset({"Diskless", "Failed", "Detaching"})
+MIRRORING = frozenset({"Established", "VerifyS", "VerifyT"})
+
+
+@dataclass(frozen=True, kw_only=True)
+class State:
+    """In DRBD's words. `role` is empty while the resource is down."""
+
+    role: str = ""
+    suspended: frozenset[str] = frozenset()  # the reasons
+    disk: str = "Diskless"
+    connection: str = "StandAlone"
+    replication: str = "Off"
+    peer_disk: str = "DUnknown"
+    out_of_sync: int | None = None  # bytes
+    failing: bool = False  # DRBD 9 after a forced demotion
+
+    @property
+    def primary(self) -> bool:
+        return self.role == "Primary"
+
+    @property
+    def connected(self) -> bool:
+        return self.connection == "Connected"
+
+    @property
+    def frozen(self) -> bool:
+        """Writes hang until the other copy is back or the handler has answered."""
+        return "fencing" in self.suspended
+
+    @property
+    def in_sync(self) -> bool:
+        return self.connected and self.replication in MIRRORING and self.disk == self.peer_disk == "UpToDate"
+
+
+def parse(events: str) -> State:
+    """What `drbdsetup events2 --now --statistics RESOURCE` prints, in DRBD 8.4 or 9."""
+    seen: dict[str, str] = {}
+    for words in map(str.split, events.splitlines()):
+        if words[:1] == ["exists"]:
+            seen |= {f"{words[1]} {key}": value for key, _, value in (word.partition(":") for word in words[2:])}
+    kib = seen.get("peer-device out-of-sync", "")
+    return State(
+        role=seen.get("resource role", ""),
+        suspended=frozenset(seen.get("resource suspended", "no").split(",")) - {"no"},
+        disk=seen.get("device disk", State.disk),
+        connection=seen.get("connection connection", State.connection),
+        replication=seen.get("peer-device replication", State.replication),
+        peer_disk=seen.get("peer-device peer-disk", State.peer_disk),
+        out_of_sync=int(kib) << 10 if kib.isdecimal() else None,
+        failing=seen.get("resource force-io-failures") == "yes",
+    )
+
+
+def update(notes: Notes, state: State) -> None:
+    """Keep the notes true to what has been seen."""
+    if not state.primary:
+        notes.end_promotion()
+    if state.primary or state.connected:
+        notes.split.remove()
+    if state.in_sync:
+        notes.failed.remove()
+    elif state.role and state.disk in LOST_DISKS and not notes.detached:
+        notes.failed.put()
+
+
+def judge(state: State, terms: Terms, notes: Notes) -> CopyReport:
+    data, detail = _data(state, terms, notes)
+    if state.primary:
+        return CopyReport(
+            role=Role.PRIMARY if state.disk == "UpToDate" else Role.FAILED,
+            data=data,
+            waiting=state.frozen,
+            peers={
+                name: Peer(link=_link(state, name in terms.alone, bool(notes.alone)), lag_bytes=state.out_of_sync)
+                for name in terms.peers
+            },
+            detail=detail,
+        )
+    return CopyReport(
+        role=Role.COPY if running(state, notes) else Role.STOPPED,
+        data=data,
+        apart=() if state.in_sync else terms.peers,  # DRBD cannot be promoted and then wait for a peer
+        detail=detail,
+    )
+
+
+def running(state: State, notes: Notes) -> bool:
+    """Not if a start was interrupted, or an abort has left it without its disk."""
+    return bool(state.role) and not (notes.detached and (state.disk in LOST_DISKS or state.failing))
+
+
+def _data(state: State, terms: Terms, notes: Notes) -> tuple[Data, str]:
+    # Both nodes hear of a split brain. Which of them has the wrong data is known only once one is the primary.
+    if notes.split and terms.primary not in {"", terms.node}:
+        return Data.DIVERGED, f"DRBD has found a split brain: this disk has writes that {terms.primary} lacks"
+    if running(state, notes):
+        if state.disk in LOST_DISKS:
+            return Data.PARTIAL, "the disk under DRBD has failed or was detached: see the kernel log"
+        if state.disk == "Outdated":
+            return Data.STALE, "DRBD has marked this disk as outdated"
+        if state.disk not in WHOLE_DISKS:
+            return Data.PARTIAL, f"the disk is not completely copied (DRBD says {state.disk})"
+    if notes.failed:
+        return Data.STALE, "the disk has failed or was detached, and has not been in sync since"
+    if running(state, notes) and state.connection == "StandAlone":
+        return Data.WHOLE, "DRBD does not try to connect (StandAlone); if it stays so, the kernel log says why"
+    return Data.WHOLE, ""
+
+
+def _link(state: State, old: bool, permitted: bool) -> Link:
+    if state.connected and state.replication in MIRRORING and state.peer_disk == "UpToDate":
+        return Link.CLOSE if old or permitted else Link.IN_STEP
+    if old:
+        return Link.CATCHING_UP if state.connected and state.peer_disk not in LOST_DISKS else Link.AWAY
+    # DRBD goes on without asking if the peer says goodbye or loses its disk.
+    return Link.AWAY if state.frozen and not permitted else Link.LEFT_BEHIND

@@ -1,0 +1,138 @@
+"""What a storage machine boots: Debian's kernel with its DRBD, and a root in memory with drbd-utils and Python."""
+
+import lzma
+import re
+import shutil
+import struct
+import subprocess
+import tempfile
+from pathlib import Path
+
+from hamail.ocf.drbd_config import HANDLER
+from tests.lab import apt
+
+PACKAGES = ("linux-image-amd64", "drbd-utils", "busybox-static")
+MODULES = ("virtio_pci", "virtio_blk", "virtio_net", "virtio_console", "crc32c_generic", "drbd")
+UNPACKED = ("*/boot/vmlinuz*", "*/virtio*.ko*", "*failover.ko*", "*/crc32c_generic.ko*", "*/kernel/lib/*", "*/drbd.ko*")
+SERVER = Path(__file__).parent / "files/storage_machine"
+SOURCES = (Path(__file__), SERVER)
+ZSTD = b"\x28\xb5\x2f\xfd"
+
+INIT = """#!/bin/busybox sh
+/bin/busybox --install -s /bin
+export PATH=/sbin:/bin
+mount -t proc proc /proc
+mount -t sysfs sys /sys
+mount -t devtmpfs dev /dev
+for module in /modules/*; do insmod $module; done
+ln -s vda /dev/lun
+hostname $node
+ip link set lo up
+ip link set eth0 up
+ip address add $v4/24 dev eth0
+ip address add $v6/64 dev eth0
+until [ -e /dev/vport*p2 ]; do usleep 10000; done
+exec /usr/bin/python3 -IS /serve </dev/null
+"""
+# DRBD calls this in the machine. The answer is that of the real handler, which runs in the node.
+QUESTION = """#!/bin/sh
+mkfifo /run/answer$$
+echo $$ $DRBD_RESOURCE "$@" >/run/questions
+read status </run/answer$$
+exit $status
+"""
+
+
+def fetch(target: Path, lists: Path, base: Path) -> None:
+    """Unpack what is needed of the packages into `target`."""
+    for name in ("bin", "sbin", "lib"):  # Debian 12 has some of the files outside /usr
+        (target / "usr" / name).mkdir(parents=True)
+        (target / name).symlink_to(f"usr/{name}")
+    with tempfile.TemporaryDirectory() as archives:
+        apt.download(lists, base, PACKAGES, Path(archives))
+        for pattern, members in (("linux-image-[0-9]*", UNPACKED), ("drbd-utils_*", ()), ("busybox-static_*", ())):
+            command = ["dpkg-deb", "--fsys-tarfile", str(next(Path(archives).glob(pattern)))]
+            with subprocess.Popen(command, stdout=subprocess.PIPE) as archive:
+                unpack = ["tar", "-x", "--keep-directory-symlink", "-C", str(target), "--wildcards", *members]
+                subprocess.run(unpack, stdin=archive.stdout, check=True)
+    (target / "vmlinux").write_bytes(_kernel(next(target.glob("boot/vmlinuz-*")).read_bytes()))
+
+
+def _kernel(image: bytes) -> bytes:
+    """The kernel inside a bzImage. An emulated processor would spend seconds of each boot on unpacking it."""
+    offset, length = struct.unpack_from("<II", image, 0x248)
+    packed = image[(image[0x1F1] + 1) * 512 + offset :][: length - 4]
+    if packed.startswith(ZSTD):
+        return subprocess.run(["zstd", "-dc"], input=packed, capture_output=True, check=True).stdout
+    return lzma.decompress(packed)
+
+
+def build(target: Path, packages: Path, base: Path) -> None:
+    """`packages`: made by `fetch`. `base`: the nodes' Debian, which has Python and the libraries."""
+    root = target / "root"
+    for folder in "bin sbin dev proc sys tmp run/drbd modules etc/drbd.d var/lib/drbd var/lock var/run".split():
+        (root / folder).mkdir(parents=True)
+    _copy(packages / "bin/busybox", root / "bin/busybox")
+    for tool in ("sbin/drbdadm", "sbin/drbdsetup", "sbin/drbdmeta", "lib/drbd/drbdadm-84", "lib/drbd/drbdsetup-84"):
+        _copy(packages / tool, root / tool)
+    (root / "usr").mkdir()
+    (root / "usr/sbin").symlink_to("../sbin")
+    _python(root, base)
+    (root / "usr/lib/drbd").symlink_to("../../lib/drbd")
+    for number, (name, content) in enumerate(_modules(packages).items()):
+        (root / f"modules/{number:02}-{name}.ko").write_bytes(content)
+        if name == "drbd":
+            (target / "version").write_bytes(_field(content, "version").encode() + b"\n")
+    for path, text in (("init", INIT), ("serve", SERVER.read_text()), (HANDLER.lstrip("/"), QUESTION)):
+        (root / path).parent.mkdir(parents=True, exist_ok=True)
+        (root / path).write_text(text)
+        (root / path).chmod(0o755)
+    names = "".join(f"{path.relative_to(root)}\n" for path in sorted(root.rglob("*")))
+    with (target / "initrd").open("wb") as initrd:
+        pack = [str(root / "bin/busybox"), "cpio", "-o", "-H", "newc"]
+        subprocess.run(pack, input=names.encode(), stdout=initrd, stderr=subprocess.DEVNULL, cwd=root, check=True)
+    _copy(packages / "vmlinux", target / "vmlinux")
+    _copy(packages / "etc/drbd.conf", target / "drbd.conf")
+
+
+def _python(root: Path, base: Path) -> None:
+    def inside(*command: str) -> str:
+        return subprocess.run(["chroot", str(base), *command], capture_output=True, text=True, check=True).stdout
+
+    # The base has no /dev/null, which ldd needs.
+    libraries = re.findall(r"(/\S+) \(0x", inside("/lib64/ld-linux-x86-64.so.2", "--list", "/usr/bin/python3"))
+    for path in ("/usr/bin/python3", *libraries):
+        _copy(base / inside("realpath", path).strip().lstrip("/"), root / path.lstrip("/"))
+    wanted = ("os.py", "encodings/__init__.py", "encodings/aliases.py", "encodings/utf_8.py", "lib-dynload/mmap.*")
+    patterns = [f"usr/lib/python3.*/{name}" for name in wanted] + ["usr/lib/*/libkeyutils.so.1"]
+    for file in (file for pattern in patterns for file in base.glob(pattern)):
+        _copy(file, root / file.relative_to(base))
+    inside_root = ["chroot", str(root), "/usr/bin/python3", "-IS", "-c", "import mmap"]
+    subprocess.run(inside_root, check=True)  # leaves bytecode behind
+
+
+def _modules(packages: Path) -> dict[str, bytes]:
+    """Each after those that it needs. What has no file is built into the kernel."""
+    files = {file.name.partition(".")[0]: file for file in (packages / "usr/lib/modules").rglob("*.ko*")}
+    ordered: dict[str, bytes] = {}
+
+    def add(name: str) -> None:
+        if name in files and name not in ordered:
+            content = files[name].read_bytes()
+            content = lzma.decompress(content) if files[name].suffix == ".xz" else content
+            for needed in _field(content, "depends").split(","):
+                add(needed)
+            ordered[name] = content
+
+    for name in MODULES:
+        add(name)
+    return ordered
+
+
+def _field(module: bytes, name: str) -> str:
+    return re.search(rb"\0%s=([^\0]*)" % name.encode(), module)[1].decode()
+
+
+def _copy(source: Path, target: Path) -> None:
+    target.parent.mkdir(parents=True, exist_ok=True)
+    shutil.copy(source, target)
