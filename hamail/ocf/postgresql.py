@@ -62,7 +62,12 @@ def terms_of(call: Call) -> Terms:
 def _refresh(call: Call, cluster: Cluster) -> tuple[Terms, Server | None]:
     """Certificates get renewed, and nodes join or leave the group."""
     terms, server = terms_of(call), servers.find(cluster)
-    if (settings.copy_certificates(cluster) | settings.admit(cluster, terms.nodes)) and server is not None:
+    try:
+        changed = settings.admit(cluster, terms.nodes) | settings.copy_certificates(cluster)
+    except (Failure, OSError) as error:  # no reason to keep the database from serving
+        call.warn(f"the certificates or access rules of {cluster} may be out of date: {error}")
+        changed = True
+    if changed and server is not None:
         server.reload()
     return terms, server
 
@@ -85,8 +90,8 @@ def start(call: Call, cluster: Cluster) -> None:
     if server is not None and (links.was_promoted(cluster) or servers.control_state(cluster) == servers.IN_PRODUCTION):
         call.warn(f"{cluster} ran as a primary here: it is started afresh, as a copy")
         stop(call, cluster)
-    elif server is None:
-        servers.kill(cluster)
+    elif links.look(cluster, server, terms).role is Role.FAILED:
+        stop(call, cluster)
     links.forget_all(cluster)
     Follower(call, cluster, terms).start()
 
@@ -147,7 +152,7 @@ def replicate(call: Call, cluster: Cluster) -> None:
     elif server is not None:
         try:
             if Follower(call, cluster, terms).follow(server):
-                stop(call, cluster)  # a rewind takes too long for this action: the next start does it
+                stop(call, cluster)  # that takes too long for this action: the next start does it
         except Unreachable as error:
             detail = error.reason
     seen = links.look(cluster, servers.find(cluster), terms)

@@ -24,6 +24,7 @@ from hamail.ocf.replica import Data, Terms
 ASK_S = 4.0
 CONNECT_S = 2.0
 POLL_S = 0.05
+SPARE_BYTES = 256 << 20  # beside a new copy, for WAL
 TIMELINE_IN_CONTROL = 16  # before this version pg_rewind knows a timeline only from its first checkpoint on
 WAITS_FOR_WAL = ("RecoveryRetrieveRetryInterval", "RecoveryWalStream")
 REWIND_WRITES = "need to copy"  # pg_rewind says so before it changes anything
@@ -42,6 +43,7 @@ SELECT json_build_object(
                WHERE name ~ '^[0-9A-F]{24}$'))
 FROM left(pg_walfile_name(pg_current_wal_lsn()), 8) timeline
 """
+SIZE = "SELECT sum(pg_database_size(oid)) FROM pg_database"
 OWN = """
 SELECT pg_last_wal_replay_lsn(), (SELECT wait_event FROM pg_stat_activity WHERE backend_type = 'startup')
 """
@@ -119,19 +121,23 @@ class Follower:
             self.call.warn(error.reason)
 
     def follow(self, server: Server, *, hurry: bool = False) -> bool:
-        """Returns True if it has to be rewound first, and the log allows that. Raises Unreachable.
+        """Returns True if it has to be rewound or filled first, and the log allows that. Raises Unreachable.
 
         Without a primary nothing changes: a former one that is shutting down still has WAL to send.
         """
         if not self.primary:
             return False
-        if self._streams(server):
+        data, why = settings.condition(self.cluster)
+        if data is Data.PARTIAL:
+            if why != CATCHING_UP or not server.answers():
+                return True
+            settings.set_condition(self.cluster, Data.WHOLE)
+        if self._streams(server) and data is not Data.DIVERGED:
             settings.apply_role(server, self._role(self.terms.delay_ms))
             return False
         step, why = self._examine(server)
         if step is Step.FOLLOW:
-            if settings.condition(self.cluster)[0] is Data.DIVERGED:
-                settings.set_condition(self.cluster, Data.WHOLE)
+            settings.set_condition(self.cluster, Data.WHOLE)
             self._connect(server, hurry=hurry)
             return False
         if step is Step.SEED:
@@ -145,11 +151,15 @@ class Follower:
         if not self.primary:
             why = settings.condition(self.cluster)[1] or "it is to be seeded"
             raise Failure(Code.GENERIC, f"{self.cluster} needs a primary to copy from: {why}")
-        self._ask_primary(*slot_queries(self.terms.node))
-        servers.shut_down(self.call, self.cluster)
         new = self.cluster.data.with_name(f"{self.cluster.data.name}.seeding")
         if new.exists():
             shutil.rmtree(new)
+        said = self._ask_primary(*slot_queries(self.terms.node), SIZE, seconds=self.call.remaining_s())
+        needed, free = int(servers.last_line(said)) + SPARE_BYTES, shutil.disk_usage(new.parent).free
+        if free < needed:
+            sizes = f"{needed >> 20} MiB in {new.parent}, which has {free >> 20} MiB free"
+            raise Failure(Code.GENERIC, f"a new copy of {self.cluster} needs {sizes}")
+        servers.shut_down(self.call, self.cluster)
         make_data_folder(self.cluster, new)
         words = ["pg_basebackup", "-D", str(new), "-d", self.source, "-w", "-P", "-c", "fast", "--no-manifest"]
         code, said = self._transfer(words, f"copying from {self.primary}")
@@ -199,7 +209,6 @@ class Follower:
         """Copied files are consistent only after the WAL of that time has been replayed. Then the server answers."""
         settings.set_condition(self.cluster, Data.PARTIAL, CATCHING_UP)
         settings.write_role(self.cluster, self._role(0))
-        self._ask_primary(*slot_queries(self.terms.node))
         server = servers.launch(self.call, self.cluster)
         if not server.answers():
             said = servers.last_words(self.cluster)
@@ -231,12 +240,12 @@ class Follower:
 
     def _connect(self, server: Server, *, hurry: bool) -> None:
         """PostgreSQL connects only after it has applied all WAL that it has. A lagged copy gives up its lag for that if
-        it is the only copy that could take over."""
+        it is the only copy."""
         if not server.answers():
             settings.write_role(self.cluster, self._role(0))
             server.reload()
             return
-        if self.terms.delay_ms and (hurry or set(self.terms.wait_for) <= {self.primary}):
+        if self.terms.delay_ms and (hurry or len(self.terms.nodes) == 2):
             settings.apply_role(server, self._role(0))
             end_s = boottime_s() + CONNECT_S
             while boottime_s() < end_s and not self._streams(server):

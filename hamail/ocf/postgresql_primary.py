@@ -11,7 +11,7 @@ from hamail.ocf import postgresql_settings as settings
 from hamail.ocf import process
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure
-from hamail.ocf.postgresql_cluster import Cluster, put, read_settings, text_of
+from hamail.ocf.postgresql_cluster import Cluster, put, text_of
 from hamail.ocf.postgresql_copy import DROP_SLOTS, OUR_SLOTS, history_file, newest_timeline, slot_queries
 from hamail.ocf.postgresql_server import POLL_S, Server
 from hamail.ocf.postgresql_wire import NoAnswer, Session
@@ -37,7 +37,7 @@ def promote(call: Call, server: Server, terms: Terms) -> None:
         _end_recovery(call, server)
     servers.keep_read_only(cluster)
     settings.set_condition(cluster, Data.WHOLE)
-    wait_for(server, terms, seconds=0)
+    wait_for(server, terms, held=promoted)
     if promoted:
         _mark(cluster, "")
         with server.session() as session:
@@ -45,16 +45,18 @@ def promote(call: Call, server: Server, terms: Terms) -> None:
 
 
 def _hold_commits(server: Server, terms: Terms) -> None:
-    if not server.answers():
-        settings.write_role(server.cluster, settings.role())
+    """A standby has been waiting for NOBODY since its start, unless it is a primary that others have restarted."""
+    cluster = server.cluster
+    waits = bool(cluster.settings().get("synchronous_standby_names"))
+    try:
+        settings.apply_role(server, settings.role())
+        with server.session() as session:
+            _keep_wal(session, terms)
+            waits = waits or _checkpointer_knows(session)
+    except NoAnswer:  # a standby refuses sessions until it has seen a list of the running transactions
         server.reload()
-        return
-    waited = read_settings(server.cluster.role_settings).get("synchronous_standby_names")
-    settings.apply_role(server, settings.role())
-    with server.session() as session:
-        _keep_wal(session, terms)
-        if not waited and not _checkpointer_knows(session, CONFIRM_S):
-            raise Failure(Code.GENERIC, f"{server.cluster} has not yet taken the order to wait for its copies")
+    if not waits:
+        raise Failure(Code.GENERIC, f"{cluster} has not yet taken the order to wait for its copies")
 
 
 def _mark(cluster: Cluster, mark: str) -> None:
@@ -89,25 +91,31 @@ def _end_recovery(call: Call, server: Server) -> None:
     raise Failure(Code.GENERIC, f"the promotion of {cluster} has not ended: {servers.last_words(cluster)}")
 
 
-def wait_for(server: Server, terms: Terms, seconds: float = CONFIRM_S) -> None:
-    """Make commits wait for exactly the peers that the log names. Within `seconds`, find out from where on they do."""
+def wait_for(server: Server, terms: Terms, *, held: bool = False) -> None:
+    """Make commits wait for exactly the peers that the log names, and find out from which position on they do.
+
+    `held`: they are known to wait already, for whomever.
+    """
     names = settings.standby_names(terms.wait_for)
     before = links.ordered(server)
-    if before is not None and before.names != names:
+    with server.session() as session:
+        unchanged = session.value("SHOW synchronous_standby_names") == names and links.commits_wait(session)
+    proven = unchanged and before is not None and before.names == names and before.since is not None
+    if before is not None and not proven:
         links.order(server, before.names, None)  # if this action is killed, the old proof must not count again
     settings.apply_role(server, settings.role(names=names))
     with server.session() as session:
-        if before is None or before.names != names or before.since is None or not links.commits_wait(session):
+        if not proven:
             links.order(server, names, None)
-            if names and _checkpointer_knows(session, seconds) and links.commits_wait(session):
+            if names and (held or _checkpointer_knows(session)) and links.commits_wait(session):
                 links.order(server, names, history.position_of(session.value("SELECT pg_current_wal_flush_lsn()")))
         _keep_wal(session, terms)
 
 
-def _checkpointer_knows(session: Session, seconds: float) -> bool:
+def _checkpointer_knows(session: Session) -> bool:
     """Commits skip all waiting until the checkpointer has read the setting, which it puts off while it is busy. No view
     shows that. But it does not go to rest with a reload undone: so look for it sleeping, after the signal, at rest."""
-    end_s = boottime_s() + seconds
+    end_s = boottime_s() + CONFIRM_S
     pid = session.value(CHECKPOINTER)
     checkpointer = process.find(int(pid)) if pid else None
     while checkpointer is not None:

@@ -53,6 +53,7 @@ class Database:
     client: Callable[[str], list[str]]  # for an address: reads statements, prints bare rows at once, ends at an error
     local: Sequence[str]  # followed by a query: prints its rows on a node
     kept: str  # a shell pattern for the data folders that seeds have put aside
+    salvage: Callable[[str], str] | None = None  # for such a folder: a shell command that prints its rows
     seeds_itself: bool = True  # a further node needs no `hamailctl copies seed`
 
 
@@ -215,8 +216,8 @@ def switchover(pair: Pair) -> None:
     pair.check_equal()
 
 
-def old_copy_alone(pair: Pair) -> list[int]:
-    """The copy is away, the primary dies, the old copy boots. Returns the rows that the operator has given up."""
+def old_copy_alone(pair: Pair) -> None:
+    """The copy is away, the primary dies, and the old copy boots: a person has to decide, and nothing is deleted."""
     primary = pair.active
     old, kept = other(primary), pair.kept(primary)
     with pair.writers.writing():
@@ -240,11 +241,12 @@ def old_copy_alone(pair: Pair) -> list[int]:
     pair.lab.on(primary)
     pair.until(lambda: "diverged" in str(pair.copy(primary)), PATIENCE_S, f"{primary} says that it has diverged")
     assert not pair.copy(primary)["current"] and pair.kept(primary) == kept
-    assert pair.rows(primary) >= set(given_up), "the former primary has dropped acknowledged rows"
     pair.ctl(old, f"copies seed mail {primary} --yes", timeout_s=PATIENCE_S)
     pair.until_whole()
-    assert len(pair.kept(primary)) == len(kept) + 1
+    (folder,) = set(pair.kept(primary)) - set(kept)
+    if pair.database.salvage:
+        saved = set(map(int, pair.nodes[primary].run(pair.database.salvage(folder)).stdout.split()))
+        assert saved >= set(given_up), "the former primary has dropped acknowledged rows"
     pair.check_equal()
     pair.writers.acknowledged = sorted(set(pair.writers.acknowledged) - set(given_up))
     pair.check_nothing_lost(primary)
-    return given_up

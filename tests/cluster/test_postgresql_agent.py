@@ -28,16 +28,18 @@ class Trio:
         self.nodes = {name: lab.addresses.v4(name) for name in lab.nodes}
         self.primary, self.alone = "", {"n2", "n3"}
 
-    def act(self, node: str, action: str, code: int | None = 0, timeout_ms: int = 0, **terms: object) -> dict:
+    def command(self, node: str, action: str, timeout_ms: int = 0, **terms: object) -> list[str]:
         nodes = " ".join(f"{name}={address}" for name, address in self.nodes.items())
         said = {"node": node, "nodes": nodes, "primary": self.primary, "alone": " ".join(self.alone)}
         said |= {"superseded": int(node in self.alone), "progress": 1, **terms}
         words = [f"OCF_RESKEY_CRM_meta_hamail_{key}={value}" for key, value in said.items()]
-        words.append(f"OCF_RESKEY_CRM_meta_timeout={timeout_ms or ''}")
-        done = self.lab.run(node, ["env", *words, AGENT, action], check=False, timeout_s=120)
+        return ["env", *words, f"OCF_RESKEY_CRM_meta_timeout={timeout_ms or ''}", AGENT, action]
+
+    def act(self, node: str, action: str, code: int | None = 0, **terms: object) -> dict:
+        done = self.lab.run(node, self.command(node, action, **terms), check=False, timeout_s=120)
         assert code in (None, done.returncode), f"{node} {action}: {done.returncode}\n{done.stdout}{done.stderr}"
         reports = [line.partition(" ")[2] for line in done.stdout.splitlines() if line.startswith("hamail-copy: ")]
-        return (json.loads(reports[0]) if reports else {}) | {"said": done.stdout + done.stderr}
+        return json.loads(reports[0]) if reports else {}
 
     def sql(self, node: str, query: str) -> str:
         return self.lab.run(node, [*PSQL, query]).stdout.strip()
@@ -64,19 +66,17 @@ class Trio:
         self.act(node, "promote", **terms)
         self.primary = node
 
-    def join(self, node: str, **terms: object) -> str:
-        """As hamail brings an old copy back. Returns what its starts have said."""
-        said = []
+    def join(self, node: str, **terms: object) -> None:
+        """As hamail brings an old copy back."""
 
         def follows() -> bool:
             if self.act(node, "replicate", **terms)["role"] == "stopped":
-                said.append(self.act(node, "start", **terms)["said"])
+                self.act(node, "start", **terms)
             return self.link(node) in ("close", "in-step")
 
         until(follows, f"{node} follows")
         self.alone.discard(node)
         until(lambda: self.link(node) == "in-step", f"{node} is in step")
-        return "".join(said)
 
     def leave(self, node: str) -> None:
         self.alone.add(node)
@@ -200,6 +200,12 @@ def test_a_waiting_commit_fails_and_is_rewound_once_the_log_allows_it(trio: Trio
     trio.promote("n2")
     trio.act("n1", "start", superseded=0)
     assert trio.act("n1", "replicate", superseded=0)["role"] == "copy" and trio.has("n1", action)
+    if action == "abort":
+        until_it_rewinds = 'setsid "$@" & until pgrep -x pg_rewind; do kill -0 $! || exit; done; kill -KILL -$!'
+        trio.lab.run("n1", ["bash", "-c", until_it_rewinds, "-", *trio.command("n1", "start")])
+        assert trio.act("n1", "monitor", 7)["data"] == "partial"
+        trio.act("n1", "start", 1, primary="")
+        kept += 1  # half rewound data is replaced
     trio.join("n1")
     assert not trio.has("n1", action) and trio.kept("n1") == kept
 

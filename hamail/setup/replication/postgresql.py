@@ -299,7 +299,7 @@ def _create_roles(session: Session) -> None:
     queries += [
         f"ALTER ROLE {AGENT_ROLE} LOGIN SUPERUSER",
         f"ALTER ROLE {COPY_ROLE} LOGIN REPLICATION",
-        f"GRANT pg_checkpoint TO {COPY_ROLE}",
+        f"GRANT pg_checkpoint, pg_read_all_stats TO {COPY_ROLE}",
         f"GRANT CONNECT ON DATABASE postgres TO {COPY_ROLE}",
         f"GRANT EXECUTE ON FUNCTION {', '.join(REWIND_CALLS)} TO {COPY_ROLE}",
     ]
