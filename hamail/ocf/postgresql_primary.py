@@ -130,8 +130,10 @@ def _checkpointer_knows(session: Session) -> bool:
 
 
 def _keep_wal(session: Session, terms: Terms) -> None:
-    """For the peers, and for no node that has left the group."""
+    """For the peers, and for no node that has left the group: that is disconnected."""
     wanted = ", ".join(f"'{settings.slot_of(peer)}'" for peer in terms.peers)
-    queries = [f"{DROP_SLOTS} {OUR_SLOTS} AND slot_name <> ALL (ARRAY[{wanted}]::name[])"]
+    others = f"{OUR_SLOTS} AND slot_name <> ALL (ARRAY[{wanted}]::name[])"
+    disconnect = f"SELECT pg_terminate_backend(active_pid, 1000) FROM pg_replication_slots WHERE {others}"  # noqa: S608
+    queries = [disconnect, DROP_SLOTS + others]
     with suppress(NoAnswer):  # a copy may be making its slot at this moment, and each does before it connects
         session.ask("; ".join(queries + [query for peer in terms.peers for query in slot_queries(peer)]))
