@@ -1,0 +1,156 @@
+"""Asks the local MariaDB as root over its unix socket, without starting a process."""
+
+import socket
+import struct
+from types import TracebackType
+from typing import Self
+
+from hamail.ocf.codes import Code, Failure
+
+Row = dict[str, str]  # NULL is ""
+
+PROTOCOL_41, SECURE_CONNECTION, PLUGIN_AUTH = 1 << 9, 1 << 15, 1 << 19
+UTF8MB4 = 45
+PACKET_MAX = (1 << 24) - 1
+OK, NULL, END, ERROR = 0x00, 0xFB, 0xFE, 0xFF
+QUIT, QUERY = b"\x01", b"\x03"
+LONG_NUMBERS = {0xFC: 2, 0xFD: 3, 0xFE: 8}
+DENIED = frozenset({1045, 1698})
+NAME_FIELD = 4  # in the description of a column
+
+
+class Silent(Failure):
+    """The server is not there, or did not answer in time. What a statement has done is unknown."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__(Code.UNKNOWN, f"MariaDB does not answer: {why}")
+
+
+class Refused(Failure):
+    def __init__(self, packet: bytes) -> None:
+        self.number = int.from_bytes(packet[1:3], "little")
+        text = packet[9 if packet[3:4] == b"#" else 3 :].decode(errors="replace")
+        if self.number in DENIED:
+            text += ". root must be able to log in by unix_socket, as on a new Debian server"
+        super().__init__(Code.GENERIC, f"MariaDB says: {text}")
+
+
+def quoted(text: str) -> str:
+    return "'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
+
+
+class Session:
+    """One connection. Nothing that it does gets into the binary log. All methods raise Silent or Refused."""
+
+    def __init__(self, path: str, seconds: float) -> None:
+        self._seconds = seconds
+        self._number = 0
+        self._socket = socket.socket(socket.AF_UNIX)
+        self._input = self._socket.makefile("rb")
+        try:
+            self._connect(path)
+            self._log_in()
+            self.ask("SET sql_log_bin = 0, sql_mode = '', autocommit = 1, max_statement_time = 0")
+        except Failure:
+            self._close()
+            raise
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        try:
+            self._number = 0
+            self._send(QUIT)  # or the server logs an aborted connection for every monitor
+        except Silent:
+            pass
+        finally:
+            self._close()
+
+    def ask(self, statement: str, seconds: float | None = None) -> list[Row]:
+        self._socket.settimeout(seconds or self._seconds)
+        self._number = 0
+        self._send(QUERY + statement.encode())
+        if self._receive()[0] == OK:
+            return []
+        names = [_fields(packet, NAME_FIELD + 1)[NAME_FIELD] for packet in self._until_end()]
+        return [dict(zip(names, _fields(packet, len(names)), strict=True)) for packet in self._until_end()]
+
+    def row(self, statement: str) -> Row:
+        """The first one; empty if there is none."""
+        return next(iter(self.ask(statement)), {})
+
+    def variables(self, *names: str) -> Row:
+        return self.row("SELECT " + ", ".join(f"@@GLOBAL.{name} AS `{name}`" for name in names))
+
+    def variable(self, name: str) -> str:
+        return self.variables(name)[name]
+
+    def status(self, pattern: str) -> Row:
+        """By the part of each name that follows `pattern`."""
+        rows = self.ask(f"SHOW GLOBAL STATUS LIKE '{pattern}%'")
+        return {row["Variable_name"][len(pattern) :]: row["Value"] for row in rows}
+
+    def _connect(self, path: str) -> None:
+        self._socket.settimeout(self._seconds)
+        try:
+            self._socket.connect(path)
+            credentials = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
+        except OSError as error:
+            raise Silent(f"{path}: {error.strerror or error}") from None
+        self.pid: int = struct.unpack("3i", credentials)[0]
+
+    def _log_in(self) -> None:
+        self._receive()
+        head = struct.pack("<IIB23x", PROTOCOL_41 | SECURE_CONNECTION | PLUGIN_AUTH, PACKET_MAX, UTF8MB4)
+        self._send(head + b"root\0\0mysql_native_password\0")
+        while self._receive()[0] != OK:  # it offers each way to log in that root has; we know no password
+            self._send(b"")
+
+    def _until_end(self) -> list[bytes]:
+        packets: list[bytes] = []
+        while (packet := self._receive())[0] != END or len(packet) > 8:
+            packets.append(packet)
+        return packets
+
+    def _send(self, payload: bytes) -> None:
+        try:
+            self._socket.sendall(len(payload).to_bytes(3, "little") + bytes([self._number % 256]) + payload)
+        except OSError as error:
+            raise Silent(str(error.strerror or error)) from None
+
+    def _receive(self) -> bytes:
+        head = self._read(4)
+        self._number = head[3] + 1
+        packet = self._read(int.from_bytes(head[:3], "little"))
+        if not packet:
+            raise Silent("it sent an empty packet")
+        if packet[0] == ERROR:
+            raise Refused(packet)
+        return packet
+
+    def _read(self, count: int) -> bytes:
+        try:
+            data = self._input.read(count)
+        except OSError as error:
+            raise Silent(str(error.strerror or error)) from None
+        if len(data) < count:
+            raise Silent("it closed the connection")
+        return data
+
+    def _close(self) -> None:
+        self._input.close()
+        self._socket.close()
+
+
+def _fields(packet: bytes, count: int) -> list[str]:
+    """Each field stands behind its length."""
+    fields, at = [], 0
+    for _ in range(count):
+        first, at = packet[at], at + 1
+        more = LONG_NUMBERS.get(first, 0)
+        length = int.from_bytes(packet[at : at + more], "little") if more else 0 if first == NULL else first
+        at += more
+        fields.append(packet[at : at + length].decode(errors="replace"))
+        at += length
+    return fields

@@ -1,0 +1,231 @@
+"""Prepares Debian's MariaDB for `hamail:mariadb`, and takes that back. No secret is needed: nodes use certificates."""
+
+import shutil
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+
+from hamail.disk import RealDisk, write_whole
+from hamail.ocf import commands, mariadb_copy, mariadb_start, mariadb_stop, units
+from hamail.ocf.codes import Failure
+from hamail.ocf.mariadb_client import Row, Session, Silent, quoted
+from hamail.ocf.mariadb_mistakes import option_mistakes, own_start_options
+from hamail.ocf.mariadb_peer import ACCOUNT, PKI, copy_certificates
+from hamail.ocf.mariadb_place import DATADIR, LISTENERS, SOCKET, UNIT, Mark, Place, dormant, place_of
+from hamail.ocf.mariadb_settings import (
+    CERTIFICATE,
+    CERTIFICATES,
+    DROP_IN,
+    NEEDED,
+    OPTIONS,
+    RENEWAL,
+    differing,
+    drop_in,
+    options,
+    renewal,
+)
+from hamail.ocf.process import boottime_s
+from hamail.setup.problem import SetupError
+
+__all__ = ["UNIT", "found", "prepare", "steps", "undo", "unit"]
+
+ASK_S = 10.0
+WAIT_S = 900.0  # as long as Debian's unit gives a start or a stop
+EVERYWHERE = frozenset({"", "*", "::"})
+FOLDERS = ("innodb_data_home_dir", "innodb_log_group_home_dir", "innodb_undo_directory", "aria_log_dir_path")
+FACTS = ("version", "datadir", "bind_address", "log_bin_basename", "ssl_cert", "skip_networking", *FOLDERS)
+OLDEST = (10, 11)
+
+
+def unit(parameters: Mapping[str, str]) -> str:
+    del parameters
+    return UNIT
+
+
+def found() -> list[dict[str, str]]:
+    """Only what differs from Debian's defaults is a parameter."""
+    if not units.systemd_runs() or (units.surely_down(UNIT) and not dormant()):
+        return []
+    with _explained():
+        if units.show(UNIT).main() is None and not dormant():
+            return []
+        given = _file_options()
+    defaults = {"socket": SOCKET, "datadir": DATADIR}
+    return [{name: given[name] for name in defaults if Path(given.get(name, defaults[name])) != Path(defaults[name])}]
+
+
+def steps(parameters: Mapping[str, str], node: str, nodes: Mapping[str, str], *, first: bool) -> list[str]:
+    last = (
+        "restart MariaDB, which is then read-only until hamail has started"
+        if first
+        else f"stop MariaDB; it gets the other node's data, and what is in {place_of(parameters).datadir} is kept aside"
+    )
+    return [
+        f"write {OPTIONS}: binary log, replication, read-only at start, also listen on {nodes[node]}",
+        f"copy this node's certificate and key to {CERTIFICATES}; the other node logs in with its own",
+        f"write {DROP_IN} and disable {UNIT} and its socket units, so that only hamail starts it",
+        last,
+    ]
+
+
+def prepare(parameters: Mapping[str, str], node: str, nodes: Mapping[str, str], *, first: bool) -> None:
+    """Raises SetupError."""
+    place = place_of(parameters)
+    with _explained():
+        again = OPTIONS.exists()
+        if not (PKI / CERTIFICATE.name).exists():
+            raise SetupError(f"MariaDB needs this node's certificate, and {PKI} has none yet")
+        if units.show(UNIT).load != "loaded":
+            raise SetupError("MariaDB is not installed on this node", "Install mariadb-server.")
+        if again and DROP_IN.exists() and place.has(Mark.MEMBER) and nodes[node] in OPTIONS.read_text():
+            copy_certificates()
+            _systemctl("disable", UNIT)
+            return
+        if again and not first and DROP_IN.exists():
+            return
+        facts = _examine(place)
+        try:
+            _change(place, facts, node, nodes[node], first=first)
+        except (Failure, OSError, SetupError):
+            if not again:
+                undo(parameters)
+            raise
+
+
+def undo(parameters: Mapping[str, str]) -> None:
+    """The server runs by itself again: writable, waiting for nobody, and started at boot. Raises SetupError."""
+    place = place_of(parameters)
+    with _explained():
+        if OPTIONS.exists() or DROP_IN.exists():
+            server, primary = mariadb_stop.running(place)
+            if server is not None and not primary:
+                with Session(place.socket, WAIT_S) as session:
+                    end_s = boottime_s() + WAIT_S
+                    mariadb_copy.apply_all(session, lambda: end_s - boottime_s())
+                    mariadb_copy.leave(session)
+            mariadb_stop.end(place, server, primary, WAIT_S)
+            _start_alone(place)
+        shutil.rmtree(CERTIFICATES, ignore_errors=True)
+        _systemctl("unmask", *LISTENERS)
+        _systemctl("enable", UNIT)
+        units.start(UNIT, WAIT_S)
+        with Session(place.socket, ASK_S) as session:
+            for row in session.ask("SELECT User FROM mysql.user WHERE Host = '%' AND x509_subject LIKE '/O=hamail/%'"):
+                if row["User"].startswith(ACCOUNT):
+                    session.ask(f"DROP USER {quoted(row['User'])}@'%'")
+        place.lift(*Mark)
+
+
+def _start_alone(place: Place) -> None:
+    if OPTIONS.exists() and DROP_IN.exists() and place.has(Mark.PRIMARY):
+        # Recovery from a crash needs the binary log, which goes with our settings.
+        _start(place)
+        mariadb_stop.end(place, mariadb_stop.running(place)[0], False, WAIT_S)
+    (place.datadir / "master.info").unlink(missing_ok=True)  # or it would follow the other node again
+    OPTIONS.unlink(missing_ok=True)
+    DROP_IN.unlink(missing_ok=True)
+    RENEWAL.unlink(missing_ok=True)
+    _systemctl("daemon-reload")
+
+
+def _examine(place: Place) -> Row:
+    """Nothing is changed, except that a stopped server is started to be asked."""
+    if own_start_options():
+        raise SetupError(f"{UNIT} sets MYSQLD_OPTS, which hamail needs", f"Move its options to {OPTIONS.parent}.")
+    for mistake in option_mistakes():
+        raise SetupError(mistake.text.rstrip("."), mistake.remedy)
+    units.start(UNIT, WAIT_S)
+    with Session(place.socket, ASK_S) as session:
+        facts = session.variables(*FACTS)
+        follows = any(not row["Master_User"].startswith(ACCOUNT) for row in session.ask("SHOW ALL SLAVES STATUS"))
+        galera = session.row("SHOW GLOBAL VARIABLES LIKE 'wsrep_on'").get("Value") == "ON"
+    datadir = place.datadir.resolve()
+    if tuple(int(part) for part in facts["version"].split(".")[:2]) < OLDEST:
+        raise SetupError(f"MariaDB {facts['version']} is too old", "hamail needs 10.11 or later.")
+    if follows or galera:
+        raise SetupError("MariaDB on this node is already replicated by other means", "End that replication first.")
+    if Path(facts["datadir"]).resolve() != datadir:
+        raise SetupError(
+            f"MariaDB has its data in {facts['datadir']}, not in {datadir}", "Set the parameter 'datadir'."
+        )
+    if facts["ssl_cert"] not in {"", str(CERTIFICATE)}:
+        raise SetupError(
+            f"MariaDB has its own certificate, {facts['ssl_cert']}, but replication needs the node's",
+            f"Remove its ssl settings. Clients can check the server with {PKI}/ca.pem.",
+        )
+    if facts["skip_networking"] == "1":
+        raise SetupError("MariaDB does not listen on the network, as its copy needs", "Remove skip-networking.")
+    for name in FOLDERS:
+        if (datadir / facts[name]).resolve() != datadir:
+            raise SetupError(f"MariaDB's {name} is {facts[name]}", f"hamail needs all of its files in {datadir}.")
+    return facts
+
+
+def listening(now: str, address: str) -> str:
+    """`bind_address` with the node's address added."""
+    if now in EVERYWHERE or (now == "0.0.0.0" and ":" not in address):  # noqa: S104 - only recognised
+        return now or "*"
+    if now == "0.0.0.0":  # noqa: S104 - a list may have no wildcard
+        return "*"
+    return ",".join(dict.fromkeys([*now.split(","), address]))
+
+
+def _change(place: Place, facts: Row, node: str, address: str, *, first: bool) -> None:
+    binlog = Path(facts["log_bin_basename"])
+    name = binlog.name if binlog.name and binlog.parent.resolve() == place.datadir.resolve() else "binlog"
+    copy_certificates()
+    listen = listening(facts["bind_address"], address) if units.show(LISTENERS[0]).down else "*"  # as that unit does
+    server, primary = mariadb_stop.running(place)
+    _systemctl("mask", "--now", *LISTENERS)
+    mariadb_stop.end(place, server, primary, WAIT_S)
+    _write(OPTIONS, options(node, listen, name))
+    _write(RENEWAL, renewal(place))
+    _write(DROP_IN, drop_in(place))
+    _systemctl("disable", UNIT)
+    _systemctl("daemon-reload")
+    if not first:
+        return
+    _start(place)
+    with Session(place.socket, ASK_S) as session:
+        if wrong := differing(session, NEEDED):
+            raise SetupError(f"another file overrides {OPTIONS}: {'; '.join(wrong)}", "Remove those settings there.")
+    if not place.has(Mark.MEMBER):
+        place.put(Mark.PRIMARY)
+        place.put(Mark.MEMBER)
+
+
+def _start(place: Place) -> None:
+    end_s = boottime_s() + WAIT_S
+    mariadb_start.start(place, False, lambda: end_s - boottime_s(), lambda _words: None)
+
+
+def _file_options() -> dict[str, str]:
+    done = commands.run([commands.need("my_print_defaults"), "--mysqld"], ASK_S)
+    pairs = (line.removeprefix("--").partition("=") for line in done.answer.splitlines())
+    return {name: value for name, _, value in pairs}
+
+
+def _write(path: Path, text: str) -> None:
+    if not path.parent.exists():
+        path.parent.mkdir()
+        path.parent.chmod(0o755)
+    write_whole(RealDisk(), path, text.encode(), mode=0o644)
+    path.chmod(0o644)  # whatever the umask is: the server reads its options as mysql
+
+
+def _systemctl(*words: str) -> None:
+    done = units.systemctl(list(words), WAIT_S)
+    if done.returncode:
+        raise SetupError(f"systemctl {' '.join(words)} failed: {done.stderr.strip()}")
+
+
+@contextmanager
+def _explained() -> Iterator[None]:
+    try:
+        yield
+    except Silent as failure:
+        raise SetupError(failure.reason, f"See journalctl -u {UNIT}.") from None
+    except Failure as failure:
+        raise SetupError(failure.reason) from None
+    except OSError as error:
+        raise SetupError(f"MariaDB cannot be set up: {error}") from None
