@@ -5,6 +5,7 @@ TITLES = {
     "fence": "Fencing",
     "watchdog": "Watchdog",
     "storage": "Storage",
+    "copies": "Replicated data",
     "postfix": "Postfix",
     "dovecot": "Dovecot",
     "same": "The same on both nodes",

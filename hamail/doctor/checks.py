@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable
 
 from hamail.doctor import (
     boot,
+    copies,
     dovecot,
     drift,
     fences,
@@ -118,6 +119,32 @@ CHECKS: tuple[Check, ...] = (
         "storage-fstab", storage.fstab,
         "/etc/fstab names neither device nor mount point of a group",
         "a boot mounts the disk on a second machine: its file system is destroyed",
+    ),
+    _check(
+        "storage-drbd", copies.managed,
+        "a file system on DRBD, also by a link or through LVM, has a resource hamail:drbd beneath it",
+        "a failover mounts an old copy, and acknowledged mail is lost",
+    ),
+    _check(
+        "copies-settings", copies.settings,
+        "DRBD: fencing, handlers, split-brain policies, quorum, host names, resync rate, LVM's filter, the next "
+        "kernel's module. Databases: their settings for replication",
+        "acknowledged writes are lost, or a copy cannot start or take over",
+    ),
+    _check(
+        "copies-versions", copies.versions,
+        "versions of DRBD, PostgreSQL and MariaDB on the nodes",
+        "the older one cannot follow the newer one",
+    ),
+    _check(
+        "copies-link", copies.link,
+        "DRBD is connected, its writes are not frozen, and no copy stays marked as old",
+        "there is only one current copy, and no takeover",
+    ),
+    _check(
+        "copies-state", copies.own_state,
+        "hamail's own log is not on DRBD",
+        "when the other node is lost, DRBD and hamail wait for each other",
     ),
     _check(
         "postfix-settings", postfix.settings,

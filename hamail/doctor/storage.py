@@ -4,7 +4,7 @@ import re
 
 from hamail.doctor.check import Opinion, Opinions, fail, ok, unknown, warn
 from hamail.doctor.findings import Findings, told
-from hamail.model.machine import StorageFacts
+from hamail.model.machine import StorageFacts, mirrors_beneath
 
 UNSTABLE = re.compile(r"/dev/((sd|hd|vd|xvd)[a-z]+\d*|nvme\d+n\d+(p\d+)?|dm-\d+|loop\d+|mmcblk\d+(p\d+)?)$")
 LOCK = "chmod 000 {0} && chattr +i {0}   (on {1}, while nothing is mounted there)"
@@ -27,13 +27,15 @@ def _names(f: Findings) -> tuple[tuple[str, str, tuple[str, ...]], ...]:
     )
 
 
+def _shared(f: Findings) -> tuple[tuple[str, str, tuple[str, ...]], ...]:
+    """Without those above hamail:drbd, whose disks the checks of copies look at."""
+    groups = f.spec.groups.items()
+    mirrored = {f"{name}/{r.name}" for name, g in groups for r in g.resources if mirrors_beneath(g, r.name)}
+    return tuple(found for found in _names(f) if found[0] not in mirrored)
+
+
 def device(f: Findings) -> Opinions:
-    for name, path, nodes in _names(f):
-        if path.startswith("/dev/drbd") and not any(f.resources("hamail:drbd")):
-            text = (
-                f"{path} is a DRBD device that hamail does not manage: an old copy could be mounted, and mail be lost"
-            )
-            yield fail(name, text, "add a resource with the agent hamail:drbd, and name it in `after`")
+    for name, path, nodes in _shared(f):
         if UNSTABLE.fullmatch(path):
             yield warn(
                 name,
@@ -56,7 +58,7 @@ def device(f: Findings) -> Opinions:
 
 
 def same(f: Findings) -> Opinions:
-    for name, path, nodes in _names(f):
+    for name, path, nodes in _shared(f):
         seen = {node: facts for node, facts in _seen(f, name, nodes).items() if facts.present}
         known = {node: facts.uuid for node, facts in seen.items() if facts.uuid}
         sizes = {node: facts.size_bytes for node, facts in seen.items() if facts.size_bytes}

@@ -7,7 +7,20 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from hamail.machine import certificates, dkim, files, network, programs, rivals, sleep, storage, survey, units, upgrades
+from hamail.machine import (
+    certificates,
+    copies,
+    dkim,
+    files,
+    network,
+    programs,
+    rivals,
+    sleep,
+    storage,
+    survey,
+    units,
+    upgrades,
+)
 from hamail.machine.run import Failed, output, text
 from hamail.model.machine import LINES_MAX, Account, MachineFacts
 from hamail.model.spec import GroupSpec
@@ -57,6 +70,8 @@ def look(groups: tuple[GroupSpec, ...]) -> MachineFacts:
         hoster=seen("firmware", network.hoster, ""),
         boot_modules=seen("modules", network.boot_modules, ()),
         sleeps=seen("sleep", sleep.allowed, None),
+        copies=seen("copies", lambda: copies.look(groups), {}),
+        on_drbd=seen("DRBD devices", lambda: copies.on_drbd(groups), {}),
         problems=tuple(problems[:LINES_MAX]),
     )
 

@@ -7,7 +7,7 @@ import struct
 from pathlib import Path
 
 from hamail.machine.run import Failed, output, text
-from hamail.model.machine import LINES_MAX, StorageFacts
+from hamail.model.machine import LINES_MAX, StorageFacts, mirrors_beneath
 from hamail.model.spec import GroupSpec
 from hamail.ocf.mountpoint import FS_IMMUTABLE_FL, FS_IOC_GETFLAGS
 from hamail.ocf.mounts import mounts
@@ -28,11 +28,16 @@ def file_systems(groups: tuple[GroupSpec, ...]) -> dict[str, tuple[str, str]]:
 
 
 def look(groups: tuple[GroupSpec, ...]) -> dict[str, StorageFacts]:
-    return {name: one(device, directory) for name, (device, directory) in file_systems(groups).items()}
+    mirrored = {f"{g.name}/{r.name}" for g in groups for r in g.resources if mirrors_beneath(g, r.name)}
+    return {name: one(*place, mirrored=name in mirrored) for name, place in file_systems(groups).items()}
 
 
-def one(device: str, directory: str) -> StorageFacts:
+def one(device: str, directory: str, mirrored: bool = False) -> StorageFacts:
+    """A device on DRBD is never opened: a copy refuses that, and a primary may hang or be kept from its demotion."""
     mounted = any(m.point == directory for m in mounts("1") or mounts())
+    if mirrored:
+        under = "hidden" if mounted else bare(Path(directory))
+        return StorageFacts(directory=directory, device=device, present=True, mounted=mounted, bare=under)
     path, problem = resolved(device)
     facts = StorageFacts(directory=directory, device=device, mounted=mounted, problem=problem)
     size_bytes, uuid, fstype = 0, "", ""

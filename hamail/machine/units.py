@@ -7,6 +7,7 @@ from hamail.model.spec import GroupSpec
 OF_AGENT = {
     "hamail:postfix": ("postfix.service",),
     "hamail:dovecot": ("dovecot.service", "dovecot.socket"),
+    "hamail:drbd": ("drbd.service",),
     "heartbeat:postfix": ("postfix.service",),
     "heartbeat:dovecot": ("dovecot.service", "dovecot.socket"),
 }

@@ -5,12 +5,24 @@ Nothing here decides anything about the cluster. Facts travel between nodes, so 
 
 from msgspec import Struct
 
+from hamail.model.spec import GroupSpec
+
 FILES_MAX = 300  # digests of configuration files
 LINES_MAX = 20  # sentences of one kind
 DKIM_KEYS_MAX = 20
 TEXT_CHARS_MAX = 500  # of one setting
 CERTIFICATE_BYTES_MAX = 6000
 FACTS_BYTES_MAX = 40 << 10  # of all of it, on the wire: it shares the links with heartbeats, and must not hold them up
+REPLICATING = ("hamail:drbd", "hamail:postgresql", "hamail:mariadb")
+STATE_FOLDER = "/var/lib/hamail"
+
+
+def mirrors_beneath(group: GroupSpec, name: str) -> set[str]:
+    """The devices of the resources hamail:drbd that this resource starts after, directly or not."""
+    names = {name}
+    for _ in group.resources:
+        names |= {first for resource in group.resources if resource.name in names for first in resource.after}
+    return {r.parameters.get("device", "") for r in group.resources if r.name in names and r.agent == "hamail:drbd"}
 
 
 class Account(Struct, frozen=True, kw_only=True):
@@ -37,7 +49,7 @@ class StorageFacts(Struct, frozen=True, kw_only=True):
     """A file system that a group mounts, as this machine sees it.
 
     `bare`: what is under the mount point while nothing is mounted: immutable | unwritable | open | filled | missing |
-    hidden (something is mounted there now).
+    hidden (something is mounted there now). On a copy of DRBD, which cannot be read, it counts as `present`.
     """
 
     directory: str
@@ -68,6 +80,31 @@ class UpgradeFacts(Struct, frozen=True, kw_only=True):
     reboots: str = ""  # it restarts for that: "now", or a time of day; "": it does not
 
 
+class MistakeFacts(Struct, frozen=True, kw_only=True):
+    text: str
+    remedy: str
+    unsafe: bool = False
+
+
+class DrbdFacts(Struct, frozen=True, kw_only=True):
+    """In DRBD's own words. Without a `connection` the resource is not up."""
+
+    addresses: tuple[str, ...] = ()  # of both ends, as the resource file has them
+    connection: str = ""
+    disk: str = ""
+    peer_disk: str = ""
+    frozen: bool = False
+
+
+class CopyFacts(Struct, frozen=True, kw_only=True):
+    """How a replicated resource is set up on this machine. `problem`: why nobody can tell."""
+
+    version: str = ""
+    mistakes: tuple[MistakeFacts, ...] = ()
+    drbd: DrbdFacts | None = None
+    problem: str = ""
+
+
 class MachineFacts(Struct, frozen=True, kw_only=True):
     hostname: str = ""
     virtual: str = ""  # "none" on real hardware, else the hypervisor's name; "" when nobody can tell
@@ -89,4 +126,6 @@ class MachineFacts(Struct, frozen=True, kw_only=True):
     hoster: str = ""  # whose network it is in, by its firmware: azure | aws | hetzner | ...; "" when nobody can tell
     boot_modules: tuple[str, ...] = ()  # watchdog drivers that every boot loads because a file names them
     sleeps: tuple[str, ...] | None = None  # commands of systemctl that would put it to sleep; None: nobody can tell
+    copies: dict[str, CopyFacts] = {}  # "group/resource"
+    on_drbd: dict[str, tuple[str, ...]] = {}  # "group/resource" of a file system, or STATE_FOLDER -> devices beneath it
     problems: tuple[str, ...] = ()  # what could not be looked at, and why

@@ -16,6 +16,7 @@ from hamail.model.machine import Account, CertificateFacts, ProgramFacts, Upgrad
 from hamail.model.node_report import LinkFacts
 from hamail.model.spec import FenceDeviceSpec, Requirement
 from hamail.model.survey import DovecotSurvey, InstanceSurvey, packed
+from tests.unit.doctor import copies
 from tests.unit.doctor.support import (
     AT_MS,
     HOST,
@@ -157,6 +158,7 @@ def surveyed(**of_n2: Any) -> Findings:
 
 NO_MILTER = InstanceSurvey(queue="/srv/mail/queue", interfaces="all", reachable=True, peers={"localhost:8891": False})
 TABLE = [
+    *copies.ROWS,
     ("nodes-takeover", findings(), OK, "has nothing to take over now"),
     ("nodes-takeover", unfit(""), OK, "it could start mail"),
     ("nodes-takeover", unfit("postfix: bad value: ipv8"), FAIL, "could not start mail: postfix: bad value: ipv8"),
@@ -470,6 +472,10 @@ def test_a_healthy_pair_has_nothing_but_ok() -> None:
     lines = judged(findings())
     assert [line for line in lines if line.verdict is not OK] == []
     assert len({line.check for line in lines}) >= 26
+
+
+def test_a_copy_that_cannot_be_read_raises_no_alarm() -> None:
+    assert [line for line in judged(copies.on_drbd()) if line.verdict is not OK] == []
 
 
 def test_nothing_known_is_no_failure() -> None:

@@ -1,0 +1,173 @@
+"""DRBD on this machine: its configuration, its module, its state, and what lies on it. No DRBD device is opened."""
+
+import os
+import re
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+
+from hamail.machine import rivals
+from hamail.machine.host import Host
+from hamail.machine.run import Failed, text
+from hamail.model.machine import DrbdFacts
+from hamail.ocf import drbd_config
+from hamail.ocf.drbd_config import Section
+from hamail.ocf.replica import Mistake
+
+DEVICE = re.compile(r"drbd\d+")
+SLOW_KIB = 1024  # per second; DRBD's default is 250
+UNITS_KIB = {"": 1, "k": 1, "m": 1 << 10, "g": 1 << 20}
+
+
+def look(host: Host, name: str, device: str) -> tuple[str, DrbdFacts, list[Mistake]]:
+    """The module's version, the resource's state, and what is wrong with its set-up. Raises Failed."""
+    version = loaded_version(host.ask("drbdadm", "--version"))
+    major = int(version.partition(".")[0] or 8)
+    dump = host.ask("drbdadm", "dump", codes=(0, 1))
+    found = [*drbd_config.mistakes(dump, name, device, major), *_of_module(host, version)]
+    top = drbd_config.parse(dump)
+    resource = next((one for one in top.find("resource") if one.words[1:] == [name]), None)
+    if resource is None:
+        return version, DrbdFacts(), found
+    common = next(top.find("common"), Section())
+    found += [*_of_hosts(host, name, resource), *_of_options(name, resource, common)]
+    state = _state(host.ask("drbdsetup", "events2", "--now", name, codes=range(256)) if version else "")
+    if state:
+        found += drbd_config.running_mistakes(host.ask("drbdsetup", "show", name), name, major)
+    facts = DrbdFacts(
+        addresses=tuple(sorted(addresses(resource)))[:4],
+        connection=state.get("connection", "StandAlone") if state else "",
+        disk=state.get("disk", ""),
+        peer_disk=state.get("peer-disk", ""),
+        frozen=state.get("suspended", "no") != "no",
+    )
+    return version, facts, found
+
+
+def loaded_version(said: str) -> str:
+    """From `drbdadm --version`; empty without the module."""
+    code = re.search(r"DRBD_KERNEL_VERSION_CODE=0x(\w\w)(\w\w)(\w\w)", said)
+    return ".".join(str(int(part, 16)) for part in code.groups()) if code and int(code[1], 16) else ""
+
+
+def addresses(resource: Section) -> list[str]:
+    """Of its hosts, with their ports."""
+    return [words.split()[-1] for words in (*resource.values("address"), *resource.values("floating")) if words]
+
+
+def _state(events: str) -> dict[str, str]:
+    lines = [line for line in events.splitlines() if line.startswith("exists ")]
+    return dict(re.findall(r" (connection|suspended|peer-disk|disk):(\S+)", "\n".join(lines)))
+
+
+def _of_module(host: Host, loaded: str) -> Iterator[Mistake]:
+    """The newest kernel is the one that the next boot takes."""
+    kernels = [path.name.removeprefix("vmlinuz-") for path in host.path("/boot").glob("vmlinuz-*")]
+    kernel = max(kernels, key=lambda name: [int(number) for number in re.findall(r"\d+", name)], default="")
+    if not kernel:
+        return
+    fields = dict(re.findall(r"(?m)^(\w+): *(.*)$", host.ask("modinfo", "-k", kernel, "drbd", codes=(0, 1))))
+    lockdown = text(host.path("/sys/kernel/security/lockdown"))
+    if "filename" not in fields:
+        yield Mistake(
+            "module",
+            f"kernel {kernel} has no module drbd, so this node has no copy after its next boot",
+            "install a kernel that has it (linux-image-amd64), or build it for that one (dkms autoinstall)",
+        )
+    elif lockdown and "[none]" not in lockdown and not fields.get("signer"):
+        what = f"the module drbd of kernel {kernel} is not signed, and Secure Boot will refuse it"
+        yield Mistake("module", what, "sign it with a key that you have enrolled (mokutil)")
+    elif loaded and (installed := fields.get("version", loaded)).partition(".")[0] != loaded.partition(".")[0]:
+        yield Mistake(
+            "module",
+            f"DRBD {loaded} is loaded, but the next boot loads {installed}, which has other settings and meta-data",
+            "install the same DRBD for every kernel, on both nodes",
+        )
+
+
+def _of_hosts(host: Host, name: str, resource: Section) -> Iterator[Mistake]:
+    me, ends = os.uname().nodename, addresses(resource)
+    if len(set(ends)) < len(ends):
+        what = f"both hosts of DRBD resource {name} have the address {ends[0]}"
+        yield Mistake("address", what, "give each host its own address in the resource file", True)
+    here = {address.partition("/")[0] for known in rivals.networks().values() for address in known}
+    named = [section for section in resource.find("on") if me in section.words[1:]]
+    found = [s for s in resource.find("floating") if s.words[-1].rpartition(":")[0].strip("[]") in here]
+    own = next(iter(named or found), None)
+    if own is None:
+        what = f"DRBD resource {name} cannot start: no host in it has this machine's name ({me}) or address"
+        yield Mistake("host", what, "correct the line `on` or `floating` in its resource file", True)
+        return
+    for disk in [value for value in (*own.values("disk"), *resource.values("disk")) if value.startswith("/")][:1]:
+        if _lvm_takes(host, disk):
+            yield Mistake(
+                "lvm",
+                f"LVM can activate the volumes in {disk} behind DRBD's back, and write to one copy only",
+                f'add "r|^{host.real(disk)}$|" to global_filter in /etc/lvm/lvm.conf, and run update-initramfs -u',
+                True,
+            )
+
+
+def _lvm_takes(host: Host, disk: str) -> bool:
+    if not host.path("/etc/lvm/lvm.conf").exists():
+        return False
+    if "LVM2_member" not in host.ask("wipefs", "--no-act", "--noheadings", "--output", "TYPE", disk, codes=(0, 1)):
+        return False
+    settings = host.ask("lvmconfig", "--typeconfig", "full", "devices")
+    if re.search(r"use_devicesfile=1", settings):
+        return False
+    filters = (re.findall(r'"(.*?)"', line) for line in re.findall(r"(?m)^\s*(?:global_)?filter=(.*)", settings))
+    return not any(_rejects(patterns, {disk, host.real(disk)}) for patterns in filters)
+
+
+def _rejects(patterns: list[str], names: set[str]) -> bool:
+    """The first pattern that matches a name decides about it, and one accepted name is enough."""
+    try:
+        verdicts = {next((one[0] for one in patterns if re.search(one[2:-1], name)), "") for name in names}
+    except re.error as error:
+        raise Failed(f"LVM's filter cannot be evaluated: {error}") from error
+    return "r" in verdicts and "a" not in verdicts
+
+
+def _of_options(name: str, resource: Section, common: Section) -> Iterator[Mistake]:
+    def value(option: str, default: str) -> str:
+        return (resource.values(option) or common.values(option) or [default])[0]
+
+    if value("quorum", "off") != "off":
+        yield Mistake(
+            "quorum",
+            f"DRBD resource {name} has a quorum of its own: with two votes, the loss of one node stops the other",
+            f"set quorum to off on both nodes and run drbdadm adjust {name}; hamail's witness decides",
+            True,
+        )
+    option = "resync-rate" if value("c-plan-ahead", "20") == "0" else "c-min-rate"
+    rate = re.fullmatch(r"(\d+)([kmg]?)", value(option, "250").lower())
+    kib = int(rate[1]) * UNITS_KIB[rate[2]] if rate else SLOW_KIB
+    if kib < SLOW_KIB:
+        effect = f"may catch up at only {kib} KiB/s" if kib else "catches up at full speed, at the cost of mail"
+        remedy = f"set {option} to 4M or more in the section `disk` on both nodes, and run drbdadm adjust {name}"
+        yield Mistake("resync", f"{option} of DRBD resource {name} is {rate and rate[0]}: a copy {effect}", remedy)
+
+
+def beneath(host: Host, path: str) -> tuple[str, ...]:
+    """The DRBD devices on which a block device or a folder lies, also through LVM, encryption or a partition."""
+    real = host.path(host.real(path))
+    if DEVICE.fullmatch(real.name) and real.parent.name == "dev":
+        return (f"/dev/{real.name}",)
+    try:
+        found = real.stat()
+    except OSError:
+        return ()
+    number = found.st_rdev if stat.S_ISBLK(found.st_mode) else found.st_dev
+    return tuple(sorted(set(_descend(host.path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}")))))
+
+
+def _descend(link: Path) -> Iterator[str]:
+    folder = link.resolve()
+    if DEVICE.fullmatch(folder.name):
+        yield f"/dev/{folder.name}"
+    elif (folder / "partition").exists():
+        yield from _descend(folder.parent)
+    else:
+        for lower in folder.glob("slaves/*"):
+            yield from _descend(lower)

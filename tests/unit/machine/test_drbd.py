@@ -1,0 +1,99 @@
+"""What doctor learns of DRBD, from what its programs print."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from hamail.machine import drbd, storage
+from hamail.machine.host import Host
+from hamail.model.spec import GroupSpec, ResourceSpec
+from hamail.ocf import drbd_config
+
+HOSTS = [drbd_config.Host(address=address, disk="/dev/sdb") for address in ("127.0.0.1", "192.0.2.2")]
+GOOD = drbd_config.render("r0", "/dev/drbd0", HOSTS)
+EVENTS = """exists resource name:r0 role:Primary suspended:fencing
+exists connection name:r0 conn-name:n2 connection:Connecting role:Unknown
+exists device name:r0 volume:0 minor:0 disk:UpToDate
+exists peer-device name:r0 conn-name:n2 volume:0 replication:Off peer-disk:DUnknown resync-suspended:no
+exists -
+"""
+SAID = {
+    "drbdadm --version": "DRBD_KERNEL_VERSION_CODE=0x08040b\n",
+    "drbdadm dump": GOOD,
+    "drbdsetup show": GOOD,
+    "drbdsetup events2": EVENTS,
+    "modinfo -k": "filename:       /lib/modules/drbd.ko\nversion:        8.4.11\n",
+    "wipefs --no-act": "drbd\next4\n",
+    "lvmconfig --typeconfig": 'devices {\n\tfilter="a|.*|"\n\tglobal_filter="a|.*|"\n}\n',
+}
+LVM = {"wipefs --no-act": "drbd\nLVM2_member\n"}
+
+
+@pytest.fixture(autouse=True)
+def own_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("hamail.machine.rivals.networks", lambda: {"lo": ("127.0.0.1/8",)})
+
+
+def looked(root: Path, changed: dict[str, str]) -> tuple:
+    for name in ("boot/vmlinuz-6.1.0-9-amd64", "boot/vmlinuz-6.1.0-10-amd64", "etc/lvm/lvm.conf"):
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).touch()
+    return drbd.look(Host(root, lambda *words, **_: (SAID | changed)[" ".join(words[:2])]), "r0", "/dev/drbd0")
+
+
+def dump(old: str, new: str) -> dict[str, str]:
+    assert old in GOOD
+    return {"drbdadm dump": GOOD.replace(old, new)}
+
+
+def test_version_and_state(tmp_path: Path) -> None:
+    version, facts, mistakes = looked(tmp_path, {})
+    assert (version, mistakes, facts.addresses) == ("8.4.11", [], ("127.0.0.1:7789", "192.0.2.2:7789"))
+    assert (facts.connection, facts.disk, facts.peer_disk, facts.frozen) == ("Connecting", "UpToDate", "DUnknown", True)
+
+
+@pytest.mark.parametrize(
+    ("changed", "words"),
+    [
+        (dump("fencing resource-and-stonith;", ""), "fencing of DRBD resource r0 is dont-care"),
+        ({"drbdsetup show": GOOD.replace("protocol C", "protocol A")}, "in the kernel, protocol"),
+        (dump("protocol C;", "after-sb-0pri discard-zero-changes;"), "split brain"),
+        ({"modinfo -k": "filename: x\nversion: 9.2.12\n"}, "the next boot loads 9.2.12"),
+        ({"modinfo -k": ""}, "kernel 6.1.0-10-amd64 has no module"),
+        (dump("127.0.0.1", "192.0.2.1"), "no host in it has this machine's name"),
+        (dump("192.0.2.2", "127.0.0.1"), "both hosts"),
+        (LVM, "behind DRBD's back"),
+        (LVM | {"lvmconfig --typeconfig": 'global_filter=["a|sdb|","r|.*|"]'}, "behind DRBD's back"),
+        (LVM | {"lvmconfig --typeconfig": 'global_filter=["r|^/dev/sdb$|","a|.*|"]'}, ""),
+        (dump("protocol C;", "quorum majority;"), "with two votes"),
+        (dump("c-min-rate 4M;", ""), "only 250 KiB/s"),
+        (dump("c-min-rate 4M;", "c-min-rate 0;"), "at full speed"),
+        (dump("floating 127.0.0.1:7789 {", f"on {os.uname().nodename} {{ address 192.0.2.1:7789;"), ""),
+    ],
+)
+def test_mistakes(tmp_path: Path, changed: dict[str, str], words: str) -> None:
+    assert [words in mistake.text for mistake in looked(tmp_path, changed)[2]] == [True] * bool(words)
+
+
+def test_drbd_is_found_behind_a_link_and_beneath_lvm(tmp_path: Path) -> None:
+    number = tmp_path.stat().st_dev
+    for folder in ("dev", "sys/dev/block", "sys/block/dm-3/slaves", "sys/block/drbd7", "state"):
+        (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / "dev/mail").symlink_to("drbd1")
+    (tmp_path / f"sys/dev/block/{os.major(number)}:{os.minor(number)}").symlink_to("../../block/dm-3")
+    assert drbd.beneath(Host(tmp_path), "/dev/mail") == ("/dev/drbd1",)
+    assert drbd.beneath(Host(tmp_path), "/state") == ()
+    (tmp_path / "sys/block/dm-3/slaves/drbd7").symlink_to("../../drbd7")
+    assert drbd.beneath(Host(tmp_path), "/state") == ("/dev/drbd7",)
+
+
+@pytest.mark.parametrize(("after", "present"), [(("disk",), True), ((), False)])
+def test_a_copy_that_cannot_be_read_does_not_count_as_missing(tmp_path: Path, after: tuple, present: bool) -> None:
+    place = {"device": str(tmp_path / "drbd0"), "directory": str(tmp_path / "mail")}
+    resources = (
+        ResourceSpec(name="disk", agent="hamail:drbd"),
+        ResourceSpec(name="fs", agent="hamail:filesystem", parameters=place, after=after),
+    )
+    facts = storage.look((GroupSpec(name="mail", nodes=("n1", "n2"), resources=resources),))["mail/fs"]
+    assert (facts.present, bool(facts.problem), facts.bare) == (present, not present, "missing")
