@@ -11,6 +11,7 @@ THEIRS, OURS = "ocf:linbit:drbd", "hamail:drbd"
 ACTIONS = {"promote": "start", "demote": "stop"}
 DATABASES = {"pgsql": "postgresql", "pgsqlms": "postgresql", "mysql": "mariadb", "mariadb": "mariadb"}
 OF_CLONES = re.compile(r"(clone|master|promoted)(-node)?-max|promotable|notify|interleave|globally-unique")
+BY_NUMBER = re.compile(r"/dev/drbd\d+")
 BY_RESOURCE = re.compile(r"/dev/drbd/by-res/([^/]+)(/\d+)?")
 
 
@@ -97,16 +98,14 @@ def connect(draft: Draft, group: GroupDraft) -> None:
     for user in () if disks else users:  # DRBD 9 has promoted itself
         found = BY_RESOURCE.fullmatch(user.parameters["device"])
         name = plain_name(f"{user.name}-disk", {r.name for r in group.resources})
-        disk = resource(draft, user.name, name, {"drbd_resource": found[1]} if found else {})
-        disk.origin, disk.parameters["device"] = "promoted outside of Pacemaker", user.parameters["device"]
-        group.resources.insert(0, disk)
-        user.after.append(name)
-    for disk in disks:
-        named = disk.parameters["resource"]
-        own = [r for r in users if (found := BY_RESOURCE.fullmatch(r.parameters["device"])) and found[1] == named]
-        devices = {r.parameters["device"] for r in own or (users if len(disks) == 1 else ())}
-        if len(devices) != 1:
-            draft.note(Kind.TO_DO, disk.name, f"its device was assumed; compare with `drbdadm sh-dev {named}`")
-        disk.parameters["device"] = min(devices, default=f"/dev/drbd/by-res/{named}/0")
+        disks.append(resource(draft, user.name, name, {"drbd_resource": found[1]} if found else {}))
+        disks[-1].origin = "promoted outside of Pacemaker"
+        group.resources.insert(0, disks[-1])
+    devices = sorted({r.parameters["device"] for r in users if BY_NUMBER.fullmatch(r.parameters["device"])})
+    for number, disk in enumerate(disks):
+        disk.parameters["device"] = devices[number] if len(devices) == len(disks) else f"/dev/drbd{number}"
+        if not len(devices) == len(disks) == 1:
+            why = f"its device was assumed; compare with `drbdadm sh-dev {disk.parameters['resource']}`"
+            draft.note(Kind.TO_DO, disk.name, why)
     for user in users:
         user.after += [disk.name for disk in disks if disk.name not in user.after]

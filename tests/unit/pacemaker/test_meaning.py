@@ -301,7 +301,7 @@ def test_drbd_as_its_guide_sets_it_up(tmp_path: Path, primaries: str) -> None:
     if primaries == "2":
         assert "d" not in found and "with one primary" in said(notes, LOST)
     else:
-        assert found["d"].parameters == {"resource": "mail", "device": "/dev/drbd/by-res/mail/0"}
+        assert found["d"].parameters == {"resource": "mail", "device": "/dev/drbd0"}
         assert found["v"].after == ("d",) and not said(notes, LOST) and "drbdadm sh-dev mail" in said(notes, "to do")
 
 
