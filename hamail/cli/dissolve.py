@@ -87,7 +87,7 @@ def _wait(look: Callable[[], "Order"], until: Callable[["Order"], bool], what: s
 
 
 def _planned(look: Callable[[], "Order"], machine: "Machine") -> "Record":
-    from hamail.setup.dissolve import boot, steps
+    from hamail.setup.dissolve import boot, copies, steps
 
     order = look()
     me, keep, spec = order.status.node, order.keep, order.state.spec
@@ -100,8 +100,11 @@ def _planned(look: Callable[[], "Order"], machine: "Machine") -> "Record":
     order.check()
     if me != keep and not order.over:
         boot.check_spare(spec.groups.values(), machine)
-    own = boot.plan(spec.groups.values(), machine) if me == keep else boot.Boot()
-    return steps.Record(cluster=spec.name, node=me, keep=keep, boot=own, watchdog=steps.unstoppable_watchdog(machine))
+    replicated = copies.plan(spec.groups.values(), me, machine)
+    own = boot.plan(spec.groups.values(), machine, replicated) if me == keep else boot.Boot()
+    return steps.Record(
+        cluster=spec.name, node=me, keep=keep, boot=own, copies=replicated, watchdog=steps.unstoppable_watchdog(machine)
+    )
 
 
 def _withdraw(app: App, look: Callable[[], "Order"], machine: "Machine", record: "Record") -> bool:
@@ -137,11 +140,19 @@ def _sentences(record: "Record") -> list[str]:
     off = f"Stop and disable hamail on {record.node}, and rename its node.toml so that it cannot start again."
     if record.watchdog:
         off += f" {record.watchdog} cannot be switched off, so a small service feeds it until the next boot."
+    mirrors, databases = record.copies.mirrors, record.copies.databases
     if record.node != record.keep:
-        return [f"Leave the disk, the address and all mail to {record.keep}. Nothing takes over if it fails.", off]
+        return [
+            f"Leave the disk, the address and all mail to {record.keep}. Nothing takes over if it fails.",
+            off,
+            *(f"Stop DRBD and rename {one.file}. An old copy of the mail stays on {one.disk}." for one in mirrors),
+            *(f"Stop the copy of {one.title}. Its data stays, and nothing starts it." for one in databases),
+        ]
     return [
         "Switch maintenance on, so that mail keeps running.",
         off,
+        *(f"Disconnect DRBD and rename {one.file}. The next boot mounts {one.disk} without it." for one in mirrors),
+        *(f"Let {one.title} run by itself, also after a boot. It may be restarted once." for one in databases),
         *(f"Add to /etc/fstab: {disk.fstab}" for disk in record.boot.disks),
         *(f"Write {path}" for path in record.boot.files),
         *(f"Mark {disk.device}, so that hamail refuses to mount it anywhere." for disk in record.boot.disks),

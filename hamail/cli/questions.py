@@ -10,14 +10,18 @@ from msgspec.structs import replace
 from hamail.cli.app import App, Exit
 from hamail.cli.fence_questions import FenceQuestions
 from hamail.cli.prompts import complain, until_good
-from hamail.setup import reading
+from hamail.cli.setup_disk import show_disks
+from hamail.setup import databases, reading
 from hamail.setup.answers import Answers, Fence, read_fence, read_named
+from hamail.setup.databases import Database
 from hamail.setup.disks import Disk, disks
 from hamail.setup.machine import Machine
+from hamail.setup.mirrored.disk import BY_PLACE
 from hamail.setup.problem import SetupError
 
 MOUNT = "/srv/mail"
-STORAGE, FENCING = "Shared storage", "Fence device"
+STORAGE, OWN_DISK, FENCING = "Shared storage", "Disk for mail", "Fence device"
+KIND = "Kind of storage"
 NO_FENCE = "Without one, mail stays down after a crash until you have switched the server off. Why is that all right"
 T = TypeVar("T")
 
@@ -25,7 +29,8 @@ T = TypeVar("T")
 class Questions:
     """Options first; what is missing is asked for, or named all at once when nobody can be asked."""
 
-    def __init__(self, app: App, machine: Machine, yes: bool) -> None:
+    def __init__(self, app: App, machine: Machine, yes: bool, offer: Callable[[], list[Database]] = list) -> None:
+        self._offer = offer
         self._app = app
         self._machine = machine
         self._asking = not yes and not app.json and sys.stdin.isatty()
@@ -91,7 +96,8 @@ class Questions:
             "",
             lambda text: reading.floating(text, nodes | witness, interface, machine),
         )
-        device = self._device()
+        drbd = self._is_drbd()
+        device = self._device(drbd)
         mount = self._mount(device)
         fences, reason = self._fencing(nodes) if self._asking else (fences, str(given["no_fencing"]))
         return Answers(
@@ -108,6 +114,9 @@ class Questions:
             virtual=machine.virtual(),
             hoster=machine.hoster(),
             unsafe_reason=reason,
+            drbd=drbd,
+            meta_device=self._meta_device(drbd),
+            databases=self._databases(),
         )
 
     def _answer(self, topic: str, more: str, option: object, proposal: str, read: Callable[[str], T]) -> T:
@@ -146,22 +155,52 @@ class Questions:
         here = "" if known else next(iter(self._machine.addresses()), "")
         return dict([self._answer(topic, f"{more}, as NAME=ADDRESS", option, here and f"n1={here}", read)])
 
-    def _device(self) -> str:
+    def _is_drbd(self) -> bool:
+        """Asked only where DRBD is installed, and no option has named the disk."""
+        if self._given.get("drbd") or self._given["device"] or not (self._asking and self._machine.has("drbdadm")):
+            return bool(self._given.get("drbd"))
+        more = ": drbd (each server has its own disk) or shared (both see one disk)"
+        return self._answer(KIND, more, "", "drbd", lambda text: reading.one_of(text, ("drbd", "shared"))) == "drbd"
+
+    def _device(self, own: bool) -> str:
         option = str(self._given["device"])
         if not self._asking:
             return option
+        topic, other = (OWN_DISK, STORAGE) if own else (STORAGE, OWN_DISK)
+        self._kept.pop(other, None)
         listed: list[Disk] = []
-        if self._change == STORAGE or not self._kept.get(STORAGE, option):
-            listed = disks(self._machine)
-            self._app.say("Disks of this machine:" if listed else "No disk was found besides the system's own.")
-        for number, disk in enumerate(listed, 1):
-            self._app.say(f"  {number}  {disk.description}")
-            self._app.say(f"     {disk.name}", "dim")
-        proposal = "1" if len(listed) == 1 and listed[0].unused else ""
-        more = f", the disk that both servers see ({'number or ' if listed else ''}path)"
-        found = self._answer(STORAGE, more, option, proposal, lambda text: reading.device(text, listed, self._machine))
-        self._kept[STORAGE] = found  # its number may be another disk's in the next list
+        if self._change == topic or not self._kept.get(topic, option):
+            listed = disks(self._machine, BY_PLACE) if own else disks(self._machine)
+            show_disks(self._app, listed)
+            if not own and KIND not in self._kept:
+                self._app.say("Without a shared disk: apt install drbd-utils on both servers, and begin again.", "dim")
+        proposal = "1" if len(listed) == 1 and (listed[0].unused or own) else ""
+        whose = "this server's own" if own else "the disk that both servers see"
+        more = f", {whose} ({'number or ' if listed else ''}path)"
+        found = self._answer(topic, more, option, proposal, lambda t: reading.device(t, listed, self._machine, own))
+        self._kept[topic] = found  # its number may be another disk's in the next list
         return found
+
+    def _meta_device(self, drbd: bool) -> str:
+        """Not asked for at first, but it is on the list of answers to change."""
+        topic, option = "Device for DRBD's meta-data", str(self._given.get("meta_device", ""))
+        if not (drbd and self._asking):
+            self._kept.pop(topic, None)
+            return option
+        if topic == self._change:
+            self._kept[topic] = until_good(self._app, f"{topic} (empty: the end of the disk)", "", str, empty=True)
+        return self._kept.setdefault(topic, option)
+
+    def _databases(self) -> tuple[Database, ...]:
+        options = _texts(self._given.get("databases"))
+        if options or not self._asking:
+            return databases.chosen(options)
+        more = " to the other server? (yes or no)"
+        return tuple(
+            one
+            for one in self._offer()
+            if self._answer(f"Replicate {one.title}", more, "", "", lambda t: reading.one_of(t, ("yes", "no"))) == "yes"
+        )
 
     def _mount(self, device: str) -> str:
         def read(text: str) -> str:

@@ -29,6 +29,12 @@ test_option = click.option(
     callback=recipient,
     help="Who gets the test mail.  [default: the postmaster, or the first user]",
 )
+meta_option = click.option(
+    "--meta-device",
+    metavar="PATH",
+    default="",
+    help="A small, empty device for DRBD's meta-data.  [default: the end of the disk]",
+)
 start_option = click.option("--no-start", is_flag=True, help="Write everything, start nothing.")
 
 
@@ -53,9 +59,19 @@ start_option = click.option("--no-start", is_flag=True, help="Write everything, 
 @click.option(
     "--interface", metavar="NAME", default="", help="Where the floating address goes.  [default: by its network]"
 )
-@click.option("--device", metavar="PATH", default="", help="Shared storage, by a name that never changes.")
+@click.option("--device", metavar="PATH", default="", help="The disk for mail, by a name that never changes.")
+@click.option("--drbd", is_flag=True, help="That disk is this server's own: mirror it to the other one with DRBD.")
+@meta_option
+@click.option("--shrink", is_flag=True, help="Shrink its file system a little if DRBD's meta-data needs the room.")
 @click.option("--mount", metavar="PATH", default="", help="Where it is mounted.  [default: /srv/mail]")
 @click.option("--fstype", metavar="TYPE", default="", help="Its file system.  [default: what is there]")
+@click.option(
+    "--database",
+    "databases",
+    metavar="KIND",
+    multiple=True,
+    help="Replicate a database that runs here: mariadb, postgresql, postgresql:15/main, or none.",
+)
 @click.option(
     "--fence",
     "fences",
@@ -87,7 +103,7 @@ start_option = click.option("--no-start", is_flag=True, help="Write everything, 
 @json_option
 @pass_app
 def init(app: App, /, template: str, cancel: bool, **given: Any) -> None:
-    """Set up the first node, and bring its mail onto the shared storage.
+    """Set up the first node, and bring its mail onto a shared disk, or one that DRBD mirrors.
 
     It shows the plan and asks. Then it copies and verifies the mail while the server keeps running, stops mail for
     the last changes, starts hamail, and sends a test mail. It prints the commands for the other machines when they are
@@ -107,13 +123,19 @@ def init(app: App, /, template: str, cancel: bool, **given: Any) -> None:
 @click.command(
     short_help="Make this machine a node of a cluster.",
     epilog=examples(
-        "hamailctl join hamail1.lqRtYWls...", "hamailctl join hamail1.lqRtYWls... --witness", "hamailctl join -"
+        "hamailctl join hamail1.lqRtYWls...",
+        "hamailctl join hamail1.lqRtYWls... --witness",
+        "hamailctl join hamail1.lqRtYWls... --device /dev/disk/by-id/wwn-0x5000c500a1b2c3d4",
+        "hamailctl join -",
     ),
 )
 @click.argument("token")
 @click.option("--witness", is_flag=True, help="This machine only votes.")
 @click.option("--node", metavar="NAME", default="", help="Which node this is.  [default: by its addresses]")
 @click.option("--address", "addresses", metavar="ADDRESS", multiple=True, help="Find the node by this address only.")
+@click.option("--device", metavar="PATH", default="", help="With DRBD: this server's own disk, which gets the copy.")
+@meta_option
+@click.option("--overwrite-device", "overwrite", is_flag=True, help="Use that disk although something is on it.")
 @click.option(
     "--set-mail-aside", "aside", is_flag=True, help="Join although this server has mail of its own. It is kept, unused."
 )
@@ -132,8 +154,9 @@ def join(app: App, /, token: str, witness: bool, node: str, addresses: tuple[str
     from hamail.cli.setup_flow import Choices, as_root
     from hamail.cli.setup_join import Join
 
+    device, meta = choices.pop("device"), choices.pop("meta_device")
     with as_root(app, "join"):
-        Join(app, Choices(**choices)).run(read_or_end(app, token), node, addresses, witness)
+        Join(app, Choices(**choices), device, meta).run(read_or_end(app, token), node, addresses, witness)
 
 
 def read_or_end(app: App, text: str) -> "Token":

@@ -32,6 +32,8 @@ class Choices(Struct, frozen=True, kw_only=True):
     prepare: bool = False
     aside: bool = False
     wait: bool | None = None
+    shrink: bool = False
+    overwrite: bool = False
 
 
 @contextlib.contextmanager

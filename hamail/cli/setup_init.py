@@ -21,7 +21,7 @@ from hamail.enrol.tokens import Tokens
 from hamail.model.mailtest import MailTest
 from hamail.model.spec import ClusterSpec, NodeSpec
 from hamail.pki.keep import Keep
-from hamail.setup import fence_trial, first, node, storage
+from hamail.setup import databases, fence_trial, first, node, storage
 from hamail.setup.answers import Answers
 from hamail.setup.mail import Mail
 from hamail.setup.migration import peers, trial
@@ -57,6 +57,7 @@ class Init(Flow):
         answers, setup, plan = self._agree(given)
         with self.begin(plan.record, lambda: first.settle(setup, self.layout)) as migration:
             with self.working(migration):
+                migration.format()
                 if self.choices.prepare and not self.applying:
                     made = storage.prepare(self.machine, answers.device, answers.mount, answers.fstype)
                     self.app.say(f"Made on the shared storage: {listed(made)}")
@@ -64,7 +65,7 @@ class Init(Flow):
             self._conclude(migration)
 
     def _agree(self, given: dict[str, object]) -> tuple[Answers, first.FirstPlan, Plan]:
-        questions = Questions(self.app, self.machine, self.choices.yes)
+        questions = Questions(self.app, self.machine, self.choices.yes, databases.on_offer)
         while True:
             self._planned = None
             answers = questions.ask(given, check=self._plan)
@@ -144,7 +145,10 @@ class Init(Flow):
                     options=self._options,
                     applying=self.applying,
                     was_mounted=mounted,
+                    drbd=setup.drbd,
+                    databases=setup.databases,
                 )
+                self._require_fit_for_copies(record)
                 self._require_consent(setup, record)
                 self.app.say("Counting the mail ...", "dim")
                 self._planned = answers, setup, examine(self.machine, record, self.agreed(setup.mail))
@@ -160,6 +164,21 @@ class Init(Flow):
                 "Choose a folder in /srv, or use --no-start and add it to allow.mounts in node.toml before the start",
             )
 
+    def _require_fit_for_copies(self, record: Record) -> None:
+        if self.choices.no_start and record.databases:
+            raise SetupError("a replicated database needs hamail to run, so --no-start cannot go with --database")
+        if record.drbd is None:
+            return
+        if self.choices.no_start and record.was_mounted:
+            raise SetupError(
+                "DRBD cannot take a disk that stays mounted, as it would with --no-start", "Leave --no-start out"
+            )
+        if record.drbd.disk.shrink and not (self.choices.shrink or self.asking):
+            raise SetupError(
+                f"the file system on {record.storage.device} leaves no room for DRBD's meta-data; nothing was changed",
+                "Add --shrink, or name a small, empty device for it: --meta-device PATH",
+            )
+
     def _require_consent(self, setup: first.FirstPlan, record: Record) -> None:
         outside = [folder for folder in setup.mail.folders if folder.path != folder.target]
         for folder in () if self.applying or self.choices.no_start else outside:
@@ -169,7 +188,7 @@ class Init(Flow):
                     "Add --apply-mail-settings, which brings it onto the shared storage",
                 )
         device = record.storage.device
-        empty = not record.was_mounted and storage.empty(self.machine, device, record.storage.fstype)
+        empty = record.blank or (not record.was_mounted and storage.empty(self.machine, device, record.storage.fstype))
         if self.choices.prepare and not empty:
             raise SetupError(
                 f"--prepare-storage is for an empty disk; on {device} there is something, or it cannot be read",
@@ -198,6 +217,8 @@ class Init(Flow):
         return not self.choices.no_start and (usually if self.choices.wait is None else self.choices.wait)
 
     def _show_course(self, plan: Plan) -> None:
+        view.show_disk(self.app, plan.record)
+        view.show_databases(self.app, plan.record)
         view.show_folders(self.app, plan)
         record, outage = plan.record, ago(plan.outage_s * 1000)
         stops = f"Postfix and Dovecot stop {'after the copy' if record.copies else 'now'}"
@@ -216,6 +237,8 @@ class Init(Flow):
 
     def _work(self, migration: Migration, plan: Plan) -> None:
         spec, me = here(self.app, NO_AUTHORITY)
+        migration.format()
+        plan = replace(plan, record=migration.record)
         witnesses = [other for other in spec.nodes.values() if other.witness and self._waits(plan)]
         for witness in witnesses:
             storage.do(self.machine, ["systemctl", "start", ISSUER_SOCKET])
@@ -232,6 +255,8 @@ class Init(Flow):
                 break
         if self.applying:
             peers.publish(self.machine, self.layout.etc, plan)
+        if mirrored := plan.record.drbd:
+            peers.save(self.layout.etc, replace(peers.load(self.layout.etc), disk_bytes=mirrored.disk.size))
         voters = [n for n in spec.nodes.values() if n.witness and _joined(n) and not self.choices.no_start]
         if plan.record.running and not self.choices.no_start:
             self.app.say("Stopping mail, copying the last changes, and starting hamail ...", "bold")
@@ -277,6 +302,8 @@ class Init(Flow):
         self.app.say(f"{me} is set up.", "bold green")
         for other in others:
             self._invite(spec, me, other)
+        if migration.record.drbd:
+            self.app.say("The second server asks which of its disks gets the copy. In a script, add --device PATH.")
         self.app.say("\nA token is good for one machine, once. Another one: hamailctl token create --node NAME", "dim")
         self.end(body, test, UNITS)
 

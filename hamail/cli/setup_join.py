@@ -1,10 +1,13 @@
-"""The course of `hamailctl join`. A second server never touches the storage, and never copies anything."""
+"""The course of `hamailctl join`. A second server never touches the storage that mail runs on."""
 
 from msgspec.structs import replace
 
+from hamail.cli import setup_copies
 from hamail.cli import setup_view as view
+from hamail.cli.app import App
 from hamail.cli.mailtest import final_test
-from hamail.cli.setup_flow import Flow
+from hamail.cli.setup_disk import DiskForCopy
+from hamail.cli.setup_flow import Choices, Flow
 from hamail.config import load_node
 from hamail.enrol.messages import MailFolders
 from hamail.enrol.token import Token
@@ -15,6 +18,7 @@ from hamail.setup.migration import peers
 from hamail.setup.migration.plan import Plan, examine
 from hamail.setup.migration.record import Phase, Record
 from hamail.setup.migration.steps import Migration, undisturbed
+from hamail.setup.mirrored.drbd import Mirrored
 from hamail.setup.problem import SetupError
 
 SERVED_S = 60
@@ -22,6 +26,10 @@ SERVED_S = 60
 
 class Join(Flow):
     command = "join"
+
+    def __init__(self, app: App, choices: Choices, device: str = "", meta: str = "") -> None:
+        super().__init__(app, choices)
+        self._disk = DiskForCopy(app, self.machine, device, meta, asking=self.asking, overwrite=choices.overwrite)
 
     def run(self, token: Token, name: str, addresses: tuple[str, ...], witness: bool) -> None:
         with self.unfinished() as migration:
@@ -36,8 +44,14 @@ class Join(Flow):
         if setup.rejoining:
             view.warn(self.app, [f"{setup.node} was set up before: this machine takes its place, as after a lost disk"])
         view.warn(self.app, setup.remarks)
+        mirrored = self._disk.choose(setup)
         if setup.storage is not None:
-            self._as_mail_server(joining, setup, setup.storage)
+            self._as_mail_server(joining, setup, setup.storage, mirrored)
+        elif setup.databases:
+            raise SetupError(
+                "join prepares a database only in a group with a file system",
+                "Take the database out of the configuration until this server has joined",
+            )
         else:
             self.app.confirm(f"Join as {setup.node}?", self.choices.yes)
             with undisturbed():  # the token is used up, so the command could not be repeated
@@ -48,9 +62,19 @@ class Join(Flow):
             view.warn(self.app, fence_trial.remarks_here(setup.spec, setup.node))
         self._conclude(setup.node, setup.spec.name, setup.witness)
 
-    def _as_mail_server(self, joining: Joining, setup: FurtherPlan, disk: storage.Storage) -> None:
+    def _as_mail_server(
+        self, joining: Joining, setup: FurtherPlan, disk: storage.Storage, mirrored: Mirrored | None
+    ) -> None:
         mounted = storage.is_mounted(self.machine, disk)
-        record = Record(storage=disk, vips=setup.vips, first=False, applying=self.applying, was_mounted=mounted)
+        record = Record(
+            storage=disk,
+            vips=setup.vips,
+            first=False,
+            applying=self.applying,
+            was_mounted=mounted,
+            drbd=mirrored,
+            databases=setup.databases,
+        )
         plan = self._plan(record, setup.told, f"Join as {setup.node}, as shown?")
 
         def settle() -> None:
@@ -67,11 +91,14 @@ class Join(Flow):
         if migration.record.phase is Phase.COPYING:
             told = peers.load(self.layout.etc)
             self._work(migration, self._plan(migration.record, told, "Continue?"), told)
+        else:
+            self._fetch_copies(migration.record)
 
     def _plan(self, record: Record, told: MailFolders, question: str) -> Plan:
-        mail = peers.with_links(self.machine, Mail(self.machine, record.storage.mount, record.vips).plan(), told)
+        own = Mail(self.machine, record.storage.mount, record.vips, record.users_to_come).plan()
+        mail = peers.with_links(self.machine, own, told)
         outside = [folder.path for folder in mail.folders if folder.path != folder.target]
-        if outside and told != MailFolders() and not (self.applying or self.choices.no_start):
+        if outside and replace(told, disk_bytes=0) != MailFolders() and not (self.applying or self.choices.no_start):
             raise SetupError(
                 f"after a takeover this server would look for mail in {outside[0]}, and find none; nothing was changed",
                 "Add --apply-mail-settings, as on the first server",
@@ -86,6 +113,8 @@ class Join(Flow):
             )
         plan = replace(plan, record=replace(plan.record, aside=self.choices.aside or bool(personal)))
         view.show_settings(self.app, mail)
+        view.show_disk(self.app, record)
+        view.show_databases(self.app, record)
         view.show_folders(self.app, plan)
         self.remind(mail)
         if plan.record.running and (plan.record.moved or not self.choices.no_start):
@@ -99,6 +128,10 @@ class Join(Flow):
                 peers.make_homes(self.machine, told)
             self.switch(migration, plan.record, _units(witness=False))
         self.show_changed(migration)
+        self._fetch_copies(migration.record)
+
+    def _fetch_copies(self, record: Record) -> None:
+        self.troubles += setup_copies.begin(self.app, record, started=bool(record.start) and not self.troubles)
 
     def _conclude(self, name: str, cluster: str, witness: bool) -> None:
         self.app.say(f"{name} has joined cluster {cluster}.", "bold green")

@@ -9,6 +9,7 @@ from hamail.cli.words import ago, counted, listed
 from hamail.setup.mail import MailPlan
 from hamail.setup.migration.mirror import FILE_WORK, Mirror
 from hamail.setup.migration.plan import Plan
+from hamail.setup.migration.record import Record
 from hamail.setup.migration.survey import amount
 
 FOLDERS_SHOWN = 12
@@ -36,12 +37,43 @@ def show_settings(app: App, mail: MailPlan) -> None:
         app.say(f"\n  systemctl disable {' '.join(mail.disable)}", "cyan")
 
 
+def show_disk(app: App, record: Record) -> None:
+    if record.drbd is None:
+        return
+    mirrored, disk = record.drbd, record.drbd.disk
+    app.say(f"\nDRBD will mirror {disk.device} ({amount(disk.size)}) as {mirrored.device}:", "bold")
+    if not record.first:
+        app.say("  The first server's data overwrites the whole disk, while mail runs.")
+    elif record.blank:
+        app.say(f"  No signature is on the disk. It will be formatted with {record.storage.fstype}.")
+    else:
+        app.say("  Its file system and all files stay.")
+    if disk.shrink:
+        app.say(
+            "  The file system gives up its unused end to DRBD's meta-data. Have a backup. It is checked first, and "
+            "on a large disk that adds minutes to the outage.",
+            "yellow",
+        )
+    elif disk.meta:
+        app.say(f"  DRBD's meta-data goes to {disk.meta}.")
+    for device, what in disk.erase.items():
+        app.say(f"  WHAT IS ON {device} ({what}) WILL BE LOST.", "yellow")
+    app.say(f"  {mirrored.file} will be written. TCP port {mirrored.port} must be open between the mail servers.")
+
+
+def show_databases(app: App, record: Record) -> None:
+    for one in record.databases:
+        app.say(f"\n{one.database.title} will be replicated. The steps on this server:", "bold")
+        for step in one.steps(first=record.first):
+            app.say(f"  {step}")
+
+
 def show_folders(app: App, plan: Plan) -> None:
     record = plan.record
     warn(app, plan.remarks)
     if not record.moved:
         return
-    app.say("\nThese folders will be on the shared storage:", "bold")
+    app.say(f"\nThese folders will be on the {'mirrored disk' if record.drbd else 'shared storage'}:", "bold")
     copied = {folder.path for folder in record.copies}
     folders = sorted(record.moved, key=lambda folder: -plan.surveys[folder.path].size)
     for folder in folders[:FOLDERS_SHOWN]:

@@ -36,6 +36,7 @@ from hamail.enrol.messages import (
     Welcome,
     WhereIsMail,
     WhoAreYou,
+    drbd_secret_file,
 )
 from hamail.enrol.tokens import OpenToken, TokenRefused, Tokens
 from hamail.model.ids import NodeName
@@ -231,7 +232,7 @@ class Issuer:
 
     @staticmethod
     def _secrets(spec: ClusterSpec, node: NodeName) -> dict[str, str]:
-        """For the fence devices that this node may run. A witness runs none."""
+        """For the fence devices that this node may run, and for its DRBD. A witness has none."""
         files = {
             file
             for device in spec.fencing.values()
@@ -239,6 +240,9 @@ class Issuer:
             if node in spec.fence_executors(device, target)
             for file in device.secret_files.values()
         }
+        own = (r for group in spec.groups.values() if node in group.nodes for r in group.resources)
+        keys = (drbd_secret_file(r.parameters.get("resource", "")) for r in own if r.agent == "hamail:drbd")
+        files |= {key for key in keys if Path(key).exists()}
         found = {}
         for file in sorted(files):
             path = Path(file)

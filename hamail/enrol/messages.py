@@ -10,6 +10,11 @@ DEFAULT_PORT = 7462
 MAIL_FOLDERS_FILE = "mail-folders.json"  # next to cluster.toml
 
 
+def drbd_secret_file(resource: str) -> str:
+    """Where `init` keeps the secret by which the two ends of a DRBD resource know each other."""
+    return f"/etc/hamail/secrets/drbd.{resource}"
+
+
 class _Message(Struct, frozen=True, kw_only=True, tag_field="ask", forbid_unknown_fields=True):
     pass
 
@@ -95,16 +100,17 @@ class MailLink(Struct, frozen=True, array_like=True):
     parent_mode: int
 
 
-class MailFolders(_Answer, frozen=True, tag="folders"):
+class MailFolders(_Answer, frozen=True, tag="folders", omit_defaults=True):
     """The first node's links to the storage, by their paths, and the numbers of those who own mail."""
 
     links: dict[str, MailLink] = {}
     users: dict[str, int] = {}
     groups: dict[str, int] = {}
+    disk_bytes: int = 0  # what a disk must hold that DRBD mirrors
 
 
 class Welcome(_Answer, frozen=True, tag="welcome"):
-    """`secrets`: file -> content, for the fence devices that this node may run."""
+    """`secrets`: file -> content, for the fence devices that this node may run, and for its DRBD."""
 
     certificate: str
     authorities: str

@@ -4,6 +4,7 @@ from msgspec import Struct
 
 from hamail.config.rules.secrets import looks_secret
 from hamail.model.ids import DeviceName, NodeName
+from hamail.setup.databases import Database
 from hamail.setup.problem import SetupError
 from hamail.text.names import suggest, wrong_name
 
@@ -50,6 +51,11 @@ class Answers(Struct, frozen=True, kw_only=True):
     hoster: str = ""  # of the virtual machine; see `hamail.machine.network`
     unsafe_reason: str = ""
     instances: tuple[str, ...] = ()  # configuration folders of further Postfix instances
+    drbd: bool = False  # `device` is this server's own disk
+    meta_device: str = ""
+    drbd_resource: str = ""
+    drbd_device: str = ""
+    databases: tuple[Database, ...] = ()
 
 
 def read_named(text: str, option: str) -> tuple[str, str]:

@@ -1,4 +1,4 @@
-"""The disks that could be the shared storage, with their size and content. Nothing is mounted or written."""
+"""The disks that could take the mail, with their size and content. Nothing is mounted or written."""
 
 from pathlib import Path
 
@@ -13,12 +13,13 @@ class Disk(Struct, frozen=True, kw_only=True):
     name: str  # one that never changes
     description: str
     unused: bool  # it has a file system that is not mounted here
+    blank: bool = False
 
 
-def disks(machine: Machine) -> list[Disk]:
+def disks(machine: Machine, folders: tuple[str, ...] = STABLE_FOLDERS) -> list[Disk]:
     """Leaves out the system's own disks, and those that only contain partitions or volumes."""
     names: dict[Path, str] = {}
-    for folder in STABLE_FOLDERS:
+    for folder in folders:
         for link in sorted(machine.path(f"/dev/disk/{folder}").glob("*")):
             names.setdefault(link.resolve(), f"/dev/disk/{folder}/{link.name}")
     found = []
@@ -31,7 +32,7 @@ def disks(machine: Machine) -> list[Disk]:
         facts = (device.name, _size(machine, name), fstype or "no file system", label and f"label {label}")
         text = ", ".join(filter(None, (*facts, at and f"mounted at {at}", _content(machine, name, fstype, at))))
         printable = "".join(c if c.isprintable() else "?" for c in text)
-        found.append(Disk(name=name, description=printable, unused=bool(fstype) and not at))
+        found.append(Disk(name=name, description=printable, unused=bool(fstype) and not at, blank=not fstype))
     return found
 
 

@@ -60,18 +60,27 @@ GROUP = """
 nodes = [{nodes}]           # in order of preference for the first start; a group never moves back by itself
 # restarts = "3 in 10m"     # a failed service is restarted in place this often before the group moves
 """
+DRBD = """
+[groups.mail.resources.disk]
+agent = "hamail:drbd"
+parameters = {{ resource = {resource}, device = {device} }}   # each server's own disk: /etc/drbd.d
+"""
+DATABASE = """
+[groups.mail.resources.{name}]
+agent = "hamail:{kind}"
+"""
 RESOURCES = """
 [groups.mail.resources.storage]
 agent = "hamail:filesystem"
 parameters = {{ device = {device}, directory = {mount}, fstype = {fstype} }}
-
+{on_disk}
 [groups.mail.resources.dovecot]
 agent = "hamail:dovecot"
-after = ["storage"]
+after = [{needs}]
 
 [groups.mail.resources.postfix]
 agent = "hamail:postfix"
-after = ["storage"]
+after = [{needs}]
 {instances}
 [groups.mail.resources.vip]
 agent = "hamail:vip"
@@ -82,7 +91,7 @@ INSTANCE = """
 [groups.mail.resources.{name}]
 agent = "hamail:postfix"
 parameters = {{ config_dir = {folder} }}
-after = ["storage"]
+after = [{needs}]
 """
 NODE = """\
 # What only this node knows. Written by `hamailctl {command}`. Every key: man 5 node.toml
@@ -114,12 +123,21 @@ def cluster_toml(answers: Answers) -> str:
     parts.append(GROUP.format(nodes=", ".join(quoted(name) for name in answers.nodes)))
     if answers.unsafe_reason:
         parts.append(f"unsafe_reason = {quoted(answers.unsafe_reason)}\n")
+    if answers.drbd_resource:
+        parts.append(DRBD.format(resource=quoted(answers.drbd_resource), device=quoted(answers.drbd_device)))
+    for database in answers.databases:
+        parts.append(DATABASE.format(name=database.name, kind=database.kind))
+        if database.parameters:
+            parts.append(f"parameters = {{ {_pairs(database.parameters)} }}\n")
+    needs = ", ".join(quoted(name) for name in ("storage", *(database.name for database in answers.databases)))
     parts.append(
         RESOURCES.format(
-            device=quoted(answers.device),
+            device=quoted(answers.drbd_device or answers.device),
+            on_disk='after = ["disk"]\n' if answers.drbd_resource else "",
             mount=quoted(answers.mount),
             fstype=quoted(answers.fstype),
-            instances=_instances(answers.instances),
+            needs=needs,
+            instances=_instances(answers.instances, needs),
             vips=quoted(" ".join(answers.vips)),
             interface=f", interface = {quoted(answers.interface)}" if answers.interface else "",
         )
@@ -144,7 +162,7 @@ def node_toml(node: NodeName, spec: ClusterSpec, command: str) -> str:
     return text + (NODE_WATCHDOG.format(device=quoted(device), timeout_s=spec.watchdog_timeout_s) if device else "")
 
 
-def _instances(folders: tuple[str, ...]) -> str:
+def _instances(folders: tuple[str, ...], needs: str) -> str:
     """A resource for each further Postfix instance, named after its folder: /etc/postfix-out is postfix-out."""
     named: dict[str, str] = {}
     for folder in folders:
@@ -152,7 +170,7 @@ def _instances(folders: tuple[str, ...]) -> str:
         first = f"postfix-{own}".rstrip("-")
         names = chain([first], (f"{first}-{number}" for number in count(2)))
         named[next(name for name in names if name != "postfix" and name not in named)] = folder
-    return "".join(INSTANCE.format(name=name, folder=quoted(folder)) for name, folder in named.items())
+    return "".join(INSTANCE.format(name=name, folder=quoted(folder), needs=needs) for name, folder in named.items())
 
 
 def _guest_detection(hoster: str) -> str:

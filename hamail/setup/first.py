@@ -1,6 +1,7 @@
 """The first node: from answers to a configuration, an authority, and a node that runs."""
 
 import contextlib
+import secrets as randomness
 from pathlib import Path
 
 from msgspec import Struct
@@ -8,16 +9,21 @@ from msgspec.structs import replace
 
 from hamail.config import ConfigError, parse_cluster, warnings
 from hamail.config.local import check_local, whose
+from hamail.enrol.messages import drbd_secret_file
 from hamail.model.ids import NodeName
 from hamail.model.spec import ClusterSpec
 from hamail.pki.authority import new_key, private_pem, public_pem
 from hamail.pki.files import PkiError
 from hamail.pki.keep import Keep
 from hamail.setup.answers import Answers
+from hamail.setup.databases import Replicated
 from hamail.setup.draft import cluster_toml
 from hamail.setup.fence_trial import secrets_of
 from hamail.setup.machine import Machine
 from hamail.setup.mail import Mail, MailPlan
+from hamail.setup.mirrored import disk as own_disk
+from hamail.setup.mirrored import drbd
+from hamail.setup.mirrored.drbd import Mirrored
 from hamail.setup.node import Layout, Settling, files_of, require_bare
 from hamail.setup.place import remove
 from hamail.setup.problem import SetupError
@@ -35,6 +41,8 @@ class FirstPlan(Struct, frozen=True, kw_only=True):
     secrets: dict[str, str]
     mail: MailPlan
     remarks: tuple[str, ...]
+    drbd: Mirrored | None = None
+    databases: tuple[Replicated, ...] = ()
 
     def __repr__(self) -> str:
         return f"FirstPlan({self.node})"
@@ -57,17 +65,45 @@ def plan(answers: Answers, machine: Machine, layout: Layout) -> FirstPlan:
         )
     if misfits := check_local(spec, machine.interfaces, node):
         raise SetupError("this machine does not fit", reasons=tuple(problem.reason for problem in misfits))
-    remarks = [*warnings(spec), *storage_remarks(machine, answers.device, answers.mount, answers.fstype)]
+    secrets, mirrored = _secrets(answers), _mirrored(answers, machine)
+    blank = mirrored is not None and bool(mirrored.disk.new_uuid)
+    remarks = [*warnings(spec), *storage_remarks(machine, answers.device, answers.mount, answers.fstype, blank)]
     mail = Mail(machine, answers.mount, answers.vips).plan()
+    if mirrored:
+        answers = replace(answers, drbd_resource=mirrored.resource, drbd_device=mirrored.device)
+        secrets[drbd_secret_file(mirrored.resource)] = f"{randomness.token_hex(24)}\n"
+    if mirrored or answers.databases:  # a new cluster takes the first node's copy for the current one
+        answers = replace(answers, nodes={node: answers.nodes[node]} | answers.nodes)
     source, spec = _configuration(replace(answers, instances=mail.instances))
     return FirstPlan(
         node=node,
         spec=spec,
         configuration=source,
-        secrets=_secrets(answers),
+        secrets=secrets,
         mail=mail,
         remarks=tuple(remarks),
+        drbd=mirrored,
+        databases=tuple(
+            Replicated(database=one, group="mail", node=node, nodes=answers.nodes) for one in answers.databases
+        ),
     )
+
+
+def _mirrored(answers: Answers, machine: Machine) -> Mirrored | None:
+    if not answers.drbd:
+        if answers.meta_device:
+            raise SetupError("--meta-device is for DRBD", "Add --drbd, or leave it out")
+        if answers.device.startswith("/dev/drbd"):
+            raise SetupError(*own_disk.name_trouble(machine, answers.device))
+        return None
+    if len(answers.nodes) != 2:
+        raise SetupError("DRBD mirrors a disk between exactly two mail servers")
+    drbd.require_ready(machine)
+    disk = own_disk.for_first(machine, answers.device, answers.meta_device, answers.fstype, answers.mount)
+    resource, device = drbd.unused(machine)
+    mirrored = Mirrored(disk=disk, resource=resource, device=device, nodes=answers.nodes)
+    drbd.require_free(machine, mirrored)
+    return mirrored
 
 
 def _configuration(answers: Answers) -> tuple[str, ClusterSpec]:
@@ -78,15 +114,18 @@ def _configuration(answers: Answers) -> tuple[str, ClusterSpec]:
         raise SetupError("these answers make no configuration", reasons=tuple(map(str, error.problems))) from error
 
 
-def storage_remarks(machine: Machine, device: str, mount: str, fstype: str) -> list[str]:
-    """Raises SetupError for what would destroy mail; returns what the administrator should know."""
+def storage_remarks(machine: Machine, device: str, mount: str, fstype: str, blank: bool = False) -> list[str]:
+    """Raises SetupError for what would destroy mail; returns what the administrator should know.
+
+    `blank`: the disk is to get its content later.
+    """
     reason, hint = machine.device_trouble(device)
     if reason:
         raise SetupError(reason, hint)
     reason, hint = machine.mount_trouble(device, mount)
     if reason:
         raise SetupError(reason, hint)
-    found = machine.fstype(device)
+    found = fstype if blank else machine.fstype(device)
     if not found:
         raise SetupError(
             f"{device} has no file system that can be recognised",
@@ -155,6 +194,9 @@ def settle(plan: FirstPlan, layout: Layout, *, keep: Path = KEEP) -> None:
 def unsettle(spec: ClusterSpec, layout: Layout, *, keep: Path = KEEP) -> None:
     """Removes what `settle` has written. Only while no second mail server has joined."""
     secrets = [Path(file) for device in spec.fencing.values() for file in device.secret_files.values()]
+    for resource in (resource for group in spec.groups.values() for resource in group.resources):
+        if resource.agent == drbd.AGENT:
+            secrets.append(Path(drbd_secret_file(resource.parameters["resource"])))
     own = [path for path in secrets if path.parent == layout.etc / "secrets"]
     files = [layout.etc / name for name in ("pki/ca.pem", "pki/node.pem", "node.toml", "cluster.toml")]
     for path in (keep, layout.state / "log", *own, *files):

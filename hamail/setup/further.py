@@ -14,12 +14,15 @@ from hamail.enrol.messages import Credential, Join, Joined, MailFolders, MayI, N
 from hamail.enrol.names import node_of
 from hamail.enrol.token import Token
 from hamail.model.ids import NodeName
-from hamail.model.spec import ClusterSpec, GroupSpec
+from hamail.model.spec import ClusterSpec, GroupSpec, ResourceSpec
 from hamail.pki.files import PkiError
 from hamail.pki.request import new_request
+from hamail.setup import databases
+from hamail.setup.databases import Replicated
 from hamail.setup.first import storage_remarks
 from hamail.setup.machine import Machine
 from hamail.setup.migration import owners
+from hamail.setup.mirrored import drbd
 from hamail.setup.node import Layout, Settling, files_of, require_bare
 from hamail.setup.problem import SetupError
 from hamail.setup.storage import Storage
@@ -41,6 +44,8 @@ class FurtherPlan(Struct, frozen=True, kw_only=True):
     vips: tuple[str, ...]
     told: MailFolders
     remarks: tuple[str, ...]
+    mirror: ResourceSpec | None = None  # a DRBD resource for which this machine has yet to be given a disk
+    databases: tuple[Replicated, ...] = ()
 
 
 def storages(group: GroupSpec) -> list[Storage]:
@@ -73,10 +78,13 @@ class Joining:
             raise SetupError(error.reason, error.hint) from error
         spec = self._read(offer.configuration)
         remarks: list[str] = []
-        disk, told = None, MailFolders()
+        disk, told, mirror = None, MailFolders(), None
         watchdog = spec.nodes[offer.node].watchdog_device
         if not offer.witness:
             remarks, disk = self._look(spec, offer.node)
+            mirror = self._mirror(spec, offer.node)
+            if mirror is None and any(r.agent == drbd.AGENT for g in spec.groups.values() for r in g.resources):
+                remarks.append("DRBD is set up on this machine already, and is used as it is")
             told = self._mail_folders()
             owners.require_same(self._machine, told)
             if watchdog and not self._machine.path(watchdog).exists():
@@ -96,6 +104,8 @@ class Joining:
             ),
             told=told,
             remarks=tuple(remarks),
+            mirror=mirror,
+            databases=self._databases(spec, offer.node),
         )
 
     def settle(self, plan: FurtherPlan) -> None:
@@ -167,9 +177,40 @@ class Joining:
     def _look(self, spec: ClusterSpec, node: NodeName) -> tuple[list[str], Storage | None]:
         if misfits := check_local(spec, self._machine.interfaces, node):
             raise SetupError("this machine does not fit", reasons=tuple(problem.reason for problem in misfits))
-        disks = [disk for group in spec.groups.values() if node in group.nodes for disk in storages(group)]
-        remarks = [line for d in disks for line in storage_remarks(self._machine, d.device, d.mount, d.fstype)]
+        disks, remarks = [], []
+        for group in (group for group in spec.groups.values() if node in group.nodes):
+            for disk in storages(group):
+                disks.append(disk)
+                if not any(resource.agent == drbd.AGENT for resource in group.resources):
+                    remarks += storage_remarks(self._machine, disk.device, disk.mount, disk.fstype)
+                elif (trouble := self._machine.mount_trouble(disk.device, disk.mount))[0]:  # a copy cannot be read
+                    raise SetupError(*trouble)
         return remarks, next(iter(disks), None)
+
+    def _mirror(self, spec: ClusterSpec, node: NodeName) -> ResourceSpec | None:
+        """A resource that DRBD knows here already stays as it is."""
+        wanted = [r for g in spec.groups.values() if node in g.nodes for r in g.resources if r.agent == drbd.AGENT]
+        if not wanted:
+            return None
+        drbd.require_ready(self._machine)
+        known = drbd.configured(self._machine)
+        new = [resource for resource in wanted if resource.parameters["resource"] not in known]
+        if len(new) > 1:
+            names = ", ".join(resource.parameters["resource"] for resource in new)
+            raise SetupError(
+                f"join sets up one DRBD resource, and this machine lacks {names}",
+                "Write their resource files and run drbdadm create-md, as docs/drbd.md says",
+            )
+        return next(iter(new), None)
+
+    def _databases(self, spec: ClusterSpec, node: NodeName) -> tuple[Replicated, ...]:
+        found = []
+        for group in (group for group in spec.groups.values() if node in group.nodes):
+            nodes = {name: spec.nodes[name].address for name in group.nodes}
+            for database in filter(None, map(databases.of_resource, group.resources)):
+                databases.require_installed(self._machine, database)
+                found.append(Replicated(database=database, group=group.name, node=node, nodes=nodes))
+        return tuple(found)
 
     def _mail_folders(self) -> MailFolders:
         assert self._ask is not None

@@ -87,9 +87,10 @@ class MailPlan(Struct, frozen=True, kw_only=True):
 
 
 class Mail:
-    """`vips` as in the configuration, with their prefix."""
+    """`vips` as in the configuration, with their prefix. `users_to_come`: their database is yet to be copied here."""
 
-    def __init__(self, machine: Machine, mount: str, vips: tuple[str, ...]) -> None:
+    def __init__(self, machine: Machine, mount: str, vips: tuple[str, ...], users_to_come: bool = False) -> None:
+        self._users_to_come = users_to_come
         self._machine = machine
         self._mount = mount.rstrip("/")
         self._vips = [ipaddress.ip_interface(vip) for vip in vips]
@@ -190,8 +191,9 @@ class Mail:
             return self._users
 
         found = mail_places.find(host, [host.real(self._mount)], config, instances, users)
-        proposal.blockers += [f"{statement(why)}. {remedy(why)}" for why in (*found.obstacles, found.unknown) if why]
-        if not found.listed and not found.unknown:
+        unknown = None if self._users_to_come else found.unknown
+        proposal.blockers += [f"{statement(why)}. {remedy(why)}" for why in (*found.obstacles, unknown) if why]
+        if not (found.listed or unknown or self._users_to_come):
             proposal.remarks.append(
                 "`doveadm user '*'` cannot list all users, so the mail folders were taken from Dovecot's settings. "
                 "Check that no user has mail elsewhere"

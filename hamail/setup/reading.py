@@ -11,6 +11,7 @@ from hamail.config.rules.addresses import Interface, unusable
 from hamail.config.rules.cluster import numeric
 from hamail.setup.disks import Disk
 from hamail.setup.machine import KERNEL_NAMES, SYSTEM_MOUNTS, Machine
+from hamail.setup.mirrored import disk as own_disk
 from hamail.setup.problem import SetupError
 from hamail.text.names import suggest, wrong_name
 
@@ -27,6 +28,14 @@ def name(text: str) -> str:
     if why := wrong_name(text):
         raise NearMiss(why, suggest(text))
     return text
+
+
+def one_of(text: str, choices: tuple[str, ...]) -> str:
+    """The beginning of a word is enough."""
+    found = [choice for choice in choices if choice.startswith(text.lower())]
+    if len(found) != 1:
+        raise SetupError(f"answer {' or '.join(choices)}")
+    return found[0]
 
 
 def node(called: str, address: str, known: dict[str, str]) -> tuple[str, str]:
@@ -92,8 +101,8 @@ def _address(word: str) -> Interface:
         raise SetupError(f"{word!r} is no address", "As in: 10.0.0.100/24") from error
 
 
-def device(text: str, listed: Sequence[Disk], machine: Machine) -> str:
-    """A path, or the number of a disk in the list."""
+def device(text: str, listed: Sequence[Disk], machine: Machine, own: bool = False) -> str:
+    """A path, or the number of a disk in the list. `own`: DRBD is to mirror it."""
     text = {str(number): disk.name for number, disk in enumerate(listed, 1)}.get(text, text)
     if ":/" in text or text.startswith("//"):
         raise SetupError("NFS and SMB shares are not supported", "Both servers need the same disk, over iSCSI or SAS")
@@ -101,6 +110,11 @@ def device(text: str, listed: Sequence[Disk], machine: Machine) -> str:
         raise SetupError(f"{text!r} is neither a number from the list nor a path like /dev/disk/by-uuid/...")
     if (at := machine.mounted_at(text)) in SYSTEM_MOUNTS:
         raise SetupError(f"{text} is mounted at {at}, which this machine needs for itself")
+    if own:
+        reason, hint = own_disk.name_trouble(machine, text)
+        if reason:
+            raise NearMiss(reason, next(iter(own_disk.names(machine, text)), ""), hint)
+        return text
     reason, hint = machine.device_trouble(text)
     if reason:
         stable = machine.stable_names(text) if KERNEL_NAMES.fullmatch(text) else []

@@ -3,7 +3,7 @@
 import json
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -16,6 +16,7 @@ from tests.lab.lab import Lab
 from tests.lab.profile import Profile
 
 COMMAND_S = 600
+DATABASES = ("postgresql", "mariadb")  # profiles whose database is replicated
 SET_UP_BY_INIT = ("postfix-", "dovecot-")
 SPEED_CHECK = "nodes-round-trip"  # in the lab it measures how busy the host is
 
@@ -27,9 +28,12 @@ def run(lab: Lab, node: str, command: str) -> str:
     return said
 
 
-def make_pair(lab: Lab, profile: Profile, limit_s: int = COMMAND_S) -> None:
-    """Run init on n1, and each join command as soon as init prints it."""
-    command = ["timeout", str(limit_s), *ordinary.init_command(lab, profile)]
+def make_pair(
+    lab: Lab, profile: Profile, limit_s: int = COMMAND_S, options: Sequence[str] = (), join: str = "{} --yes"
+) -> None:
+    """Run init on n1, and each join command as soon as init prints it. `join`: how it is run on the second server."""
+    replicated = ["--database", profile.name] if profile.name in DATABASES else []
+    command = ["timeout", str(limit_s), *ordinary.init_command(lab, profile), *replicated, *options]
     init = lab.nodes["n1"].popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     said, joined = [], []
     for line in init.stdout:
@@ -37,7 +41,8 @@ def make_pair(lab: Lab, profile: Profile, limit_s: int = COMMAND_S) -> None:
         said.append(line)
         if "hamailctl join hamail1" in line:
             joined.append(WITNESS if "--witness" in line else "n2")
-            run(lab, joined[-1], f"{line[line.index('hamailctl join') :].strip()} --yes")
+            form = join if joined[-1] == "n2" else "{} --yes"
+            run(lab, joined[-1], form.format(line[line.index("hamailctl join") :].strip()))
     assert init.wait() == 0, f"init ended with {init.returncode}:\n{''.join(said[-15:])}"
     assert joined == [WITNESS, "n2"], f"init printed join commands for {joined}"
 

@@ -7,15 +7,19 @@ from collections.abc import Iterable
 from msgspec import Struct
 
 from hamail.core.ordering import below
+from hamail.model.machine import REPLICATING
 from hamail.model.spec import GroupSpec, ResourceSpec
 from hamail.ocf import postfix_units
 from hamail.ocf.codes import Failure
+from hamail.setup import databases
+from hamail.setup.dissolve.copies import Copies
 from hamail.setup.machine import Machine
 from hamail.setup.problem import SetupError
 
 UNITS = "/etc/systemd/system"
 ADDRESS_UNIT = "floating-address.service"  # a purge disables units whose names begin with hamail
 HEADER = "# Written by hamailctl dissolve. It does not need hamail; change it as you like.\n"
+WITHOUT_UNIT = ("hamail:filesystem", "hamail:vip", "hamail:drbd")
 DOVECOT_CONFIG = "/etc/dovecot/dovecot.conf"
 
 
@@ -31,19 +35,19 @@ class Boot(Struct):
     units: list[str] = []
 
 
-def plan(groups: Iterable[GroupSpec], machine: Machine) -> Boot:
+def plan(groups: Iterable[GroupSpec], machine: Machine, copies: Copies | None = None) -> Boot:
     """Changes nothing. Raises SetupError for a resource that would be missing after a reboot."""
     boot, commands = Boot(), []
     for group in groups:
-        units = {r.name: _unit(r) for r in group.resources if _agent(r) not in {"hamail:filesystem", "hamail:vip"}}
+        units = {r.name: _unit(r) for r in group.resources if _agent(r) not in WITHOUT_UNIT}
         for resource in group.resources:
             needs = _below(group, resource)
             after = [units[r.name] for r in needs if r.name in units]
             if _agent(resource) == "hamail:vip":
                 commands += _address_commands(resource, machine)
             elif _agent(resource) == "hamail:filesystem":
-                boot.disks.append(_disk(resource, after, machine))
-            else:
+                boot.disks.append(_disk(resource, after, machine, copies or Copies()))
+            elif _agent(resource) not in REPLICATING:
                 boot.units.append(unit := units[resource.name])
                 boot.files[f"{UNITS}/{unit}.d/one-server.conf"] = _drop_in(unit, needs, after)
     if postfix_units.INSTANCE_UNIT in boot.units:
@@ -62,7 +66,7 @@ def check_spare(groups: Iterable[GroupSpec], machine: Machine) -> None:
             _refuse_fstab(device, resource.parameters["directory"], machine)
             if point := machine.mounted_at(device):
                 raise SetupError(f"{device} is mounted at {point} on this server", "Unmount it at once")
-        elif _agent(resource) != "hamail:vip":
+        elif _agent(resource) not in WITHOUT_UNIT:
             _unit(resource)
 
 
@@ -81,6 +85,8 @@ def _below(group: GroupSpec, resource: ResourceSpec) -> list[ResourceSpec]:
 
 
 def _unit(resource: ResourceSpec) -> str:
+    if database := databases.of_resource(resource):
+        return database.unit
     agent, given = _agent(resource), resource.parameters
     unit = given.get("unit") or "auto"
     if unit == "auto" and agent == "hamail:dovecot" and given.get("config_file", DOVECOT_CONFIG) == DOVECOT_CONFIG:
@@ -108,7 +114,7 @@ def _drop_in(unit: str, needs: list[ResourceSpec], after: list[str]) -> str:
     return f"{HEADER}[Unit]\n{''.join(lines)}"
 
 
-def _disk(resource: ResourceSpec, after: list[str], machine: Machine) -> Disk:
+def _disk(resource: ResourceSpec, after: list[str], machine: Machine, copies: Copies) -> Disk:
     """With nofail the server boots without the disk, so that you can log in. Mail does not start then.
 
     With _netdev it is unmounted before the network stops, which iSCSI needs, and it can wait for an ordinary service.
@@ -118,6 +124,7 @@ def _disk(resource: ResourceSpec, after: list[str], machine: Machine) -> Disk:
     if not machine.mounted_at(device):
         raise SetupError(f"{device} is not mounted on this server", "See hamailctl status")
     _refuse_fstab(device, directory, machine)
+    device = copies.beneath(machine, device)
     options = [*(given.get("options") or "noatime").split(","), "nosuid", "nodev", "nofail", "_netdev"]
     if fstype == "ext4" and not any(option.startswith("errors=") for option in options):
         options.append("errors=remount-ro")

@@ -14,7 +14,9 @@ from hamail.config.problem import ConfigError
 from hamail.disk import RealDisk, write_whole
 from hamail.machine.nowayout import no_way_out
 from hamail.ocf import claim
+from hamail.setup.dissolve import copies
 from hamail.setup.dissolve.boot import Boot
+from hamail.setup.dissolve.copies import Copies
 from hamail.setup.machine import Machine
 from hamail.setup.problem import SetupError
 
@@ -47,6 +49,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     keep: str
     boot: Boot
     watchdog: str = ""  # the device, if it cannot be switched off
+    copies: Copies = Copies()
     finished: bool = False
 
 
@@ -100,7 +103,10 @@ def leave(machine: Machine, record: Record) -> None:
     _systemctl(machine, "stop", "hamaild.service", *STOPPED)
     machine.path(METRICS).unlink(missing_ok=True)
     if record.node == record.keep:
+        copies.stand_alone(machine, record.copies)
         _stand_alone(machine, record)
+    else:
+        copies.stop(machine, record.copies)
     _write(machine.path(RECORD), msgspec.json.encode(msgspec.structs.replace(record, finished=True)))
 
 

@@ -51,7 +51,7 @@ def publish(machine: Machine, etc: Path, plan: Plan) -> None:
         for number in numbers:
             with contextlib.suppress(KeyError):  # virtual users need no name
                 names[find(number)[0]] = number
-    save(etc, MailFolders(links=paths, users=users, groups=groups))
+    save(etc, msgspec.structs.replace(known, links=paths, users=users, groups=groups))
 
 
 def with_links(machine: Machine, mail: MailPlan, told: MailFolders) -> MailPlan:

@@ -19,6 +19,7 @@ from hamail.setup.problem import SetupError
 
 KEPT = ".before-hamail"
 RESERVE = 1.05
+USABLE = 0.85  # of a disk, once it has a file system
 RESTART_S = 15  # to stop mail, change its settings, and start hamail and mail
 LOOKS_PER_S = 10_000
 BYTES_PER_S = 50e6
@@ -122,6 +123,8 @@ def _climbs_out(link: Path, folder: Path) -> bool:
 
 def _with_storage(machine: Machine, plan: Plan) -> Plan:
     record, disk = plan.record, plan.record.storage
+    if record.drbd and record.blank:
+        return _with_blank_disk(machine, plan, record.drbd.disk.size)
     if not record.mail.folders:
         return plan
     with storage.view(machine, disk, ours=record.needs_mount) as top:
@@ -144,6 +147,15 @@ def _with_storage(machine: Machine, plan: Plan) -> Plan:
         remarks = _storage_remarks(top, disk.mount, list(there.values())) if needed and not claim else []
     record = replace(record, copies=(*record.copies, *new), claim=claim, needs_mount=needed)
     return replace(plan, record=record, free=free, remarks=(*plan.remarks, *remarks))
+
+
+def _with_blank_disk(machine: Machine, plan: Plan, size: int) -> Plan:
+    record, free = plan.record, int(size * USABLE)
+    copies = tuple(folder for folder in record.moved if machine.path(folder.path).exists())
+    if (space := RESERVE * sum(plan.surveys[folder.path].space for folder in copies)) > free:
+        device = record.storage.device
+        raise SetupError(f"the mail needs {amount(space)}, but {device} has room for {amount(free)}", "Enlarge it")
+    return replace(plan, record=replace(record, copies=copies, needs_mount=True), free=free)
 
 
 def _storage_remarks(top: Path, mount: str, targets: list[Path]) -> list[str]:

@@ -11,8 +11,10 @@ import msgspec
 from msgspec import Struct
 
 from hamail.disk import RealDisk, write_whole
+from hamail.setup.databases import Replicated
 from hamail.setup.mail import Folder, MailPlan
 from hamail.setup.migration import tree
+from hamail.setup.mirrored.drbd import Mirrored
 from hamail.setup.problem import SetupError
 from hamail.setup.storage import Storage
 
@@ -48,6 +50,18 @@ class Record(Struct, frozen=True, kw_only=True):
     addresses: dict[str, str] = {}  # floating addresses that were the server's own -> interface
     served: bool = False  # hamail had mounted the storage before it was taken back: the mailboxes stay there
     aside: bool = False  # the administrator has agreed that a second server's own mail is set aside
+    drbd: Mirrored | None = None  # the storage is this server's own disk, which DRBD gets at the switch
+    databases: tuple[Replicated, ...] = ()
+    databases_changed: bool = False
+
+    @property
+    def blank(self) -> bool:
+        """The storage has no file system yet."""
+        return self.drbd is not None and bool(self.drbd.disk.new_uuid)
+
+    @property
+    def users_to_come(self) -> bool:
+        return bool(self.databases) and not self.first
 
     @property
     def moved(self) -> tuple[Folder, ...]:

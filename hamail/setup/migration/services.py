@@ -11,7 +11,8 @@ from hamail.setup.machine import Machine, run
 from hamail.setup.problem import SetupError
 
 UNITS = ("postfix.service", "postfix@*.service", "dovecot.service", "dovecot.socket")
-SLOW = ("mount", "umount", "postfix", "systemctl")
+SLOW = ("mount", "umount", "postfix", "systemctl", "drbdadm", "dumpe2fs")
+NEVER_CUT_OFF = ("e2fsck", "resize2fs", "mkfs.ext4", "mkfs.xfs")
 SLOW_S = 300
 ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C"}
 
@@ -22,11 +23,12 @@ def patient_machine() -> Machine:
 
 
 def _run(words: Sequence[str]) -> "subprocess.CompletedProcess[str]":
-    if words[0] not in SLOW:
+    if words[0] not in SLOW + NEVER_CUT_OFF:
         return run(words)
+    limit_s = SLOW_S if words[0] in SLOW else None
     try:
         return subprocess.run(
-            words, check=False, capture_output=True, errors="replace", timeout=SLOW_S, env=ENVIRONMENT
+            words, check=False, input="", capture_output=True, errors="replace", timeout=limit_s, env=ENVIRONMENT
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         return subprocess.CompletedProcess(words, 127, "", str(error))

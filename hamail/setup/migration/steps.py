@@ -19,6 +19,8 @@ from hamail.setup.migration import guard, links, queues, services, tree, trial
 from hamail.setup.migration.mirror import Mirror
 from hamail.setup.migration.record import Phase, Record, Records
 from hamail.setup.migration.survey import survey
+from hamail.setup.mirrored import disk as own_disk
+from hamail.setup.mirrored import drbd, room
 from hamail.setup.place import rewrite
 from hamail.setup.problem import SetupError
 
@@ -33,7 +35,7 @@ class Migration:
     def __init__(self, machine: Machine, records: Records, record: Record) -> None:
         self._machine, self._records, self.record = machine, records, record
         self._mirrors: dict[str, Mirror] = {}
-        self.mail = Mail(machine, record.storage.mount, record.vips)
+        self.mail = Mail(machine, record.storage.mount, record.vips, record.users_to_come)
         self.stopped_s: float | None = None
         self.failure = ""  # why the hand-over was taken back
         self.settings = Applied(machine)
@@ -42,11 +44,17 @@ class Migration:
         self._records.save(record)
         self.record = record
 
+    def format(self) -> None:
+        """Gives an empty disk its file system."""
+        if (mirrored := self.record.drbd) and self.record.blank:
+            own_disk.make_file_system(self._machine, mirrored.disk, self.record.storage.fstype)
+            self.note(replace(self.record, drbd=replace(mirrored, disk=replace(mirrored.disk, new_uuid=""))))
+
     def open(self) -> list[Mirror]:
         """Mounts the storage and creates what is missing on it. Returns what has to be copied."""
         machine, record = self._machine, self.record
         assert record.phase in (Phase.COPYING, Phase.SWITCHING)
-        if not record.needs_mount:
+        if not record.needs_mount or record.blank:
             return []
         storage.mount(machine, record.storage)
         top = machine.path(record.storage.mount)
@@ -91,8 +99,27 @@ class Migration:
         if record.start and record.was_mounted:
             storage.unmount(machine, record.storage)
         self.close()
+        self._give_to_drbd()
+        if record.databases:
+            self.note(replace(self.record, databases_changed=True))
+        for database in record.databases:
+            database.prepare(first=record.first)
         last_check()
-        self.note(replace(record, phase=Phase.HANDED_OVER))
+        self.note(replace(self.record, phase=Phase.HANDED_OVER))
+
+    def _give_to_drbd(self) -> None:
+        machine, mirrored = self._machine, self.record.drbd
+        if mirrored is None:
+            return
+        device, size = mirrored.disk.device, mirrored.disk.size
+        if self.record.first and room.file_system_bytes(machine, device) > size:
+            if not mirrored.disk.shrink:
+                raise SetupError(f"the file system on {device} has grown, and leaves no room for DRBD's meta-data")
+            own_disk.require_idle(machine, device)
+            room.check(machine, device, size)
+            with undisturbed():
+                room.shrink(machine, device, size)
+        drbd.hand_over(machine, mirrored, first=self.record.first)
 
     def _change(self, mirrors: list[Mirror]) -> None:
         machine, record = self._machine, self.record
@@ -170,6 +197,8 @@ class Migration:
         self._sync_units()
         services.stop(machine)
         trial.restore_addresses(machine, record.addresses)
+        if record.drbd:
+            drbd.take_back(machine, record.drbd)
         if not (record.needs_mount or record.was_mounted):  # nothing has moved, and the disk may be somebody else's
             self.note(replace(record, phase=Phase.SWITCHING))
             return
@@ -189,6 +218,8 @@ class Migration:
         machine, record = self._machine, self.record
         if machine.active("hamail-executor"):
             raise SetupError("hamail was started in the middle of its set-up, so nothing is taken back")
+        if record.drbd:
+            drbd.take_back(machine, record.drbd)
         for change in record.mail.changes:
             if change.path.exists() and change.path.read_bytes() == change.new.encode("latin-1"):
                 if change.old:
@@ -201,12 +232,14 @@ class Migration:
         storage.restore_fstab(machine, record.fstab, record.partitions)
         if record.was_mounted:
             storage.mount(machine, record.storage)
+        for replicated in record.databases if record.databases_changed else ():
+            replicated.database.undo()
         with contextlib.suppress(SetupError):  # a broken filter must not keep IMAP down as well
             self._restart_filters()
         services.systemctl(machine, "enable", record.mail.disable)
         services.systemctl(machine, "start", record.running)
         self._sync_units()
-        self.note(replace(record, phase=Phase.COPYING))
+        self.note(replace(record, phase=Phase.COPYING, databases_changed=False))
         with contextlib.suppress(SetupError, OSError):  # the storage may be what failed; the next try keeps this mail
             self._fetch_maildrop()
             self.close()
@@ -218,6 +251,8 @@ class Migration:
 
     def remove_copies(self) -> None:
         assert self.record.phase is Phase.COPYING
+        if self.record.blank:
+            return
         self._fetch_maildrop()
         for target in (self._machine.path(folder.target) for folder in self.record.copies):
             with tree.opened(target.parent) as parent:

@@ -11,6 +11,7 @@ from hamail.cli.app import App
 from hamail.cli.questions import Questions
 from hamail.config import parse_cluster
 from hamail.setup.answers import Answers
+from hamail.setup.databases import Database
 from hamail.setup.draft import cluster_toml
 from hamail.setup.fence_trial import Trial
 from hamail.setup.problem import SetupError
@@ -209,3 +210,12 @@ def test_an_answer_can_be_changed_after_the_plan_was_shown(bench: Bench) -> None
         after = questions.ask(NOTHING)
         assert after.vips == ("10.0.0.99/24",) and after.nodes == before.nodes
         assert not questions.reconsider()
+
+
+def test_drbd_and_a_running_database_are_offered(bench: Bench) -> None:
+    bench.programs.add("drbdadm")
+    database = Database(kind="mariadb", name="mariadb")
+    typed = [*SERVERS[:5], "nfs", "", "/dev/disk/by-uuid/1234-5678", "", "", "", "a test", "maybe", "y"]
+    with CliRunner().isolation(input="".join(f"{line}\n" for line in typed)):
+        answers = Questions(App("/nowhere"), bench, False, lambda: [database]).ask(NOTHING)
+    assert (answers.drbd, answers.device, answers.databases) == (True, DEVICE, (database,))

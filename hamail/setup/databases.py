@@ -1,0 +1,118 @@
+"""The databases that hamail can replicate, behind one interface. Functions raise SetupError."""
+
+import contextlib
+import importlib
+from collections.abc import Iterable, Mapping
+from typing import Protocol, cast
+
+from msgspec import Struct
+
+from hamail.machine.copies import server_program
+from hamail.model.spec import ResourceSpec
+from hamail.setup.machine import Machine
+from hamail.setup.problem import SetupError
+
+TITLES = {"postgresql": "PostgreSQL", "mariadb": "MariaDB"}
+NEED_A_SEED = ("mariadb",)  # PostgreSQL's agent fetches a missing copy by itself
+
+
+class Preparation(Protocol):
+    """A module in `hamail.setup.replication`."""
+
+    def found(self) -> list[dict[str, str]]: ...
+    def unit(self, parameters: Mapping[str, str]) -> str: ...
+    def steps(
+        self, parameters: Mapping[str, str], node: str, nodes: Mapping[str, str], *, first: bool
+    ) -> list[str]: ...
+    def prepare(self, parameters: Mapping[str, str], node: str, nodes: Mapping[str, str], *, first: bool) -> None: ...
+    def undo(self, parameters: Mapping[str, str]) -> None: ...
+
+
+def preparation(kind: str) -> Preparation:
+    return cast(Preparation, importlib.import_module(f"hamail.setup.replication.{kind}"))
+
+
+class Database(Struct, frozen=True, kw_only=True):
+    kind: str
+    name: str  # of its resource
+    parameters: dict[str, str] = {}
+
+    @property
+    def title(self) -> str:
+        return f"{TITLES[self.kind]} {self.parameters.get('cluster', '')}".strip()
+
+    @property
+    def option(self) -> str:
+        """Its value for --database."""
+        return f"{self.kind}:{self.parameters.get('cluster', '')}".rstrip(":")
+
+    @property
+    def unit(self) -> str:
+        return preparation(self.kind).unit(self.parameters)
+
+    def undo(self) -> None:
+        preparation(self.kind).undo(self.parameters)
+
+
+class Replicated(Struct, frozen=True, kw_only=True):
+    """A database, and this node's place among its copies."""
+
+    database: Database
+    group: str
+    node: str
+    nodes: dict[str, str]  # name -> address
+
+    def steps(self, *, first: bool) -> list[str]:
+        return preparation(self.database.kind).steps(self.database.parameters, self.node, self.nodes, first=first)
+
+    def prepare(self, *, first: bool) -> None:
+        preparation(self.database.kind).prepare(self.database.parameters, self.node, self.nodes, first=first)
+
+
+def of_resource(resource: ResourceSpec) -> Database | None:
+    provider, _, kind = resource.agent.removeprefix("ocf:").partition(":")
+    if provider != "hamail" or kind not in TITLES:
+        return None
+    return Database(kind=kind, name=resource.name, parameters=dict(resource.parameters))
+
+
+def running(kind: str) -> list[Database]:
+    found = preparation(kind).found()
+    return [
+        Database(kind=kind, name=f"{kind}-{number}" if len(found) > 1 else kind, parameters=parameters)
+        for number, parameters in enumerate(found, 1)
+    ]
+
+
+def on_offer() -> list[Database]:
+    """One that cannot be examined must not keep a server without replication from being set up."""
+    found = []
+    for kind in TITLES:
+        with contextlib.suppress(SetupError):
+            found += running(kind)
+    return found
+
+
+def chosen(options: Iterable[str]) -> tuple[Database, ...]:
+    """The values of --database."""
+    found: dict[str, Database] = {}
+    for option in (option for option in options if option != "none"):
+        kind = option.partition(":")[0]
+        if kind not in TITLES:
+            raise SetupError(f"--database {option}: hamail replicates {' and '.join(TITLES)}")
+        here = running(kind)
+        fitting = [one for one in here if option in (kind, one.option)]
+        if len(fitting) != 1:
+            hint = "Say which: " + " or ".join(f"--database {one.option}" for one in here) if here else "Start it first"
+            raise SetupError(f"--database {option}: {'several run' if fitting else 'none such runs'} here", hint)
+        found[fitting[0].name] = fitting[0]
+    return tuple(found.values())
+
+
+def require_installed(machine: Machine, database: Database) -> None:
+    if not machine.path(server_program(database.kind, database.parameters)).exists():
+        version = database.parameters.get("cluster", "").partition("/")[0]
+        package = f"postgresql-{version}" if database.kind == "postgresql" else "mariadb-server"
+        raise SetupError(
+            f"the cluster replicates {database.title}, which is not installed here", f"apt install {package}"
+        )

@@ -1,0 +1,214 @@
+"""DRBD and databases in the switch to a pair, on the way back, and when the pair is given up."""
+
+import itertools
+import shutil
+import struct
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from hamail.cli.app import App
+from hamail.cli.setup_disk import DiskForCopy
+from hamail.config import parse_cluster
+from hamail.model.spec import ClusterSpec
+from hamail.setup import databases, first
+from hamail.setup.databases import Database, Replicated
+from hamail.setup.dissolve import boot, copies
+from hamail.setup.migration.record import Phase
+from hamail.setup.mirrored.disk import OwnDisk
+from hamail.setup.mirrored.drbd import Mirrored
+from hamail.setup.problem import SetupError
+from tests.unit.setup.kit import DEVICE, Bench, answers, layout
+from tests.unit.setup.migration_kit import Killed, Server, write
+
+MIB = 1 << 20
+NODES = {"n1": "10.0.0.11", "n2": "10.0.0.12"}
+FILE = "etc/drbd.d/mail.res"
+MARIADB = Database(kind="mariadb", name="mariadb")
+VERSION = "DRBD_KERNEL_VERSION_CODE=0x08040b\n"
+
+
+class WithCopies(Server):
+    """Its DRBD and its database only keep their state, and object to what would harm the real ones."""
+
+    def __init__(self, root: Path) -> None:
+        self.meta_data, self.up, self.replicating = "", False, False
+        super().__init__(root)
+        self.programs.add("drbdadm")
+        (root / "etc/drbd.d").mkdir()
+        (root / "dev/sdb1").write_bytes(bytes(1028) + struct.pack("<I", 1024) + bytes(4096))
+        write(root / "etc/hamail/node.toml", 'node = "n1"\n')
+
+    def answer(self, words: Sequence[str]) -> "subprocess.CompletedProcess[str]":
+        if words[0] != "drbdadm":
+            assert not (words[0] == "mount" and self.meta_data), "mounted behind DRBD's back"
+            return super().answer(words)
+        self.step()
+        said = {"--version": VERSION, "dump": "".join(map(Path.read_text, self.root.glob(FILE)))}.get(words[1], "")
+        if words[1] in ("create-md", "wipe-md"):
+            assert not self.up and (words[1] == "wipe-md" or not self.mounted_at(DEVICE))
+        self.meta_data = {"create-md": "new", "primary": "good", "wipe-md": ""}.get(words[1], self.meta_data)
+        self.up = {"up": True, "down": False}.get(words[1], self.up)
+        return subprocess.CompletedProcess(words, 0, said, "")
+
+    def prepare(self, *_: object, first: bool) -> None:
+        self.replicating = first
+        self.step()
+
+    def undo(self, _: object) -> None:
+        self.step()
+        self.replicating = False
+
+    def switch(self, steps: int = -1, size: int = MIB) -> None:
+        migration = self.copy()
+        mirrored = Mirrored(disk=OwnDisk(device=DEVICE, size=size), resource="mail", device="/dev/drbd0", nodes=NODES)
+        database = Replicated(database=MARIADB, group="mail", node="n1", nodes=NODES)
+        migration.note(replace(migration.record, drbd=mirrored, databases=(database,), detection_ms=1000))
+        self.steps_left = steps
+        migration.switch()
+
+
+def fresh(server: Server, monkeypatch: pytest.MonkeyPatch) -> WithCopies:
+    shutil.rmtree(server.root)
+    made = WithCopies(server.root)
+    monkeypatch.setattr(databases, "preparation", lambda _: made)
+    monkeypatch.setattr("hamail.setup.node.start", lambda *_: "")
+    return made
+
+
+def test_the_first_copy_is_good_and_down_at_the_hand_over(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    server = fresh(server, monkeypatch)
+    server.switch()
+    assert (server.meta_data, server.up, server.replicating) == ("good", False, True)
+    assert (server.root / FILE).stat().st_mode & 0o777 == 0o600
+
+
+def test_a_switch_that_is_cut_off_or_fails_leads_back(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    for steps in itertools.count(1):
+        server, uncut = fresh(server, monkeypatch), True
+        try:
+            server.switch(steps)
+        except Killed:
+            uncut = False
+        server.steps_left = -1
+        assert server.recover() is Phase.COPYING
+        server.assert_as_before()
+        assert (server.meta_data, server.up, server.replicating) == ("", False, False)
+        assert not (server.root / FILE).exists()
+        if uncut:
+            break
+
+
+def test_meta_data_never_goes_into_a_file_system(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    server = fresh(server, monkeypatch)
+    with pytest.raises(SetupError, match="has grown"):
+        server.switch(size=MIB - 4096)
+    assert not server.meta_data
+
+
+@pytest.fixture
+def ready(bench: Bench) -> Bench:
+    """DRBD is installed and has another resource, and the disk is empty."""
+    bench.programs |= {"drbdadm", "mkfs.ext4"}
+    other = "resource mail { device /dev/drbd0 minor 0; on a { address ipv4 10.0.0.1:7790; } }"
+    bench.said = {("drbdadm", "--version"): (0, VERSION), ("drbdadm", "dump"): (0, other), ("wipefs",): (0, "")}
+    with bench.path(DEVICE).open("wb") as disk:
+        disk.truncate(32 * MIB)
+    return bench
+
+
+def planned(bench: Bench) -> ClusterSpec:
+    given = answers(bench.root, nodes=dict(reversed(NODES.items())), drbd=True, databases=(MARIADB,))
+    return parse_cluster(first.plan(given, bench, layout(bench.root)).configuration, "cluster.toml")
+
+
+def test_the_configuration_has_this_server_first_and_mail_on_top(ready: Bench) -> None:
+    group = planned(ready).groups["mail"]
+    found = {resource.name: resource for resource in group.resources}
+    assert group.nodes == ("n1", "n2")
+    assert found["disk"].parameters == {"resource": "mail2", "device": "/dev/drbd2"}
+    assert (found["storage"].parameters["device"], found["storage"].after) == ("/dev/drbd2", ("disk",))
+    assert set(found["postfix"].after) == set(found["dovecot"].after) == {"storage", "mariadb"}
+
+
+@pytest.mark.parametrize(
+    ("command", "answer", "refusal"),
+    [
+        (("drbdadm", "--version"), "DRBD_KERNEL_VERSION_CODE=0x000000", "module drbd cannot be loaded"),
+        (("systemctl", "is-enabled", "--quiet", "drbd.service"), "", "starts DRBD at boot"),
+        (("wipefs",), "drbd\next4\n", "meta-data on it already"),
+        (("wipefs",), "gpt\nPMBR\n", "not empty"),
+    ],
+)
+def test_what_keeps_drbd_from_being_set_up(ready: Bench, command: tuple, answer: str, refusal: str) -> None:
+    ready.said[command] = (0, answer)
+    with pytest.raises(SetupError, match=refusal):
+        planned(ready)
+
+
+def test_missing_programs_are_named(ready: Bench) -> None:
+    ready.programs.clear()
+    with pytest.raises(SetupError, match="not installed") as refused:
+        planned(ready)
+    assert "apt install drbd-utils" in refused.value.hint
+
+
+@pytest.mark.parametrize(
+    ("asking", "typed", "option", "taken"),
+    [(False, "", False, False), (False, "", True, True), (True, "y", False, False), (True, "overwrite", False, True)],
+)
+def test_a_used_disk_needs_the_explicit_word(ready: Bench, asking: bool, typed: str, option: bool, taken: bool) -> None:
+    spec = planned(ready)
+    ready.said[("wipefs",)] = (0, "ext4\n")
+    mirror = next(resource for resource in spec.groups["mail"].resources if resource.name == "disk")
+    setup = SimpleNamespace(mirror=mirror, storage=object(), spec=spec, told=SimpleNamespace(disk_bytes=MIB))
+    chooser = DiskForCopy(App("/nowhere"), ready, DEVICE, "", asking=asking, overwrite=option)
+    with CliRunner().isolation(input=f"{typed}\n"):
+        if taken:
+            assert chooser.choose(setup).disk.erase == {DEVICE: "ext4"}
+        else:
+            with pytest.raises(SetupError, match="signature of ext4"):
+                chooser.choose(setup)
+
+
+def test_the_server_that_stays_boots_without_drbd(ready: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    group, undone = planned(ready).groups["mail"], []
+    group = replace(group, resources=tuple(r for r in group.resources if r.name not in ("vip", "postfix")))
+    monkeypatch.setattr(databases, "preparation", lambda _: SimpleNamespace(undo=undone.append, unit=lambda _: "db"))
+    write(ready.root / "proc/self/mountinfo", "30 1 147:2 / /srv/mail rw - ext4 /dev/drbd2 rw\n")
+    ready.said |= {("drbdadm",): (0, ""), ("drbdadm", "sh-ll-dev"): (0, f"{DEVICE}\n")}
+    write(file := ready.root / "etc/drbd.d/both.res", "resource mail2 { }\nresource other { }")
+    with pytest.raises(SetupError, match="a file of its own"):
+        copies.plan([group], "n1", ready)
+    write(file, "resource mail2 { }")
+    found = copies.plan([group], "n1", ready)
+    plan = boot.plan([group], ready, found)
+    assert plan.disks[0].fstab.startswith(f"{DEVICE} /srv/mail ") and plan.units == ["dovecot.service"]
+    assert "After=db\n" in plan.files["/etc/systemd/system/dovecot.service.d/one-server.conf"]
+    copies.stand_alone(ready, found)
+    assert [words[1] for words in ready.ran[-2:]] == ["disconnect", "resume-io"] and undone == [{}]
+    assert not file.exists()
+
+
+@pytest.mark.parametrize(
+    ("option", "outcome"),
+    [
+        ("postgresql:15/b", "postgresql-2"),
+        ("postgresql", "several run"),
+        ("mariadb", "none such"),
+        ("db2", "replicates"),
+    ],
+)
+def test_the_option_names_one_running_database(monkeypatch: pytest.MonkeyPatch, option: str, outcome: str) -> None:
+    here = {"postgresql": [{"cluster": "15/a"}, {"cluster": "15/b"}], "mariadb": []}
+    monkeypatch.setattr(databases, "preparation", lambda kind: SimpleNamespace(found=lambda: here[kind]))
+    try:
+        said = databases.chosen([option])[0].name
+    except SetupError as error:
+        said = error.reason
+    assert outcome in said
