@@ -48,8 +48,8 @@ profiles: packages venv ## ordinary mail servers become pairs and go back (PROFI
 bench-migration: packages venv ## time and outage while a running server becomes a pair (GB=10 LUN_GB=15.5)
 	@$(BIN)/python -m tests.profiles.bench --gb $(or $(GB),10) $(if $(LUN_GB),--lun-gb $(LUN_GB))
 
-demo: packages venv ## a mail service survives the loss of its active server
-	@$(BIN)/python -m tests.lab.demo
+demo: packages venv ## a mail service survives the loss of its active server (STORAGE=drbd: without a shared disk)
+	@$(BIN)/python -m tests.lab.demo $(ON_STORAGE)
 
 bench: packages venv ## outages and costs, measured; writes build/bench.json (PARTS=idle,peers SETTINGS=default SCENARIOS=power_cut RUNS=5 IDLE=60)
 	@$(BIN)/python -m tests.lab.bench $(if $(PARTS),--parts $(PARTS)) $(if $(SETTINGS),--settings $(SETTINGS)) $(if $(SCENARIOS),--scenarios $(SCENARIOS)) $(if $(RUNS),--runs $(RUNS)) $(if $(IDLE),--idle $(IDLE))
@@ -66,8 +66,8 @@ fuzz: venv ## any bytes to every reader (SECONDS=30 each, or INPUTS=n each; TARG
 coverage: venv ## branch coverage of core, consensus and executor; fails below 95 %
 	@tools/coverage.sh
 
-soak: packages venv ## failovers on real nodes under random faults (FAILOVERS=n SEED=s LABS=k MINUTES=m KINDS=a,b PLANT=bug)
-	@$(BIN)/python -m tests.soak $(if $(FAILOVERS),--failovers $(FAILOVERS)) $(if $(SEED),--seed $(SEED)) $(if $(LABS),--labs $(LABS)) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(KINDS),--kinds $(KINDS)) $(if $(PLANT),--plant $(PLANT))
+soak: packages venv ## failovers on real nodes under random faults (FAILOVERS=n SEED=s LABS=k MINUTES=m KINDS=a,b PLANT=bug STORAGE=drbd)
+	@$(BIN)/python -m tests.soak $(ON_STORAGE) $(if $(FAILOVERS),--failovers $(FAILOVERS)) $(if $(SEED),--seed $(SEED)) $(if $(LABS),--labs $(LABS)) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(KINDS),--kinds $(KINDS)) $(if $(PLANT),--plant $(PLANT))
 
 lab: packages venv ## a running cluster of three real nodes (LAB=name for another one, STORAGE=drbd)
 	@$(BIN)/python -m tests.lab up $(ON_STORAGE) $(UP)

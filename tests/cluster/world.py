@@ -55,8 +55,8 @@ class World:
 
     # Life
 
-    def start(self) -> None:
-        self.lab.up(detection=DETECTION, watchdog_resets=True)
+    def start(self, storage: str = "lun") -> None:
+        self.lab.up(detection=DETECTION, watchdog_resets=True, storage=storage)
         self.nodes = self.lab.nodes
         self.wait_healthy(HEALTHY_S)
         # Only now: a lab has its addresses once it is up.
@@ -196,6 +196,8 @@ class World:
                     return f"{name} sees {group['name']} {group['phase']}: {group['sentence']}"
                 if set(group["resources"].values()) - {"up", "unknown"}:
                     return f"{name} sees {group['name']}: {group['resources']}"
+                if old := [copy["node"] for copy in group.get("copies", ()) if not copy["current"]]:
+                    return f"{name} sees an old copy of {group['name']} on {old[0]}"
                 owners.add((group["name"], group["owner"]))
             for view in status["nodes"]:
                 able = view["witness"] or (view["joined"] and view["ready"] and not view["standby"])

@@ -132,8 +132,8 @@ ExecStart=/bin/mount -a
 """
 
 
-def configure(root: Path, node: str, addresses: Addresses, detection: str, certificates: Path, password: Path) -> None:
-    """Write into the node's disk what differs from node to node."""
+def configure(root: Path, node: str, addresses: Addresses, source: str, certificates: Path, password: Path) -> None:
+    """Write into the node's disk what differs from node to node. `source`: its cluster.toml."""
     witness = node == WITNESS
     hosts = [*NODES, "client", "pdu"]
     lines = [f"{address} {h}.lab {h}" for h in hosts for address in (addresses.v4(h), addresses.v6(h))]
@@ -141,7 +141,7 @@ def configure(root: Path, node: str, addresses: Addresses, detection: str, certi
     write(root / "etc/hosts", "\n".join(["127.0.0.1 localhost", "::1 localhost", *lines, *vips]) + "\n")
     write(root / "etc/hostname", f"{node}\n")
     write(root / "etc/machine-id", f"{NODES.index(node) + 1:032x}\n")
-    write(root / "etc/hamail/cluster.toml", cluster_toml(addresses, detection))
+    write(root / "etc/hamail/cluster.toml", source)
     write(root / "etc/hamail/node.toml", NODE.format(node=node) + ("" if witness else WATCHDOG + ALLOW))
     write(root / "etc/systemd/system/lab-fstab.service", FSTAB_UNIT)
     (root / "etc/systemd/system/sysinit.target.wants/lab-fstab.service").symlink_to("../lab-fstab.service")

@@ -81,8 +81,9 @@ class Outcome:
 
 
 class Demo:
-    def __init__(self, lab: Lab, console: Console, build: Path, running: bool = False) -> None:
+    def __init__(self, lab: Lab, console: Console, build: Path, running: bool = False, storage: str = "lun") -> None:
         self.lab, self.console, self.build, self.running = lab, console, build, running
+        self.storage = lab.storage if running else storage
 
     def run(self) -> Outcome:
         active = self._boot()
@@ -116,10 +117,13 @@ class Demo:
             return self._collect(scenarios, start, end, recorder, probe, load)
 
     def _boot(self) -> str:
-        self._say("three real nodes: n1 and n2 are mail servers over one shared disk, n3 is the witness")
+        disks = "over one shared disk" if self.storage == "lun" else "whose disks DRBD mirrors"
+        self._say(f"three real nodes: n1 and n2 are mail servers {disks}, n3 is the witness")
+        if self.storage != "lun":
+            self._say("DRBD runs on emulated processors, so it is many times slower than on a server")
         if not self.running:
             with self._doing("building and booting the lab (the first time a few minutes, later seconds)"):
-                self.lab.up()
+                self.lab.up(storage=self.storage)
         with self._doing("waiting until the cluster is fully redundant"):
             active = self.lab.wait_healthy(HEALTHY_LIMIT_S)
         self.console.print(self.lab.run(active, "hamailctl status").stdout, markup=False, highlight=False)
@@ -327,6 +331,7 @@ def main() -> int:
     parser.add_argument(
         "--build", type=Path, default=BUILD, help="folder for picture and records (default: %(default)s)"
     )
+    parser.add_argument("--storage", choices=("lun", "drbd"), default="lun", help="a shared disk, or DRBD")
     parser.add_argument("--keep", action="store_true", help="leave the lab running")
     parser.add_argument("--running", action="store_true", help="use the lab of that name as it runs")
     parser.add_argument("--simulate", action="store_true", help="the simulated story, also where the lab would run")
@@ -341,7 +346,7 @@ def main() -> int:
     options.build.mkdir(parents=True, exist_ok=True)
     lab = Lab(options.lab, lambda line: console.print(f"  [dim]lab: {line}[/]"))
     try:
-        result = Demo(lab, console, options.build.resolve(), options.running).run()
+        result = Demo(lab, console, options.build.resolve(), options.running, options.storage).run()
         return tell(console, result, report.save(picture(result), options.build / "demo.svg"))
     except Missing as error:
         return simulated(console, str(error))

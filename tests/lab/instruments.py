@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+from tests.lab import drbd
 from tests.lab.cluster import MAIL_NODES
 from tests.lab.lab import Lab
 from tests.lab.mail import MailLoad
@@ -17,7 +18,8 @@ def netns(lab: Lab, host: str) -> str:
 
 def recorder(lab: Lab, path: Path) -> Recorder:
     places = {node: netns(lab, node) for node in MAIL_NODES}
-    return Recorder(path, places, (lab.addresses.vip, lab.addresses.vip6), netns(lab, "sw"))
+    device = "/dev/lun" if lab.storage == "lun" else drbd.DEVICE
+    return Recorder(path, places, (lab.addresses.vip, lab.addresses.vip6), netns(lab, "sw"), lun=device)
 
 
 def probe(lab: Lab, path: Path) -> Probe:

@@ -135,7 +135,7 @@ class Lab:
             else:
                 made = pool.submit(lun.create, self.image, content, mmp, lun_bytes)
             cluster.make_certificates(self.folder / "pki")
-            list(pool.map(lambda node: self._furnish(node, detection, hamail, furnish), self.nodes.values()))
+            list(pool.map(lambda node: self._furnish(node, hamail, furnish), self.nodes.values()))
             made.result()
             self._start_pdu()
             list(pool.map(Node.on, self.nodes.values()))
@@ -174,17 +174,21 @@ class Lab:
         points = (line.split()[4].encode().decode("unicode_escape") for line in lines)
         return [Path(point) for point in points if point.startswith(f"{self.folder}/")]
 
-    def _furnish(self, node: Node, detection: str, hamail: bool, furnish: Callable[[Node], None] | None) -> None:
+    def _furnish(self, node: Node, hamail: bool, furnish: Callable[[Node], None] | None) -> None:
         certificates = self.folder / "pki"
-        cluster.configure(node.root, node.name, self.addresses, detection, certificates, self.pdu_password_file)
-        if self.storage == "drbd":
-            text = cluster.cluster_toml(self.addresses, detection, cluster.DRBD)
-            cluster.write(node.root / "etc/hamail/cluster.toml", text)
+        cluster.configure(
+            node.root, node.name, self.addresses, self.cluster_toml(), certificates, self.pdu_password_file
+        )
         if furnish:
             furnish(node)
         if hamail:
             cluster.initialise(node.root)
             cluster.enable(node.root, node.name)
+
+    def cluster_toml(self) -> str:
+        return cluster.cluster_toml(
+            self.addresses, self.detection, cluster.DRBD if self.storage == "drbd" else cluster.LUN
+        )
 
     def _start_pdu(self) -> None:
         group = Cgroup(f"{self.prefix}-pdu")

@@ -68,15 +68,19 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.soak", description=__doc__)
     parser.add_argument("--failovers", type=int, default=100, help="to another node, over all labs (default: 100)")
     parser.add_argument("--seed", default=str(int(time.time())))
-    parser.add_argument("--labs", type=int, default=os.cpu_count() or 1)
+    parser.add_argument("--labs", type=int, help="side by side (default: one for each processor, on DRBD for two)")
     parser.add_argument("--minutes", type=float, default=600, help="end after this long in any case")
-    parser.add_argument("--rate", type=float, default=15, help="mails a second for each lab (default: 15)")
+    parser.add_argument("--rate", type=float, help="mails a second for each lab (default: 15, on DRBD 4)")
     parser.add_argument("--detection", default="1s")
+    parser.add_argument("--storage", choices=("lun", "drbd"), default="lun", help="a shared disk, or DRBD")
     parser.add_argument("--name", default="soak", help="what the labs' names begin with (default: soak)")
     parser.add_argument("--kinds", default="", help="only these faults, in turn: " + ", ".join(KINDS))
     words = "; ".join(f"{name}: {what}" for name, what in PLANTS.items())
     parser.add_argument("--plant", default="", choices=list(PLANTS), help=f"a bug that must be found: {words}")
     options = parser.parse_args()
+    emulated = options.storage == "drbd"
+    options.labs = options.labs or max(1, (os.cpu_count() or 1) // (2 if emulated else 1))
+    options.rate = options.rate or (4 if emulated else 15)
     if lacks := features.missing(top_folder()):
         print(features.sentence(lacks))
         return 1
@@ -84,7 +88,7 @@ def main() -> int:
     shutil.rmtree(folder, ignore_errors=True)
     each = -(-options.failovers // options.labs)
     arguments = [f"--failovers={each}", f"--minutes={options.minutes}", f"--rate={options.rate}"]
-    arguments += [f"--detection={options.detection}"]
+    arguments += [f"--detection={options.detection}", f"--storage={options.storage}"]
     arguments += [f"--{name}={value}" for name in ("kinds", "plant") if (value := getattr(options, name))]
     print(f"seed {options.seed}: {options.failovers} failovers in {options.labs} labs", flush=True)
     Lab(options.name).build()  # once, before the labs look for the layers side by side

@@ -10,6 +10,7 @@ from hamail.control.client import ControlClient, ControlError
 from hamail.model.order_requests import ConfigRequest
 from tests.cluster.ask import SOCKET, NoAnswer, ask
 from tests.cluster.world import MASTER_PID
+from tests.lab import drbd
 from tests.lab.cluster import MAIL_NODES, NODES, WITNESS
 from tests.lab.instruments import other
 from tests.lab.lab import Lab, LabError
@@ -192,13 +193,20 @@ class Nemesis:
     # Storage and state
 
     def _lun_lost(self, _fault: Fault, nodes: tuple[str, ...], _active: str) -> Undo:
-        """A lost path comes back with the next power-on only."""
+        """A lost path comes back with the next power-on only. Under DRBD the node's own disk is lost for a while."""
         node = self.lab.nodes[nodes[0]]
+        if node.replicates:
+            node.run("drbdsetup detach 0 --force", timeout_s=20)
+            return lambda: node.run(f"drbdadm attach {drbd.RESOURCE}", timeout_s=20)
         generation = node.generation
         node.san_off()
         return lambda: self.cut(node.name) if node.generation == generation else None
 
     def _lun_hung(self, _fault: Fault, nodes: tuple[str, ...], _active: str) -> Undo:
+        """Under DRBD writes hang because its link is cut."""
+        if self.lab.nodes[nodes[0]].replicates:
+            self.lab.switch.cut_replication()
+            return self.lab.heal
         self.lab.san_hang(nodes[0])
         return lambda: self.lab.san_resume(nodes[0])
 

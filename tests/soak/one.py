@@ -86,8 +86,8 @@ class Soak:
 
     def run(self) -> None:
         options = self.options
-        outfit = partial(furnish, self.lab, options.detection, plant=options.plant)
-        self.lab.up(options.detection, watchdog_resets=True, furnish=outfit)
+        outfit = partial(furnish, self.lab, plant=options.plant)
+        self.lab.up(options.detection, watchdog_resets=True, furnish=outfit, storage=options.storage)
         self.lab.pdu_mode = self.pdu_mode
         self.world.nodes = self.lab.nodes
         self.world.wait_healthy(FIRST_S)
@@ -256,6 +256,7 @@ class Soak:
         header = {
             "seed": self.options.seed,
             "detection": self.options.detection,
+            "storage": self.options.storage,
             "addresses": addresses,
             "commit": commit(),
         }
@@ -289,6 +290,7 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=1000)
     parser.add_argument("--detection", default="1s")
     parser.add_argument("--rate", type=float, default=15)
+    parser.add_argument("--storage", default="lun")
     parser.add_argument("--kinds", default="")
     parser.add_argument("--plant", choices=list(PLANTS), default="")
     options = parser.parse_args()
@@ -314,7 +316,8 @@ def main() -> int:
         (options.out / "result.json").write_text(json.dumps(found, indent=1))
         failed = not found["passed"]
         if failed:
-            shutil.copy(soak.lab.image, options.out / "lun.img")
+            for image in {soak.lab.nodes[name].image for name in MAIL_NODES}:
+                shutil.copy(image, options.out / "-".join(image.relative_to(soak.lab.folder).parts))
     finally:
         soak.lab.down()
     return int(failed)

@@ -31,10 +31,10 @@ service lmtp {{
 """
 
 
-def furnish(lab: Lab, detection: str, node: Node, plant: str = "") -> None:
+def furnish(lab: Lab, node: Node, plant: str = "") -> None:
     """Changes the node's disk before its first boot."""
     root = node.root
-    source = cluster.cluster_toml(lab.addresses, detection)
+    source = lab.cluster_toml()
     assert STORAGE in source
     cluster.write(root / "etc/hamail/cluster.toml", source.replace(STORAGE, QUICK) + CANARY)
     if node.name != cluster.WITNESS:
