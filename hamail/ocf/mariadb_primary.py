@@ -53,7 +53,7 @@ def promote(place: Place, session: Session, server: Process, terms: Terms, remai
 
 def arrange(place: Place, session: Session, terms: Terms) -> None:
     """Wait for the peer unless the log has it as old. This is the only place that releases a waiting commit."""
-    if terms.peers and not terms.wait_for:
+    if terms.nodes and not terms.wait_for:
         if place.has(Mark.WAITS):
             if _sound(place, session, session.status(SEMI_SYNC)):
                 note(REACHED, " ".join([place.read(Mark.PRIMARY), *_committed(session)]))

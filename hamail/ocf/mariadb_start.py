@@ -3,7 +3,7 @@
 import re
 import time
 from collections.abc import Callable, Sequence
-from pathlib import Path
+from contextlib import suppress
 
 from hamail.ocf import units
 from hamail.ocf.codes import Code, Failure
@@ -13,6 +13,8 @@ from hamail.ocf.mariadb_settings import DROP_IN, OPTIONS, START_OPTIONS
 from hamail.ocf.process import PROC
 
 TURN_S = 2.0
+HEAD_BYTES = 4096
+TAIL_BYTES = 16 << 20
 BINLOG = re.compile(r"(?!relay-bin\.).+\.\d{6,}")
 NOT_PREPARED = "is missing: MariaDB was not prepared for hamail on this node"
 
@@ -27,17 +29,33 @@ def start(place: Place, superseded: bool, remaining_s: Callable[[], float], prog
     """After a crash the last transactions are undecided, acknowledged ones among them. A server that stays the primary
     must commit them. One that was replaced must drop them, since the new primary may lack some.
     """
-    if not (superseded and place.has(Mark.WAITS)):
-        launch((), remaining_s, progress)
+    if superseded and place.has(Mark.WAITS):
+        _launch_as_replaced(place, remaining_s, progress)
     else:
-        cut_before = place.has(Mark.CUT)
-        binlog = max(_binlogs(place), key=lambda path: path.stat().st_mtime_ns, default=None)
-        size = binlog.stat().st_size if binlog else 0
-        place.put(Mark.CUT)
-        launch(("--init-rpl-role=SLAVE",), remaining_s, progress)
-        if not cut_before and binlog and binlog.exists() and binlog.stat().st_size == size:
-            place.lift(Mark.CUT)
+        launch((), remaining_s, progress)
     place.lift(Mark.WAITS)
+
+
+def _launch_as_replaced(place: Place, remaining_s: Callable[[], float], progress: Callable[[str], None]) -> None:
+    """What is cut off goes into a binary log of its own: if the other copy was promoted by force, it may lack it."""
+    logs = [path for path in place.datadir.iterdir() if BINLOG.fullmatch(path.name) and not path.is_symlink()]
+    if not logs:
+        raise Failure(Code.GENERIC, f"the binary log is missing in {place.datadir}. Run hamailctl copies seed")
+    binlog, cut_before = max(logs, key=lambda path: path.stat().st_mtime_ns), place.has(Mark.CUT)
+    size = binlog.stat().st_size
+    with binlog.open("rb") as file:
+        head = file.read(HEAD_BYTES)
+        file.seek(max(0, size - TAIL_BYTES))
+        tail = file.read()
+    place.put(Mark.CUT)
+    launch(("--init-rpl-role=SLAVE",), remaining_s, progress)
+    cut = size - (binlog.stat().st_size if binlog.exists() else 0)
+    if 0 < cut <= len(tail):
+        description = head[: 4 + int.from_bytes(head[13:17], "little")]  # the file's mark and its first event
+        with suppress(OSError), (place.datadir / time.strftime("hamail-dropped-%Y%m%d-%H%M%S")).open("xb") as kept:
+            kept.write(description + tail[-cut:])
+    if not cut and not cut_before:
+        place.lift(Mark.CUT)
 
 
 def launch(options: Sequence[str], remaining_s: Callable[[], float], progress: Callable[[str], None]) -> None:
@@ -78,7 +96,3 @@ def _work_done(pid: int) -> str:
         return (PROC / str(pid) / "io").read_text()
     except OSError:
         return ""
-
-
-def _binlogs(place: Place) -> list[Path]:
-    return [path for path in place.datadir.iterdir() if BINLOG.fullmatch(path.name)]
