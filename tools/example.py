@@ -3,15 +3,17 @@
 from hamail.model.alert import alert
 from hamail.model.drills import DrillRecord
 from hamail.model.state import Maintenance, Phase
-from hamail.model.status import STATUS_SCHEMA, BudgetView, GroupView, NodeView, PolicyView, Status
+from hamail.model.status import STATUS_SCHEMA, BudgetView, CopyView, GroupView, NodeView, PolicyView, Status
 
 _NODE = NodeView(
     name="n1", address="192.0.2.1", witness=False, alive=True, suspected=False, silent_ms=0, joined=True, standby=False,
     ready=True, watchdog="armed", fence_devices={"ipmi": ""}, certificate_expires_ms=1,
 )  # fmt: skip
+_COPY = CopyView(resource="disk", node="n1", role="copy", current=True, since_ms=1, state="", lag_bytes=0, lag_ms=0)
 _GROUP = GroupView(
     name="mail", phase=Phase.ACTIVE, owner="n1", epoch=1, since_ms=1, sentence="", trigger="", actor="", reason="",
     requires="fencing", protection="", unsafe_reason=None, lease_ms=1, resources={"postfix": "up"}, held=True,
+    copies=(_COPY,),
     policy=PolicyView(restarts="", failovers=(BudgetView(allowed="3 in 24h", limit=3, window_ms=86_400_000, used=0),)),
 )  # fmt: skip
 STATUS = Status(

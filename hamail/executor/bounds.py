@@ -6,7 +6,8 @@ from pathlib import Path
 from hamail.executor.spawn import Spawn
 from hamail.trust import Untrusted, trusted_executable
 
-ACTIONS = frozenset({"start", "stop", "monitor", "validate-all", "meta-data"})
+ON_COPIES = frozenset({"promote", "demote", "replicate", "abort", "seed"})
+ACTIONS = ON_COPIES | {"start", "stop", "monitor", "validate-all", "meta-data"}
 _AGENT_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
 _FENCE_NAME = re.compile(r"fence_[A-Za-z0-9_.-]{1,60}")
 _VARIABLES = frozenset({"PATH", "LC_ALL", "HOME", "HA_LOGFACILITY", "HAMAIL_PROCESS_SET"})

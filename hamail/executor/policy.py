@@ -63,7 +63,7 @@ class Policy:
             refused = _led_astray(Path(os.path.normpath(mount.directory)))
         if refused or not is_own(spec.agent):
             return refused
-        for key in ("config_dir", "config_file"):
+        for key in ("config_dir", "config_file", "certificates"):
             refused = refused or self._refuse_configuration(given.get(key, ""))
         return refused or self._refuse_secret(given.get("probe_password_file", ""))
 

@@ -18,7 +18,6 @@ from pathlib import Path
 
 from tests.model.variants import VARIANTS, Variant
 
-MODEL = Path(__file__).with_name("lease.pml")
 TOOLS = ("spin", "gcc")
 PARALLEL = 2
 MEMORY_MB = 1800  # per search
@@ -30,7 +29,7 @@ COMPILE = ("gcc", "-w", "-DSAFETY", "-DCOLLAPSE", "-DNOFAIR", f"-DMEMLIM={MEMORY
 
 @dataclass(frozen=True)
 class Verdict:
-    found: str  # "safe", "S1", "S3", "S4", or why there is no verdict
+    found: str  # "safe", "S1", "S3", "S4", "S18", or why there is no verdict
     states: int
     depth: int
     elapsed_s: float
@@ -48,8 +47,9 @@ def check(variant: Variant, story: bool = False) -> Verdict:
 
 
 def _search(variant: Variant, folder: Path, story: bool) -> Verdict:
+    model = Path(__file__).with_name(variant.model)
     flags = [f"-D{flag}" for flag in variant.flags.split()]
-    made = _run(["spin", *flags, "-a", str(MODEL)], folder)
+    made = _run(["spin", *flags, "-a", str(model)], folder)
     if made.returncode or made.stdout.strip():
         return Verdict(f"spin: {made.stdout.strip()[:200]}", 0, 0, 0)
     effort = "-O2" if variant.expected == "safe" else "-O1"  # most of the time of a short search is the compiler's
@@ -62,9 +62,9 @@ def _search(variant: Variant, folder: Path, story: bool) -> Verdict:
     except subprocess.TimeoutExpired:
         return Verdict(f"no end after {TIMEOUT_S} s", 0, 0, 0)
     found = read(searched.stdout)
-    trail = folder / f"{MODEL.name}.trail"
+    trail = folder / f"{model.name}.trail"
     if story and trail.exists():
-        told = _run(["spin", *flags, "-t", "-k", str(trail), str(MODEL)], folder).stdout
+        told = _run(["spin", *flags, "-t", "-k", str(trail), str(model)], folder).stdout
         return Verdict(found.found, found.states, found.depth, found.elapsed_s, told.split("#processes")[0])
     return found
 
@@ -86,6 +86,8 @@ def read(output: str) -> Verdict:
 
 
 def _property(assertion: str) -> str:
+    if "complete" in assertion:
+        return "S18"
     if "mounted_top" in assertion:
         return "S4"
     return "S3" if "epoch" in assertion else "S1"

@@ -12,6 +12,11 @@ class Variant:
     flags: str
     expected: str
     compile: str = ""
+    model: str = "lease.pml"
+
+
+def copies(name: str, what: str, flags: str, expected: str = "S18") -> Variant:
+    return Variant(name, what, flags, expected, model="copies.pml")
 
 
 def safe(name: str, what: str, flags: str) -> Variant:
@@ -136,4 +141,19 @@ VARIANTS = (
         f"{VM} S4_ONLY CLAIM SLOW_MOUNT",
         "S1",
     ),
+    copies("copies", "links break, reports are late or lost, hamaild restarts, owners change", "LOG=7", "safe"),
+    copies("copies_relay", "a copy drops confirmed writes when its server restarts", "LOG=6 RELAY", "safe"),
+    copies("fenced_is_good", "I have fenced the other node, so my copy is good", "FENCED_IS_GOOD"),
+    copies(
+        "go_on_before_the_log", "the primary goes on when it has proposed that the copy is old", "GO_ON_BEFORE_THE_LOG"
+    ),
+    copies(
+        "current_without_waiting", "a copy is called current while the primary does not wait", "CURRENT_WITHOUT_WAITING"
+    ),
+    copies("current_when_connected", "a copy is called current before it has caught up", "CURRENT_WHEN_CONNECTED"),
+    copies("old_mark_is_enough", "the primary goes on while its report current is under way", "OLD_MARK_IS_ENOUGH"),
+    copies("restart_trusts_the_mark", "a restarted hamaild goes by an entry from before", "RESTART_TRUSTS_THE_MARK"),
+    copies("no_mark", "a late report current overrides a newer entry old", "NO_MARK"),
+    copies("no_epoch", "a report of an earlier owner is accepted", "NO_EPOCH"),
+    copies("run_ignored", "a copy that was restarted is promoted", "RELAY RUN_IGNORED"),
 )

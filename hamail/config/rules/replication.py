@@ -1,11 +1,14 @@
 """Replicated resources, and what stands on them."""
 
+import re
+
 from hamail.config.problem import Problems
 from hamail.config.section import nearest
 from hamail.core import ordering
 from hamail.model.spec import ClusterSpec, GroupSpec, ResourceSpec
 
 DRBD = "hamail:drbd"
+_MINOR = re.compile(r"/dev/drbd[0-9]+")
 PAIRS = (DRBD, "hamail:mariadb")  # they can wait for one copy only
 
 
@@ -47,4 +50,4 @@ def _stands_on_drbd(group: GroupSpec, resource: ResourceSpec) -> bool:
     below = ordering.below(group.resources, resource.name)
     disks = [r.parameters.get("device", "") for r in group.resources if r.name in below and r.agent == DRBD]
     device = resource.parameters["device"]
-    return any(disk == device or not (disk[-1:] and (disk + device).count("/") == 4) for disk in disks)
+    return any(disk == device or not (_MINOR.fullmatch(disk) and _MINOR.fullmatch(device)) for disk in disks)

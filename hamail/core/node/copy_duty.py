@@ -37,7 +37,7 @@ class Tended:
     look_ns: int = 0
     retry_ns: int = 0
     failures: int = 0
-    follows: NodeName = ""
+    follows: tuple[NodeName, int] | None = None  # the primary and the delay that the agent goes by
     follow_ns: int = 0
     seeding: LogIndex = 0  # the order that the job under way is for
     seeded: SeedEnded | None = None
@@ -106,7 +106,7 @@ class CopyDuty:
         lives = [ctx.state.node(node).life for node in ctx.spec.groups[t.group].nodes]
         known = (g.epoch, g.phase, g.copies.get(t.resource), held and held.resources.get(t.resource), lives)
         if known != t.known:
-            t.known, t.changed_ns, t.look_ns = known, ctx.now_ns, 0
+            t.known, t.changed_ns, t.look_ns, t.follow_ns = known, ctx.now_ns, 0, 0
         if t.seeded is not None and self._copy(t).seed == t.seeded.order:
             ctx.propose(f"seed ended {t.group} {t.resource} {t.seeded.order}", t.seeded)
 
@@ -148,7 +148,7 @@ class CopyDuty:
             return None if copy.primary else CopyJob.START  # who is granted the group next decides how it starts
         again = not copy.current and self.ctx.now_ns >= t.follow_ns
         recorded = t.resource in state.group(t.group).copies
-        return CopyJob.REPLICATE if recorded and primary and (primary != t.follows or again) else None
+        return CopyJob.REPLICATE if recorded and primary and ((primary, self._terms(t).delay_ms) != t.follows or again) else None
 
     def _primary(self, t: Tended) -> NodeName:
         """Not before it is needed: a former primary that follows nobody yet can still take the group back."""
@@ -231,9 +231,9 @@ class CopyDuty:
         if asked.job is CopyJob.REPLICATE:
             t.follow_ns = ctx.now_ns + FOLLOW_MS * MS
         if asked.job is not CopyJob.REPLICATE or n.problem or n.report is None:
-            t.follows = ""
+            t.follows = None
         elif not asked.epoch:
-            t.follows = asked.terms.primary
+            t.follows = (asked.terms.primary, asked.terms.delay_ms)
         elif t.primary is not None and t.primary.epoch == asked.epoch and n.report.role is Role.PRIMARY:
             t.primary.replicated(asked.terms.alone, n.report)
             if t.primary.in_force == t.primary.alone() and t.primary.must_replicate(again=False):

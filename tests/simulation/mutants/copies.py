@@ -1,0 +1,162 @@
+"""Planted in the rule for copies."""
+
+from msgspec.structs import replace
+
+from hamail.core.decide import copy_vetoes
+from hamail.core.executor.group import Group
+from hamail.core.node.copy_duty import CopyDuty
+from hamail.core.node.primary_duty import Primary
+from hamail.core.state import changes_copies, copy_records, copy_rules
+from hamail.model.copy_reports import Link
+from hamail.model.spec import Replication, Requirement
+from hamail.model.state import Evidence
+from tests.simulation.mutants.fencing import told
+from tests.simulation.mutants.hunts import hunted, planned
+from tests.simulation.mutants.mutant import Mutant
+
+FENCING = Requirement.FENCING
+LINK = ("replication_link_cut", "replication_link_flaps")
+
+
+def fenced_is_good(m):
+    m.setattr(copy_rules, "vetoes", lambda *_given: iter(()))
+    m.setattr(copy_vetoes, "veto", lambda *_given: None)
+
+
+def goes_on_before_the_log(m):
+    report_old, released = Primary._report_old, Primary._released
+
+    def reported(self, node, copy, *more):
+        self.hasty = copy.mark
+        report_old(self, node, copy, *more)
+
+    m.setattr(Primary, "_report_old", reported)
+    m.setattr(Primary, "_released", lambda s, n, copy: released(s, n, copy) or getattr(s, "hasty", 0) == copy.mark)
+
+
+def current_without_waiting(m):
+    def at_once(self, node, copy, peer, own, facts):
+        if peer.link is Link.CLOSE:
+            self._report_current(node, copy, "", own)
+
+    m.setattr(Primary, "_while_alone", at_once)
+
+
+def current_before_it_has_caught_up(m):
+    def hopeful(self, node, copy, peer, own, facts):
+        if peer.link is not Link.AWAY:
+            self._report_current(node, copy, "", own)
+
+    m.setattr(Primary, "_while_alone", hopeful)
+
+
+def late_report_is_accepted(m):
+    reported = changes_copies._reported
+
+    def unchecked(d, news):
+        return reported(d, replace(news, mark=d.group(news.group).copies[news.resource][news.copy].mark))
+
+    m.setattr(changes_copies, "_reported", unchecked)
+
+
+def run_is_ignored(m):
+    own_word, terms = copy_vetoes.own_word, CopyDuty._terms
+    m.setattr(copy_vetoes, "own_word", lambda r, copy, seen: own_word(r, copy, seen and replace(seen, run=copy.run)))
+    m.setattr(CopyDuty, "_terms", lambda self, t: replace(terms(self, t), run=None))
+
+
+def diverged_copy_rejoins(m):
+    make_old = copy_records.make_old
+    m.setattr(copy_records, "make_old", lambda *given, **more: make_old(*given, **{**more, "diverged": False}))
+
+
+def always_superseded(m):
+    granted, terms = copy_records.granted, CopyDuty._terms
+    m.setattr(copy_records, "granted", lambda d, group, node, _evidence: granted(d, group, node, Evidence.RELEASED))
+    m.setattr(CopyDuty, "_terms", lambda self, t: replace(terms(self, t), superseded=True))
+
+
+def limit_is_not_checked(m):
+    m.setattr(copy_rules, "within", lambda *_given: True)
+
+
+def frozen_writes_are_not_aborted(m):
+    m.setattr(Group, "_abort_writes", lambda *_given: None)
+
+
+MUTANTS = [
+    Mutant(
+        "fenced_is_good",
+        "That the other node was fenced does not make a copy current.",
+        fenced_is_good,
+        hunted(FENCING, "copy_away_then_primary", faults=4, given={"after_ms": 4000}, copies="disk"),
+        quick=(0,),
+    ),
+    Mutant(
+        "goes_on_before_the_log",
+        "A primary goes on without a copy only after the log has recorded it as old.",
+        goes_on_before_the_log,
+        told("copies_cut_off"),
+        quick=(0,),
+    ),
+    Mutant(
+        "current_without_waiting",
+        "A copy is current only while the primary waits for it.",
+        current_without_waiting,
+        hunted(FENCING, *LINK, copies="database", late_share=0.3),
+    ),
+    Mutant(
+        "current_before_it_has_caught_up",
+        "A copy is current only when it has everything.",
+        current_before_it_has_caught_up,
+        hunted(FENCING, *LINK, copies="disk"),
+        quick=(0,),
+    ),
+    Mutant(
+        "late_report_is_accepted",
+        "A late report that a copy is current does not override a newer one.",
+        late_report_is_accepted,
+        hunted(FENCING, *LINK, faults=30, copies="database", late_share=0.5),
+    ),
+    Mutant(
+        "run_is_ignored",
+        "A copy that may have dropped writes at a restart is not promoted.",
+        run_is_ignored,
+        told("copies_restarted"),
+        quick=(0,),
+    ),
+    Mutant(
+        "diverged_copy_rejoins",
+        "Writes that a forced promotion left behind are never overwritten without a person.",
+        diverged_copy_rejoins,
+        told("copies_only_old"),
+        quick=(0,),
+    ),
+    Mutant(
+        "always_superseded",
+        "A former primary drops writes in its recovery only once the log has it as old.",
+        always_superseded,
+        hunted(FENCING, "power_cut", "blackout", "kill_executor", copies="relay"),
+    ),
+    Mutant(
+        "limit_is_not_checked",
+        "An old copy that lacks more than `loss` allows needs a person.",
+        limit_is_not_checked,
+        planned(
+            FENCING,
+            (3000, "replication_link_cut", {"group": "mail", "for_ms": 70_000}),
+            (60_000, "power_cut", {"node": "owner", "back_ms": 10_000}),
+            chaos_ms=70_000,
+            copies="database",
+            replication=Replication(loss_ms=10_000),
+        ),
+        quick=(0,),
+    ),
+    Mutant(
+        "frozen_writes_are_not_aborted",
+        "The dead-man's switch stops a group in time although its writes hang.",
+        frozen_writes_are_not_aborted,
+        told("copies_cut_off"),
+        quick=(0,),
+    ),
+]

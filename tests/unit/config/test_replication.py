@@ -1,0 +1,78 @@
+"""The settings of replicated resources, and what may stand on DRBD."""
+
+import pytest
+
+from hamail.config import diff, parse_cluster
+from hamail.model.spec import Replication
+from tests.unit.config.samples import GOOD, changed, refused
+
+DATABASE = '[groups.mail.resources.data]\nagent = "hamail:postgresql"\n'
+DISK = '[groups.mail.resources.disk]\nagent = "hamail:drbd"\nparameters = { resource = "r0", device = "/dev/drbd0" }\n'
+
+
+def replication(lines):
+    return parse_cluster(GOOD + DATABASE + lines, "c.toml").groups["mail"].resources[-1].replication
+
+
+def on_drbd(device, after=""):
+    text = changed(("/dev/disk/by-id/lun", device), ('"hamail:filesystem"\n', f'"hamail:filesystem"\n{after}\n'))
+    return text + (DISK if after else "")
+
+
+@pytest.mark.parametrize(
+    ("lines", "expected"),
+    [
+        ("", Replication()),
+        ('loss = "none"', Replication()),
+        ('loss = "16MiB"', Replication(loss_bytes=16 << 20)),
+        ('loss = "2 GB"', Replication(loss_bytes=2 * 10**9)),
+        ('loss = "10s"', Replication(loss_ms=10_000)),
+        ('loss = "5m"', Replication(loss_ms=300_000)),
+        ('delay = { n2 = "1h" }', Replication(delays_ms={"n2": 3_600_000})),
+    ],
+)
+def test_settings_are_read(lines, expected):
+    assert replication(lines) == expected
+
+
+@pytest.mark.parametrize(
+    ("lines", "words"),
+    [
+        ('loss = "16M"', "could be a size or a time"),
+        ('loss = "little"', 'a size such as "16MiB"'),
+        ('loss = "any"', "cannot wait for a copy"),
+        ("loss = 0", "text"),
+        ("replicated = false", "always replicated"),
+        ('delay = { n9 = "1h" }', "is not a node of mail"),
+        ('delay = { n2 = "1ms" }', "1s to 14d"),
+        ('after = ["storage"]', "remove `after`"),
+        ("critical = false", "always critical"),
+    ],
+)
+def test_wrong_settings_are_refused_with_place_and_cause(lines, words):
+    ((place, why),) = refused(GOOD + DATABASE + lines)
+    assert "groups.mail.resources.data" in place
+    assert words in why
+
+
+def test_loss_needs_a_replicated_resource():
+    ((_, why),) = refused(GOOD + 'loss = "10s"')
+    assert "only for replicated resources" in why
+
+
+def test_a_changed_limit_is_shown():
+    before, after = (parse_cluster(GOOD + DATABASE + lines, "c.toml") for lines in ("", 'loss = "10s"'))
+    assert diff(before, after) == ["groups.mail.resources.data.loss: 'none' -> '10s'"]
+
+
+@pytest.mark.parametrize(
+    "text", [on_drbd("/dev/drbd0"), on_drbd("/dev/drbd/by-res/r0/0"), on_drbd("/dev/drbd1", 'after = ["disk"]')]
+)
+def test_a_file_system_on_unmanaged_drbd_is_refused(text):
+    ((_, why),) = refused(text)
+    assert "is a DRBD device" in why
+
+
+@pytest.mark.parametrize("device", ["/dev/drbd0", "/dev/drbd/by-res/r0/0"])
+def test_a_file_system_on_managed_drbd_is_accepted(device):
+    assert parse_cluster(on_drbd(device, 'after = ["disk"]'), "c.toml")
