@@ -1,6 +1,8 @@
 """Prepares Debian's MariaDB for `hamail:mariadb`, and takes that back. No secret is needed: nodes use certificates."""
 
+import argparse
 import shutil
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -172,13 +174,13 @@ def listening(now: str, address: str) -> str:
 
 def _change(place: Place, facts: Row, node: str, address: str, *, first: bool) -> None:
     binlog = Path(facts["log_bin_basename"])
-    name = binlog.name if binlog.name and binlog.parent.resolve() == place.datadir.resolve() else "binlog"
+    goes_on = bool(binlog.name) and binlog.parent.resolve() == place.datadir.resolve()
     copy_certificates()
     listen = listening(facts["bind_address"], address) if units.show(LISTENERS[0]).down else "*"  # as that unit does
     server, primary = mariadb_stop.running(place)
     _systemctl("mask", "--now", *LISTENERS)
     mariadb_stop.end(place, server, primary, WAIT_S)
-    _write(OPTIONS, options(node, listen, name))
+    _write(OPTIONS, options(node, listen, binlog.name if goes_on else "binlog"))
     _write(RENEWAL, renewal(place))
     _write(DROP_IN, drop_in(place))
     _systemctl("disable", UNIT)
@@ -189,6 +191,10 @@ def _change(place: Place, facts: Row, node: str, address: str, *, first: bool) -
     with Session(place.socket, ASK_S) as session:
         if wrong := differing(session, NEEDED):
             raise SetupError(f"another file overrides {OPTIONS}: {'; '.join(wrong)}", "Remove those settings there.")
+        if not goes_on:
+            # What an earlier pair has left lacks the writes since, and would make its old copy look up to date.
+            session.ask("RESET MASTER")
+            session.ask("SET GLOBAL gtid_slave_pos = ''")
     if not place.has(Mark.MEMBER):
         place.put(Mark.PRIMARY)
         place.put(Mark.MEMBER)
@@ -229,3 +235,30 @@ def _explained() -> Iterator[None]:
         raise SetupError(failure.reason) from None
     except OSError as error:
         raise SetupError(f"MariaDB cannot be set up: {error}") from None
+
+
+def main() -> int:
+    """By hand, for a cluster that runs already."""
+    parser = argparse.ArgumentParser(prog="python -m hamail.setup.replication.mariadb", description=__doc__)
+    parser.add_argument("what", choices=("first", "further", "undo"), help="first: this node has the data")
+    parser.add_argument("node", nargs="?", default="", metavar="NAME=ADDRESS", help="this node, as in cluster.toml")
+    parser.add_argument("--socket", default=SOCKET)
+    parser.add_argument("--datadir", default=DATADIR)
+    given = parser.parse_args()
+    parameters = {"socket": given.socket, "datadir": given.datadir}
+    node, _, address = given.node.partition("=")
+    if given.what != "undo" and not (node and address):
+        parser.error("name this node and its address, as n1=192.0.2.1")
+    try:
+        if given.what == "undo":
+            undo(parameters)
+        else:
+            prepare(parameters, node, {node: address}, first=given.what == "first")
+    except SetupError as error:
+        sys.stderr.write(f"{error.reason}. {error.hint}".strip() + "\n")
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,84 @@
+"""hamail:mariadb under the real hamail. HAMAIL_ROUNDS: the number of power cuts."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.cluster import databases
+from tests.cluster.databases import PATIENCE_S, REFUSED_S, Database, Pair
+from tests.lab import cluster
+from tests.lab.cluster import WITNESS
+from tests.lab.instruments import other
+from tests.lab.node import Node
+
+pytestmark = pytest.mark.alone
+
+SCHEMA = """mariadb -e "CREATE DATABASE mail; CREATE TABLE mail.notes (id BIGINT PRIMARY KEY);
+GRANT ALL ON mail.* TO writer@'%' IDENTIFIED BY 'secret'" """
+CLIENT = ["mariadb", "--skip-ssl", "--user=writer", "--password=secret", "--connect-timeout=1", "--skip-reconnect"]
+# As docs/mariadb.md describes it.
+SALVAGE = """systemd-run --quiet --unit=kept -p Type=notify mariadbd --no-defaults --user=mysql --datadir={} \
+--socket=/run/mysqld/kept.sock --skip-networking --skip-slave-start --log-bin=binlog --server-id=1
+mariadb --socket=/run/mysqld/kept.sock -N mail -e 'SELECT id FROM notes'; systemctl stop kept"""
+
+
+def furnish(node: Node) -> None:
+    small = "[mariadbd]\nbind_address = *\nskip_name_resolve = 1\ninnodb_log_file_size = 8M\n"
+    cluster.write(node.root / "etc/mysql/mariadb.conf.d/90-lab.cnf", small)
+    if node.name == WITNESS:
+        for link in (node.root / "etc/systemd/system").glob("*.wants/mariadb.*"):
+            link.unlink()
+
+
+MARIADB = Database(
+    agent="mariadb",
+    packages=["mariadb-server"],
+    furnish=furnish,
+    schema=SCHEMA,
+    client=lambda address: [*CLIENT, f"--host={address}", "--unbuffered", "-N", "mail"],
+    local=["mariadb", "-N", "mail", "-e"],
+    kept="/var/lib/mysql.before-seed-*",
+    salvage=SALVAGE.format,
+    seeds_itself=False,
+)
+
+
+@pytest.fixture(scope="module")
+def pair() -> Iterator[Pair]:
+    with databases.started(MARIADB) as pair:
+        yield pair
+
+
+def test_power_cuts_lose_no_acknowledged_write_and_need_no_full_copy(pair: Pair) -> None:
+    databases.power_cuts(pair)
+
+
+def test_a_switchover_loses_nothing(pair: Pair) -> None:
+    databases.switchover(pair)
+
+
+def test_a_copy_that_was_restarted_after_the_primary_died_is_not_promoted(pair: Pair) -> None:
+    """A lock keeps the copy from applying what it confirms, so the restart really drops acknowledged rows."""
+    primary = pair.active
+    copy = pair.nodes[other(primary)]
+    copy.run(["systemd-run", "--unit=lock", "mariadb", "mail", "-e", "LOCK TABLES notes READ; DO SLEEP(600)"])
+    with pair.writers.writing():
+        pair.until(lambda: "metadata lock" in copy.run("mariadb-admin processlist").stdout, PATIENCE_S, "it is stuck")
+        pair.until_written()
+        pair.lab.pdu_mode = "fail"  # the takeover waits for the fence until the copy has been restarted
+        pair.lab.cut(primary)
+    copy.run("systemctl kill --signal=KILL mariadb; systemctl stop mariadb; systemctl start mariadb")
+    assert set(pair.writers.acknowledged) - pair.rows(copy.name), "the restart has dropped nothing"
+    pair.lab.pdu_mode = "ok"
+    pair.until(lambda: pair.group().get("owner") != primary, PATIENCE_S, f"{primary} is fenced")
+    writable = lambda: copy.run("mariadb -Ne 'SELECT @@read_only'", check=False).stdout.strip() in ("0", "OFF")  # noqa: E731
+    pair.never(lambda: pair.active == copy.name or writable(), REFUSED_S, "the restarted copy was promoted")
+    pair.lab.on(primary)
+    pair.until_active(primary, PATIENCE_S)
+    pair.until_whole()
+    pair.check_equal()
+    pair.check_nothing_lost(copy.name)
+
+
+def test_an_old_copy_is_promoted_only_by_a_person_and_no_data_is_deleted(pair: Pair) -> None:
+    databases.old_copy_alone(pair)

@@ -1,0 +1,16 @@
+FLUSH PRIVILEGES;
+CREATE DATABASE mail;
+GRANT SELECT ON mail.* TO 'mail'@'127.0.0.1' IDENTIFIED BY 'lookup';
+CREATE TABLE mail.users (email VARCHAR(100) PRIMARY KEY, domain VARCHAR(50), name VARCHAR(50), password VARCHAR(150));
+CREATE TABLE mail.aliases (source VARCHAR(100), destination VARCHAR(100));
+INSERT INTO mail.users VALUES ('alice@example.test', 'example.test', 'alice', '{PLAIN}secret');
+INSERT INTO mail.users VALUES ('bob@example.test', 'example.test', 'bob', '{PLAIN}secret');
+INSERT INTO mail.users VALUES ('alice@other.test', 'other.test', 'alice', '{PLAIN}secret');
+INSERT INTO mail.aliases VALUES ('postmaster@example.test', 'alice@example.test');
+CREATE DATABASE webmail;
+GRANT ALL ON webmail.* TO 'webmail'@'127.0.0.1' IDENTIFIED BY 'browser';
+CREATE TABLE webmail.users (id INT AUTO_INCREMENT PRIMARY KEY, name VARCHAR(100) UNIQUE, preferences TEXT);
+CREATE TABLE webmail.sessions (id VARCHAR(128) PRIMARY KEY, changed TIMESTAMP, vars MEDIUMTEXT);
+CREATE TABLE webmail.contacts (id INT AUTO_INCREMENT PRIMARY KEY, owner INT REFERENCES webmail.users (id), email TEXT);
+INSERT INTO webmail.users (name) SELECT email FROM mail.users;
+INSERT INTO webmail.contacts (owner, email) SELECT id, 'friend@client.lab' FROM webmail.users;
