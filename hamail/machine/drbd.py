@@ -6,11 +6,13 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from hamail.machine import rivals
 from hamail.machine.host import Host
 from hamail.machine.run import Failed, text
 from hamail.model.machine import DrbdFacts
-from hamail.ocf import drbd_config
+from hamail.ocf import drbd_config, drbd_state
 from hamail.ocf.drbd_config import Section
 from hamail.ocf.replica import Mistake
 
@@ -31,16 +33,13 @@ def look(host: Host, name: str, device: str) -> tuple[str, DrbdFacts, list[Mista
         return version, DrbdFacts(), found
     common = next(top.find("common"), Section())
     found += [*_of_hosts(host, name, resource), *_of_options(name, resource, common)]
-    state = _state(host.ask("drbdsetup", "events2", "--now", name, codes=range(256)) if version else "")
-    if state:
+    state = drbd_state.parse(host.ask("drbdsetup", "events2", "--now", name, codes=range(256)) if version else "")
+    facts = DrbdFacts(addresses=tuple(sorted(addresses(resource)))[:4])
+    if state.role:
         found += drbd_config.running_mistakes(host.ask("drbdsetup", "show", name), name, major)
-    facts = DrbdFacts(
-        addresses=tuple(sorted(addresses(resource)))[:4],
-        connection=state.get("connection", "StandAlone") if state else "",
-        disk=state.get("disk", ""),
-        peer_disk=state.get("peer-disk", ""),
-        frozen=state.get("suspended", "no") != "no",
-    )
+        facts = replace(
+            facts, connection=state.connection, disk=state.disk, peer_disk=state.peer_disk, frozen=state.frozen
+        )
     return version, facts, found
 
 
@@ -53,11 +52,6 @@ def loaded_version(said: str) -> str:
 def addresses(resource: Section) -> list[str]:
     """Of its hosts, with their ports."""
     return [words.split()[-1] for words in (*resource.values("address"), *resource.values("floating")) if words]
-
-
-def _state(events: str) -> dict[str, str]:
-    lines = [line for line in events.splitlines() if line.startswith("exists ")]
-    return dict(re.findall(r" (connection|suspended|peer-disk|disk):(\S+)", "\n".join(lines)))
 
 
 def _of_module(host: Host, loaded: str) -> Iterator[Mistake]:
