@@ -80,6 +80,7 @@ class MailPlan(Struct, frozen=True, kw_only=True):
     instances: tuple[str, ...] = ()  # configuration folders of further Postfix instances
     restart: tuple[str, ...] = ()  # units outside the group whose settings change
     blockers: tuple[str, ...] = ()  # why the plan must not be carried out, each with its remedy
+    linked: dict[str, str] = {}  # symbolic links that lead from a mail folder to the storage already
 
     @property
     def empty(self) -> bool:
@@ -95,6 +96,7 @@ class Mail:
         self._mount = mount.rstrip("/")
         self._vips = [ipaddress.ip_interface(vip) for vip in vips]
         self._users: Users | None = None
+        self._linked: dict[str, str] = {}
 
     def plan(self) -> MailPlan:
         """Changes nothing. Raises SetupError when a program cannot read its own configuration."""
@@ -145,7 +147,7 @@ class Mail:
             raise SetupError(f"Dovecot cannot read its configuration: {error}", "doveconf -n") from error
 
     def _plan(self, proposal: Proposal, instances: list[Instance]) -> MailPlan:
-        config = self._dovecot(proposal)
+        config, self._linked = self._dovecot(proposal), {}
         try:
             postfix_plan.plan(proposal, instances)
             sockets_plan.plan(proposal, instances, dovecot.sockets(config) if config else [])
@@ -171,6 +173,7 @@ class Mail:
             instances=tuple(instance.folder for instance in instances[1:]),
             restart=tuple(dict.fromkeys(proposal.restart)),
             blockers=tuple(dict.fromkeys(proposal.blockers)),
+            linked=self._linked,
         )
 
     def _starts_at_boot(self, unit: str) -> bool:
@@ -215,6 +218,8 @@ class Mail:
                     gid=each.owner.gid,
                     mode=0o755 if each.real == self._mount else each.mode,  # the queue is below it
                 )
+            elif host.path(each.path).is_symlink():
+                self._linked[each.path] = each.real
 
 
 def _queues(proposal: Proposal, instances: list[Instance]) -> Iterator[Folder]:

@@ -38,9 +38,9 @@ def publish(machine: Machine, etc: Path, plan: Plan) -> None:
     """Adds this plan to what the issuer tells a server that joins."""
     known, folders = load(etc), plan.record.mail.folders
     paths, users, groups = dict(known.links), dict(known.users), dict(known.groups)
-    for folder in (folder for folder in folders if folder.link):
-        home = next(path for path in machine.path(folder.path).parents if path.exists()).stat()
-        paths[folder.path] = MailLink(folder.target, home.st_uid, home.st_gid, stat.S_IMODE(home.st_mode))
+    for name, target in (plan.record.mail.linked | {f.path: f.target for f in folders if f.link}).items():
+        home = next(path for path in machine.path(name).parents if path.exists()).stat()
+        paths[name] = MailLink(target, home.st_uid, home.st_gid, stat.S_IMODE(home.st_mode))
     uids = {folder.uid for folder in folders}.union(*(found.uids for found in plan.surveys.values()))
     gids = {folder.gid for folder in folders}.union(*(found.gids for found in plan.surveys.values()))
     for queue in (machine.path(folder.target) / "maildrop" for folder in folders if not folder.link):

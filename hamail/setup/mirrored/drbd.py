@@ -133,7 +133,7 @@ def take_back(machine: Machine, mirrored: Mirrored) -> None:
         return
     if mirrored.resource in configured(machine):
         down(machine, mirrored.resource)
-        do(machine, ["drbdadm", "wipe-md", "--force", mirrored.resource])
+        do(machine, ["drbdadm", "--", "--force", "wipe-md", mirrored.resource])
     machine.path(mirrored.file).unlink()
     RealDisk().sync_directory(machine.path(mirrored.file).parent)
 

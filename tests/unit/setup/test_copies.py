@@ -49,6 +49,7 @@ class WithCopies(Server):
             assert not (words[0] == "mount" and self.meta_data), "mounted behind DRBD's back"
             return super().answer(words)
         self.step()
+        words = [word for word in words if word not in ("--", "--force")]
         said = {"--version": VERSION, "dump": "".join(map(Path.read_text, self.root.glob(FILE)))}.get(words[1], "")
         if words[1] in ("create-md", "wipe-md"):
             assert not self.up and (words[1] == "wipe-md" or not self.mounted_at(DEVICE))
