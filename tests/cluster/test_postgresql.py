@@ -1,0 +1,75 @@
+"""PostgreSQL on two real nodes under hamail, judged by what its clients were told."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.cluster import databases
+from tests.cluster.databases import PATIENCE_S, Database, Pair
+from tests.lab.cluster import WITNESS
+from tests.lab.node import Node
+
+pytestmark = pytest.mark.alone
+
+PSQL = ["psql", "-XAtq", "-v", "ON_ERROR_STOP=1"]
+SCHEMA = "CREATE TABLE notes (id bigint PRIMARY KEY); CREATE USER writer; GRANT INSERT ON notes TO writer"
+
+
+def furnish(node: Node) -> None:
+    (etc,) = node.root.glob("etc/postgresql/*/main")
+    (etc / "conf.d/lab.conf").write_text("listen_addresses = '*'\n")
+    with (etc / "pg_hba.conf").open("a") as rules:
+        rules.write("host postgres writer 10.88.0.0/16 trust\n")
+    if node.name == WITNESS:
+        (etc / "start.conf").write_text("manual\n")
+
+
+def salvage(folder: str) -> str:
+    """As docs/postgresql.md describes it."""
+    control = f"runuser -u postgres -- /usr/lib/postgresql/$v/bin/pg_ctl -s -D {folder}"
+    options = "-c config_file=/dev/null -c hba_file=/etc/postgresql/$v/main/pg_hba.conf -c listen_addresses= -p 5499"
+    return f"""set -e; cd /; v=$(ls /etc/postgresql)
+        {control} -l {folder}/log -o "{options}" start
+        runuser -u postgres -- psql -XAt -p 5499 -c 'SELECT id FROM notes'
+        {control} stop"""
+
+
+POSTGRESQL = Database(
+    agent="postgresql",
+    packages=["postgresql"],
+    furnish=furnish,
+    schema=f"runuser -u postgres -- psql -c '{SCHEMA}'",
+    client=lambda address: [*PSQL, f"host={address} user=writer dbname=postgres sslmode=disable"],
+    local=["runuser", "-u", "postgres", "--", *PSQL, "-c"],
+    kept="/var/lib/postgresql/*/main.before-*",
+    salvage=salvage,
+)
+
+
+@pytest.fixture(scope="module")
+def pair() -> Iterator[Pair]:
+    with databases.started(POSTGRESQL) as pair:
+        yield pair
+
+
+def test_power_cuts_of_the_primary_lose_no_acknowledged_row(pair: Pair) -> None:
+    databases.power_cuts(pair)
+
+
+def test_a_switchover_loses_nothing(pair: Pair) -> None:
+    databases.switchover(pair)
+
+
+def test_a_restart_by_hand_is_mended(pair: Pair) -> None:
+    with pair.writers.writing():
+        pair.until_written()
+        pair.nodes[pair.active].run("systemctl restart postgresql@$(ls /etc/postgresql)-main", check=False)
+        pair.until_written()
+        pair.until_whole()
+    pair.until(lambda: pair.active, PATIENCE_S, "the group is active")
+    pair.check_nothing_lost(pair.active)
+    pair.check_equal()
+
+
+def test_an_old_copy_waits_for_a_person(pair: Pair) -> None:
+    databases.old_copy_alone(pair)
