@@ -18,6 +18,7 @@ from hamail.model.order_table import ORDER_OF
 from hamail.model.preflight import Preflight, PreflightAsk
 from hamail.model.reason import Reason, Text, reason
 from hamail.model.spec import ClusterSpec
+from hamail.monitoring import copies
 from hamail.text.typed import one_line
 
 NUMBER_MAX = 2**53  # the largest whole number that every JSON reader handles
@@ -109,15 +110,7 @@ class CommandBuilder:
             case r.DrillRequest():
                 return self._drill(body)
             case r.CopyRequest():
-                name, epoch = group(body.group), state.group(body.group).epoch
-                return c.ChangeCopy(
-                    **head,
-                    what=body.what,
-                    group=name,
-                    node=node(body.node),
-                    resource=body.resource,
-                    expected_epoch=epoch,
-                )
+                return self._copies(body)
             case r.EndDrillRequest():
                 return c.EndDrill(**head)
             case r.DrillRecordRequest():
@@ -182,6 +175,17 @@ class CommandBuilder:
         if self._spec is None or self._problems:
             raise self._refused(reason("order.bad_config"), *self._problems)
         return c.ApplyConfig(**self._head, spec=self._spec, source=body.source, expected_revision=revision)
+
+    def _copies(self, body: r.CopyRequest) -> AnyCommand:
+        group, node = known_group(self._state, body.group), known_node(self._state, body.node)
+        if body.what == "use":
+            status = self._backend.status()
+            if better := copies.complete_on(next(g for g in status.groups if g.name == group)):
+                raise self._refused(reason("order.copy_not_used", node=node), reason("order.data_is_there", node=better[0]))
+        epoch = self._state.group(group).epoch
+        return c.ChangeCopy(
+            **self._head, what=body.what, group=group, node=node, resource=body.resource, expected_epoch=epoch
+        )
 
     def _drill(self, body: r.DrillRequest) -> AnyCommand:
         return c.OrderDrill(

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from hamail.core.decide import copy_vetoes
 from hamail.model.alert import Alert, alert
+from hamail.model.ids import NodeName
 from hamail.model.reason import code_of
 from hamail.model.state import Phase
 from hamail.model.status import CopyView, GroupView, Status
@@ -18,6 +19,12 @@ BY_STANDING = {
     "standing.catching_up": "copy-catching-up",
     "standing.seeding": "copy-catching-up",
 }
+
+
+def complete_on(group: GroupView) -> list[NodeName]:
+    """Nodes that are heard, and whose copies are all current and usable."""
+    lacking = {c.node for c in group.copies if c.role == "unknown" or code_of(c.cause) != "standing.current"}
+    return [node for node in group.nodes if node not in lacking] if group.copies else []
 
 
 def only_old(group: GroupView, status: Status) -> Alert | None:

@@ -210,6 +210,8 @@ class CopyDuty:
             t.problem = n.problem
         if asked.job is not CopyJob.MONITOR:
             self._done(t, asked, n)
+        elif n.report is not None and n.report.role is Role.COPY and self._copy(t).current:
+            t.problem = ""
         unwell = not all(copy.current for copy in self.ctx.state.group(t.group).copies.get(t.resource, {}).values())
         hurry = (unwell and now_ns - t.changed_ns < HURRY_MS * MS) or (t.primary is not None and t.primary.unsettled)
         t.look_ns = now_ns + (SOON_MS if hurry else LOOK_MS) * MS

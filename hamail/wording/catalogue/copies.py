@@ -37,6 +37,8 @@ WORDING = {
     "event.copy_order": "{actor} has ordered: {what} the copy<< of {resource}>> on {node}.",
     "event.seeded": "The copy of {resource} on {node} was seeded.",
     "event.seed_failed": "The copy of {resource} on {node} could not be seeded: {problem}",
+    "order.copy_not_used": "the copy on {node} is not used",
+    "order.data_is_there": "{node} is up and has the current data; hamailctl why says what keeps the group from it",
     "refused.copy": "{node} cannot take over: {why}",
     "refused.stale_copy_report": "the log has newer word on the copy of {resource} on {node}",
     "refused.copy_is_primary": "{node} has the primary of {resource}",

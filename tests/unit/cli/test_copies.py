@@ -1,0 +1,140 @@
+"""hamailctl copies, and what status, alerts and plan say of copies: the real control server over a simulated cluster."""
+
+import json
+from types import SimpleNamespace
+
+import pytest
+
+from hamail.cli.copies_view import size
+from hamail.daemon.backend import DaemonBackend
+from simulator.script import Script
+
+BEGIN = "cluster copies=database\nstart\nrun until mail active on n1\nwait 15s"
+ONLY_OLD = "cut n2\nwait 3s\ncut n1\npower on n2\nwait 20s"
+
+
+class Simulated(DaemonBackend):
+    """hamaild on n2. After each order the cluster runs on for a while."""
+
+    def __init__(self):
+        self.script = Script()
+        self.play(BEGIN)
+
+    def play(self, story):
+        for line in story.splitlines():
+            self.script.perform(line)
+        world = self.script.world
+        engine = world.machines["n2"].daemon.engine
+        health = SimpleNamespace(leader=world.log.leader, term=3)
+        shell = SimpleNamespace(engine=engine, time_ms=lambda: engine.at_ms, health=lambda: health, propose=lambda *_: 0)
+        super().__init__(shell, reports=None, configs=None)
+
+    async def submit(self, command):
+        outcome = self.script.world.order(command)
+        self.script.world.run_ms(8000)
+        return outcome
+
+    async def wait_applied(self, after, timeout_ms):
+        return self.state().applied
+
+
+@pytest.fixture
+def backend():
+    return Simulated()
+
+
+def alerts(backend):
+    return {f"{alert.name} {alert.subject}": alert for alert in backend.status().alerts}
+
+
+def test_the_table_shows_role_lag_and_state(run, backend):
+    backend.play("replication link of mail breaks\nwait 20s")
+    code, out, _ = run("copies")
+    assert code == 0
+    assert [line.split()[:3] for line in out.splitlines()[2:]] == [["data", "n1", "primary"], ["data", "n2", "copy"]]
+    assert "KiB, 1" in out
+    assert "old: it lacks what was written since" in out
+    (primary, copy) = json.loads(run("copies", "--json")[1])["groups"]["mail"]
+    assert (primary["current"], copy["current"], copy["cause"]["code"]) == (True, False, "standing.old")
+    assert set(alerts(backend)) == {"no-standby mail", "copy-old mail/data@n2"}
+    assert 'hamail_copy_current{cluster="simulated",group="mail",resource="data",node="n2"} 0' in run("metrics")[1]
+
+
+def test_a_healthy_pair_has_no_alert_and_survives_either_node(run, backend):
+    assert not alerts(backend)
+    assert run("plan", "--if", "node-down=n1")[0] == 0
+    assert "The copy of data on n2 is old from now on" in run("plan", "--if", "node-down=n2")[1]
+
+
+def test_plan_knows_that_an_old_copy_takes_nothing_over(run, backend):
+    backend.play("replication link of mail breaks\nwait 5s")
+    code, out, _ = run("plan", "--if", "node-down=n1", columns=400)
+    assert code == 6
+    assert "its copy of data lacks what was written since" in out
+
+
+def test_status_says_what_is_missing_when_only_an_old_copy_is_left(run, backend):
+    backend.play(ONLY_OLD)
+    code, out, _ = run("status", columns=400)
+    assert code == 1
+    assert out.startswith("mail is down: the current data is on n1; n2 is not used, because its copy of data lacks what")
+    step = alerts(backend)["only-old-copy mail"].next_step
+    assert step == "bring n1 back; or accept the loss: hamailctl copies use mail n2"
+
+
+def test_use_tells_the_loss_and_asks(run, backend):
+    backend.play(ONLY_OLD)
+    code, out, _ = run("copies", "use", "mail", "n2", typed="n\n")
+    assert code == 4
+    assert "everything written since 2026-01-01 10:00:1" in out
+    assert backend.script.world.active_on("mail") is None
+    assert run("copies", "use", "mail", "n2", "--yes")[0] == 0
+    assert backend.script.world.active_on("mail") == "n2"
+
+    backend.play("power on n1\nwait 20s")
+    assert "hamailctl copies seed mail n1 data" in alerts(backend)["copy-diverged mail/data@n1"].next_step
+    code, out, _ = run("copies", "seed", "mail", "n1", "--yes")
+    assert code == 0
+    assert "The copy of data on n1 was seeded" in out
+    assert not alerts(backend)
+
+
+def test_use_is_refused_while_the_current_data_is_there(run, backend):
+    backend.play("replication link of mail breaks\nwait 5s\nstandby n1\nwait 5s")
+    code, _, err = run("copies", "use", "mail", "n2", "--yes", columns=400)
+    assert code == 3
+    assert "n1 is up and has the current data" in err
+
+
+def test_a_seed_that_fails_is_told(run, backend, monkeypatch):
+    monkeypatch.setattr(backend.script.world.stores["mail"], "_seed", lambda *_: "no room")
+    code, _, err = run("copies", "seed", "mail", "n2", "--yes")
+    assert code == 1
+    assert "could not be seeded: no room" in err
+
+
+def test_suspend_and_resume(run, backend):
+    assert run("copies", "suspend", "mail", "n2", "data")[0] == 0
+    assert "copy-suspended mail/data@n2" in alerts(backend)
+    assert run("copies", "resume", "mail", "n2")[0] == 0
+    assert not alerts(backend)
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ("seed mail n1 --yes", "n1 has the primary of data"),
+        ("suspend mail n2 postfix", "no record of a copy of postfix"),
+        ("suspend mail n3", "no record of a copy of mail on n3"),
+        ("resume mail n2", "no copy on n2 is suspended"),
+        ("suspend post n2", "post"),
+    ],
+)
+def test_wrong_orders_are_refused(run, words, said):
+    code, _, err = run("copies", *words.split(), columns=400)
+    assert code in (2, 3)
+    assert said in err
+
+
+def test_sizes():
+    assert [size(n) for n in (0, 1023, 1024, 3 << 20)] == ["0 B", "1023 B", "1.0 KiB", "3.0 MiB"]
