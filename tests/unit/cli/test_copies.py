@@ -4,6 +4,7 @@ import json
 from types import SimpleNamespace
 
 import pytest
+from structlog.testing import capture_logs
 
 from hamail.cli.copies_view import size
 from hamail.daemon.backend import DaemonBackend
@@ -15,6 +16,8 @@ ONLY_OLD = "cut n2\nwait 3s\ncut n1\npower on n2\nwait 20s"
 
 class Simulated(DaemonBackend):
     """hamaild on n2. After each order the cluster runs on for a while."""
+
+    tasks = ()
 
     def __init__(self):
         self.script = Script()
@@ -40,7 +43,8 @@ class Simulated(DaemonBackend):
 
 @pytest.fixture
 def backend():
-    return Simulated()
+    with capture_logs():  # hamaild's would go where hamailctl prints
+        yield Simulated()
 
 
 def alerts(backend):
