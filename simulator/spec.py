@@ -43,7 +43,7 @@ def mail_group(
 
 def replicated(spec: ClusterSpec, flavour: str, replication: Replication) -> ClusterSpec:
     """Each group gets a replicated store: a disk under its file system, or a database beside it."""
-    data = ResourceSpec(name="data", agent=f"hamail:{flavour}", replication=replication)
+    data = ResourceSpec(name="data", agent=f"hamail:{flavour}", replicated=replication)
     above = ("store",) if flavour == "disk" else ("postfix", "dovecot")
 
     def with_store(group: GroupSpec) -> GroupSpec:

@@ -1,5 +1,7 @@
 """From the TOML text of a cluster to its ClusterSpec. The shape is checked here, the meaning in `rules`."""
 
+from msgspec import UNSET
+
 from hamail.config import policy, promises, replication
 from hamail.config.section import Section
 from hamail.model.ids import DeviceName, GroupName, NodeName, ResourceName
@@ -113,7 +115,7 @@ def _resource(name: ResourceName, section: Section) -> ResourceSpec:
         stop_timeout_ms=section.optional_duration_ms("stop_timeout", "100ms", "1h"),
         critical=section.boolean("critical", True),
         network_check=section.one_of("network_check", ("on", "off"), "on") == "on",
-        replication=replication.read(section, agent),
+        replicated=replication.read(section, agent) or UNSET,
     )
     section.finish()
     return spec

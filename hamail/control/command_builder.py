@@ -181,7 +181,9 @@ class CommandBuilder:
         if body.what == "use":
             status = self._backend.status()
             if better := copies.complete_on(next(g for g in status.groups if g.name == group)):
-                raise self._refused(reason("order.copy_not_used", node=node), reason("order.data_is_there", node=better[0]))
+                raise self._refused(
+                    reason("order.copy_not_used", node=node), reason("order.data_is_there", node=better[0])
+                )
         epoch = self._state.group(group).epoch
         return c.ChangeCopy(
             **self._head, what=body.what, group=group, node=node, resource=body.resource, expected_epoch=epoch

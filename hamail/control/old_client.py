@@ -9,7 +9,7 @@ from hamail.control.api import PREFIX
 from hamail.model.machine import MachineFacts
 from hamail.model.node_report import NodeReport
 from hamail.model.released import FIELDS
-from hamail.model.spec import ClusterSpec, FenceDeviceSpec
+from hamail.model.spec import ClusterSpec, FenceDeviceSpec, ResourceSpec
 from hamail.model.state import Trigger
 
 
@@ -27,6 +27,8 @@ def for_0_1_0(path: str, body: bytes) -> bytes:
     if path in ("state", "situation"):
         spec = answer["state"]["spec"]
         _drop_new_fields(spec, ClusterSpec)
+        for resource in (r for group in spec["groups"].values() for r in group["resources"]):
+            _drop_new_fields(resource, ResourceSpec)
         for device in spec["fencing"].values():
             _drop_new_fields(device, FenceDeviceSpec)
             device["targets"] = {n: p if isinstance(p, str) else ",".join(p) for n, p in device["targets"].items()}

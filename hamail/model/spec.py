@@ -6,7 +6,7 @@ only reads them.
 
 from enum import StrEnum
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from hamail.model.ids import DeviceName, GroupName, NodeName, ResourceName
 
@@ -73,7 +73,12 @@ class ResourceSpec(Struct, frozen=True, kw_only=True):
     stop_timeout_ms: int | None = None
     critical: bool = True  # False: its failure is shown but moves nothing
     network_check: bool = True  # False: the operator means it when a floating IP is outside the nodes' networks
-    replication: Replication | None = None  # it runs on every node of the group, as the primary or as a copy
+    replicated: Replication | UnsetType = UNSET  # not None, which would be sent: hamail 0.1.0 refuses the field
+
+    @property
+    def replication(self) -> Replication | None:
+        """Set if it runs on every node of the group, as the primary or as a copy."""
+        return None if self.replicated is UNSET else self.replicated
 
 
 class GroupSpec(Struct, frozen=True, kw_only=True):

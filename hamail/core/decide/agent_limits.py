@@ -7,6 +7,9 @@ compares them with the agents.
 from hamail.model.spec import ResourceSpec
 
 START_MS = {
+    "hamail:drbd": 120_000,
+    "hamail:mariadb": 600_000,
+    "hamail:postgresql": 300_000,
     "hamail:filesystem": 120_000,
     "hamail:dovecot": 30_000,
     "hamail:postfix": 60_000,
@@ -14,6 +17,9 @@ START_MS = {
     "hamail:systemd": 100_000,
 }
 STOP_MS = {
+    "hamail:drbd": 60_000,
+    "hamail:mariadb": 60_000,
+    "hamail:postgresql": 30_000,
     "hamail:filesystem": 60_000,
     "hamail:dovecot": 30_000,
     "hamail:postfix": 30_000,

@@ -148,7 +148,11 @@ class CopyDuty:
             return None if copy.primary else CopyJob.START  # who is granted the group next decides how it starts
         again = not copy.current and self.ctx.now_ns >= t.follow_ns
         recorded = t.resource in state.group(t.group).copies
-        return CopyJob.REPLICATE if recorded and primary and ((primary, self._terms(t).delay_ms) != t.follows or again) else None
+        return (
+            CopyJob.REPLICATE
+            if recorded and primary and ((primary, self._terms(t).delay_ms) != t.follows or again)
+            else None
+        )
 
     def _primary(self, t: Tended) -> NodeName:
         """Not before it is needed: a former primary that follows nobody yet can still take the group back."""

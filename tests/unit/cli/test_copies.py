@@ -29,7 +29,9 @@ class Simulated(DaemonBackend):
         world = self.script.world
         engine = world.machines["n2"].daemon.engine
         health = SimpleNamespace(leader=world.log.leader, term=3)
-        shell = SimpleNamespace(engine=engine, time_ms=lambda: engine.at_ms, health=lambda: health, propose=lambda *_: 0)
+        shell = SimpleNamespace(
+            engine=engine, time_ms=lambda: engine.at_ms, health=lambda: health, propose=lambda *_: 0
+        )
         super().__init__(shell, reports=None, configs=None)
 
     async def submit(self, command):
@@ -81,7 +83,9 @@ def test_status_says_what_is_missing_when_only_an_old_copy_is_left(run, backend)
     backend.play(ONLY_OLD)
     code, out, _ = run("status", columns=400)
     assert code == 1
-    assert out.startswith("mail is down: the current data is on n1; n2 is not used, because its copy of data lacks what")
+    assert out.startswith(
+        "mail is down: the current data is on n1; n2 is not used, because its copy of data lacks what"
+    )
     step = alerts(backend)["only-old-copy mail"].next_step
     assert step == "bring n1 back; or accept the loss: hamailctl copies use mail n2"
 

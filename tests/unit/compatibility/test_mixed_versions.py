@@ -26,9 +26,10 @@ from hamail.model.machine import MachineFacts
 from hamail.model.messages import AnyMessage, Heartbeat
 from hamail.model.node_report import NodeReport
 from hamail.model.released import FIELDS
+from hamail.model.spec import Replication
 from hamail.model.state import ClusterState, GroupState, Trigger
 from hamail.transport import frames
-from simulator.spec import cluster
+from simulator.spec import cluster, replicated
 
 READS = json.loads(lzma.decompress(Path(tests.released.__file__).with_name("0.1.0-reads.json.xz").read_bytes()))
 EXCHANGED = (AnyMessage, c.AnyCommand, ClusterState, a.AnyRequest, a.AnyNotice)
@@ -102,7 +103,7 @@ def test_the_newest_edition_that_all_nodes_know_is_adopted(
 
 
 def test_hamailctl_0_1_0_can_read_state_and_reports() -> None:
-    spec = cluster()
+    spec = replicated(cluster(), "disk", Replication())
     spec = replace(spec, fencing={"pdu": replace(spec.fencing["pdu"], targets={"n1": ("1", "2")}, together="psu")})
     state = replace(empty_state(), spec=spec, groups={"mail": GroupState(trigger=Trigger.LEFT)})
     body = msgspec.json.encode({"state": state, "reports": {"n1": NodeReport(at_ms=1, machine=MachineFacts())}})

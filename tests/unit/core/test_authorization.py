@@ -42,6 +42,9 @@ ABOUT_N1 = [
     c.DeviceSaid(at_ms=0, node="n1", device="pdu", target="n2", on=False),
     c.Leave(at_ms=0, node="n1", how="reboot"),
     c.Stay(at_ms=0, node="n1"),
+    c.CopyOld(at_ms=0, group="mail", node="n1", epoch=2, resource="data", copy="n2", mark=1),
+    c.CopyCurrent(at_ms=0, group="mail", node="n1", epoch=2, resource="data", copy="n2", mark=1),
+    c.SeedEnded(at_ms=0, group="mail", node="n1", resource="data", order=7),
 ]
 COORDINATORS = [
     c.Adopt(at_ms=0, edition=1),
@@ -88,6 +91,7 @@ COORDINATORS += [
     c.WatchdogTold(at_ms=0, target="n1", life=3, armed=True),
 ]
 ONLY_WHERE_MAIL_RUNS = [
+    c.ChangeCopy(at_ms=0, what="use", group="mail", node="n2", expected_epoch=2),
     c.FenceConfirmed(at_ms=0, target="n1"),
     c.ApplyConfig(at_ms=0, spec=SPEC, source="", expected_revision=1),
     c.TrustFence(at_ms=0, target="n1"),

@@ -143,6 +143,6 @@ def test_an_agent_that_nobody_here_knows_has_no_limit(seen):
 @pytest.mark.parametrize("agent", sorted(p.name for p in AGENTS.iterdir() if p.is_file() and p.name != "drill"))
 def test_the_known_limits_are_those_of_the_agents(agent):
     found = run([sys.executable, AGENTS / agent, "meta-data"], capture_output=True, text=True, check=True, timeout=20)
-    said = {a.get("name"): a.get("timeout") for a in ET.fromstring(found.stdout).iter("action")}
-    for action, table in (("start", agent_limits.START_MS), ("stop", agent_limits.STOP_MS)):
-        assert said[action] == f"{table[f'hamail:{agent}'] // 1000}s"
+    said = {a.get("name"): int(a.get("timeout")[:-1]) * 1000 for a in ET.fromstring(found.stdout).iter("action")}
+    assert agent_limits.START_MS[f"hamail:{agent}"] == max(said["start"], said.get("promote", 0))
+    assert agent_limits.STOP_MS[f"hamail:{agent}"] == max(said["stop"], said.get("demote", 0))

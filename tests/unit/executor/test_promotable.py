@@ -43,7 +43,7 @@ TERMS = CopyTerms(nodes={"n1": "192.0.2.1", "n2": "192.0.2.2"})
 async def prepared(w, agent="lab:data", actions=ALL, limit=None, **given):
     text = AGENT.replace("ACTIONS", "".join(f'<action name="{name}" timeout="5s"/>' for name in actions))
     write_agent(w.executor._settings.agent_dirs[0], *agent.split(":"), text)
-    group = w.group(w.resource("data", agent, replication=limit or Replication(), **given))
+    group = w.group(w.resource("data", agent, replicated=limit or Replication(), **given))
     return group, await w.clean(group)
 
 

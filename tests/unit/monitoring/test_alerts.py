@@ -11,8 +11,9 @@ from structlog.testing import capture_logs
 from hamail.model.alert import KINDS, Alert, alert
 from hamail.model.drills import Incident
 from hamail.model.power import Cut, Refuted
+from hamail.model.reason import Reason
 from hamail.model.state import Departure, Maintenance, Phase, Severity, Term
-from hamail.model.status import BudgetView, Candidate, PolicyView
+from hamail.model.status import BudgetView, Candidate, CopyView, PolicyView
 from hamail.model.trouble import Trouble
 from hamail.monitoring.alerts import CERTIFICATE_MS, DAY_MS, MAINTENANCE_LONG_MS, pending
 from hamail.monitoring.board import Board
@@ -23,6 +24,12 @@ from tests.unit.control.fake import T0, FakeBackend
 SILENT = {"alive": False, "silent_ms": 2500}
 NOBODY = (Candidate(node="n1", eligible=True, reason=""), Candidate(node="n2", eligible=False, reason="not heard"))
 UNFIT = (NOBODY[0], Candidate(node="n2", eligible=True, reason="", doubt="postfix: bad value: ipv8"))
+OLD = (
+    Candidate(node="n1", eligible=False, reason="not heard"),
+    Candidate(
+        node="n2", eligible=False, reason="", cause=Reason("veto.copy_old", {"resource": "disk", "since_ms": T0})
+    ),
+)
 WELL = Candidate(node="n3", eligible=True, reason="")
 NOW = FakeBackend().status().at_ms
 LONG = Term(since=1, since_ms=NOW - MAINTENANCE_LONG_MS, actor="root", reason="new disk")
@@ -41,6 +48,12 @@ def told(found: tuple[Alert, ...]) -> list[tuple[str, str]]:
 
 def policy(**changes) -> PolicyView:
     return PolicyView(restarts="3 in 10m", **changes)
+
+
+def copy(standing: str, **more) -> dict:
+    cause = Reason(f"standing.{standing}", {"since_ms": T0})
+    view = CopyView(resource="disk", node="n2", role="copy", current=False, since_ms=T0, state="", cause=cause, **more)
+    return {"copies": (view,)}
 
 
 def budget(limit: int, used: int) -> BudgetView:
@@ -102,6 +115,13 @@ def test_a_healthy_cluster_has_none():
          "mail on n1: /srv/mail has no room left"),
         ({"group": {"troubles": {"postfix": BUSY}}}, "service-degraded", "mail",
          "postfix of mail on n1: 100 of 100 processes serve clients"),
+        ({"group": copy("old")}, "copy-old", "mail/disk@n2", "the copy of disk on n2 is old: it lacks what was written"),
+        ({"group": copy("diverged")}, "copy-diverged", "mail/disk@n2", "is kept as it is"),
+        ({"group": copy("suspended")}, "copy-suspended", "mail/disk@n2", "is suspended"),
+        ({"group": copy("catching_up")}, "copy-catching-up", "mail/disk@n2", "is catching up"),
+        ({"group": copy("current", waiting=True)}, "writes-wait", "mail/disk@n2", "wait for a copy"),
+        ({"group": {**copy("old"), "left_alone": "n1 is not heard", "candidates": OLD}}, "only-old-copy", "mail",
+         "the current data is on n1; n2 is not used, because its copy of disk lacks what was written since"),
         ({"broken_links": (("n1", "n2"),)}, "link-broken", "n1-n2", "the link between n1 and n2 is broken"),
         ({"broken_links": (("n1", "n2"),), "nodes": {"n2": SILENT}}, "link-broken", "n1-n2", "both live"),
         ({"group": {"policy": policy(used_up="mail has used up", failovers=(budget(1, 1),))}}, "failovers-used-up",
