@@ -15,9 +15,9 @@ from hamail.ocf.replica import Data, Mistake, Role
 VERSION = Path("/sys/module/drbd/version")
 FILES = (drbd_config.MAIN_FILE, drbd_config.FOLDER)
 POLL_S = 0.05
+LEAST_S = 2.0
 HANDLER_WAIT_S = 2.0
 CONNECT_WAIT_S = 5.0
-SEED_WAIT_S = 30.0
 CLOSE_WAIT_S = 3.0  # udev opens the device for a moment after its last writer has closed it
 
 
@@ -101,11 +101,12 @@ class Resource:
         return Code.SUCCESS
 
     def abort(self) -> None:
+        """It has about a second, and is repeated if that was too little. So it makes few calls."""
+        promoted = bool(self.notes.promoted)
         self.notes.end_promotion()
-        state = self._look()
-        if state.primary:
+        if promoted or self._look().primary:
             # The link may be dead without DRBD knowing it yet. Once disconnected, it is frozen now or never.
-            self._thaw(state if state.connection == "StandAlone" else self._disconnect())
+            self._thaw(self._disconnect())
 
     def demote(self) -> None:
         self.notes.end_promotion()
@@ -113,34 +114,22 @@ class Resource:
         if state.primary and state.suspended:
             self.abort()
             state = self._look()
-        if state.primary:
-            self._release("secondary", self.name if major() >= 9 else self.minor)
         if state.role and self.notes.detached:
             self._release("down", self.name)
+        elif state.primary:
+            self._release("secondary", self.name if major() >= 9 else self.minor)
 
     def seed(self) -> None:
+        """With new metadata DRBD copies the whole disk, whatever was on it."""
         self._load()
         self._check_files()
         state = self._look()
         if state.primary or self.terms.primary in {"", self.terms.node}:
             raise Failure(Code.GENERIC, f"{self.name} is only seeded while another node is its primary")
-        if self.notes.split and state.disk in {*drbd_state.WHOLE_DISKS, "Outdated"}:
-            self._discard(state)
-            return
-        self.notes.failed.put()
         if state.role:
             self._run("drbdsetup", "down", self.name)
         self._run("drbdadm", "create-md", "--force", self.name)
         self._up(State())
-
-    def _discard(self, state: State) -> None:
-        """After a split brain only the blocks that either side has changed need to be copied."""
-        if state.connection != "StandAlone":
-            self._disconnect()
-        self._run("drbdadm", "connect", "--discard-my-data", self.name)
-        if not self._until(lambda seen: seen.connected, SEED_WAIT_S).connected:
-            self._disconnect()  # or it would discard the data later, whoever is the primary then
-            raise Failure(Code.GENERIC, f"DRBD resource {self.name} does not reach {self.terms.primary}")
 
     def _up(self, state: State) -> None:
         self.notes.detached.put()
@@ -150,7 +139,7 @@ class Resource:
         try:
             self._run("drbdadm", "up", self.name)
         except Failure:
-            commands.run(["drbdsetup", "down", self.name], self.call.remaining_s(0))
+            self._try("drbdsetup", "down", self.name)
             raise
         self.notes.detached.remove()
 
@@ -204,22 +193,21 @@ class Resource:
 
     def _thaw(self, state: State) -> None:
         """Make the writes of a disconnected primary fail. Without its disk it cannot begin a new data generation."""
-        if not state.suspended:
+        if not (state.primary and state.suspended):
             return
         from hamail.ocf import drbd_users, unmount
 
-        if users := drbd_users.kill(self.device, self.call.remaining_s()):
+        if users := drbd_users.kill(self.device, self._limit_s()):
             self.call.warn(f"{self.device} is frozen and has to stop; killed its users: {unmount.describe(users)}")
         self.notes.detached.put()
-        forced = ["drbdsetup", "secondary", self.name, "--force"]  # since DRBD 9.1.7
-        if major() >= 9 and commands.run(forced, self.call.remaining_s()).code == 0:
+        if major() >= 9 and self._try("drbdsetup", "secondary", self.name, "--force").code == 0:  # since 9.1.7
             return
         if state.disk not in drbd_state.LOST_DISKS:
             self._run("drbdsetup", "detach", self.minor, "--force")
         self._run("drbdsetup", "resume-io", self.minor)
 
     def _release(self, *words: str) -> None:
-        end_s = time.monotonic() + min(CLOSE_WAIT_S, self.call.remaining_s())
+        end_s = time.monotonic() + CLOSE_WAIT_S
         while True:
             try:
                 self._run("drbdsetup", *words)
@@ -231,12 +219,12 @@ class Resource:
 
     def _connect(self, state: State) -> None:
         if state.connection == "StandAlone":
-            done = commands.run(["drbdadm", "connect", self.name], self.call.remaining_s())
+            done = self._try("drbdadm", "connect", self.name)
             if done.code:
                 self.call.warn(f"DRBD resource {self.name} cannot connect: {done.output}")
 
     def _disconnect(self) -> State:
-        done = commands.run(["drbdadm", "disconnect", "--force", self.name], self.call.remaining_s())
+        done = self._try("drbdadm", "disconnect", "--force", self.name)
         state = self._look()
         if state.connection != "StandAlone":
             raise Failure(Code.GENERIC, f"DRBD resource {self.name} does not disconnect: {done.last_line}")
@@ -294,8 +282,16 @@ class Resource:
         code = replica.report(self.call, seen)
         return Code.FAILED_PROMOTED if seen.role is Role.FAILED else code
 
+    def _limit_s(self) -> float:
+        """An emergency stop has so little time that none of it can be kept in reserve."""
+        return max(self.call.remaining_s(), LEAST_S)
+
+    def _try(self, *words: str) -> commands.Done:
+        done = commands.run(list(words), self._limit_s())
+        return commands.Done(done.code, *map(drbd_config.without_secret, (done.answer, done.complaint)))
+
     def _run(self, *words: str, code: Code = Code.GENERIC) -> str:
-        done = commands.run(list(words), self.call.remaining_s())
+        done = self._try(*words)
         if done.code:
             said = " ".join((done.complaint or done.answer).split())[-400:]
             raise Failure(code, f"{' '.join(words)} failed: {said} (rc {done.code})")

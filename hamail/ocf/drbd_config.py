@@ -120,6 +120,11 @@ def parse(text: str) -> Section:
     return open_sections[0]
 
 
+def without_secret(text: str) -> str:
+    """DRBD's tools print it with the configuration, and with a command that has failed."""
+    return re.sub(r'(shared-secret[=\s]+)("(?:[^"\\]|\\.)*"|(?:[^\s;\\]|\\.)+)', r"\1hidden", text)
+
+
 def minor_of(device: str) -> int | None:
     match = re.fullmatch(r"/dev/drbd([0-9]{1,7})", device)
     return int(match[1]) if match else None

@@ -14,25 +14,22 @@ from pathlib import Path
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.deadline import ProbeFailed, ProbeHung, run_with_deadline
 from hamail.ocf.mounts import device_number
-from hamail.ocf.openers import openers
-from hamail.ocf.process import PROC, Process, all_pids, ancestors, find, send
+from hamail.ocf.process import PROC, Process, all_pids, ancestors, find, kernel_text, send
 
 
 def kill(device: str, seconds: float) -> list[Process]:
     """They stay until their writes end, but run no further instruction. Raises Failure if they cannot be found."""
 
     def look() -> str:
-        numbers = _stack(device_number(device))
-        found = {process for number in numbers for process in openers(number, device)}
-        raw = {os.makedev(*number) for number in numbers}
-        found |= {process for pid in all_pids() if _has_open(pid, raw) and (process := find(pid))}
+        devices = {os.makedev(*number) for number in _stack(device_number(device))}
+        found = [process for pid in all_pids() if _uses(pid, devices) and (process := find(pid))]
         return json.dumps([(process.pid, process.start_ticks) for process in found])
 
     try:
         listed = json.loads(run_with_deadline(look, seconds))
     except (ProbeHung, ProbeFailed) as error:
         raise Failure(Code.GENERIC, f"cannot find the users of {device} ({error}), so it stays frozen") from None
-    spared = ancestors() | {os.getpid()}
+    spared = ancestors()
     users = [Process(pid, start) for pid, start in listed if pid not in spared]
     send(users, signal.SIGKILL)
     return users
@@ -47,11 +44,15 @@ def _stack(number: tuple[int, int]) -> list[tuple[int, int]]:
     return found
 
 
-def _has_open(pid: int, devices: set[int]) -> bool:
+def _uses(pid: int, devices: set[int]) -> bool:
+    """By a descriptor of the device or of a file on it, or by a mapping."""
     with suppress(OSError):  # it has ended
-        for entry in (PROC / str(pid) / "fd").iterdir():
-            with suppress(OSError):
-                status = entry.stat()
-                if stat.S_ISBLK(status.st_mode) and status.st_rdev in devices:
-                    return True
+        with os.scandir(f"/proc/{pid}/fd") as descriptors:
+            for descriptor in descriptors:
+                with suppress(OSError):
+                    status = descriptor.stat()
+                    if (status.st_rdev if stat.S_ISBLK(status.st_mode) else status.st_dev) in devices:
+                        return True
+        mappings = kernel_text(PROC / f"{pid}/maps")
+        return any(f" {os.major(device):02x}:{os.minor(device):02x} " in mappings for device in devices)
     return False

@@ -13,7 +13,8 @@ from tests.lab.lab import Lab
 
 AGENT = "/usr/lib/ocf/resource.d/hamail/drbd"
 PATIENCE_S = 90.0
-BLOCK = 200 << 8  # of 4 KiB: far from what the file system uses
+DISK_BYTES = 16 << 20  # a whole copy takes long on emulated processors
+BLOCK = 3500  # of 4 KiB
 IN_SYNC = "UpToDate/UpToDate"
 # Writes numbers to one block of the device, and prints each as soon as it is acknowledged.
 WRITER = f"""

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.cluster.conftest import BARE_NAME, SAY, missing
-from tests.cluster.drbd_pair import Pair
+from tests.cluster.drbd_pair import DISK_BYTES, Pair
 from tests.lab import drbd
 from tests.lab.cluster import MAIL_NODES
 from tests.lab.lab import Lab, Missing
@@ -20,7 +20,7 @@ RESOURCE_FILE = "/etc/drbd.d/r0.res"
 def machines() -> Iterator[Pair]:
     lab = Lab(f"{BARE_NAME[:-1]}1", **SAY)
     try:
-        lab.up(hamail=False, storage="drbd")
+        lab.up(hamail=False, storage="drbd", lun_bytes=DISK_BYTES)
         yield Pair(lab)
     except Missing as error:
         missing(error)
@@ -111,6 +111,7 @@ def test_a_copy_that_says_goodbye_is_stale_and_forcing_it_needs_a_seed_of_the_ot
     assert pair.state("n1").startswith("StandAlone") and pair.stored("n1") == 31
     pair.call("n1", "seed", 1)
     pair.call("n1", "seed", primary="n2")
+    pair.call("n2", "replicate", alone="n1")
     pair.in_sync()
     assert pair.stored("n1") == 32
     assert pair.report("n1", primary="n2")["data"] == "whole"

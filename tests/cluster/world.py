@@ -55,8 +55,8 @@ class World:
 
     # Life
 
-    def start(self, storage: str = "lun") -> None:
-        self.lab.up(detection=DETECTION, watchdog_resets=True, storage=storage)
+    def start(self, storage: str = "lun", detection: str = DETECTION) -> None:
+        self.lab.up(detection=detection, watchdog_resets=True, storage=storage)
         self.nodes = self.lab.nodes
         self.wait_healthy(HEALTHY_S)
         # Only now: a lab has its addresses once it is up.

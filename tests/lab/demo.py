@@ -35,7 +35,7 @@ STEADY_S = 4.0  # of undisturbed service before and after each scenario
 QUIET_NS = 1_500_000_000  # without a failed connection: the scenario is over
 SCENARIO_LIMIT_S = 60.0
 HEALTHY_LIMIT_S = 120.0
-MAIL_RATE = 10.0
+MAIL_RATE = {"lun": 10.0, "drbd": 1.0}  # an emulated DRBD manages less than a hundred writes a second
 PUMP_S = 0.1
 PLAIN_WIDTH = 120  # where the output is no terminal
 
@@ -87,11 +87,11 @@ class Demo:
 
     def run(self) -> Outcome:
         active = self._boot()
-        standby = instruments.other(active)
+        standby, rate = instruments.other(active), MAIL_RATE[self.storage]
         with ExitStack() as stack:
             recorder = stack.enter_context(instruments.recorder(self.lab, self.build / "demo-evidence.jsonl"))
             probe = stack.enter_context(instruments.probe(self.lab, self.build / "demo-probe.txt"))
-            load = stack.enter_context(instruments.mail_load(self.lab, self.build / "demo-mail.jsonl", MAIL_RATE))
+            load = stack.enter_context(instruments.mail_load(self.lab, self.build / "demo-mail.jsonl", rate))
             events = Events(self.lab)
             stack.callback(events.close)
             if not probe.wait_until_up(instruments.SERVICES, 20):
@@ -99,7 +99,7 @@ class Demo:
             live = Live(self.console, recorder.path, probe.path, events)
             stack.callback(live.close)
             start = time.monotonic_ns()
-            self._say(f"clients connect every 10 ms, and {MAIL_RATE:.0f} messages a second flow through {load.host}")
+            self._say(f"clients connect every 10 ms, and mail flows at {rate:.0f} a second through {load.host}")
             self._flow(live, load, STEADY_S)
             scenarios = [
                 self._scenario("power cut", live, load, probe, lambda: self.lab.cut(active), f"power of {active} cut")

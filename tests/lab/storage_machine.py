@@ -45,7 +45,8 @@ def emulator(node: Node, ports: list[socket.socket]) -> list[str]:
     command += ["-m", "192", "-kernel", f"{image}/vmlinux", "-initrd", f"{image}/initrd", "-append", words]
     command += ["-serial", f"file:{node.folder}/console.log"]
     # What the machine has written is in the host's memory and survives a power cut: a disk without a volatile cache.
-    command += ["-drive", f"file={node.image},if=virtio,format=raw,cache=unsafe,file.locking=off"]
+    command += ["-drive", f"file={node.image},if=none,id=disk,format=raw,cache=unsafe,file.locking=off"]
+    command += ["-device", "virtio-blk-pci,drive=disk,write-cache=off"]
     command += ["-netdev", f"tap,id=wire,ifname=d-{node.name},script=no,downscript=no"]
     command += ["-device", f"virtio-net-pci,netdev=wire,romfile=,mac={node.switch.mac(node.name)}"]
     command += ["-device", "virtio-serial-pci,max_ports=3"]

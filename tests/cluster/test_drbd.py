@@ -1,0 +1,119 @@
+"""Mail on DRBD, under the real hamail: no acknowledged mail is lost, and an old copy is never served."""
+
+import os
+from collections.abc import Iterator
+
+import pytest
+
+from tests.cluster.conftest import BARE_NAME, SAY, missing
+from tests.cluster.world import BUILD, World
+from tests.lab import drbd
+from tests.lab.cluster import WITNESS
+from tests.lab.instruments import other
+from tests.lab.lab import Lab, Missing
+from tests.lab.pdu import Mode
+
+pytestmark = pytest.mark.alone
+PATIENCE_S = 120.0  # DRBD runs on emulated processors
+DETECTION = os.environ.get("HAMAIL_DRBD_DETECTION", "3s")  # an emergency stop must fit into 1.25 times that
+WRITE = "echo {0} | dd of=/srv/mail/{0} conv=fsync status=none && sync /srv/mail"
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[World]:
+    world = World(Lab(f"{BARE_NAME[:-1]}1", **SAY))
+    try:
+        world.start(storage="drbd", detection=DETECTION)
+        yield world
+    except Missing as error:
+        missing(error)
+    finally:
+        world.stop()
+        world.lab.down()
+
+
+@pytest.fixture
+def pair(cluster: World, request: pytest.FixtureRequest) -> Iterator[World]:
+    """Both copies are current before and after a test, and never were two nodes active."""
+    cluster.begin()
+    yield cluster
+    try:
+        cluster.lab.restore()
+        cluster.wait_healthy(PATIENCE_S)
+        cluster.check_evidence(cluster.began_ns)
+        assert drbd.state(cluster.nodes[cluster.active]) == "Connected Primary/Secondary UpToDate/UpToDate"
+    finally:
+        cluster.save_logs(BUILD / "cluster-logs" / f"{request.node.name}.txt", mail=False)
+
+
+def current(world: World, node: str, by: str = "") -> bool:
+    return next(copy["current"] for copy in world.group(by)["copies"] if copy["node"] == node)
+
+
+def mail_flows(world: World) -> None:
+    before = world.load.progress().acknowledged
+    world.until(lambda: world.load.progress().acknowledged > before + 2, PATIENCE_S, "mail is accepted")
+
+
+def test_switchover_and_back_keep_both_copies_current(pair: World) -> None:
+    active = pair.active
+    lives = [node.generation for node in pair.nodes.values()]
+    for target in (other(active), active):
+        mail_flows(pair)
+        pair.ctl(active, f"switchover mail --to {target} --yes", timeout_s=PATIENCE_S)
+        assert drbd.state(pair.nodes[target]) == "Connected Primary/Secondary UpToDate/UpToDate"
+        assert not pair.holds(other(target))
+    assert "is old" not in pair.told()
+    assert lives == [node.generation for node in pair.nodes.values()], "nobody was fenced"
+
+
+def test_without_its_link_the_primary_writes_again_only_after_the_entry_in_the_log(pair: World) -> None:
+    active, epoch = pair.active, pair.epoch()
+    pair.lab.switch.cut_replication()
+    pair.nodes[active].run(WRITE.format("alone"), timeout_s=PATIENCE_S)
+    assert not current(pair, other(active), by=active), "acknowledged while the log called the other copy current"
+    assert "lacks what was written" in pair.ctl(active, "switchover mail --yes", code=None).stderr
+    mail_flows(pair)
+    assert (pair.active, pair.epoch()) == (active, epoch)
+
+
+def test_a_power_cut_moves_mail_and_the_old_copy_alone_is_never_promoted(pair: World) -> None:
+    first, second = pair.active, other(pair.active)
+    mail_flows(pair)
+    pair.lab.cut(first)
+    pair.until_active(second, PATIENCE_S)
+    mail_flows(pair)
+    pair.lab.cut(second)
+    pair.lab.on(first)
+    pair.until(lambda: "Secondary/" in drbd.state(pair.nodes[first]), PATIENCE_S, "the old copy runs")
+    assert drbd.state(pair.nodes[first]).endswith("Consistent/DUnknown"), "DRBD does not know that it is old"
+    pair.until(lambda: "only-old-copy mail" in pair.alerts(WITNESS), PATIENCE_S, "the alert")
+    pair.never(lambda: pair.holds(first), 3, "an old copy is served")
+    assert "role( Secondary -> Primary )" not in drbd.run(pair.nodes[first], "dmesg")
+    said = " ".join(pair.ctl(WITNESS, "status", code=None).stdout.split())
+    assert "its copy of disk lacks what was written since" in said
+    pair.lab.on(second)
+    pair.until_active(second, PATIENCE_S)
+
+
+def test_a_frozen_owner_without_a_majority_lets_go_by_itself(pair: World) -> None:
+    active, standby = pair.active, other(pair.active)
+    node, seen = pair.nodes[active], len(pair.journal(active, "hamail-executor"))
+    mail_flows(pair)
+    pair.lab.pdu_mode = Mode.FAIL  # nobody else can end it; its clients still reach it
+    pair.lab.partition(active, [standby, WITNESS])
+    assert node.run(WRITE.format("unsafe"), check=False, timeout_s=PATIENCE_S).returncode, "acknowledged"
+    pair.until(lambda: "verified stopped" in pair.journal(active, "hamail-executor")[seen:], PATIENCE_S, "a stop")
+    said = pair.journal(active, "hamail-executor")[seen:]
+    print(said)
+    assert "group mail is verified stopped" in said and "hard deadline" not in said
+    assert not pair.holds(active) and "Primary/" not in drbd.state(node)
+    pair.lab.pdu_mode = Mode.OK
+    pair.until_active(standby, PATIENCE_S)
+    mail_flows(pair)
+
+
+def test_no_acknowledged_mail_was_lost(pair: World) -> None:
+    verdict = pair.verdict()
+    print(f"{verdict.acknowledged} mails acknowledged")
+    assert verdict.acknowledged and verdict.passed, verdict

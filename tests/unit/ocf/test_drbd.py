@@ -1,0 +1,190 @@
+"""hamail:drbd without DRBD: reading its state and configuration, the report, and the handler's answers."""
+
+import os
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from hamail.ocf import drbd_config, drbd_state
+from hamail.ocf.drbd_config import Host
+from hamail.ocf.drbd_notes import Notes
+from hamail.ocf.drbd_state import State
+from hamail.ocf.replica import Data, Link, Role, Terms
+
+HANDLER = Path(__file__).parents[3] / "packaging/drbd-fence-peer"
+EVENTS_8 = """\
+exists resource name:r0 role:Primary suspended:fencing write-ordering:flush
+exists connection name:r0 peer-node-id:0 conn-name:peer connection:Connecting role:Unknown congested:no
+exists device name:r0 volume:0 minor:0 disk:UpToDate size:262100 read:0 written:0 blocked:upper
+exists peer-device name:r0 peer-node-id:0 conn-name:peer volume:0 replication:Off peer-disk:DUnknown out-of-sync:12
+exists -
+"""
+# After the format strings of drbd-utils.
+EVENTS_9 = """\
+exists resource name:r0 role:Secondary suspended:no force-io-failures:no may_promote:no promotion_score:10102
+exists connection name:r0 peer-node-id:1 conn-name:n2 connection:Connected role:Primary
+exists device name:r0 volume:0 minor:0 backing_dev:/dev/vg/mail disk:UpToDate client:no open:no quorum:yes
+exists peer-device name:r0 peer-node-id:1 conn-name:n2 volume:0 replication:Established peer-disk:UpToDate out-of-sync:0
+exists path name:r0 peer-node-id:1 conn-name:n2 local:ipv4:192.0.2.1:7789 peer:ipv4:192.0.2.2:7789 established:yes
+exists -
+"""
+FROZEN, COPY = drbd_state.parse(EVENTS_8), drbd_state.parse(EVENTS_9)
+PRIMARY = replace(COPY, role="Primary")
+TERMS = Terms(
+    node="n1", nodes={"n1": "", "n2": ""}, primary="", alone=frozenset(), superseded=False, forced=False, delay_ms=0
+)
+HOSTS = [Host(address="192.0.2.1", disk="/dev/vg/mail"), Host(address="2001:db8::2", disk="/dev/sdb")]
+
+
+@pytest.fixture
+def notes(tmp_path):
+    for folder in ("run", "var/lib"):
+        (tmp_path / folder).mkdir(parents=True)
+    return Notes("r0", tmp_path / "run/hamail-agents", tmp_path / "var/lib/hamail-agents")
+
+
+def test_the_states_of_both_versions_are_read():
+    assert (FROZEN.primary, FROZEN.frozen, FROZEN.in_sync, FROZEN.out_of_sync) == (True, True, False, 12 << 10)
+    assert (COPY.role, COPY.frozen, COPY.in_sync) == ("Secondary", False, True)
+    assert drbd_state.parse("exists -\n") == State()
+
+
+@pytest.mark.parametrize(
+    ("state", "old", "permit", "link"),
+    [
+        (PRIMARY, False, False, Link.IN_STEP),
+        (PRIMARY, False, True, Link.CLOSE),
+        (PRIMARY, True, True, Link.CLOSE),
+        (FROZEN, False, False, Link.AWAY),
+        (FROZEN, False, True, Link.LEFT_BEHIND),
+        (replace(FROZEN, suspended=frozenset(), peer_disk="Outdated"), False, False, Link.LEFT_BEHIND),
+        (replace(PRIMARY, peer_disk="Diskless"), False, False, Link.LEFT_BEHIND),
+        (replace(PRIMARY, peer_disk="Diskless"), True, True, Link.AWAY),
+        (replace(PRIMARY, replication="Ahead"), False, False, Link.LEFT_BEHIND),
+        (replace(PRIMARY, replication="SyncSource", peer_disk="Inconsistent"), True, True, Link.CATCHING_UP),
+    ],
+)
+def test_a_peer_is_in_step_only_if_it_is_in_sync_and_there_is_no_permit(notes, state, old, permit, link):
+    if permit:
+        notes.alone.put()
+    terms = replace(TERMS, alone=frozenset({"n2"} if old else ()))
+    assert drbd_state.judge(state, terms, notes).peers["n2"].link is link
+
+
+@pytest.mark.parametrize(
+    ("disk", "data"),
+    [("Consistent", Data.WHOLE), ("Outdated", Data.STALE), ("Inconsistent", Data.PARTIAL), ("New", Data.PARTIAL)],
+)
+def test_a_copy_without_its_peer_says_what_its_disk_is(notes, disk, data):
+    seen = drbd_state.judge(State(role="Secondary", disk=disk), TERMS, notes)
+    assert (seen.role, seen.data, seen.apart) == (Role.COPY, data, ("n2",))
+
+
+def test_a_lost_disk_is_remembered_until_it_is_in_sync_again(notes):
+    def look(state):
+        drbd_state.update(notes, state)
+        return drbd_state.judge(state, TERMS, notes)
+
+    assert look(replace(PRIMARY, disk="Diskless")).role is Role.FAILED
+    assert look(State()).data is Data.STALE
+    assert look(State(role="Secondary", disk="Consistent")).data is Data.STALE
+    assert look(COPY).data is Data.WHOLE
+
+
+def test_a_disk_that_the_agent_has_detached_has_not_failed(notes):
+    notes.detached.put()
+    drbd_state.update(notes, State(role="Secondary"))
+    seen = drbd_state.judge(State(role="Secondary"), TERMS, notes)
+    assert (seen.role, seen.data) == (Role.STOPPED, Data.WHOLE)
+
+
+def test_a_split_brain_counts_only_against_the_node_that_is_not_the_primary(notes):
+    notes.split.put()
+    apart = State(role="Secondary", disk="UpToDate")
+    assert drbd_state.judge(apart, TERMS, notes).data is Data.WHOLE
+    assert drbd_state.judge(apart, replace(TERMS, primary="n2"), notes).data is Data.DIVERGED
+
+
+def test_a_permit_ends_with_the_role(notes):
+    notes.promoted.put()
+    notes.alone.put()
+    drbd_state.update(notes, COPY)
+    assert not notes.alone and not notes.promoted
+
+
+def handler(root, *words, resource="r0"):
+    environment = {**os.environ, "HAMAIL_ROOT": str(root), "DRBD_RESOURCE": resource}
+    return subprocess.Popen([HANDLER, *words], env=environment, stderr=subprocess.DEVNULL)
+
+
+def test_the_handler_refuses_a_promotion_that_is_not_hamails(notes, tmp_path):
+    notes.alone.put()
+    assert handler(tmp_path).wait() == 1
+    notes.promoted.put()
+    assert handler(tmp_path).wait() == 4
+    assert handler(tmp_path, resource="../hamail-agents/drbd-r0").wait() == 1
+
+
+@pytest.mark.parametrize(("permit", "answer"), [(True, 4), (False, 1)])
+def test_the_handler_waits_for_the_permit_or_the_end_of_the_promotion(notes, tmp_path, permit, answer):
+    notes.promoted.put()
+    asked = handler(tmp_path)
+    with pytest.raises(subprocess.TimeoutExpired):
+        asked.wait(0.3)
+    notes.alone.put() if permit else notes.end_promotion()
+    assert asked.wait() == answer
+
+
+def test_the_handler_leaves_the_notes_that_the_agent_reads(notes, tmp_path):
+    assert [handler(tmp_path, event).wait() for event in ("split-brain", "local-io-error")] == [0, 0]
+    assert notes.split and notes.failed
+
+
+def names(text, major=8, device="/dev/drbd0"):
+    return [mistake.name for mistake in drbd_config.mistakes(text, "r0", device, major) if mistake.unsafe]
+
+
+@pytest.mark.parametrize("major", [8, 9])
+def test_the_rendered_file_has_no_mistakes(major):
+    text = drbd_config.render("r0", "/dev/drbd0", HOSTS, major, secret="abc")
+    assert drbd_config.mistakes(text, "r0", "/dev/drbd0", major) == []
+    assert names(text, major, "/dev/drbd1") == ["device"]
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong", "name"),
+    [
+        ("protocol C", "protocol A", "protocol"),
+        ("protocol C", "allow-two-primaries", "allow-two-primaries"),
+        ("protocol C", "after-sb-1pri discard-secondary", "after-sb-1pri"),
+        ("fencing resource-and-stonith", "# fencing resource-and-stonith", "fencing"),
+        ("auto-promote no;", "", "auto-promote"),
+        (f'fence-peer "{drbd_config.HANDLER}"', 'fence-peer "/usr/lib/drbd/crm-fence-peer.9.sh"', "fence-peer"),
+        (f'fence-peer "{drbd_config.HANDLER}"', f'fence-peer "{drbd_config.HANDLER}; exit 4"', "fence-peer"),
+        ("handlers {", "on n3 { } handlers {", "shape"),
+        ('resource "r0"', "resource r1", "resource"),
+    ],
+)
+def test_what_would_break_the_rule_is_found(right, wrong, name):
+    assert names(drbd_config.render("r0", "/dev/drbd0", HOSTS, 9).replace(right, wrong), 9) == [name]
+
+
+def test_the_section_common_counts_where_the_resource_is_silent():
+    text = drbd_config.render("r0", "/dev/drbd0", HOSTS)
+    common = "common { net { protocol A; allow-two-primaries yes; } }\n"
+    assert names(common + text) == ["allow-two-primaries"]
+
+
+def test_nothing_can_be_smuggled_into_the_file():
+    with pytest.raises(ValueError, match="contains"):
+        drbd_config.render("r0", "/dev/drbd0", [Host(address="192.0.2.1", disk='/dev/x"; protocol A')])
+
+
+@pytest.mark.parametrize("said", ['shared-secret  "a; b";', "shared-secret a;", "--shared-secret=a --protocol=C"])
+def test_the_secret_is_taken_out_of_what_the_tools_print(said):
+    assert drbd_config.without_secret(said).split() in (
+        ["shared-secret", "hidden;"],
+        ["--shared-secret=hidden", "--protocol=C"],
+    )
