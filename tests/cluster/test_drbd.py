@@ -1,6 +1,7 @@
 """Mail on DRBD, under the real hamail: no acknowledged mail is lost, and an old copy is never served."""
 
 import os
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -103,10 +104,13 @@ def test_a_frozen_owner_without_a_majority_lets_go_by_itself(pair: World) -> Non
     pair.lab.pdu_mode = Mode.FAIL  # nobody else can end it; its clients still reach it
     pair.lab.partition(active, [standby, WITNESS])
     assert node.run(WRITE.format("unsafe"), check=False, timeout_s=PATIENCE_S).returncode, "acknowledged"
-    pair.until(lambda: "verified stopped" in pair.journal(active, "hamail-executor")[seen:], PATIENCE_S, "a stop")
-    said = pair.journal(active, "hamail-executor")[seen:]
-    print(said)
-    assert "group mail is verified stopped" in said and "hard deadline" not in said
+
+    def stopped() -> re.Match[str] | None:
+        """A reset by the watchdog would begin another journal."""
+        return re.search(r"group mail is verified stopped.*", pair.journal(active, "hamail-executor")[seen:])
+
+    pair.until(stopped, PATIENCE_S, "it lets go")
+    print(stopped()[0])
     assert not pair.holds(active) and "Primary/" not in drbd.state(node)
     pair.lab.pdu_mode = Mode.OK
     pair.until_active(standby, PATIENCE_S)

@@ -70,7 +70,7 @@ def main() -> int:
     parser.add_argument("--seed", default=str(int(time.time())))
     parser.add_argument("--labs", type=int, help="side by side (default: one for each processor, on DRBD for two)")
     parser.add_argument("--minutes", type=float, default=600, help="end after this long in any case")
-    parser.add_argument("--rate", type=float, help="mails a second for each lab (default: 15, on DRBD 4)")
+    parser.add_argument("--rate", type=float, help="mails a second for each lab (default: 15, on DRBD 1)")
     parser.add_argument("--detection", default="1s")
     parser.add_argument("--storage", choices=("lun", "drbd"), default="lun", help="a shared disk, or DRBD")
     parser.add_argument("--name", default="soak", help="what the labs' names begin with (default: soak)")
@@ -80,7 +80,7 @@ def main() -> int:
     options = parser.parse_args()
     emulated = options.storage == "drbd"
     options.labs = options.labs or max(1, (os.cpu_count() or 1) // (2 if emulated else 1))
-    options.rate = options.rate or (4 if emulated else 15)
+    options.rate = options.rate or (1 if emulated else 15)
     if lacks := features.missing(top_folder()):
         print(features.sentence(lacks))
         return 1

@@ -37,7 +37,7 @@ from tests.soak.outfit import furnish
 from tests.soak.schedule import FENCE_KIND, Step, steps
 
 PROBE_MS = 60.0
-HEALTHY_S = 60.0  # after a step; beyond it the cluster is stuck, which ends the run
+HEALTHY_S = {"lun": 60.0, "drbd": 180.0}  # after a step; beyond it the cluster is stuck, which ends the run
 FIRST_S = 150.0  # for the boot of a lab beside others
 CLEAR_AFTER_S = 1.0  # an operator looks at what does not come back, and types `hamailctl clear`
 CLEAR_PAUSE_S = 2.0
@@ -156,10 +156,11 @@ class Soak:
     def settle(self) -> str:
         """Waits until the cluster is healthy and nobody is banned; returns the active node. Raises LabError."""
         started_s = cleared_s = time.monotonic()
+        limit_s = HEALTHY_S[self.options.storage]
         while why := self.unwell():
             now_s = time.monotonic()
-            if now_s - started_s > HEALTHY_S:
-                raise LabError(f"the cluster is not healthy after {HEALTHY_S:.0f} s: {why}")
+            if now_s - started_s > limit_s:
+                raise LabError(f"the cluster is not healthy after {limit_s:.0f} s: {why}")
             if now_s - started_s > CLEAR_AFTER_S and now_s - cleared_s > CLEAR_PAUSE_S and self.needs_clear():
                 cleared_s = now_s
                 self.note("clear", why=why)

@@ -36,7 +36,9 @@ def furnish(lab: Lab, node: Node, plant: str = "") -> None:
     root = node.root
     source = lab.cluster_toml()
     assert STORAGE in source
-    cluster.write(root / "etc/hamail/cluster.toml", source.replace(STORAGE, QUICK) + CANARY)
+    if lab.storage == "lun":  # on DRBD writes may rightly wait for longer
+        source = source.replace(STORAGE, QUICK)
+    cluster.write(root / "etc/hamail/cluster.toml", source + CANARY)
     if node.name != cluster.WITNESS:
         with open(root / "etc/hamail/node.toml", "a") as file:
             file.write('units = ["canary"]\n')  # the table [allow] is its last one
