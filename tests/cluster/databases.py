@@ -127,7 +127,7 @@ class Pair(World):
             node.run(["systemctl", "enable", "--now", *cluster.UNITS[name == WITNESS]])
         self.until_active("n1", PATIENCE_S)
         if not database.seeds_itself:
-            self.wait_healthy(PATIENCE_S)
+            self.until(lambda: "diverged" in str(self.copy("n2")), PATIENCE_S, "n2 asks for a seed")
             self.ctl("n1", "copies seed mail n2 --yes", timeout_s=PATIENCE_S)
         self.until_whole()
 
