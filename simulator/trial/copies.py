@@ -17,6 +17,7 @@ from simulator.trial.plan import Plan
 from simulator.world import World
 
 LIMITS = (Replication(), Replication(), Replication(), Replication(loss_ms=10_000), Replication(loss_bytes=20_000))
+SLOWER = 1.5  # a copy has to catch up before it can take over
 SHARES = (0.05, 0.3)  # of the faults: so many get a fault of copies beside them
 
 
@@ -32,7 +33,8 @@ def with_copies(plan: Plan) -> Plan:
         if dice.share(share):
             kind = dice.of(*copies.kinds)
             more.append(Fault(max(0, fault.at_ms + int(rng.uniform(-3000, 1000))), kind.name, kind.draw(dice)))
-    return replace(plan, settings=settings, faults=tuple(sorted((*plan.faults, *more), key=lambda f: f.at_ms)))
+    faults = sorted((replace(f, at_ms=int(f.at_ms * SLOWER)) for f in (*plan.faults, *more)), key=lambda f: f.at_ms)
+    return replace(plan, settings=settings, faults=tuple(faults), chaos_ms=int(plan.chaos_ms * SLOWER))
 
 
 def see_to_copies(world: World, group: GroupName, lost_for_good: set[str]) -> None:

@@ -1,4 +1,4 @@
-"""hamailctl copies, and what status, alerts and plan say of copies: the real control server over a simulated cluster."""
+"""hamailctl copies, and what status and plan say of copies: the real control server over a simulated cluster."""
 
 import json
 from types import SimpleNamespace

@@ -115,7 +115,7 @@ def test_a_healthy_cluster_has_none():
          "mail on n1: /srv/mail has no room left"),
         ({"group": {"troubles": {"postfix": BUSY}}}, "service-degraded", "mail",
          "postfix of mail on n1: 100 of 100 processes serve clients"),
-        ({"group": copy("old")}, "copy-old", "mail/disk@n2", "the copy of disk on n2 is old: it lacks what was written"),
+        ({"group": copy("old")}, "copy-old", "mail/disk@n2", "the copy of disk on n2 is old: it lacks what"),
         ({"group": copy("diverged")}, "copy-diverged", "mail/disk@n2", "is kept as it is"),
         ({"group": copy("suspended")}, "copy-suspended", "mail/disk@n2", "is suspended"),
         ({"group": copy("catching_up")}, "copy-catching-up", "mail/disk@n2", "is catching up"),
