@@ -4,6 +4,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING
 
 from hamail.executor.kinds import Kind
+from hamail.model.copy_reports import Role
 from hamail.model.ids import Epoch, GroupName, ResourceName
 from simulator.replicas import RESOURCE
 from simulator.storage import Mount
@@ -53,8 +54,9 @@ class Premises:
         self._m.world.checker.outages.taking(self._m, group)
         if thing.kind is Kind.STORAGE:
             self._m.world.lun(group).unmount(self._m.name)
-        if name == RESOURCE and group in self._m.world.stores:
-            self._m.world.stores[group].end(self._m.name, orderly=end is not End.GONE)
+        store = self._m.world.stores.get(group) if name == RESOURCE else None
+        if store is not None and store.replicas[self._m.name].role is Role.PRIMARY:
+            store.end(self._m.name, orderly=end is not End.GONE)
         del self.things[group][name]
         if not self.things[group]:
             del self.things[group]

@@ -2,6 +2,8 @@
 
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from hamail.core.why import copy_view
 from hamail.model import commands as c
 from hamail.model.copies import Change
@@ -17,6 +19,7 @@ class CopyLines:
             (r"copies (\S+)", self._show),
             (r"copies (suspend|resume|seed|use) (\S+) (\S+)", self._order),
             (r"replication link of (\S+) (breaks|heals)", self._link),
+            (r"config renames (\S+) to (\S+)", self._rename),
             (r"copy of (\S+) crashes on (\S+)", self._crash),
             (r"expect (no )?writes to (\S+) in (\d+)ms", self._writes),
         )
@@ -31,6 +34,13 @@ class CopyLines:
         epoch = world.state.group(group).epoch
         self._s.order(
             c.ChangeCopy(at_ms=world.wall_ms, actor="anna", what=what, group=group, node=node, expected_epoch=epoch)
+        )
+
+    def _rename(self, old: str, new: str) -> None:
+        state = self._s.world.state
+        spec = replace(state.spec, groups={new: replace(state.spec.groups[old], name=new)})
+        self._s.order(
+            c.ApplyConfig(at_ms=self._s.world.wall_ms, spec=spec, source="", expected_revision=state.config.revision)
         )
 
     def _link(self, group: str, how: str) -> None:

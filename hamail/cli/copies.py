@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from hamail.cli.act import no_wait_option, report, still_running, timeout_option
+from hamail.cli.act import MOVE_TIMEOUT_MS, no_wait_option, report, still_running, timeout_option
 from hamail.cli.app import App, Exit, examples, json_option, order_options, pass_app, yes_option
 from hamail.cli.words import listed, moment
 
@@ -63,11 +63,24 @@ def _order(app: App, what: "Change", group: str, node: str, resource: str, reaso
 
 
 @copies.command(epilog=examples('hamailctl copies suspend mail n2 --reason "disk swap"'))
+@timeout_option(MOVE_TIMEOUT_MS)
 @_one_copy
-def suspend(app: App, group: str, node: str, resource: str, reason: str, request: str) -> None:
+def suspend(app: App, group: str, node: str, resource: str, reason: str, request: str, timeout_ms: int) -> None:
     """Stop the copies of GROUP on NODE, or only that of RESOURCE. NODE cannot take over until they are resumed."""
-    report(app, _order(app, "suspend", group, node, resource, reason, request), "ordered")
-    app.say(f"It is recorded as old, and then stopped. To go on: hamailctl copies resume {group} {node} {resource}")
+    from hamail.cli.follow import follow_state
+
+    def stopped(_: "ClusterState") -> bool:
+        status = app.client.status()
+        if not any(view.name == node and view.alive for view in status.nodes):
+            return True
+        shown = (c for g in status.groups if g.name == group for c in g.copies if c.node == node)
+        return all(c.role == "stopped" for c in shown if resource in ("", c.resource))
+
+    done = _order(app, "suspend", group, node, resource, reason, request)
+    if not follow_state(app, done.index, timeout_ms, stopped):
+        still_running(app, done, f"the stop of the copy on {node}")
+    report(app, done, "done")
+    app.say(f"It is suspended. To go on: hamailctl copies resume {group} {node} {resource}".strip())
 
 
 @copies.command(epilog=examples("hamailctl copies resume mail n2"))

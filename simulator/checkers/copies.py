@@ -15,7 +15,7 @@ from simulator.replicas import BEAT_MS, RESOURCE, WRITE_BYTES, Store, Write
 if TYPE_CHECKING:
     from simulator.checkers.checker import Checker
 
-UNSEEN_MS = 15_000  # besides a lease: from a write beyond the limit until every node has heard of it
+UNSEEN_MS = 3000  # besides a lease: from a write beyond the limit until every node has heard of it
 
 
 class Copies:

@@ -10,7 +10,8 @@ from hamail.model.spec import Replication
 from hamail.model.state import ClusterState
 
 DOWN = "veto.copy_down"
-CODES = copy_rules.CODES | {"veto.copy_unusable", "veto.copy_restarted"}  # only a person can get past these
+RESTARTED = "veto.copy_restarted"
+CODES = copy_rules.CODES | {"veto.copy_unusable", RESTARTED}  # only a person can get past these
 
 
 def report_of(facts: Facts, group: GroupName, resource: ResourceName, node: NodeName) -> CopyReport | None:

@@ -34,7 +34,7 @@ class Copies:
             return f"group {request.group} is {'held under another epoch' if held else 'not held'} here"
         if held is not None and (request.job not in ON_PRIMARY or held.in_emergency):
             return f"group {request.group} is {held.state} here"
-        if maintenance and held is None and request.job is not CopyJob.MONITOR:
+        if maintenance and request.job not in ON_PRIMARY:
             return "maintenance is on: nothing is started or stopped"
         if refused := self._jobs.busy():
             return refused

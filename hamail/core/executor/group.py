@@ -181,7 +181,7 @@ class Group:
             failure = self._judge_start(name, done.result())
             if failure is None:
                 up.add(name)
-            elif partly or failure.shared:
+            elif (partly or failure.shared) and self.resources.specs[name].replication is None:
                 missing[name] = failure
             else:
                 await self._run.cancel_calls()

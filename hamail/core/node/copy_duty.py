@@ -14,7 +14,7 @@ from hamail.core.state.evidence_rules import HELD, RUNNING
 from hamail.model.copies import Copy, SeedEnded
 from hamail.model.copy_actions import CopyJob, CopySeen, TendCopy
 from hamail.model.copy_reports import CopyReport, CopyTerms, Data, Role
-from hamail.model.ids import GroupName, LogIndex, NodeName, ResourceName
+from hamail.model.ids import Epoch, GroupName, LogIndex, NodeName, ResourceName
 from hamail.model.state import Phase
 
 LOOK_MS = 2000
@@ -41,9 +41,11 @@ class Tended:
     follow_ns: int = 0
     seeding: LogIndex = 0  # the order that the job under way is for
     seeded: SeedEnded | None = None
+    held_under: Epoch = 0
     known: object = None  # what the log said at the last step
     changed_ns: int = 0
-    primary: Primary | None = None
+    primary: Primary | None = None  # while the log has this node as the owner
+    asked_as: Primary | None = None
 
 
 class CopyDuty:
@@ -79,8 +81,6 @@ class CopyDuty:
         facts = self.ctx.facts() if mine else None
         if not all([t.primary is not None and facts and t.primary.prepare(t.report, facts) for t in mine]):
             return None
-        for t in mine:
-            t.report, t.look_ns = None, 0
         return {t.resource: self._terms(t) for t in mine}
 
     def step(self) -> None:
@@ -93,7 +93,7 @@ class CopyDuty:
             self._tended = {key: self._tended.get(key) or Tended(*key) for key in keys}
         for t in self._tended.values():
             self._note_changes(t)
-            if self.cleaning.done and self.host.joined:
+            if (self.cleaning.done and self.host.joined) or state.maintenance.on:
                 self._tend(t)
 
     def _note_changes(self, t: Tended) -> None:
@@ -103,6 +103,8 @@ class CopyDuty:
         elif t.primary is None or t.primary.epoch != g.epoch:
             t.primary = Primary(ctx, t.group, t.resource, g.epoch, self._born)
         held = self.host.held.get(t.group)
+        if (epoch := held.epoch if held is not None else 0) != t.held_under:
+            t.held_under, t.report, t.look_ns = epoch, None, 0  # it was about another role
         lives = [ctx.state.node(node).life for node in ctx.spec.groups[t.group].nodes]
         known = (g.epoch, g.phase, g.copies.get(t.resource), held and held.resources.get(t.resource), lives)
         if known != t.known:
@@ -115,16 +117,19 @@ class CopyDuty:
         return self.ctx.state.group(t.group).copies.get(t.resource, {}).get(self.ctx.me, Copy(current=True))
 
     def _tend(self, t: Tended) -> None:
+        """An executor that was restarted in maintenance holds nothing, although the primary runs on."""
         held, g = self.host.held.get(t.group), self.ctx.state.group(t.group)
-        if held is None:
+        if held is None and not (t.primary is not None and self.ctx.state.maintenance.on):
             self._ask(t, self._as_copy(t), 0)
-        elif t.primary is not None and held.epoch == g.epoch and held.resources.get(t.resource) in ("up", "degraded"):
+            return
+        up = held is None or (held.epoch == g.epoch and held.resources.get(t.resource) in ("up", "degraded"))
+        if t.primary is not None and up:
             promoted = t.report is not None and t.report.role is Role.PRIMARY and g.phase in HELD
             if promoted and t.report is not None:
                 t.primary.step(t.report, self.ctx.facts())
             again = self.ctx.now_ns >= t.follow_ns
             replicate = promoted and t.resource in g.copies and t.primary.must_replicate(again=again)
-            self._ask(t, CopyJob.REPLICATE if replicate else None, held.epoch)
+            self._ask(t, CopyJob.REPLICATE if replicate else None, held.epoch if held is not None else 0)
         else:
             t.report, t.look_ns = None, self.ctx.now_ns + LOOK_MS * MS
             if t.primary is not None:
@@ -178,7 +183,7 @@ class CopyDuty:
             delay_ms=copy_rules.replicated(spec)[t.resource].delays_ms.get(self.ctx.me, 0),
         )
 
-    def _ask(self, t: Tended, job: CopyJob | None, epoch: int) -> None:
+    def _ask(self, t: Tended, job: CopyJob | None, epoch: Epoch) -> None:
         """Without a job, or while one that failed has to wait, the copy is looked at when that is due."""
         now_ns = self.ctx.now_ns
         if t.asked is not None or not self.host.knows_copies:
@@ -187,7 +192,8 @@ class CopyDuty:
             if now_ns < t.look_ns:
                 return
             job = CopyJob.MONITOR
-        if job is CopyJob.REPLICATE and epoch and t.primary is not None:
+        t.asked_as = t.primary
+        if job is CopyJob.REPLICATE and t.primary is not None:
             t.primary.replicating(self.ctx.facts())
         if job is CopyJob.SEED:
             t.seeding, t.report = self._copy(t).seed, SEEDING
@@ -226,8 +232,8 @@ class CopyDuty:
         stays = n.report is None or n.report.role is not (Role.STOPPED if asked.job is CopyJob.STOP else Role.COPY)
         failed = bool(n.problem) or (stays and asked.job in (CopyJob.START, CopyJob.STOP))
         t.problem, t.failures = n.problem, t.failures + 1 if failed else 0
-        pause_ms = min(PAUSES_MS[0] << min(t.failures - 1, 8), PAUSES_MS[1]) if failed and not asked.epoch else 0
-        t.retry_ns = ctx.now_ns + (pause_ms or (SOON_MS if asked.epoch and failed else 0)) * MS
+        pause_ms = min(PAUSES_MS[0] << min(t.failures - 1, 8), PAUSES_MS[1]) if failed and t.asked_as is None else 0
+        t.retry_ns = ctx.now_ns + (pause_ms or (SOON_MS if failed else 0)) * MS
         if n.problem and t.failures == 1:
             ctx.note("warning", f"{asked.job} of {t.resource} of {t.group} failed: {n.problem}")
         if asked.job is CopyJob.SEED:
@@ -238,9 +244,9 @@ class CopyDuty:
             t.follow_ns = ctx.now_ns + FOLLOW_MS * MS
         if asked.job is not CopyJob.REPLICATE or n.problem or n.report is None:
             t.follows = None
-        elif not asked.epoch:
+        elif t.asked_as is None:
             t.follows = (asked.terms.primary, asked.terms.delay_ms)
-        elif t.primary is not None and t.primary.epoch == asked.epoch and n.report.role is Role.PRIMARY:
+        elif t.primary is not None and t.primary is t.asked_as and n.report.role is Role.PRIMARY:
             t.primary.replicated(asked.terms.alone, n.report)
             if t.primary.in_force == t.primary.alone() and t.primary.must_replicate(again=False):
                 t.retry_ns = ctx.now_ns + SOON_MS * MS

@@ -114,7 +114,16 @@ class Primary:
             elif not copy.current and not self._is_awaited(node, copy):
                 self._report_old(node, copy, reason("copy.away"), own)
             elif (proof := self._proven.get(node)) is not None and proof[0] == copy.mark:
-                self._report_current(node, copy, proof[1], own)
+                self._if_same_run(node, copy, proof[1], own, facts)
+
+    def _if_same_run(self, node: NodeName, copy: Copy, run: str, own: CopyReport, facts: Facts) -> None:
+        """A copy that has just begun to follow tells its new run a moment later: then it is proven once more."""
+        seen = copy_vetoes.report_of(facts, self.group, self.resource, node)
+        self._retry_ns.pop(node, None)
+        if seen is not None and seen.run != run:
+            del self._proven[node]
+        else:
+            self._report_current(node, copy, run, own)
 
     def lag(self, own: CopyReport, node: NodeName, copy: Copy) -> Peer:
         """An old copy that the agent knows no time of lacks all since it became old."""
@@ -153,6 +162,8 @@ class Primary:
         if why is None or not (own.waiting or active):
             self._astray_ns.pop(node, None)
             return None
+        if active and why.code == copy_vetoes.RESTARTED:
+            return why  # it will not get better by itself
         since_ns = self._astray_ns.setdefault(node, ctx.now_ns)
         patience_ms = ctx.timings.detection_ms * (1 if active else MOVING_PATIENCE)
         return why if ctx.now_ns - since_ns >= patience_ms * MS else None

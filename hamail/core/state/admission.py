@@ -36,5 +36,6 @@ def objection(d: Transaction, group: GroupName, node: NodeName, ignoring: Contai
                 return Reason(refusal, {**veto.values, **listed, "node": node}, veto.remedy)
         return None
 
-    lack = next((reason("refused.copy", node=node, why=v) for v in found.values() if v.code in copy_rules.CODES), None)
+    of_copies = (v for v in found.values() if v.code in {*copy_rules.CODES, copy_rules.SUSPENDED})
+    lack = next((reason("refused.copy", node=node, why=veto) for veto in of_copies), None)
     return first(REFUSALS) or off(d, group) or first(AFTER_MAINTENANCE) or lack or next(iter(found.values()), None)

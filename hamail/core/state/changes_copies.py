@@ -8,9 +8,9 @@ from hamail.core.state.decision_record import clip
 from hamail.core.state.evidence_rules import HELD, is_alone
 from hamail.core.state.transaction import DETAIL_CHARS_MAX, Rejected, Transaction
 from hamail.model.copies import ChangeCopy, Copy, CopyCurrent, CopyNews, CopyOld, SeedEnded
-from hamail.model.ids import ResourceName
+from hamail.model.ids import GroupName, ResourceName
 from hamail.model.reason import reason
-from hamail.model.state import Severity
+from hamail.model.state import Phase, Severity
 
 WORD_CHARS_MAX = 200  # of a run or a generation
 
@@ -32,7 +32,7 @@ def copy_old(d: Transaction, news: CopyOld) -> None:
     copy = _reported(d, news)
     if news.copy == news.node:
         raise Rejected(reason("refused.copy_is_primary", resource=news.resource, node=news.node))
-    tolerable = news.tolerable and (copy.current or copy.tolerable)
+    tolerable = news.tolerable and (copy.current or copy.tolerable) and news.node not in d.maintenance.suspended
     generation = clip(news.generation, WORD_CHARS_MAX) if copy.current else copy.generation
     make_old(d, news.group, news.resource, news.copy, news.reason, tolerable=tolerable, generation=generation)
     if copy.tolerable and not tolerable:
@@ -42,7 +42,7 @@ def copy_old(d: Transaction, news: CopyOld) -> None:
 
 def copy_current(d: Transaction, news: CopyCurrent) -> None:
     copy, own = _reported(d, news), news.copy == news.node
-    if copy.diverged:
+    if copy.diverged or copy.suspended or copy.seed:
         raise Rejected(reason("refused.stale_copy_report", resource=news.resource, node=news.copy))
     place = (news.group, news.resource, news.copy)
     generation, run = clip(news.generation, WORD_CHARS_MAX), clip(news.run, WORD_CHARS_MAX)
@@ -63,11 +63,19 @@ def change_copy(d: Transaction, order: ChangeCopy) -> None:
         elif copy.primary or d.group(order.group).owner == order.node:
             raise Rejected(reason("refused.copy_is_primary", resource=resource, node=order.node))
         elif order.what == "suspend":
+            if copy.current and not _served(
+                d, order.group
+            ):  # nobody could record it as old, so it would not be stopped
+                raise Rejected(reason("refused.copy_needed", resource=resource, node=order.node))
             change(d, *place, suspended=True)
         else:
             change(d, *place, seed=copy.seed or d.index, suspended=False)
     words = reason("event.copy_order", actor=order.actor, what=order.what, node=order.node, resource=order.resource)
     d.event("copy", words, group=order.group, node=order.node, actor=order.actor, reason=order.reason)
+
+
+def _served(d: Transaction, group: GroupName) -> bool:
+    return d.group(group).phase is Phase.ACTIVE and not is_alone(d.group(group))
 
 
 def _chosen(d: Transaction, order: ChangeCopy) -> dict[ResourceName, Copy]:

@@ -239,6 +239,7 @@ def released(d: Transaction, command: c.Released) -> None:
     d.step(command.group, What.RELEASED, node=command.node, why=command.reason)
     d.stamp(command.group, {Stamp.STOPPED: command.at_ms, **command.stamps})
     failure_counts.served(d, command.group, command.served_ms)
+    copy_records.end_tolerance(d, command.group)
     free(d, command.group, Evidence.RELEASED)
 
 

@@ -127,6 +127,8 @@ def set_maintenance(d: Transaction, command: c.SetMaintenance) -> None:
         since_ms=command.at_ms,
         until_ms=command.until_ms if command.on else 0,
     )
+    for name, _ in d.groups():
+        copy_records.end_tolerance(d, name)
     words = reason("event.maintenance_on") if command.on else reason("event.maintenance_off")
     d.event("maintenance", words, actor=command.actor, reason=command.reason)
 
@@ -227,6 +229,8 @@ def _check_change(d: Transaction, spec: ClusterSpec) -> None:
             raise Rejected(reason("refused.replication_changes", group=name, owner=g.owner))
         if changed is not None and g.owner is not None and g.owner not in changed.nodes:
             raise Rejected(reason("refused.removes_owner", owner=g.owner, group=name))
+        if why := copy_records.objection(d, name, changed):
+            raise Rejected(why)
     for name in d.spec.nodes:
         order = d.node(name).fence
         if order is not None and spec.fencing.get(order.device) != d.spec.fencing.get(order.device):

@@ -8,8 +8,8 @@ from hamail.core.state.copy_rules import copies_on, replicated
 from hamail.core.state.transaction import Transaction
 from hamail.model.copies import Copy
 from hamail.model.ids import GroupName, NodeName, ResourceName
-from hamail.model.reason import Text, reason
-from hamail.model.spec import ClusterSpec
+from hamail.model.reason import Reason, Text, reason
+from hamail.model.spec import ClusterSpec, GroupSpec
 from hamail.model.state import Evidence, Severity, Trigger
 
 
@@ -35,7 +35,7 @@ def granted(d: Transaction, group: GroupName, node: NodeName, evidence: Evidence
         forced = not own.current or bool(own.accepted)
         if forced:
             _take_as_it_is(d, group, resource, node)
-        change(d, group, resource, node, suspended=False, seed=0)
+        change(d, group, resource, node, seed=0)
         for other, copy in d.group(group).copies[resource].items():
             if other == node:
                 continue
@@ -64,6 +64,31 @@ def forget_acceptance(d: Transaction, group: GroupName) -> None:
     for resource, copies in d.group(group).copies.items():
         for node in (node for node, copy in copies.items() if copy.accepted):
             change(d, group, resource, node, accepted=0)
+
+
+def end_tolerance(d: Transaction, group: GroupName) -> None:
+    """No old copy takes over by itself any more: the primary has stopped in order, or needs no lease in maintenance."""
+    for resource, copies in d.group(group).copies.items():
+        for node in (node for node, copy in copies.items() if copy.tolerable):
+            change(d, group, resource, node, tolerable=False)
+
+
+def objection(d: Transaction, group: GroupName, changed: GroupSpec | None) -> Reason | None:
+    """Why a configuration must not replace the group by `changed`: the log would forget which copy is the good one."""
+    kept = _recorded(changed) if changed is not None else {}
+    for resource, agent in _recorded(d.spec.groups[group]).items():
+        copies = d.group(group).copies.get(resource, {})
+        current = tuple(node for node, copy in copies.items() if copy.current)
+        if kept.get(resource) != agent and len(current) < len(copies):
+            return reason("refused.forgets_copies", group=group, resource=resource)
+        if changed is not None and resource in kept and not set(current) & set(changed.nodes):
+            return reason("refused.removes_current_copy", group=group, resource=resource, nodes=current)
+    return None
+
+
+def _recorded(spec: GroupSpec) -> dict[ResourceName, str]:
+    """With their agents."""
+    return {r.name: r.agent for r in spec.resources if r.replication is not None and not r.replication.any_loss}
 
 
 def reconfigured(d: Transaction, before: ClusterSpec) -> None:

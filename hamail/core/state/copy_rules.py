@@ -14,6 +14,7 @@ NEVER = "veto.copy_never"
 DIVERGED = "veto.copy_diverged"
 TOLERABLE = "veto.copy_tolerable"  # overridden when no current copy is left
 CODES = frozenset({OLD, NEVER, DIVERGED, TOLERABLE})
+SUSPENDED = "veto.copy_suspended"
 
 
 def replicated(spec: GroupSpec) -> dict[ResourceName, Replication]:
@@ -27,6 +28,9 @@ def copies_on(g: GroupState, node: NodeName) -> dict[ResourceName, Copy]:
 
 def vetoes(group: str, g: GroupState, node: NodeName) -> Iterator[Reason]:
     for resource, copy in sorted(copies_on(g, node).items()):
+        if copy.suspended:
+            resume = reason("remedy.resume", group=group, node=node)
+            yield reason("veto.copy_suspended", resource=resource, remedy=resume)
         if not copy.current and not copy.accepted:
             yield lack(group, resource, node, copy)
 

@@ -11,6 +11,8 @@ WORDING = {
     "veto.copy_down": "its copy of {resource} is not running<<: {detail}>>",
     "veto.copy_restarted": "its copy of {resource} was restarted, and may have dropped writes that it had received",
     "unready.executor_too_old": "its executor is too old for replicated resources; restart hamail-executor there",
+    "veto.copy_suspended": "its copy of {resource} is suspended",
+    "remedy.resume": "hamailctl copies resume {group} {node} lifts it",
     "remedy.seed": "hamailctl copies seed {group} {node} {resource} replaces it",
     "standing.current": "current",
     "standing.doubted": "unusable, because {why}",
@@ -48,5 +50,11 @@ WORDING = {
         "replicated resources can be added to {group} or removed only while it is stopped; put its nodes into standby "
         "first, {owner} last"
     ),
+    "refused.copy_needed": "the copy of {resource} on {node} is current, and no primary runs to go on without it",
+    "refused.forgets_copies": (
+        "{resource} of {group} cannot be removed or renamed while one of its copies is old, or hamail would forget "
+        "which one; let it catch up, or take its node out of the group's `nodes` first"
+    ),
+    "refused.removes_current_copy": "{nodes:and} must stay in {group}: no other node has a current copy of {resource}",
     "refused.copy_not_suspended": "no copy on {node} is suspended",
 }
