@@ -190,6 +190,8 @@ class Mail:
         host = proposal.host
 
         def users() -> Users:
+            if self._users_to_come:  # Dovecot would wait a minute for the missing tables
+                return Users(problem="the database has not been copied yet")
             self._users = self._users or dovecot_plan.users(host, config or Block())
             return self._users
 

@@ -16,7 +16,8 @@ from tests.lab.lab import Lab
 from tests.lab.profile import Profile
 
 COMMAND_S = 600
-DATABASES = ("postgresql", "mariadb")  # profiles whose database is replicated
+# The profiles whose database is replicated, and how a statement is run there.
+DATABASES = {"postgresql": "cd /; runuser -u postgres -- psql -c", "mariadb": "mariadb -e"}
 SET_UP_BY_INIT = ("postfix-", "dovecot-")
 SPEED_CHECK = "nodes-round-trip"  # in the lab it measures how busy the host is
 

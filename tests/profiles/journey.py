@@ -44,6 +44,7 @@ class Journey:
         self.check_mail("n1", [self.lab.addresses.v4("n1"), self.lab.addresses.v6("n1")])
 
     def pair(self) -> None:
+        self.tell_database("n2", "DROP DATABASE mail")  # its users can only come from the first server
         with Traffic(self.users.clients[0], pause_s=1.0) as traffic:
             traffic.wait_flowing()
             administrator.make_pair(self.lab, self.profile)
@@ -104,10 +105,12 @@ class Journey:
         for node in ("n2", "n1", WITNESS):
             run(self.lab, node, "hamailctl dissolve --keep n1 --yes")
         self.users.compare()
+        self.tell_database("n1", "CREATE DATABASE alone")
         with ThreadPoolExecutor() as pool:
             list(pool.map(self.restart_machine, MAIL_NODES))
         for node in self.lab.nodes.values():
             assert node.run("systemctl is-active hamaild", check=False).returncode, f"hamail runs on {node.name}"
+        self.tell_database("n1", "DROP DATABASE alone")
         self.check_mail("n1", self.floating)
         self.check_one_active()
         with Sink(self.lab, "pdu") as sink:
@@ -115,6 +118,11 @@ class Journey:
             self.flush("n1")
             for recipient in (DEFERRED, HELD):
                 sink.receive(recipient.partition("@")[0])
+
+    def tell_database(self, node: str, statement: str) -> None:
+        if client := administrator.DATABASES.get(self.profile.name):
+            until(lambda: not self.lab.nodes[node].run(f"{client} 'SELECT 1'", check=False).returncode, "it is up")
+            run(self.lab, node, f"{client} '{statement}'")
 
     def flush(self, node: str) -> None:
         for folder in self.profile.postfix:
