@@ -1,4 +1,7 @@
-"""DRBD on this machine: its configuration, its module, its state, and what lies on it. No DRBD device is opened."""
+"""DRBD on this machine: its configuration, its module, its state, and what lies on it. No DRBD device is opened.
+
+This runs in the executor's sandbox, which hides /lib/modules and has no internet sockets, without which drbdadm fails.
+"""
 
 import os
 import re
@@ -23,9 +26,9 @@ UNITS_KIB = {"": 1, "k": 1, "m": 1 << 10, "g": 1 << 20}
 
 def look(host: Host, name: str, device: str) -> tuple[str, DrbdFacts, list[Mistake]]:
     """The module's version, the resource's state, and what is wrong with its set-up. Raises Failed."""
-    version = loaded_version(host.ask("drbdadm", "--version"))
+    version = loaded_version(host)
     major = int(version.partition(".")[0] or 8)
-    dump = host.ask("drbdadm", "dump", codes=(0, 1))
+    dump = _with_includes(host, host.path(str(drbd_config.MAIN_FILE)), set())
     found = [*drbd_config.mistakes(dump, name, device, major), *_of_module(host, version)]
     top = drbd_config.parse(dump)
     resource = next((one for one in top.find("resource") if one.words[1:] == [name]), None)
@@ -43,10 +46,18 @@ def look(host: Host, name: str, device: str) -> tuple[str, DrbdFacts, list[Mista
     return version, facts, found
 
 
-def loaded_version(said: str) -> str:
-    """From `drbdadm --version`; empty without the module."""
-    code = re.search(r"DRBD_KERNEL_VERSION_CODE=0x(\w\w)(\w\w)(\w\w)", said)
-    return ".".join(str(int(part, 16)) for part in code.groups()) if code and int(code[1], 16) else ""
+def loaded_version(host: Host) -> str:
+    """Empty without the module."""
+    return text(host.path("/sys/module/drbd/version")).strip()
+
+
+def _with_includes(host: Host, file: Path, seen: set[Path]) -> str:
+    seen.add(file.resolve())
+    parts = [text(file)]
+    for pattern in drbd_config.parse(parts[0]).values("include"):
+        found = sorted((host.root if pattern.startswith("/") else file.parent).glob(pattern.lstrip("/")))
+        parts += [_with_includes(host, path, seen) for path in found if path.resolve() not in seen]
+    return "\n".join(parts)
 
 
 def addresses(resource: Section) -> list[str]:
@@ -58,24 +69,29 @@ def _of_module(host: Host, loaded: str) -> Iterator[Mistake]:
     """The newest kernel is the one that the next boot takes."""
     kernels = [path.name.removeprefix("vmlinuz-") for path in host.path("/boot").glob("vmlinuz-*")]
     kernel = max(kernels, key=lambda name: [int(number) for number in re.findall(r"\d+", name)], default="")
-    if not kernel:
+    settings = text(host.path(f"/boot/config-{kernel}"))
+    if not settings:
         return
-    fields = dict(re.findall(r"(?m)^(\w+): *(.*)$", host.ask("modinfo", "-k", kernel, "drbd", codes=(0, 1))))
+    built = next(host.path("/var/lib/dkms/drbd").glob(f"*/{kernel}/*/module/drbd.ko*"), None)
+    nine = built is not None or any(host.path("/var/lib/dpkg/info").glob(f"drbd-module-{kernel}*.list"))
     lockdown = text(host.path("/sys/kernel/security/lockdown"))
-    if "filename" not in fields:
+    if not nine and not re.search(r"(?m)^CONFIG_BLK_DEV_DRBD=[my]", settings):
         yield Mistake(
             "module",
             f"kernel {kernel} has no module drbd, so this node has no copy after its next boot",
             "install a kernel that has it (linux-image-amd64), or build it for that one (dkms autoinstall)",
         )
-    elif lockdown and "[none]" not in lockdown and not fields.get("signer"):
+    elif (
+        built and "[none]" not in (lockdown or "[none]") and not host.ask("modinfo", "-F", "signer", str(built)).strip()
+    ):
         what = f"the module drbd of kernel {kernel} is not signed, and Secure Boot will refuse it"
         yield Mistake("module", what, "sign it with a key that you have enrolled (mokutil)")
-    elif loaded and (installed := fields.get("version", loaded)).partition(".")[0] != loaded.partition(".")[0]:
+    elif loaded and nine == loaded.startswith("8."):
         yield Mistake(
             "module",
-            f"DRBD {loaded} is loaded, but the next boot loads {installed}, which has other settings and meta-data",
-            "install the same DRBD for every kernel, on both nodes",
+            f"DRBD {loaded} is loaded, but kernel {kernel} seems to have DRBD {9 if nine else 8.4}, "
+            "whose settings and meta-data differ",
+            "install the same DRBD for every kernel on both nodes, and check: modinfo drbd",
         )
 
 

@@ -9,6 +9,7 @@ from hamail.disk import RealDisk, write_whole
 from hamail.enrol.messages import drbd_secret_file
 from hamail.machine.drbd import addresses as drbd_addresses
 from hamail.machine.drbd import loaded_version
+from hamail.machine.host import Host
 from hamail.ocf import drbd_config
 from hamail.setup.machine import Machine
 from hamail.setup.mirrored import disk as disks
@@ -44,7 +45,7 @@ def major_version(machine: Machine) -> int:
     if not machine.has("drbdadm"):
         raise SetupError("DRBD's programs are not installed", "On both mail servers: apt install drbd-utils")
     loading = machine.run(["modprobe", "drbd"])
-    version = loaded_version(machine.run(["drbdadm", "--version"]).stdout)
+    version = loaded_version(Host(machine.root))
     if not version:
         raise SetupError(
             f"the kernel module drbd cannot be loaded: {loading.stderr.strip()[-200:] or 'DRBD does not find it'}",

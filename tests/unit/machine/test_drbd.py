@@ -19,14 +19,20 @@ exists peer-device name:r0 conn-name:n2 volume:0 replication:Off peer-disk:DUnkn
 exists -
 """
 SAID = {
-    "drbdadm --version": "DRBD_KERNEL_VERSION_CODE=0x08040b\n",
-    "drbdadm dump": GOOD,
+    "/sys/module/drbd/version": "8.4.11\n",
+    "/etc/drbd.conf": 'include "drbd.d/*.res";\ninclude "/etc/drbd.conf";',
+    "/etc/drbd.d/r0.res": GOOD,
+    "/etc/lvm/lvm.conf": "",
+    "/boot/vmlinuz-6.1.0-9-amd64": "",
+    "/boot/vmlinuz-6.1.0-10-amd64": "",
+    "/boot/config-6.1.0-10-amd64": "CONFIG_BLK_DEV_DRBD=m\n",
     "drbdsetup show": GOOD,
     "drbdsetup events2": EVENTS,
-    "modinfo -k": "filename:       /lib/modules/drbd.ko\nversion:        8.4.11\n",
+    "modinfo -F": "",
     "wipefs --no-act": "drbd\next4\n",
     "lvmconfig --typeconfig": 'devices {\n\tfilter="a|.*|"\n\tglobal_filter="a|.*|"\n}\n',
 }
+DKMS = {"/var/lib/dkms/drbd/9.2.12/6.1.0-10-amd64/x86_64/module/drbd.ko": ""}
 LVM = {"wipefs --no-act": "drbd\nLVM2_member\n"}
 
 
@@ -36,15 +42,17 @@ def own_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def looked(root: Path, changed: dict[str, str]) -> tuple:
-    for name in ("boot/vmlinuz-6.1.0-9-amd64", "boot/vmlinuz-6.1.0-10-amd64", "etc/lvm/lvm.conf"):
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).touch()
+    """`changed`: the content of a file, or what a command prints."""
+    for name, content in (SAID | changed).items():
+        if name.startswith("/"):
+            (root / name[1:]).parent.mkdir(parents=True, exist_ok=True)
+            (root / name[1:]).write_text(content)
     return drbd.look(Host(root, lambda *words, **_: (SAID | changed)[" ".join(words[:2])]), "r0", "/dev/drbd0")
 
 
 def dump(old: str, new: str) -> dict[str, str]:
     assert old in GOOD
-    return {"drbdadm dump": GOOD.replace(old, new)}
+    return {"/etc/drbd.d/r0.res": GOOD.replace(old, new)}
 
 
 def test_version_and_state(tmp_path: Path) -> None:
@@ -59,8 +67,9 @@ def test_version_and_state(tmp_path: Path) -> None:
         (dump("fencing resource-and-stonith;", ""), "fencing of DRBD resource r0 is dont-care"),
         ({"drbdsetup show": GOOD.replace("protocol C", "protocol A")}, "in the kernel, protocol"),
         (dump("protocol C;", "after-sb-0pri discard-zero-changes;"), "split brain"),
-        ({"modinfo -k": "filename: x\nversion: 9.2.12\n"}, "the next boot loads 9.2.12"),
-        ({"modinfo -k": ""}, "kernel 6.1.0-10-amd64 has no module"),
+        (DKMS, "seems to have DRBD 9"),
+        (DKMS | {"/sys/kernel/security/lockdown": "none [integrity]"}, "is not signed"),
+        ({"/boot/config-6.1.0-10-amd64": "# CONFIG_BLK_DEV_DRBD is not set"}, "kernel 6.1.0-10-amd64 has no module"),
         (dump("127.0.0.1", "192.0.2.1"), "no host in it has this machine's name"),
         (dump("192.0.2.2", "127.0.0.1"), "both hosts"),
         (LVM, "behind DRBD's back"),

@@ -30,7 +30,7 @@ MIB = 1 << 20
 NODES = {"n1": "10.0.0.11", "n2": "10.0.0.12"}
 FILE = "etc/drbd.d/mail.res"
 MARIADB = Database(kind="mariadb", name="mariadb")
-VERSION = "DRBD_KERNEL_VERSION_CODE=0x08040b\n"
+VERSION = "sys/module/drbd/version"
 
 
 class WithCopies(Server):
@@ -40,6 +40,7 @@ class WithCopies(Server):
         self.meta_data, self.up, self.replicating = "", False, False
         super().__init__(root)
         self.programs.add("drbdadm")
+        write(root / VERSION, "8.4.11\n")
         (root / "etc/drbd.d").mkdir()
         (root / "dev/sdb1").write_bytes(bytes(1028) + struct.pack("<I", 1024) + bytes(4096))
         write(root / "etc/hamail/node.toml", 'node = "n1"\n')
@@ -50,7 +51,7 @@ class WithCopies(Server):
             return super().answer(words)
         self.step()
         words = [word for word in words if word not in ("--", "--force")]
-        said = {"--version": VERSION, "dump": "".join(map(Path.read_text, self.root.glob(FILE)))}.get(words[1], "")
+        said = "".join(map(Path.read_text, self.root.glob(FILE))) if words[1] == "dump" else ""
         if words[1] in ("create-md", "wipe-md"):
             assert not self.up and (words[1] == "wipe-md" or not self.mounted_at(DEVICE))
         self.meta_data = {"create-md": "new", "primary": "good", "wipe-md": ""}.get(words[1], self.meta_data)
@@ -117,7 +118,8 @@ def ready(bench: Bench) -> Bench:
     """DRBD is installed and has another resource, and the disk is empty."""
     bench.programs |= {"drbdadm", "mkfs.ext4"}
     other = "resource mail { device /dev/drbd0 minor 0; on a { address ipv4 10.0.0.1:7790; } }"
-    bench.said = {("drbdadm", "--version"): (0, VERSION), ("drbdadm", "dump"): (0, other), ("wipefs",): (0, "")}
+    write(bench.root / VERSION, "8.4.11\n")
+    bench.said = {("drbdadm", "dump"): (0, other), ("wipefs",): (0, "")}
     with bench.path(DEVICE).open("wb") as disk:
         disk.truncate(32 * MIB)
     return bench
@@ -140,7 +142,6 @@ def test_the_configuration_has_this_server_first_and_mail_on_top(ready: Bench) -
 @pytest.mark.parametrize(
     ("command", "answer", "refusal"),
     [
-        (("drbdadm", "--version"), "DRBD_KERNEL_VERSION_CODE=0x000000", "module drbd cannot be loaded"),
         (("systemctl", "is-enabled", "--quiet", "drbd.service"), "", "starts DRBD at boot"),
         (("wipefs",), "drbd\next4\n", "meta-data on it already"),
         (("wipefs",), "gpt\nPMBR\n", "not empty"),
@@ -152,7 +153,10 @@ def test_what_keeps_drbd_from_being_set_up(ready: Bench, command: tuple, answer:
         planned(ready)
 
 
-def test_missing_programs_are_named(ready: Bench) -> None:
+def test_a_missing_module_and_missing_programs_are_named(ready: Bench) -> None:
+    (ready.root / VERSION).unlink()
+    with pytest.raises(SetupError, match="module drbd cannot be loaded"):
+        planned(ready)
     ready.programs.clear()
     with pytest.raises(SetupError, match="not installed") as refused:
         planned(ready)
