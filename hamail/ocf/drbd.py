@@ -63,8 +63,7 @@ class Resource:
 
     def stop(self) -> None:
         self.demote()
-        if self._look().role:
-            self._run("drbdsetup", "down", self.name)
+        self._down(self._look())
 
     def promote(self) -> None:
         self._check_files(remembered=True)
@@ -126,16 +125,19 @@ class Resource:
         state = self._look()
         if state.primary or self.terms.primary in {"", self.terms.node}:
             raise Failure(Code.GENERIC, f"{self.name} is only seeded while another node is its primary")
-        if state.role:
-            self._run("drbdsetup", "down", self.name)
+        self._down(state)
         self._run("drbdadm", "create-md", "--force", self.name)
         self._up(State())
 
+    def _down(self, state: State) -> None:
+        if state.role:
+            self.notes.detached.put()
+            self._run("drbdsetup", "down", self.name)
+
     def _up(self, state: State) -> None:
+        self._down(state)
         self.notes.detached.put()
         self.notes.split.remove()
-        if state.role:
-            self._run("drbdsetup", "down", self.name)
         try:
             self._run("drbdadm", "up", self.name)
         except Failure:

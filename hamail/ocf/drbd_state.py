@@ -66,6 +66,8 @@ def update(notes: Notes, state: State) -> None:
         notes.end_promotion()
     if state.primary or state.connected:
         notes.split.remove()
+    if not state.role or not (state.disk in LOST_DISKS or state.failing):
+        notes.detached.remove()
     if state.in_sync:
         notes.failed.remove()
     elif state.role and state.disk in LOST_DISKS and not notes.detached:
@@ -94,7 +96,7 @@ def judge(state: State, terms: Terms, notes: Notes) -> CopyReport:
 
 
 def running(state: State, notes: Notes) -> bool:
-    """Not if a start was interrupted, or an abort has left it without its disk."""
+    """Not if a start or a stop was interrupted, or an abort has left it without its disk."""
     return bool(state.role) and not (notes.detached and (state.disk in LOST_DISKS or state.failing))
 
 

@@ -117,6 +117,16 @@ def test_a_frozen_owner_without_a_majority_lets_go_by_itself(pair: World) -> Non
     mail_flows(pair)
 
 
+def test_mail_leaves_a_primary_that_has_lost_its_disk(pair: World) -> None:
+    active = pair.active
+    pair.nodes[active].run("drbdsetup detach 0 --force")
+    pair.nodes[active].run(WRITE.format("diskless"), timeout_s=PATIENCE_S)
+    pair.until_active(other(active), PATIENCE_S)
+    assert pair.nodes[other(active)].run("cat /srv/mail/diskless").stdout == "diskless\n"
+    assert not current(pair, active)
+    pair.nodes[active].run("drbdadm attach r0")
+
+
 def test_no_acknowledged_mail_was_lost(pair: World) -> None:
     verdict = pair.verdict()
     print(f"{verdict.acknowledged} mails acknowledged")

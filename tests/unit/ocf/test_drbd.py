@@ -98,6 +98,9 @@ def test_a_disk_that_the_agent_has_detached_has_not_failed(notes):
     drbd_state.update(notes, State(role="Secondary"))
     seen = drbd_state.judge(State(role="Secondary"), TERMS, notes)
     assert (seen.role, seen.data) == (Role.STOPPED, Data.WHOLE)
+    drbd_state.update(notes, State(role="Secondary", disk="Consistent"))  # brought up by hand
+    drbd_state.update(notes, State(role="Secondary"))
+    assert notes.failed
 
 
 def test_a_split_brain_counts_only_against_the_node_that_is_not_the_primary(notes):
