@@ -5,16 +5,15 @@ The verdicts depend on this folder only, so the variants take turns by date. Aft
 
 import os
 import warnings
-from datetime import UTC, datetime
 
 import pytest
 
 from tests.model import check
 from tests.model.variants import VARIANTS, Variant
+from tests.turns import ALL, todays
 
 STATES_MIN = 5_000_000  # of all safe variants together
-SHARES = 1 if os.environ.get("ALL") else 7
-TODAYS = VARIANTS[datetime.now(UTC).toordinal() % SHARES :: SHARES]
+TODAYS = todays(VARIANTS, 7)
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +34,7 @@ def test_variant(verdicts: dict[str, check.Verdict], variant: Variant) -> None:
     )
 
 
-@pytest.mark.skipif(SHARES > 1, reason="needs all variants: ALL=1")
+@pytest.mark.skipif(not ALL, reason="needs all variants: ALL=1")
 def test_enough_states_were_searched(verdicts: dict[str, check.Verdict]) -> None:
     assert sum(verdicts[v.name].states for v in TODAYS if v.expected == "safe") >= STATES_MIN
 

@@ -13,9 +13,10 @@ from tests.simulation.executor.world import World
 from tests.simulation.mutants import executor as mutants
 from tests.simulation.mutants import search
 from tests.simulation.mutants.mutant import Mutant
+from tests.turns import todays
 
 pytestmark = pytest.mark.root
-SEEDS = 25
+SEEDS = todays(range(5000, 5025), 2)
 
 
 @pytest.fixture
@@ -30,10 +31,11 @@ def folder():
 
 def test_no_seed_breaks_a_rule(folder):
     up = passed = resets = 0
-    for seed in range(5000, 5000 + SEEDS):
+    for seed in SEEDS:
         figures = World(seed, folder).run().figures()
         up, passed, resets = up + figures["up"], passed + figures["passed"], resets + figures["resets"]
-    assert up > 3 * SEEDS and passed > SEEDS / 5 and resets > SEEDS / 10, "too little happened to prove anything"
+    count = len(SEEDS)
+    assert up > 3 * count and passed > count / 5 and resets > count / 10, "too little happened to prove anything"
 
 
 def test_one_seed_is_one_history(folder):

@@ -8,8 +8,9 @@ from simulator.trial.draw import focused
 from simulator.trial.run import Run
 from simulator.trial.settings import Settings
 from simulator.trial.tally import Tally
+from tests.turns import todays
 
-SEEDS = 6
+SEEDS = todays(range(6), 2)
 LOSSES = ("power_cut", "isolate", "switchover") * 10
 BEYOND = ("pause_guest", "pause_node", "bad_watchdog", "staying_service", "lying_agent", "kill_executor", "isolate")
 EXCUSABLE = {"S1", "S2", "S4", "S5", "S6", "S7", "S12", "O2"}
@@ -24,16 +25,18 @@ def tried(seed, requires, kinds):
 @pytest.mark.parametrize("requires", list(Requirement))
 def test_nothing_breaks_that_is_claimed(requires):
     total = Tally()
-    for seed in range(SEEDS):
+    for seed in SEEDS:
         total.add(tried(seed, requires, (*LOSSES, *(kind.name for kind in kinds_for(requires)))).tally)
-    assert total.failovers + total.ordered + total.returns > SEEDS, "the faults moved nothing, so nothing was proven"
-    assert total.mails > 100 * SEEDS
+    assert total.failovers + total.ordered + total.returns > len(SEEDS), (
+        "nothing moved, so nothing was proven"
+    )
+    assert total.mails > 100 * len(SEEDS)
 
 
 @pytest.mark.parametrize("requires", list(Requirement))
 def test_faults_beyond_the_claim_cost_only_their_declared_price(requires):
     kinds = (*BEYOND, "lying_device") if requires is Requirement.FENCING else BEYOND
-    for seed in range(2):
+    for seed in todays(range(2), 2):
         checker = tried(seed, requires, kinds).world.checker
         assert checker.hazards
         assert set(checker.excused) <= EXCUSABLE
