@@ -19,6 +19,7 @@ from hamail.ocf.process import boottime_s
 from hamail.ocf.replica import Data, Terms
 
 CONFIRM_S = 2.0
+PROGRESS_S = 1.0
 CHECKPOINTER = "SELECT pid, wait_event FROM pg_stat_activity WHERE backend_type = 'checkpointer'"
 RESTS = ("CheckpointerMain", "CheckpointWriteDelay")
 
@@ -75,7 +76,7 @@ def _mark(cluster: Cluster, mark: str) -> None:
 
 def _end_recovery(call: Call, server: Server) -> None:
     """PostgreSQL replays all WAL that it has received first, whatever delay or pause was set."""
-    cluster, asked = server.cluster, False
+    cluster, asked, ticks, look_s = server.cluster, False, 0, boottime_s() + PROGRESS_S
     while server.main.alive() and call.remaining_s() > 0.1:
         state = servers.control_state(cluster)
         if state == servers.IN_PRODUCTION:
@@ -87,6 +88,10 @@ def _end_recovery(call: Call, server: Server) -> None:
             if code:
                 raise Failure(Code.GENERIC, f"{cluster} could not be promoted: {servers.last_line(said)}")
             asked = True
+        if boottime_s() > look_s:
+            before, ticks, look_s = ticks, servers.work_done(server.helper("startup"), ticks), look_s + PROGRESS_S
+            if ticks != before:
+                call.progress(f"{cluster} applies what it has received")
         time.sleep(POLL_S)
     raise Failure(Code.GENERIC, f"the promotion of {cluster} has not ended: {servers.last_words(cluster)}")
 

@@ -137,7 +137,7 @@ def launch(call: Call, cluster: Cluster) -> Server:
             continue
         if server.answers():
             return server
-        now = _work_done(server.helper("startup"), ticks)
+        now = work_done(server.helper("startup"), ticks)
         if now != ticks:
             ticks, busy_s = now, boottime_s()
             call.progress(f"{cluster} replays its log")
@@ -146,7 +146,7 @@ def launch(call: Call, cluster: Cluster) -> Server:
     raise Failure(Code.GENERIC, f"{cluster} did not start in time: {last_words(cluster)}")
 
 
-def _work_done(startup: Process | None, before: int) -> int:
+def work_done(startup: Process | None, before: int) -> int:
     """A number that changes while recovery computes or waits for the disk, and not by its polling for WAL."""
     fields = process.stat_fields(startup.pid) if startup else None
     if fields is None:
