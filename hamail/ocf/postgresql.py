@@ -123,8 +123,10 @@ def stop(call: Call, cluster: Cluster) -> None:
     links.forget_all(cluster)
     try:
         settings.write_role(cluster, settings.role())
+        if settings.condition(cluster)[0] is Data.WHOLE:
+            settings.note_checkpoint(cluster)
     except OSError as error:
-        call.warn(f"{cluster.role_settings} cannot be written: {error.strerror}")
+        call.warn(f"{cluster.state} cannot be written: {error.strerror}")
 
 
 def monitor(call: Call, cluster: Cluster) -> Code:

@@ -132,7 +132,7 @@ class Follower:
             if why != CATCHING_UP or not server.answers():
                 return True
             settings.set_condition(self.cluster, Data.WHOLE)
-        if self._streams(server) and data is not Data.DIVERGED:
+        if self._streams(server) and data in (Data.WHOLE, Data.PARTIAL):
             settings.apply_role(server, self._role(self.terms.delay_ms))
             return False
         step, why = self._examine(server)

@@ -23,7 +23,7 @@ IDLE_S = 5.0  # a recovery that does nothing for so long waits for WAL
 HAND_OVER_S = 2.0  # after the last checkpoint, for the copies to confirm it
 KILL_WAIT_S = 2.0
 CLEAN_SHARE = 0.6  # of an action's time, for a clean shutdown
-CONTROL_STATE = slice(16, 20)  # in pg_control
+CONTROL_SYSTEM, CONTROL_STATE, CONTROL_CHECKPOINT = slice(0, 8), slice(16, 20), slice(32, 40)  # in pg_control
 SHUT_DOWN_IN_RECOVERY, IN_ARCHIVE_RECOVERY, IN_PRODUCTION = 2, 5, 6
 CPU_TICKS = slice(11, 13)  # among the fields of /proc/PID/stat after the name
 LOG_BYTES = 8192
@@ -84,9 +84,14 @@ def processes(cluster: Cluster) -> list[Process]:
 
 
 def control_state(cluster: Cluster) -> int:
-    """What the data says it was doing last; 0 without data."""
+    """What the data says it was doing last."""
+    return control_number(cluster, CONTROL_STATE)
+
+
+def control_number(cluster: Cluster, field: slice) -> int:
+    """0 without data."""
     try:
-        return int.from_bytes((cluster.data / "global/pg_control").read_bytes()[CONTROL_STATE], sys.byteorder)
+        return int.from_bytes((cluster.data / "global/pg_control").read_bytes()[field], sys.byteorder)
     except FileNotFoundError:
         return 0
 

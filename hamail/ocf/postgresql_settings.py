@@ -6,7 +6,7 @@ import time
 from hamail.model.copy_reports import Data
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.postgresql_cluster import Cluster, format_settings, put, sync_folder, text_of
-from hamail.ocf.postgresql_server import AGENT_ROLE, POLL_S, Server
+from hamail.ocf.postgresql_server import AGENT_ROLE, CONTROL_CHECKPOINT, CONTROL_SYSTEM, POLL_S, Server, control_number
 from hamail.ocf.process import boottime_s
 
 COPY_ROLE = "hamail_copy"
@@ -126,13 +126,28 @@ def condition(cluster: Cluster) -> tuple[Data, str]:
     word, _, why = text_of(cluster.state / "condition").strip().partition(" ")
     if not cluster.has_data:
         return Data.PARTIAL, "it has no data yet"
-    return (Data(word), why) if word else (Data.WHOLE, "")
+    if word:
+        return Data(word), why
+    if text_of(cluster.state / "system") != str(control_number(cluster, CONTROL_SYSTEM)):
+        return Data.DIVERGED, "its data has been replaced by that of another cluster"
+    reached = text_of(cluster.state / "checkpoint")
+    if reached.isdigit() and control_number(cluster, CONTROL_CHECKPOINT) < int(reached):
+        return Data.STALE, "its data has been replaced by an older state"
+    return Data.WHOLE, ""
 
 
 def set_condition(cluster: Cluster, data: Data, why: str = "") -> None:
+    """Data that is declared whole is remembered, so that other data in its place is not taken for it."""
     file = cluster.state / "condition"
     if data is not Data.WHOLE:
         put(file, f"{data} {why}\n")
-    elif file.exists():
+        return
+    put(cluster.state / "system", str(control_number(cluster, CONTROL_SYSTEM)))
+    note_checkpoint(cluster)
+    if file.exists():
         file.unlink()
         sync_folder(cluster.state)
+
+
+def note_checkpoint(cluster: Cluster) -> None:
+    put(cluster.state / "checkpoint", str(control_number(cluster, CONTROL_CHECKPOINT)), durable=False)

@@ -22,7 +22,7 @@ from tests.lab.lab import Lab, Missing
 from tests.lab.node import ENVIRONMENT, Node
 
 ROUNDS = int(os.environ.get("HAMAIL_ROUNDS", "2"))
-WRITERS = 4
+WRITERS = int(os.environ.get("HAMAIL_WRITERS", "4"))
 PAUSE_S = 0.01
 GIVE_UP_S = 3.0  # a client leaves a connection that says nothing
 PATIENCE_S = 120.0
@@ -190,10 +190,12 @@ def power_cuts(pair: Pair) -> None:
             lost, cut_s = pair.active, time.monotonic()
             pair.lab.cut(lost)
             pair.until_active(other(lost), PATIENCE_S)
+            active_s = time.monotonic() - cut_s
             pair.until_written()
             pair.check_nothing_lost(other(lost))
             pause_s, count = pair.writers.longest_pause_s(cut_s), len(pair.writers.acknowledged)
-            print(f"power cut {turn + 1}: no write for {pause_s:.1f} s; all {count} acknowledged rows are there")
+            said = f"active after {active_s:.1f} s; no write for {pause_s:.1f} s; {count} acknowledged, none lost"
+            print(f"power cut {turn + 1}: {said}", flush=True)
             pair.lab.on(lost)
             pair.until_whole()
             assert pair.kept(lost) == kept[lost], f"{lost} was copied in full"

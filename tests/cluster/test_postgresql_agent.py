@@ -244,6 +244,26 @@ def test_two_timelines_of_the_same_number_are_told_apart(trio: Trio) -> None:
     assert trio.has("n2", "twin of n1") and not trio.has("n2", "twin of n2") and trio.kept("n2") == kept + 1
 
 
+def test_other_data_in_the_primary_s_folder_is_not_promoted(trio: Trio) -> None:
+    folder = trio.lab.run("n1", f"echo {DATA}").stdout.strip()
+    trio.lab.run("n1", f"runuser -u postgres -- pg_basebackup -c fast -D {folder}.backup")
+    trio.lab.run("n1", f"runuser -u postgres -- /usr/lib/postgresql/*/bin/initdb -N {folder}.empty")
+    trio.write("after the backup")
+    trio.act("n1", "demote")
+    trio.lab.run("n1", f"mv {folder} {folder}.real")
+    for other, data in (("backup", "stale"), ("empty", "diverged")):
+        trio.lab.run("n1", f"mv {folder}.{other} {folder}")
+        assert trio.act("n1", "monitor", 7)["data"] == data
+        trio.act("n1", "start", primary="")
+        trio.act("n1", "promote", 1)
+        trio.act("n1", "stop")
+        trio.lab.run("n1", f"rm -r {folder}")
+    trio.lab.run("n1", f"mv {folder}.real {folder}")
+    trio.act("n1", "start", primary="")
+    trio.promote("n1")
+    assert trio.has("n1", "after the backup")
+
+
 def test_wal_for_an_absent_copy_is_bounded(trio: Trio) -> None:
     trio.leave("n2")
     for name in ("max_slot_wal_keep_size", "wal_keep_size"):

@@ -223,6 +223,7 @@ def _prepare_first(cluster: Cluster, node: str, nodes: Mapping[str, str]) -> Non
     try:
         _configure(cluster, node, nodes)
         settings.write_role(cluster, settings.role(names=""))
+        settings.set_condition(cluster, Data.WHOLE)
         _stop(cluster)
         with _as_owner(_running(cluster)) as session:
             _create_roles(session)
