@@ -180,7 +180,8 @@ def test_a_stop_commits_nothing_that_waits(two: Two, number: int, how: str) -> N
     assert client.wait(PATIENCE_S) != 0
     assert two.lab.run(two.primary, "systemctl start mariadb", check=False).returncode, "only hamail knows how"
     two.promote_copy()
-    two.act(two.copy, "start", superseded=1)
+    two.act(two.copy, "start", 1, superseded=1)  # nothing is dropped before another node is known to be the primary
+    two.act(two.copy, "start", superseded=1, primary=two.primary, nodes="")  # without an address it cannot follow yet
     assert not two.has(two.copy, number)
     assert two.act(two.copy, "monitor")["data"] == "stale"
     assert f"@1={number}" in two.lab.run(two.copy, "mariadb-binlog -v /var/lib/mysql/hamail-dropped-*").stdout
