@@ -27,9 +27,7 @@ def test_nothing_breaks_that_is_claimed(requires):
     total = Tally()
     for seed in SEEDS:
         total.add(tried(seed, requires, (*LOSSES, *(kind.name for kind in kinds_for(requires)))).tally)
-    assert total.failovers + total.ordered + total.returns > len(SEEDS), (
-        "nothing moved, so nothing was proven"
-    )
+    assert total.failovers + total.ordered + total.returns > len(SEEDS), "nothing moved, so nothing was proven"
     assert total.mails > 100 * len(SEEDS)
 
 
