@@ -56,6 +56,8 @@ def seed(call: Call, place: Place, terms: Terms) -> None:
     needed = int(peer.ask(terms, terms.primary, port, SIZE, ASK_S)["bytes"]) + SPARE_BYTES
     dump = [*peer.client("mariadb-dump", terms, terms.primary, port), PACKETS, *DUMP]
     folder = place.datadir.resolve()
+    if place.has(Mark.MEMBER):
+        place.lift(Mark.SEEDING)  # a person has put the former data back after a seed that failed
     if place.has(Mark.SEEDING):
         end(place, server, False, 0)
         _discard(folder)
@@ -123,9 +125,8 @@ def _make_room(place: Place, folder: Path) -> Path | None:
         parent, prefix = folder.parent, f"{folder.name}.before-seed-{stamp}"
         if _is_mount_point(folder):
             parent, prefix = folder / KEPT_INSIDE, stamp
-            parent.mkdir(mode=0o700, exist_ok=True)
-        kept = Path(tempfile.mkdtemp(prefix=prefix, dir=parent))
-        os.chown(kept, owner.pw_uid, owner.pw_gid)
+            parent.mkdir(exist_ok=True)
+        kept = _new_folder(parent, prefix, owner.pw_uid, owner.pw_gid)
         for path in sorted(found, key=lambda path: path.name != Mark.MEMBER):  # half of it is no longer the pair's data
             path.rename(kept / path.name)
         sync_folder(kept)
@@ -134,6 +135,22 @@ def _make_room(place: Place, folder: Path) -> Path | None:
             (folder / flag.name).touch(exist_ok=False)
     place.put(Mark.SEEDING)
     return kept
+
+
+def _new_folder(parent: Path, prefix: str, uid: int, gid: int) -> Path:
+    """`parent` may lie in the server's folder, whose user must not be able to redirect root's chown."""
+    inside = parent.name == KEPT_INSIDE
+    descriptor = os.open(parent, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        if inside and os.fstat(descriptor).st_uid != 0:
+            raise Failure(Code.GENERIC, f"{parent} does not belong to root: move it away")
+        if inside:
+            os.fchmod(descriptor, 0o711)
+        name = Path(tempfile.mkdtemp(prefix=prefix, dir=f"/proc/self/fd/{descriptor}")).name
+        os.chown(name, uid, gid, dir_fd=descriptor, follow_symlinks=False)
+    finally:
+        os.close(descriptor)
+    return parent / name
 
 
 def _is_mount_point(folder: Path) -> bool:

@@ -57,13 +57,19 @@ def found() -> list[dict[str, str]]:
 
 
 def steps(parameters: Mapping[str, str], node: str, nodes: Mapping[str, str], *, first: bool) -> list[str]:
+    """Raises SetupError for a running server that `prepare` would refuse, since mail is stopped by then."""
+    listen = f"also listen on {nodes[node]}"
+    if first and not OPTIONS.exists() and found():
+        with _explained():
+            listen = f"listen on {_listen(_examine(place_of(parameters)), nodes[node]).replace('*', 'ALL addresses')}"
     last = (
         "restart MariaDB, which is then read-only until hamail has started"
         if first
         else f"stop MariaDB; it gets the other node's data, and what is in {place_of(parameters).datadir} is kept aside"
     )
     return [
-        f"write {OPTIONS}: binary log, replication, read-only at start, also listen on {nodes[node]}",
+        f"write {OPTIONS}: binary log, replication, read-only at start, {listen}",
+        "from then on, accounts that may log in from other hosts, such as 'user'@'%', can be reached there",
         f"copy this node's certificate and key to {CERTIFICATES}; the other node logs in with its own",
         f"write {DROP_IN} and disable {UNIT} and its socket units, so that only hamail starts it",
         last,
@@ -98,6 +104,8 @@ def undo(parameters: Mapping[str, str]) -> None:
     """The server runs by itself again: writable, waiting for nobody, and started at boot. Raises SetupError."""
     place = place_of(parameters)
     with _explained():
+        if not any(path.exists() for path in (OPTIONS, DROP_IN, CERTIFICATES)):
+            return
         if OPTIONS.exists() or DROP_IN.exists():
             server, primary = mariadb_stop.running(place)
             if server is not None and not primary:
@@ -107,7 +115,6 @@ def undo(parameters: Mapping[str, str]) -> None:
                     mariadb_copy.leave(session)
             mariadb_stop.end(place, server, primary, WAIT_S)
             _start_alone(place)
-        shutil.rmtree(CERTIFICATES, ignore_errors=True)
         _systemctl("unmask", *LISTENERS)
         _systemctl("enable", UNIT)
         units.start(UNIT, WAIT_S)
@@ -116,6 +123,7 @@ def undo(parameters: Mapping[str, str]) -> None:
                 if row["User"].startswith(ACCOUNT):
                     session.ask(f"DROP USER {quoted(row['User'])}@'%'")
         place.lift(*Mark)
+        shutil.rmtree(CERTIFICATES, ignore_errors=True)  # last: while it is there, this is repeated
 
 
 def _start_alone(place: Place) -> None:
@@ -172,11 +180,16 @@ def listening(now: str, address: str) -> str:
     return ",".join(dict.fromkeys([*now.split(","), address]))
 
 
+def _listen(facts: Row, address: str) -> str:
+    """Debian's socket unit listens everywhere, whatever the server's own setting is."""
+    return listening(facts["bind_address"], address) if units.show(LISTENERS[0]).down else "*"
+
+
 def _change(place: Place, facts: Row, node: str, address: str, *, first: bool) -> None:
     binlog = Path(facts["log_bin_basename"])
     goes_on = bool(binlog.name) and binlog.parent.resolve() == place.datadir.resolve()
     copy_certificates()
-    listen = listening(facts["bind_address"], address) if units.show(LISTENERS[0]).down else "*"  # as that unit does
+    listen = _listen(facts, address)
     server, primary = mariadb_stop.running(place)
     _systemctl("mask", "--now", *LISTENERS)
     mariadb_stop.end(place, server, primary, WAIT_S)

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from hamail.ocf import mariadb_gtid as gtid
+from hamail.ocf import mariadb_seed
 from hamail.ocf.mariadb_copy import judge, marked
 from hamail.ocf.mariadb_mistakes import forbidden_options
 from hamail.ocf.mariadb_place import Mark, Place
@@ -86,3 +87,16 @@ def test_forbidden_options_are_found_in_any_spelling_and_not_in_our_own() -> Non
 )
 def test_the_server_also_listens_on_the_node_address(now, address, then) -> None:
     assert listening(now, address) == then
+
+
+@pytest.mark.root
+def test_kept_data_is_never_put_where_the_servers_user_points(tmp_path):
+    kept, elsewhere = tmp_path / mariadb_seed.KEPT_INSIDE, tmp_path / "etc"
+    elsewhere.mkdir()
+    kept.symlink_to(elsewhere)
+    with pytest.raises(OSError, match=r"Not a directory|Too many levels"):
+        mariadb_seed._new_folder(kept, "x", 12345, 12345)
+    kept.unlink()
+    kept.mkdir()
+    assert mariadb_seed._new_folder(kept, "x", 12345, 12345).stat().st_uid == 12345
+    assert not any(elsewhere.iterdir())
