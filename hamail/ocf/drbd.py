@@ -43,7 +43,12 @@ class Resource:
         return bool(self.terms.peers) and not self.terms.wait_for
 
     def monitor(self) -> Code:
-        return self._report(self._look())
+        state = self._look()
+        if not state.role and self.terms.nodes and major():
+            # The last primary is granted the group while it is down, and the other copy is then recorded as old.
+            done = self._try("drbdadm", "dstate", self.name)
+            state = State(stored=drbd_state.UNREADABLE if done.code else done.answer.partition("/")[0])
+        return self._report(state)
 
     def validate(self) -> None:
         self._load()

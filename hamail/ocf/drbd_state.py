@@ -7,6 +7,7 @@ from hamail.ocf.replica import CopyReport, Data, Link, Peer, Role, Terms
 
 WHOLE_DISKS = frozenset({"UpToDate", "Consistent"})
 LOST_DISKS = frozenset({"Diskless", "Failed", "Detaching"})
+UNREADABLE = "unreadable"
 MIRRORING = frozenset({"Established", "VerifyS", "VerifyT"})
 
 
@@ -22,6 +23,7 @@ class State:
     peer_disk: str = "DUnknown"
     out_of_sync: int | None = None  # bytes
     failing: bool = False  # DRBD 9 after a forced demotion
+    stored: str = "Consistent"  # while it is down: what the metadata says of the disk
 
     @property
     def primary(self) -> bool:
@@ -104,13 +106,15 @@ def _data(state: State, terms: Terms, notes: Notes) -> tuple[Data, str]:
     # Both nodes hear of a split brain. Which of them has the wrong data is known only once one is the primary.
     if notes.split and terms.primary not in {"", terms.node}:
         return Data.DIVERGED, f"DRBD has found a split brain: this disk has writes that {terms.primary} lacks"
-    if running(state, notes):
-        if state.disk in LOST_DISKS:
-            return Data.PARTIAL, "the disk under DRBD has failed or was detached: see the kernel log"
-        if state.disk == "Outdated":
-            return Data.STALE, "DRBD has marked this disk as outdated"
-        if state.disk not in WHOLE_DISKS:
-            return Data.PARTIAL, f"the disk is not completely copied (DRBD says {state.disk})"
+    disk = state.disk if running(state, notes) else state.stored
+    if disk == UNREADABLE:
+        return Data.PARTIAL, "DRBD's metadata cannot be read: `drbdadm dstate all` says why"
+    if disk in LOST_DISKS:
+        return Data.PARTIAL, "the disk under DRBD has failed or was detached: see the kernel log"
+    if disk == "Outdated":
+        return Data.STALE, "DRBD has marked this disk as outdated"
+    if disk not in WHOLE_DISKS:
+        return Data.PARTIAL, f"the disk is not completely copied (DRBD says {disk})"
     if notes.failed:
         return Data.STALE, "the disk has failed or was detached, and has not been in sync since"
     if running(state, notes) and state.connection == "StandAlone":

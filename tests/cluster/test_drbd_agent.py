@@ -99,6 +99,7 @@ def test_a_copy_that_says_goodbye_is_stale_and_forcing_it_needs_a_seed_of_the_ot
     assert pair.link("n1") == "left-behind"
     pair.write("n1", 31)
     pair.call("n1", "stop")
+    assert [pair.report(node)["data"] for node in MAIL_NODES] == ["whole", "stale"], "also while they are down"
     pair.call("n2", "start")
     assert pair.report("n2")["data"] == "stale"
     assert "outdated" in pair.call("n2", "promote", 1, alone="n1").stderr
@@ -110,6 +111,9 @@ def test_a_copy_that_says_goodbye_is_stale_and_forcing_it_needs_a_seed_of_the_ot
     pair.call("n1", "replicate", primary="n2")
     assert pair.state("n1").startswith("StandAlone") and pair.stored("n1") == 31
     pair.call("n1", "seed", 1)
+    pair.call("n1", "stop")
+    pair.lab.run("n1", "drbdadm -- --force wipe-md r0")
+    assert pair.report("n1")["data"] == "partial", "as a new disk is"
     pair.call("n1", "seed", primary="n2")
     pair.call("n2", "replicate", alone="n1")
     pair.in_sync()

@@ -26,7 +26,7 @@ PROGRAMS = {"hamaild", "hamail-executor", "hamailctl"}
 PAGES = {"man1/hamailctl.1", "man5/cluster.toml.5", "man5/node.toml.5", "man8/hamaild.8", "man8/hamail-executor.8"}
 EXPECTED = {
     *(f"usr/bin/{program}" for program in PROGRAMS),
-    *(f"usr/lib/hamail/bin/{program}" for program in (*PROGRAMS, "python")),
+    *(f"usr/lib/hamail/bin/{program}" for program in (*PROGRAMS, "python", "hamail-drbd-fence-peer")),
     "usr/lib/hamail/pyvenv.cfg",
     *(f"usr/lib/ocf/resource.d/hamail/{agent}" for agent in AGENTS),
     *(f"usr/lib/systemd/system/{unit.name}" for unit in (ROOT / "systemd").iterdir() if unit.suffix in KINDS),
