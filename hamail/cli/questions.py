@@ -160,7 +160,7 @@ class Questions:
         if self._given.get("drbd") or self._given["device"] or not (self._asking and self._machine.has("drbdadm")):
             return bool(self._given.get("drbd"))
         more = ": drbd (each server has its own disk) or shared (both see one disk)"
-        return self._answer(KIND, more, "", "drbd", lambda text: reading.one_of(text, ("drbd", "shared"))) == "drbd"
+        return self._answer(KIND, more, "", "", lambda text: reading.one_of(text, ("drbd", "shared"))) == "drbd"
 
     def _device(self, own: bool) -> str:
         option = str(self._given["device"])

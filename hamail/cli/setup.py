@@ -139,6 +139,12 @@ def init(app: App, /, template: str, cancel: bool, **given: Any) -> None:
 @click.option(
     "--set-mail-aside", "aside", is_flag=True, help="Join although this server has mail of its own. It is kept, unused."
 )
+@click.option(
+    "--set-databases-aside",
+    "databases_aside",
+    is_flag=True,
+    help="Join although this server's PostgreSQL or MariaDB has databases of its own. They are kept, unused.",
+)
 @mail_option
 @start_option
 @test_option

@@ -39,6 +39,12 @@ class DiskForCopy:
                     "Leave --device and --meta-device out",
                 )
             return None
+        if not setup.told.disk_bytes:
+            raise SetupError(
+                f"the DRBD resource {setup.mirror.parameters['resource']} was not made by init, so join cannot know "
+                "its port and settings; nothing was changed",
+                "Copy its resource file from the other server, run drbdadm create-md, and join without --device",
+            )
         group = next(group for group in setup.spec.groups.values() if setup.mirror in group.resources)
         mirrored = Mirrored(
             disk=self._disk(setup.told.disk_bytes),

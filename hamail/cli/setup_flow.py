@@ -31,6 +31,7 @@ class Choices(Struct, frozen=True, kw_only=True):
     test_to: str
     prepare: bool = False
     aside: bool = False
+    databases_aside: bool = False
     wait: bool | None = None
     shrink: bool = False
     overwrite: bool = False

@@ -1,5 +1,6 @@
 """The course of `hamailctl join`. A second server never touches the storage that mail runs on."""
 
+import click
 from msgspec.structs import replace
 
 from hamail.cli import setup_copies
@@ -45,6 +46,7 @@ class Join(Flow):
             view.warn(self.app, [f"{setup.node} was set up before: this machine takes its place, as after a lost disk"])
         view.warn(self.app, setup.remarks)
         mirrored = self._disk.choose(setup)
+        self._agree_on_databases(setup)
         if setup.storage is not None:
             self._as_mail_server(joining, setup, setup.storage, mirrored)
         elif setup.databases:
@@ -61,6 +63,19 @@ class Join(Flow):
         if not setup.witness and not self.app.json:
             view.warn(self.app, fence_trial.remarks_here(setup.spec, setup.node))
         self._conclude(setup.node, setup.spec.name, setup.witness)
+
+    def _agree_on_databases(self, setup: FurtherPlan) -> None:
+        """The first server's data replaces all that a database server has, also what other programs keep there."""
+        for database in (replicated.database for replicated in setup.databases):
+            if self.choices.databases_aside or not (names := database.contents()):
+                continue
+            found = f"{database.title} on this server has databases of its own: {', '.join(names)}"
+            question = f"{found}. The first server's data will take their place. Set them aside?"
+            if not (self.asking and click.confirm(question, err=True)):
+                raise SetupError(
+                    f"{found}; nothing was changed",
+                    "Move those in use to the first server. Then add --set-databases-aside; nothing is deleted",
+                )
 
     def _as_mail_server(
         self, joining: Joining, setup: FurtherPlan, disk: storage.Storage, mirrored: Mirrored | None

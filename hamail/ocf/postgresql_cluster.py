@@ -34,6 +34,7 @@ class Cluster:
         self.fixed_settings = self.etc / "conf.d/zz-hamail.conf"
         self.role_settings = self.state / "role.conf"
         self.raised_limits = self.state / "limits.conf"
+        self.owner_note = self.state / "owner"
         self.drop_in = UNITS / f"{self.unit}.d/hamail.conf"
 
     def __str__(self) -> str:
@@ -63,15 +64,22 @@ class Cluster:
 
     @cached_property
     def owner(self) -> tuple[int, int]:
-        """User and group. Debian gives the configuration to the same user as the data, which may be missing."""
+        """User and group. Debian gives the configuration to the same user as the data, which may be missing.
+
+        Set-up notes them, since that user can replace those files with links to somebody else's.
+        """
+        if noted := text_of(self.owner_note).split():
+            return int(noted[0]), int(noted[1])
         found = (self.etc / "postgresql.conf").stat()
         if found.st_uid == 0:
             found = self.data.stat()
+        if found.st_uid == 0:
+            raise Failure(Code.INSTALLED, f"{self.data} belongs to root, and PostgreSQL does not run as root")
         return found.st_uid, found.st_gid
 
     @contextmanager
     def as_owner(self) -> Iterator[None]:
-        """For writing in the database's folders: a link planted there must not redirect what root writes."""
+        """For writing in the database's folders: neither a planted link nor `data_directory` may lead root."""
         (user, group), before = self.owner, (os.geteuid(), os.getegid())
         os.setegid(group)
         os.seteuid(user)

@@ -85,14 +85,21 @@ def put_aside(cluster: Cluster) -> Path | None:
     while aside.exists():
         count += 1
         aside = Path(f"{stem}-{count}")
-    cluster.data.rename(aside)
+    with cluster.as_owner():
+        cluster.data.rename(aside)
     sync_folder(aside.parent)
     return aside
 
 
 def make_data_folder(cluster: Cluster, folder: Path) -> None:
-    folder.mkdir(0o700, exist_ok=True)
-    os.chown(folder, *cluster.owner, follow_symlinks=False)
+    with cluster.as_owner():
+        folder.mkdir(0o700, exist_ok=True)
+
+
+def _remove(cluster: Cluster, folder: Path) -> None:
+    with cluster.as_owner():
+        if folder.exists():
+            shutil.rmtree(folder)
 
 
 class Follower:
@@ -152,8 +159,7 @@ class Follower:
             why = settings.condition(self.cluster)[1] or "it is to be seeded"
             raise Failure(Code.GENERIC, f"{self.cluster} needs a primary to copy from: {why}")
         new = self.cluster.data.with_name(f"{self.cluster.data.name}.seeding")
-        if new.exists():
-            shutil.rmtree(new)
+        _remove(self.cluster, new)
         said = self._ask_primary(*slot_queries(self.terms.node), SIZE, seconds=self.call.remaining_s())
         needed, free = int(servers.last_line(said)) + SPARE_BYTES, shutil.disk_usage(new.parent).free
         if free < needed:
@@ -164,13 +170,14 @@ class Follower:
         words = ["pg_basebackup", "-D", str(new), "-d", self.source, "-w", "-P", "-c", "fast", "--no-manifest"]
         code, said = self._transfer(words, f"copying from {self.primary}")
         if code:
-            shutil.rmtree(new)
+            _remove(self.cluster, new)
             errors = [line for line in said.splitlines() if "error" in line] or [servers.last_line(said)]
             raise Failure(Code.GENERIC, f"{self.cluster} could not be copied from {self.primary}: {errors[0]}")
         settings.set_condition(self.cluster, Data.PARTIAL, FILLING)
         if aside := put_aside(self.cluster):
             self.call.warn(f"the former data of {self.cluster} is kept in {aside}; remove it when you do not need it")
-        new.rename(self.cluster.data)
+        with self.cluster.as_owner():
+            new.rename(self.cluster.data)
         sync_folder(new.parent)
         self._open_copied()
 

@@ -21,11 +21,13 @@ class Preparation(Protocol):
 
     def found(self) -> list[dict[str, str]]: ...
     def unit(self, parameters: Mapping[str, str]) -> str: ...
+    def contents(self, parameters: Mapping[str, str]) -> list[str]: ...
     def steps(
         self, parameters: Mapping[str, str], node: str, nodes: Mapping[str, str], *, first: bool
     ) -> list[str]: ...
     def prepare(self, parameters: Mapping[str, str], node: str, nodes: Mapping[str, str], *, first: bool) -> None: ...
     def undo(self, parameters: Mapping[str, str]) -> None: ...
+    def remove_key(self, parameters: Mapping[str, str]) -> None: ...
 
 
 def preparation(kind: str) -> Preparation:
@@ -49,6 +51,10 @@ class Database(Struct, frozen=True, kw_only=True):
     @property
     def unit(self) -> str:
         return preparation(self.kind).unit(self.parameters)
+
+    def contents(self) -> list[str]:
+        """The databases that somebody has made in it, if its server runs."""
+        return preparation(self.kind).contents(self.parameters)
 
     def undo(self) -> None:
         preparation(self.kind).undo(self.parameters)

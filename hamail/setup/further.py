@@ -195,6 +195,8 @@ class Joining:
         drbd.require_ready(self._machine)
         known = drbd.configured(self._machine)
         new = [resource for resource in wanted if resource.parameters["resource"] not in known]
+        for resource in (resource for resource in wanted if resource not in new):
+            drbd.require_fitting(self._machine, resource.parameters["resource"], resource.parameters["device"])
         if len(new) > 1:
             names = ", ".join(resource.parameters["resource"] for resource in new)
             raise SetupError(

@@ -11,6 +11,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from hamail.ocf import claim as claims
+from hamail.ocf.drbd_config import without_secret
 from hamail.ocf.ext4 import NotExt4, read_superblock
 from hamail.setup.machine import Machine
 from hamail.setup.place import rewrite
@@ -195,4 +196,4 @@ def prepare(machine: Machine, device: str, mount: str, fstype: str) -> list[str]
 def do(machine: Machine, words: list[str]) -> None:
     done = machine.run(words)
     if done.returncode:
-        raise SetupError(f"{' '.join(words)}: {done.stderr.strip()[-300:] or 'failed'}")
+        raise SetupError(f"{' '.join(words)}: {without_secret(done.stderr).strip()[-300:] or 'failed'}")

@@ -264,6 +264,17 @@ def test_other_data_in_the_primary_s_folder_is_not_promoted(trio: Trio) -> None:
     assert trio.has("n1", "after the backup")
 
 
+def test_the_database_s_user_cannot_make_root_replace_another_folder(trio: Trio) -> None:
+    conf = "/etc/postgresql/*/main/postgresql.conf"
+    trio.lab.run("n3", "mkdir /etc/precious && touch /etc/precious/file")
+    trio.lab.run("n3", f"""runuser -u postgres -- sh -c "echo data_directory = \\'/etc/precious\\' >>$(ls {conf})" """)
+    try:
+        trio.act("n3", "seed", 1)
+        assert trio.lab.run("n3", "find /etc/precious* -user root").stdout == "/etc/precious\n/etc/precious/file\n"
+    finally:
+        trio.lab.run("n3", f"sed -i /precious/d {conf}")
+
+
 def test_wal_for_an_absent_copy_is_bounded(trio: Trio) -> None:
     trio.leave("n2")
     for name in ("max_slot_wal_keep_size", "wal_keep_size"):

@@ -83,6 +83,7 @@ def stop(machine: Machine, copies: Copies) -> None:
         _retire(machine, mirror)
     for database in copies.databases:
         do(machine, ["systemctl", "stop", database.unit])
+        databases.preparation(database.kind).remove_key(database.parameters)
 
 
 def _retire(machine: Machine, mirror: Mirror) -> None:

@@ -218,8 +218,10 @@ class Migration:
         machine, record = self._machine, self.record
         if machine.active("hamail-executor"):
             raise SetupError("hamail was started in the middle of its set-up, so nothing is taken back")
+        failures: list[SetupError] = []
         if record.drbd:
-            drbd.take_back(machine, record.drbd)
+            with _noted_in(failures):
+                drbd.take_back(machine, record.drbd)
         for change in record.mail.changes:
             if change.path.exists() and change.path.read_bytes() == change.new.encode("latin-1"):
                 if change.old:
@@ -231,14 +233,23 @@ class Migration:
                 links.unlink(machine, folder, record.suffix)
         storage.restore_fstab(machine, record.fstab, record.partitions)
         if record.was_mounted:
+            if failures:  # writes behind DRBD's back would make its meta-data lie
+                raise failures[0]
             storage.mount(machine, record.storage)
         for replicated in record.databases if record.databases_changed else ():
-            replicated.database.undo()
+            with _noted_in(failures):
+                replicated.database.undo()
         with contextlib.suppress(SetupError):  # a broken filter must not keep IMAP down as well
             self._restart_filters()
         services.systemctl(machine, "enable", record.mail.disable)
         services.systemctl(machine, "start", record.running)
         self._sync_units()
+        if failures:
+            raise SetupError(
+                "mail is started again without hamail, but not everything could be taken back",
+                "Correct that, and run the command again",
+                tuple(failure.reason for failure in failures),
+            )
         self.note(replace(record, phase=Phase.COPYING, databases_changed=False))
         with contextlib.suppress(SetupError, OSError):  # the storage may be what failed; the next try keeps this mail
             self._fetch_maildrop()
@@ -260,6 +271,15 @@ class Migration:
         if self.record.served:
             (self._machine.path(self.record.storage.mount) / claim.NAME).unlink(missing_ok=True)
         self.close()
+
+
+@contextlib.contextmanager
+def _noted_in(failures: list[SetupError]) -> Iterator[None]:
+    """For a step that must not keep mail from starting."""
+    try:
+        yield
+    except SetupError as error:
+        failures.append(error)
 
 
 @contextlib.contextmanager

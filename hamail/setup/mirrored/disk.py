@@ -117,8 +117,13 @@ def for_further(machine: Machine, device: str, meta: str, needed: int) -> OwnDis
             f"{device} is too small: it has room for {disk.size:,} bytes, and the first server's disk has {needed:,}",
             "Take a larger disk" + (", or put DRBD's meta-data on another one: --meta-device PATH" if fits else ""),
         )
-    found = {each: ", ".join(signatures(machine, each)) for each in filter(None, (device, meta))}
-    return replace(disk, erase={each: what for each, what in found.items() if what})
+    found = {each: signatures(machine, each) for each in filter(None, (device, meta))}
+    for each in (each for each in found if "drbd" in found[each]):
+        raise SetupError(
+            f"{each} has DRBD's meta-data on it. If the other server sees this disk too, it is the one with the mail",
+            f"Only if it is this server's own, and no DRBD uses it any more: wipefs --all --force {each}",
+        )
+    return replace(disk, erase={each: ", ".join(what) for each, what in found.items() if what})
 
 
 def _measured(machine: Machine, device: str, meta: str) -> OwnDisk:

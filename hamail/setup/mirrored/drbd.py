@@ -60,18 +60,37 @@ def require_ready(machine: Machine) -> None:
         raise SetupError(f"{UNIT} starts DRBD at boot, which only hamail may do", f"systemctl disable {UNIT}")
 
 
-def configured(machine: Machine) -> dict[str, set[str]]:
-    """The resources that DRBD knows here, with the devices and ports that they use."""
+def _dump(machine: Machine) -> str:
     done = machine.run(["drbdadm", "dump"])
     if done.returncode and "no resources defined" not in done.stderr + done.stdout:
-        raise SetupError(f"DRBD cannot read its configuration: {done.stderr.strip()[-300:]}", "drbdadm dump")
+        raise SetupError(f"DRBD cannot read its configuration: {_complaint(done.stderr)}", "drbdadm dump")
+    return done.stdout
+
+
+def _complaint(said: str) -> str:
+    return drbd_config.without_secret(said).strip()[-300:] or "failed"
+
+
+def configured(machine: Machine) -> dict[str, set[str]]:
+    """The resources that DRBD knows here, with the devices and ports that they use."""
     return {
         resource.words[1]: {
             *(f"/dev/drbd{text.split()[-1].removeprefix('/dev/drbd')}" for text in resource.values("device")),
             *(text.rpartition(":")[2] for text in drbd_addresses(resource)),
         }
-        for resource in drbd_config.parse(done.stdout).find("resource")
+        for resource in drbd_config.parse(_dump(machine)).find("resource")
     }
+
+
+def require_fitting(machine: Machine, name: str, device: str) -> None:
+    """hamail will demote and stop a resource that it is given, so a stranger with the same name is refused."""
+    found = drbd_config.mistakes(_dump(machine), name, device, major_version(machine))
+    if unsafe := tuple(f"{mistake.text}: {mistake.remedy}" for mistake in found if mistake.unsafe):
+        raise SetupError(
+            f"this machine has a DRBD resource {name} that does not fit the cluster's",
+            "If it serves something else, give it another name",
+            unsafe,
+        )
 
 
 def unused(machine: Machine) -> tuple[str, str]:
@@ -119,7 +138,12 @@ def hand_over(machine: Machine, mirrored: Mirrored, *, first: bool) -> None:
     key = machine.path(drbd_secret_file(name))
     content = text(mirrored, major_version(machine), key.read_text().strip() if key.exists() else "")
     write_whole(RealDisk(), machine.path(mirrored.file), content.encode(), mode=0o600)
-    if name not in configured(machine):
+    try:
+        known = configured(machine)
+    except SetupError:
+        machine.path(mirrored.file).unlink()  # or no drbdadm command would work, for any resource
+        raise
+    if name not in known:
         raise SetupError(f"DRBD does not read {mirrored.file}", 'Add to /etc/drbd.conf: include "drbd.d/*.res";')
     do(machine, ["drbdadm", "create-md", "--force", name])
     if first:
@@ -144,5 +168,5 @@ def down(machine: Machine, name: str) -> None:
     end_s = time.monotonic() + HELD_OPEN_S
     while (done := machine.run(["drbdadm", "down", name])).returncode:
         if "held open" not in done.stderr or time.monotonic() > end_s:
-            raise SetupError(f"drbdadm down {name}: {done.stderr.strip()[-300:] or 'failed'}")
+            raise SetupError(f"drbdadm down {name}: {_complaint(done.stderr)}")
         time.sleep(POLL_S)

@@ -29,7 +29,7 @@ from hamail.ocf.mariadb_settings import (
 from hamail.ocf.process import boottime_s
 from hamail.setup.problem import SetupError
 
-__all__ = ["UNIT", "found", "prepare", "steps", "undo", "unit"]
+__all__ = ["UNIT", "contents", "found", "prepare", "remove_key", "steps", "undo", "unit"]
 
 ASK_S = 10.0
 WAIT_S = 900.0  # as long as Debian's unit gives a start or a stop
@@ -37,6 +37,7 @@ EVERYWHERE = frozenset({"", "*", "::"})
 FOLDERS = ("innodb_data_home_dir", "innodb_log_group_home_dir", "innodb_undo_directory", "aria_log_dir_path")
 FACTS = ("version", "datadir", "bind_address", "log_bin_basename", "ssl_cert", "skip_networking", *FOLDERS)
 OLDEST = (10, 11)
+BUILT_IN = frozenset({"information_schema", "mysql", "performance_schema", "sys"})
 
 
 def unit(parameters: Mapping[str, str]) -> str:
@@ -54,6 +55,13 @@ def found() -> list[dict[str, str]]:
         given = _file_options()
     defaults = {"socket": SOCKET, "datadir": DATADIR}
     return [{name: given[name] for name in defaults if Path(given.get(name, defaults[name])) != Path(defaults[name])}]
+
+
+def contents(parameters: Mapping[str, str]) -> list[str]:
+    if OPTIONS.exists() or not found():
+        return []
+    with _explained(), Session(place_of(parameters).socket, ASK_S) as session:
+        return sorted({row["Database"] for row in session.ask("SHOW DATABASES")} - BUILT_IN)
 
 
 def steps(parameters: Mapping[str, str], node: str, nodes: Mapping[str, str], *, first: bool) -> list[str]:
@@ -123,7 +131,13 @@ def undo(parameters: Mapping[str, str]) -> None:
                 if row["User"].startswith(ACCOUNT):
                     session.ask(f"DROP USER {quoted(row['User'])}@'%'")
         place.lift(*Mark)
-        shutil.rmtree(CERTIFICATES, ignore_errors=True)  # last: while it is there, this is repeated
+        remove_key(parameters)  # last: while it is there, this is repeated
+
+
+def remove_key(parameters: Mapping[str, str]) -> None:
+    """The server's copy of this node's key."""
+    del parameters
+    shutil.rmtree(CERTIFICATES, ignore_errors=True)
 
 
 def _start_alone(place: Place) -> None:

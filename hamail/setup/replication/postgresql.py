@@ -41,6 +41,10 @@ REWIND_CALLS = (
     "pg_read_binary_file(text)",
     "pg_read_binary_file(text, bigint, bigint, boolean)",
 )
+OWN_DATABASES = """
+SELECT datname FROM pg_database WHERE NOT datistemplate
+AND (datname <> 'postgres' OR EXISTS (SELECT FROM pg_stat_user_tables)) ORDER BY 1
+"""
 DROP_IN = """\
 # Written by hamail, which starts and stops this cluster.
 [Unit]
@@ -79,6 +83,15 @@ def unit(parameters: Mapping[str, str]) -> str:
     return _cluster(parameters).unit
 
 
+def contents(parameters: Mapping[str, str]) -> list[str]:
+    cluster = _cluster(parameters)
+    with _explained(cluster):
+        if cluster.prepared or not _exists(cluster) or (server := servers.find(cluster)) is None:
+            return []
+        with _as_owner(server) as session:
+            return [row[0] for row in session.ask(OWN_DATABASES)]
+
+
 def steps(parameters: Mapping[str, str], node: str, nodes: Mapping[str, str], *, first: bool) -> list[str]:
     """What `prepare` will change. Raises SetupError if it would refuse."""
     cluster = _cluster(parameters)
@@ -87,12 +100,13 @@ def steps(parameters: Mapping[str, str], node: str, nodes: Mapping[str, str], *,
         words = [
             f"write {cluster.fixed_settings}: replication over TLS with this node's certificate, on {nodes[node]}",
             f"admit the copies on {', '.join(nodes)} in pg_hba.conf and pg_ident.conf",
+            "from then on, hosts that pg_hba.conf admits already can reach it on that address too",
             f"leave the start of {cluster.unit} to hamail; started by anybody else it is read-only",
         ]
         if cluster.drop_in.exists():
             return words
         if first:
-            return [*words, f"create the roles {AGENT_ROLE} and {COPY_ROLE}, and restart {cluster} once"]
+            return [*words, f"create the roles {AGENT_ROLE} and {COPY_ROLE}, and restart {cluster}"]
         if not _exists(cluster):
             return [f"create the cluster {cluster.name}, whose data is copied from the primary", *words]
         return [f"stop {cluster} and keep {cluster.data} aside; its data is copied from the primary", *words]
@@ -128,7 +142,8 @@ def undo(parameters: Mapping[str, str]) -> None:
     with _explained(cluster):
         aside = text_of(cluster.state / "former-data")
         if not cluster.has_data and aside and Path(aside).exists():
-            Path(aside).rename(cluster.data)
+            with cluster.as_owner():
+                Path(aside).rename(cluster.data)
         data, why = settings.condition(cluster)
         if data is Data.PARTIAL:
             raise SetupError(f"{cluster} cannot serve alone on this node: {why}", "Keep the other server")
@@ -143,6 +158,11 @@ def undo(parameters: Mapping[str, str]) -> None:
         _drop_roles(server)
         _remove_files(cluster)
         server.reload()
+
+
+def remove_key(parameters: Mapping[str, str]) -> None:
+    """The server's copy of this node's key."""
+    (_cluster(parameters).state / "node.pem").unlink(missing_ok=True)
 
 
 def _cluster(parameters: Mapping[str, str]) -> Cluster:
@@ -191,6 +211,11 @@ def _check(cluster: Cluster, node: str, nodes: Mapping[str, str], *, first: bool
         raise SetupError(
             f"{cluster.data} is a mount point, so hamail could not keep it aside when it copies the primary",
             "Move the data into a folder below the mount point",
+        )
+    if cluster.data.parent.stat().st_uid != cluster.owner[0]:
+        raise SetupError(
+            f"{cluster.data.parent} does not belong to the user of {cluster}, who makes a new copy there",
+            "Give that folder to this user, or move the data into a folder below one that it owns",
         )
     if any((cluster.data / "pg_tblspc").glob("*")):
         raise SetupError(f"{cluster} has tablespaces, which hamail cannot copy", "Move their tables to pg_default")
@@ -248,6 +273,7 @@ def _configure(cluster: Cluster, node: str, nodes: Mapping[str, str]) -> None:
     for folder in (clusters.STATE, cluster.state):
         folder.mkdir(exist_ok=True)
         folder.chmod(0o755)
+    put(cluster.owner_note, " ".join(map(str, cluster.owner)))
     settings.copy_certificates(cluster)
     settings.admit(cluster, dict(nodes))
     values = format_settings(_fixed_settings(cluster, nodes[node]))

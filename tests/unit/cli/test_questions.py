@@ -215,7 +215,7 @@ def test_an_answer_can_be_changed_after_the_plan_was_shown(bench: Bench) -> None
 def test_drbd_and_a_running_database_are_offered(bench: Bench) -> None:
     bench.programs.add("drbdadm")
     database = Database(kind="mariadb", name="mariadb")
-    typed = [*SERVERS[:5], "nfs", "", "/dev/disk/by-uuid/1234-5678", "", "", "", "a test", "maybe", "y"]
+    typed = [*SERVERS[:5], "nfs", "", "drbd", "/dev/disk/by-uuid/1234-5678", "", "", "", "a test", "maybe", "y"]
     with CliRunner().isolation(input="".join(f"{line}\n" for line in typed)):
         answers = Questions(App("/nowhere"), bench, False, lambda: [database]).ask(NOTHING)
     assert (answers.drbd, answers.device, answers.databases) == (True, DEVICE, (database,))

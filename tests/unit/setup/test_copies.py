@@ -20,11 +20,12 @@ from hamail.setup import databases, first
 from hamail.setup.databases import Database, Replicated
 from hamail.setup.dissolve import boot, copies
 from hamail.setup.migration.record import Phase
+from hamail.setup.mirrored import drbd
 from hamail.setup.mirrored.disk import OwnDisk
 from hamail.setup.mirrored.drbd import Mirrored
 from hamail.setup.problem import SetupError
 from tests.unit.setup.kit import DEVICE, Bench, answers, layout
-from tests.unit.setup.migration_kit import Killed, Server, write
+from tests.unit.setup.migration_kit import UNITS, Killed, Server, write
 
 MIB = 1 << 20
 NODES = {"n1": "10.0.0.11", "n2": "10.0.0.12"}
@@ -106,6 +107,41 @@ def test_a_switch_that_is_cut_off_or_fails_leads_back(server: Server, monkeypatc
             break
 
 
+def test_mail_comes_back_although_a_database_cannot_be_taken_back(server, monkeypatch) -> None:
+    def refuse(*_: object, **__: object) -> None:
+        raise SetupError("it does not start")
+
+    server = fresh(server, monkeypatch)
+    with monkeypatch.context() as broken:
+        broken.setattr(server, "prepare", refuse)
+        broken.setattr(server, "undo", refuse)
+        with pytest.raises(SetupError):
+            server.switch()
+        with pytest.raises(SetupError, match="mail is started again") as told:
+            server.recover()
+    assert told.value.reasons == ("it does not start",)
+    assert server.units >= UNITS
+    assert server.recover() is Phase.COPYING
+    server.assert_as_before()
+
+
+def test_a_resource_file_that_drbd_rejects_is_removed_and_its_secret_not_shown(server, monkeypatch) -> None:
+    usual = WithCopies.answer
+
+    def answer(self, words):
+        if words[0] == "drbdadm" and (self.root / FILE).exists():
+            return subprocess.CompletedProcess(words, 10, "", 'conflict near shared-secret "c0ffee";')
+        return usual(self, words)
+
+    monkeypatch.setattr(WithCopies, "answer", answer)
+    server = fresh(server, monkeypatch)
+    with pytest.raises(SetupError, match="cannot read its configuration") as told:
+        server.switch()
+    assert "c0ffee" not in told.value.reason
+    assert server.recover() is Phase.COPYING
+    server.assert_as_before()
+
+
 def test_meta_data_never_goes_into_a_file_system(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     server = fresh(server, monkeypatch)
     with pytest.raises(SetupError, match="has grown"):
@@ -179,6 +215,26 @@ def test_a_used_disk_needs_the_explicit_word(ready: Bench, asking: bool, typed: 
         else:
             with pytest.raises(SetupError, match="signature of ext4"):
                 chooser.choose(setup)
+
+
+@pytest.mark.parametrize(
+    ("signatures", "disk_bytes", "refusal"), [("drbd ext4", MIB, "the one with the mail"), ("", 0, "not made by init")]
+)
+def test_no_word_gives_join_a_disk_that_it_would_ruin(ready: Bench, signatures, disk_bytes, refusal) -> None:
+    spec = planned(ready)
+    ready.said[("wipefs",)] = (0, signatures)
+    mirror = next(resource for resource in spec.groups["mail"].resources if resource.name == "disk")
+    setup = SimpleNamespace(mirror=mirror, storage=object(), spec=spec, told=SimpleNamespace(disk_bytes=disk_bytes))
+    with pytest.raises(SetupError, match=refusal):
+        DiskForCopy(App("/nowhere"), ready, DEVICE, "", asking=False, overwrite=True).choose(setup)
+
+
+def test_a_resource_that_only_has_the_same_name_is_not_adopted(ready: Bench) -> None:
+    with pytest.raises(SetupError, match="does not fit"):
+        drbd.require_fitting(ready, "mail", "/dev/drbd0")
+    ours = Mirrored(disk=OwnDisk(device=DEVICE, size=MIB), resource="mail", device="/dev/drbd0", nodes=NODES)
+    ready.said[("drbdadm", "dump")] = (0, drbd.text(ours, 8, ""))
+    drbd.require_fitting(ready, "mail", "/dev/drbd0")
 
 
 def test_the_server_that_stays_boots_without_drbd(ready: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
