@@ -94,12 +94,13 @@ class GroupDriver:
             case fx.Tend():
                 self._tend(action, after, done)
             case fx.Abort():
-                self.m.world.store(self.spec).replicas[self.m.name].aborted = True
+                self.m.world.store(self.spec, name).replicas[self.m.name].aborted = True
                 done(None)
 
     def _tend(self, action: fx.Tend, after: After, done: Done) -> None:
         """What it changes takes effect halfway, and its report is a moment old when it arrives."""
-        store, half_ms = self.m.world.store(self.spec), PROBE_MS if action.job == "monitor" else self.m.start_ms / 2
+        store = self.m.world.store(self.spec, action.resource)
+        half_ms = PROBE_MS if action.job == "monitor" else self.m.start_ms / 2
 
         def work() -> None:
             problem = store.tend(self.m.name, action.job, action.terms)
@@ -130,7 +131,7 @@ class GroupDriver:
         self.m.agents.start(self.spec, spec, self.epoch, after, ended)
 
     def _promote(self, name: ResourceName) -> str:
-        store, terms = self.m.world.store(self.spec), self.terms[name]
+        store, terms = self.m.world.store(self.spec, name), self.terms[name]
         why = store.refuses_promotion(self.m.name, terms)
         if not why:
             store.promote(self.m.name, terms)
@@ -182,11 +183,11 @@ class GroupDriver:
 
         self.monitored.discard(name)
         self._set(name, State.STOPPING)
-        store = self.m.world.stores.get(self.name)
+        stores = self.m.world.stores_of(self.name)
 
         def stop() -> None:
             rest_ms = limit_ms - (self.m.world.now_ns - began_ns) / MS
-            if store is None or kind_of(spec) is not Kind.STORAGE or not store.blocks(self.m.name):
+            if kind_of(spec) is not Kind.STORAGE or not any(store.blocks(self.m.name) for store in stores):
                 takes_ms = self.m.stop_ms * STOP_SHARE[kind_of(spec)]
                 self.m.agents.stop(self.spec, spec, takes_ms, rest_ms, end, after, said)
             elif rest_ms > FROZEN_MS:

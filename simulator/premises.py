@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 from hamail.executor.kinds import Kind
 from hamail.model.copy_reports import Role
 from hamail.model.ids import Epoch, GroupName, ResourceName
-from simulator.replicas import RESOURCE
 from simulator.storage import Mount
 
 if TYPE_CHECKING:
@@ -54,7 +53,7 @@ class Premises:
         self._m.world.checker.outages.taking(self._m, group)
         if thing.kind is Kind.STORAGE:
             self._m.world.lun(group).unmount(self._m.name)
-        store = self._m.world.stores.get(group) if name == RESOURCE else None
+        store = self._m.world.stores.get((group, name))
         if store is not None and store.replicas[self._m.name].role is Role.PRIMARY:
             store.end(self._m.name, orderly=end is not End.GONE)
         del self.things[group][name]

@@ -8,14 +8,16 @@ from typing import TYPE_CHECKING, Literal
 
 from hamail.model.copy_actions import CopyJob
 from hamail.model.copy_reports import CopyReport, CopyTerms, Data, Link, Peer, Role
-from hamail.model.ids import GroupName, NodeName
+from hamail.model.ids import GroupName, NodeName, ResourceName
 
 if TYPE_CHECKING:
     from simulator.world import World
 
 Flavour = Literal["disk", "database", "relay"]
 FLAVOURS: tuple[Flavour, ...] = ("disk", "database", "relay")  # like DRBD, PostgreSQL and MariaDB
-RESOURCE = "data"
+Mixture = Literal[Flavour, "disk+database", "disk+relay"]  # of the stores of one group
+MIXTURES: tuple[Mixture, ...] = (*FLAVOURS, "disk+database", "disk+relay")
+RESOURCES = ("data", "users")
 BEAT_MS = 200
 CATCH_UP_BEATS = 2
 WRITE_BYTES = 1000
@@ -55,13 +57,14 @@ class Replica:
 
 
 class Store:
-    def __init__(self, world: "World", group: GroupName, flavour: Flavour, nodes: tuple[NodeName, ...]) -> None:
+    def __init__(self, world: "World", group: GroupName, resource: ResourceName, flavour: Flavour) -> None:
         self._w = world
         self.group = group
+        self.resource = resource
         self.flavour = flavour
         self.acknowledged = Write(None, 0)
         self.count = 0  # of acknowledgements
-        self.replicas = {node: Replica(self.acknowledged) for node in nodes}
+        self.replicas = {node: Replica(self.acknowledged) for node, m in world.machines.items() if not m.witness}
         self.link_cut = False
         self._unanswered: dict[NodeName, Write] = {}
         world.agenda.after_ms(BEAT_MS, self._beat)

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from hamail.core.why import copy_view
 from hamail.model import commands as c
 from hamail.model.copies import Change
+from simulator.replicas import Store
 
 if TYPE_CHECKING:
     from simulator.script import Script
@@ -43,14 +44,18 @@ class CopyLines:
             c.ApplyConfig(at_ms=self._s.world.wall_ms, spec=spec, source="", expected_revision=state.config.revision)
         )
 
+    def _store(self, group: str) -> Store:
+        """With two, as in `copies=disk+database`, the second."""
+        return max(self._s.world.stores_of(group), key=lambda store: store.resource)
+
     def _link(self, group: str, how: str) -> None:
-        self._s.world.stores[group].link_cut = how == "breaks"
+        self._store(group).link_cut = how == "breaks"
 
     def _crash(self, group: str, node: str) -> None:
-        self._s.world.stores[group].end(node, orderly=False)
+        self._store(group).end(node, orderly=False)
 
     def _writes(self, none: str | None, group: str, duration_ms: str) -> None:
-        store = self._s.world.stores[group]
+        store = self._store(group)
         before = store.count
         self._s.world.run_ms(int(duration_ms))
         if (store.count == before) != bool(none):

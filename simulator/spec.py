@@ -15,6 +15,7 @@ from hamail.model.spec import (
     Requirement,
     ResourceSpec,
 )
+from simulator.replicas import RESOURCES
 
 
 def mail_group(
@@ -41,16 +42,16 @@ def mail_group(
     )
 
 
-def replicated(spec: ClusterSpec, flavour: str, replication: Replication) -> ClusterSpec:
-    """Each group gets a replicated store: a disk under its file system, or a database beside it."""
-    data = ResourceSpec(name="data", agent=f"hamail:{flavour}", replicated=replication)
-    above = ("store",) if flavour == "disk" else ("postfix", "dovecot")
-
-    def with_store(group: GroupSpec) -> GroupSpec:
-        rest = (replace(r, after=(*r.after, data.name)) if r.name in above else r for r in group.resources)
-        return replace(group, resources=(*rest, data))
-
-    return replace(spec, groups={name: with_store(group) for name, group in spec.groups.items()})
+def replicated(spec: ClusterSpec, mixture: str, replication: Replication) -> ClusterSpec:
+    """Each group gets replicated stores: a disk under its file system, a database beside it, or both."""
+    groups = dict(spec.groups)
+    for resource, flavour in zip(RESOURCES, mixture.split("+"), strict=False):
+        store = ResourceSpec(name=resource, agent=f"hamail:{flavour}", replicated=replication)
+        above = ("store",) if flavour == "disk" else ("postfix", "dovecot")
+        for name, group in groups.items():
+            rest = (replace(r, after=(*r.after, resource)) if r.name in above else r for r in group.resources)
+            groups[name] = replace(group, resources=(*rest, store))
+    return replace(spec, groups=groups)
 
 
 def cluster(

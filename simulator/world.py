@@ -6,7 +6,7 @@ from collections.abc import Callable
 from hamail.core.node import effects as fx
 from hamail.core.state.apply import apply, empty_state
 from hamail.model import commands as c
-from hamail.model.ids import DeviceName, GroupName, LogIndex, NodeName
+from hamail.model.ids import DeviceName, GroupName, LogIndex, NodeName, ResourceName
 from hamail.model.messages import AnyMessage, Heartbeat
 from hamail.model.spec import ClusterSpec, GroupSpec
 from hamail.model.state import ClusterState
@@ -19,7 +19,7 @@ from simulator.logs.build import LogKind, build
 from simulator.machine import Machine
 from simulator.mail import EVERY_MS, Clients
 from simulator.network import Network
-from simulator.replicas import FLAVOURS, RESOURCE, Store
+from simulator.replicas import FLAVOURS, Store
 from simulator.storage import Lun
 from simulator.switch import Switch
 from simulator.trace import Trace
@@ -49,7 +49,7 @@ class World:
         self.devices: dict[DeviceName, FenceDevice] = {name: FenceDevice(name) for name in spec.fencing}
         self.feeds = Feeds(self)
         self.luns: dict[GroupName, Lun] = {}  # shared storage
-        self.stores: dict[GroupName, Store] = {}  # replicated ones
+        self.stores: dict[tuple[GroupName, ResourceName], Store] = {}  # replicated ones
         self.switch = Switch()
         self.clients: dict[GroupName, Clients] = {}
         self.remarks: list[tuple[int, str]] = []  # what the world did, as opposed to hamail
@@ -77,8 +77,8 @@ class World:
         self.log = build(log, self)
         self.log.start()
         for group in spec.groups.values():
-            if any(r.replication for r in group.resources):
-                self.store(group)
+            for resource in (r for r in group.resources if r.replication is not None):
+                self.store(group, resource.name)
 
     @property
     def now_ns(self) -> int:
@@ -95,14 +95,16 @@ class World:
             self.luns[group] = Lun(group, rng, self.checker.gate)
         return self.luns[group]
 
-    def store(self, group: GroupSpec) -> Store:
-        """Of a group with a replicated resource. The type of its agent is the flavour."""
-        if group.name not in self.stores:
-            agent = next(r.agent for r in group.resources if r.name == RESOURCE)
+    def store(self, group: GroupSpec, resource: ResourceName) -> Store:
+        """Of a replicated resource. The type of its agent is the flavour."""
+        if (group.name, resource) not in self.stores:
+            agent = next(r.agent for r in group.resources if r.name == resource)
             flavour = next(f for f in FLAVOURS if agent.endswith(f))
-            nodes = tuple(name for name, machine in self.machines.items() if not machine.witness)
-            self.stores[group.name] = Store(self, group.name, flavour, nodes)
-        return self.stores[group.name]
+            self.stores[group.name, resource] = Store(self, group.name, resource, flavour)
+        return self.stores[group.name, resource]
+
+    def stores_of(self, group: GroupName) -> list[Store]:
+        return [store for store in self.stores.values() if store.group == group]
 
     def begin_mail(self, group: GroupName, every_ms: int = EVERY_MS) -> Clients:
         """Clients send and read from now on."""

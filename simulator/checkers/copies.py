@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 from hamail.core.state import copy_rules
 from hamail.core.timing import derive, stretched
 from hamail.model import commands as c
-from hamail.model.ids import GroupName, NodeName
+from hamail.model.ids import NodeName
 from hamail.model.state import ClusterState
-from simulator.replicas import BEAT_MS, RESOURCE, WRITE_BYTES, Store, Write
+from simulator.replicas import BEAT_MS, WRITE_BYTES, Store, Write
 
 if TYPE_CHECKING:
     from simulator.checkers.checker import Checker
@@ -21,7 +21,7 @@ UNSEEN_MS = 3000  # besides a lease: from a write beyond the limit until every n
 class Copies:
     def __init__(self, checker: "Checker") -> None:
         self._checker = checker
-        self._given_up: dict[GroupName, list[Write]] = {}  # acknowledged, and missing on a primary that was forced
+        self._given_up: dict[Store, list[Write]] = {}  # acknowledged, and missing on a primary that was forced
 
     def acknowledges(self, store: Store, node: NodeName, write: Write) -> None:
         if not write.includes(store.acknowledged):
@@ -29,17 +29,16 @@ class Copies:
         self._current_have(store, write)
 
     def committed(self, before: ClusterState, command: c.AnyCommand) -> None:
-        store = self._checker.world.stores.get(getattr(command, "group", ""))
-        if store is None:
+        if not isinstance(command, c.Grant | c.CopyCurrent):
             return
-        if isinstance(command, c.Grant):
-            self._granted(store, before, command.node)
-        if isinstance(command, c.Grant | c.CopyCurrent):
+        for store in self._checker.world.stores_of(command.group):
+            if isinstance(command, c.Grant):
+                self._granted(store, before, command.node)
             self._current_have(store, store.acknowledged)
 
     def _current_have(self, store: Store, write: Write) -> None:
         """A copy whose run has ended counts no more, although the log may not know yet."""
-        for node, copy in self._checker.world.state.group(store.group).copies.get(RESOURCE, {}).items():
+        for node, copy in self._checker.world.state.group(store.group).copies.get(store.resource, {}).items():
             replica = store.replicas[node]
             ended = bool(replica.run) and (replica.run != copy.run or replica.role == "stopped")
             if copy.current and not copy.forced and not ended and not replica.head.includes(write):
@@ -49,10 +48,10 @@ class Copies:
 
     def _granted(self, store: Store, before: ClusterState, node: NodeName) -> None:
         """Without a person's word no more may be missing than `loss` allows."""
-        copy, head = before.group(store.group).copies[RESOURCE][node], store.replicas[node].head
+        copy, head = before.group(store.group).copies[store.resource][node], store.replicas[node].head
         if copy.current or copy.accepted:
             return
-        limit = copy_rules.replicated(before.spec.groups[store.group])[RESOURCE]
+        limit = copy_rules.replicated(before.spec.groups[store.group])[store.resource]
         slack_ms = stretched(derive(before.detection_ms_max, 0).lease_ms) + UNSEEN_MS
         allowed_ms = limit.loss_ms + limit.loss_bytes // WRITE_BYTES * 2 * BEAT_MS + slack_ms
         missing = store.acknowledged.number - head.number
@@ -65,10 +64,10 @@ class Copies:
             return
         if not forced:
             self._checker.found("S18", store.group, f"{node} is promoted, but lacks an acknowledged write")
-        self._given_up[store.group] = [*self._given_up.get(store.group, ())[-3:], store.acknowledged]
+        self._given_up[store] = [*self._given_up.get(store, ())[-3:], store.acknowledged]
         store.acknowledged = head
 
     def overwrites(self, store: Store, node: NodeName, by: Write) -> None:
         head = store.replicas[node].head
-        if any(head.includes(lost) and not by.includes(lost) for lost in self._given_up.get(store.group, ())):
+        if any(head.includes(lost) and not by.includes(lost) for lost in self._given_up.get(store, ())):
             self._checker.found("S19", store.group, f"acknowledged writes that only {node} has left are overwritten")

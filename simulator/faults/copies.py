@@ -9,6 +9,7 @@ from hamail.model.ids import GroupName, NodeName
 from simulator.faults.dice import Dice
 from simulator.faults.fault import Catalogue, Parameters
 from simulator.faults.places import later, where
+from simulator.replicas import Store
 
 if TYPE_CHECKING:
     from simulator.world import World
@@ -20,11 +21,17 @@ def _draw(d: Dice) -> Parameters:
     return {"group": d.of(*d.groups), "for_ms": d.spell_ms()}
 
 
+def _store(world: "World", group: GroupName) -> Store:
+    """With two, each is hit at times."""
+    stores = world.stores_of(group)
+    return stores[world.wall_ms % len(stores)]
+
+
 @copies.kind(63, draw=_draw)
 def replication_link_cut(world: "World", group: GroupName, for_ms: float) -> None:
     """While the nodes hear each other."""
-    store = world.stores[group]
-    world.remark(f"the copies of {group} lose their link")
+    store = _store(world, group)
+    world.remark(f"the copies of {store.resource} of {group} lose their link")
     store.link_cut = True
     later(world, for_ms, lambda: setattr(store, "link_cut", False))
 
@@ -37,9 +44,9 @@ def replication_link_flaps(world: "World", group: GroupName, for_ms: float, ever
 
 @copies.kind(64, draw=lambda d: {"group": d.of(*d.groups), "node": d.of("standby", d.mail_node())})
 def copy_crashes(world: "World", group: GroupName, node: NodeName) -> None:
-    name, store = where(world, node), world.stores[group]
+    name, store = where(world, node), _store(world, group)
     if name in store.replicas and store.replicas[name].role is Role.COPY:
-        world.remark(f"the copy of {group} on {name} crashes")
+        world.remark(f"the copy of {store.resource} of {group} on {name} crashes")
         store.end(name, orderly=False)
 
 

@@ -5,19 +5,22 @@ import random
 from msgspec.structs import replace
 
 from hamail.core.decide import copy_vetoes, placement
+from hamail.core.state import copy_rules
 from hamail.model.copy_reports import Data
-from hamail.model.ids import GroupName
+from hamail.model.ids import GroupName, NodeName
 from hamail.model.reason import code_of
 from hamail.model.spec import Replication
 from simulator.faults import Fault
 from simulator.faults.copies import copies, order
 from simulator.faults.dice import Dice
-from simulator.replicas import FLAVOURS, RESOURCE
+from simulator.replicas import MIXTURES, RESOURCES
 from simulator.trial.plan import Plan
 from simulator.world import World
 
 LIMITS = (Replication(), Replication(), Replication(), Replication(loss_ms=10_000), Replication(loss_bytes=20_000))
 SLOWER = 1.5  # a copy has to catch up before it can take over
+OF_RESOURCES = {"crash_service", "failing_start", "unfit_node", "lying_agent", "hanging_agent", "staying_service"}
+HIT = 0.4  # of those: so many hit a replicated resource instead
 SHARES = (0.05, 0.3)  # of the faults: so many get a fault of copies beside them
 
 
@@ -25,15 +28,22 @@ def with_copies(plan: Plan) -> Plan:
     """A forked log is left out: the rule for copies stands on the log alone."""
     s = plan.settings
     rng = random.Random(f"copies {s.seed}")  # noqa: S311 - reproducible on purpose
-    flavour = rng.choice(FLAVOURS) if len(s.mail) == 2 else "database"
+    mixture = rng.choice(MIXTURES) if len(s.mail) == 2 else "database"
     log = "perfect" if s.log == "malicious" else s.log
-    settings = replace(s, copies=flavour, replication=rng.choice(LIMITS), log=log)
+    settings = replace(s, copies=mixture, replication=rng.choice(LIMITS), log=log)
     dice, share, more = Dice(rng, settings.spec()), rng.choice(SHARES), []
     for fault in plan.faults:
         if dice.share(share):
             kind = dice.of(*copies.kinds)
             more.append(Fault(max(0, fault.at_ms + int(rng.uniform(-3000, 1000))), kind.name, kind.draw(dice)))
-    faults = sorted((replace(f, at_ms=int(f.at_ms * SLOWER)) for f in (*plan.faults, *more)), key=lambda f: f.at_ms)
+    stores = RESOURCES[: mixture.count("+") + 1]
+    usual = [
+        replace(f, parameters={**f.parameters, "resource": dice.of(*stores)})
+        if f.kind in OF_RESOURCES and dice.share(HIT)
+        else f
+        for f in plan.faults
+    ]
+    faults = sorted((replace(f, at_ms=int(f.at_ms * SLOWER)) for f in (*usual, *more)), key=lambda f: f.at_ms)
     return replace(plan, settings=settings, faults=tuple(faults), chaos_ms=int(plan.chaos_ms * SLOWER))
 
 
@@ -43,26 +53,32 @@ def see_to_copies(world: World, group: GroupName, lost_for_good: set[str]) -> No
     if daemon is None or group not in daemon.engine.state.spec.groups:
         return
     state, facts = daemon.engine.state, daemon.engine.facts()
-    records = state.group(group).copies.get(RESOURCE, {})
-    for node, copy in records.items():
-        if world.active_on(group) is not None and copy.diverged and not copy.seed:
+    g, nodes = state.group(group), state.spec.groups[group].nodes
+    for node in nodes:
+        own = copy_rules.copies_on(g, node).values()
+        if world.active_on(group) is not None and any(copy.diverged and not copy.seed for copy in own):
             order(world, "seed", group, node)
-        elif copy.suspended and world.peace:
+        elif world.peace and any(copy.suspended for copy in own):
             order(world, "resume", group, node)
-    stale = [n for n in records if code_of(placement.unfit(state, facts, group, n)) in copy_vetoes.CODES]
-    if world.active_on(group) is None and set(records) <= {*stale, *lost_for_good}:
-        reports = {n: copy_vetoes.report_of(facts, group, RESOURCE, n) for n in stale if n not in lost_for_good}
-        whole = [n for n, seen in reports.items() if seen is not None and seen.data is not Data.PARTIAL]
-        if whole and (owner := state.group(group).owner) in lost_for_good and owner is not None:
-            world.power_off(owner)
+    stale = [n for n in nodes if code_of(placement.unfit(state, facts, group, n)) in copy_vetoes.CODES]
+    if world.active_on(group) is None and set(nodes) <= {*stale, *lost_for_good}:
+
+        def is_whole(node: NodeName) -> bool:
+            reports = (copy_vetoes.report_of(facts, group, resource, node) for resource in g.copies)
+            return all(seen is not None and seen.data is not Data.PARTIAL for seen in reports)
+
+        whole = [node for node in stale if node not in lost_for_good and is_whole(node)]
+        if whole and g.owner in lost_for_good and g.owner is not None:
+            world.power_off(g.owner)
         if whole:
-            order(world, "use", group, max(whole, key=lambda n: (records[n].current, records[n].since)))
+            best = max(whole, key=lambda n: [(c.current, c.since) for c in copy_rules.copies_on(g, n).values()])
+            order(world, "use", group, best)
 
 
 def not_current(world: World) -> list[str]:
     return [
-        f"{group} on {node}"
-        for group in world.stores
-        for node, copy in world.state.group(group).copies.get(RESOURCE, {}).items()
+        f"{resource} of {group} on {node}"
+        for group, resource in world.stores
+        for node, copy in world.state.group(group).copies.get(resource, {}).items()
         if not copy.current
     ]

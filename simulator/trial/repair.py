@@ -106,7 +106,7 @@ class Operators:
             self._trust_devices()
         for name in state.spec.groups:
             self._see_to(name)
-            if name in self._world.stores:
+            if self._world.stores_of(name):
                 see_to_copies(self._world, name, self.lost_for_good)
         self._was_led = self._world.log.leader is not None
 

@@ -7,7 +7,7 @@ from hamail.model.ids import GroupName, NodeName
 from hamail.model.spec import DEFAULT_FAILOVERS, DEFAULT_QUARANTINE, ClusterSpec, Replication, Requirement
 from hamail.model.timings import Timings
 from simulator.logs.build import LogKind
-from simulator.replicas import Flavour
+from simulator.replicas import Mixture
 from simulator.spec import cluster, replicated
 from simulator.world import World
 
@@ -33,7 +33,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     power_on: bool = True  # hamail gives a fenced node its power back
     limited: bool = True  # failovers and returns of nodes are, as configured by default
     mail_every_ms: int = 0  # each client's pause between two steps of a mail; 0 = no clients
-    copies: Flavour | None = None  # of a replicated store in each group
+    copies: Mixture | None = None  # the replicated stores of each group
     replication: Replication = Replication()
 
     def spec(self) -> ClusterSpec:

@@ -5,6 +5,7 @@ The evidence is the clients': they write through the floating address, and note 
 
 import itertools
 import os
+import re
 import select
 import subprocess
 import threading
@@ -137,8 +138,8 @@ class Pair(World):
         file.write_text(file.read_text().partition("[groups.mail]")[0] + group)
         self.database.furnish(node)
 
-    def copy(self, node: str) -> dict:
-        return next((copy for copy in self.group().get("copies", ()) if copy["node"] == node), {})
+    def copy(self, node: str, by: str = "") -> dict:
+        return next((copy for copy in self.group(by).get("copies", ()) if copy["node"] == node), {})
 
     def until_whole(self) -> None:
         self.until(lambda: all(self.copy(name).get("current") for name in MAIL_NODES), PATIENCE_S, "current copies")
@@ -215,6 +216,46 @@ def switchover(pair: Pair) -> None:
         pair.until_whole()
         print(f"switchover: no write for {pair.writers.longest_pause_s(began_s):.1f} s")
     assert pair.kept(source) == kept
+    pair.check_equal()
+
+
+def apart(pair: Pair) -> None:
+    """The two servers lose each other, and both reach the witness: writes go on once the copy is recorded as old."""
+    primary, epoch = pair.active, pair.epoch()
+    with pair.writers.writing():
+        pair.until_written()
+        pair.lab.partition(primary, [other(primary)])
+        pair.until_written()
+        assert pair.copy(other(primary), by=primary)["current"] is False
+        pair.lab.restore()
+        pair.until_whole()
+    assert (pair.active, pair.epoch()) == (primary, epoch)
+    pair.check_equal()
+    pair.check_nothing_lost(other(primary))
+
+
+def cut_off(pair: Pair) -> None:
+    """Only its clients reach the primary, and nobody can fence it: commits wait, and it ends without answering them."""
+    primary = pair.active
+    kept, seen = pair.kept(primary), len(pair.journal(primary, "hamail-executor"))
+
+    def stopped() -> re.Match[str] | None:
+        """A reset by the watchdog would begin another journal."""
+        return re.search(r"group mail is verified stopped.*", pair.journal(primary, "hamail-executor")[seen:])
+
+    with pair.writers.writing():
+        pair.until_written()
+        pair.lab.pdu_mode = "fail"
+        pair.lab.partition(primary, [other(primary), WITNESS])
+        pair.until(stopped, PATIENCE_S, "it lets go")
+        print(stopped()[0])
+        pair.lab.pdu_mode = "ok"
+        pair.until_active(other(primary), PATIENCE_S)
+        pair.until_written()
+        pair.check_nothing_lost(other(primary))
+        pair.lab.restore()
+        pair.until_whole()
+    assert pair.kept(primary) == kept
     pair.check_equal()
 
 

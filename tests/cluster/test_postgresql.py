@@ -60,6 +60,14 @@ def test_a_switchover_loses_nothing(pair: Pair) -> None:
     databases.switchover(pair)
 
 
+def test_without_its_copy_the_primary_goes_on_only_after_the_entry_in_the_log(pair: Pair) -> None:
+    databases.apart(pair)
+
+
+def test_a_primary_that_is_cut_off_acknowledges_nothing_and_stops_in_time(pair: Pair) -> None:
+    databases.cut_off(pair)
+
+
 def test_a_restart_by_hand_is_mended(pair: Pair) -> None:
     with pair.writers.writing():
         pair.until_written()

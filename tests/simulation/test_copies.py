@@ -3,7 +3,7 @@
 import pytest
 
 from simulator.faults.copies import copies
-from simulator.replicas import FLAVOURS
+from simulator.replicas import MIXTURES
 from simulator.trial.draw import focused
 from simulator.trial.run import Run
 from simulator.trial.settings import Settings
@@ -11,8 +11,8 @@ from simulator.trial.settings import Settings
 KINDS = (*(kind.name for kind in copies.kinds), "power_cut", "isolate", "kill_daemon", "mail_nodes_apart")
 
 
-@pytest.mark.parametrize("flavour", FLAVOURS)
-def test_no_acknowledged_write_is_lost(flavour):
-    run = Run(focused(Settings(seed=1, copies=flavour, late_share=0.1), KINDS, faults=25))
+@pytest.mark.parametrize("mixture", MIXTURES)
+def test_no_acknowledged_write_is_lost(mixture):
+    run = Run(focused(Settings(seed=1, copies=mixture, late_share=0.1), KINDS, faults=25))
     assert run.go().failovers
-    assert run.world.stores["mail"].count > 100
+    assert all(store.count > 100 for store in run.world.stores.values())

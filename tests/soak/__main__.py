@@ -74,7 +74,8 @@ def main() -> int:
     parser.add_argument("--detection", default="1s")
     parser.add_argument("--storage", choices=("lun", "drbd"), default="lun", help="a shared disk, or DRBD")
     parser.add_argument("--name", default="soak", help="what the labs' names begin with (default: soak)")
-    parser.add_argument("--kinds", default="", help="only these faults, in turn: " + ", ".join(KINDS))
+    only = "only these faults, in turn, each as KIND or as KIND:active: "
+    parser.add_argument("--kinds", default="", help=only + ", ".join(KINDS))
     words = "; ".join(f"{name}: {what}" for name, what in PLANTS.items())
     parser.add_argument("--plant", default="", choices=list(PLANTS), help=f"a bug that must be found: {words}")
     options = parser.parse_args()

@@ -52,7 +52,7 @@ class Step:
 def steps(seed: str, kinds: Sequence[str] = ()) -> Iterator[Step]:
     """Without end. Every kind comes once before any comes at random, so that a short run is not a lucky one.
 
-    `kinds`: only these, one after the other.
+    `kinds`: only these, one after the other. "power_cut:active" also says whom it hits.
     """
     rng = random.Random(seed)
     first = list(KINDS)
@@ -61,7 +61,7 @@ def steps(seed: str, kinds: Sequence[str] = ()) -> Iterator[Step]:
     while True:
         number += 1
         if kinds:
-            yield Step(number, (_fault(rng, kinds[(number - 1) % len(kinds)]),))
+            yield Step(number, (_fault(rng, *kinds[(number - 1) % len(kinds)].split(":")),))
         else:
             yield Step(number, _faults(rng, first.pop() if first and number % 2 == 0 else ""))
 
