@@ -43,7 +43,7 @@ def create(disks: list[Path], machine: Path, content: Path | None, size_bytes: i
     first = disks[0]
     first.touch()
     if content:
-        lun.create(first, content, mmp=False, size_bytes=size_bytes - METADATA_BYTES)
+        lun.create(first, content, mmp=False, size_bytes=size_bytes - METADATA_BYTES, block=4096)
     os.truncate(first, size_bytes)
     if content:
         for order in (["create-md"], ["set-gi", SAME_DATA]):

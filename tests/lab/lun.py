@@ -47,13 +47,14 @@ class LunPath(FuseFile):
         return b""
 
 
-def create(image: Path, content: Path | None, mmp: bool, size_bytes: int = SIZE_BYTES) -> None:
+def create(image: Path, content: Path | None, mmp: bool, size_bytes: int = SIZE_BYTES, block: int = 0) -> None:
     """Make the LUN: ext4 with a copy of `content`, with multi mount protection if asked for."""
     with image.open("wb") as file:
         file.truncate(size_bytes)
     protection = ["-O", "mmp", "-E", "mmp_update_interval=1"] if mmp else []
     filled = ["-d", str(content)] if content else []
-    command = ["mke2fs", "-q", "-F", "-t", "ext4", *protection, "-L", "mail", *filled, str(image)]
+    sized = ["-b", str(block)] if block else []
+    command = ["mke2fs", "-q", "-F", "-t", "ext4", *sized, *protection, "-L", "mail", *filled, str(image)]
     subprocess.run(command, check=True, timeout=MKE2FS_TIMEOUT_S)
 
 

@@ -35,13 +35,16 @@ LOOP_SET_CAPACITY = 0x4C07
 PROGRAMS = {"drbdadm": "/sbin/drbdadm", "drbdsetup": "/lib/drbd/drbdsetup-84", "drbdmeta": "/sbin/drbdmeta"}
 KERNEL = "console=ttyS0 quiet panic=-1 mitigations=off nokaslr audit=0 lsm=capability cryptomgr.notests tsc=reliable"
 KERNEL += " norandmaps"  # the emulator translates a program again whenever it lies at another address
+KERNEL += " pci=noacpi noreplace-smp rodata=off init_on_alloc=0"  # these and the next halve the time of a boot
+KERNEL += " initcall_blacklist=init_kprobe_trace,slab_sysfs_init,tracer_init_tracefs,trace_eval_init,crypto_kdf108_init"
+PROCESSOR = "qemu64,+rdrand,vendor=GenuineIntel"  # for an AMD of that family the kernel takes a slower way to idle
 
 
 def emulator(node: Node, ports: list[socket.socket]) -> list[str]:
     image, addresses = node.folder / "machine", node.switch.addresses
     words = f"{KERNEL} node={node.name} v4={addresses.v4(node.name)} v6={addresses.v6(node.name)}"
     command = ["nsenter", f"--net=/run/netns/{node.switch.namespace}", "qemu-system-x86_64", "-nodefaults"]
-    command += ["-no-user-config", "-display", "none", "-no-reboot", "-accel", "tcg", "-cpu", "qemu64,+rdrand"]
+    command += ["-no-user-config", "-display", "none", "-no-reboot", "-accel", "tcg", "-cpu", PROCESSOR]
     command += ["-m", "192", "-kernel", f"{image}/vmlinux", "-initrd", f"{image}/initrd", "-append", words]
     command += ["-serial", f"file:{node.folder}/console.log"]
     # What the machine has written is in the host's memory and survives a power cut: a disk without a volatile cache.
