@@ -44,8 +44,9 @@ class Harm:
         return over_ns is None or (key in self._failed and self._c.world.now_ns - over_ns <= within_ns)
 
     def restarts(self, machine: "Machine", group: GroupName, resource: ResourceName) -> None:
-        """The executor is asked to restart it."""
-        ordered = self._c.world.state.group(group).restart is not None
+        """The executor is asked to restart it. A node that is cut off cannot know that an order has become void."""
+        states = [self._c.world.state, *([machine.daemon.engine.state] if machine.daemon is not None else [])]
+        ordered = any(state.group(group).restart is not None for state in states)
         held = machine.executor.groups.get(group) if machine.executor is not None else None
         stuck = held is not None and held.resources.states.get(resource) == "failed"  # its stop, in another's restart
         if not ordered and not stuck and not self._had_failed((machine.name, group, resource), ON_ITS_WAY_NS):
