@@ -62,9 +62,9 @@ quick() {
     suite proof-2 tests/simulation/test_[m-z]*.py tests/model
 }
 
-# On real nodes these have their turn always, and of the other files every tenth: which, says the date.
-ALWAYS="failover fencing_proof reboot"
-SHARES=10
+# On real nodes these have their turn always, and of the other files one in SHARES: which, says the date.
+ALWAYS="drbd_agent failover fencing_proof reboot"
+SHARES=21
 
 todays() { # those of one of the two labs
     number=$(($(date -u +%s) / 86400))

@@ -16,7 +16,7 @@ from tests.simulation.mutants.mutant import Mutant
 from tests.turns import todays
 
 pytestmark = pytest.mark.root
-SEEDS = todays(range(5000, 5025), 2)
+SEEDS = todays(range(5000, 5025), 5)
 
 
 @pytest.fixture

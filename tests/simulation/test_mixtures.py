@@ -10,7 +10,7 @@ from simulator.trial.settings import Settings
 from simulator.trial.tally import Tally
 from tests.turns import todays
 
-SEEDS = todays(range(6), 2)
+SEEDS = todays(range(6), 3)
 LOSSES = ("power_cut", "isolate", "switchover") * 10
 BEYOND = ("pause_guest", "pause_node", "bad_watchdog", "staying_service", "lying_agent", "kill_executor", "isolate")
 EXCUSABLE = {"S1", "S2", "S4", "S5", "S6", "S7", "S12", "O2"}
