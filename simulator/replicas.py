@@ -168,7 +168,7 @@ class Store:
         replica = self.replicas[node]
         if replica.partial:
             return "its data is half copied"
-        if terms.run is not None and replica.role is Role.COPY and replica.run != terms.run:
+        if terms.run is not None and replica.role is Role.COPY and not self.report(node).has_all_of(terms.run):
             return "its server was restarted"
         apart = set(self.report(node).apart) - set(terms.alone)
         return f"it would have to wait for {', '.join(sorted(apart))}" if apart else ""

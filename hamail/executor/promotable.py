@@ -8,8 +8,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from hamail.core.executor import effects as fx
-from hamail.core.executor.events import State
-from hamail.executor import verify
+from hamail.core.executor.events import Failure, State
+from hamail.executor import units, verify
 from hamail.executor.agents import DEGRADED, GENERIC, NOT_RUNNING, SUCCESS, ActionResult, Severity
 from hamail.executor.kinds import Kind, is_own
 from hamail.executor.processes import GRACE_MS, kill_set
@@ -27,6 +27,7 @@ ROLES: dict[int | None, Role] = {
     NOT_RUNNING: Role.STOPPED,
 }
 NOT_PRIMARY = (errno.EMEDIUMTYPE, errno.ENOTRECOVERABLE, errno.ENXIO, errno.ENODEV, errno.ENOENT)
+UPGRADING = "packages are being changed on this node"
 LEAST_MS = 100  # for a `stop` after a `demote` that has used up the time
 
 
@@ -45,6 +46,8 @@ class Promotable(Resource):
             self._context = replace(self._context, copy=terms)
             if self._context.epoch and self.state is not State.UP:
                 return fx.Tended(None, f"it is {self.state}")
+            if job is CopyJob.START and self._upgrading():
+                return fx.Tended(report_of(await self._act(CopyJob.MONITOR)), f"it is started later: {UPGRADING}")
             done = await self._act(job)
             problem = "" if job is CopyJob.MONITOR or done.severity is Severity.OK else done.detail
             if job is not CopyJob.MONITOR and (done.copy is None or problem):
@@ -58,6 +61,16 @@ class Promotable(Resource):
             self.end_monitoring()
             async with self._busy:
                 await self._job("abort", budget_ms, self._action)
+
+    def _upgrading(self) -> bool:
+        return self.kind is Kind.SERVICE and units.packages_change()
+
+    def _suspect(self, failure: Failure, gone: int = 0) -> None:
+        """What others start is not the primary, so they are not waited for. The group leaves a node in an upgrade."""
+        del gone
+        if self._upgrading():
+            failure = Failure(self.spec.name, f"{failure.detail}, while {UPGRADING}", fatal=True)
+        self._fail(failure)
 
     async def left_over(self) -> list[str]:
         try:
@@ -132,7 +145,7 @@ class Promotable(Resource):
                 return _unwatched(done)
             seen = await self._job("monitor", self.timeout_ms("monitor"), self._action)
         run, report = self._context.copy.run if self._context.copy else None, report_of(seen)
-        if run is not None and (report is None or (report.role is Role.COPY and report.run != run)):
+        if run is not None and (report is None or (report.role is Role.COPY and not report.has_all_of(run))):
             detail = "its server was restarted since the copy was last in step, and may have dropped writes"
             return replace(_unwatched(seen), exit_code=GENERIC, detail=detail if report else seen.detail)
         done = await self._job("promote", timeout_ms, self._action, grace_ms=GRACE_MS)

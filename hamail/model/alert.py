@@ -129,6 +129,11 @@ KINDS: dict[str, Kind] = {
     "copy-catching-up": _warning(
         "copy", "it is being filled or resynchronised, and cannot take over until that ends", "hamailctl copies"
     ),
+    "copy-slow": _warning(
+        "copy",
+        "it has received writes that it has not applied yet, and a takeover would have to wait for them",
+        "on {node}: look for a lock, a long query or a slow disk",
+    ),
     "copy-suspended": _warning("copy", "somebody has stopped it", "hamailctl copies resume {group} {node} {resource}"),
     "standby-unfit": _warning(
         "group",

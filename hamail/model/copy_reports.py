@@ -50,6 +50,10 @@ class CopyReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     peers: dict[NodeName, Peer] = {}
     detail: str = ""  # what is wrong, in the agent's words
 
+    def has_all_of(self, run: str) -> bool:
+        """One without a run can lose nothing: a promotion, even an unfinished one, has made all of it durable."""
+        return self.run in (run, "")
+
 
 class CopyTerms(Struct, frozen=True, kw_only=True):
     """What the log says about one node's copy."""

@@ -10,6 +10,7 @@ from hamail.model.state import Phase
 from hamail.model.status import CopyView, GroupView, Status
 from hamail.wording import statement
 
+BACKLOG_MS = 30_000
 BY_STANDING = {
     "standing.diverged": "copy-diverged",
     "standing.old": "copy-old",
@@ -33,16 +34,19 @@ def only_old(group: GroupView, status: Status) -> Alert | None:
     alive = {node.name for node in status.nodes if node.alive}
     others = [c for c in group.candidates if c.node != group.owner]
     stale = [c for c in others if c.node in alive and code_of(c.cause) in copy_vetoes.CODES]
-    if not down or not stale or any(c.eligible for c in others):
+    if not down or not stale or (any(c.eligible for c in others) and not group.retry):
         return None
     lacking = {c.node for c in stale} | {copy.node for copy in group.copies if not copy.current}
     better = [node for node in group.nodes if node not in lacking]
-    if any(node in alive and node != group.owner for node in better):
+    present = any(node in alive and node != group.owner for node in better)
+    if present and not group.retry:
         return None  # it is there, and something else keeps the group from it
     whys = "; ".join(f"{c.node} is not used, because {statement(c.cause)}" for c in stale)
     where = f"the current data is on {' and '.join(better)}" if better else "no copy is known to be complete"
     text = f"{group.name} is down: {where}; {whys}"
     wait = f"bring {' or '.join(better)} back; or " if better else ""
+    if present:
+        text, wait = f"{text}; {group.retry}", f"repair {' or '.join(better)} (hamailctl why); or "
     return alert("only-old-copy", group.name, text, *(c.cause for c in stale), wait=wait, node=stale[0].node)
 
 
@@ -55,8 +59,15 @@ def of_group(group: GroupView, status: Status) -> Iterator[Alert]:
             yield _about("writes-wait", group, copy, text)
         elif copy.node in alive and (name := BY_STANDING.get(code_of(copy.cause))):
             detail = f" ({copy.detail})" if copy.detail and copy.detail not in copy.state else ""
+            for primary in (c for c in group.copies if (c.resource, c.node) == (copy.resource, group.owner)):
+                if primary.detail not in ("", copy.detail):
+                    detail += f" (on {primary.node}: {primary.detail})"
             text = f"the copy of {copy.resource} on {copy.node} is {statement(copy.cause)}{detail}"
             yield _about(name, group, copy, text)
+        elif copy.role == "copy" and (copy.replay_ms or 0) > copy.delay_ms + BACKLOG_MS:
+            late = f"more than {BACKLOG_MS // 1000} s later than it should"
+            text = f"the copy of {copy.resource} on {copy.node} has every write, but applies them {late}"
+            yield _about("copy-slow", group, copy, text)
 
 
 def _about(name: str, group: GroupView, copy: CopyView, text: str) -> Alert:

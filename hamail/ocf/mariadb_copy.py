@@ -4,8 +4,10 @@ MariaDB confirms a transaction once it is in the relay log, and empties that log
 neither of its two threads runs. So a copy is only as good as the present run of the thread that applies.
 """
 
+import os
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 from hamail.ocf import mariadb_gtid as gtid
 from hamail.ocf.codes import Code, Failure
@@ -122,7 +124,7 @@ def follow(place: Place, session: Session, terms: Terms) -> str:
     return ""
 
 
-def apply_all(session: Session, remaining_s: Callable[[], float]) -> None:
+def apply_all(session: Session, remaining_s: Callable[[], float], progress: Callable[[str], None]) -> None:
     """Receive no more, and apply the rest at once. It can be repeated after an interruption."""
     if not session.row("SHOW SLAVE STATUS"):
         return
@@ -132,7 +134,11 @@ def apply_all(session: Session, remaining_s: Callable[[], float]) -> None:
     idle = replica["Slave_SQL_Running"] != "Yes" or replica["SQL_Delay"] != "0"
     if idle and not gtid.reached(applied(session), received):
         _go_on_in_relay_log(session)
-    while not gtid.reached(applied(session), received):
+    told, told_s = applied(session), time.monotonic()
+    while not gtid.reached(position := applied(session), received):
+        if position != told and time.monotonic() > told_s + 1:
+            progress(f"the copy has applied {position} of {received}")
+            told, told_s = position, time.monotonic()
         replica = session.row("SHOW SLAVE STATUS")
         if replica["Slave_SQL_Running"] != "Yes" or remaining_s() < 1:
             why = replica["Last_SQL_Error"] or "it needs more time"
@@ -149,6 +155,14 @@ def _go_on_in_relay_log(session: Session) -> None:
         f"RELAY_LOG_FILE = {quoted(replica['Relay_Log_File'])}, RELAY_LOG_POS = {int(replica['Relay_Log_Pos'])}"
     )
     session.ask("START SLAVE SQL_THREAD")
+
+
+def keep_relay_log(place: Place) -> None:
+    """After a restart it may hold acknowledged transactions that will never be applied. `leave` deletes it."""
+    stem = time.strftime("hamail-relay-%Y%m%d-%H%M%S")
+    for file in place.datadir.glob("relay-bin.[0-9]*"):
+        with suppress(FileExistsError):
+            os.link(file, place.datadir / f"{stem}{file.suffix}-kept", follow_symlinks=False)
 
 
 def leave(session: Session) -> None:

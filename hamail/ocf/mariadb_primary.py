@@ -5,11 +5,11 @@ STATUS and SHOW BINARY LOGS do.
 """
 
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 from hamail.ocf import mariadb_copy as copy
 from hamail.ocf import mariadb_gtid as gtid
+from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.detached import note, noted
 from hamail.ocf.mariadb_client import Row, Session
@@ -28,7 +28,7 @@ POLL_S = 0.005
 CLOSE_BYTES = 1 << 20
 
 
-def promote(place: Place, session: Session, server: Process, terms: Terms, remaining_s: Callable[[], float]) -> None:
+def promote(place: Place, session: Session, server: Process, terms: Terms, call: Call) -> None:
     if session.variable("read_only") in {"0", "OFF"} and place.promoted(server):
         arrange(place, session, terms)
         return
@@ -37,13 +37,15 @@ def promote(place: Place, session: Session, server: Process, terms: Terms, remai
         raise Failure(Code.GENERIC, f"this copy cannot become the primary: {seen.detail}")
     if wrong := differing(session, NEEDED):
         raise Failure(Code.ARGUMENTS, f"MariaDB could lose writes, since {'; '.join(wrong)}")
-    copy.apply_all(session, remaining_s)
+    if terms.forced:
+        copy.keep_relay_log(place)
+    copy.apply_all(session, call.remaining_s, call.progress)
+    place.put(Mark.MEMBER)
+    place.put(Mark.PRIMARY, run_of(server))  # before its thread ends: from here on it has no run, and needs none
     copy.leave(session)
     if not copy.applied(session):
         # Data without any transaction number could not be told from that of a new installation.
         session.ask("SET STATEMENT sql_log_bin = 1 FOR FLUSH PRIVILEGES")
-    place.put(Mark.MEMBER)
-    place.put(Mark.PRIMARY, run_of(server))
     place.lift(Mark.CUT, Mark.DIVERGED)
     arrange(place, session, terms)
     if terms.wait_for:

@@ -18,6 +18,7 @@ from hamail.ocf.process import Process, boottime_s, send, wait_gone
 QUIET_S = 3.0
 ASK_S = 2.0
 KILL_WAIT_S = 10.0
+CLEAN_SHARE = 0.6  # of the time: a large server needs some of it to end even after SIGKILL
 
 
 def quiet(place: Place, seconds: float) -> bool:
@@ -60,7 +61,7 @@ def end(place: Place, server: Process | None, primary: bool, seconds: float) -> 
     if server is not None:
         if not primary or quiet(place, min(QUIET_S, seconds / 2)):
             send([server], signal.SIGTERM)
-            wait_gone([server], end_s - boottime_s())
+            wait_gone([server], (end_s - boottime_s()) * CLEAN_SHARE)
         kill(server)
     if units.systemd_runs() and not (server is None and units.show(UNIT).active == "inactive"):
         units.clear(UNIT, ASK_S if server else 0, KILL_WAIT_S, alone=True)

@@ -113,8 +113,13 @@ class Follower:
         self.source = settings.connection(cluster, self.primary, terms.nodes[self.primary]) if self.primary else ""
 
     def start(self) -> None:
-        if settings.condition(self.cluster)[0] is Data.PARTIAL:
-            self.seed()
+        data, why = settings.condition(self.cluster)
+        if data is Data.PARTIAL:
+            if why == CATCHING_UP and self.primary:  # a further copy would fare no better, and fill the disk
+                servers.shut_down(self.call, self.cluster)
+                self._open_copied()
+            else:
+                self.seed()
             return
         server = servers.find(self.cluster)
         if server is None:
@@ -217,10 +222,14 @@ class Follower:
         settings.set_condition(self.cluster, Data.PARTIAL, CATCHING_UP)
         settings.write_role(self.cluster, self._role(0))
         server = servers.launch(self.call, self.cluster)
-        if not server.answers():
-            said = servers.last_words(self.cluster)
+        try:
+            server.session().close()
+        except NoAnswer as error:
+            said = f"{error}; {servers.last_words(self.cluster)}"
             servers.shut_down(self.call, self.cluster)
-            raise Failure(Code.GENERIC, f"{self.cluster} does not get the WAL that it needs after copying: {said}")
+            raise Failure(
+                Code.GENERIC, f"{self.cluster} was copied, but does not answer: {said}. If WAL is missing, seed it"
+            ) from None
         settings.set_condition(self.cluster, Data.WHOLE)
         self._connect(server, hurry=True)
 

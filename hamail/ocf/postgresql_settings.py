@@ -101,9 +101,8 @@ def copy_certificates(cluster: Cluster) -> bool:
 def admit(cluster: Cluster, nodes: dict[str, str]) -> bool:
     """Root logs in locally as the agent, and these nodes as copies. Returns whether the server needs a reload."""
     rules = [f"local postgres {AGENT_ROLE} peer map={AGENT_ROLE}"]
-    for address in sorted(nodes.values()):
-        network = f"{address}/{128 if ':' in address else 32}"
-        rules.append(f"hostssl replication,postgres {COPY_ROLE} {network} cert map={COPY_ROLE}")
+    # From any address: a host with several cannot choose the one that it connects from.
+    rules.append(f"hostssl replication,postgres {COPY_ROLE} all cert map={COPY_ROLE}")
     rules.append(f"local all,replication {AGENT_ROLE},{COPY_ROLE} reject")
     rules.append(f"host all,replication {AGENT_ROLE},{COPY_ROLE} all reject")
     users = [f"{AGENT_ROLE} root {AGENT_ROLE}", *(f"{COPY_ROLE} {node} {COPY_ROLE}" for node in sorted(nodes))]

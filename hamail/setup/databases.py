@@ -53,7 +53,7 @@ class Database(Struct, frozen=True, kw_only=True):
         return preparation(self.kind).unit(self.parameters)
 
     def contents(self) -> list[str]:
-        """The databases that somebody has made in it, if its server runs."""
+        """The databases that somebody has made in it."""
         return preparation(self.kind).contents(self.parameters)
 
     def undo(self) -> None:

@@ -15,6 +15,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
 from tests.cluster.conftest import NAME, SAY, missing
+from tests.cluster.mail_archives import fetched, reinstall
 from tests.cluster.world import BUILD, World
 from tests.lab import cluster
 from tests.lab.cluster import MAIL_NODES, WITNESS
@@ -49,6 +50,7 @@ PREPARE = "from hamail.setup.replication.{} import prepare; prepare({{}}, {!r}, 
 class Database:
     agent: str  # also the name of its module in hamail.setup.replication
     packages: Sequence[str]
+    server_package: str  # a shell command that prints the name of the package whose upgrade stops the server
     furnish: Callable[[Node], None]  # before the first boot: the server must listen on the floating address
     schema: str  # a shell command on n1: a table `notes (id bigint primary key)`, and a user who may write from afar
     client: Callable[[str], list[str]]  # for an address: reads statements, prints bare rows at once, ends at an error
@@ -257,6 +259,23 @@ def cut_off(pair: Pair) -> None:
         pair.until_whole()
     assert pair.kept(primary) == kept
     pair.check_equal()
+
+
+def upgrade(pair: Pair) -> None:
+    """dpkg installs the server anew on the active node. The group moves, and hamail keeps out of dpkg's way."""
+    primary = pair.active
+    node = pair.nodes[primary]
+    archives = fetched(BUILD, node.run(pair.database.server_package).stdout.split())
+    with pair.writers.writing():
+        pair.until_written()
+        done = reinstall(node, archives)
+        assert not done.returncode, done.stdout + done.stderr
+        pair.until_active(other(primary), PATIENCE_S)
+        pair.until_written()
+        pair.until_whole()
+    assert "while packages are being changed" in pair.told()
+    pair.check_equal()
+    pair.check_nothing_lost(primary)
 
 
 def old_copy_alone(pair: Pair) -> None:

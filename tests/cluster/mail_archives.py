@@ -1,8 +1,9 @@
-"""The packages of Postfix and Dovecot as files, of the release that the lab's nodes run, by the host's own mirrors."""
+"""Packages as files, of the release that the lab's nodes run, by the host's own mirrors."""
 
 import os
 import shutil
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 
 from tests.lab import apt
@@ -12,15 +13,15 @@ from tests.lab.node import Node
 TIMEOUT_S = 300
 
 
-def fetched(folder: Path) -> list[Path]:
+def fetched(folder: Path, packages: Sequence[str] = MAIL_PACKAGES) -> list[Path]:
     """Kept in `folder`, which is made when it is not there."""
-    kept = folder / f"mail-packages-{SUITE}"
+    kept = folder / f"packages-{packages[0]}-{SUITE}"
     if not kept.is_dir():
         work = kept.with_suffix(".partial")
         shutil.rmtree(work, ignore_errors=True)
         apt.update(work)
         (work / "files").mkdir()
-        apt.apt_get(work, Path(os.devnull), work / "files", ["download", *MAIL_PACKAGES])
+        apt.apt_get(work, Path(os.devnull), work / "files", ["download", *packages])
         shutil.move(work / "files", kept)
         shutil.rmtree(work)
     return sorted(kept.glob("*.deb"))

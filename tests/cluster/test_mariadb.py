@@ -33,6 +33,7 @@ def furnish(node: Node) -> None:
 MARIADB = Database(
     agent="mariadb",
     packages=["mariadb-server"],
+    server_package="echo mariadb-server",
     furnish=furnish,
     schema=SCHEMA,
     client=lambda address: [*CLIENT, f"--host={address}", "--unbuffered", "-N", "mail"],
@@ -55,6 +56,10 @@ def test_power_cuts_lose_no_acknowledged_write_and_need_no_full_copy(pair: Pair)
 
 def test_a_switchover_loses_nothing(pair: Pair) -> None:
     databases.switchover(pair)
+
+
+def test_an_upgrade_of_the_package_moves_the_group(pair: Pair) -> None:
+    databases.upgrade(pair)
 
 
 def test_without_its_copy_the_primary_goes_on_only_after_the_entry_in_the_log(pair: Pair) -> None:

@@ -37,6 +37,7 @@ def salvage(folder: str) -> str:
 POSTGRESQL = Database(
     agent="postgresql",
     packages=["postgresql"],
+    server_package="echo postgresql-$(ls /etc/postgresql)",
     furnish=furnish,
     schema=f"runuser -u postgres -- psql -c '{SCHEMA}'",
     client=lambda address: [*PSQL, f"host={address} user=writer dbname=postgres sslmode=disable"],
@@ -58,6 +59,10 @@ def test_power_cuts_of_the_primary_lose_no_acknowledged_row(pair: Pair) -> None:
 
 def test_a_switchover_loses_nothing(pair: Pair) -> None:
     databases.switchover(pair)
+
+
+def test_an_upgrade_of_the_package_moves_the_group(pair: Pair) -> None:
+    databases.upgrade(pair)
 
 
 def test_without_its_copy_the_primary_goes_on_only_after_the_entry_in_the_log(pair: Pair) -> None:

@@ -275,6 +275,16 @@ def test_the_database_s_user_cannot_make_root_replace_another_folder(trio: Trio)
         trio.lab.run("n3", f"sed -i /precious/d {conf}")
 
 
+def test_a_new_copy_that_does_not_start_is_not_copied_again_and_again(trio: Trio) -> None:
+    typo, kept = "$(ls -d /etc/postgresql/*/main/conf.d)/typo.conf", trio.kept("n3")
+    trio.lab.run("n3", f"echo no_such_setting = 1 >{typo}")
+    for action in ("seed", "start", "start"):
+        trio.act("n3", action, 1)
+    trio.lab.run("n3", f"rm {typo}")
+    trio.join("n3")
+    assert trio.kept("n3") == kept + 1
+
+
 def test_wal_for_an_absent_copy_is_bounded(trio: Trio) -> None:
     trio.leave("n2")
     for name in ("max_slot_wal_keep_size", "wal_keep_size"):

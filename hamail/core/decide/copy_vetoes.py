@@ -46,7 +46,7 @@ def own_word(resource: ResourceName, copy: Copy | None, seen: CopyReport | None)
         return None  # it is started when the group is
     if seen is None or seen.role is not Role.COPY:
         return reason("veto.copy_down", resource=resource, detail=seen.detail if seen else "")
-    if copy is not None and seen.run != copy.run:
+    if copy is not None and not seen.has_all_of(copy.run):
         return reason("veto.copy_restarted", resource=resource)
     return None
 

@@ -219,7 +219,9 @@ class Migration:
         if machine.active("hamail-executor"):
             raise SetupError("hamail was started in the middle of its set-up, so nothing is taken back")
         failures: list[SetupError] = []
-        if record.drbd:
+        if record.drbd and record.was_mounted:  # the mail is on that disk, which must not be mounted past DRBD
+            drbd.take_back(machine, record.drbd)
+        elif record.drbd:
             with _noted_in(failures):
                 drbd.take_back(machine, record.drbd)
         for change in record.mail.changes:
@@ -233,8 +235,6 @@ class Migration:
                 links.unlink(machine, folder, record.suffix)
         storage.restore_fstab(machine, record.fstab, record.partitions)
         if record.was_mounted:
-            if failures:  # writes behind DRBD's back would make its meta-data lie
-                raise failures[0]
             storage.mount(machine, record.storage)
         for replicated in record.databases if record.databases_changed else ():
             with _noted_in(failures):
@@ -280,6 +280,8 @@ def _noted_in(failures: list[SetupError]) -> Iterator[None]:
         yield
     except SetupError as error:
         failures.append(error)
+    except OSError as error:
+        failures.append(SetupError(str(error)))
 
 
 @contextlib.contextmanager

@@ -120,8 +120,9 @@ def for_further(machine: Machine, device: str, meta: str, needed: int) -> OwnDis
     found = {each: signatures(machine, each) for each in filter(None, (device, meta))}
     for each in (each for each in found if "drbd" in found[each]):
         raise SetupError(
-            f"{each} has DRBD's meta-data on it. If the other server sees this disk too, it is the one with the mail",
-            f"Only if it is this server's own, and no DRBD uses it any more: wipefs --all --force {each}",
+            f"{each} has DRBD's meta-data on it, so it may be the one with the mail",
+            "To keep it, see 'A server is replaced' in docs/install.md. Only if mail runs on the other server, and "
+            f"that server does not see this disk: wipefs --all --force {each}",
         )
     return replace(disk, erase={each: ", ".join(what) for each, what in found.items() if what})
 

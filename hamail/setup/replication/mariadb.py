@@ -58,10 +58,9 @@ def found() -> list[dict[str, str]]:
 
 
 def contents(parameters: Mapping[str, str]) -> list[str]:
-    if OPTIONS.exists() or not found():
+    if OPTIONS.exists():
         return []
-    with _explained(), Session(place_of(parameters).socket, ASK_S) as session:
-        return sorted({row["Database"] for row in session.ask("SHOW DATABASES")} - BUILT_IN)
+    return sorted({file.parent.name for file in place_of(parameters).datadir.glob("*/db.opt")} - BUILT_IN)
 
 
 def steps(parameters: Mapping[str, str], node: str, nodes: Mapping[str, str], *, first: bool) -> list[str]:
@@ -119,7 +118,7 @@ def undo(parameters: Mapping[str, str]) -> None:
             if server is not None and not primary:
                 with Session(place.socket, WAIT_S) as session:
                     end_s = boottime_s() + WAIT_S
-                    mariadb_copy.apply_all(session, lambda: end_s - boottime_s())
+                    mariadb_copy.apply_all(session, lambda: end_s - boottime_s(), lambda _words: None)
                     mariadb_copy.leave(session)
             mariadb_stop.end(place, server, primary, WAIT_S)
             _start_alone(place)
@@ -135,8 +134,10 @@ def undo(parameters: Mapping[str, str]) -> None:
 
 
 def remove_key(parameters: Mapping[str, str]) -> None:
-    """The server's copy of this node's key."""
+    """The server's copy of this node's key. It cannot start with settings that name it."""
     del parameters
+    if OPTIONS.exists():
+        _write(OPTIONS, "".join(line for line in OPTIONS.read_text().splitlines(True) if not line.startswith("ssl")))
     shutil.rmtree(CERTIFICATES, ignore_errors=True)
 
 

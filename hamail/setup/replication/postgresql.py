@@ -41,6 +41,7 @@ REWIND_CALLS = (
     "pg_read_binary_file(text)",
     "pg_read_binary_file(text, bigint, bigint, boolean)",
 )
+FIRST_OWN_OID = 16384
 OWN_DATABASES = """
 SELECT datname FROM pg_database WHERE NOT datistemplate
 AND (datname <> 'postgres' OR EXISTS (SELECT FROM pg_stat_user_tables)) ORDER BY 1
@@ -86,8 +87,11 @@ def unit(parameters: Mapping[str, str]) -> str:
 def contents(parameters: Mapping[str, str]) -> list[str]:
     cluster = _cluster(parameters)
     with _explained(cluster):
-        if cluster.prepared or not _exists(cluster) or (server := servers.find(cluster)) is None:
+        if cluster.prepared or not _exists(cluster):
             return []
+        if (server := servers.find(cluster)) is None:  # only the server knows their names
+            numbers = sorted(int(folder.name) for folder in cluster.data.glob("base/[0-9]*"))
+            return [f"number {number}" for number in numbers if number >= FIRST_OWN_OID]
         with _as_owner(server) as session:
             return [row[0] for row in session.ask(OWN_DATABASES)]
 
@@ -161,8 +165,14 @@ def undo(parameters: Mapping[str, str]) -> None:
 
 
 def remove_key(parameters: Mapping[str, str]) -> None:
-    """The server's copy of this node's key."""
-    (_cluster(parameters).state / "node.pem").unlink(missing_ok=True)
+    """The server's copy of this node's key. It cannot start with settings that name it."""
+    cluster = _cluster(parameters)
+    with _explained(cluster):
+        if cluster.prepared:
+            lines = text_of(cluster.fixed_settings).splitlines(keepends=True)
+            with cluster.as_owner():
+                put(cluster.fixed_settings, "".join(line for line in lines if not line.startswith("ssl")))
+        (cluster.state / "node.pem").unlink(missing_ok=True)
 
 
 def _cluster(parameters: Mapping[str, str]) -> Cluster:

@@ -114,8 +114,15 @@ def test_use_is_refused_while_the_current_data_is_there(run, backend):
     assert "n1 is up and has the current data" in err
 
 
+def test_the_former_primary_can_be_used_when_the_group_does_not_start_on_its_successor(run, backend):
+    backend.play("store cannot start on n2\ncut n1\nwait 5s\npower on n1\nwait 20s\nexpect mail idle within 5s")
+    assert "repair n2" in alerts(backend)["only-old-copy mail"].next_step
+    assert run("copies", "use", "mail", "n1", "--yes")[0] == 0
+    assert backend.script.world.active_on("mail") == "n1"
+
+
 def test_a_seed_that_fails_is_told(run, backend, monkeypatch):
-    monkeypatch.setattr(backend.script.world.stores["mail"], "_seed", lambda *_: "no room")
+    monkeypatch.setattr(backend.script.world.stores["mail", "data"], "_seed", lambda *_: "no room")
     code, _, err = run("copies", "seed", "mail", "n2", "--yes")
     assert code == 1
     assert "could not be seeded: no room" in err

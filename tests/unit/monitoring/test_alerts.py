@@ -119,6 +119,7 @@ def test_a_healthy_cluster_has_none():
         ({"group": copy("diverged")}, "copy-diverged", "mail/disk@n2", "is kept as it is"),
         ({"group": copy("suspended")}, "copy-suspended", "mail/disk@n2", "is suspended"),
         ({"group": copy("catching_up")}, "copy-catching-up", "mail/disk@n2", "is catching up"),
+        ({"group": copy("current", replay_ms=31_000)}, "copy-slow", "mail/disk@n2", "applies them more than 30 s"),
         ({"group": copy("current", waiting=True)}, "writes-wait", "mail/disk@n2", "wait for a copy"),
         ({"group": {**copy("old"), "left_alone": "n1 is not heard", "candidates": OLD}}, "only-old-copy", "mail",
          "the current data is on n1; n2 is not used, because its copy of disk lacks what was written since"),
