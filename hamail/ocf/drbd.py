@@ -207,8 +207,7 @@ class Resource:
         if users := drbd_users.kill(self.device, self._limit_s()):
             self.call.warn(f"{self.device} is frozen and has to stop; killed its users: {unmount.describe(users)}")
         self.notes.detached.put()
-        if major() >= 9 and self._try("drbdsetup", "secondary", self.name, "--force").code == 0:  # since 9.1.7
-            return
+        # Not DRBD 9's `secondary --force`: it forgets the frozen writes, and the copies then differ unnoticed.
         if state.disk not in drbd_state.LOST_DISKS:
             self._run("drbdsetup", "detach", self.minor, "--force")
         self._run("drbdsetup", "resume-io", self.minor)
@@ -232,6 +231,9 @@ class Resource:
 
     def _disconnect(self) -> State:
         done = self._try("drbdadm", "disconnect", "--force", self.name)
+        if done.code:  # drbdadm no longer finds its `floating` host once the address is gone, as with a pulled cable
+            connection = drbd_config.connection_of(self._run("drbdsetup", "show", self.name), self.name)
+            done = self._try("drbdsetup", "disconnect", *connection, "--force")
         state = self._look()
         if state.connection != "StandAlone":
             raise Failure(Code.GENERIC, f"DRBD resource {self.name} does not disconnect: {done.last_line}")

@@ -28,6 +28,8 @@ resource "{name}" {{
         ping-timeout 20;
         connect-int 2;
         socket-check-timeout 2;
+        timeout 30;
+        ko-count 2;
     }}
     disk {{
 {disk}        on-io-error call-local-io-error;
@@ -43,6 +45,7 @@ _HOST = """\
     }}
 """
 _FENCING = "        fencing resource-and-stonith;\n"
+_PEER_NAME = "        _name peer;\n"  # else drbdadm calls the connection ADDRESS:PORT, which DRBD 9.2 refuses
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,7 +70,7 @@ def render(name: str, device: str, hosts: Sequence[Host], major: int = 8, secret
         device=device,
         handler=HANDLER,
         options="    options {\n        auto-promote no;\n    }\n" if nine else "",
-        net=(_FENCING if nine else "") + login,
+        net=(_FENCING if nine else "") + (_PEER_NAME if nine and not named else "") + login,
         disk="" if nine else _FENCING,
         hosts="".join(_host(host, number if nine else None, named) for number, host in enumerate(hosts)),
     )
@@ -125,6 +128,15 @@ def without_secret(text: str) -> str:
     return re.sub(r'(shared-secret[=\s]+)("(?:[^"\\]|\\.)*"|(?:[^\s;\\]|\\.)+)', r"\1hidden", text)
 
 
+def connection_of(shown: str, name: str) -> list[str]:
+    """How `drbdsetup disconnect` is told the connection. `shown`: what `drbdsetup show NAME` prints."""
+    top = parse(shown)
+    if peers := top.values("_peer_node_id"):  # DRBD 9
+        return [name, peers[0]]
+    hosts = (*top.find("_this_host"), *top.find("_remote_host"))
+    return [address.replace(" ", ":") for host in hosts for address in host.values("address")]
+
+
 def minor_of(device: str) -> int | None:
     match = re.fullmatch(r"/dev/drbd([0-9]{1,7})", device)
     return int(match[1]) if match else None
@@ -172,6 +184,9 @@ def mistakes(dump: str, name: str, device: str, major: int) -> list[Mistake]:
         if not any(HANDLER in value for value in resource.values(event) or common.values(event)):
             text = f"DRBD does not tell hamail about {loss} of {name}"
             found.append(Mistake(event, text, f'add {event} "{HANDLER} {event}"; to its handlers'))
+    if "0" in (resource.values("ko-count") or common.values("ko-count")):
+        text = f"ko-count of DRBD resource {name} is 0, so a hanging disk of the copy stalls the primary without end"
+        found.append(Mistake("ko-count", text, f"set ko-count to 2 on both nodes and run drbdadm adjust {name}"))
     return found
 
 

@@ -22,7 +22,6 @@ class State:
     replication: str = "Off"
     peer_disk: str = "DUnknown"
     out_of_sync: int | None = None  # bytes
-    failing: bool = False  # DRBD 9 after a forced demotion
     stored: str = "Consistent"  # while it is down: what the metadata says of the disk
 
     @property
@@ -58,7 +57,6 @@ def parse(events: str) -> State:
         replication=seen.get("peer-device replication", State.replication),
         peer_disk=seen.get("peer-device peer-disk", State.peer_disk),
         out_of_sync=int(kib) << 10 if kib.isdecimal() else None,
-        failing=seen.get("resource force-io-failures") == "yes",
     )
 
 
@@ -68,7 +66,7 @@ def update(notes: Notes, state: State) -> None:
         notes.end_promotion()
     if state.primary or state.connected:
         notes.split.remove()
-    if not state.role or not (state.disk in LOST_DISKS or state.failing):
+    if not state.role or state.disk not in LOST_DISKS:
         notes.detached.remove()
     if state.in_sync:
         notes.failed.remove()
@@ -99,7 +97,7 @@ def judge(state: State, terms: Terms, notes: Notes) -> CopyReport:
 
 def running(state: State, notes: Notes) -> bool:
     """Not if a start or a stop was interrupted, or an abort has left it without its disk."""
-    return bool(state.role) and not (notes.detached and (state.disk in LOST_DISKS or state.failing))
+    return bool(state.role) and not (notes.detached and state.disk in LOST_DISKS)
 
 
 def _data(state: State, terms: Terms, notes: Notes) -> tuple[Data, str]:

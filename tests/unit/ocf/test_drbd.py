@@ -21,13 +21,14 @@ exists device name:r0 volume:0 minor:0 disk:UpToDate size:262100 read:0 written:
 exists peer-device name:r0 peer-node-id:0 conn-name:peer volume:0 replication:Off peer-disk:DUnknown out-of-sync:12
 exists -
 """
-# After the format strings of drbd-utils.
+# From DRBD 9.2.12, with fewer statistics.
 EVENTS_9 = """\
 exists resource name:r0 role:Secondary suspended:no force-io-failures:no may_promote:no promotion_score:10102
-exists connection name:r0 peer-node-id:1 conn-name:n2 connection:Connected role:Primary
-exists device name:r0 volume:0 minor:0 backing_dev:/dev/vg/mail disk:UpToDate client:no open:no quorum:yes
-exists peer-device name:r0 peer-node-id:1 conn-name:n2 volume:0 replication:Established peer-disk:UpToDate out-of-sync:0
-exists path name:r0 peer-node-id:1 conn-name:n2 local:ipv4:192.0.2.1:7789 peer:ipv4:192.0.2.2:7789 established:yes
+exists connection name:r0 peer-node-id:0 conn-name:peer connection:Connected role:Primary congested:no
+exists device name:r0 volume:0 minor:0 backing_dev:/dev/lun disk:UpToDate client:no quorum:yes size:16344
+exists peer-device name:r0 peer-node-id:0 conn-name:peer volume:0 replication:Established peer-disk:UpToDate \
+peer-client:no resync-suspended:no out-of-sync:0
+exists path name:r0 peer-node-id:0 conn-name:peer local:ipv4:10.88.1.12:7789 peer:ipv4:10.88.1.11:7789 established:yes
 exists -
 """
 FROZEN, COPY = drbd_state.parse(EVENTS_8), drbd_state.parse(EVENTS_9)
@@ -172,6 +173,24 @@ def test_the_rendered_file_has_no_mistakes(major):
 )
 def test_what_would_break_the_rule_is_found(right, wrong, name):
     assert names(drbd_config.render("r0", "/dev/drbd0", HOSTS, 9).replace(right, wrong), 9) == [name]
+
+
+def test_drbd_9_gets_a_name_for_a_connection_between_addresses():
+    named = [replace(host, name=f"n{number}") for number, host in enumerate(HOSTS)]
+    texts = [drbd_config.render("r0", "/dev/drbd0", *how) for how in ((HOSTS, 9), (named, 9), (HOSTS, 8))]
+    assert ["_name peer;" in text for text in texts] == [True, False, False]
+
+
+def test_waiting_without_end_for_a_hanging_disk_is_a_mistake_but_safe():
+    text = drbd_config.render("r0", "/dev/drbd0", HOSTS).replace("ko-count 2", "ko-count 0")
+    assert [(m.name, m.unsafe) for m in drbd_config.mistakes(text, "r0", "/dev/drbd0", 8)] == [("ko-count", False)]
+
+
+def test_the_connection_is_found_in_what_the_kernel_shows():
+    eight = "resource r0 { _remote_host { address ipv6 [::2]:7789; } _this_host { address ipv6 [::1]:7789; } }"
+    nine = 'resource "r0" { _this_host { node-id 0; } connection { _peer_node_id 1; path { _this_host ipv4 a:1; } } }'
+    assert drbd_config.connection_of(eight, "r0") == ["ipv6:[::1]:7789", "ipv6:[::2]:7789"]
+    assert drbd_config.connection_of(nine, "r0") == ["r0", "1"]
 
 
 def test_the_section_common_counts_where_the_resource_is_silent():
