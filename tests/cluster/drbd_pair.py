@@ -1,12 +1,14 @@
 """Two nodes on real DRBD whose agent is called by a test, with the variables that hamail would set."""
 
 import json
+import os
 import shlex
 import subprocess
 import time
 from collections.abc import Callable
 from typing import Any
 
+from hamail.executor.promotable import NOT_PRIMARY
 from tests.lab import drbd
 from tests.lab.cluster import MAIL_NODES
 from tests.lab.lab import Lab
@@ -61,7 +63,8 @@ class Pair:
 
     def read_only(self, node: str) -> bool:
         """What the executor looks at after a demotion, here in the real kernel."""
-        return drbd.run(self.lab.nodes[node], "cat /sys/dev/block/147:0/ro || echo 1").strip() == "1"
+        said = drbd.run(self.lab.nodes[node], f"cat /sys/dev/block/147:0/ro; head -c0 {drbd.DEVICE} 2>&1; true")
+        return said.startswith("1\n") or any(os.strerror(number) in said for number in NOT_PRIMARY)
 
     def writer(self, node: str) -> subprocess.Popen[str]:
         return self.lab.nodes[node].popen(["python3", "-c", WRITER], stdin=subprocess.PIPE, stdout=subprocess.PIPE)

@@ -86,7 +86,8 @@ def test_a_power_cut_moves_mail_and_the_old_copy_alone_is_never_promoted(pair: W
     mail_flows(pair)
     pair.lab.cut(second)
     pair.lab.on(first)
-    pair.until(lambda: "Secondary/" in drbd.state(pair.nodes[first]), PATIENCE_S, "the old copy runs")
+    seeking = ("WFConnection Secondary/", "Connecting Secondary/")  # in the words of DRBD 8.4 and 9
+    pair.until(lambda: drbd.state(pair.nodes[first]).startswith(seeking), PATIENCE_S, "the old copy runs")
     assert drbd.state(pair.nodes[first]).endswith("Consistent/DUnknown"), "DRBD does not know that it is old"
     pair.until(lambda: "only-old-copy mail" in pair.alerts(WITNESS), PATIENCE_S, "the alert")
     pair.never(lambda: pair.holds(first), 3, "an old copy is served")

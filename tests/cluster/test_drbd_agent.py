@@ -1,4 +1,4 @@
-"""hamail:drbd and its handler keep the contract for replicated data, on Debian's real DRBD."""
+"""hamail:drbd and its handler keep the contract for replicated data, on real DRBD."""
 
 import select
 import subprocess
@@ -94,6 +94,24 @@ def test_a_frozen_primary_lets_go_without_an_acknowledgement_or_a_split_brain(pa
     assert pair.lab.run("n2", "ls /run/hamail-agents | grep -e alone -e promoted", check=False).stdout == ""
 
 
+def test_a_primary_that_has_lost_its_address_lets_go_and_leaves_no_difference(pair: Pair) -> None:
+    writer = hanging_write(pair, 26)
+    address = f"{pair.lab.addresses.v4('n1')}/24 dev eth0"
+    drbd.run(pair.lab.nodes["n1"], f"ip address del {address}")
+    try:
+        pair.call("n1", "abort")
+        assert writer.communicate(timeout=30)[0] == ""
+        pair.call("n1", "demote")
+        assert pair.read_only("n1")
+    finally:
+        drbd.run(pair.lab.nodes["n1"], f"ip address add {address}")
+    pair.lab.heal()
+    pair.call("n1", "start")
+    pair.call("n1", "replicate")
+    pair.in_sync()
+    assert pair.stored("n1") == pair.stored("n2"), "the write that only n1 got"
+
+
 def test_a_copy_that_says_goodbye_is_stale_and_forcing_it_needs_a_seed_of_the_other(pair: Pair) -> None:
     pair.call("n2", "stop")
     assert pair.link("n1") == "left-behind"
@@ -131,7 +149,8 @@ def test_a_disk_that_was_detached_is_not_whole_after_a_reboot(pair: Pair) -> Non
     pair.lab.switch.cut_replication()
     pair.lab.on("n2")
     pair.call("n2", "start")
-    assert pair.state("n2").endswith("Consistent/DUnknown"), "DRBD itself has forgotten it"
+    if drbd.major(pair.lab.nodes["n2"].folder / "machine") < 9:
+        assert pair.state("n2").endswith("Consistent/DUnknown"), "DRBD itself has forgotten it"
     assert pair.report("n2")["data"] == "stale"
     pair.call("n2", "promote", 1, alone="n1")
     pair.call("n1", "replicate", alone="n2")

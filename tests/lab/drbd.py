@@ -5,6 +5,7 @@ In a node /dev/lun is the backing disk and /dev/drbd0 the replicated one.
 
 import marshal
 import os
+import re
 import shutil
 import socket
 import struct
@@ -19,7 +20,16 @@ RESOURCE = "r0"
 DEVICE = "/dev/drbd0"
 METADATA_BYTES = 1 << 20
 SAME_DATA = "1122334455667788:0:0:0:1:1"  # for drbdmeta: generations, then the flags consistent and up to date
+METADATA = {
+    8: ("v08", [["create-md"], ["set-gi", SAME_DATA]]),
+    9: ("v09", [["create-md", "1"], ["set-gi", "--node-id=0", SAME_DATA]]),
+}
 COMMON = "global {\n    usage-count no;\n}\n"
+
+
+def major(machine: Path) -> int:
+    """Of the DRBD that a storage machine boots from this folder."""
+    return int((machine / "version").read_text().partition(".")[0])
 
 
 def furnish(node: Node, machine: Path, configured: bool) -> None:
@@ -35,7 +45,7 @@ def furnish(node: Node, machine: Path, configured: bool) -> None:
     cluster.write(node.root / "etc/drbd.d/global_common.conf", COMMON)
     if configured:
         hosts = [Host(address=node.switch.addresses.v4(name), disk="/dev/lun") for name in cluster.MAIL_NODES]
-        cluster.write(node.root / f"etc/drbd.d/{RESOURCE}.res", render(RESOURCE, DEVICE, hosts))
+        cluster.write(node.root / f"etc/drbd.d/{RESOURCE}.res", render(RESOURCE, DEVICE, hosts, major(machine)))
 
 
 def create(disks: list[Path], machine: Path, content: Path | None, size_bytes: int) -> None:
@@ -46,8 +56,9 @@ def create(disks: list[Path], machine: Path, content: Path | None, size_bytes: i
         lun.create(first, content, mmp=False, size_bytes=size_bytes - METADATA_BYTES, block=4096)
     os.truncate(first, size_bytes)
     if content:
-        for order in (["create-md"], ["set-gi", SAME_DATA]):
-            command = [str(machine / "root/sbin/drbdmeta"), "--force", "-", "v08", str(first), "internal", *order]
+        form, orders = METADATA[major(machine)]
+        for order in orders:
+            command = [str(machine / "root/sbin/drbdmeta"), "--force", "-", form, str(first), "internal", *order]
             subprocess.run(command, check=True, capture_output=True, stdin=subprocess.DEVNULL, timeout=60)
         _record_size(first, size_bytes)
     for disk in disks[1:]:
@@ -76,5 +87,17 @@ def run(node: Node, script: str, timeout_s: float = 60) -> str:
 
 def state(node: Node) -> str:
     """As the kernel says it: `Connected Primary/Secondary UpToDate/UpToDate`; empty while DRBD is down."""
+    if major(node.folder / "machine") >= 9:
+        return _in_old_words(run(node, "drbdsetup events2 --now"))
     words = run(node, "cat /proc/drbd").split()
     return " ".join(word[3:] for word in words if word[:3] in ("cs:", "ro:", "ds:"))
+
+
+def _in_old_words(events: str) -> str:
+    """DRBD 9 has no states in /proc/drbd."""
+    seen = dict(re.findall(r"(\S+?):(\S+)", events))
+    roles = re.findall(r" role:(\S+)", events)
+    if "peer-disk" not in seen:
+        return ""
+    link = seen["connection"] if seen["replication"] in ("Off", "Established") else seen["replication"]
+    return f"{link} {'/'.join(roles)} {seen['disk']}/{seen['peer-disk']}"

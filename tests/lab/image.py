@@ -130,6 +130,7 @@ class Images:
 
         packages = self._cached("kernel", [base.name, *storage_image.PACKAGES, *storage_image.UNPACKED], fetch)
         key = [packages.name, *(file.read_text() for file in storage_image.SOURCES)]
+        key += [hashlib.sha256(file.read_bytes()).hexdigest() for file in storage_image.own_modules()]
         return self._cached("machine", key, lambda to: storage_image.build(to, packages, base))
 
     def package(self) -> Path:

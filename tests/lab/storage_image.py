@@ -1,6 +1,10 @@
-"""What a storage machine boots: Debian's kernel with its DRBD, and a root in memory with drbd-utils and Python."""
+"""What a storage machine boots: Debian's kernel with its DRBD, and a root in memory with drbd-utils and Python.
+
+HAMAIL_LAB_DRBD_MODULES names a folder with the modules of another DRBD, built for that kernel.
+"""
 
 import lzma
+import os
 import re
 import shutil
 import struct
@@ -13,6 +17,7 @@ from tests.lab import apt
 
 PACKAGES = ("linux-image-amd64", "drbd-utils", "busybox-static")
 MODULES = ("virtio_pci", "virtio_blk", "virtio_net", "virtio_console", "crc32c_generic", "drbd")
+TRANSPORT = "drbd_transport_tcp"  # only DRBD 9 has it
 UNPACKED = ("*/boot/vmlinuz*", "*/virtio*.ko*", "*failover.ko*", "*/crc32c_generic.ko*", "*/kernel/lib/*", "*/drbd.ko*")
 SERVER = Path(__file__).parent / "files/storage_machine"
 SOURCES = (Path(__file__), SERVER)
@@ -41,6 +46,16 @@ echo $$ $DRBD_RESOURCE "$@" >/run/questions
 read status </run/answer$$
 exit $status
 """
+
+
+def own_modules() -> list[Path]:
+    """Those that take the place of Debian's."""
+    folder = os.environ.get("HAMAIL_LAB_DRBD_MODULES")
+    if not folder:
+        return []
+    if not Path(folder, "drbd.ko").is_file():
+        raise RuntimeError(f"HAMAIL_LAB_DRBD_MODULES: {folder} has no drbd.ko")
+    return sorted(Path(folder).glob("*.ko"))
 
 
 def fetch(target: Path, lists: Path, base: Path) -> None:
@@ -114,6 +129,11 @@ def _python(root: Path, base: Path) -> None:
 def _modules(packages: Path) -> dict[str, bytes]:
     """Each after those that it needs. What has no file is built into the kernel."""
     files = {file.name.partition(".")[0]: file for file in (packages / "usr/lib/modules").rglob("*.ko*")}
+    kernel = next(packages.glob("usr/lib/modules/*")).name
+    for file in own_modules():
+        if (built_for := _field(file.read_bytes(), "vermagic").split()[0]) != kernel:
+            raise RuntimeError(f"{file} was built for Linux {built_for}, but the storage machines boot {kernel}")
+        files[file.stem] = file
     ordered: dict[str, bytes] = {}
 
     def add(name: str) -> None:
@@ -124,7 +144,7 @@ def _modules(packages: Path) -> dict[str, bytes]:
                 add(needed)
             ordered[name] = content
 
-    for name in MODULES:
+    for name in (*MODULES, TRANSPORT):
         add(name)
     return ordered
 

@@ -21,7 +21,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from tests.lab import lun
+from tests.lab import drbd, lun
 from tests.lab.arrivals import Arrivals
 from tests.lab.fuse import DIRECT_IO, OPEN, READ, WRITE, FuseFile
 from tests.lab.lab import Lab
@@ -120,6 +120,8 @@ class Commands:
         self.numbers = itertools.count()
         self.waiting: dict[int, queue.SimpleQueue] = {}
         self.files: dict[str, bytes] = {}
+        nine = drbd.major(node.folder / "machine") >= 9
+        self.programs = (PROGRAMS | {"drbdsetup": "/sbin/drbdsetup"}) if nine else PROGRAMS
 
     def listen_to_machine(self) -> None:
         while True:
@@ -149,7 +151,7 @@ class Commands:
             release = bool({"secondary", "down"} & set(words)) and not self.device.mounted()
             number, ended = next(self.numbers), queue.SimpleQueue()
             self.waiting[number] = ended
-            self.tell("run", number, [PROGRAMS.get(program, program), *words], release)
+            self.tell("run", number, [self.programs.get(program, program), *words], release)
             client.send(marshal.dumps(ended.get()))
 
     def configure(self) -> None:
