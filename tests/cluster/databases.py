@@ -226,7 +226,9 @@ def apart(pair: Pair) -> None:
     primary, epoch = pair.active, pair.epoch()
     with pair.writers.writing():
         pair.until_written()
+        assert pair.copy(other(primary))["current"]
         pair.lab.partition(primary, [other(primary)])
+        pair.until_written()  # some of these were acknowledged before the cut
         pair.until_written()
         assert pair.copy(other(primary), by=primary)["current"] is False
         pair.lab.restore()
@@ -294,6 +296,7 @@ def old_copy_alone(pair: Pair) -> None:
     with pair.writers.writing():
         pair.never(lambda: pair.active == old, REFUSED_S, "the old copy was promoted")
     assert len(pair.writers.acknowledged) == count, "a write was acknowledged by the old copy"
+    pair.until(lambda: "only-old-copy mail" in pair.alerts(old), PATIENCE_S, "the alert asks for a decision")
     pair.ctl(old, f"copies use mail {old} --reason test --yes", timeout_s=PATIENCE_S)
     pair.until_active(old, PATIENCE_S)
     given_up = sorted(set(pair.writers.acknowledged) - pair.rows(old))

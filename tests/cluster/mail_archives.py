@@ -33,5 +33,6 @@ def reinstall(node: Node, archives: list[Path]) -> "subprocess.CompletedProcess[
     folder.mkdir(parents=True, exist_ok=True)
     for archive in archives:
         shutil.copy(archive, folder)
-    command = f"DEBIAN_FRONTEND=noninteractive dpkg --force-unsafe-io --force-confold -i {ARCHIVES}/*.deb"
+    files = " ".join(f"{ARCHIVES}/{archive.name}" for archive in archives)
+    command = f"DEBIAN_FRONTEND=noninteractive dpkg --force-unsafe-io --force-confold -i {files}"
     return node.run(command, check=False, timeout_s=TIMEOUT_S)
