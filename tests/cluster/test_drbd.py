@@ -2,6 +2,7 @@
 
 import os
 import re
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -17,6 +18,7 @@ from tests.lab.pdu import Mode
 pytestmark = pytest.mark.alone
 PATIENCE_S = 120.0  # DRBD runs on emulated processors
 DETECTION = os.environ.get("HAMAIL_DRBD_DETECTION", "3s")  # an emergency stop must fit into 1.25 times that
+ROUNDS = int(os.environ.get("HAMAIL_ROUNDS", "1"))
 WRITE = "echo {0} | dd of=/srv/mail/{0} conv=fsync status=none && sync /srv/mail"
 
 
@@ -51,6 +53,12 @@ def current(world: World, node: str, by: str = "") -> bool:
     return next(copy["current"] for copy in world.group(by)["copies"] if copy["node"] == node)
 
 
+def slowly(reached: bool) -> bool:
+    """The emulators need the processors more than a test that asks all the time."""
+    time.sleep(0 if reached else 0.5)
+    return reached
+
+
 def mail_flows(world: World) -> None:
     before = world.load.progress().acknowledged
     world.until(lambda: world.load.progress().acknowledged > before + 2, PATIENCE_S, "mail is accepted")
@@ -76,6 +84,19 @@ def test_without_its_link_the_primary_writes_again_only_after_the_entry_in_the_l
     assert "lacks what was written" in pair.ctl(active, "switchover mail --yes", code=None).stderr
     mail_flows(pair)
     assert (pair.active, pair.epoch()) == (active, epoch)
+
+
+def test_power_cuts_of_the_primary_under_load(pair: World) -> None:
+    """The last test of this file looks for every mail."""
+    for turn in range(ROUNDS):
+        mail_flows(pair)
+        lost = pair.active
+        pair.lab.cut(lost)
+        pair.until(lambda: slowly(pair.group(WITNESS)["owner"] != lost), PATIENCE_S, "the takeover")
+        pair.lab.on(lost)
+        pair.until(lambda: slowly(not pair.unhealthy()), PATIENCE_S, "both copies are current")
+        assert pair.active == other(lost)
+        print(f"power cut {turn + 1}: {pair.load.progress().acknowledged} mails acknowledged", flush=True)
 
 
 def test_a_power_cut_moves_mail_and_the_old_copy_alone_is_never_promoted(pair: World) -> None:
