@@ -33,7 +33,12 @@ def test_the_active_server_hands_over(world: World, order: str) -> None:
     assert node.powered and node.generation == generation
     node.run("systemctl start hamail-executor hamaild")
     world.wait_healthy(30)
-    assert [(m["source"], m["trigger"]) for m in world.moves()] == [(active, "node shut down in order")]
+    (move,) = world.moves()
+    triggers = {"node shut down in order"}
+    if order.split()[1] == "hamail-executor":  # systemctl asks for one unit after the other: it has a head start
+        triggers.add("executor stopped")
+    assert move["source"] == active
+    assert move["trigger"] in triggers
 
 
 def test_hamail_is_stopped_everywhere_as_the_runbook_says(world: World) -> None:

@@ -47,7 +47,8 @@ class Journey:
         self.tell_database("n2", "DROP DATABASE mail")  # its users can only come from the first server
         with Traffic(self.users.clients[0], pause_s=1.0) as traffic:
             traffic.wait_flowing()
-            administrator.make_pair(self.lab, self.profile)
+            aside = " --set-databases-aside" if self.profile.name in administrator.DATABASES else ""
+            administrator.make_pair(self.lab, self.profile, join="{} --yes" + aside)
             traffic.wait_flowing()
         self.cleanup.enter_context(self.recorder)
         self.users.clients = ordinary.clients(self.lab, self.profile, floating=True)

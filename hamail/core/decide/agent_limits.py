@@ -9,7 +9,7 @@ from hamail.model.spec import ResourceSpec
 START_MS = {
     "hamail:drbd": 120_000,
     "hamail:mariadb": 600_000,
-    "hamail:postgresql": 300_000,
+    "hamail:postgresql": 120_000,
     "hamail:filesystem": 120_000,
     "hamail:dovecot": 30_000,
     "hamail:postfix": 60_000,

@@ -438,7 +438,7 @@ def test_mountinfo_names_with_blanks() -> None:
 
 
 def test_failure_codes_are_those_of_the_standard() -> None:
-    assert [int(c) for c in Code] == [0, 1, 2, 3, 4, 5, 6, 7, 126, 190]
+    assert [int(c) for c in Code] == [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 126, 190, 191]
     assert Failure(Code.GENERIC, "x").reason == "x"
     assert find(2**22 + 1) is None
 
