@@ -65,6 +65,7 @@ quick() {
 # On real nodes these have their turn always, and of the other files one in SHARES: which, says the date.
 ALWAYS="drbd_agent failover fencing_proof reboot"
 SHARES=21
+BESIDE_JOURNEY="failover fencing_proof" # the second lab has no time for more, unless all files run
 
 todays() { # those of one of the two labs
     number=$(($(date -u +%s) / 86400))
@@ -77,7 +78,11 @@ todays() { # those of one of the two labs
         *" ${name#test_} "*) ;;
         *) [ -n "$all" ] || [ $((number % SHARES)) = 0 ] || continue ;;
         esac
-        lab=$((1 - lab))
+        case "$all: $BESIDE_JOURNEY " in
+        :*" ${name#test_} "*) lab=0 ;;
+        :*) lab=1 ;;
+        *) lab=$((1 - lab)) ;;
+        esac
         [ "$lab" = "$1" ] || echo "$file"
     done
 }

@@ -13,7 +13,7 @@ from tests.model.variants import VARIANTS, Variant
 from tests.turns import ALL, todays
 
 STATES_MIN = 5_000_000  # of all safe variants together
-TODAYS = todays(VARIANTS, 7)
+TODAYS = todays(VARIANTS, 14)
 
 
 @pytest.fixture(scope="module")

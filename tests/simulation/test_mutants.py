@@ -1,5 +1,5 @@
-"""The simulation is worth nothing unless it finds planted bugs. Here those that are found fast; `make mutants`
-hunts them all.
+"""The simulation is worth nothing unless it finds planted bugs. Those that are found fast take turns here;
+`make mutants` hunts them all.
 """
 
 import pytest
@@ -7,9 +7,10 @@ import pytest
 from tests.simulation.mutants import NUMBERED, UNPLANTED, every, search
 from tests.simulation.mutants.core import durable_yes_and_no_phases, voters_die
 from tests.simulation.mutants.mutant import Mutant
+from tests.turns import todays
 
 MUTANTS = every()
-QUICK = [m for m in MUTANTS if m.quick]
+QUICK = todays([m for m in MUTANTS if m.quick], 4)
 
 
 @pytest.mark.parametrize("mutant", QUICK, ids=lambda m: m.name)
