@@ -263,13 +263,20 @@ class World:
             return f"-- nobody answers: {error}"
 
     def save_logs(self, file: Path, *, mail: bool = True) -> None:
-        """What the nodes have written since this test began, for the reader of a failure."""
-        units = "-u hamaild -u hamail-executor" + (" -u postfix* -u dovecot" if mail else "")
+        """What the nodes have written since this test began, for the reader of a failure.
+
+        Without `mail` only the starts and ends of the mail programs are kept, not each connection.
+        """
+        own = "-u hamaild -u hamail-executor"
+        choices = [f"{own} -u postfix* -u dovecot"] if mail else [own, "-t systemd -t postfix/master"]
         parts = [self.story()]
         for name, node in self.nodes.items():
             command = ["journalctl", "-D", f"{node.root}/var/log/journal", "--no-pager", "-o", "short-precise"]
-            command += ["--since", f"@{self.began_at:.0f}", *units.split()]
-            said = subprocess.run(command, check=False, capture_output=True, text=True, timeout=20).stdout
+            command += ["--since", f"@{self.began_at:.0f}"]
+            said = "".join(
+                subprocess.run(command + choice.split(), check=False, capture_output=True, text=True, timeout=20).stdout
+                for choice in choices
+            )
             parts.append(f"== {name}{'' if node.powered else ', off by now'}\n{said}")
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text("\n".join(parts))
