@@ -49,6 +49,7 @@ def _node(name: NodeName, section: Section) -> NodeSpec:
         witness=section.boolean("witness", False),
         virtual=section.boolean("virtual", False),
         watchdog_device=section.optional_path("watchdog_device"),
+        second_address=section.optional_text("second_address") or UNSET,
     )
     section.finish()
     return spec

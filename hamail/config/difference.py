@@ -74,7 +74,7 @@ def _shown_name(key: str) -> str:
 def _shown(key: str, value: Any) -> str:
     if key in OFF_IF_EMPTY and not value:
         return "off"
-    if value is None or value == "":
+    if value is None or value is msgspec.UNSET or value == "":
         return "not set"
     if key.endswith("_ms"):
         return format_duration(value)

@@ -31,7 +31,7 @@ from hamail.model.reason import Reason, Text, cause_of, reason
 from hamail.model.situation import MOVES_TOLD, SITUATION_SCHEMA, Situation
 from hamail.model.spec import ClusterSpec
 from hamail.model.state import ClusterState, Phase
-from hamail.model.status import STATUS_SCHEMA, GroupView, NodeView, Status
+from hamail.model.status import STATUS_SCHEMA, DeadPath, GroupView, NodeView, Status
 from hamail.model.timings import Timings
 from hamail.model.trouble import Trouble
 from hamail.monitoring import alerts
@@ -61,6 +61,7 @@ class DaemonBackend:
         self._certificates_end = certificates_end
         self._revoked = revoked
         self._board = Board()
+        self.dead_paths: Callable[[], tuple[DeadPath, ...]] = tuple
 
     def now_ms(self) -> int:
         return self._shell.time_ms()
@@ -197,6 +198,7 @@ class DaemonBackend:
             broken_links=links.broken(engine.members, engine.now_ns, engine.timings),
             nodes=tuple(self._node(spec, state, facts, n, ends.get(n, 0)) for n in sorted(spec.nodes)),
             groups=tuple(self._group(state, facts, g) for g in sorted(state.spec.groups)),
+            dead_paths=self.dead_paths(),
             fault=engine.problem,
             last_drill=state.drills[-1] if state.drills else None,
             incidents=tuple(i for i in state.incidents if not i.closed_ms),
@@ -225,6 +227,7 @@ class DaemonBackend:
         return NodeView(
             name=name,
             address=spec.nodes[name].address,
+            second_address=spec.nodes[name].second or "",
             witness=spec.nodes[name].witness,
             alive=heard.alive,
             suspected=heard.suspected,

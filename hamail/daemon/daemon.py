@@ -28,6 +28,7 @@ from hamail.daemon.config_checks import ConfigChecks
 from hamail.daemon.executor_link import ExecutorLink
 from hamail.daemon.mailtests import MailTests
 from hamail.daemon.node_reports import Reports
+from hamail.daemon.path_watch import PathWatch
 from hamail.daemon.prober import Prober
 from hamail.daemon.revocations import Revocations
 from hamail.daemon.revoked_epochs import RevokedEpochsError, RevokedEpochsFile
@@ -36,7 +37,7 @@ from hamail.daemon.shell import Shell, boottime_ns, wall_ms
 from hamail.executor.notify import from_environment
 from hamail.executor.policy import Policy
 from hamail.model.ids import NodeName
-from hamail.model.messages import AnyMessage, ConfigAsk, ConfigTold, MailTestAsk, MailTestTold, Revoked
+from hamail.model.messages import AnyMessage, ConfigAsk, ConfigTold, DeadPaths, MailTestAsk, MailTestTold, Revoked
 from hamail.model.spec import ClusterSpec
 from hamail.transport.certificates import Certificates
 from hamail.transport.transport import Transport
@@ -101,6 +102,8 @@ class Daemon:
         policy = Policy(**msgspec.structs.asdict(node.allow))
         self.configs = ConfigChecks(self.engine, self.transport.send, agents, policy, self.reports.trials)
         self.backend = DaemonBackend(self.shell, self.reports, self.configs, self.certificates.expiries, self._revoked)
+        self.paths = PathWatch(node.node, self.transport.links, self.transport.send)
+        self.backend.dead_paths = self.paths.dead
         self.mail_tests = MailTests(self.engine, self.transport.send, node.executor_socket.parent)
         self.control = ControlServer(self.backend, node.control_socket, node.control_group, self.audit.asked)
         self.control.add(mailtest.route(self.mail_tests.run))
@@ -132,6 +135,7 @@ class Daemon:
         self.shell.start()
         self.prober.start()
         self.room.start()
+        self.paths.start()
         if self.shell.executor is not None:
             self.served.start()
         self.notifier.send("READY=1", f"STATUS={self.engine.problem or 'running'}")
@@ -149,7 +153,7 @@ class Daemon:
         for close in (self.shell.stop, self.reports.close, self.configs.close, self.mail_tests.close):
             with _stopping():
                 close()
-        watches = (self.prober, self.room, self.served, self.certificates, self.revocations)
+        watches = (self.prober, self.room, self.paths, self.served, self.certificates, self.revocations)
         for part in (*watches, self.control, self.audit, self.link):
             with _stopping():
                 await part.stop()
@@ -178,6 +182,8 @@ class Daemon:
             cluster=spec.name,
             peers={name: (n.address, n.port) for name, n in spec.nodes.items() if name != node.node},
             bind=(node.bind_address or me.address, me.port),
+            seconds={name: (n.second, n.port) for name, n in spec.nodes.items() if n.second},
+            second_bind=(me.second, me.port) if me.second else None,
             certificates=Certificates.of(node.certificates),
             on_message=self._on_message,
             on_link=lambda peer, up, why: None,  # the transport itself writes the log line
@@ -210,6 +216,8 @@ class Daemon:
     def _on_message(self, sender: NodeName, message: AnyMessage) -> None:
         if isinstance(message, Revoked):
             self.revocations.hear(sender, message)
+        elif isinstance(message, DeadPaths):
+            self.paths.hear(sender, message)
         elif isinstance(message, ConfigAsk | ConfigTold):
             self.configs.hear(sender, message)
         elif isinstance(message, MailTestAsk | MailTestTold):

@@ -160,6 +160,11 @@ KINDS: dict[str, Kind] = {
         "two nodes live, and at least one of them does not hear the other",
         "hamailctl doctor; then look at the network and the firewalls between {one} and {other}",
     ),
+    "path-down": _warning(
+        "network",
+        "nodes with a second address reach each other over only one network: another cut would separate them",
+        "on {nodes}: check the cable, the interface and the firewall of the {network} network",
+    ),
     "node-not-heard": _warning(
         "node",
         "a mail node is off, cut off, or its hamaild does not run",

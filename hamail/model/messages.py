@@ -112,6 +112,12 @@ class Revoked(Message, frozen=True, kw_only=True, tag="revoked"):
     statement: str
 
 
+class DeadPaths(Message, frozen=True, kw_only=True, tag="dead_paths"):
+    """The peers that I reach over only one of our two networks. Goes past the engine."""
+
+    networks: dict[NodeName, str]  # the one that is down: first | second
+
+
 class ConfigAsk(Message, frozen=True, kw_only=True, tag="config_ask"):
     """Could you take this configuration? Answered by `ConfigTold`; goes past the engine, and decides nothing."""
 
@@ -151,6 +157,7 @@ AnyMessage: TypeAlias = (
     | Ping
     | Pong
     | Revoked
+    | DeadPaths
     | ConfigAsk
     | ConfigTold
     | MailTestAsk

@@ -45,6 +45,12 @@ class NodeSpec(Struct, frozen=True, kw_only=True):
     witness: bool = False
     virtual: bool = False  # a guest: a pause stops its clocks and its watchdog together
     watchdog_device: str | None = None
+    second_address: str | UnsetType = UNSET  # not None, which would be sent: hamail 0.1.0 refuses the field
+
+    @property
+    def second(self) -> str | None:
+        """Its address in a second network, if it has one."""
+        return self.second_address or None
 
 
 class Replication(Struct, frozen=True, kw_only=True):

@@ -19,6 +19,7 @@ STATUS_SCHEMA = 2  # `warnings` and `problems` became `alerts`
 class NodeView(Struct, frozen=True, kw_only=True):
     name: NodeName
     address: str
+    second_address: str = ""
     witness: bool
     alive: bool  # heard within `detection` by this node (itself: always)
     suspected: bool  # a majority of voters miss it
@@ -148,6 +149,13 @@ class GroupView(Struct, frozen=True, kw_only=True):
     copies: tuple[CopyView, ...] = ()
 
 
+class DeadPath(Struct, frozen=True, kw_only=True):
+    """Two nodes with second addresses reach each other over only one network."""
+
+    network: str  # the one that is down: first | second
+    nodes: tuple[NodeName, NodeName]
+
+
 class Status(Struct, frozen=True, kw_only=True):
     schema: int
     cluster: str
@@ -163,6 +171,7 @@ class Status(Struct, frozen=True, kw_only=True):
     nodes: tuple[NodeView, ...]
     groups: tuple[GroupView, ...]
     broken_links: tuple[tuple[NodeName, NodeName], ...] = ()  # both live, and at least one misses the other
+    dead_paths: tuple[DeadPath, ...] = ()
     fault: str = ""  # why this node takes no part until somebody mends it
     last_drill: DrillRecord | None = None
     incidents: tuple[Incident, ...] = ()  # open ones

@@ -15,7 +15,7 @@ from hamail.model.alert import AFTER_REFUTED_FENCE, KINDS, Alert, alert
 from hamail.model.reason import Text, cause_of
 from hamail.model.state import Maintenance, Phase, Term
 from hamail.model.status import GroupView, NodeView, Status
-from hamail.monitoring import copies, devices, standbys, troubles
+from hamail.monitoring import copies, devices, paths, standbys, troubles
 from hamail.wording import say, statement
 from hamail.wording.times import about, clock
 
@@ -44,6 +44,7 @@ def pending(status: Status) -> tuple[Alert, ...]:
         for one, other in status.broken_links:
             text = f"the link between {one} and {other} is broken: both live, but they do not hear each other"
             found.append(alert("link-broken", f"{one}-{other}", text, one=one, other=other))
+        found += paths.of_all(status)
         found += _forgotten(status)
         for incident in status.incidents:
             text = f"incident {incident.id} is open since {clock(incident.opened_ms)}: {incident.title}"

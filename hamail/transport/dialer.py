@@ -53,7 +53,7 @@ class Dialer:
         self.address = address
         self._context = context
         self._cluster = cluster
-        self._source = source
+        self.source = source
         self._revoked = revoked
         self._on_link = on_link
         self._on_refused = on_refused
@@ -66,11 +66,11 @@ class Dialer:
         self._timer: asyncio.TimerHandle | None = None  # of the attempt, or of the pause before the next one
         self._backoff_ms = BACKOFF_FIRST_MS
         self._stopped = False
+        self._outdated = False  # the link was made between other addresses
         self._logged = ("", 0)
         self.why = "not connected yet"
         self.revoked = False  # the link is down because the peer showed a revoked certificate
         self.since_ns = now_ns()
-        self.sent = 0
 
     @property
     def up(self) -> bool:
@@ -91,10 +91,7 @@ class Dialer:
             self._link.close("stopping")
 
     def send(self, frames: list[bytes]) -> bool:
-        if self._link is None or not self._link.write(b"".join(frames)):
-            return False
-        self.sent += len(frames)
-        return True
+        return self._link is not None and self._link.write(b"".join(frames))
 
     def sweep(self, now_ns: int) -> None:
         """Called several times a second: is what we sent still being acknowledged?"""
@@ -110,6 +107,13 @@ class Dialer:
         """From now on with these certificates. The link goes on until one that was made with them takes over."""
         self._context = context
         if not self._stopped and self._attempt is None:
+            self._dial()
+
+    def aim(self, address: Address, source: str | None) -> None:
+        """From now on between these. The link goes on until one that was made between them takes over."""
+        if (address, source) != (self.address, self.source):
+            self.address, self.source, self._outdated = address, source, True
+            self._drop_attempt("dialling another address")
             self._dial()
 
     def look_again(self) -> None:
@@ -139,7 +143,7 @@ class Dialer:
         self._cancel_timer()
         self._attempt_at_ns = self._now_ns()
         try:
-            connecting = begin_connect(self.address, self._source)
+            connecting = begin_connect(self.address, self.source)
         except OSError as error:
             self._not_connected(error)
             return
@@ -203,6 +207,7 @@ class Dialer:
         self._cancel_timer()
         self._attempt = None
         self._link = channel
+        self._outdated = False
         self._progress = Progress(channel.tls, now_ns)
         channel.on_data = _spoke_out_of_turn
         channel.on_closed = self._lost
@@ -250,7 +255,7 @@ class Dialer:
     def _again(self) -> None:
         self._timer = None
         recovered = self._progress is not None and self._progress.stalled_ms(self._now_ns()) < STALL_MS
-        if not recovered:
+        if self._outdated or not recovered:
             self._dial()
 
     def _drop_attempt(self, why: str) -> None:

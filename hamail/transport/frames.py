@@ -2,20 +2,28 @@
 
 import msgspec
 
-from hamail.model.messages import AnyMessage
+from hamail.model.messages import AnyMessage, Message
 
 FRAME_BYTES_MAX = 1 << 20  # of the message; more is never buffered
 HEADER_BYTES = 4
 
+
+class Numbered(Message, frozen=True, kw_only=True, tag="numbered"):
+    """The messages that follow on this connection have the numbers from `number` on: see `duplicates`."""
+
+    life: str
+    number: int
+
+
 _encoder = msgspec.msgpack.Encoder()
-_decoder: msgspec.msgpack.Decoder[AnyMessage] = msgspec.msgpack.Decoder(AnyMessage)
+_decoder: msgspec.msgpack.Decoder[AnyMessage | Numbered] = msgspec.msgpack.Decoder(AnyMessage | Numbered)
 
 
 class FrameError(Exception):
     """What came is not a frame, or not one of our messages: nothing after it on this link can be trusted."""
 
 
-def encode(message: AnyMessage) -> bytes:
+def encode(message: AnyMessage | Numbered) -> bytes:
     """Raises FrameError when the message is over the cap; nothing was sent then."""
     body = _encoder.encode(message)
     if len(body) > FRAME_BYTES_MAX:
@@ -37,7 +45,7 @@ class FrameReader:
     def feed(self, data: bytes) -> None:
         self._buffer += data
 
-    def take(self) -> AnyMessage | None:
+    def take(self) -> AnyMessage | Numbered | None:
         """The next message, or None when more bytes are needed. Raises FrameError."""
         buffer = self._buffer
         if len(buffer) < HEADER_BYTES:

@@ -45,7 +45,7 @@ class Listener:
         self._loop = loop
         self._address = address
         self._context = context
-        self._members = members
+        self.members = members
         self._on_ready = on_ready
         self._now_ns = now_ns
         self._log = log
@@ -55,9 +55,9 @@ class Listener:
         self._strangers_since_ns = 0
         self._strangers = 0
 
-    def open(self) -> Address:
+    def open(self, *, early: bool = False) -> Address:
         """Raises OSError that names the address. Returns where it listens (the port may have been 0)."""
-        self._socket = listen(self._address)
+        self._socket = listen(self._address, early=early)
         self._loop.add_reader(self._socket.fileno(), self._accept)
         host, port = self._socket.getsockname()[:2]
         return host, port
@@ -112,7 +112,7 @@ class Listener:
 
     def _take(self, connection: socket.socket, host: str) -> None:
         now_ns = self._now_ns()
-        if host not in self._members and self._too_many_strangers(now_ns):
+        if host not in self.members and self._too_many_strangers(now_ns):
             connection.close()
             self._log.warning(now_ns, "connection refused", host=host, reason="too many connections from strangers")
             return

@@ -11,6 +11,7 @@ KEEPALIVE_IDLE_S = 1
 KEEPALIVE_INTERVAL_S = 1
 KEEPALIVE_PROBES = 3
 BACKLOG = 128
+IP_FREEBIND = 15  # linux/in.h; it counts for IPv6 as well
 
 # struct tcp_info (linux/tcp.h), stable since 4.6: tcpi_retransmits, tcpi_unacked, tcpi_bytes_acked, tcpi_notsent_bytes
 _TCP_INFO_BYTES = 148
@@ -31,12 +32,13 @@ def family(host: str) -> socket.AddressFamily:
     return socket.AF_INET if version == 4 else socket.AF_INET6
 
 
-def listen(address: Address) -> socket.socket:
-    """Raises OSError that names the address."""
+def listen(address: Address, *, early: bool = False) -> socket.socket:
+    """`early`: also if the machine does not have the address yet. Raises OSError that names the address."""
     host, port = address
     listener = socket.socket(family(host), socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, early)
         if listener.family == socket.AF_INET6:
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         listener.bind(address)

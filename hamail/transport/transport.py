@@ -1,15 +1,19 @@
 """Links between the hamaild processes of one cluster: mutual TLS 1.3, typed frames, identity = certificate.
 
 What holds on every ordered pair of nodes: messages arrive in the order sent, none twice, and after a gap none from
-before it. At most one connection lives; a newer one supersedes the older before anything of it is delivered. Each
-node dials each other one and sends only on connections that it dialled.
+before it. Each node dials each other one and sends only on connections that it dialled. On a path at most one
+connection lives; a newer one supersedes the older before anything of it is delivered. Two nodes that both have a second
+address have two paths, and send everything on both (ADR 43).
 """
 
 import asyncio
+import itertools
+import secrets
 import ssl
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from functools import partial
+from ipaddress import ip_address
 
 import structlog
 from msgspec import Struct
@@ -28,13 +32,15 @@ from hamail.transport.certificates import (
 )
 from hamail.transport.channel import Channel
 from hamail.transport.dialer import REASON_BYTES_MAX, REFUSED, REPEAT_LOG_NS, WELCOME, Dialer
-from hamail.transport.frames import FrameError, FrameReader, encode
+from hamail.transport.frames import FrameError, Numbered, encode
 from hamail.transport.links import LinkStatus
 from hamail.transport.listener import Listener
+from hamail.transport.peer import FIRST, SECOND, Incoming, Peer
 from hamail.transport.quiet import QuietLog
 from hamail.transport.sockets import Address, family
 
 SWEEP_S = 0.21  # just above the usual time between two heartbeats: see `batch`
+_NONE: Mapping[NodeName, Address] = {}
 _WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - compared with, not bound to  # nosec B104
 
 
@@ -44,18 +50,6 @@ class Fresh(Struct, frozen=True):
     own: Identity
     server: ssl.SSLContext
     client: ssl.SSLContext
-
-
-class _Incoming:
-    """The live connection from one peer."""
-
-    def __init__(self) -> None:
-        self.channel: Channel | None = None
-        self.reader = FrameReader()
-        self.since_ns = 0
-        self.received = 0
-        self.last_heard_ns = 0
-        self.found: Identity | None = None  # as its certificate said
 
 
 class Transport:
@@ -77,17 +71,18 @@ class Transport:
         on_link: Callable[[NodeName, bool, str], None],
         now_ns: Callable[[], int],
         on_refused: Callable[[NodeName], None] = lambda _: None,
+        second_bind: Address | None = None,
+        seconds: Mapping[NodeName, Address] = _NONE,
     ) -> None:
         """`peers` are the other members; `bind` is where we listen, and (unless a wildcard) what we dial from.
 
-        Raises ValueError for an address that is not numeric.
+        `second_bind` and `seconds` are the same for second addresses. Raises ValueError for one that is not numeric.
         """
-        for host, _ in (bind, *peers.values()):
-            family(host)
+        _numeric(bind, second_bind, *peers.values(), *seconds.values())
         self._me = me
         self._cluster = cluster
-        self._peers = {name: address for name, address in peers.items() if name != me}
-        self._bind = bind
+        self._addresses = {FIRST: dict(peers), SECOND: dict(seconds)}
+        self._binds = _paths(bind, second_bind)
         self._certificates = certificates
         self._on_message = on_message
         self._on_link = on_link
@@ -96,14 +91,15 @@ class Transport:
         self._log = structlog.get_logger("hamail.transport")
         self._strangers_log = QuietLog()
         self._members_log = QuietLog()  # apart, so that strangers cannot drown what members do
-        self._dialers: dict[NodeName, Dialer] = {}
+        self._peers: dict[NodeName, Peer] = {}
         self._below: dict[NodeName, int] = {}  # whose certificates count from which number on
         self._revoked_logged_ns: dict[NodeName, int] = {}
-        self._incoming = {name: _Incoming() for name in self._peers}
-        self._listener: Listener | None = None
+        self._listeners: dict[Address, Listener] = {}
+        self._accepted = itertools.count(1)
+        self._tls: Fresh | None = None
         self._sweeper: asyncio.TimerHandle | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._batch: dict[Dialer, list[bytes]] | None = None
+        self._batch: dict[Peer, list[bytes]] | None = None
         self.address = bind
 
     async def start(self) -> Identity:
@@ -111,38 +107,99 @@ class Transport:
 
         Raises CertificateError or OSError, with the file or address and the reason; nothing is running then.
         """
-        own = self._own()
-        self._loop = loop = asyncio.get_running_loop()
-        listener = Listener(
-            loop,
-            self._bind,
-            server_context(self._certificates),
-            members=frozenset(host for host, _ in self._peers.values()),
-            on_ready=self._admit,
+        self._tls = self.read_again()
+        self._loop = asyncio.get_running_loop()
+        # An interface without a cable may have no address yet, and the node must start on its other one.
+        self._listen(self._binds, early=self._binds.values() if SECOND in self._binds else ())
+        self._dial()
+        self._sweeper = self._loop.call_later(SWEEP_S, self._sweep)
+        return self._tls.own
+
+    def set_peers(self, peers: Mapping[NodeName, Address], seconds: Mapping[NodeName, Address] = _NONE) -> None:
+        """The members from now on. A link to a former address goes on until one to the new address takes over."""
+        _numeric(*peers.values(), *seconds.values())
+        self._addresses = {FIRST: dict(peers), SECOND: dict(seconds)}
+        if self._listeners:
+            self._dial()
+
+    def rebind(self, bind: Address, second: Address | None = None) -> None:
+        """Our own addresses from now on. Raises OSError, and changes nothing, if it cannot listen on a new `bind`."""
+        _numeric(bind, second)
+        binds = _paths(bind, second)
+        if self._listeners:
+            self._listen(binds, early=[second] if second else ())
+        self._binds = binds
+        if self._listeners:
+            self._dial()
+
+    def _listen(self, binds: dict[int, Address], early: Collection[Address]) -> None:
+        assert self._loop is not None
+        assert self._tls is not None
+        first = binds[FIRST]
+        covered = first[0] in _WILDCARDS
+        wanted = [a for a in binds.values() if a == first or not (covered and family(a[0]) == family(first[0]))]
+        opened: dict[Address, tuple[Listener, Address]] = {}
+        with ExitStack() as undo:
+            for address in (a for a in wanted if a not in self._listeners):
+                listener = Listener(
+                    self._loop,
+                    address,
+                    self._tls.server,
+                    members=frozenset(),
+                    on_ready=self._admit,
+                    now_ns=self._now_ns,
+                    log=self._strangers_log,
+                )
+                opened[address] = listener, listener.open(early=address in early)
+                undo.callback(listener.close)
+            undo.pop_all()
+        for address in self._listeners.keys() - set(wanted):
+            self._listeners.pop(address).close()
+        self._listeners |= {address: listener for address, (listener, _) in opened.items()}
+        if first in opened:
+            self.address = opened[first][1]
+
+    def _dial(self) -> None:
+        """Makes the peers and their dialers what the addresses say."""
+        names = self._addresses[FIRST].keys() - {self._me}
+        for name in self._peers.keys() - names:
+            self._peers.pop(name).close(f"{name} is no longer a member")
+        hosts = frozenset(a[0] for each in self._addresses.values() for name, a in each.items() if name in names)
+        for listener in self._listeners.values():
+            listener.members = hosts
+        for name in sorted(names):
+            peer = self._peers.setdefault(name, Peer(secrets.token_hex(8)))
+            for path, addresses in self._addresses.items():
+                if name in addresses and path in self._binds:
+                    self._dial_path(name, peer, path)
+                elif path in peer.dialers:
+                    peer.dialers.pop(path).stop()
+
+    def _dial_path(self, name: NodeName, peer: Peer, path: int) -> None:
+        assert self._loop is not None
+        assert self._tls is not None
+        address, host = self._addresses[path][name], self._binds[path][0]
+        source = None if host in _WILDCARDS else host
+        if path in peer.dialers:
+            peer.dialers[path].aim(address, source)
+            return
+        peer.dialers[path] = Dialer(
+            self._loop,
+            name,
+            address,
+            self._tls.client,
+            cluster=self._cluster,
+            source=source,
+            revoked=self._revoked,
+            on_link=partial(self._link_changed, peer, path),
+            on_refused=partial(self._refused, peer, path),
             now_ns=self._now_ns,
-            log=self._strangers_log,
+            log=self._members_log,
         )
-        self.address = listener.open()
-        self._listener = listener
-        context = client_context(self._certificates)
-        for name, address in self._peers.items():
-            self._dialers[name] = Dialer(
-                loop,
-                name,
-                address,
-                context,
-                cluster=self._cluster,
-                source=None if self._bind[0] in _WILDCARDS else self._bind[0],
-                revoked=self._revoked,
-                on_link=self._link_changed,
-                on_refused=self._on_refused,
-                now_ns=self._now_ns,
-                log=self._members_log,
-            )
-        for dialer in self._dialers.values():
-            dialer.start()
-        self._sweeper = loop.call_later(SWEEP_S, self._sweep)
-        return own
+        peer.dialers[path].start()
+
+    def _dialers(self) -> list[Dialer]:
+        return [dialer for peer in self._peers.values() for dialer in peer.dialers.values()]
 
     def _own(self) -> Identity:
         own = own_identity(self._certificates)
@@ -159,20 +216,21 @@ class Transport:
 
     def use(self, fresh: Fresh) -> None:
         """From now on with these. No link is dropped: each goes on until one made with the new ones takes over."""
-        if self._listener is None:
-            return
-        self._listener.use(fresh.server)
-        for dialer in self._dialers.values():
+        self._tls = fresh
+        for listener in self._listeners.values():
+            listener.use(fresh.server)
+        for dialer in self._dialers():
             dialer.use(fresh.client)
 
     def revoke(self, below: Mapping[NodeName, int]) -> None:
         """From now on a node's certificate with a lower number is nothing: its links end here and are not made anew."""
         self._below = dict(below)
-        for dialer in self._dialers.values():
+        for dialer in self._dialers():
             dialer.look_again()
-        for name, incoming in self._incoming.items():
-            if incoming.channel is not None and incoming.found is not None and self._revoked(incoming.found):
-                incoming.channel.close(revocation_of(name))
+        for name, peer in self._peers.items():
+            for incoming in list(peer.incoming.values()):
+                if self._revoked(incoming.found):
+                    incoming.channel.close(revocation_of(name))
 
     def _revoked(self, found: Identity) -> bool:
         return found.number < self._below.get(found.node, 0)
@@ -182,20 +240,17 @@ class Transport:
         if self._sweeper is not None:
             self._sweeper.cancel()
         self._loop = None
-        for dialer in self._dialers.values():
-            dialer.stop()
-        if self._listener is not None:
-            self._listener.close()
-        for incoming in self._incoming.values():
-            if incoming.channel is not None:
-                incoming.channel.close("stopping")
-        self._dialers.clear()
-        self._listener = None
+        for peer in self._peers.values():
+            peer.close("stopping")
+        for listener in self._listeners.values():
+            listener.close()
+        self._peers.clear()
+        self._listeners.clear()
 
     def send(self, peer: NodeName, message: AnyMessage) -> bool:
         """Never blocks. False: surely not sent. True: on its way, and lost if the link is."""
-        dialer = self._dialers.get(peer)
-        if dialer is None or not dialer.up:
+        to = self._peers.get(peer)
+        if to is None or not to.up:
             return False
         try:
             frame = encode(message)
@@ -203,8 +258,8 @@ class Transport:
             self._log.error("message not sent", peer=peer, reason=str(error))
             return False
         if self._batch is None:
-            return dialer.send([frame])
-        self._batch.setdefault(dialer, []).append(frame)
+            return to.send([frame])
+        self._batch.setdefault(to, []).append(frame)
         return True
 
     @contextmanager
@@ -218,43 +273,36 @@ class Transport:
             if batch and self._sweeper and self._loop and self._sweeper.when() - self._loop.time() < SWEEP_S / 4:
                 self._sweeper.cancel()
                 self._sweep()  # a little early, to save a wake-up
-            for dialer, frames in batch.items():
-                dialer.send(frames)
+            for peer, frames in batch.items():
+                peer.send(frames)
 
     def links(self) -> dict[NodeName, LinkStatus]:
-        return {name: self._status(dialer, self._incoming[name]) for name, dialer in self._dialers.items()}
-
-    @staticmethod
-    def _status(dialer: Dialer, incoming: _Incoming) -> LinkStatus:
-        return LinkStatus(
-            up=dialer.up,
-            why=dialer.why,
-            revoked=dialer.revoked,
-            since_ns=dialer.since_ns,
-            sent=dialer.sent,
-            queued_bytes=dialer.queued_bytes,
-            hears=incoming.channel is not None,
-            hears_since_ns=incoming.since_ns,
-            received=incoming.received,
-            last_heard_ns=incoming.last_heard_ns,
-            certificate_expires=incoming.found.expires if incoming.found is not None else "",
-        )
+        return {name: peer.status() for name, peer in self._peers.items()}
 
     def _sweep(self) -> None:
-        if self._loop is None or self._listener is None:
+        if self._loop is None:
             return
         self._sweeper = self._loop.call_later(SWEEP_S, self._sweep)
         now_ns = self._now_ns()
-        self._listener.sweep(now_ns)
-        for dialer in list(self._dialers.values()):
+        for listener in self._listeners.values():
+            listener.sweep(now_ns)
+        for dialer in self._dialers():
             dialer.sweep(now_ns)
 
-    def _link_changed(self, peer: NodeName, up: bool, why: str) -> None:
+    def _link_changed(self, peer: Peer, path: int, name: NodeName, up: bool, why: str) -> None:
         """Told from the loop: `send` may find a link dead, and its caller is not ready for a callback."""
         if self._loop is None:
             return
-        self._log.info("link up" if up else "link down", peer=peer, reason=why)
-        self._loop.call_soon(self._tell_link, peer, up, why)
+        if any(dialer.up for other, dialer in peer.dialers.items() if other != path):
+            self._log.info("path up" if up else "path down", peer=name, second=path == SECOND, reason=why)
+            return
+        self._log.info("link up" if up else "link down", peer=name, reason=why)
+        self._loop.call_soon(self._tell_link, name, up, why)
+
+    def _refused(self, peer: Peer, path: int, name: NodeName) -> None:
+        """While the peer answers on its other address, a refusal says nothing about its hamaild."""
+        if not any(dialer.up for other, dialer in peer.dialers.items() if other != path):
+            self._on_refused(name)
 
     def _tell_link(self, peer: NodeName, up: bool, why: str) -> None:
         if self._loop is not None:
@@ -292,49 +340,64 @@ class Transport:
         self._refuse(channel, host, revocation_of(peer))
 
     def _supersede(self, channel: Channel, host: str, found: Identity) -> None:
-        peer = found.node
-        incoming = self._incoming[peer]
+        peer, second = self._peers[found.node], self._binds.get(SECOND)
+        here = ip_address(channel.tls.getsockname()[0])
+        path = SECOND if second is not None and here == ip_address(second[0]) else FIRST
         welcomed = channel.write(WELCOME)  # before the old one ends: who renews its link then has no time without one
-        if incoming.channel is not None:
+        if not welcomed:
+            return
+        if path in peer.incoming:
             # Before anything of the new connection is read: nothing of the old one may come in between.
-            incoming.channel.close(f"superseded by a new connection from {host}")
-        incoming.channel = channel
-        incoming.reader = FrameReader()
-        incoming.since_ns = self._now_ns()
-        incoming.found = found
+            peer.incoming[path].channel.close(f"superseded by a new connection from {host}")
+        incoming = peer.incoming[path] = Incoming(channel, found, next(self._accepted))
+        peer.found, peer.hears_since_ns = found, self._now_ns()
         channel.on_data = partial(self._receive, peer, incoming)
-        channel.on_closed = partial(self._hung_up, peer, host, incoming)
-        if welcomed:
-            self._dialers[peer].peer_is_there()
+        channel.on_closed = partial(self._hung_up, peer, path, host)
+        if path in peer.dialers:
+            peer.dialers[path].peer_is_there()
 
-    def _receive(self, peer: NodeName, incoming: _Incoming, channel: Channel, data: bytes) -> None:
+    def _receive(self, peer: Peer, incoming: Incoming, _: Channel, data: bytes) -> None:
         incoming.reader.feed(data)
-        incoming.last_heard_ns = self._now_ns()
+        peer.last_heard_ns = self._now_ns()
         with self.batch():
-            self._deliver(peer, incoming, channel)
+            self._deliver(peer, incoming)
 
-    def _deliver(self, peer: NodeName, incoming: _Incoming, channel: Channel) -> None:
-        reader = incoming.reader
+    def _deliver(self, peer: Peer, incoming: Incoming) -> None:
+        channel = incoming.channel
         while not channel.closed:
             try:
-                message = reader.take()
+                message = incoming.reader.take()
             except FrameError as error:
                 channel.close(str(error))
                 return
             if message is None:
                 return
-            incoming.received += 1
+            if isinstance(message, Numbered):
+                incoming.life, incoming.number = message.life, message.number
+                continue
+            incoming.number += 1
+            if not peer.filter.passes(incoming.accepted, incoming.life, incoming.number - 1):
+                continue
+            peer.received += 1
             try:
-                self._on_message(peer, message)
+                self._on_message(incoming.found.node, message)
             except BaseException:
                 channel.close("the receiver failed")  # the frames behind it must not wait for the next read
                 raise
 
-    def _hung_up(self, peer: NodeName, host: str, incoming: _Incoming, _: Channel, why: str) -> None:
-        unfinished = incoming.reader.unfinished
-        incoming.channel = None
-        incoming.reader = FrameReader()
+    def _hung_up(self, peer: Peer, path: int, host: str, _: Channel, why: str) -> None:
+        incoming = peer.incoming.pop(path)
         if self._loop is None:
             return
-        reason = f"{why}, in the middle of a frame" if unfinished else why
-        self._members_log.warning(self._now_ns(), "connection from peer closed", peer=peer, host=host, reason=reason)
+        reason = f"{why}, in the middle of a frame" if incoming.reader.unfinished else why
+        name = incoming.found.node
+        self._members_log.warning(self._now_ns(), "connection from peer closed", peer=name, host=host, reason=reason)
+
+
+def _numeric(*addresses: Address | None) -> None:
+    for host, _ in filter(None, addresses):
+        family(host)
+
+
+def _paths(first: Address, second: Address | None) -> dict[int, Address]:
+    return {FIRST: first} if second is None else {FIRST: first, SECOND: second}

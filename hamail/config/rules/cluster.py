@@ -38,21 +38,29 @@ def timings(spec: ClusterSpec, problems: Problems) -> None:
 
 def node_addresses(spec: ClusterSpec, problems: Problems) -> None:
     seen: dict[IPAddress, str] = {}
-    for name, node in sorted(spec.nodes.items()):
-        if not node.address:
-            continue
-        path = ("nodes", name, "address")
-        address = numeric(node.address)
+    for name, key, text in _addresses(spec):
+        path = ("nodes", name, key)
+        address = numeric(text)
         if address is None:
-            problems.add(
-                path, f"{node.address!r} is not a numeric IP address; a cluster must not wait for name servers"
-            )
+            problems.add(path, f"{text!r} is not a numeric IP address; a cluster must not wait for name servers")
         elif address.is_unspecified or address.is_multicast:
-            problems.add(path, f"{node.address} is not the address of one machine")
+            problems.add(path, f"{text} is not the address of one machine")
         elif address in seen:
-            problems.add(path, f"{node.address} is the address of {seen[address]} as well")
+            problems.add(path, f"{text} is the address of {seen[address]} as well")
         else:
             seen[address] = name
+    seconds = {name: a for name, node in sorted(spec.nodes.items()) if (a := numeric(node.second or ""))}
+    first = next(iter(seconds), "")
+    for name, address in seconds.items():
+        if address.version != seconds[first].version:
+            why = f"is an IPv{address.version} address, but that of {first} is not: they could not reach each other"
+            problems.add(("nodes", name, "second_address"), why)
+
+
+def _addresses(spec: ClusterSpec) -> list[tuple[str, str, str]]:
+    """Node, key and address."""
+    both = ((name, (("address", n.address), ("second_address", n.second))) for name, n in sorted(spec.nodes.items()))
+    return [(name, key, text) for name, pairs in both for key, text in pairs if text]
 
 
 def numeric(text: str) -> IPAddress | None:
@@ -65,5 +73,5 @@ def numeric(text: str) -> IPAddress | None:
 
 def known_addresses(spec: ClusterSpec) -> dict[IPAddress, str]:
     """Address -> node."""
-    found = {numeric(node.address): name for name, node in sorted(spec.nodes.items())}
+    found = {numeric(text): name for name, _, text in _addresses(spec)}
     return {address: name for address, name in found.items() if address is not None}

@@ -226,7 +226,7 @@ async def test_a_link_that_is_being_made_meanwhile(keep: Keep, tmp_path: Path) -
     theirs = server_context(Certificates.of(tmp_path / "n2"))
     silent = await asyncio.start_server(lambda *_: asyncio.sleep(9), HOSTS["n2"], PORTS["n2"], ssl=theirs)
     async with silent, Member(tmp_path, "n1") as n1:
-        dialer = n1.node.transport._dialers["n2"]
+        dialer = n1.node.transport._peers["n2"].dialers[0]
         await until(lambda: isinstance(dialer._attempt, Channel) and dialer._attempt.ready)
         attempt = dialer._attempt
         n1.node.transport.revoke({"n2": 1 << 39})

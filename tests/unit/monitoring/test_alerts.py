@@ -13,7 +13,7 @@ from hamail.model.drills import Incident
 from hamail.model.power import Cut, Refuted
 from hamail.model.reason import Reason
 from hamail.model.state import Departure, Maintenance, Phase, Severity, Term
-from hamail.model.status import BudgetView, Candidate, CopyView, PolicyView
+from hamail.model.status import BudgetView, Candidate, CopyView, DeadPath, PolicyView
 from hamail.model.trouble import Trouble
 from hamail.monitoring.alerts import CERTIFICATE_MS, DAY_MS, MAINTENANCE_LONG_MS, pending
 from hamail.monitoring.board import Board
@@ -123,6 +123,7 @@ def test_a_healthy_cluster_has_none():
         ({"group": copy("current", waiting=True)}, "writes-wait", "mail/disk@n2", "wait for a copy"),
         ({"group": {**copy("old"), "left_alone": "n1 is not heard", "candidates": OLD}}, "only-old-copy", "mail",
          "the current data is on n1; n2 is not used, because its copy of disk lacks what was written since"),
+        ({"dead_paths": (DeadPath(network="second", nodes=("n1", "n2")),)}, "path-down", "second-network", "n1 and n2"),
         ({"broken_links": (("n1", "n2"),)}, "link-broken", "n1-n2", "the link between n1 and n2 is broken"),
         ({"broken_links": (("n1", "n2"),), "nodes": {"n2": SILENT}}, "link-broken", "n1-n2", "both live"),
         ({"group": {"policy": policy(used_up="mail has used up", failovers=(budget(1, 1),))}}, "failovers-used-up",

@@ -76,7 +76,7 @@ async def test_order_holds_and_nothing_comes_twice_across_reconnects(pki):
         for nonce in range(2000):
             if nonce % 250 == 249:
                 await until(lambda: one.up("n2"))
-                one.transport._dialers["n2"]._link.close("cut by the test", abort=True)
+                one.transport._peers["n2"].dialers[0]._link.close("cut by the test", abort=True)
             if one.transport.send("n2", message(nonce)):
                 accepted.append(nonce)
             if nonce % 10 == 0:
@@ -108,7 +108,7 @@ async def test_half_a_frame_does_not_survive_its_connection(pki):
         async with Client(one, context(pki, "n2"), HOSTS["n2"]) as old:
             assert await old.welcomed()
             old.writer.write(b"\0\0\0\x64half a frame")
-            await until(lambda: one.transport._incoming["n2"].reader.unfinished)
+            await until(lambda: one.transport._peers["n2"].incoming[0].reader.unfinished)
             with capture_logs() as logs:
                 async with Client(one, context(pki, "n2"), HOSTS["n2"]) as new:
                     assert await new.welcomed()
@@ -169,7 +169,7 @@ async def test_link_events_tell_up_and_down(pki):
 async def test_on_link_is_not_called_from_inside_send(pki):
     async with contextlib.AsyncExitStack() as stack:
         one, _ = await pair(stack, pki)
-        one.transport._dialers["n2"]._link.tls.shutdown(2)  # the next write fails
+        one.transport._peers["n2"].dialers[0]._link.tls.shutdown(2)  # the next write fails
         before = len(one.events)
         while one.transport.send("n2", message(0)):
             pass

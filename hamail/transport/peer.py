@@ -1,0 +1,76 @@
+"""All connections with one other node: one in each direction for each path."""
+
+from hamail.transport.certificates import Identity
+from hamail.transport.channel import Channel
+from hamail.transport.dialer import Dialer
+from hamail.transport.duplicates import DuplicateFilter
+from hamail.transport.frames import FrameReader, Numbered, encode
+from hamail.transport.links import LinkStatus
+
+FIRST, SECOND = 0, 1  # the paths: between the nodes' addresses, and between their second addresses
+NAMES = {FIRST: "first", SECOND: "second"}
+
+
+class Incoming:
+    """A connection on which the peer sends."""
+
+    def __init__(self, channel: Channel, found: Identity, accepted: int) -> None:
+        self.channel = channel
+        self.found = found  # as its certificate said
+        self.accepted = accepted
+        self.reader = FrameReader()
+        self.life = ""
+        self.number = 0  # of the next message
+
+
+class Peer:
+    def __init__(self, life: str) -> None:
+        """`life`: the name under which this process numbers its messages."""
+        self.dialers: dict[int, Dialer] = {}
+        self.incoming: dict[int, Incoming] = {}
+        self.filter = DuplicateFilter()
+        self.found: Identity | None = None
+        self.hears_since_ns = 0
+        self.received = 0
+        self.last_heard_ns = 0
+        self._life = life
+        self._numbers = False
+        self._sent = 0
+
+    @property
+    def up(self) -> bool:
+        return any(dialer.up for dialer in self.dialers.values())
+
+    def send(self, frames: list[bytes]) -> bool:
+        """On every path that is up."""
+        self._numbers = self._numbers or SECOND in self.dialers  # never without again: a copy may still be on its way
+        count = len(frames)
+        if self._numbers:
+            frames = [encode(Numbered(life=self._life, number=self._sent)), *frames]
+        taken = [dialer.send(frames) for dialer in list(self.dialers.values())]
+        if any(taken):
+            self._sent += count
+        return any(taken)
+
+    def close(self, why: str) -> None:
+        for dialer in self.dialers.values():
+            dialer.stop()
+        for incoming in list(self.incoming.values()):
+            incoming.channel.close(why)
+
+    def status(self) -> LinkStatus:
+        dialer = next((d for d in self.dialers.values() if d.up), self.dialers[FIRST])
+        return LinkStatus(
+            up=dialer.up,
+            why=dialer.why,
+            revoked=dialer.revoked,
+            since_ns=dialer.since_ns,
+            sent=self._sent,
+            queued_bytes=dialer.queued_bytes,
+            hears=bool(self.incoming),
+            hears_since_ns=self.hears_since_ns,
+            received=self.received,
+            last_heard_ns=self.last_heard_ns,
+            certificate_expires=self.found.expires if self.found is not None else "",
+            dead_path=next((NAMES[path] for path, d in self.dialers.items() if dialer.up and not d.up), ""),
+        )

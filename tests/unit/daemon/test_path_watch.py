@@ -1,0 +1,37 @@
+"""A dead path becomes one alert, on every node."""
+
+from types import SimpleNamespace
+
+from hamail.daemon.path_watch import FORGOTTEN_AFTER, PathWatch
+from hamail.model.status import DeadPath
+from hamail.monitoring import paths
+
+
+def test_a_lasting_fault_reaches_a_node_without_a_second_address_and_is_taken_back():
+    dead = {"n2": "second", "n3": ""}
+    witness = PathWatch("n3", dict, lambda peer, message: True)
+    one = PathWatch(
+        "n1",
+        lambda: {peer: SimpleNamespace(dead_path=path) for peer, path in dead.items()},
+        lambda peer, message: peer == "n3" and witness.hear("n1", message),
+    )
+    one.look()
+    assert one.dead() == witness.dead() == ()
+    one.look()
+    assert one.dead() == witness.dead() == (DeadPath(network="second", nodes=("n1", "n2")),)
+    for _ in range(FORGOTTEN_AFTER):
+        witness.look()
+    assert witness.dead() == ()
+    one.look()
+    assert witness.dead()
+    dead["n2"] = ""
+    one.look()
+    assert one.dead() == witness.dead() == ()
+
+
+def test_one_cut_cable_is_one_alert_that_names_its_node():
+    nodes = [SimpleNamespace(name=name, alive=True) for name in ("n1", "n2", "n3")]
+    dead = [DeadPath(network="second", nodes=pair) for pair in (("n1", "n2"), ("n2", "n3"))]
+    (found,) = paths.of_all(SimpleNamespace(nodes=nodes, dead_paths=dead))
+    assert "between n1 and n2, and between n2 and n3" in found.text
+    assert found.next_step.startswith("on n2: check the cable")
