@@ -148,6 +148,19 @@ REFUSED = {
     "nine voters": ([(WITNESS, more_nodes(4, 5, 6, 7, 8, 9))], "nodes", "9 nodes: at most 7"),
     "host name for an address": ([("10.0.0.12", "n2.example.org")], "nodes.n2.address", "is not a numeric IP address"),
     "one address twice": ([("10.0.0.12", "10.0.0.11")], "nodes.n2.address", "10.0.0.11 is the address of n1 as well"),
+    "second address of another node": (
+        [("witness", 'second_address = "10.0.0.11"\nwitness')],
+        "nodes.n3.second_address",
+        "10.0.0.11 is the address of n1 as well",
+    ),
+    "second addresses of two families": (
+        [
+            ("witness", 'second_address = "fd00::3"\nwitness'),
+            ('"10.0.0.12"', '"10.0.0.12"\nsecond_address = "10.1.0.2"'),
+        ],
+        "nodes.n3.second_address",
+        "is an IPv6 address, but that of n2 is not",
+    ),
     "one IPv6 address twice": (
         [("10.0.0.11", "fd00::11"), ("10.0.0.12", "FD00:0:0::0011")],
         "nodes.n2.address",

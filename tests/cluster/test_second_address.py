@@ -1,0 +1,74 @@
+"""A direct cable between the mail servers: a single cut cable never makes a server look dead."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.cluster.conftest import BARE_NAME, SAY, missing
+from tests.cluster.world import BUILD, World
+from tests.lab import instruments
+from tests.lab.instruments import other
+from tests.lab.lab import Lab, Missing
+from tests.lab.switch import ip_batch
+
+SECOND = {"n1": "10.89.0.11", "n2": "10.89.0.12"}
+PATIENCE_S = 40
+
+
+class Cabled(Lab):
+    def cluster_toml(self) -> str:
+        source = super().cluster_toml()
+        for node, address in SECOND.items():
+            source = source.replace(f"[nodes.{node}]\n", f'[nodes.{node}]\nsecond_address = "{address}"\n')
+        return source
+
+
+@pytest.fixture
+def cabled() -> Iterator[World]:
+    """The nodes boot without their second interfaces, which come later."""
+    world = World(Cabled(BARE_NAME, **SAY))
+    try:
+        world.start()
+        yield world
+    except Missing as error:
+        missing(error)
+    finally:
+        world.stop()
+        world.lab.down()
+
+
+def alert(world: World, node: str) -> str:
+    return " ".join(a["text"] for a in world.status(node)["alerts"] if a["name"] == "path-down")
+
+
+@pytest.mark.alone
+def test_one_cut_cable_switches_nobody_off(cabled: World) -> None:
+    world, switch = cabled, cabled.lab.switch
+    world.until(lambda: "second network is down" in alert(world, "n3"), PATIENCE_S, "the witness knows of it")
+    ip_batch(switch.namespace_of("n1"), f"link add eth1 type veth peer name eth1 netns {switch.namespace_of('n2')}")
+    for node, address in SECOND.items():
+        ip_batch(switch.namespace_of(node), f"addr add {address}/24 dev eth1", "link set eth1 up")
+    world.until(lambda: not alert(world, "n3"), PATIENCE_S, "both networks work")
+    world.begin()
+    active, epoch, boots = world.active, world.epoch(), {name: node.init() for name, node in world.nodes.items()}
+    spare = other(active)
+
+    ip_batch(switch.namespace_of(active), "link set eth1 down")
+    world.until(lambda: "second network is down" in alert(world, active), PATIENCE_S, "the direct cable is missed")
+    assert (world.active, world.epoch()) == (active, epoch)
+    ip_batch(switch.namespace_of(active), "link set eth1 up")
+    world.until(lambda: not alert(world, active), PATIENCE_S, "it is back")
+
+    switch.unplug(active)
+    with instruments.probe(world.lab, BUILD / "cluster-probe-second-address.txt") as probe:
+        assert probe.wait_until_up(("smtp", "imap"), PATIENCE_S), world.told()
+    assert world.holds(spare) and not world.holds(active)
+    assert world.moves()[-1]["evidence"] == "released", world.told()
+    world.until(lambda: "first network is down" in alert(world, spare), PATIENCE_S, "the main cable is missed")
+
+    switch.plug(active)
+    ip_batch(switch.namespace_of(active), f"addr replace {world.lab.addresses.v6(active)}/64 dev eth0 nodad")
+    world.wait_healthy(PATIENCE_S)
+    assert {name: node.init() for name, node in world.nodes.items()} == boots
+    world.check_evidence(world.began_ns)
+    assert world.verdict().passed
