@@ -5,7 +5,7 @@ from collections.abc import Mapping
 
 from hamail.config.node import NodeConfig
 from hamail.config.problem import Problem, dotted
-from hamail.config.rules.addresses import Interface, floating_addresses, parse
+from hamail.config.rules.addresses import Interface, checks_network, floating_addresses, parse
 from hamail.config.rules.cluster import numeric
 from hamail.config.section import nearest
 from hamail.model.ids import NodeName
@@ -50,7 +50,7 @@ def check_local(spec: ClusterSpec, interfaces: Interfaces, node: NodeName | None
             near = nearest(name, tuple(interfaces))
             near = near or (f"; without `interface` it would use {fitting}" if fitting else "")
             problems.append(Problem(dotted((*path, "interface")), f"{me} has no network interface {name!r}{near}"))
-        elif resource.network_check:
+        elif checks_network(resource):
             problems += [
                 Problem(dotted((*path, "address")), why)
                 for floating in addresses

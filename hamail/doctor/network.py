@@ -5,18 +5,19 @@ from hamail.doctor.findings import Findings
 from hamail.model.machine import MachineFacts
 
 VIP = "hamail:vip"
+OWN_COMMAND = 'provider = "command" in its parameters (docs/hosting-providers.md)'
 # Networks in which the hoster decides where an address is, whatever machines announce.
 HOSTERS = {
     "azure": ("Microsoft Azure", "a load balancer with a health probe and the agent heartbeat:azure-lb"),
-    "aws": ("Amazon EC2", "the agent heartbeat:aws-vpc-move-ip, heartbeat:awsvip or heartbeat:awseip"),
+    "aws": ("Amazon EC2", f"{OWN_COMMAND}, or the agent heartbeat:aws-vpc-move-ip or heartbeat:awseip"),
     "google": (
         "Google Compute Engine",
         "a load balancer with the agent heartbeat:gcp-ilb, or heartbeat:gcp-vpc-move-vip",
     ),
     "alibaba": ("Alibaba Cloud", "the agent heartbeat:aliyun-vpc-move-ip"),
-    "hetzner": ("Hetzner Cloud", "an agent that assigns the floating IP with Hetzner's API, or their load balancer"),
-    "oracle": ("Oracle Cloud", "an agent that assigns the secondary address with Oracle's API, or their load balancer"),
-    "digitalocean": ("DigitalOcean", "an agent that assigns the reserved IP with their API, or their load balancer"),
+    "hetzner": ("Hetzner Cloud", 'provider = "hetzner-cloud" in its parameters (docs/hosting-providers.md)'),
+    "oracle": ("Oracle Cloud", f"{OWN_COMMAND}, or their load balancer"),
+    "digitalocean": ("DigitalOcean", f"{OWN_COMMAND}, or their load balancer"),
 }
 
 
@@ -40,13 +41,17 @@ def passed_on(f: Findings) -> Opinions:
 
     def one(node: str, machine: MachineFacts) -> Opinions:
         name, instead = HOSTERS.get(machine.hoster, ("", ""))
-        if name:
+        if not announced:
+            yield ok(node, "asks its provider to move the floating addresses")
+        elif name:
             text = (
                 f"is in the network of {name}, which ignores addresses that machines announce: no client reaches them"
             )
-            yield warn(node, text, f"instead of {VIP}, or besides: {instead}")
+            yield warn(node, text, f"{VIP} needs {instead}")
         else:
             yield ok(node, "is not at a hoster that is known to ignore announced addresses")
 
-    if f.resources(VIP, "heartbeat:IPaddr2"):
+    addresses = [resource for _, resource in f.resources(VIP, "heartbeat:IPaddr2")]
+    announced = any(not resource.parameters.get("provider") for resource in addresses)
+    if addresses:
         yield from f.each_machine(one)

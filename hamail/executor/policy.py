@@ -65,7 +65,9 @@ class Policy:
             return refused
         for key in ("config_dir", "config_file", "certificates"):
             refused = refused or self._refuse_configuration(given.get(key, ""))
-        return refused or self._refuse_secret(given.get("probe_password_file", ""))
+        for key in ("probe_password_file", "credentials_file"):
+            refused = refused or self._refuse_secret(given.get(key, ""))
+        return refused
 
     def foresee(self, spec: ResourceSpec) -> str:
         """What would surely be refused, judged by names alone: for hamaild, which may not look at every folder."""

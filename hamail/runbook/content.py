@@ -259,6 +259,9 @@ def _start(resource: ResourceSpec) -> Iterator[Step]:
             if ":" not in address:
                 bare = address.partition("/")[0]
                 yield Step("tell the neighbours", f"arping -U -c 3 -I {interface} {bare}")
+        if p.get("provider"):
+            what = f"{name}: move the address to this server in the provider's web console ({p.get('servers', '')})"
+            yield Step(what, "", "clients reach it")
     elif _unit(resource) == UNITS["postfix"]:
         command = f"systemctl start {UNITS['postfix']}; systemctl start {ALONE} {ROOF}"
         yield Step(f"{name}: start; on Debian 13, ignore 'Assertion failed'", command, "postfix status: running")

@@ -149,10 +149,10 @@ def cluster_toml(answers: Answers) -> str:
 
 def _in_another_network(answers: Answers) -> bool:
     """Without `interface`, each node still checks that one of its cards is in the floating address's network."""
-    if answers.interface:
-        return False
     nodes = [ip for address in answers.nodes.values() if (ip := numeric(address)) is not None]
     networks = [ip_interface(vip).network for vip in answers.vips]
+    if answers.interface:  # a single address, such as a hosting provider routes, is in no network
+        networks = [network for network in networks if network.num_addresses == 1]
     return any({ip in network for ip in nodes if ip.version == network.version} == {False} for network in networks)
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from hamail.config.problem import Path, Problems, dotted
 from hamail.config.rules.cluster import IPAddress, known_addresses, numeric
 from hamail.config.rules.protection import owners
+from hamail.model import provider
 from hamail.model.spec import ClusterSpec, GroupSpec, ResourceSpec
 
 VIP = "hamail:vip"
@@ -38,6 +39,8 @@ def floating(spec: ClusterSpec, problems: Problems) -> None:
     seen: dict[IPAddress, str] = {}
     for group, resource, path in floating_addresses(spec):
         here = (*path, "address")
+        for key, why in provider.mistakes(resource.parameters, tuple(owners(spec, group))):
+            problems.add((*path, key), why)
         try:
             interfaces = parse(resource.parameters.get("address", ""))
         except ValueError as error:
@@ -50,9 +53,14 @@ def floating(spec: ClusterSpec, problems: Problems) -> None:
                 problems.add(here, why)
             elif interface.ip in seen:
                 problems.add(here, f"{interface.ip} is the floating address of {seen[interface.ip]} as well")
-            elif resource.network_check and (why := _outside(spec, group, interface)):
+            elif checks_network(resource) and (why := _outside(spec, group, interface)):
                 problems.add(here, why)
             seen.setdefault(interface.ip, dotted(path[:-1]))
+
+
+def checks_network(resource: ResourceSpec) -> bool:
+    """A provider routes the address to a node, whatever networks that is in."""
+    return resource.network_check and not resource.parameters.get("provider")
 
 
 def unusable(interface: Interface, nodes: dict[IPAddress, str]) -> str:

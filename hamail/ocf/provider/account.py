@@ -1,0 +1,90 @@
+"""One node's dealings with its provider: the settings, how often it may ask, and one conversation."""
+
+import contextlib
+import socket
+import zlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from hamail.model import provider as names
+from hamail.network.addresses import opened, parse_addresses
+from hamail.ocf import prepared
+from hamail.ocf.agent import Call
+from hamail.ocf.codes import Code, Failure
+from hamail.ocf.provider import credentials
+from hamail.ocf.provider.api import IP, Api, ProviderError, Waiter, Wish
+
+REASON_CHARS_MAX = 200
+
+
+class Pace(NamedTuple):
+    """Pauses between requests while the address is not here yet: at first, at most, and before a move is sent again."""
+
+    title: str
+    first_s: float
+    longest_s: float
+    resend_s: float
+
+
+PACES = {
+    names.HETZNER_CLOUD: Pace("Hetzner Cloud", 0.5, 30, 10),
+    names.HETZNER_ROBOT: Pace("Hetzner Robot", 10, 120, 90),  # an account may look 100 and move 50 times an hour
+    names.OVH: Pace("OVHcloud", 3, 30, 60),
+    names.COMMAND: Pace("the provider", 1, 30, 60),
+}
+
+
+def own_ips() -> frozenset[IP]:
+    with opened() as netlink:
+        return frozenset(present.address.ip for present in netlink.addresses())
+
+
+class Account:
+    def __init__(self, call: Call) -> None:
+        """Raises Failure for parameters that `config check` refuses as well."""
+        self._call = call
+        self.node = call.meta("on_node") or socket.gethostname().partition(".")[0]
+        given = {name: str(value) for name, value in call.values.items() if call.given(name)}
+        for key, why in names.mistakes(given, (self.node,)):
+            raise Failure(Code.CONFIGURED, f"parameter {key!r}: {why}")
+        self.ip = parse_addresses(call.text("address"))[0].ip
+        self.pace = PACES[call.text("provider")]
+        self.interval_s = call.number("check_interval_s")
+        self.others = names.read_servers(call.text("servers"))
+        self.server = self.others.pop(self.node)
+        self.waiter = Waiter(call, f"waiting for {self.pace.title} to move {self.ip} to {self.node}")
+        files = (Path(given[key]) for key in ("credentials_file", *names.COMMANDS) if key in given)
+        # Changes with the settings and their files, so that a fix is tried at once.
+        self.mark = zlib.crc32(repr((sorted(given.items()), [prepared.fingerprint(file) for file in files])).encode())
+
+    def describe(self, server: str) -> str:
+        nodes = {name: node for node, name in self.others.items()}
+        return nodes.get(server) or (f"server {server[:64]}" if server else "no server")
+
+    @contextlib.contextmanager
+    def api(self) -> Iterator[Api]:
+        """Whatever goes wrong inside is raised as a ProviderError without secrets: it must not fail the resource."""
+        path, secret = self._call.text("credentials_file"), ""
+        try:
+            secret = credentials.read(path) if path else ""
+            yield self._open(secret, path)
+        except ProviderError as error:
+            words = credentials.without_secrets(str(error), secret)
+            raise type(error)(" ".join(words.split())[:REASON_CHARS_MAX], error.wait_s) from None
+        except Exception as error:  # noqa: BLE001 - an answer can have any shape
+            raise ProviderError(f"its answer cannot be read ({type(error).__name__})") from None
+
+    def _open(self, secret: str, path: str) -> Api:
+        """HTTP and TLS are only loaded when a request is due."""
+        call, kind = self._call, self._call.text("provider")
+        wish = Wish(ip=self.ip, server=self.server, others=self.others, own_ips=own_ips(), waiter=self.waiter)
+        if kind == names.COMMAND:
+            from hamail.ocf.provider.command import Command
+
+            return Command(wish, secret, {k.partition("_")[0]: call.text(k) for k in names.COMMANDS if call.text(k)})
+        from hamail.ocf.provider import hetzner, ovh
+
+        if kind == names.OVH:
+            return ovh.Ovh(wish, secret, path)
+        return (hetzner.Cloud if kind == names.HETZNER_CLOUD else hetzner.Robot)(wish, secret, path)

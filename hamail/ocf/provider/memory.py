@@ -1,0 +1,52 @@
+"""What one action of the agent leaves for the next, in /run. Times are CLOCK_BOOTTIME."""
+
+from typing import TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from hamail.ocf.detached import note, noted
+
+T = TypeVar("T", bound=Struct)
+
+
+class Active(Struct):
+    """From a start to the stop."""
+
+    epoch: int | None = None
+    mark: int = 0
+    here: bool = False  # the provider's last word was that the address is here
+    since_s: float = 0.0  # when `here` last changed; 0: not started
+    due_s: float = 0.0
+    task: str = ""
+    sent_s: float = 0.0  # when a move was sent that may still take effect
+    error: str = ""
+    failing_s: float = 0.0  # since when
+    failures: int = 0
+
+
+class Spare(Struct):
+    """The last test of whether this node could get the address."""
+
+    mark: int = 0
+    due_s: float = 0.0
+    error: str = ""
+    refused: bool = False
+    failures: int = 0
+
+
+class Seen(Struct):
+    where: str | None = None  # the server that had the address when this node last asked
+    declined: bool = False  # a start here has failed, so that the group would go back to that server
+
+
+def load(name: str, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(noted(f"{name}.{kind.__name__}"), type=kind)
+    except msgspec.MsgspecError:
+        return kind()
+
+
+def save(name: str, *memories: Struct) -> None:
+    for memory in memories:
+        note(f"{name}.{type(memory).__name__}", msgspec.json.encode(memory).decode())
