@@ -232,7 +232,7 @@ class Issuer:
 
     @staticmethod
     def _secrets(spec: ClusterSpec, node: NodeName) -> dict[str, str]:
-        """For the fence devices that this node may run, and for its DRBD. A witness has none."""
+        """For the fence devices that this node may run, its DRBD and its hosting provider. A witness has none."""
         files = {
             file
             for device in spec.fencing.values()
@@ -241,8 +241,11 @@ class Issuer:
             for file in device.secret_files.values()
         }
         own = (r for group in spec.groups.values() if node in group.nodes for r in group.resources)
-        keys = (drbd_secret_file(r.parameters.get("resource", "")) for r in own if r.agent == "hamail:drbd")
-        files |= {key for key in keys if Path(key).exists()}
+        for r in own:
+            drbd = r.agent == "hamail:drbd"
+            key = drbd_secret_file(r.parameters.get("resource", "")) if drbd else r.parameters.get("credentials_file")
+            if key and r.agent.startswith("hamail:") and Path(key).exists():
+                files.add(key)
         found = {}
         for file in sorted(files):
             path = Path(file)

@@ -77,6 +77,11 @@ KINDS: dict[str, Kind] = {
         "a resource without which mail is not served has failed, and nothing is done about it: maintenance",
         "repair it on {node}, or let hamail do it: hamailctl maintenance off {scope}",
     ),
+    "address-elsewhere": _critical(
+        "group",
+        "the hosting provider does not send a floating address to the active node, so clients cannot reach it",
+        "move the address to {node} in the provider's web console, or fix what the text names",
+    ),
     "service-missing": _critical(
         "group",
         "one of its services can start on neither node; the others run, and hamail keeps trying",

@@ -9,6 +9,7 @@ from hamail.model.spare import OUTSIDE
 from hamail.model.status import GroupView
 
 FULL = "storage-full"  # a cause, and the alert that it is
+ELSEWHERE = "address-elsewhere"  # likewise
 
 
 def missing(group: GroupView) -> list[str]:
@@ -25,6 +26,8 @@ def of_group(group: GroupView, owner: str) -> Iterator[Alert]:
         text = f"{who} of {group.name} cannot run on {owner}, the rest does; {it} tried again and again. {said}"
         yield alert("service-missing", group.name, text, node=owner, resource=lost[0])
     ailing = {name: t for name, t in group.troubles.items() if not t.down}
+    if astray := [name for name, t in ailing.items() if t.cause == ELSEWHERE and name not in group.optional]:
+        yield alert(ELSEWHERE, group.name, "; ".join(ailing.pop(name).text for name in astray), node=owner)
     if full := [t.text for t in ailing.values() if t.cause == FULL]:
         yield alert(FULL, group.name, f"{group.name} on {owner}: {full[0]}", node=owner)
     if rest := {name: t for name, t in ailing.items() if t.cause != FULL}:

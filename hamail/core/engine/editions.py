@@ -67,12 +67,16 @@ def _news(spec: ClusterSpec) -> bool:
     if any(node.second for node in spec.nodes.values()):
         return True
     resources = (r for group in spec.groups.values() for r in group.resources)
-    if any(r.replication or (r.agent.endswith("hamail:vip") and not r.parameters.get("interface")) for r in resources):
+    if any(r.replication or (r.agent.endswith("hamail:vip") and _new_vip(r.parameters)) for r in resources):
         return True
     return not spec.power_on_after_fence or any(
         d.together or d.never_suspended or any(not isinstance(plug, str) for plug in d.targets.values())
         for d in spec.fencing.values()
     )
+
+
+def _new_vip(parameters: dict[str, str]) -> bool:
+    return "provider" in parameters or not parameters.get("interface")
 
 
 def known_by(beat: Heartbeat | None) -> int:
