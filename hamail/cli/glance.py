@@ -1,11 +1,11 @@
-"""What `hamailctl status` adds to the plain state: single failures tried, schedules, what holds for a time."""
+"""What `status -v` and `status --json` add to the plain state: single failures tried, and what holds for a time."""
 
 from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
-from hamail.cli.layout import Block, Text, point
-from hamail.cli.words import ago, counted, moment, took
+from hamail.cli.layout import Block, Table, Text
+from hamail.cli.words import ago, counted, took
 from hamail.core.forecast.plan import risks
 from hamail.model.drills import DrillRecord
 from hamail.model.ids import GroupName, NodeName
@@ -15,11 +15,9 @@ from hamail.model.reason import Reason
 from hamail.model.situation import Situation
 from hamail.model.state import Phase, Term
 from hamail.model.status import Status
-from hamail.monitoring import standbys
 from hamail.wording import say
 
-GOOD, POOR, BAD, DIM = "green", "yellow", "bold red", "dim"
-RISKS_SHOWN = 6
+GOOD, POOR, DIM = "green", "yellow", "dim"
 
 
 class Limit(Struct, frozen=True, kw_only=True):
@@ -76,41 +74,38 @@ def _limit(what: str, term: Term, *, group: GroupName = "", node: NodeName = "")
     )
 
 
-def render(glance: Glance, status: Status, lines_max: int = RISKS_SHOWN) -> Iterator[Block]:
+def render(glance: Glance, status: Status) -> Iterator[Block]:
     if any(group.phase is Phase.ACTIVE for group in status.groups):  # what is down cannot get worse
-        ordered = [o for g in status.groups for o in standbys.recent(standbys.orders(g, status), status)]
-        if ordered and worst(glance.risks):  # whoever ordered it knows, and the list is long then
-            text = f"while {ordered[0].text}, one more failure ends in an outage: hamailctl status --json lists which"
-            yield Text(text, style=POOR)
-        else:
-            yield from _risks(glance.risks, lines_max)
-    for limit in glance.limits:
-        if limit.what != "quarantine":  # an alert tells of it
-            yield Text(f"  {limit_words(limit)}", style=POOR)
-    for move in glance.scheduled:
-        where = f" to {move.target}" if move.target else ""
-        asked = f", asked by {move.actor}" if move.actor else ""
-        yield Text(f"  scheduled: {move.group}{where} at {moment(move.due_ms)}{asked}", style=POOR)
+        yield from _risks(glance.risks)
     yield Text(drill_words(status.last_drill, status.at_ms), style=DIM)
 
 
-def _risks(found: Sequence[Risk], lines_max: int) -> Iterator[Block]:
-    bad = worst(found)
-    if not found:
-        return
-    if not bad:
+def _risks(found: Sequence[Risk]) -> Iterator[Block]:
+    if bad := worst(found):
+        yield Text("one more failure would end in an outage:", style=POOR)
+        table = Table(wrapped=(1,), gap=1, indent=1)
+        for failure in _together(bad):
+            table.add_row(Text("-"), Text(failure))
+        yield table.add_row(Text(), Text(f"step by step: hamailctl plan --if {bad[0].supposed[0]}", DIM))
+    elif found:
         longest = max(found, key=lambda r: r.outage_ms or 0)
         lasts = "not known yet" if longest.assumed else f"about {took(longest.outage_ms or 0)}"
         tried = f"{counted(len(found), 'failure')} tried; longest time without service: {lasts}"
         yield Text(f"no single failure ends in an outage ({tried})", style=GOOD)
-    else:
-        yield Text("ONE FAILURE AWAY FROM AN OUTAGE:", style=BAD)
-    for risk in bad[:lines_max]:
-        yield point(f"{risk.failure}: {risk.why}", BAD)
-    if len(bad) > lines_max:
-        yield Text(f"  and {len(bad) - lines_max} more: hamailctl status --json", style=BAD)
-    for risk in [r for r in found if r.continues and r.why][: max(1, lines_max - len(bad))]:
-        yield Text(f"  {risk.failure}: {risk.why}", style=DIM)
+    for risk in (r for r in found if r.kind == "fence-fails" and r.causes):
+        device, whys = risk.supposed[0].partition("=")[2], [c.values["why"] for c in risk.causes]
+        then = " and ".join(say(why) for why in whys if isinstance(why, Reason))
+        yield Text(f"if {device} ever fails, {then}: a second way to fence would help", style=DIM)
+
+
+def _together(bad: Sequence[Risk]) -> list[str]:
+    """One line for each failure, but only one for all the resources of a group."""
+    resources: dict[str, list[str]] = {}
+    for risk in (r for r in bad if r.kind == "resource-failed"):
+        group, _, resource = risk.supposed[0].partition("=")[2].partition("/")
+        resources.setdefault(group, []).append(resource)
+    others = [risk.failure for risk in bad if risk.kind != "resource-failed"]
+    return others + [f"{' or '.join(names)} of {group} fails permanently" for group, names in resources.items()]
 
 
 def worst(found: Sequence[Risk]) -> list[Risk]:
@@ -118,14 +113,6 @@ def worst(found: Sequence[Risk]) -> list[Risk]:
     bad = [r for r in found if not r.continues]
     lost = {r.node for r in bad if r.kind == "node-down"}
     return [r for r in bad if not (r.kind == "node-cut-off" and r.node in lost)]
-
-
-def limit_words(limit: Limit) -> str:
-    subject = " from ".join(name for name in (limit.group, limit.node) if name)
-    until = f"until {moment(limit.until_ms)}" if limit.until_ms else "until somebody ends it"
-    asked = f" by {limit.actor}" if limit.actor and limit.actor != "hamail" else ""
-    because = f": {limit.reason}" if limit.reason else ""
-    return f"{limit.what} of {subject} {until}{asked}{because}"
 
 
 def drill_words(drill: DrillRecord | None, at_ms: int) -> str:

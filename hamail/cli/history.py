@@ -1,12 +1,15 @@
 """What happened, and why: events, history, why."""
 
 import time
+from collections import deque
 from typing import TYPE_CHECKING
 
 import click
+from msgspec.structs import replace
 
 from hamail.cli.app import App, Exit, examples, json_option, pass_app
 from hamail.cli.moments import Moment
+from hamail.cli.only_group import only_group
 from hamail.text.names import meant
 from hamail.wording import say
 
@@ -22,11 +25,12 @@ REMARKS = ("trouble", "note")  # events that tell what agents had to do, and wha
 
 
 @click.command(
+    short_help="What has happened, oldest first.",
     epilog=examples(
-        "hamailctl events -f",
+        "hamailctl events -n 20 -f",
         "hamailctl events --since 2h --severity warning",
         "hamailctl events --group mail --json | jq .sentence",
-    )
+    ),
 )
 @click.option("--follow", "-f", is_flag=True, help="Wait for more; Ctrl-C ends.")
 @click.option("--group", metavar="GROUP", help="Only what concerns this group.")
@@ -35,9 +39,12 @@ REMARKS = ("trouble", "note")  # events that tell what agents had to do, and wha
     "--severity", type=click.Choice(SEVERITIES), default="info", show_default=True, help="This bad, or worse."
 )
 @click.option("--since", type=Moment(future=False), help="2h, 30min, 'yesterday 22:00', '2026-11-18 11:00 UTC'.")
+@click.option("--lines", "-n", "last", metavar="N", type=click.IntRange(0), help="Only the newest N, as with tail.")
 @json_option
 @pass_app
-def events(app: App, follow: bool, group: str | None, node: str | None, severity: str, since: int | None) -> None:
+def events(
+    app: App, follow: bool, group: str | None, node: str | None, severity: str, since: int | None, last: int | None
+) -> None:
     """Events, oldest first, each with its number for `why`. With --json: one object per line."""
     from hamail.control.client import Failed, SurelyNotDone
 
@@ -53,7 +60,9 @@ def events(app: App, follow: bool, group: str | None, node: str | None, severity
         )
 
     page = client.events()
-    if not page.complete and not app.json:
+    if last is not None:
+        page = replace(page, events=tuple(deque(filter(wanted, page.events), min(last, len(page.events)))))
+    elif not page.complete and not app.json:
         app.say("(older events are gone)", "dim")
     while True:
         for event in filter(wanted, page.events):
@@ -139,8 +148,11 @@ def history(app: App, move: int | None) -> None:
             _print_event(app, event)
 
 
-@click.command(epilog=examples("hamailctl why mail", "hamailctl why 1742"))
-@click.argument("what", metavar="GROUP|ID")
+@click.command(
+    short_help="Why a group is where it is, or why an event happened.",
+    epilog=examples("hamailctl why mail", "hamailctl why 1742"),
+)
+@click.argument("what", metavar="[GROUP|ID]", required=False, callback=only_group)
 @json_option
 @pass_app
 def why(app: App, what: str) -> None:

@@ -16,9 +16,10 @@ from hamail.cli.app import COLUMNS_UNKNOWN
 
 ATTRIBUTES = ("bold", "dim")  # any other word of a style is a colour
 CELLS_MIN = 9  # of a column that wraps
-COLUMNS_SERIAL = 80  # of a terminal that does not tell its size
+COLUMNS_SERIAL, ROWS_SERIAL = 80, 24  # of a terminal that does not tell its size
 _CONTROL = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f]")
 _WORD = re.compile(r"\S+\s*|\s+")
+_COMMAND_OR_WORD = re.compile(r"(?:hamailctl|systemctl|journalctl)(?: [^\s;,.(]+)+\S*\s*|" + _WORD.pattern)
 
 
 class Text:
@@ -62,11 +63,6 @@ class Table:
 Block = Text | Table
 
 
-def point(text: str, style: str) -> Table:
-    """Text behind an exclamation mark."""
-    return Table(wrapped=(1,), gap=1).add_row(Text("!", style), Text(text, style))
-
-
 def lines(blocks: Iterable[Block], width: int, convert: Callable[[str], str] = str) -> Iterator[Text]:
     """The lines of a screen. `convert` is applied to each piece of text before it is measured."""
     for block in blocks:
@@ -81,14 +77,25 @@ def lines(blocks: Iterable[Block], width: int, convert: Callable[[str], str] = s
                 yield _part(line, 0, len(line.plain.rstrip()))
 
 
+def size() -> tuple[int, int | None]:
+    """Columns and rows of standard output. It has no last row unless it is a terminal."""
+    wanted = (os.environ.get(name, "") for name in ("COLUMNS", "LINES"))
+    columns, rows = (int(number) if number.isdecimal() else 0 for number in wanted)
+    if not sys.stdout.isatty():
+        return columns or COLUMNS_UNKNOWN, None
+    told = os.get_terminal_size(sys.stdout.fileno())
+    return columns or told.columns or COLUMNS_SERIAL, rows or told.lines or ROWS_SERIAL
+
+
 def printable(blocks: Iterable[Block], convert: Callable[[str], str]) -> str:
     """As wide as standard output, and coloured if that is a terminal."""
-    terminal, wanted = sys.stdout.isatty(), os.environ.get("COLUMNS", "")
-    width = int(wanted) if wanted.isdecimal() else 0
-    if not width:
-        width = (os.get_terminal_size(sys.stdout.fileno()).columns or COLUMNS_SERIAL) if terminal else COLUMNS_UNKNOWN
-    styled = (terminal or os.environ.get("FORCE_COLOR")) and os.environ.get("TERM") not in ("dumb", "unknown")
-    return "\n".join(map(_ansi if styled else str, lines(blocks, width, convert)))
+    return joined(lines(blocks, size()[0], convert))
+
+
+def joined(finished: Iterable[Text]) -> str:
+    """Lines that fit already; coloured if standard output is a terminal."""
+    coloured = sys.stdout.isatty() or os.environ.get("FORCE_COLOR")
+    return "\n".join(map(_ansi if coloured and os.environ.get("TERM") not in ("dumb", "unknown") else str, finished))
 
 
 def _ansi(line: Text) -> str:
@@ -124,7 +131,7 @@ def _wrap(cell: Text, width: int) -> Iterator[Text]:
     text, start = cell.plain, 0
     for paragraph in text.split("\n"):
         end = start + len(paragraph)
-        for word in _WORD.finditer(text, start, end) if _cells(paragraph) > width else ():
+        for word in _words(text, start, end, width) if _cells(paragraph) > width else ():
             last = word.start() + len(word[0].rstrip())
             if word.start() > start and _cells(text[start:last]) > width:
                 yield _part(cell, start, start + len(text[start : word.start()].rstrip()))
@@ -135,6 +142,12 @@ def _wrap(cell: Text, width: int) -> Iterator[Text]:
                 start += fitting
         yield _part(cell, start, start + len(text[start:end].rstrip()))
         start = end + 1
+
+
+def _words(text: str, start: int, end: int, width: int) -> Iterator[re.Match[str]]:
+    """A command counts as one word if it fits into a line, so that it can be copied."""
+    for unit in _COMMAND_OR_WORD.finditer(text, start, end):
+        yield from [unit] if _cells(unit[0].rstrip()) <= width else _WORD.finditer(text, *unit.span())
 
 
 def _part(whole: Text, start: int, end: int) -> Text:

@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from hamail import __version__
+from hamail.cli import sections
 from hamail.cli.app import App, Exit, end_with, examples, silence
 from hamail.control.api import DEFAULT_SOCKET
 
@@ -28,6 +29,7 @@ COMMANDS = {
     "events": "hamail.cli.history:events",
     "failover": "hamail.cli.moves:failover",
     "fence": "hamail.cli.act:fence",
+    "help": "hamail.cli.sections:show_help",
     "history": "hamail.cli.history:history",
     "import": "hamail.cli.importer:importer",
     "incident": "hamail.cli.incident:incident",
@@ -78,6 +80,22 @@ class _Main(click.Group):
         self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
     ) -> click.Context:
         return super().make_context(info_name, args, parent, **{**extra, "obj": tuple(args)})
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return [name for names in sections.arranged(self.commands).values() for name in names]
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        sections.write(self, formatter)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        command = super().get_command(ctx, cmd_name)
+        if ctx.resilient_parsing and command is not None:  # the shell asks for completions
+            from hamail.cli import completion
+
+            completion.equip(command)
+        elif command is None and not ctx.resilient_parsing and cmd_name in sections.CALLED_HERE:
+            ctx.fail(f"No such command '{cmd_name}'. Use: hamailctl {sections.CALLED_HERE[cmd_name]}")
+        return command
 
     def invoke(self, ctx: click.Context) -> Any:
         from hamail.control.client import ControlError
@@ -130,6 +148,10 @@ def main() -> None:
         if hasattr(stream, "reconfigure"):
             stream.reconfigure(errors="replace")  # a name in a strange encoding must not end in a traceback
     gc.set_threshold(COLLECT_AFTER)
+    if "_HAMAILCTL_COMPLETE" in os.environ:
+        from hamail.cli import completion
+
+        completion.register()
     try:
         cli(prog_name="hamailctl")
     finally:

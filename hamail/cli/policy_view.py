@@ -1,9 +1,10 @@
 """The failure policy of a group with its counts, for the screens of `status`."""
 
 from hamail.cli.layout import Text
-from hamail.cli.words import listed, moment, roughly
+from hamail.cli.words import listed, moment
 from hamail.model.state import Term
 from hamail.model.status import GroupView, NodeView, PolicyView
+from hamail.wording.times import lasting
 
 POOR, BAD = "yellow", "bold red"
 
@@ -39,15 +40,20 @@ def until(term: Term, now_ms: int) -> str:
     """For how much longer."""
     if not term.until_ms:
         return "until somebody ends it"
-    return f"for another {roughly(max(0, term.until_ms - now_ms))}, until {moment(term.until_ms)}"
+    return f"for another {lasting(term.until_ms - now_ms)}, until {moment(term.until_ms)}"
+
+
+def node_states(node: NodeView) -> str:
+    """`node_words` without the times."""
+    held = (("standby", node.standby), ("maintenance", node.maintenance), ("quarantine", node.quarantine))
+    return listed([f"in {name}" for name, is_set in held if is_set])
 
 
 def node_words(node: NodeView, now_ms: int) -> str:
     """What people or the cluster have said of a node; "" when nothing."""
     found = []
     if node.standby:
-        end = until(node.standby_term, now_ms) if node.standby_term and node.standby_term.until_ms else "by hand"
-        found.append(f"put on standby {end}")
+        found.append(f"in standby {until(node.standby_term, now_ms)}" if node.standby_term else "in standby")
     if node.maintenance is not None:
         found.append(f"in maintenance {until(node.maintenance, now_ms)}")
     if node.quarantine is not None:

@@ -8,9 +8,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from hamail.cli.app import App, Exit, examples, json_option, pass_app
+from hamail.text.names import meant
 
 if TYPE_CHECKING:
     from hamail.cli.glance import Glance
+    from hamail.cli.layout import Block
+    from hamail.model.alert import Alert
     from hamail.model.situation import Situation
     from hamail.model.status import Status
 
@@ -18,33 +21,101 @@ WATCH_MS = 1000
 MOVING_MS = 250  # while a group is on the move
 FOLLOW_MS = 10_000
 RETRY_S = 0.5
+PROMPT_ROWS = 2  # below the output; many prompts take two
 
 
-@click.command(epilog=examples("hamailctl status", "hamailctl status --watch", "hamailctl status --json | jq .alerts"))
-@click.option("--watch", "-w", is_flag=True, help="Keep showing it, as it changes; Ctrl-C ends.")
+@click.command(
+    short_help="Is mail served? What is wrong, why, and what to do.",
+    epilog=examples(
+        "hamailctl status", "hamailctl status -v", "hamailctl status --watch", "hamailctl status --json | jq .alerts"
+    ),
+)
+@click.argument("groups", metavar="[GROUP]...", nargs=-1)
+@click.option("--verbose", "-v", is_flag=True, help="Also resources, fence devices, policy, and single failures.")
+@click.option("--watch", "-w", is_flag=True, help="Keep showing it as it changes; q or Ctrl-C ends.")
+@click.option("--strict", is_flag=True, help="Exit with 1 for warnings, too.")
 @click.option("--save", type=click.Path(path_type=Path), help="Save the state, for hamailctl plan --state.")
 @json_option
 @pass_app
-def status(app: App, watch: bool, save: Path | None) -> None:
-    """The active node, since when and why; who could take over; single failures that would end in an outage; alerts.
+def status(app: App, groups: tuple[str, ...], verbose: bool, watch: bool, strict: bool, save: Path | None) -> None:
+    """Show where each group runs and who could take over, then one line for each cause of trouble with its next step.
 
-    Exit code 1 while a critical alert is pending, for example because mail is not served; otherwise 0, also with
-    warnings. What each alert means: docs/reference/alerts.md.
+    !! marks what is critical, ! a warning, and - a note, such as a standby that somebody has ordered. With GROUP,
+    other groups and their alerts are left out.
+
+    Exit code 1 while a critical alert is pending, for example because mail is not served; with --strict, while any
+    alert is pending. Otherwise 0.
     """
     if save is not None:
         from hamail.cli.plan import save_situation
 
         save_situation(app, app.client.situation(), save)
+    view = View(app, groups, verbose)
+    now = view.fetch()  # a hamaild that is down from the start is an error; later it is part of the picture
     if watch:
-        _watch(app)
+        _watch(app, view, now)
         return
-    now, glance = app.client.status(), Glances().look(app)
     if app.json:
-        app.emit(as_json(now, glance))
+        app.emit(as_json(now, view.glances.look(app)))
     else:
-        app.write(_rendered(app, now, glance))
-    if any(alert.severity == "critical" for alert in now.alerts):
+        app.write(view.text(now))
+    if any(strict or alert.severity == "critical" for alert in now.alerts):
         sys.exit(Exit.FAILED)
+
+
+class View:
+    """Which groups are shown, and in how much detail."""
+
+    def __init__(self, app: App, groups: tuple[str, ...], verbose: bool) -> None:
+        self._app, self._groups, self._verbose = app, groups, verbose
+        self.glances = Glances()
+
+    def fetch(self) -> "Status":
+        from msgspec.structs import replace
+
+        now = self._app.client.status()
+        if not self._groups or not now.config_revision:
+            return now
+        known = [group.name for group in now.groups]
+        for name in (name for name in self._groups if name not in known):
+            there = f"groups: {', '.join(known) or 'none'}"
+            self._app.end(Exit.REFUSED, f"there is no group '{name}' in this cluster{meant(name, known)}", [there])
+        others = set(known) - set(self._groups)
+        return replace(
+            now,
+            groups=tuple(group for group in now.groups if group.name not in others),
+            scheduled=tuple(move for move in now.scheduled if move.group not in others),
+            alerts=tuple(alert for alert in now.alerts if _group_of(alert) not in others),
+        )
+
+    def more(self, now: "Status") -> "list[Block] | None":
+        """What -v adds to the summary; None without it. Trying every single failure takes a while."""
+        if not self._verbose:
+            return None
+        from hamail.cli import glance
+
+        seen = self.glances.look(self._app) if now.quorum else None
+        return [] if seen is None else list(glance.render(seen, now))
+
+    def text(self, now: "Status") -> str:
+        from hamail.cli import layout, status_screen
+
+        (columns, rows), convert, more = layout.size(), self._app.times.convert, self.more(now)
+        if more is None:
+            lines = status_screen.short(now, columns, rows and max(1, rows - PROMPT_ROWS), convert)
+        else:
+            lines = status_screen.long(now, more, columns, convert)
+        if len(lines) > max(1, (rows or layout.ROWS_SERIAL) - PROMPT_ROWS):  # a pipe may end on a terminal: ssh
+            lines += status_screen.once_more(now, columns, convert)
+        return layout.joined(lines)
+
+
+def _group_of(alert: "Alert") -> str:
+    """Empty if it is about something else; a node may have the name of a group."""
+    from hamail.model.alert import KINDS
+
+    kind = KINDS.get(alert.name)
+    return alert.subject.partition("/")[0] if kind is not None and kind.about in ("group", "copy") else ""
 
 
 class Glances:
@@ -56,16 +127,13 @@ class Glances:
 
     def look(self, app: App) -> "Glance | None":
         """None where hamaild is older, or cannot tell."""
+        from hamail.cli import glance
         from hamail.control.client import ControlError
 
         try:
-            return self.of(app, app.client.situation())
+            situation = app.client.situation()
         except ControlError:
             return None
-
-    def of(self, app: App, situation: "Situation") -> "Glance":
-        from hamail.cli import glance
-
         if self._seen is None or self._known != _fingerprint(situation):
             app.times.learn(situation.state)
             self._seen, self._known = glance.look(situation), _fingerprint(situation)
@@ -78,45 +146,35 @@ def as_json(now: "Status", glance: "Glance | None") -> dict[str, Any]:
     return {**msgspec.to_builtins(now), **(msgspec.to_builtins(glance) if glance is not None else {})}
 
 
-def _rendered(app: App, now: "Status", seen: "Glance | None") -> str:
-    from hamail.cli import glance, layout
-    from hamail.cli.status_view import render
-
-    blocks = render(now, glance.render(seen, now) if seen is not None and now.quorum else ())
-    return layout.printable(blocks, app.times.convert)
-
-
-def _watch(app: App) -> None:
-    shown = app.client.status()  # a hamaild that is down from the start is an error; later it is part of the picture
-    if app.json or not app.console.is_terminal:
-        glances = Glances()
-        while True:
-            if app.json:
-                app.emit_line(as_json(shown, glances.look(app)))
-            else:
-                app.write(_rendered(app, shown, glances.look(app)) + "\n")
-            shown = _next_status(app, shown.applied)
-    _live(app, shown)
+def _watch(app: App, view: View, shown: "Status") -> None:
+    if not app.json and app.console.is_terminal:
+        _live(app, view, shown)
+        return
+    while True:
+        if app.json:
+            app.emit_line(as_json(shown, view.glances.look(app)))
+        else:
+            app.write(view.text(shown) + "\n")
+        shown = _next_status(app, view, shown.applied)
 
 
-def _live(app: App, shown: "Status") -> None:
+def _live(app: App, view: View, shown: "Status") -> None:
     """One screen, redrawn in place when something changes, and a few times a second while a group moves."""
     from rich.live import Live
     from rich.text import Text
 
+    from hamail.cli.keys import quit_key
     from hamail.cli.watch_view import Screen
     from hamail.control.client import Failed, SurelyNotDone
 
     client = app.client
-    with Live(Text(""), console=app.console, screen=True, auto_refresh=False) as live:
-        glances = Glances()
-        while True:
+    with quit_key() as pressed, Live(Text(""), console=app.console, screen=True, auto_refresh=False) as live:
+        while not pressed():
             try:
                 situation, recent = client.situation(), client.events()
-                screen = Screen(shown, situation, glances.of(app, situation), recent.events, app.times.convert)
-                live.update(screen, refresh=True)
+                live.update(Screen(shown, situation, recent.events, app.times.convert, view.more(shown)), refresh=True)
                 client.events(shown.applied, MOVING_MS if _moving(situation) else WATCH_MS)
-                shown = client.status()
+                shown = view.fetch()
             except (Failed, SurelyNotDone) as error:
                 live.update(Text(f"{error.error}\n\n(watching on)", style="bold red"), refresh=True)
                 time.sleep(RETRY_S)
@@ -133,13 +191,13 @@ def _moving(situation: "Situation") -> bool:
     return any(g.move for g in situation.state.groups.values())
 
 
-def _next_status(app: App, applied: int) -> "Status":
+def _next_status(app: App, view: View, applied: int) -> "Status":
     """The next status after something was applied; bears a hamaild that restarts."""
     from hamail.control.client import Failed, SurelyNotDone
 
     while True:
         try:
             app.client.events(applied, FOLLOW_MS)
-            return app.client.status()
+            return view.fetch()
         except (Failed, SurelyNotDone):
             time.sleep(RETRY_S)

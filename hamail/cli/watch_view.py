@@ -1,6 +1,6 @@
 """The live screen: what matters most on top, cut to the height of the terminal, the newest events below."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 
 from rich.console import Console, ConsoleOptions, RenderResult
 from rich.segment import Segment
@@ -8,12 +8,10 @@ from rich.style import Style
 from rich.table import Table
 from rich.text import Text
 
-from hamail.cli import chart, glance, layout
+from hamail.cli import chart, layout, status_screen
 from hamail.cli.chart import Span
-from hamail.cli.glance import Glance
 from hamail.cli.moves_view import SILENT, path, phases
-from hamail.cli.status_view import attention, headline, nodes
-from hamail.cli.words import clock, moment, took
+from hamail.cli.words import clock, took
 from hamail.core.forecast import estimates
 from hamail.core.timing import derive
 from hamail.model.situation import Situation
@@ -22,8 +20,8 @@ from hamail.model.status import Status
 from hamail.wording import say
 
 DIM = "dim"
-RISK_LINES = 3
 EVENT_LINES_MIN = 3
+MOVES_SHOWN = 2
 PHASE_WORDS = {
     Phase.STOPPING: "stopping on {source}",
     Phase.FENCING: "fencing {source}",
@@ -41,21 +39,19 @@ class Screen:
         self,
         status: Status,
         situation: Situation,
-        seen: Glance | None,
         events: Sequence[Event],
         convert: Callable[[str], str] = str,
+        more: Sequence[layout.Block] | None = None,
     ) -> None:
-        """`convert` puts the times in a text into the local zone."""
+        """`convert` puts the times in a text into the local zone. `more`: see `status_screen.long`."""
         self._convert = convert
-        self._status, self._situation, self._seen, self._events = status, situation, seen, events
+        self._status, self._situation, self._more, self._events = status, situation, more, events
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         height = options.height or console.height
         width = options.update(height=None)
-        lines: list[Line] = []
-        for text_line in layout.lines(self._top(console), width.max_width, self._convert):
-            lines.append([Segment(text, Style.parse(style)) for text, style in text_line.pieces])
-        lines = lines[: max(1, height - EVENT_LINES_MIN - 1)]
+        top = self._top(console, width.max_width, max(1, height - EVENT_LINES_MIN - 1))
+        lines: list[Line] = [[Segment(text, Style.parse(style)) for text, style in line.pieces] for line in top]
         lines.append([Segment("")])
         lines += self._newest(console, width, height - len(lines))
         for number, line in enumerate(lines[:height]):
@@ -63,21 +59,12 @@ class Screen:
             if number < min(height, len(lines)) - 1:
                 yield Segment.line()
 
-    def _top(self, console: Console) -> Iterator[layout.Block]:
-        status = self._status
-        for group in status.groups:
-            yield headline(group, status)
-        for move in self._running():
-            yield progress(move, self._situation, chart.unicode_works(console.encoding))
-        yield layout.Text(
-            f"cluster {status.cluster} seen by {status.node} at {moment(status.at_ms)}, coordinator"
-            f" {status.coordinator or 'nobody'}",
-            style=DIM,
-        )
-        yield from attention(status)
-        yield nodes(status)  # before the risks: those are long when a node is lost, and there may be 24 lines in all
-        if self._seen is not None and status.quorum and not self._running():
-            yield from glance.render(self._seen, status, RISK_LINES)
+    def _top(self, console: Console, columns: int, rows: int) -> list[layout.Text]:
+        fancy = chart.unicode_works(console.encoding)
+        bars = [progress(move, self._situation, fancy) for move in self._running()[:MOVES_SHOWN]]
+        if self._more is not None:
+            return status_screen.long(self._status, [*bars, *self._more], columns, self._convert)[:rows]
+        return status_screen.short(self._status, columns, rows, self._convert, bars)
 
     def _running(self) -> list[Move]:
         open_moves = {g.move for g in self._situation.state.groups.values() if g.move}

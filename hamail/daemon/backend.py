@@ -18,7 +18,7 @@ from hamail.core.state import decision_record, evidence_rules, failure_policy, r
 from hamail.core.state.authorization import operator_refusal
 from hamail.core.state.changes_orders import NODES_ARE_FIXED
 from hamail.core.state.shutdown_reasons import told
-from hamail.core.why import copy_view, explain, explain_event, policy_view
+from hamail.core.why import copy_view, explain, explain_event, group_view, policy_view
 from hamail.daemon.config_checks import ConfigChecks, too_large
 from hamail.daemon.node_reports import Reports
 from hamail.daemon.shell import Shell
@@ -34,7 +34,7 @@ from hamail.model.state import ClusterState, Phase
 from hamail.model.status import STATUS_SCHEMA, DeadPath, GroupView, NodeView, Status
 from hamail.model.timings import Timings
 from hamail.model.trouble import Trouble
-from hamail.monitoring import alerts
+from hamail.monitoring import alerts, majority
 from hamail.monitoring.board import Board
 from hamail.wording import say
 
@@ -73,7 +73,9 @@ class DaemonBackend:
         return self._engine.timings
 
     def why(self, group: GroupName) -> tuple[Reason, ...]:
-        return explain.why(self.state(), self._engine.facts(), group)
+        known, status = explain.why(self.state(), self._engine.facts(), group), self._status()
+        view = next((view for view in status.groups if view.name == group), None)
+        return known if status.quorum or view is None else majority.why(view, status, known)
 
     def account(self, number: LogIndex) -> Why | None:
         state = self.state()
@@ -201,6 +203,7 @@ class DaemonBackend:
             dead_paths=self.dead_paths(),
             fault=engine.problem,
             last_drill=state.drills[-1] if state.drills else None,
+            scheduled=state.scheduled,
             incidents=tuple(i for i in state.incidents if not i.closed_ms),
         )
 
@@ -271,6 +274,8 @@ class DaemonBackend:
         g, spec = state.group(name), state.spec.groups[name]
         left_alone, unprovable = no_successor.why(state, facts, name), preflight_source.unprovable(state, facts, name)
         protection, retry = explain.protection(state, name), retries.words(state, facts, name)
+        resources = self._resources(state, name)
+        stranded = group_view.without_storage(spec, resources)
         return GroupView(
             name=name,
             phase=g.phase,
@@ -288,7 +293,12 @@ class DaemonBackend:
             protection_cause=protection,
             unsafe_reason=spec.unsafe_reason,
             lease_ms=self._engine.local.lease_ms(name),
-            resources=self._resources(state, name),
+            resources=resources | dict.fromkeys(stranded, "down"),
+            without_storage=stranded,
+            addresses=group_view.addresses(spec),
+            moved_from=group_view.moved_from(state, name),
+            target=g.target,
+            failures=group_view.failures(state, name, facts.at_ms),
             troubles=self._troubles(state, name),
             candidates=policy_view.candidates(state, facts, name),
             policy=policy_view.view(state, name, facts.at_ms),

@@ -8,6 +8,7 @@ from msgspec import Struct
 from hamail.model.alert import Alert
 from hamail.model.drills import DrillRecord, Incident
 from hamail.model.ids import DeviceName, Epoch, GroupName, LogIndex, NodeName, ResourceName
+from hamail.model.orders import ScheduledMove
 from hamail.model.power import Cut, PowerOn, Refuted
 from hamail.model.reason import Reason
 from hamail.model.state import Departure, FenceOrder, Maintenance, Phase, Term
@@ -114,6 +115,16 @@ class CopyView(Struct, frozen=True, kw_only=True):
     detail: str = ""  # what its agent says is wrong
 
 
+class FailureView(Struct, frozen=True, kw_only=True):
+    """A recent failure of a resource."""
+
+    resource: ResourceName
+    node: NodeName
+    at_ms: int
+    error: str  # what the program, or its agent, said; "" when the history no longer has it
+    restarts: int = 0  # how often it was restarted in place; 0: the group had to leave the node
+
+
 class GroupView(Struct, frozen=True, kw_only=True):
     name: GroupName
     phase: Phase
@@ -145,6 +156,11 @@ class GroupView(Struct, frozen=True, kw_only=True):
     left_alone_cause: Reason | None = None
     unprovable: str = ""  # why nothing but a person could prove that its owner is out, should it be lost
     unprovable_cause: Reason | None = None
+    addresses: tuple[str, ...] = ()  # floating
+    moved_from: NodeName | None = None  # where its last move began
+    target: NodeName | None = None  # where an ordered move is to go
+    failures: tuple[FailureView, ...] = ()
+    without_storage: dict[ResourceName, ResourceName] = {}  # down because of storage that they need -> that storage
     nodes: tuple[NodeName, ...] = ()  # which may own it by the configuration
     copies: tuple[CopyView, ...] = ()
 
@@ -174,6 +190,7 @@ class Status(Struct, frozen=True, kw_only=True):
     dead_paths: tuple[DeadPath, ...] = ()
     fault: str = ""  # why this node takes no part until somebody mends it
     last_drill: DrillRecord | None = None
+    scheduled: tuple[ScheduledMove, ...] = ()
     incidents: tuple[Incident, ...] = ()  # open ones
     alerts: tuple[Alert, ...] = ()  # pending, the worst first
 

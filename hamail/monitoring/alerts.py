@@ -1,22 +1,21 @@
 """Which alerts are pending, from what one node's status says. Pure: status, metrics and rules all have them from here.
 
-One cause is one alert: what ails a node is not told beside the group that waits for it, or has no standby for it.
+One cause is one alert: what ails a node is not told beside the group that waits for it, or has no spare for it.
 What somebody has ordered (standby, a ban, maintenance) is none, until it looks forgotten; what follows from it is one.
 """
 
 from collections.abc import Iterator
 
-from msgspec.structs import replace
-
 from hamail.core.state.evidence_rules import DOUBTFUL
 from hamail.core.state.shutdown_reasons import gone
 from hamail.model import dissolving
 from hamail.model.alert import AFTER_REFUTED_FENCE, KINDS, Alert, alert
-from hamail.model.reason import Text, cause_of
-from hamail.model.state import Maintenance, Phase, Term
+from hamail.model.reason import Reason, Text, cause_of
+from hamail.model.state import Maintenance, Phase, Term, Trigger
 from hamail.model.status import GroupView, NodeView, Status
-from hamail.monitoring import copies, devices, paths, standbys, troubles
-from hamail.wording import say, statement
+from hamail.monitoring import copies, devices, majority, paths, standbys, steps, troubles
+from hamail.monitoring.steps import with_step
+from hamail.wording import remedy, say, statement
 from hamail.wording.times import about, clock
 
 MINUTE_MS = 60_000
@@ -33,13 +32,15 @@ DOWN = {
     Phase.WAITING: "{owner} may still hold it until its time has run out",
 }
 OUT = ("node-not-heard", "node-not-ready", "quarantined")  # why a node cannot take over
+ORDERED = (Trigger.SWITCHOVER, Trigger.STANDBY, Trigger.BAN, Trigger.LEFT)
+STEP_MS = MINUTE_MS  # an ordered stop or start that takes longer is worth a look
 _ORDER = {name: number for number, name in enumerate(KINDS)}
 
 
 def pending(status: Status) -> tuple[Alert, ...]:
     """The worst first. Without `since_ms`: see `board`. A node without a majority tells of itself only."""
     found = [*_own(status), *_certificates(status)]
-    if hears_majority(status) and not status.fault:
+    if majority.heard(status) and not status.fault:
         found += _of_nodes_and_groups(status)
         for one, other in status.broken_links:
             text = f"the link between {one} and {other} is broken: both live, but they do not hear each other"
@@ -49,6 +50,7 @@ def pending(status: Status) -> tuple[Alert, ...]:
         for incident in status.incidents:
             text = f"incident {incident.id} is open since {clock(incident.opened_ms)}: {incident.title}"
             found.append(alert("incident-open", str(incident.id), text))
+    found = [steps.placed(a, status) for a in found]
     return tuple(sorted(found, key=lambda a: (_ORDER[a.name], a.subject)))
 
 
@@ -71,18 +73,14 @@ def _of_nodes_and_groups(status: Status) -> Iterator[Alert]:
     yield from devices.of_all(status, awaited)
 
 
-def hears_majority(status: Status) -> bool:
-    return sum(node.alive for node in status.nodes) * 2 > len(status.nodes)
-
-
 def _own(status: Status) -> Iterator[Alert]:
     """At most one: what comes first hides the others."""
     me, why = status.node, status.passive
     if status.fault:
         yield alert("fail-stop", me, f"{me} takes no part: {status.fault}")
-    elif not hears_majority(status):
-        text = f"{me} decides nothing, and what it shows may be out of date: it does not hear a majority of the nodes"
-        yield alert("no-majority", me, text)
+    elif not majority.heard(status):
+        whom = majority.missing(status)
+        yield with_step(alert("no-majority", me, statement(whom), whom), remedy(whom))
     elif not status.quorum:
         yield alert("no-coordinator", me, f"nothing is decided: {me} knows of no coordinator{why and f' ({why})'}")
 
@@ -114,7 +112,12 @@ def _of_node(node: NodeView, status: Status) -> Iterator[Alert]:
     elif not node.alive and not node.restarting:
         lasted = f"{node.silent_ms / 1000:.1f} s" if node.silent_ms < MINUTE_MS else about(node.silent_ms)
         role, kind = ("witness ", "witness-lost") if node.witness else ("", "node-not-heard")
-        yield alert(kind, name, f"{role}{name} has not been heard for {lasted}")
+        found = alert(kind, name, f"{role}{name} has not been heard for {lasted}")
+        if off := steps.switched_off(node):
+            found = with_step(alert(kind, name, f"{found.text}: {off[0]}", node.power_cause), off[1])
+        elif node.witness and standbys.last_majority(status):
+            found = alert(kind, name, f"{found.text}: if another node fails, mail stops")
+        yield found
     elif node.alive and not node.ready:
         yield alert("node-not-ready", name, f"{name} is not ready: {node.detail or 'no reason given'}", node.cause)
     if node.fence_failure:
@@ -122,7 +125,7 @@ def _of_node(node: NodeView, status: Status) -> Iterator[Alert]:
         yield alert("fence-failed", name, text, node.fence_failure_cause)
     if node.ran_on:
         refuted = alert("fence-refuted", name, node.ran_on, node.ran_on_cause)
-        yield _with_step(refuted, AFTER_REFUTED_FENCE.format(subject=name)) if _holds_nothing(node) else refuted
+        yield with_step(refuted, AFTER_REFUTED_FENCE.format(subject=name)) if _holds_nothing(node) else refuted
     if node.alive and node.ready and node.watchdog == "not armed":
         whose = "this node's watchdog" if here else f"the watchdog of {name}"
         yield alert("watchdog-not-armed", name, f"{whose} is not armed: it would not reset {name} in time")
@@ -141,41 +144,66 @@ def _holds_nothing(node: NodeView) -> bool:
     return node.joined or (cut is not None and refuted is not None and cut.since > refuted.since)
 
 
-def _of_group(group: GroupView, status: Status) -> Iterator[Alert]:
+def down(group: GroupView, status: Status) -> Alert | None:
+    """That the group is not served, or probably not, and why."""
     name, owner = group.name, group.owner or "nobody"
     if group.phase is Phase.BLOCKED:
-        yield alert("group-blocked", name, f"{name} is blocked: only you can say whether {owner} is off", node=owner)
-    elif why := neglected(group, status):
+        return alert("group-blocked", name, f"{name} is blocked: only you can say whether {owner} is off", node=owner)
+    if why := neglected(group, status):
         keep = dissolving.survivor(status)
         step = dissolving.command(keep) if keep else f"hamailctl maintenance off {_scope(group, status)}"
-        yield _with_step(alert("group-not-active", name, why, cause_of(_hands_off(group))), step)
-    elif stale := copies.only_old(group, status):
-        yield stale
-    elif group.left_alone:
+        return with_step(alert("group-not-active", name, why, cause_of(_hands_off(group))), step)
+    if stale := copies.only_old(group, status):
+        return stale
+    if group.left_alone:
         ways = [order.step for order in standbys.orders(group, status)]
-        if any(c.doubt for c in group.candidates):
-            ways += ["correct what the text names", f"try it all the same: hamailctl failover {name} --force"]
-        ways = ways or [f"hamailctl why {name}"]
-        text = f"{name} is probably down: {group.left_alone}"
-        yield _with_step(
-            alert("group-not-active", name, text, group.left_alone_cause),
-            f"bring {owner} back, or: {'; or: '.join(ways)}",
-        )
-    elif failure := unfenced(group, status):
+        if doubted := [c.node for c in group.candidates if c.doubt]:
+            ways += [f"fix that on {doubted[0]}", f"try it all the same: hamailctl failover {name} --force"]
+        found = alert("group-not-active", name, f"{name} is probably down: {group.left_alone}", group.left_alone_cause)
+        return with_step(found, f"bring {owner} back, or: {'; or: '.join(ways or [f'hamailctl why {name}'])}")
+    if failure := unfenced(group, status):
         text = f"{name} is down: {owner} could not be fenced, and is tried again ({failure.rstrip('.')})"
         causes = (node.fence_failure_cause for node in status.nodes if node.name == owner)
         found = alert("group-not-active", name, text, group.cause, *causes)
-        yield _with_step(found, KINDS["fence-failed"].step.format(subject=owner))
-    elif group.phase is not Phase.ACTIVE:
-        yield alert(
-            "group-not-active",
-            name,
-            group.retry or f"{name} is down: {DOWN[group.phase].format(owner=owner)}",
-            group.retry_cause or group.cause,
+        return with_step(found, KINDS["fence-failed"].step.format(subject=owner))
+    if group.phase is not Phase.ACTIVE:
+        return _not_active(group, status)
+    if group.denied:
+        return alert("group-gone", name, f"{name} does not run on {owner} any more, which cannot report its stop yet")
+    return None
+
+
+def _not_active(group: GroupView, status: Status) -> Alert:
+    name = group.name
+    if group.retry:
+        in_s = group.retry_cause.values.get("in_s") if group.retry_cause else None
+        text = (
+            group.retry if in_s is None else f"{name} is down: it could not be started anywhere; next try in {in_s} s"
         )
-    elif group.denied:
-        text = f"{name} does not run on {owner} any more, which cannot report its stop yet"
-        yield alert("group-gone", name, text)
+        found = alert("group-not-active", name, text, group.retry_cause)
+        return with_step(found, f"fix what has failed, then: hamailctl clear {name}")
+    text = f"{name} is down: {DOWN[group.phase].format(owner=group.owner or 'nobody')}"
+    if moves_as_ordered(group, status):
+        where = f" to {target}" if (target := group.owner if group.phase is Phase.STARTING else group.target) else ""
+        who = "because its node is shutting down" if group.trigger == Trigger.LEFT else f"as {group.actor} ordered"
+        text = f"{name} is moving{where}, {who}"
+    return alert("group-not-active", name, text, group.cause)
+
+
+def moves_as_ordered(group: GroupView, status: Status) -> bool:
+    """Is the group on its way to another node because somebody wanted that, and has nothing gone wrong so far?"""
+    if group.trigger not in ORDERED or status.at_ms - group.since_ms > STEP_MS or group.left_alone or _hands_off(group):
+        return False
+    if any(failure.at_ms >= status.at_ms - STEP_MS and not failure.restarts for failure in group.failures):
+        return False
+    awaited = any(c.could and c.node != group.owner for c in group.candidates)
+    return group.phase is Phase.STARTING or (group.phase in (Phase.STOPPING, Phase.IDLE) and awaited)
+
+
+def _of_group(group: GroupView, status: Status) -> Iterator[Alert]:
+    name = group.name
+    if found := down(group, status):
+        yield found
     policy = group.policy
     if policy is not None and policy.used_up and all(b.limit for b in policy.failovers):
         yield alert(
@@ -210,11 +238,11 @@ def unfenced(group: GroupView, status: Status) -> str:
     """Why the last try to fence the owner has failed, while the group waits for that; empty otherwise."""
     if group.phase is not Phase.FENCING:
         return ""
-    return next((node.fence_failure for node in status.nodes if node.name == group.owner), "")
-
-
-def _with_step(found: Alert, step: str) -> Alert:
-    return replace(found, next_step=step.strip())
+    owner = next((node for node in status.nodes if node.name == group.owner), None)
+    match owner and owner.fence_failure_cause:
+        case Reason("fence.failed", {"devices": tuple(devices), "detail": Reason() | str() as detail}):
+            return f"{' and '.join(map(say, devices))}: {say(detail)}"
+    return owner.fence_failure if owner is not None else ""
 
 
 def _of_resources(group: GroupView, status: Status) -> Iterator[Alert]:
@@ -224,20 +252,34 @@ def _of_resources(group: GroupView, status: Status) -> Iterator[Alert]:
     if group.phase is not Phase.ACTIVE or owner is None or not heard or group.denied:
         return
     hands_off = _hands_off(group)
-    yield from troubles.of_group(group, owner)
-    told = () if hands_off else troubles.missing(group)
+    for found in troubles.of_group(group, owner):
+        storage = lost_storage(group) if found.name == "service-missing" else ""
+        yield _without_storage(group, storage, found) if storage in group.troubles else found
+    told = [*group.without_storage, *(() if hands_off else troubles.missing(group))]
     broken = [resource for resource, state in group.resources.items() if state in BROKEN and resource not in told]
     if not broken:
         return
     text = f"{', '.join(broken)} of {name} {'has' if len(broken) == 1 else 'have'} failed on {owner}"
     if not hands_off:
-        yield alert("service-failed", name, f"{text}, and hamail is at it", node=owner)
+        said = "".join(f": {group.troubles[resource].text}" for resource in broken if resource in group.troubles)
+        yield alert("service-failed", name, f"{text}, and hamail is restarting it{said}", node=owner)
         return
     text = f"{text}, and nothing is done about it: {statement(hands_off)}"
     if set(broken) <= set(group.optional):
         yield alert("service-failed", name, text, node=owner)
         return
     yield alert("service-down", name, text, cause_of(hands_off), node=owner, scope=_scope(group, status))
+
+
+def lost_storage(group: GroupView) -> str:
+    """The storage for lack of which the group serves nobody; empty if there is none."""
+    return next((storage for name, storage in group.without_storage.items() if name not in group.optional), "")
+
+
+def _without_storage(group: GroupView, storage: str, found: Alert) -> Alert:
+    error = group.troubles[storage].text.removeprefix(f"{storage}: ")
+    text = f"{storage} of {group.name} cannot run on {group.owner}, nor can what needs it; hamail keeps trying: {error}"
+    return alert(found.name, group.name, text, node=group.owner or "", resource=storage)
 
 
 def _forgotten(status: Status) -> Iterator[Alert]:

@@ -46,7 +46,7 @@ def only_old(group: GroupView, status: Status) -> Alert | None:
     text = f"{group.name} is down: {where}; {whys}"
     wait = f"bring {' or '.join(better)} back; or " if better else ""
     if present:
-        text, wait = f"{text}; {group.retry}", f"repair {' or '.join(better)} (hamailctl why); or "
+        text, wait = f"{text}; {group.retry}", f"repair {' or '.join(better)}, then: hamailctl clear {group.name}; or "
     return alert("only-old-copy", group.name, text, *(c.cause for c in stale), wait=wait, node=stale[0].node)
 
 

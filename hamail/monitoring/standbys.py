@@ -1,6 +1,6 @@
 """Why nobody could take a group over from its owner: whose order or which fault that is, and what helps."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -10,8 +10,10 @@ from hamail.core.state.shutdown_reasons import RESTARTS, goes
 from hamail.model.alert import KINDS, Alert, alert
 from hamail.model.ids import NodeName
 from hamail.model.reason import reason
-from hamail.model.status import GroupView, NodeView, Status
+from hamail.model.state import Maintenance, Term
+from hamail.model.status import Candidate, GroupView, NodeView, Status
 from hamail.wording import say, statement
+from hamail.wording.times import clock, lasting
 
 FORGOTTEN_MS = 15 * 60_000  # a server that was restarted on purpose, or taken out for work on it, is back by then
 
@@ -19,15 +21,18 @@ FORGOTTEN_MS = 15 * 60_000  # a server that was restarted on purpose, or taken o
 class Order(Struct, frozen=True, kw_only=True):
     """Why a node may not take over: somebody wanted it so."""
 
+    node: NodeName
     text: str
+    terms: str = ""  # goes on after the text: for how long, by whom and why
     step: str  # what ends it
+    alerts: tuple[str, ...] = ()  # those of the node that say the same
     since_ms: int
     returns: bool = False  # it comes back by itself
 
 
 def orders(group: GroupView, status: Status) -> tuple[Order, ...]:
     """Those that keep other nodes of the group from it."""
-    found = (_order(node, group, status) for node in _unable(group, status))
+    found = (next(orders_about(node, [group], status), None) for node in _unable(group, status))
     return tuple(order for order in found if order is not None)
 
 
@@ -50,6 +55,11 @@ def missing_votes(group: GroupView, status: Status) -> tuple[NodeName, ...]:
     return off if (len(others) - len(off)) * 2 <= len(status.nodes) else ()
 
 
+def last_majority(status: Status) -> bool:
+    """Would the loss of one more node end the majority?"""
+    return (sum(node.alive for node in status.nodes) - 1) * 2 <= len(status.nodes)
+
+
 def of_group(group: GroupView, status: Status, ailing: Mapping[NodeName, Alert]) -> Iterator[Alert]:
     """`ailing`: what there is to say of a node. Where it is why nobody could take over, the alert says so itself."""
     name, others = group.name, [c for c in group.candidates if c.node != group.owner]
@@ -62,22 +72,27 @@ def of_group(group: GroupView, status: Status, ailing: Mapping[NodeName, Alert])
     expected = recent(orders(group, status), status) or heard_by_others(group, status)
     if expected or any(c.could for c in others):
         if doubts:
-            yield alert("standby-unfit", name, f"{name} has one standby fewer: {'; '.join(doubts)}")
+            found = alert("standby-unfit", name, f"{name} has one spare fewer: {'; '.join(doubts)}")
+            yield replace(found, next_step=_fix(others))
         return
     then = f"if {group.owner} fails, mail stops"
     if group.last_resorts:
         then = f"if {group.owner} fails, {' or '.join(group.last_resorts)} is used all the same"
     whys, steps = _causes(group, status, ailing)
-    text = f"{name} has no standby: {'; '.join([*whys, *doubts, *([] if doubts else [then])])}"
+    text = f"{name} has no spare: {'; '.join([*whys, *doubts, *([] if doubts else [then])])}"
     causes = (reason("candidate.refused", node=c.node, why=c.cause) for c in others if c.node in group.nodes)
     found = alert("no-standby", name, text, *causes)
     if doubts:
-        steps = [KINDS["standby-unfit"].step, *steps]
+        steps = [_fix(others), *steps]
     yield replace(found, next_step="; ".join(dict.fromkeys(steps))) if steps else found
 
 
+def _fix(candidates: Iterable[Candidate]) -> str:
+    return f"fix that on {' and '.join(c.node for c in candidates if c.doubt)}; it is tested again within a minute"
+
+
 def told_with(group: GroupView, status: Status) -> frozenset[NodeName]:
-    """Nodes whose ailing is told as the reason why the group has no standby."""
+    """Nodes whose ailing is told as the reason why the group has no spare."""
     return frozenset(node.name for node in _unable(group, status))
 
 
@@ -89,8 +104,8 @@ def _causes(group: GroupView, status: Status, ailing: Mapping[NodeName, Alert]) 
         if (known := ailing.get(node.name)) is not None:
             whys.append(known.text)
             steps.append(known.next_step)
-        elif (order := _order(node, group, status)) is not None:
-            whys.append(order.text)
+        elif (order := next(orders_about(node, [group], status), None)) is not None:
+            whys.append(order.text + order.terms)
             steps.append(order.step)
         elif why := reasons.get(node.name):
             whys.append(f"{node.name} could not take over ({statement(why)})")
@@ -102,22 +117,39 @@ def _unable(group: GroupView, status: Status) -> list[NodeView]:
     return [node for node in status.nodes if node.name in unable and node.name in group.nodes]
 
 
-def _order(node: NodeView, group: GroupView, status: Status) -> Order | None:
+def orders_about(node: NodeView, groups: Iterable[GroupView], status: Status) -> Iterator[Order]:
+    """All that keep the node from these groups, the weightiest first."""
     name = node.name
     if node.left is not None:
-        words = goes(node.left.how) if node.left.how in RESTARTS and not node.alive else node.detail
-        step = KINDS["node-not-heard"].step.format(subject=name)
         returns = node.left.how in RESTARTS
-        return Order(text=f"{name} {say(words)}", step=step, since_ms=node.left.since_ms, returns=returns)
-    if node.restarting:
+        words = goes(node.left.how) if returns and not node.alive else node.detail
+        yield Order(
+            node=name,
+            text=f"{name} {say(words)}",
+            step=KINDS["node-not-heard"].step.format(subject=name),
+            since_ms=node.left.since_ms,
+            returns=returns,
+            alerts=("node-not-heard", "witness-lost"),
+        )
+    elif node.restarting:
         text, step = f"hamaild restarts on {name}", f"on {name}: systemctl status hamaild"
-        return Order(text=text, step=step, since_ms=status.at_ms, returns=True)
-    ban = group.policy.bans.get(name) if group.policy is not None else None
-    for term, words, step in (
-        (node.standby_term if node.standby else None, "is in standby", f"hamailctl unstandby {name}"),
-        (ban, f"is banned from {group.name}", f"hamailctl unban {group.name} {name}"),
-        (node.maintenance, "is in maintenance", f"hamailctl maintenance off --node {name}"),
-    ):
-        if term is not None:
-            return Order(text=f"{name} {say(words)}", step=step, since_ms=term.since_ms)
-    return None
+        yield Order(node=name, text=text, step=step, since_ms=status.at_ms, returns=True)
+    if node.standby and node.standby_term is not None:
+        yield _order(name, node.standby_term, status, "is in standby", f"hamailctl unstandby {name}")
+    for group in groups:
+        if group.policy is not None and (ban := group.policy.bans.get(name)) is not None:
+            yield _order(name, ban, status, f"is banned from {group.name}", f"hamailctl unban {group.name} {name}")
+    if node.maintenance is not None:
+        order = _order(name, node.maintenance, status, "is in maintenance", f"hamailctl maintenance off --node {name}")
+        yield replace(order, alerts=("maintenance-on-long",))
+
+
+def _order(node: NodeName, term: Term, status: Status, words: str, step: str) -> Order:
+    return Order(node=node, text=f"{node} {words}", terms=terms(term, status), step=step, since_ms=term.since_ms)
+
+
+def terms(term: Term | Maintenance, status: Status) -> str:
+    """For how long, by whom and why."""
+    when = f"for another {lasting(term.until_ms - status.at_ms)}" if term.until_ms else f"since {clock(term.since_ms)}"
+    who = ": ".join(filter(None, (f"by {term.actor}" if term.actor else "", say(term.reason))))
+    return f" {when} ({who})" if who else f" {when}"

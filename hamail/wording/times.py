@@ -1,6 +1,7 @@
 """Times in sentences: always UTC, so that every node says the same."""
 
 from datetime import UTC, datetime
+from itertools import pairwise
 
 _UNITS = (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1000))
 
@@ -27,3 +28,12 @@ def about(duration_ms: int) -> str:
         if abs(duration_ms) >= size_ms:
             return f"{abs(duration_ms) // size_ms} {unit}"
     return "a moment"
+
+
+def lasting(duration_ms: int) -> str:
+    """The two largest units, so that 1 h 59 min do not look like one hour."""
+    for (unit, size_ms), (part, part_ms) in pairwise(_UNITS):
+        if duration_ms >= size_ms:
+            rest = duration_ms % size_ms // part_ms
+            return f"{duration_ms // size_ms} {unit}" + (f" {rest} {part}" if rest else "")
+    return f"{max(0, duration_ms) // 1000} s"

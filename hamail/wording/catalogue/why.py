@@ -22,6 +22,9 @@ WORDING = {
         "The cluster is in maintenance: nothing is started, stopped, fenced or moved; hamailctl maintenance off ends "
         "it."
     ),
+    "why.minority": "{why}.",
+    "why.next": "Next: {step}",
+    "why.last_known": "Last known:",
     "why.idle": "{group} is not running: nobody owns it.",
     "why.starting": "{group} is being started on {owner} (epoch {epoch}).",
     "why.active": "{group} runs on {owner} since {since_ms:clock} (epoch {epoch}).",

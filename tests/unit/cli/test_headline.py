@@ -3,8 +3,8 @@ would be none."""
 
 import pytest
 
-from hamail.cli.status_view import headline
 from hamail.model.status import Candidate
+from hamail.monitoring.summary import headline
 from tests.unit.control.fake import FakeBackend
 
 OWNER = Candidate(node="n1", eligible=True, reason="")
@@ -30,4 +30,4 @@ def test_who_could_take_over(changes: dict, says: str) -> None:
     backend = FakeBackend()
     backend.group_changes = changes
     status = backend.status()
-    assert headline(status.groups[0], status).plain == f"mail is active on n1; {says}"
+    assert headline(status.groups[0], status).text == f"mail is active on n1; {says}"

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import pytest
 
 from hamail.cli import glance
-from hamail.cli.status_view import headline
 from hamail.daemon.backend import DaemonBackend
 from hamail.model.status import Status
+from hamail.monitoring.summary import headline
 from simulator.script import Script
 
 BEGIN = """cluster nodes=n1,n2 witness=n3 devices=1
@@ -110,7 +110,7 @@ def seen(story: str, by: str = "n3") -> Status:
 )
 def test_one_cause_is_told_once_and_truly(story: str, first: str, alerts: list[str]) -> None:
     status = seen(story, by="n2")
-    assert headline(status.groups[0], status).plain == first
+    assert headline(status.groups[0], status).text == first
     assert [f"{a.name} {a.subject}" for a in status.alerts] == alerts
 
 
@@ -122,7 +122,7 @@ def test_an_owner_that_is_left_alone_has_what_brings_mail_back_as_its_next_step(
 def test_a_broken_link_is_no_lost_standby() -> None:
     status = seen("link n1 - n2 breaks\nwait 20s", by="n1")
     assert [a.name for a in status.alerts] == ["link-broken"]
-    assert "only the other nodes know whether n2 could take over" in headline(status.groups[0], status).plain
+    assert "only the other nodes know whether n2 could take over" in headline(status.groups[0], status).text
 
 
 def test_a_server_that_came_back_in_maintenance_is_not_being_restarted_for_good() -> None:

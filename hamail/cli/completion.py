@@ -1,0 +1,103 @@
+"""Names of groups, nodes and resources in shell completion, for every command.
+
+A parameter gets them by what it is called: its metavar (GROUP, NODE, RESOURCE, "GROUP|ID") or else its name.
+"""
+
+import re
+from collections.abc import Iterator
+
+import click
+from click.shell_completion import BashComplete, CompletionItem, add_completion_class
+
+from hamail.control.api import DEFAULT_SOCKET
+from hamail.control.client import ControlClient, ControlError
+from hamail.model.status import Status
+
+TIMEOUT_MS = 1000  # the shell hangs until there is an answer
+KINDS = ("group", "node", "resource")
+
+
+class Names(click.types.StringParamType):
+    def __init__(self, kind: str) -> None:
+        self._kind = kind
+
+    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
+        try:
+            status = ControlClient(ctx.find_root().params.get("socket") or DEFAULT_SOCKET, TIMEOUT_MS).status()
+        except ControlError:
+            return []
+        names = dict.fromkeys(_names(self._kind, status, ctx.params.get("group")))
+        return [CompletionItem(name) for name in names if name.startswith(incomplete)]
+
+
+def equip(command: click.Command, parent: str = "") -> None:
+    """Let the parameters of this command, and of those below it, complete names."""
+    for param in command.params:
+        if param.type is click.STRING and (kind := _kind(param, parent)):
+            param.type = Names(kind)
+    for below in command.commands.values() if isinstance(command, click.Group) else ():
+        equip(below, command.name or "")
+
+
+def _kind(param: click.Parameter, parent: str) -> str:
+    if "--if" in param.opts:
+        return "supposition"
+    word = param.metavar if param.metavar not in (None, "NAME") else param.name
+    words = re.split(r"[][|.]", (word or "").lower())
+    if isinstance(param, click.Argument) and words == ["name"]:  # `hamailctl node remove NAME`
+        words = [parent]
+    return next((kind for kind in KINDS if kind in words or f"{kind}s" in words), "")
+
+
+def _names(kind: str, status: Status, group: object) -> Iterator[str]:
+    """`group`: the one that has been typed, if any."""
+    groups = [g for g in status.groups if g.name == group] or status.groups
+    if kind == "group":
+        yield from (g.name for g in status.groups)
+    elif kind == "resource":
+        yield from (resource for g in groups for resource in g.resources)
+    elif kind == "supposition":
+        yield from _suppositions(status)
+    else:
+        of_group = [node for g in status.groups if g.name == group for node in g.nodes]
+        yield from of_group or (node.name for node in status.nodes)
+
+
+def _suppositions(status: Status) -> Iterator[str]:
+    """What `plan --if` takes."""
+    for number, node in enumerate(status.nodes):
+        yield from (f"node-down={node.name}", f"node-cut-off={node.name}")
+        yield from (f"link-down={node.name}-{other.name}" for other in status.nodes[number + 1 :])
+        yield from (f"fence-fails={device}" for device in node.fence_devices)
+        yield from () if node.witness else (f"standby={node.name}",)
+    for group in status.groups:
+        yield f"stop-fails={group.name}"
+        yield from (f"resource-failed={group.name}/{resource}" for resource in group.resources)
+        yield from (f"switchover={group.name}@{node}" for node in group.nodes if node != group.owner)
+
+
+class Bash(BashComplete):
+    """bash makes three words of `node-down=n1`, and replaces only the last one."""
+
+    _typed = ""  # the part of the word that bash leaves as it is
+
+    def get_completion_args(self) -> tuple[list[str], str]:
+        args, incomplete = super().get_completion_args()
+        words: list[str] = []
+        for word in (*args, incomplete):
+            if words and (word == "=" or (word and words[-1].endswith("="))):
+                words[-1] += word
+            else:
+                words.append(word)
+        if words[-1] != incomplete:
+            self._typed = words[-1][: words[-1].rindex("=") + 1]
+            if self._typed.startswith("-"):  # click takes `--to=` off by itself
+                self._typed = self._typed.partition("=")[2]
+        return words[:-1], words[-1]
+
+    def format_completion(self, item: CompletionItem) -> str:
+        return super().format_completion(CompletionItem(str(item.value).removeprefix(self._typed), item.type))
+
+
+def register() -> None:
+    add_completion_class(Bash)

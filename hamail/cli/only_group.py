@@ -1,0 +1,15 @@
+"""In a cluster with one group, its name need not be typed."""
+
+import click
+
+from hamail.cli.app import App
+
+
+def only_group(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
+    """The callback of an argument that is not required."""
+    if value is not None or ctx.resilient_parsing:
+        return value
+    names = [group.name for group in ctx.ensure_object(App).client.status().groups]
+    if len(names) != 1:
+        raise click.MissingParameter(f"Groups: {', '.join(names) or 'none'}.", ctx, param, param_hint="'GROUP'")
+    return names[0]

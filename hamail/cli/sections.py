@@ -1,0 +1,59 @@
+"""The commands of hamailctl by purpose, as `--help` and the man page list them."""
+
+from collections.abc import Collection
+
+import click
+
+from hamail.cli.app import examples
+
+# Every command has its place here; a test fails for one that has none.
+SECTIONS = {
+    "See what is going on": ("status", "why", "events", "history", "plan", "copies", "scheduled", "page"),
+    "Move, stop and start": ("switchover", "failover", "restart", "stop", "start", "cancel"),
+    "Planned work": ("standby", "unstandby", "ban", "unban", "maintenance"),
+    "After a failure": ("clear", "fence", "quarantine", "incident", "report"),
+    "Check and practise": ("doctor", "test", "drill", "probe", "runbook", "timing"),
+    "Monitoring and records": ("notify", "backup", "metrics", "availability", "audit"),
+    "Set up and change": (
+        "init", "join", "token", "config", "node", "storage", "system-mail", "pki", "import", "dissolve",
+    ),
+    "About hamailctl": ("help", "version"),
+}  # fmt: skip
+OTHER = "Other commands"
+CALLED_HERE = {  # what the hands of people who know pcs, crm or systemctl type
+    "cleanup": "clear",
+    "move": "switchover",
+    "migrate": "switchover",
+    "stonith": "fence",
+    "log": "events",
+    "logs": "events",
+}
+
+
+def arranged(commands: Collection[str]) -> dict[str, list[str]]:
+    found = {title: [name for name in names if name in commands] for title, names in SECTIONS.items()}
+    found[OTHER] = [name for name in commands if not any(name in names for names in SECTIONS.values())]
+    return {title: names for title, names in found.items() if names}
+
+
+def write(main: click.Group, formatter: click.HelpFormatter) -> None:
+    widest = max(map(len, main.commands))
+    room = formatter.width - widest - 4
+    for title, names in arranged(main.commands).items():
+        shown = [(name, command) for name in names if not (command := main.commands[name]).hidden]
+        with formatter.section(title):
+            formatter.write_dl([(name.ljust(widest), command.get_short_help_str(room)) for name, command in shown])
+
+
+@click.command("help", short_help="Show the help of a command.", epilog=examples("hamailctl help config edit"))
+@click.argument("words", metavar="[COMMAND]...", nargs=-1)
+@click.pass_context
+def show_help(ctx: click.Context, words: tuple[str, ...]) -> None:
+    """The same as `hamailctl COMMAND --help`."""
+    ctx = ctx.find_root()
+    for word in words:
+        command = ctx.command.get_command(ctx, word) if isinstance(ctx.command, click.Group) else None
+        if command is None:
+            ctx.fail(f"No such command '{word}'.")
+        ctx = click.Context(command, info_name=word, parent=ctx)
+    click.echo(ctx.get_help())

@@ -1,0 +1,53 @@
+"""What a node without a majority can say: what it last knew, whom it misses, and which machine to switch on."""
+
+from hamail.model.ids import NodeName
+from hamail.model.reason import Reason, reason
+from hamail.model.state import Phase
+from hamail.model.status import GroupView, NodeView, Status
+
+
+def heard(status: Status) -> bool:
+    return sum(node.alive for node in status.nodes) * 2 > len(status.nodes)
+
+
+def last_known(group: GroupView, status: Status) -> Reason:
+    """The state of a group. For certain the node knows only what it runs itself."""
+    name, me = group.name, status.node
+    if group.owner is None:
+        return reason("minority.was_idle", group=name, node=me)
+    if group.phase is not Phase.ACTIVE or group.owner != me:
+        phase = group.phase.value if group.phase in (Phase.ACTIVE, Phase.STARTING, Phase.STOPPING) else "down"
+        return reason("minority.was", group=name, phase=phase, owner=group.owner, node=me)
+    if status.maintenance.on and group.held:  # maintenance suspends the lease
+        return reason("minority.in_maintenance", group=name, node=me)
+    if group.lease_ms:
+        return reason("minority.must_stop", group=name, node=me, lease_ms=group.lease_ms)
+    return reason("minority.stopped", group=name, node=me)
+
+
+def missing(status: Status) -> Reason:
+    """Whom the node does not hear, with what to do as the remedy."""
+    silent = sorted((node for node in status.nodes if not node.alive), key=lambda node: _rank(node, status))
+    names: tuple[NodeName, ...] = tuple(node.name for node in silent)
+    needed = len(status.nodes) // 2 + 1 - (len(status.nodes) - len(silent))
+    if not status.config_revision:  # a new cluster, or a node that has lost its state
+        join = reason("minority.join", nodes=names)
+        return reason("minority.waiting", node=status.node, nodes=names, remedy=join)
+    step = reason("minority.switch_on", nodes=names, count="one is" if needed == 1 else f"{needed} are")
+    since = tuple(reason("minority.silent", node=node.name, silent_ms=node.silent_ms) for node in silent)
+    return reason("minority.missing", node=status.node, nodes=since, remedy=step)
+
+
+def _rank(node: NodeView, status: Status) -> tuple[bool, bool]:
+    """The former active node comes first: it has the newest data, and need not be fenced when it is back."""
+    return not any(group.owner == node.name for group in status.groups), node.witness
+
+
+def why(group: GroupView, status: Status, known: tuple[Reason, ...]) -> tuple[Reason, ...]:
+    """The answer of `hamailctl why`. `known`: the answer by this node's log, which may be out of date."""
+    lines = [reason("why.minority", why=last_known(group, status))]
+    if not heard(status):
+        whom = missing(status)
+        lines += [reason("why.minority", why=Reason(whom.code, whom.values)), reason("why.next", step=whom.remedy)]
+    past = [line for line in known if line.code in ("why.last_step", "why.last_move")]
+    return (*lines, *([reason("why.last_known")] if past else []), *past)

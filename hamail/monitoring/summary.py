@@ -1,0 +1,167 @@
+"""A status in a few lines: a headline for each group, and one line for each cause with its next step.
+
+Plain data for every screen. Times in the texts are in UTC, as in all sentences of hamail.
+"""
+
+from collections.abc import Iterator
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from hamail.model.alert import Alert
+from hamail.model.spare import OUTSIDE
+from hamail.model.state import Phase, Severity
+from hamail.model.status import GroupView, Status
+from hamail.monitoring import alerts, majority, notes, standbys
+from hamail.monitoring.line import Level, Line
+from hamail.wording import say
+from hamail.wording.times import about, clock, lasting
+
+__all__ = ["Level", "Line", "Summary", "headline", "summarize"]
+
+FENCE_ALERTS = ("fence-not-ready", "fence-wrong", "fence-refuted")
+
+
+class Summary(Struct, frozen=True, kw_only=True):
+    """Every pending alert is exactly one line: the headline of its group if it says that the group is down."""
+
+    headlines: tuple[Line, ...]  # one for each group, the worst first; never empty
+    causes: tuple[Line, ...]  # the worst first
+
+
+def summarize(status: Status) -> Summary:
+    headlines = [headline(group, status) for group in status.groups] or [_no_group(status)]
+    told = {(line.alert, line.group) for line in headlines}
+    causes = [_of_alert(a) for a in status.alerts if (a.name, a.subject) not in told]
+    if status.quorum:
+        causes += notes.of(status)
+    return Summary(headlines=_worst_first(headlines), causes=_worst_first(causes))
+
+
+def _worst_first(lines: list[Line]) -> tuple[Line, ...]:
+    return tuple(sorted(lines, key=lambda line: line.level.rank))
+
+
+def _of_alert(alert: Alert) -> Line:
+    level = Level.CRITICAL if alert.severity is Severity.CRITICAL else Level.WARNING
+    return Line(level=level, text=alert.text, step=alert.next_step, since_ms=alert.since_ms, alert=alert.name)
+
+
+def _no_group(status: Status) -> Line:
+    if status.config_revision:
+        return Line(level=Level.WARNING, text="no group is configured")
+    text = f"{status.node} has not reached a running cluster yet, and cannot say what runs where"
+    return Line(level=Level.CRITICAL, text=text)
+
+
+def headline(group: GroupView, status: Status) -> Line:
+    """The state of one group in one sentence."""
+    return replace(_state(group, status), group=group.name, details=tuple(_details(group, status)))
+
+
+def _state(group: GroupView, status: Status) -> Line:
+    if not status.quorum:
+        return Line(level=Level.CRITICAL, text=say(majority.last_known(group, status)))
+    if down := alerts.down(group, status):
+        line = _of_alert(next((a for a in status.alerts if (a.name, a.subject) == (down.name, down.subject)), down))
+        return replace(line, level=Level.NOTE, step="") if alerts.moves_as_ordered(group, status) else line
+    level, state = _service(group, status)
+    spare_level, spare = _spares(group, status)
+    return Line(level=min(level, spare_level, key=lambda each: each.rank), text=f"{state}; {spare}")
+
+
+def _service(group: GroupView, status: Status) -> tuple[Level, str]:
+    """Of an active group."""
+    name, owner = group.name, group.owner
+    failed = [r for r, state in group.resources.items() if state == "failed" or _given_up(group, r)]
+    if storage := alerts.lost_storage(group):
+        what = "FAILED" if storage in failed else "is not running"
+        return Level.CRITICAL, f"{name} is down on {owner}: {storage} {what} there"
+    if failed:
+        level = Level.WARNING if set(failed) <= set(group.optional) else Level.CRITICAL
+        return level, f"{name} is on {owner}, but {' and '.join(failed)} FAILED there"
+    critical = {a.name for a in status.alerts if a.severity is Severity.CRITICAL and _concerns(a, group)}
+    if "storage-full" in critical:
+        return Level.CRITICAL, f"{name} is active on {owner}, but its storage is FULL"
+    if critical:
+        return Level.CRITICAL, f"{name} is active on {owner}, but needs your attention"
+    return Level.GOOD, f"{name} is active on {owner}"
+
+
+def _given_up(group: GroupView, resource: str) -> bool:
+    return resource in group.troubles and group.troubles[resource].down
+
+
+def _concerns(alert: Alert, group: GroupView) -> bool:
+    return alert.subject.partition("/")[0] == group.name
+
+
+def _spares(group: GroupView, status: Status) -> tuple[Level, str]:
+    """Who could take over."""
+    if status.maintenance.on or (group.policy is not None and group.policy.hands_off):
+        return Level.NOTE, "nobody takes over: maintenance is on"
+    others = [c for c in group.candidates if c.node != group.owner]
+    if able := [c.node for c in others if c.could]:
+        proviso = _proviso(group, status, able)
+        return Level.WARNING if proviso else Level.GOOD, f"{' or '.join(able)} could take over{proviso}"
+    if group.last_resorts:
+        return Level.WARNING, f"only {' or '.join(group.last_resorts)} could take over, in quarantine"
+    if doubted := [c.node for c in others if c.doubt]:
+        return Level.WARNING, f"nobody could take over: {' and '.join(doubted)} could not start it"
+    return _nobody(group, status)
+
+
+def _proviso(group: GroupView, status: Status, able: list[str]) -> str:
+    """What limits the promise that these nodes could take over."""
+    if off := standbys.missing_votes(group, status):
+        return f" only once {' or '.join(off)} is back: until then it would lack a majority"
+    if group.unprovable:
+        explained = any(alert.name in FENCE_ALERTS for alert in status.alerts)
+        why = "" if explained else f" ({group.unprovable})"
+        return f", but only with your help: nothing could fence {group.owner}{why}"
+    if any(trouble.cause == OUTSIDE for trouble in group.troubles.values()):
+        return f", but not all mail folders of {group.owner} lead to the storage"
+    if unlinked := [c.node for c in group.candidates if c.unlinked and c.node in able]:
+        return f", but some mail would be out of sight on {' and '.join(unlinked)}"
+    failed = [f for f in group.failures if f.node in able and not f.restarts]
+    if len(failed) == len(able):
+        return f", but {failed[0].resource} failed there {about(max(0, status.at_ms - failed[0].at_ms))} ago"
+    return ""
+
+
+def _nobody(group: GroupView, status: Status) -> tuple[Level, str]:
+    """A recent order is no reason for alarm."""
+    if beyond := standbys.heard_by_others(group, status):
+        nodes = " or ".join(beyond)
+        return Level.WARNING, f"only the other nodes know whether {nodes} could take over: the link from here is broken"
+    ordered = standbys.orders(group, status)
+    known = standbys.recent(ordered, status)
+    if known and known[0].returns:
+        return Level.NOTE, f"{known[0].text}; until it is back nobody could take over"
+    because = f": {(known or ordered)[0].text}" if ordered else ""
+    return Level.NOTE if known else Level.WARNING, f"nobody could take over{because}"
+
+
+def _details(group: GroupView, status: Status) -> Iterator[tuple[str, str]]:
+    if group.addresses:
+        yield "address" if len(group.addresses) == 1 else "addresses", ", ".join(group.addresses)
+    if not group.since_ms:
+        return
+    unheard = not status.quorum or group.left_alone or alerts.neglected(group, status) or group.denied
+    if unheard:
+        where = f" on {group.owner}" if group.owner else ""
+        yield "last known", f"{group.phase.value}{where} since {clock(group.since_ms)}"
+        return
+    moved = group.phase is Phase.ACTIVE and group.moved_from not in (None, group.owner)
+    source = f", moved from {group.moved_from}" if moved else ""
+    ago = lasting(max(0, status.at_ms - group.since_ms))
+    yield "since", f"{clock(group.since_ms)} ({ago}){source}: {_trigger(group)}"
+
+
+def _trigger(group: GroupView) -> str:
+    by_hand = group.actor not in ("", "hamail")
+    told_below = (
+        not by_hand and any(not failure.restarts for failure in group.failures) and group.trigger in notes.FAILS
+    )
+    why = f" ({group.reason.rstrip('.')})" if group.reason and not told_below else ""
+    return f"{group.trigger}{f' by {group.actor}' if by_hand else ''}{why}"

@@ -1,0 +1,20 @@
+"""What a node without a majority says."""
+
+WORDING = {
+    "minority.was": "{group} was last known {phase} on {owner}; without a majority {node} knows no more",
+    "minority.was_idle": "{group} was last known not to run; without a majority {node} knows no more",
+    "minority.in_maintenance": "{group} still runs on {node}, in maintenance and without a majority",
+    "minority.must_stop": "{group} is active on {node}, but must stop within {lease_ms:seconds} s: no majority",
+    "minority.stopped": "{group} is down: without a majority {node} had to stop it",
+    "minority.silent": "{node} (for {silent_ms:about})",
+    "minority.missing": "{node} has no majority, so it shows the last known state: it does not hear {nodes:series}",
+    "minority.switch_on": (
+        "switch on {nodes:or} ({count} enough for a majority, and hamail then goes on automatically); if they are on, "
+        "check the network, and there: hamailctl status; if they are lost, see 'Manual takeover' in: hamailctl runbook"
+    ),
+    "minority.waiting": "{node} is waiting for {nodes:series}",
+    "minority.join": (
+        "switch on {nodes:or}. If they have not joined yet, run the join command there; to get a new one, on the first "
+        "node: hamailctl token create"
+    ),
+}
