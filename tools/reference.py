@@ -139,6 +139,8 @@ def comments(sample: Path) -> dict[tuple[str, str], str]:
 def _named(table: str) -> str:
     """`groups.mail.resources.vip` -> `groups.NAME.resources.NAME`."""
     parts = table.split(".")
+    if parts[0] == "notify":  # notify.mail.NAME
+        return ".".join([*parts[:2], *("NAME" for _ in parts[2:])])
     return ".".join("NAME" if index % 2 else part for index, part in enumerate(parts))
 
 

@@ -12,6 +12,7 @@ from hamail.cli import chart
 from hamail.cli.chart import Span
 from hamail.cli.words import clock, moment, took
 from hamail.model.ids import NodeName
+from hamail.model.outage import SERVED, before_ms, begun_ms, length_ms, outage_ms
 from hamail.model.state import Evidence, Move, Stamp, Trigger
 from hamail.wording import say
 
@@ -42,7 +43,6 @@ BAR_STYLE: dict[str, str] = {
     Stamp.STOPPED: "yellow",
     Stamp.ANSWERED: "green",
 }
-SERVED = ("done", "rolled back", "cancelled")  # the group runs again, wherever
 ORDERED = (Trigger.SWITCHOVER, Trigger.STANDBY, Trigger.LEFT)
 ORDER = [stamp.value for stamp in Stamp]
 NARROW = 100  # columns; below, what set a move off has a line of its own
@@ -84,35 +84,9 @@ def words(move: Move, point: Point) -> str:
     return template.format(source=move.source or "nobody", target=move.target or "nobody")
 
 
-def begun_ms(move: Move) -> int:
-    return min([move.started_at_ms, *move.stamps.values()])
-
-
-def length_ms(move: Move) -> int | None:
-    """From the first point to the first answer, or to the end if no answer was seen."""
-    end = move.stamps.get(Stamp.ANSWERED) or move.stamps.get(Stamp.DONE)
-    if end is None and move.result != "running" and move.stamps:
-        end = max(move.stamps.values())
-    return None if end is None else end - begun_ms(move)
-
-
 def within(move: Move, at_ms: int) -> bool:
     """Was it while the move went on?"""
     return begun_ms(move) - before_ms(move) <= at_ms <= max([begun_ms(move), *move.stamps.values()])
-
-
-def before_ms(move: Move) -> int:
-    """For how long nobody was served already when anybody could note the first point.
-
-    A lost owner has served nobody since it fell silent; one that stops in order serves until it is told to.
-    """
-    return max(0, begun_ms(move) - move.served_ms) if move.served_ms else move.silent_ms
-
-
-def outage_ms(move: Move) -> int | None:
-    """How long clients were not served; None while it is not over, or if it did not end."""
-    length = length_ms(move)
-    return None if length is None or move.result not in SERVED else length + before_ms(move)
 
 
 def phases(move: Move) -> list[Span]:

@@ -10,6 +10,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from hamail import journal
 from hamail.config import ConfigError, load_node
 from hamail.control.api import DEFAULT_SOCKET, DEPARTURE_LIMIT_S, DepartureAnswer, DepartureRequest
 from hamail.control.client import ControlClient, ControlError, DaemonDown, Refused
@@ -18,6 +19,7 @@ from hamail.daemon.upkeep import CONFIG, EXECUTOR, HAMAILD, refused_configuratio
 TARGETS = ("reboot", "poweroff", "halt", "kexec", "soft-reboot", "exit", "rescue", "emergency")
 ASK_LIMIT_S = 7.0  # a machine that is drowning answers late; below TimeoutStopSec= of hamaild.service
 PAUSE_S = 0.2
+HANDED_OVER = "handed over in order"
 RESTART_S = 10.0  # hamaild may just be restarting, e.g. as an upgrade was followed by a reboot
 
 
@@ -80,13 +82,14 @@ def hand_over(client: ControlClient, how: str) -> str:
             time.sleep(PAUSE_S)
             continue
         if not waits_for:
-            return f"handed over in order, in {time.monotonic() - began_s:.2f} s"
+            return f"{HANDED_OVER}, in {time.monotonic() - began_s:.2f} s"
     return f"not handed over within {DEPARTURE_LIMIT_S:.0f} s: {waits_for}"
 
 
 def main() -> int:
     if how := ending(queued_jobs()):
-        say(hand_over(ControlClient(control_socket()), how))
+        result = hand_over(ControlClient(control_socket()), how)
+        journal.write("info" if result.startswith(HANDED_OVER) else "warning", f"hamail: {result}")
     return 0
 
 

@@ -21,6 +21,7 @@ with memory.without("ssl", "_hashlib", *memory.ARCHIVES), memory.lazily(*memory.
 
     import msgspec
 
+    from hamail import journal
     from hamail.config import ConfigError, load_node
     from hamail.core_dumps import forbid_core_dumps
     from hamail.executor import notify
@@ -70,7 +71,7 @@ def start(config: Path, agent_server: Path | None, *, no_systemd: bool = False, 
         node = load_node(config)
     except ConfigError as error:
         raise SystemExit("Error: " + "\n".join(f"{p.place}: {p.reason}" for p in error.problems)) from error
-    handler = logging.StreamHandler(sys.stderr)
+    handler = journal.Handler()
     handler.setFormatter(OneLine("%(levelname)s %(message)s"))
     logging.basicConfig(level=node.log_level.upper(), handlers=[handler])
     if serve_agents:

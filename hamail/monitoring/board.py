@@ -4,6 +4,7 @@ import structlog
 from msgspec.structs import replace
 
 from hamail.model.alert import Alert
+from hamail.model.state import Severity
 
 log = structlog.get_logger("hamail")
 
@@ -21,5 +22,6 @@ class Board:
         for a in pending:
             if (a.name, a.subject) not in self._since_ms:
                 self._since_ms[a.name, a.subject] = at_ms
-                log.info("alert", alert=a.name, subject=a.subject, severity=a.severity.value, text=a.text)
+                write = log.critical if a.severity is Severity.CRITICAL else log.warning
+                write("alert", alert=a.name, subject=a.subject, severity=a.severity.value, text=a.text)
         return tuple(replace(a, since_ms=self._since_ms[a.name, a.subject]) for a in pending)

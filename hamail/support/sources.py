@@ -32,6 +32,7 @@ UNITS = (
     "hamail-metrics",
     "hamail-leave",
     "hamail-mailtest",
+    "hamail-notify@*",
     "hamail-system-mail",
 )
 MAIL_UNITS = ("postfix*", "dovecot*", "opendkim*", "rspamd*")

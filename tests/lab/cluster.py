@@ -24,6 +24,9 @@ quarantine = "off"               # here nodes are lost all the time: what follow
 watchdog_timeout = "5s"
 power_on_after_fence = false     # a node stays off until the test has looked at what that means
 
+[notify]
+required = false                 # the tests watch this cluster
+
 [nodes.n1]
 address = "{n1}"
 watchdog_device = "/dev/watchdog"

@@ -26,7 +26,9 @@ METRICS = "/var/lib/prometheus/node-exporter/hamail.prom"
 EXECUTOR = "hamail-executor.service"
 ENABLED = ("hamaild.service", EXECUTOR, "hamail-renew.timer", "hamail-metrics.timer", "hamail-issuer.socket")
 # Not hamail-system-mail, which works without the cluster.
-STOPPED = tuple(f"hamail-{name}.*" for name in ("executor", "agents", "renew", "metrics", "issuer", "mailtest"))
+STOPPED = tuple(
+    f"hamail-{name}.*" for name in ("executor", "agents", "renew", "metrics", "issuer", "mailtest", "notify")
+)
 FEEDER = "feed-watchdog.service"
 FEEDER_UNIT = """\
 [Unit]

@@ -20,6 +20,7 @@ EXPOSURE_MAX = {
     "hamail-metrics": 1.0,
     "hamail-mailtest": 4.7,
     "hamail-leave": 1.5,
+    "hamail-notify@": 2.4,
 }
 
 pytestmark = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")

@@ -1,0 +1,140 @@
+"""Hands a notification to hamail-notify, on this node or on another one, and knows which channels work from here."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+import structlog
+
+from hamail.core.engine.engine import Engine
+from hamail.daemon.questions import Questions
+from hamail.daemon.shell import MS, boottime_ns
+from hamail.model.channels import Channel, ChannelName
+from hamail.model.ids import NodeName
+from hamail.model.messages import AnyMessage, NotifyAsk, NotifyTold
+from hamail.model.notifications import SEND_LIMIT_S, Notification, SendOrder, SendResult
+from hamail.notify.compose import line
+from hamail.tasks import Supervisor
+
+SOCKET_NAME = "notify.sock"  # next to the executor's
+LIMIT_S = SEND_LIMIT_S + 5  # with the start of the process
+ALIVE_EVERY_S = 0.5
+ASKED_MAX = 24  # requests of other nodes that run here at a time
+CHECK_MS = 3_600_000
+RECHECK_MS, RECHECK_MS_MAX = 15_000, 900_000  # a relay may lock an account after many failed logins
+FIRST_CHECK_MS = 3000  # after a start of hamaild, leases come first
+
+log = structlog.get_logger("hamail.notify")
+
+
+class Couriers:
+    def __init__(
+        self,
+        engine: Engine,
+        send: Callable[[NodeName, AnyMessage], bool],
+        folder: Path,
+        on_sent: Callable[[ChannelName, Notification], None],
+        on_result: Callable[[], None],
+    ) -> None:
+        """`on_sent`: this node has sent something. `on_result`: `results` has changed."""
+        self.results: dict[ChannelName, str] = {}  # of the last attempt or check: "" or the error
+        self._engine, self._send = engine, send
+        self._socket = folder / SOCKET_NAME
+        self._on_sent, self._on_result = on_sent, on_result
+        self._channels: dict[ChannelName, Channel] = {}
+        self._checks: dict[ChannelName, tuple[int, int]] = {}  # when the next one is due, and after which pause
+        self._first_check_ms = boottime_ns() // MS + FIRST_CHECK_MS
+        self._questions = Questions[SendResult](engine, send)
+        self._asked, self._checking, self._asking = Supervisor(), Supervisor(), Supervisor()
+
+    def close(self) -> None:
+        for tasks in (self._asked, self._checking, self._asking):
+            tasks.cancel()
+
+    def configure(self, channels: dict[ChannelName, Channel]) -> None:
+        same = {name for name, channel in channels.items() if self._channels.get(name) == channel}
+        self.results = {name: result for name, result in self.results.items() if name in same}
+        self._checks = {name: self._checks[name] if name in same else (self._first_check_ms, 0) for name in channels}
+        self._channels = channels
+
+    async def send(self, node: NodeName, channel: ChannelName, notification: Notification) -> SendResult:
+        """One attempt by that node. Only the channel's name travels: each node uses its own configuration."""
+        if node == self._engine.me:
+            return await self._here(channel, notification)
+        asking = self._asking.report_on_failure(f"notification by {node}", self._ask(node, channel, notification))
+        try:
+            while self._heard(node) and not asking.done():
+                await asyncio.wait([asking], timeout=ALIVE_EVERY_S)
+            return asking.result() if asking.done() else SendResult(error=f"{node} does not answer")
+        finally:
+            asking.cancel()
+
+    def hear(self, sender: NodeName, message: NotifyAsk | NotifyTold) -> None:
+        if isinstance(message, NotifyTold):
+            self._questions.answered(sender, message.nonce, message.result)
+        elif len(self._asked) >= ASKED_MAX:
+            busy = SendResult(error=f"{self._engine.me} is busy with other notifications")
+            self._send(sender, NotifyTold(nonce=message.nonce, result=busy))
+        else:
+            self._asked.report_on_failure(f"notification for {sender}", self._answer(sender, message))
+
+    def check(self, now_ms: int, waits: Callable[[ChannelName], bool]) -> None:
+        """Finds a missing file, a firewall or a changed password before the channel is needed. Sends nothing.
+
+        A channel for which something `waits` is left out: a real attempt says more than a check.
+        """
+        due = [name for name, (due_ms, _) in self._checks.items() if due_ms <= now_ms and not waits(name)]
+        if due and not self._checking:
+            self._checking.report_on_failure("check of the channels", self._check(due))
+
+    async def _check(self, names: list[ChannelName]) -> None:
+        for name in names:
+            await self._here(name, None)
+
+    def _heard(self, node: NodeName) -> bool:
+        return node in self._engine.members.peers and node not in self._engine.missed()
+
+    async def _ask(self, node: NodeName, channel: ChannelName, notification: Notification) -> SendResult:
+        def question(nonce: int) -> NotifyAsk:
+            return NotifyAsk(nonce=nonce, channel=channel, notification=notification)
+
+        told = await self._questions.ask(node, question, LIMIT_S + 2, node)
+        return SendResult(error=told) if isinstance(told, str) else msgspec.structs.replace(told, error=line(told.error))
+
+    async def _answer(self, asker: NodeName, message: NotifyAsk) -> None:
+        result = await self._here(message.channel, message.notification)
+        self._send(asker, NotifyTold(nonce=message.nonce, result=result))
+
+    async def _here(self, name: ChannelName, notification: Notification | None) -> SendResult:
+        channel = self._channels.get(name)
+        if channel is None:
+            return SendResult(error=f"{self._engine.me} does not know the channel {name} yet")
+        result = await self._attempt(SendOrder(channel=channel, notification=notification))
+        if result.error and (notification is not None or result.error != self.results.get(name)):
+            log.warning("a channel for notifications has failed", channel=name, why=result.error)
+        if result.sent and notification is not None:
+            log.info("notification sent", channel=name, id=notification.id, title=notification.title)
+            self._on_sent(name, notification)
+        if self._channels.get(name) == channel:
+            pause_ms = min(max(2 * self._checks[name][1], RECHECK_MS), RECHECK_MS_MAX) if result.error else 0
+            self._checks[name] = (boottime_ns() // MS + (pause_ms or CHECK_MS), pause_ms)
+            self.results[name] = result.error
+            self._on_result()
+        return result
+
+    async def _attempt(self, order: SendOrder) -> SendResult:
+        try:
+            async with asyncio.timeout(LIMIT_S):
+                reader, writer = await asyncio.open_unix_connection(self._socket)
+                with contextlib.closing(writer):
+                    writer.write(msgspec.json.encode(order) + b"\n")
+                    return msgspec.json.decode(await reader.readline(), type=SendResult)
+        except TimeoutError:
+            why = f"hamail-notify did not answer within {LIMIT_S} s"
+        except (FileNotFoundError, ConnectionRefusedError, PermissionError) as error:
+            why = f"{self._socket}: {error.strerror}. Run: systemctl restart hamail-notify.socket"
+        except (OSError, msgspec.DecodeError, ValueError):
+            why = "hamail-notify ended without a result. See: journalctl -u 'hamail-notify@*'"
+        return SendResult(error=why)

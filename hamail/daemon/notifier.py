@@ -1,0 +1,269 @@
+"""Notifications in hamaild: decides what is due, shares the ledger with the other nodes, and keeps it on disk (ADR 37).
+
+Nothing here waits for a disk, a relay or DNS.
+"""
+
+import asyncio
+import secrets
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+import structlog
+from msgspec import Struct
+
+from hamail.core.engine import editions
+from hamail.core.engine.engine import Engine
+from hamail.daemon.couriers import Couriers
+from hamail.daemon.shell import MS, boottime_ns
+from hamail.disk import RealDisk, write_whole
+from hamail.model.channels import ChannelName, ChannelView, NotifySpec, NotifyView, kind_of
+from hamail.model.ids import NodeName
+from hamail.model.messages import AnyMessage, NotifyMessage, NotifyNews
+from hamail.model.notifications import (
+    Attempt,
+    Ledger,
+    Notification,
+    NotifierState,
+    NotifyTest,
+    NotifyTestRequest,
+)
+from hamail.model.status import Status
+from hamail.notify import compose, decide, ledger
+from hamail.tasks import Supervisor
+
+HURRY_S = 0.3
+RETRY_MS, RETRY_MS_MAX = 5000, 120_000
+SHARE_MS, SHARE_IDLE_MS = 10_000, 300_000  # a message is lost with its link, so the state is sent again now and then
+
+log = structlog.get_logger("hamail.notify")
+
+
+class Saved(Struct, frozen=True, kw_only=True):
+    """The channels are here too: a node that restarts without a majority does not learn them from the log."""
+
+    revision: int = 0
+    spec: NotifySpec = NotifySpec()
+    ledger: Ledger = Ledger()
+
+
+def load(path: Path) -> Saved:
+    """The other nodes have the ledger as well, so a damaged file costs a duplicate at worst."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=Saved)
+    except FileNotFoundError:
+        return Saved()
+    except (OSError, ValueError, RecursionError, msgspec.MsgspecError) as error:
+        log.warning("the record of notifications cannot be read", file=str(path), why=str(error))
+        return Saved()
+
+
+class Notifier:
+    def __init__(
+        self,
+        engine: Engine,
+        send: Callable[[NodeName, AnyMessage], bool],
+        status: Callable[[], Status],
+        state_dir: Path,
+        socket_dir: Path,
+    ) -> None:
+        self._engine, self._send, self._get_status = engine, send, status
+        self._path = state_dir / "notifications"
+        self._saved = load(self._path)
+        self._revision, self.ledger = self._saved.revision, self._saved.ledger
+        self._spec = self._saved.spec if self._revision else engine.bootstrap.notify or NotifySpec()
+        self._life = secrets.token_hex(8)
+        self._decider = decide.Decider(_now_ms())
+        self._couriers = Couriers(engine, send, socket_dir, self._on_sent, self._soon)
+        self._couriers.configure(self._spec.channels)
+        self._peers: dict[NodeName, NotifierState] = {}
+        self._shared: dict[NodeName, tuple[NotifierState, int]] = {}  # what each one was last sent, and when
+        self._status: Status | None = None
+        self._busy: set[ChannelName] = set()
+        self._retry: dict[ChannelName, tuple[int, int]] = {}  # when, and after which pause
+        self._rejected: set[tuple[ChannelName, str]] = set()
+        self._saving = self._closed = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._tasks = Supervisor()
+
+    def close(self) -> None:
+        self._closed = True
+        self._couriers.close()
+        self._tasks.cancel()
+
+    def look(self) -> None:
+        """Call every few seconds, and more often while something is going on. It always computes the status."""
+        if self._closed:
+            return
+        self._configure()
+        status = self._status = self._get_status()
+        if not self._spec.channels:
+            self.ledger = Ledger()
+            self._save()
+            return
+        alive = {node.name for node in status.nodes if node.alive}
+        self._peers = {name: peer for name, peer in self._peers.items() if name in self._engine.members.peers}
+        peers = {name: peer for name, peer in self._peers.items() if name in alive}
+        before = ledger.for_channels(self.ledger, self._spec.channels)
+        self.ledger = self._decider.step(before, self._spec, status, self._engine.state, peers, _now_ms())
+        if self.ledger.outbox.keys() - before.outbox.keys():
+            self._retry.clear()
+        if self._decider.reporter:
+            self._dispatch(status, peers)
+        self._couriers.check(_now_ms(), self._waits)
+        self._share()
+        self._save()
+        if self._decider.hurry:
+            self._soon()
+
+    def hear(self, sender: NodeName, message: NotifyMessage) -> None:
+        """Never waits."""
+        if not isinstance(message, NotifyNews):
+            self._couriers.hear(sender, message)
+            return
+        before = self._peers.get(sender)
+        if before is None or before.life != message.state.life:
+            self._shared.pop(sender, None)
+        self._peers[sender] = message.state
+        self.ledger = ledger.merge(self.ledger, message.state.ledger)
+        self._soon()
+
+    def view(self) -> NotifyView | None:
+        """For the status. None while the cluster cannot have channels yet."""
+        if not self._spec.channels and not self._engine.state.edition:
+            return None
+        tried = {name: peer.channels for name, peer in self._peers.items()} | {self._engine.me: self._couriers.results}
+        channels = (
+            ChannelView(
+                name=name,
+                kind=kind_of(channel),
+                waiting=len(ledger.waiting(self.ledger, name)),
+                nodes={node: compose.line(found[name]) for node, found in sorted(tried.items()) if name in found},
+            )
+            for name, channel in sorted(self._spec.channels.items())
+        )
+        return NotifyView(channels=tuple(channels), required=self._spec.required)
+
+    async def test(self, request: NotifyTestRequest) -> NotifyTest:
+        """Every node sends one message through every channel."""
+        self._configure()
+        status = self._get_status()
+
+        async def attempt(channel: ChannelName, node: NodeName) -> Attempt:
+            trial = compose.trial(f"test-{node}-{secrets.token_hex(4)}", status, channel, node)
+            result = await self._couriers.send(node, channel, trial)
+            return Attempt(channel=channel, node=node, sent=result.sent, error=result.error)
+
+        channels = [name for name in sorted(self._spec.channels) if request.channel in ("", name)]
+        nodes = [node.name for node in status.nodes if request.node in ("", node.name)]
+        attempts = await asyncio.gather(*(attempt(channel, node) for channel in channels for node in nodes))
+        self._retry.clear()
+        return NotifyTest(attempts=tuple(attempts))
+
+    # ---- sending -----------------------------------------------------------------------------------------------------
+
+    def _dispatch(self, status: Status, peers: dict[NodeName, NotifierState]) -> None:
+        if given_up := ledger.overdue(self.ledger, status.at_ms):
+            log.error("notifications are given up: a channel has been down for too long", ids=" ".join(given_up))
+            self.ledger = ledger.withdrawn(self.ledger, given_up)
+        busy = self._busy.union(*(peer.busy for peer in peers.values()))
+        for channel in self._spec.channels.keys() - busy:
+            found = ledger.waiting(self.ledger, channel)
+            found = [n for n in found if not decide.false_alarm(self.ledger.outbox[n.id], status)]
+            if not found or _now_ms() < self._retry.get(channel, (0, 0))[0]:
+                continue
+            # A message that the receiver refuses must not hold up the later ones.
+            notification = next((n for n in found if (channel, n.id) not in self._rejected), found[0])
+            failing = [name for name, peer in peers.items() if peer.channels.get(channel)]
+            failing += [status.node] if self._couriers.results.get(channel) else []
+            self._busy.add(channel)
+            job = self._deliver(channel, notification, decide.senders(status, failing))
+            self._tasks.report_on_failure(f"notification through {channel}", job)
+
+    async def _deliver(self, channel: ChannelName, notification: Notification, nodes: list[NodeName]) -> None:
+        """Through the first of the nodes that can."""
+        pause_ms = min(2 * self._retry.get(channel, (0, RETRY_MS // 2))[1], RETRY_MS_MAX)
+        try:
+            for node in nodes:
+                result = await self._couriers.send(node, channel, notification)
+                if result.sent:
+                    self._on_sent(channel, notification)
+                    self._rejected.discard((channel, notification.id))
+                    self._retry.pop(channel, None)
+                    return
+                if result.rejected:
+                    self._rejected = {pair for pair in self._rejected if pair[1] in self.ledger.outbox}
+                    self._rejected.add((channel, notification.id))
+            self._retry[channel] = (_now_ms() + pause_ms, pause_ms)
+        finally:
+            self._busy.discard(channel)
+            self._soon()
+
+    def _on_sent(self, channel: ChannelName, notification: Notification) -> None:
+        self.ledger = ledger.sent(self.ledger, notification.id, channel)
+        self._share()
+        self._save()
+
+    def _waits(self, channel: ChannelName) -> bool:
+        return bool(ledger.waiting(self.ledger, channel))
+
+    # ---- keeping in step ---------------------------------------------------------------------------------------------
+
+    def _configure(self) -> None:
+        state = self._engine.state
+        if state.config.revision and state.config.revision >= self._revision:
+            spec, self._revision = state.spec.notify or NotifySpec(), state.config.revision
+            if spec != self._spec:
+                self._spec = spec
+                self._couriers.configure(spec.channels)
+                self._retry.clear()
+                self._rejected.clear()
+
+    def _share(self) -> None:
+        status, now_ms = self._status, _now_ms()
+        if status is None:
+            return
+        state = NotifierState(
+            life=self._life,
+            ledger=self.ledger,
+            quorum=status.quorum,
+            busy=tuple(sorted(self._busy)),
+            channels=dict(self._couriers.results),
+            own=tuple(compose.short(a) for a in status.alerts if a.name in decide.OWN),
+        )
+        every_ms = SHARE_MS if any(entry.waiting for entry in self.ledger.outbox.values()) else SHARE_IDLE_MS
+        for node in (n for n in status.nodes if n.name != status.node):
+            peer = self._engine.members.peers.get(node.name)
+            last, at_ms = self._shared.get(node.name, (None, 0))
+            if not node.alive or peer is None or not editions.known_by(peer.heartbeat):
+                self._shared.pop(node.name, None)
+            elif (last != state or now_ms - at_ms >= every_ms) and self._send(node.name, NotifyNews(state=state)):
+                self._shared[node.name] = (state, now_ms)
+
+    def _save(self) -> None:
+        saved = Saved(revision=self._revision, spec=self._spec, ledger=self.ledger)
+        unused = not saved.spec.channels and not self._saved.spec.channels
+        if saved != self._saved and not unused and not self._saving and not self._closed:
+            self._saving = True
+            self._tasks.report_on_failure("record of notifications", self._write(saved))
+
+    async def _write(self, saved: Saved) -> None:
+        try:
+            await asyncio.to_thread(write_whole, RealDisk(), self._path, msgspec.json.encode(saved))
+        except OSError as error:  # a full disk is a reason to send, not to stop
+            log.warning("the record of notifications cannot be saved", why=error.strerror)
+        finally:
+            self._saved, self._saving = saved, False
+        self._save()
+
+    def _soon(self) -> None:
+        def fire() -> None:
+            self._timer = None
+            self.look()
+
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(HURRY_S, fire)
+
+
+def _now_ms() -> int:
+    return boottime_ns() // MS

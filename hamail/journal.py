@@ -1,0 +1,40 @@
+"""Gives log lines their priority in systemd's journal, so that `journalctl -p warning` finds the right ones.
+
+journald takes a leading "<3>" as the priority of a line. Lines without one, such as a crash, get the unit's SyslogLevel.
+"""
+
+import logging
+import os
+import sys
+
+PRIORITIES = {"debug": 7, "info": 6, "warning": 4, "error": 3, "critical": 2}
+
+
+def connected() -> bool:
+    """Does standard error go to the journal? Child processes inherit the variable, so it is not enough."""
+    try:
+        found = os.fstat(sys.stderr.fileno())
+    except (OSError, ValueError):
+        return False
+    return os.environ.get("JOURNAL_STREAM") == f"{found.st_dev}:{found.st_ino}"
+
+
+def marked(level: str, text: str) -> str:
+    mark = f"<{PRIORITIES.get(level.lower(), PRIORITIES['error'])}>"
+    return mark + text.replace("\n", f"\n{mark}")
+
+
+def write(level: str, text: str) -> None:
+    """For programs that do not set up logging."""
+    sys.stderr.write(f"{marked(level, text) if connected() else text}\n")
+
+
+class Handler(logging.Handler):
+    """Writes to standard error."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            write(record.levelname, self.format(record))
+            sys.stderr.flush()
+        except Exception:  # noqa: BLE001 - as every handler: logging must not raise
+            self.handleError(record)

@@ -1,0 +1,1 @@
+"""Notifications: what is due (pure, used by hamaild), and hamail-notify, which sends mail, webhooks and commands."""

@@ -1,0 +1,55 @@
+"""Why a channel did not work, in words that contain no secret."""
+
+import base64
+import re
+import socket
+import ssl
+from collections.abc import Iterable
+from urllib.parse import quote, unquote
+
+CONNECT_S = 8.0  # for each step of a connection
+CHARACTERS_MAX = 400
+PART_CHARACTERS_MIN = 6  # shorter parts of a URL are ordinary words, such as "hooks"
+
+
+class Failure(Exception):
+    def __init__(self, why: str, *, rejected: bool = False) -> None:
+        super().__init__(why)
+        self.rejected = rejected
+
+
+def tls_context(ca_file: str) -> ssl.SSLContext:
+    """Always verifies the certificate and the name."""
+    try:
+        return ssl.create_default_context(cafile=ca_file or None)
+    except OSError as error:
+        why = "it has no certificate in PEM format" if isinstance(error, ssl.SSLError) else error.strerror
+        raise Failure(f"{ca_file} cannot be used: {why}") from None
+
+
+def of_network(error: BaseException | str) -> str:
+    """Never names the host: that of a webhook is part of its secret."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        why = error.verify_message.partition(",")[0].rstrip(".")
+        return f"its certificate is not trusted ({why}); for a private authority, set ca_file"
+    if isinstance(error, ssl.SSLError):
+        return f"TLS failed ({error.reason}); is this a TLS port?"
+    if isinstance(error, socket.gaierror):
+        return f"its name cannot be resolved ({error.strerror})"
+    if isinstance(error, TimeoutError):
+        return f"no answer within {CONNECT_S:g} s"
+    if isinstance(error, OSError) and error.strerror:
+        return error.strerror
+    return f"it ended the connection, or its answer made no sense ({type(error).__name__})"
+
+
+def without_secrets(text: str, secrets: Iterable[str]) -> str:
+    """Servers and programs repeat what they were given, so the parts of a URL are removed as well."""
+    forms: set[str] = set()
+    for secret in filter(None, secrets):
+        parts = re.split(r"[/?&=:@#\s]+", secret) if "://" in secret or "\n" in secret else []
+        for part in (secret, *(p for p in parts if len(p) >= PART_CHARACTERS_MIN)):
+            forms |= {part, unquote(part), quote(part, safe=""), base64.b64encode(part.encode()).decode()}
+    if forms:
+        text = re.sub("|".join(map(re.escape, sorted(forms, key=len, reverse=True))), "(secret)", text)
+    return "".join(c if c.isprintable() else " " for c in text)[:CHARACTERS_MAX].strip()
