@@ -98,7 +98,6 @@ class Notifier:
         self._configure()
         status = self._status = self._get_status()
         if not self._spec.channels:
-            self.ledger = Ledger()
             self._save()
             return
         alive = {node.name for node in status.nodes if node.alive}
@@ -214,6 +213,8 @@ class Notifier:
         if state.config.revision and state.config.revision >= self._revision:
             spec, self._revision = state.spec.notify or NotifySpec(), state.config.revision
             if spec != self._spec:
+                if self._spec.channels and not spec.channels:
+                    self.ledger, self._peers = Ledger(), {}
                 self._spec = spec
                 self._couriers.configure(spec.channels)
                 self._retry.clear()

@@ -10,6 +10,7 @@ TITLES = {
     "dovecot": "Dovecot",
     "same": "The same on both nodes",
     "boot": "Boot, and who else is there",
+    "notify": "Notifications",
     "dns": "DNS",
 }
 AREAS = tuple(TITLES)

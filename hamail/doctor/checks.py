@@ -12,6 +12,7 @@ from hamail.doctor import (
     links,
     names,
     network,
+    notify,
     policies,
     postfix,
     served,
@@ -265,6 +266,11 @@ CHECKS: tuple[Check, ...] = (
         "boot-upgrades", guests.upgrades,
         "whether nodes upgrade or restart themselves at the same time (unattended-upgrades and its timer)",
         "both servers restart in the same minute, and nobody can take mail over",
+    ),
+    _check(
+        "notify-channels", notify.channels,
+        "whether there is a channel for notifications, and its last result on each node, the witness included",
+        "a failure goes unnoticed until the next one stops mail",
     ),
     _check(
         "dns-resolver", names.resolver,

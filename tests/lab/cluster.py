@@ -17,15 +17,15 @@ NODES = (*MAIL_NODES, WITNESS)
 UNITS = {True: ("hamaild.service",), False: ("hamaild.service", "hamail-executor.service")}
 
 CLUSTER = """\
+[notify]
+required = false                 # the tests watch this cluster
+
 [cluster]
 name = "{name}"
 detection = "{detection}"
 quarantine = "off"               # here nodes are lost all the time: what follows must be the same each time
 watchdog_timeout = "5s"
 power_on_after_fence = false     # a node stays off until the test has looked at what that means
-
-[notify]
-required = false                 # the tests watch this cluster
 
 [nodes.n1]
 address = "{n1}"
