@@ -1,6 +1,7 @@
 """The request that each chat service expects. In every format the text stays text: no markup, and no mentions."""
 
 import base64
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -36,9 +37,8 @@ def _slack(n: Notification) -> dict[str, Any]:
 
 
 def _mattermost(n: Notification) -> dict[str, Any]:
-    """It always applies Markdown. It also rewrites Slack's <!channel> and <url|text>, even in a code block."""
-    text = _whole(n).replace("@", f"@{BREAK}").replace("<", f"<{BREAK}").replace(">", f"{BREAK}>")
-    return {"text": _code_block(text.replace("|", "\u00a6"), 3900)}
+    """It always applies Markdown and mentions, except in a code block. Slack's <!channel> is rewritten even there."""
+    return {"text": _code_block(re.sub("<(?=[!@])", f"<{BREAK}", _whole(n)), 3900)}
 
 
 def _discord(n: Notification) -> dict[str, Any]:
@@ -72,7 +72,7 @@ def _whole(n: Notification) -> str:
 
 
 def _code_block(text: str, bytes_max: int) -> str:
-    inside = _cut(text.replace("`", f"`{BREAK}"), bytes_max)
+    inside = _cut(re.sub("`(?=`)", f"`{BREAK}", text), bytes_max)
     return f"```\n{inside}\n```"
 
 
