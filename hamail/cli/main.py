@@ -37,6 +37,7 @@ COMMANDS = {
     "join": "hamail.cli.setup:join",
     "maintenance": "hamail.cli.maintenance:maintenance",
     "metrics": "hamail.cli.metrics:metrics",
+    "notify": "hamail.cli.notify:notify",
     "pki": "hamail.cli.pki:pki",
     "plan": "hamail.cli.plan:plan",
     "probe": "hamail.cli.probe:probe",

@@ -14,9 +14,11 @@ from hamail.cli.glance import Limit
 from hamail.control.api import Scheduled, Why
 from hamail.doctor.check import Line
 from hamail.drills.report import DrillReport
+from hamail.model.channels import NotifyView
 from hamail.model.ids import GroupName, LogIndex, NodeName, RequestId
 from hamail.model.mailtest import MailTest
 from hamail.model.maintenance_preview import Leaving
+from hamail.model.notifications import NotifyTest
 from hamail.model.orders import ScheduledMove
 from hamail.model.plan import Plan, Risk
 from hamail.model.preflight import Preflight
@@ -304,6 +306,8 @@ DOCUMENTS: dict[str, type[Struct]] = {
     "config-edit": ConfigApplyDocument,
     "doctor": DoctorDocument,
     "test-mail": MailTest,
+    "notify-test": NotifyTest,
+    "notify-status": NotifyView,
     "system-mail-enable": SystemMailDocument,
     "system-mail-disable": SystemMailDocument,
     "import-pacemaker": ImportDocument,

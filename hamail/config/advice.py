@@ -1,5 +1,6 @@
 """What is allowed but leaves less than it could: shown to the operator, never refused."""
 
+from hamail.config import notify
 from hamail.config.fence_advice import fencing
 from hamail.config.rules import typography
 from hamail.config.rules.groups import FILESYSTEM
@@ -26,6 +27,7 @@ def warnings(spec: ClusterSpec) -> tuple[str, ...]:
             found.append(f"group {name} accepts a risk: {group.unsafe_reason}")
     found += _same_service(spec)
     found += fencing(spec)
+    found += notify.advice(spec)
     for node in sorted(spec.nodes):
         devices = spec.devices_for(node)
         levels = {device.level for device in devices}

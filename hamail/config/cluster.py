@@ -2,7 +2,7 @@
 
 from msgspec import UNSET
 
-from hamail.config import policy, promises, replication
+from hamail.config import notify, policy, promises, replication
 from hamail.config.section import Section
 from hamail.model.ids import DeviceName, GroupName, NodeName, ResourceName
 from hamail.model.spec import ClusterSpec, FenceDeviceSpec, GroupSpec, NodeSpec, Requirement, ResourceSpec
@@ -27,6 +27,7 @@ def read_cluster(root: Section) -> ClusterSpec:
         groups={name: _group(name, section) for name, section in root.tables("groups")},
         objectives=promises.objectives(root),
         contacts=promises.contacts(root),
+        notify=notify.read(root),
     )
     cluster.finish()
     root.finish()

@@ -5,6 +5,7 @@ from typing import Any
 
 import msgspec
 
+from hamail.config import notify
 from hamail.model.spec import Budget, ClusterSpec, Replication, ResourceSpec
 from hamail.text.durations import format_duration
 
@@ -21,6 +22,7 @@ def _plain(spec: ClusterSpec) -> dict[str, Any]:
     plain: dict[str, Any] = msgspec.structs.asdict(spec)
     plain["nodes"] = {name: msgspec.structs.asdict(node) for name, node in spec.nodes.items()}
     plain["objectives"] = msgspec.structs.asdict(spec.objectives)
+    plain["notify"] = notify.as_written(spec.notify)
     plain["fencing"] = {name: msgspec.structs.asdict(device) for name, device in spec.fencing.items()}
     plain["groups"] = {
         name: msgspec.structs.asdict(group) | {"resources": {r.name: _resource(r) for r in group.resources}}

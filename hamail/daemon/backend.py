@@ -22,6 +22,7 @@ from hamail.core.why import copy_view, explain, explain_event, group_view, polic
 from hamail.daemon.config_checks import ConfigChecks, too_large
 from hamail.daemon.node_reports import Reports
 from hamail.daemon.shell import Shell
+from hamail.model.channels import NotifyView
 from hamail.model.commands import Annotate, AnyCommand, Outcome, Unknown
 from hamail.model.ids import GroupName, LogIndex, NodeName, RequestId
 from hamail.model.maintenance_preview import Leaving
@@ -62,6 +63,7 @@ class DaemonBackend:
         self._revoked = revoked
         self._board = Board()
         self.dead_paths: Callable[[], tuple[DeadPath, ...]] = tuple
+        self.notify: Callable[[], NotifyView | None] = lambda: None
 
     def now_ms(self) -> int:
         return self._shell.time_ms()
@@ -201,6 +203,7 @@ class DaemonBackend:
             nodes=tuple(self._node(spec, state, facts, n, ends.get(n, 0)) for n in sorted(spec.nodes)),
             groups=tuple(self._group(state, facts, g) for g in sorted(state.spec.groups)),
             dead_paths=self.dead_paths(),
+            notify=self.notify(),
             fault=engine.problem,
             last_drill=state.drills[-1] if state.drills else None,
             scheduled=state.scheduled,

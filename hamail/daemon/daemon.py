@@ -16,7 +16,7 @@ from hamail.audit.reading import NAME
 from hamail.audit.trail import Trail
 from hamail.consensus.journal import JournalError, JournalMissing, Work
 from hamail.consensus.syncobj import SyncObjConsensus, Written
-from hamail.control import mailtest
+from hamail.control import mailtest, notify
 from hamail.control.api import DEPARTURE_LIMIT_S
 from hamail.control.server import ControlServer
 from hamail.core.engine.engine import Engine
@@ -28,6 +28,7 @@ from hamail.daemon.config_checks import ConfigChecks
 from hamail.daemon.executor_link import ExecutorLink
 from hamail.daemon.mailtests import MailTests
 from hamail.daemon.node_reports import Reports
+from hamail.daemon.notifier import Notifier
 from hamail.daemon.path_watch import PathWatch
 from hamail.daemon.prober import Prober
 from hamail.daemon.revocations import Revocations
@@ -37,7 +38,16 @@ from hamail.daemon.shell import Shell, boottime_ns, wall_ms
 from hamail.executor.notify import from_environment
 from hamail.executor.policy import Policy
 from hamail.model.ids import NodeName
-from hamail.model.messages import AnyMessage, ConfigAsk, ConfigTold, DeadPaths, MailTestAsk, MailTestTold, Revoked
+from hamail.model.messages import (
+    AnyMessage,
+    ConfigAsk,
+    ConfigTold,
+    DeadPaths,
+    MailTestAsk,
+    MailTestTold,
+    NotifyMessage,
+    Revoked,
+)
 from hamail.model.spec import ClusterSpec
 from hamail.transport.certificates import Certificates
 from hamail.transport.transport import Transport
@@ -107,6 +117,11 @@ class Daemon:
         self.mail_tests = MailTests(self.engine, self.transport.send, node.executor_socket.parent)
         self.control = ControlServer(self.backend, node.control_socket, node.control_group, self.audit.asked)
         self.control.add(mailtest.route(self.mail_tests.run))
+        self.notifications = Notifier(
+            self.engine, self.transport.send, self.backend.status, node.state_dir, node.executor_socket.parent
+        )
+        self.backend.notify = self.notifications.view
+        self.control.add(notify.route(self.notifications.test))
         self.prober = Prober(self.shell, self.reports)
         self.room = RoomWatch(node.state_dir, self.shell.on_disk_full)
         self.served = served_file.ServedKeeper(self.engine.served, node.state_dir / "served")
@@ -150,7 +165,8 @@ class Daemon:
             self.shell.perform(self.engine.leave(boottime_ns(), wall_ms()))
         self.notifier.send("STOPPING=1")
         await asyncio.sleep(FLUSH_S)
-        for close in (self.shell.stop, self.reports.close, self.configs.close, self.mail_tests.close):
+        jobs = (self.reports, self.configs, self.mail_tests, self.notifications)
+        for close in (self.shell.stop, *(part.close for part in jobs)):
             with _stopping():
                 close()
         watches = (self.prober, self.room, self.paths, self.served, self.certificates, self.revocations)
@@ -173,7 +189,7 @@ class Daemon:
             # Notes since when what is pending. Not in here: a fault in what is only told would end the ticks.
             if self.engine.pacer.full_ticks != self._status_at_tick:
                 self._status_at_tick = self.engine.pacer.full_ticks
-                asyncio.get_running_loop().call_soon(self.backend.status)
+                asyncio.get_running_loop().call_soon(self.notifications.look)
 
     def _transport(self, node: "NodeConfig", spec: ClusterSpec) -> Transport:
         me = spec.nodes[node.node]
@@ -222,6 +238,8 @@ class Daemon:
             self.configs.hear(sender, message)
         elif isinstance(message, MailTestAsk | MailTestTold):
             self.mail_tests.hear(sender, message)
+        elif isinstance(message, NotifyMessage):
+            self.notifications.hear(sender, message)
         else:
             self.shell.on_message(sender, message)
 

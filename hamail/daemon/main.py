@@ -14,6 +14,7 @@ with memory.without("rich", "cryptography", *memory.ARCHIVES), memory.lazily(*me
 
     import structlog
 
+    from hamail import journal
     from hamail.config import ConfigError, load_cluster, load_node
     from hamail.config.local import check_local, check_node
     from hamail.config.node import NodeConfig
@@ -42,12 +43,14 @@ class _ToStructlog(logging.Handler):
 def logging_to_stderr(level: str) -> None:
     """One line an event; the journal adds the time where there is one."""
     timestamp = [] if sys.stderr.isatty() is False else [structlog.processors.TimeStamper(fmt="%H:%M:%S")]
+    priority = [lambda _, method, line: journal.marked(method, line)] if journal.connected() else []
     structlog.configure(
         processors=[
             structlog.processors.add_log_level,
             *timestamp,
             structlog.processors.format_exc_info,
             structlog.processors.LogfmtRenderer(key_order=["level", "event"], bool_as_flag=False),
+            *priority,
         ],
         wrapper_class=structlog.make_filtering_bound_logger(logging.getLevelNamesMapping()[level.upper()]),
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),

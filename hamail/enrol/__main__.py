@@ -4,13 +4,13 @@ import asyncio
 import logging
 import os
 import socket
-import sys
 import time
 from functools import partial
 from pathlib import Path
 
 import click
 
+from hamail import journal
 from hamail.core_dumps import forbid_core_dumps
 from hamail.enrol.audit import Audit
 from hamail.enrol.issuer import Issuer
@@ -30,7 +30,7 @@ LOOK_S = 5.0
 @click.option("--cluster-file", type=click.Path(path_type=Path), default=Path("/etc/hamail/cluster.toml"))
 def main(folder: Path, tokens: Path, cluster_file: Path) -> None:
     """Answers `hamailctl join` and renews the nodes' certificates. Run by hamail-issuer.socket."""
-    logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(message)s")
+    logging.basicConfig(handlers=[journal.Handler()], level=logging.INFO, format="%(message)s")
     forbid_core_dumps()  # the authority's key will be in its memory
     keep = Keep(folder)
     if os.environ.get("LISTEN_FDS") != "1" or os.environ.get("LISTEN_PID") != str(os.getpid()):

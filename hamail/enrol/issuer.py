@@ -39,6 +39,7 @@ from hamail.enrol.messages import (
     drbd_secret_file,
 )
 from hamail.enrol.tokens import OpenToken, TokenRefused, Tokens
+from hamail.model.channels import secret_files
 from hamail.model.ids import NodeName
 from hamail.model.spec import ClusterSpec
 from hamail.pki.authority import public_pem
@@ -232,7 +233,7 @@ class Issuer:
 
     @staticmethod
     def _secrets(spec: ClusterSpec, node: NodeName) -> dict[str, str]:
-        """For the fence devices that this node may run, its DRBD and its hosting provider. A witness has none."""
+        """For the fence devices that this node may run, its DRBD, its hosting provider, and notifications."""
         files = {
             file
             for device in spec.fencing.values()
@@ -246,6 +247,8 @@ class Issuer:
             key = drbd_secret_file(r.parameters.get("resource", "")) if drbd else r.parameters.get("credentials_file")
             if key and r.agent.startswith("hamail:") and Path(key).exists():
                 files.add(key)
+        channels = spec.notify.channels.values() if spec.notify else ()
+        files |= {file for channel in channels for file in secret_files(channel).values() if Path(file).exists()}
         found = {}
         for file in sorted(files):
             path = Path(file)

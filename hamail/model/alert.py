@@ -222,6 +222,16 @@ KINDS: dict[str, Kind] = {
         "by hamailctl pki revoke: no other node talks to it",
         "where the authority is kept: hamailctl token create --node {subject}; on it: hamailctl pki renew --token -",
     ),
+    "notify-failed": _warning(
+        "channel",
+        "notifications cannot be sent from at least one node; other nodes are tried, and what is not sent waits",
+        "fix what the text names, then: hamailctl notify test {subject}",
+    ),
+    "no-notifications": _warning(
+        "cluster",
+        "there is no channel for notifications; `required = false` under `[notify]` turns this alert off",
+        "hamailctl notify --help shows how to set them up",
+    ),
     "incident-open": _warning("incident", "its record has not been closed", "hamailctl incident close"),
 }
 

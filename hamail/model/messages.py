@@ -11,6 +11,7 @@ from hamail.model.copy_reports import CopyReport
 from hamail.model.ids import DeviceName, Epoch, GroupName, LogIndex, NodeName, ResourceName
 from hamail.model.mailtest import MailTest, MailTestRequest
 from hamail.model.node_report import NodeReport
+from hamail.model.notifications import Notification, NotifierState, SendResult
 from hamail.model.reason import Reason
 from hamail.model.state import Incarnation
 from hamail.model.trouble import Trouble
@@ -143,6 +144,26 @@ class MailTestTold(Message, frozen=True, kw_only=True, tag="mail_test_told"):
     test: MailTest
 
 
+class NotifyNews(Message, frozen=True, kw_only=True, tag="notify_news"):
+    """What has been reported and sent, as far as I know. Goes past the engine."""
+
+    state: NotifierState
+
+
+class NotifyAsk(Message, frozen=True, kw_only=True, tag="notify_ask"):
+    """Send this through one of your channels. Answered by `NotifyTold`; goes past the engine."""
+
+    nonce: int
+    channel: str
+    notification: Notification
+
+
+class NotifyTold(Message, frozen=True, kw_only=True, tag="notify_told"):
+    nonce: int
+    result: SendResult
+
+
+NotifyMessage: TypeAlias = NotifyNews | NotifyAsk | NotifyTold
 # For people's questions only: they go past the engine, which knows nothing of them.
 Diagnostic: TypeAlias = ReportRequest | ReportAnswer | Ping | Pong
 AnyMessage: TypeAlias = (
@@ -162,4 +183,5 @@ AnyMessage: TypeAlias = (
     | ConfigTold
     | MailTestAsk
     | MailTestTold
+    | NotifyMessage
 )

@@ -8,6 +8,7 @@ from enum import StrEnum
 
 from msgspec import UNSET, Struct, UnsetType
 
+from hamail.model.channels import NotifySpec
 from hamail.model.ids import DeviceName, GroupName, NodeName, ResourceName
 
 
@@ -141,6 +142,7 @@ class ClusterSpec(Struct, frozen=True, kw_only=True):
     objectives: Objectives = Objectives()
     contacts: dict[str, str] = {}  # for the runbook: who -> how to reach them
     power_on_after_fence: bool = True  # a server that hamail has cut off is switched on again after the takeover
+    notify: NotifySpec | UnsetType = UNSET
 
     def voters(self) -> tuple[NodeName, ...]:
         """Every node votes; the order is by name so that it is the same everywhere."""

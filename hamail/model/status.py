@@ -6,6 +6,7 @@ This is the body of `hamailctl status --json`; `schema` grows when a field chang
 from msgspec import Struct
 
 from hamail.model.alert import Alert
+from hamail.model.channels import NotifyView
 from hamail.model.drills import DrillRecord, Incident
 from hamail.model.ids import DeviceName, Epoch, GroupName, LogIndex, NodeName, ResourceName
 from hamail.model.orders import ScheduledMove
@@ -192,6 +193,7 @@ class Status(Struct, frozen=True, kw_only=True):
     last_drill: DrillRecord | None = None
     scheduled: tuple[ScheduledMove, ...] = ()
     incidents: tuple[Incident, ...] = ()  # open ones
+    notify: NotifyView | None = None  # None: not known, or not possible before the upgrade is complete
     alerts: tuple[Alert, ...] = ()  # pending, the worst first
 
     @property

@@ -13,7 +13,7 @@ from hamail.model.alert import AFTER_REFUTED_FENCE, KINDS, Alert, alert
 from hamail.model.reason import Reason, Text, cause_of
 from hamail.model.state import Maintenance, Phase, Term, Trigger
 from hamail.model.status import GroupView, NodeView, Status
-from hamail.monitoring import copies, devices, majority, paths, standbys, steps, troubles
+from hamail.monitoring import channels, copies, devices, majority, paths, standbys, steps, troubles
 from hamail.monitoring.steps import with_step
 from hamail.wording import remedy, say, statement
 from hamail.wording.times import about, clock
@@ -47,6 +47,7 @@ def pending(status: Status) -> tuple[Alert, ...]:
             found.append(alert("link-broken", f"{one}-{other}", text, one=one, other=other))
         found += paths.of_all(status)
         found += _forgotten(status)
+        found += channels.of_all(status)
         for incident in status.incidents:
             text = f"incident {incident.id} is open since {clock(incident.opened_ms)}: {incident.title}"
             found.append(alert("incident-open", str(incident.id), text))

@@ -66,6 +66,8 @@ def _news(spec: ClusterSpec) -> bool:
     """Does it use settings that 0.1.0 does not know, or leave out one that it needs?"""
     if any(node.second for node in spec.nodes.values()):
         return True
+    if spec.notify:
+        return True
     resources = (r for group in spec.groups.values() for r in group.resources)
     if any(r.replication or (r.agent.endswith("hamail:vip") and _new_vip(r.parameters)) for r in resources):
         return True
