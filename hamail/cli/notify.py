@@ -3,12 +3,9 @@
 import click
 
 from hamail.cli.app import App, Exit, examples, json_option, pass_app
-from hamail.model.channels import NotifyView
+from hamail.model.channels import HOW_TO_ADD, NO_CHANNEL, NotifyView
 from hamail.model.notifications import SEND_LIMIT_S, TEST_PATH, NotifyTest, NotifyTestRequest
 from hamail.text.names import meant
-
-NONE = "no notifications are set up"
-HOW = "hamailctl notify --help shows how to add a channel"
 
 
 @click.group(
@@ -19,7 +16,7 @@ def notify() -> None:
     """hamail reports takeovers and alerts by mail, to a webhook or through a program.
 
     Add channels with `hamailctl config edit`. Put their secret files on every node, the witness too (owner root, mode
-    0600). If something else watches the cluster, write `required = false` under [notify] instead.
+    0600).
 
     \b
       [notify.mail.admins]
@@ -59,10 +56,12 @@ def test(app: App, channel: str, node: str) -> None:
     status = app.client.status()
     channels = [view.name for view in status.notify.channels] if status.notify else []
     if not channels:
-        app.end(Exit.REFUSED, NONE, hint=HOW)
+        app.end(Exit.REFUSED, NO_CHANNEL, hint=HOW_TO_ADD)
     for kind, name, known in (("channel", channel, channels), ("node", node, [n.name for n in status.nodes])):
         if name and name not in known:
-            app.end(Exit.REFUSED, f"no {kind} '{name}' in this cluster{meant(name, known)}; {kind}s: {', '.join(known)}")
+            app.end(
+                Exit.REFUSED, f"no {kind} '{name}' in this cluster{meant(name, known)}; {kind}s: {', '.join(known)}"
+            )
     client = ControlClient(app.socket, timeout_ms=(SEND_LIMIT_S + 20) * 1000)
     result = client.ask(TEST_PATH, NotifyTestRequest(channel=channel, node=node), NotifyTest)
     if app.json:
@@ -87,7 +86,7 @@ def show(app: App) -> None:
     if app.json:
         app.emit(view)
     if not view.channels:
-        app.say(f"{NONE}; {HOW}", "yellow")
+        app.say(f"{NO_CHANNEL}; {HOW_TO_ADD}", "yellow")
     for channel in view.channels:
         app.say(f"{channel.name} ({channel.kind}): {channel.waiting or 'nothing'} waiting", "bold")
         for node in status.nodes:

@@ -38,7 +38,6 @@ def read(root: Section) -> c.NotifySpec | UnsetType:
         critical_after_ms=section.duration_ms("critical_after", "6s", "2s", "1h"),
         warning_after_ms=section.duration_ms("warning_after", "1m", "2s", "1d"),
         repeat_ms=section.duration_ms("repeat", "1h", "10s", "30d"),
-        required=section.boolean("required", True),
     )
     section.finish()
     return UNSET if spec == c.NotifySpec() else spec
@@ -137,11 +136,13 @@ def as_written(spec: c.NotifySpec | UnsetType) -> dict[str, Any]:
 
 
 def advice(spec: ClusterSpec) -> list[str]:
+    if not spec.notify or not spec.notify.channels:
+        return [f"{c.NO_CHANNEL}; {c.HOW_TO_ADD}"]
     own = {"localhost", "127.0.0.1", "::1", *(node.address for node in spec.nodes.values() if not node.witness)}
     for _, resource, _ in floating_addresses(spec):
         own |= {word.partition("/")[0] for word in resource.parameters.get("address", "").split()}
     return [
         f"channel {name} uses the relay {channel.relay}, which is this cluster: it cannot report that mail is down"
-        for name, channel in (spec.notify or c.NotifySpec()).channels.items()
+        for name, channel in spec.notify.channels.items()
         if isinstance(channel, c.MailChannel) and channel.relay in own
     ]

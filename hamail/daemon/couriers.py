@@ -101,7 +101,9 @@ class Couriers:
             return NotifyAsk(nonce=nonce, channel=channel, notification=notification)
 
         told = await self._questions.ask(node, question, LIMIT_S + 2, node)
-        return SendResult(error=told) if isinstance(told, str) else msgspec.structs.replace(told, error=line(told.error))
+        return (
+            SendResult(error=told) if isinstance(told, str) else msgspec.structs.replace(told, error=line(told.error))
+        )
 
     async def _answer(self, asker: NodeName, message: NotifyAsk) -> None:
         result = await self._here(message.channel, message.notification)

@@ -128,8 +128,8 @@ class Notifier:
         self._soon()
 
     def view(self) -> NotifyView | None:
-        """For the status. None while the cluster cannot have channels yet."""
-        if not self._spec.channels and not self._engine.state.edition:
+        """For the status."""
+        if not self._spec.channels:
             return None
         tried = {name: peer.channels for name, peer in self._peers.items()} | {self._engine.me: self._couriers.results}
         channels = (
@@ -141,7 +141,7 @@ class Notifier:
             )
             for name, channel in sorted(self._spec.channels.items())
         )
-        return NotifyView(channels=tuple(channels), required=self._spec.required)
+        return NotifyView(channels=tuple(channels))
 
     async def test(self, request: NotifyTestRequest) -> NotifyTest:
         """Every node sends one message through every channel."""

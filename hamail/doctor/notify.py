@@ -2,16 +2,13 @@
 
 from hamail.doctor.check import Opinions, ok, unknown, warn
 from hamail.doctor.findings import Findings
-from hamail.model.channels import NotifySpec
+from hamail.model.channels import HOW_TO_ADD, NO_CHANNEL, NotifySpec
 
 
 def channels(f: Findings) -> Opinions:
     spec = f.spec.notify or NotifySpec()
-    if not spec.channels and spec.required:
-        remedy = "add a channel under [notify] with hamailctl config edit; hamailctl notify --help has examples"
-        yield warn(f.spec.name, "no notifications are set up: nobody is told about a failure", remedy)
-    elif not spec.channels:
-        yield ok(f.spec.name, "no notifications are set up, on purpose (required = false)")
+    if not spec.channels:
+        yield warn(f.spec.name, NO_CHANNEL, HOW_TO_ADD)
     views = {view.name: view.nodes for view in f.status.notify.channels} if f.status and f.status.notify else {}
     alive = {node.name for node in f.status.nodes if node.alive} if f.status else set()
     for name in sorted(spec.channels):

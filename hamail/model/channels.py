@@ -12,6 +12,9 @@ COMMAND_FOLDER = "/etc/hamail/notify.d"
 FORMATS = ("json", "slack", "mattermost", "teams", "discord", "telegram", "ntfy")
 PORTS = {"starttls": 587, "tls": 465, "none": 25}  # by the value of `tls`
 
+NO_CHANNEL = "no notifications are set up: hamail tells nobody about a failure"
+HOW_TO_ADD = "hamailctl notify --help shows how to add a channel"
+
 ChannelName: TypeAlias = str
 
 
@@ -52,7 +55,6 @@ class NotifySpec(Struct, frozen=True, kw_only=True):
     critical_after_ms: int = 6000
     warning_after_ms: int = 60_000
     repeat_ms: int = 3_600_000
-    required: bool = True  # False: something else watches the cluster, so having no channel is no alert
 
 
 class ChannelView(Struct, frozen=True, kw_only=True):
@@ -64,7 +66,6 @@ class ChannelView(Struct, frozen=True, kw_only=True):
 
 class NotifyView(Struct, frozen=True, kw_only=True):
     channels: tuple[ChannelView, ...] = ()
-    required: bool = True
 
 
 def kind_of(channel: Channel) -> str:

@@ -1,4 +1,4 @@
-"""Alerts about the notifications themselves: a channel that fails, or none at all."""
+"""The alert for a channel that cannot send notifications."""
 
 from collections.abc import Iterator
 
@@ -10,8 +10,6 @@ def of_all(status: Status) -> Iterator[Alert]:
     view = status.notify
     if view is None:
         return
-    if view.required and not view.channels:
-        yield alert("no-notifications", status.cluster, "no notifications are set up: nobody is told about a failure")
     alive = {node.name for node in status.nodes if node.alive}
     for channel in view.channels:
         nodes: dict[str, list[str]] = {}

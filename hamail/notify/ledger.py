@@ -73,7 +73,9 @@ def overdue(ledger: Ledger, at_ms: int) -> list[str]:
 
 def for_channels(ledger: Ledger, channels: Collection[ChannelName]) -> Ledger:
     """Nothing waits for a channel that was removed."""
-    changed = {name: _only(e, channels) for name, e in ledger.outbox.items() if any(c not in channels for c in e.waiting)}
+    changed = {
+        name: _only(e, channels) for name, e in ledger.outbox.items() if any(c not in channels for c in e.waiting)
+    }
     return replace(ledger, outbox=ledger.outbox | changed) if changed else ledger
 
 

@@ -17,9 +17,6 @@ NODES = (*MAIL_NODES, WITNESS)
 UNITS = {True: ("hamaild.service",), False: ("hamaild.service", "hamail-executor.service")}
 
 CLUSTER = """\
-[notify]
-required = false                 # the tests watch this cluster
-
 [cluster]
 name = "{name}"
 detection = "{detection}"
