@@ -1,6 +1,7 @@
 """Gives log lines their priority in systemd's journal, so that `journalctl -p warning` finds the right ones.
 
-journald takes a leading "<3>" as the priority of a line. Lines without one, such as a crash, get the unit's SyslogLevel.
+journald takes a leading "<3>" as the priority of a line. Other lines, such as a crash, get the SyslogLevel of the
+unit.
 """
 
 import logging
