@@ -196,6 +196,8 @@ class Flow:
                 "hamailctl test mail" if self.machine.active("hamaild") else later
             )
             app.end(Exit.FAILED, "it is set up, but does not work yet", self.troubles, hint=hint)
+        if "join" in body:  # the end of init
+            app.say("\nTo be told about failures by mail or chat, set up notifications: hamailctl notify --help")
         if "hamail-executor.service" in units:
             app.say("\nSo that mail from cron leaves this server while it is the spare: hamailctl system-mail enable")
         app.say(f"\nTo start it: {later}" if self.choices.no_start else "\nLook: hamailctl status", "bold")

@@ -227,11 +227,6 @@ KINDS: dict[str, Kind] = {
         "notifications cannot be sent from at least one node; other nodes are tried, and what is not sent waits",
         "fix what the text names, then: hamailctl notify test {subject}",
     ),
-    "no-notifications": _warning(
-        "cluster",
-        "there is no channel for notifications; `required = false` under `[notify]` turns this alert off",
-        "hamailctl notify --help shows how to set them up",
-    ),
     "incident-open": _warning("incident", "its record has not been closed", "hamailctl incident close"),
 }
 

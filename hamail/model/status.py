@@ -193,7 +193,7 @@ class Status(Struct, frozen=True, kw_only=True):
     last_drill: DrillRecord | None = None
     scheduled: tuple[ScheduledMove, ...] = ()
     incidents: tuple[Incident, ...] = ()  # open ones
-    notify: NotifyView | None = None  # None: not known, or not possible before the upgrade is complete
+    notify: NotifyView | None = None  # None: there is no channel
     alerts: tuple[Alert, ...] = ()  # pending, the worst first
 
     @property
