@@ -105,6 +105,9 @@ class Recorder(Section):
     def table(self, key: str, *, required: bool = True) -> Section:
         return Recorder((*self.path, key), self.keys)
 
+    def problem(self, key: str, reason: str) -> None:
+        pass
+
     def finish(self) -> None:
         pass
 

@@ -46,7 +46,7 @@ def of_network(error: BaseException | str) -> str:
 def without_secrets(text: str, secrets: Iterable[str]) -> str:
     """Servers and programs repeat what they were given, so the parts of a URL are removed as well."""
     forms: set[str] = set()
-    for secret in filter(None, secrets):
+    for secret in filter(None, (form for given in secrets for form in (given, given.strip()))):
         parts = re.split(r"[/?&=:@#\s]+", secret) if "://" in secret or "\n" in secret else []
         for part in (secret, *(p for p in parts if len(p) >= PART_CHARACTERS_MIN)):
             forms |= {part, unquote(part), quote(part, safe=""), base64.b64encode(part.encode()).decode()}

@@ -6,6 +6,7 @@ from hypothesis import strategies as st
 
 from hamail.config import ConfigError, load_cluster, parse_cluster, warnings
 from hamail.config.load import FILE_BYTES_MAX
+from hamail.model.channels import HOW_TO_ADD, NO_CHANNEL
 from hamail.model.spec import Requirement
 from tests.unit.config.samples import DEVICE, ETC, GOOD, SECOND, changed, refused
 
@@ -35,7 +36,7 @@ def test_what_is_good_is_read_in_full():
         ("dovecot", ("storage",)),
         ("vip", ("dovecot",)),
     ]
-    assert warnings(spec) == ()
+    assert warnings(spec) == (f"{NO_CHANNEL}; {HOW_TO_ADD}",)
 
 
 ACCEPTED = {
@@ -473,10 +474,10 @@ def test_files_that_cannot_be_read(tmp_path):
         assert [(p.place, p.reason) for p in refusal.value.problems] == [(place, reason)]
 
 
-def test_the_sample_is_good_and_gives_no_warning():
+def test_the_sample_is_good_and_only_lacks_notifications():
     spec, source = load_cluster(ETC / "cluster.toml")
     assert source == (ETC / "cluster.toml").read_text()
-    assert warnings(spec) == ()
+    assert warnings(spec) == (f"{NO_CHANNEL}; {HOW_TO_ADD}",)
 
 
 def test_the_sample_s_suggestions_are_good_as_well():

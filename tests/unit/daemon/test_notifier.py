@@ -1,0 +1,88 @@
+"""Three real hamailds deliver notifications. hamail-notify is played."""
+
+import asyncio
+import contextlib
+import json
+
+import jsonschema
+import msgspec
+import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from hamail.cli.main import cli
+from hamail.cli.outputs import schema
+from hamail.model.channels import CommandChannel, NotifySpec
+from hamail.model.commands import ApplyConfig
+from hamail.model.notifications import Entry, Ledger, SendOrder, SendResult
+from hamail.notify import compose, ledger
+from tests.unit.daemon.world import NODES, World
+
+
+class Channel:
+    def __init__(self):
+        self.sent, self.failing = [], set()
+
+    def serve(self, node):
+        async def answer(reader, writer):
+            notification = msgspec.json.decode(await reader.readline(), type=SendOrder).notification
+            name = notification.id if notification else ""
+            result = SendResult(sent=bool(name))
+            if node in self.failing or name == "spam":
+                result = SendResult(error=f"refused for {node}", rejected=name == "spam")
+            elif name:
+                self.sent.append((node, name))
+            writer.write(msgspec.json.encode(result) + b"\n")
+            writer.close()
+
+        return answer
+
+
+@pytest.fixture
+async def channel(world: World, monkeypatch):
+    monkeypatch.setattr("hamail.daemon.notifier.HURRY_S", 0.02)
+    monkeypatch.setattr("hamail.daemon.notifier.RETRY_MS", 2)
+    monkeypatch.setattr("hamail.notify.decide.COORDINATOR_MS", 0)
+    channel = Channel()
+    async with contextlib.AsyncExitStack() as stack:
+        for node in NODES:
+            server = await asyncio.start_unix_server(channel.serve(node), world.root / node / "notify.sock")
+            await stack.enter_async_context(server)
+        await world.until_whole()
+        spec = replace(world.spec, notify=NotifySpec(channels={"chat": CommandChannel(name="chat", program="x")}))
+        await world.daemons["n1"].backend.submit(ApplyConfig(at_ms=1, spec=spec, source="", expected_revision=1))
+        await world.until(lambda: all(daemon.backend.status().notify for daemon in world.daemons.values()))
+        yield channel
+
+
+async def test_another_node_steps_in_and_each_message_is_sent_once(world: World, channel: Channel):
+    def waiting():
+        return [[n.id for n in ledger.waiting(d.notifications.ledger, "chat")] for d in world.daemons.values()]
+
+    witness, channel.failing = world.daemons["n3"], set(NODES)
+    notes = [compose.trial(name, witness.backend.status(), "chat", "n3") for name in ("spam", "one", "two")]
+    outbox = {n.id: Entry(version=v, at_ms=0, notification=n, waiting=("chat",)) for v, n in enumerate(notes)}
+    witness.notifications.ledger = Ledger(outbox=outbox)
+    witness.notifications.look()
+    await world.until(lambda: waiting() == [["spam", "one", "two"]] * 3)
+    await world.until(lambda: any("on n3: refused for n3" in a.text for a in witness.backend.status().alerts))
+    channel.failing = {"n1", "n2"}
+    await world.until(lambda: waiting() == [["spam"]] * 3)
+    assert channel.sent == [("n3", "one"), ("n3", "two")]
+
+
+async def test_notify_test_names_each_node_s_own_error(world: World, channel: Channel):
+    async def run(*words):
+        line = ["--socket", str(world.root / "n2" / "control.sock"), "notify", *words]
+        return await asyncio.to_thread(CliRunner().invoke, cli, line)
+
+    channel.failing = {"n3"}
+    done = await run("test")
+    assert done.exit_code == 1
+    assert "chat from n1: sent\nchat from n2: sent\nchat from n3: FAILED: refused for n3\n" in done.output
+    for words in (("test", "chat", "--node", "n1"), ("status",)):
+        done = await run(*words, "--json")
+        body, _ = json.JSONDecoder().raw_decode(done.output, done.output.index('{\n  "schema"'))
+        jsonschema.validate(body, schema(f"notify-{words[0]}"))
+        assert done.exit_code == 0
+    assert (await run("test", "chap")).exit_code == 3

@@ -1,0 +1,158 @@
+"""hamail-notify against a web server, a relay and programs on this machine."""
+
+import email
+import email.header
+import email.policy
+import json
+import re
+
+import pytest
+from msgspec.structs import replace
+
+from hamail.model import channels as c
+from hamail.model.alert import alert
+from hamail.model.notifications import SendOrder
+from hamail.notify import attempt, command, compose, formats
+from hamail.notify.failure import Failure
+from tests.lab import receivers
+from tests.unit.cli.status_samples import status
+
+TYPED = "=?utf-8?q?a=0ABcc:_x@y?=\r\nBcc: x@y.test <!channel> @all ``` *Müll* $(exit 9) \U0001f525"
+NOTE = compose.notification("1", status(), new=[compose.short(alert("incident-open", "1", TYPED))])
+TOKEN = "T0K3N-canary"
+HOOK = c.WebhookChannel(name="hook", url_file="/notify-hook")
+
+
+@pytest.fixture
+def tls(tmp_path):
+    return receivers.certificate("127.0.0.1", tmp_path)
+
+
+@pytest.fixture
+def web(monkeypatch):
+    monkeypatch.setenv("no_proxy", "*")
+    server = receivers.Server(receivers.Web)
+    yield server
+    server.close()
+
+
+@pytest.fixture
+def relay(tls):
+    server = receivers.Server(receivers.Relay)
+    server.starttls = tls
+    yield server
+    server.close()
+
+
+def post(web, note=NOTE, url="http://{host}/hooks/{token}", token="", **changes):
+    secrets = {"url_file": url.format(host=f"127.0.0.1:{web.port}", token=TOKEN), "token_file": token}
+    return attempt.run(SendOrder(channel=replace(HOOK, **changes), notification=note), secrets)
+
+
+@pytest.fixture
+def mail(relay, tmp_path):
+    def send(note=NOTE, password=receivers.PASSWORD, **changes):
+        channel = c.MailChannel(
+            name="m", relay="127.0.0.1", port=relay.port, sender="h@a.test", to=("anna@b.test",), username="hamail"
+        )
+        channel = replace(channel, **({"ca_file": str(tmp_path / "ca.pem")} | changes))
+        return attempt.run(SendOrder(channel=channel, notification=note), {"password_file": password})
+
+    return send
+
+
+@pytest.mark.parametrize(("how", "mechanism"), [("starttls", "PLAIN"), ("tls", "LOGIN")])
+def test_a_mail_goes_over_tls_and_typed_text_makes_no_header(mail, relay, tls, how, mechanism):
+    relay.mechanism, relay.tls = mechanism, tls if how == "tls" else None
+    assert not mail(None, tls=how).error and not relay.got, "a check sends nothing"
+    assert mail(tls=how).sent
+    (got,) = relay.got
+    message = email.message_from_string(got["body"], policy=email.policy.default)
+    assert (got["tls"], got["to"], message["Bcc"]) == (True, ["anna@b.test"], None)
+    assert message["Subject"] == NOTE.title.replace("=?", "= ?")
+    assert message.get_content().splitlines() == NOTE.text.splitlines()
+
+
+def test_what_a_relay_refuses_is_said_without_the_password(mail, relay):
+    error = mail(password="wrong-canary ").error
+    assert "refused the login of hamail: 535 5.7.8 wrong: PLAIN (secret)" in error and "canary" not in error
+    assert "certificate is not trusted" in mail(ca_file="").error
+    partly = mail(to=("nobody@b.test", "anna@b.test"))
+    assert partly.sent and "refused nobody@b.test: 550" in partly.error
+    relay.starttls = None
+    assert "does not offer STARTTLS" in mail().error
+    assert len(relay.got) == 1
+
+
+def test_each_service_gets_text_that_stays_text(web):
+    for form in c.FORMATS:
+        assert post(web, format=form, chat_id="-100").sent
+    got = dict(zip(c.FORMATS, web.got, strict=True))
+    body = {form: json.loads(one["body"]) for form, one in got.items() if form != "ntfy"}
+    assert body["json"]["alerts"][0]["text"] == TYPED.replace("\r\n", "  ")
+    assert body["slack"]["mrkdwn"] is False and "&lt;!channel&gt;" in body["slack"]["text"]
+    for text in (body["mattermost"]["text"], body["discord"]["content"]):
+        assert re.fullmatch(r"```\n((?!``).)*\n```", text, re.DOTALL)
+    assert "<!channel>" not in body["mattermost"]["text"]
+    assert body["discord"]["allowed_mentions"] == {"parse": []} and got["discord"]["path"].endswith("?wait=true")
+    assert {block["type"] for block in body["teams"]["attachments"][0]["content"]["body"]} == {"RichTextBlock"}
+    telegram = body["telegram"]
+    assert "parse_mode" not in telegram and telegram["entities"][0]["length"] == len(telegram["text"]) + 2
+    ((title, _),) = email.header.decode_header(got["ntfy"]["headers"]["X-Title"])
+    assert (title.decode(), got["ntfy"]["body"]) == (NOTE.title, NOTE.text)
+
+
+def test_a_long_text_is_cut_to_the_limit_of_the_service():
+    _, body = formats.request(replace(HOOK, format="discord"), replace(NOTE, text="ü`" * 3000))
+    assert len(json.loads(body)["content"]) <= 2000 and json.loads(body)["content"].endswith("status]\n```")
+
+
+@pytest.mark.parametrize(
+    ("status_code", "said", "words"),
+    [
+        (404, "<p>Cannot POST {path}</p>", "404 Not Found"),
+        (400, '{{"description": "no chat at {path}"}}', "400 Bad Request: no chat at /hooks/(secret)"),
+        (403, "invalid_token", "403 Forbidden: invalid_token"),
+        (307, "", "307 Temporary Redirect: redirects are not followed; use the final URL"),
+    ],
+)
+def test_a_refusal_does_not_repeat_the_url(web, status_code, said, words):
+    web.answer = lambda path: (status_code, said.format(path=path))
+    result = post(web)
+    assert (result.sent, result.error, result.rejected) == (False, f"the server answered {words}", status_code == 400)
+
+
+@pytest.mark.parametrize("url", ['"http://{host}/{token}"', "{token}", "http://{host}/{token} x", "http://h:{token}/"])
+def test_a_file_without_a_plain_url(web, url):
+    assert post(web, url=url).error.startswith("/notify-hook must contain only the URL")
+
+
+def test_https_with_a_login_or_a_token(web, tls, tmp_path):
+    web.tls, ca_file = tls, str(tmp_path / "ca.pem")
+    assert "certificate is not trusted" in post(web, None, "https://{host}/").error
+    assert post(web, url="https://anna:p%40ss@{host}/", ca_file=ca_file).sent
+    assert post(web, url="https://{host}/", token="tk_1", ca_file=ca_file).sent
+    assert [got["headers"]["Authorization"] for got in web.got] == ["Basic YW5uYTpwQHNz", "Bearer tk_1"]
+
+
+def test_only_files_that_root_has_meant_for_notifications_are_used(tmp_path):
+    for file in (str(tmp_path / "pdu"), f"{c.SECRET_PREFIX}x/../other"):
+        with pytest.raises(Failure, match="its name must begin like this"):
+            attempt.read_secrets(replace(HOOK, url_file=file))
+    for program in ("/bin/true", f"{c.COMMAND_FOLDER}/../../../bin/true"):
+        order = SendOrder(channel=c.CommandChannel(name="x", program=program), notification=NOTE)
+        assert "must be a program in" in attempt.run(order, {}).error
+
+
+def test_a_program_gets_the_text_as_data(tmp_path, monkeypatch):
+    monkeypatch.setattr(c, "COMMAND_FOLDER", str(tmp_path))
+    program = tmp_path / "sms"
+    order = SendOrder(channel=c.CommandChannel(name="x", program=str(program)), notification=NOTE)
+    program.write_text(f'#!/bin/sh\ncat >{tmp_path}/in; printf %s "$HAMAIL_TITLE" >{tmp_path}/title\n')
+    program.chmod(0o777)
+    assert "root" in attempt.run(order, {}).error and not (tmp_path / "in").exists(), "others could have changed it"
+    monkeypatch.setattr(command, "trusted_executable", lambda path: None)
+    assert attempt.run(order, {}).sent
+    assert ((tmp_path / "title").read_text(), json.loads((tmp_path / "in").read_text())["id"]) == (NOTE.title, "1")
+    program.write_text('#!/bin/sh\necho "bad key $(cat "$HAMAIL_SECRET_FILE")" >&2; exit 3\n')
+    assert attempt.run(order, {"secret_file": TOKEN}).error.endswith("ended with exit code 3: bad key (secret)")

@@ -1,0 +1,105 @@
+"""`[notify]` in cluster.toml, and what doctor and the alerts make of the channels."""
+
+import os
+import re
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from hamail import journal
+from hamail.config import ConfigError, diff, parse_cluster, warnings
+from hamail.core.engine import editions
+from hamail.core.timing import derive
+from hamail.doctor.checks import judged
+from hamail.doctor.findings import Findings
+from hamail.model.channels import ChannelView, NotifyView
+from hamail.model.commands import ApplyConfig
+from hamail.monitoring.alerts import pending
+from tests.unit.cli.status_samples import status
+from tests.unit.config.samples import ETC, GOOD
+from tests.unit.control.fake import FakeBackend
+
+MAIL = '\n[notify.mail.admins]\nrelay = "smtp.example.net"\nfrom = "h@example.org"\nto = ["anna@example.net"]\n'
+HOOK = '\n[notify.webhook.chat]\nurl_file = "/etc/hamail/secrets/notify-chat"\n'
+
+
+def read(text):
+    return parse_cluster(GOOD + text, "c.toml")
+
+
+def test_the_examples_of_the_sample_are_valid():
+    (block,) = re.findall(r"(?s)# \[notify\].*?(?=\n# What)", (ETC / "cluster.toml").read_text())
+    spec = read("\n" + re.sub(r"(?m)^# (chat_id.*)?", "", block))
+    assert list(spec.notify.channels) == ["admins", "chat", "sms"] and not warnings(spec)
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        (
+            '\n[notify.webhook.chat]\nurl = "https://h.test/canary"',
+            "chat.url: is a secret and must not be written here",
+        ),
+        ('\n[notify.webhook.chat]\nurl_file = "https://h.test/canary"', "url_file: must be the path of a file"),
+        (HOOK.replace("notify-chat", "pdu"), "/etc/hamail/secrets/notify-NAME"),
+        (HOOK + 'format = "Slack"', "did you mean 'slack'"),
+        (HOOK + 'format = "telegram"', "chat_id: is missing"),
+        (HOOK + MAIL.replace("admins", "chat"), "already a mail channel with this name"),
+        (MAIL + 'password = "canary"', "password: is a secret"),
+        (MAIL + 'username = "h"', "needs both"),
+        (MAIL + 'username = "h"\npassword_file = "/etc/hamail/secrets/notify-x"\ntls = "none"', "only sent over TLS"),
+        (MAIL + "port = 465", 'set tls = "tls"'),
+        (MAIL.replace(".net", ".net:587", 1), "without port"),
+        (MAIL.replace("anna@example.net", "Anna <anna@example.net>"), "not a plain mail address"),
+        (MAIL.replace("anna@", "anna\\r\\nBcc: x@"), "carriage return"),
+        ('\n[notify.command.sms]\nprogram = "/bin/sh -c true"', "must be a program in /etc/hamail/notify.d"),
+    ],
+)
+def test_mistakes_are_named_without_repeating_a_secret(text, words):
+    with pytest.raises(ConfigError) as refused:
+        read(text)
+    assert words in str(refused.value) and "canary" not in str(refused.value)
+
+
+def test_a_relay_in_the_cluster_gets_a_warning():
+    assert "which is this cluster" in warnings(read(MAIL.replace("smtp.example.net", "10.0.0.100")))[0]
+
+
+def test_diff_uses_the_words_of_the_file():
+    assert diff(read(""), read(HOOK)) == ["notify.webhook.chat: added"]
+    assert diff(read(MAIL), read('\n[notify]\nrepeat = "2h"' + MAIL.replace("h@", "i@"))) == [
+        "notify.repeat: 1h -> 2h",
+        "notify.mail.admins.from: 'h@example.org' -> 'i@example.org'",
+    ]
+
+
+def test_the_previous_version_never_sees_the_settings():
+    assert "notify" not in msgspec.to_builtins(read("\n[notify]"))
+    old = replace(FakeBackend().state(), edition=0)
+    refusals = [
+        editions.refusal(old, ApplyConfig(at_ms=0, spec=read(t), source="", expected_revision=1)) for t in ("", HOOK)
+    ]
+    assert refusals[0] is None and refusals[1] is not None
+
+
+def test_a_failing_channel_is_an_alert_and_a_line_of_doctor():
+    def lines(spec, seen=None):
+        found = Findings(spec=spec, timings=derive(1000, 5), me="n1", at_ms=0, status=seen)
+        return [(line.verdict, line.reason) for line in judged(found, ("notify",))]
+
+    view = ChannelView(name="chat", kind="webhook", waiting=2, nodes={"n1": "", "n3": "no file"})
+    seen = status(notify=NotifyView(channels=(view,)))
+    assert [a.text for a in pending(seen)] == ["notifications through chat fail (2 waiting) on n3: no file"]
+    assert [verdict for verdict, _ in lines(read(HOOK), seen)] == ["warn", "ok", "unknown"]
+    assert lines(read("")) == [("warn", "no notifications are set up: hamail tells nobody about a failure")]
+
+
+def test_priorities_are_written_to_the_journal_only(tmp_path, monkeypatch):
+    with (tmp_path / "err").open("w") as stream:
+        monkeypatch.setattr("sys.stderr", stream)
+        found = os.fstat(stream.fileno())
+        for named in ("1:1", f"{found.st_dev}:{found.st_ino}"):
+            monkeypatch.setenv("JOURNAL_STREAM", named)
+            journal.write("CRITICAL", "one\ntwo")
+    assert (tmp_path / "err").read_text() == "one\ntwo\n<2>one\n<2>two\n"
