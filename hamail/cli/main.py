@@ -38,6 +38,7 @@ COMMANDS = {
     "maintenance": "hamail.cli.maintenance:maintenance",
     "metrics": "hamail.cli.metrics:metrics",
     "notify": "hamail.cli.notify:notify",
+    "page": "hamail.cli.page.command:page",
     "pki": "hamail.cli.pki:pki",
     "plan": "hamail.cli.plan:plan",
     "probe": "hamail.cli.probe:probe",

@@ -46,6 +46,14 @@ class SystemMailDocument(Struct, frozen=True, kw_only=True):
     relay: str  # where the spare node sends its mail; empty if not enabled
 
 
+class PageDocument(Struct, frozen=True, kw_only=True):
+    enabled: bool
+    listen: str
+    urls: tuple[str, ...]
+    protected: bool  # by a password
+    password: str  # only if this command has generated it
+
+
 class Point(Struct, frozen=True, kw_only=True):
     point: str
     node: NodeName  # of an attempt before the last one; "": of the source, or of the last one
@@ -310,6 +318,7 @@ DOCUMENTS: dict[str, type[Struct]] = {
     "notify-status": NotifyView,
     "system-mail-enable": SystemMailDocument,
     "system-mail-disable": SystemMailDocument,
+    **dict.fromkeys(("page-enable", "page-disable", "page-show"), PageDocument),
     "import-pacemaker": ImportDocument,
     "dissolve": DissolveDocument,
     "init": InitDocument,

@@ -35,9 +35,12 @@ PROMPT_ROWS = 2  # below the output; many prompts take two
 @click.option("--watch", "-w", is_flag=True, help="Keep showing it as it changes; q or Ctrl-C ends.")
 @click.option("--strict", is_flag=True, help="Exit with 1 for warnings, too.")
 @click.option("--save", type=click.Path(path_type=Path), help="Save the state, for hamailctl plan --state.")
+@click.option("--html", metavar="FILE", type=click.Path(path_type=Path), help="Write it as a web page; - for stdout.")
 @json_option
 @pass_app
-def status(app: App, groups: tuple[str, ...], verbose: bool, watch: bool, strict: bool, save: Path | None) -> None:
+def status(
+    app: App, groups: tuple[str, ...], verbose: bool, watch: bool, strict: bool, save: Path | None, html: Path | None
+) -> None:
     """Show where each group runs and who could take over, then one line for each cause of trouble with its next step.
 
     !! marks what is critical, ! a warning, and - a note, such as a standby that somebody has ordered. With GROUP,
@@ -46,6 +49,13 @@ def status(app: App, groups: tuple[str, ...], verbose: bool, watch: bool, strict
     Exit code 1 while a critical alert is pending, for example because mail is not served; with --strict, while any
     alert is pending. Otherwise 0.
     """
+    if html is not None:
+        from hamail.cli.page import file
+
+        if groups or watch or save or app.json:
+            app.end(Exit.USAGE, "--html cannot be combined with GROUP, --watch, --save or --json")
+        _exit_for_alerts(file.save(app, html), strict)
+        return
     if save is not None:
         from hamail.cli.plan import save_situation
 
@@ -59,6 +69,10 @@ def status(app: App, groups: tuple[str, ...], verbose: bool, watch: bool, strict
         app.emit(as_json(now, view.glances.look(app)))
     else:
         app.write(view.text(now))
+    _exit_for_alerts(now, strict)
+
+
+def _exit_for_alerts(now: "Status", strict: bool) -> None:
     if any(strict or alert.severity == "critical" for alert in now.alerts):
         sys.exit(Exit.FAILED)
 
