@@ -18,9 +18,11 @@ losetup:mount
 nsenter:util-linux
 qemu-system-x86_64:qemu-system-x86
 zstd:zstd
+chromium:chromium
 "
 
-# The agents are tried on real services and file systems, in namespaces of their own; the model is checked with spin.
+# The agents are tried on real services and file systems, in namespaces of their own; the model is checked with spin,
+# and the status page with Chromium.
 TEST_PACKAGES="
 postfix:postfix
 dovecot:dovecot-imapd
@@ -37,6 +39,7 @@ dpkg-deb:dpkg
 mandoc:mandoc
 ping:iputils-ping
 pgrep:procps
+chromium:chromium
 "
 
 say() {

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import structlog
 
-from hamail.control import errors, mailtest, old_client, web
+from hamail.control import errors, mailtest, old_client, page_limits, web
 from hamail.control.actions import Actions, peer_behind
 from hamail.control.api import PREFIX, WAIT_MS_MAX
 from hamail.control.audited import Audited, Keep
@@ -67,6 +67,7 @@ class ControlServer:
             *Insight(backend).routes(),
             *Departures(backend).routes(),
         ]
+        self._page = page_limits.PageLimits()
         self._tasks = Supervisor()
         self._connections: set[web.Connection] = set()
         self._server: asyncio.Server | None = None
@@ -108,7 +109,7 @@ class ControlServer:
     def _protocol(self) -> asyncio.Protocol:
         if len(self._connections) >= CONNECTIONS_MAX:
             return _Busy()
-        connection = web.Connection(self._handler, self._tasks, self._connections.discard)
+        connection = page_limits.Connection(self._handler, self._tasks, self._connections.discard, self._page)
         self._connections.add(connection)
         return connection
 

@@ -1,4 +1,4 @@
-"""A small HTTP/1.1 server for the control socket: routes, requests and connections. h11 does the parsing (ADR 34)."""
+"""A small HTTP/1.1 server for the control socket and the status page. h11 does the parsing (ADR 34)."""
 
 import asyncio
 import re
@@ -26,6 +26,7 @@ class Response:
     body: bytes = b""
     status: int = HTTPStatus.OK
     content_type: str = "application/json"
+    headers: tuple[tuple[str, str], ...] = ()
 
 
 def refusal(error: ApiError) -> Response:
@@ -212,6 +213,7 @@ class Connection(asyncio.Protocol):
 
     async def _send(self, response: Response, *, with_body: bool = True) -> None:
         headers = [("Content-Type", response.content_type), ("Content-Length", str(len(response.body)))]
+        headers += response.headers
         head = h11.Response(status_code=response.status, headers=headers, reason=HTTPStatus(response.status).phrase)
         self._write(head, h11.Data(response.body if with_body else b""), h11.EndOfMessage())
         async with asyncio.timeout(IDLE_S):

@@ -1,7 +1,7 @@
 """`make pictures`: the screens of the documentation, from real commands on a real lab. Writes docs/pictures.
 
-Terminal screens become SVG, a browser draws the report of a drill. What is shown happened: the active server's power
-is cut while `status --watch` runs.
+Terminal screens become SVG, a browser draws the status page and the report of a drill. What is shown happened: the
+active server's power is cut while `status --watch` runs.
 """
 
 import argparse
@@ -25,6 +25,7 @@ from rich.style import Style
 from rich.text import Text
 
 from hamail.drills.plan import STILL_MS
+from tests.lab import status_page
 from tests.lab.lab import Lab, LabError
 
 FOLDER = Path(__file__).resolve().parents[2] / "docs" / "pictures"
@@ -146,6 +147,7 @@ def take(lab: Lab, say: Callable[[str], None]) -> None:
     lab.wait_healthy()
     screens.shot("history", "n3", "hamailctl history")
     screens.shot("why", "n3", "hamailctl why mail")
+    status_page.pictures(lab, FOLDER, say)
     lab.run("n3", "echo any >/root/password; chmod 600 /root/password")
     mailbox = "user1@example.test"
     login = f"--to {mailbox} --user {mailbox} --password-file /root/password --plain --mail-every 500ms"

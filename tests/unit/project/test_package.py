@@ -97,6 +97,7 @@ def test_what_is_in_it(root: Path) -> None:
     assert beside == EXPECTED
     code = {str(p.relative_to(ROOT)) for p in (ROOT / "hamail").rglob("*.py")}
     assert {path.removeprefix(f"{LIBRARIES}/") for path in found if path.endswith(".py")} >= code
+    assert {f"{LIBRARIES}/hamail/cli/page/page.{kind}" for kind in ("css", "js")} <= found
 
 
 def test_whose_it_is_and_who_may_change_it(package: Path) -> None:

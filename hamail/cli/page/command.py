@@ -1,0 +1,206 @@
+"""`hamailctl page`: switch the status page for the browser on and off."""
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from hamail.cli.app import JSON_SCHEMA, App, Exit, examples, json_option, pass_app
+
+if TYPE_CHECKING:
+    from hamail.cli.page.settings import Settings
+
+PASSWORD_CHARS_MIN = 8
+LETTERS = "abcdefghjkmnpqrstuvwxyz23456789"  # without those that are easily confused
+
+
+@click.group(short_help="Show the status in a browser.", epilog=examples("hamailctl page enable"))
+def page() -> None:
+    """A read-only status page for the browser, which updates itself. It is off until you enable it.
+
+    These commands change only the node they run on. The witness is a good place for the page, because it stays up
+    when a mail server fails.
+    """
+
+
+@page.command(
+    short_help="Switch the page on, or change its settings.",
+    epilog=examples(
+        "hamailctl page enable",
+        "hamailctl page enable --listen 192.0.2.13",
+        "hamailctl page enable --no-password --url https://admin.example.org/hamail/",
+    ),
+)
+@click.option("--listen", metavar="ADDRESS[:PORT]", help="Where to listen.  [default: 127.0.0.1:7463]")
+@click.option(
+    "--url", "urls", metavar="URL", multiple=True, help="Its URL at a reverse proxy or in DNS; may be repeated."
+)
+@click.option("--password-file", type=click.Path(path_type=Path), help="Use the password in this file.")
+@click.option("--new-password", is_flag=True, help="Generate another password.")
+@click.option("--no-password", is_flag=True, help="On loopback only, for a reverse proxy with its own login.")
+@json_option
+@pass_app
+def enable(
+    app: App,
+    listen: str | None,
+    urls: tuple[str, ...],
+    password_file: Path | None,
+    new_password: bool,
+    no_password: bool,
+) -> None:
+    """Switch the page on, also for later boots. The first time, it generates a password and prints it.
+
+    Settings that you leave out stay as they are. The page speaks plain HTTP: outside a trusted network, use an SSH
+    tunnel or a reverse proxy with TLS.
+    """
+    from msgspec.structs import replace
+
+    from hamail.cli.page import install, settings
+
+    if sum((password_file is not None, new_password, no_password)) > 1:
+        app.end(Exit.USAGE, "use only one of --password-file, --new-password and --no-password")
+    _need_root(app)
+    before = _settings(app)
+    wanted = _place(app, before or settings.Settings(password=None), listen, urls)
+    local = settings.is_loopback(wanted.address)
+    generated = ""
+    if no_password:
+        if not local:
+            text = f"without a password the page would be open to everybody who can reach {wanted.listen}"
+            app.end(Exit.REFUSED, text, ["--no-password works only on loopback: --listen 127.0.0.1"])
+        wanted = replace(wanted, password=None)
+    elif password_file is not None:
+        wanted = replace(wanted, password=settings.Password.of(_read_password(app, password_file).encode()))
+    elif new_password or before is None or (wanted.password is None and not local):
+        generated = _generate()
+        wanted = replace(wanted, password=settings.Password.of(generated.encode()))
+    try:
+        install.enable(wanted)
+    except (install.InstallError, OSError) as error:
+        app.end(Exit.FAILED, str(error), ["nothing was changed"])
+    _report(app, wanted, generated)
+
+
+@page.command(short_help="Switch the page off.", epilog=examples("hamailctl page disable"))
+@json_option
+@pass_app
+def disable(app: App) -> None:
+    """Switch the page off, and remove its settings and its password."""
+    from hamail.cli.page import install
+
+    _need_root(app)
+    try:
+        install.disable()
+    except (install.InstallError, OSError) as error:
+        app.end(Exit.FAILED, str(error))
+    _report(app, None)
+
+
+@page.command(short_help="Say whether the page is on, and where.", epilog=examples("hamailctl page show"))
+@json_option
+@pass_app
+def show(app: App) -> None:
+    """Say whether the page is on, and under which URLs. The password cannot be shown again."""
+    from hamail.cli.page import install
+
+    _need_root(app)
+    _report(app, _settings(app) if install.is_on() else None)
+
+
+def _need_root(app: App) -> None:
+    if os.geteuid():
+        app.end(Exit.REFUSED, "only root can manage the status page; use sudo")
+
+
+def _settings(app: App) -> "Settings | None":
+    from hamail.cli.page import settings
+
+    try:
+        return settings.load(settings.FILE)
+    except ValueError as error:
+        app.end(Exit.FAILED, str(error), ["to start again: hamailctl page disable, then hamailctl page enable"])
+
+
+def _place(app: App, before: "Settings", listen: str | None, urls: tuple[str, ...]) -> "Settings":
+    """With the address and the names under which the page is reached."""
+    import socket
+
+    from msgspec.structs import replace
+
+    from hamail.cli.page import install, settings
+
+    try:
+        address, port = (before.address, before.port) if listen is None else settings.parse_listen(listen)
+    except ValueError as error:
+        app.end(Exit.USAGE, f"--listen: {error}")
+    if listen is not None and not install.is_local(address) and address not in _floating(app):
+        app.end(Exit.USAGE, f"--listen: {address} is neither an address of this machine nor a floating address")
+    try:
+        given = tuple(dict.fromkeys(settings.parse_url(url) for url in urls if url)) if urls else before.urls
+    except ValueError as error:
+        app.end(Exit.USAGE, f"--url: {error}")
+    names = tuple(dict.fromkeys((socket.getfqdn(), socket.gethostname())))
+    return replace(before, address=address, port=port, urls=given, names=names)
+
+
+def _floating(app: App) -> set[str]:
+    import contextlib
+    import ipaddress
+
+    from hamail.control.client import ControlError
+    from hamail.model.ports import addresses
+
+    found = set()
+    with contextlib.suppress(ControlError, ValueError):
+        for group in app.client.situation().state.spec.groups.values():
+            found |= {str(ipaddress.ip_address(address)) for address in addresses(group)}
+    return found
+
+
+def _read_password(app: App, file: Path) -> str:
+    from hamail.text.files import TextError, read_secret
+
+    try:
+        password = read_secret(file)
+    except TextError as error:
+        app.end(Exit.USAGE, str(error))
+    if not password.isprintable():
+        app.end(Exit.USAGE, f"{file}: the password must be one line, without invisible characters")
+    if len(password) < PASSWORD_CHARS_MIN:
+        app.end(Exit.USAGE, f"{file}: the password must have at least {PASSWORD_CHARS_MIN} characters")
+    return password
+
+
+def _generate() -> str:
+    import secrets
+
+    return "-".join("".join(secrets.choice(LETTERS) for _ in range(4)) for _ in range(4))
+
+
+def _report(app: App, now: "Settings | None", generated: str = "") -> None:
+    """`now`: None if the page is off."""
+    from hamail.cli.page.settings import is_loopback
+
+    host = now.names[0] if now is not None and now.names else "NODE"
+    urls = []
+    if now is not None:
+        urls = [*now.urls, f"http://{f'{host}:{now.port}' if now.address in ('0.0.0.0', '::') else now.listen}/"]  # noqa: S104
+    if app.json:
+        state = {"enabled": now is not None, "listen": now.listen if now else "", "urls": urls}
+        app.emit({"schema": JSON_SCHEMA, **state, "protected": bool(now and now.password), "password": generated})
+        return
+    if now is None:
+        app.say("The status page is off on this node. To switch it on: hamailctl page enable")
+        return
+    app.say(f"The status page is on: {' and '.join(urls)}", "bold")
+    if generated:
+        app.say(f"Password: {generated} (with any user name). Save it now: it cannot be shown again.")
+    elif now.password is not None:
+        app.say("It asks for a password (with any user name). For a new one: hamailctl page enable --new-password")
+    else:
+        app.say("It has no password: every user of this machine can see it, and so can whoever a proxy lets through.")
+    if not is_loopback(now.address):
+        app.say("The connection is not encrypted. Outside a trusted network, use a reverse proxy with TLS.", "yellow")
+    elif not now.urls:
+        app.say(f"To reach it from your own computer: ssh -L {now.port}:{now.listen} {host}")

@@ -1,0 +1,170 @@
+"""The parts of the page that come from the history: recent moves with their timelines, and availability."""
+
+from collections.abc import Callable, Iterator, Sequence
+from datetime import datetime, timedelta
+from itertools import pairwise
+
+from hamail.cli import moves_view
+from hamail.cli.page.availability import Account, Record, record_of
+from hamail.cli.page.markup import Html, badge, join, section, table, tag
+from hamail.cli.words import ago, clock, counted, moment, took
+from hamail.model.state import MOVES_KEPT, Move, Phase, Severity, Stamp
+from hamail.model.status import Status
+from hamail.wording import say
+
+MOVES_SHOWN = 15
+GROUPS_WITH_DAYS = 4  # more groups get a table, to keep the page small
+DAYS = 30
+DAY_MS = 86_400_000
+PERIODS = (("Last 24 hours", DAY_MS), ("Last 7 days", 7 * DAY_MS), ("Last 30 days", 30 * DAY_MS))
+RESULT_TONES = {"done": "good", "failed": "bad"}
+BAR_TONES: dict[str, str] = {
+    moves_view.SILENT: "bad",
+    Stamp.FENCED: "warn",
+    Stamp.STOPPED: "warn",
+    Stamp.ANSWERED: "good",
+}
+BAR_PERCENT_MIN = 0.6  # a short step is still seen
+
+
+def listed(history: Sequence[Move], local: Callable[[str], str]) -> list[Html]:
+    """The recent moves, newest first."""
+    return [_move(move, local) for move in reversed(history[-MOVES_SHOWN:])]
+
+
+def moves(recent: Sequence[Html], total: int, room: int) -> Html:
+    """As many of them as fit into `room` bytes, and always the newest."""
+    shown: list[Html] = []
+    for each in recent:
+        room -= len(each.encode())
+        if shown and room < 0:
+            break
+        shown.append(each)
+    more = total - len(shown)
+    return section(
+        "Recent moves",
+        tag("div.card", shown or tag("p.item.dim", "No group has moved yet."), id="moves-list"),
+        tag("p.note", f"{counted(more, 'older move')}: ", tag("code", "hamailctl history")) if more else None,
+    )
+
+
+def _move(move: Move, local: Callable[[str], str]) -> Html:
+    lasted_ms = moves_view.outage_ms(move)
+    outage = f"outage {took(lasted_ms)}" if lasted_ms is not None and (move.source or move.served_ms) else ""
+    way = moves_view.path(move).replace("->", "→").removeprefix("- ").removesuffix(" → -")
+    summary = tag(
+        "summary",
+        tag("span.dim", moment(move.started_at_ms)),
+        tag("span", tag("b", move.group), f" {way} ", tag("span.dim", f"· {move.trigger}")),
+        tag("span.dim", outage),
+        badge(move.result, RESULT_TONES.get(move.result, "warn")),
+    )
+    proof = f"Proof that no other node had it: {move.evidence}. " if move.evidence is not None else ""
+    body = tag(
+        "div",
+        tag("p", local(moves_view.cause(move))),
+        tag("p.warn", local(say(move.detail))) if move.detail else None,
+        tag("table.steps", tag("tbody", _steps(move))),
+        tag("p.note", proof, "More: ", tag("code", f"hamailctl why {move.id}")),
+    )
+    return tag("details", summary, body, id=f"move-{move.id}-{move.group}")
+
+
+def _steps(move: Move) -> Iterator[Html]:
+    """Each step ends with the point that it is named after."""
+    spans = moves_view.phases(move)
+    names = [(moves_view.words(move, point), clock(point.at_ms)) for point in moves_view.points(move)]
+    if moves_view.before_ms(move):
+        names.insert(0, (f"{move.source} was silent" if move.silent_ms and move.source else "not served", ""))
+    whole_ms = max((span.end_ms for span in spans), default=0) or 1
+    for span, (name, at) in zip(spans, names, strict=True):
+        width = max(BAR_PERCENT_MIN, 100 * (span.end_ms - span.begin_ms) / whole_ms)
+        left = max(0.0, min(100 * span.begin_ms / whole_ms, 100 - width))
+        shape = f"rect.{BAR_TONES[span.name]}" if span.name in BAR_TONES else "rect"
+        bar = tag("svg", tag(shape, x=f"{left:.1f}%", width=f"{width:.1f}%", height=10))
+        length = took(max(0, span.end_ms - span.begin_ms))
+        yield tag("tr", tag("td", name), tag("td", length), tag("td", bar), title=at or None)
+
+
+def doubt(status: Status) -> str:
+    """Why the figures may miss an outage that is going on."""
+    if not status.quorum:
+        return f"{status.node} has no majority, so it may not know of the latest outage."
+    served = {group.name for group in status.groups if group.phase is Phase.ACTIVE}
+    if any(alert.severity is Severity.CRITICAL and alert.subject in served for alert in status.alerts):
+        return "The current problem is not counted here, because it has not moved a group."
+    return ""
+
+
+def availability(status: Status, history: Sequence[Move], objective: str) -> Html:
+    records = {group.name: record_of(group, history, status.at_ms) for group in status.groups}
+    if not records:
+        return Html()
+    if len(records) <= GROUPS_WITH_DAYS:
+        body = join(_with_days(name, record) for name, record in records.items())
+    else:
+        titles = ("Group", "Available", "Unplanned", "Planned", "Period")
+        body = table(titles, (_row(name, record) for name, record in records.items()))
+    kept = f" The history keeps the last {MOVES_KEPT} moves." if len(history) >= MOVES_KEPT else ""
+    method = (
+        f"Counted from the moves in the cluster's history, planned ones included.{kept} Restarts in place, and faults "
+        "that moved nothing, are not counted. To measure from outside: "
+    )
+    return section(
+        "Availability",
+        tag("div.card", body),
+        tag("p.note.warn", doubt(status)) if doubt(status) else None,
+        tag("p.note", method, tag("code", "hamailctl probe")),
+        note=f"objective {objective} %" if objective else None,
+    )
+
+
+def _row(name: str, record: Record | None) -> tuple[str, ...]:
+    if record is None:
+        return tag("b", name), "not served yet", "", "", ""
+    whole = record.account(record.since_ms, record.until_ms)
+    return tag("b", name), whole.percent, _length(whole.unplanned_ms), _length(whole.planned_ms), ago(whole.covered_ms)
+
+
+def _with_days(name: str, record: Record | None) -> Html:
+    if record is None:
+        return tag("div.item", tag("h3", name), tag("p.dim", "The history does not show that it has been served yet."))
+    whole = record.account(record.since_ms, record.until_ms)
+    figures = [
+        (title, record.account(record.until_ms - ms, record.until_ms)) for title, ms in PERIODS if ms < whole.covered_ms
+    ]
+    figures.append((f"Whole history ({ago(whole.covered_ms)})", whole))
+    key = (("good", "no outage"), ("plain", "planned"), ("warn", "unplanned"), ("none", "no data"))
+    return tag(
+        "div.item",
+        tag("div.line", tag("h3", name), tag("small.end", f"since {moment(record.since_ms)}")),
+        tag(
+            "div.figures",
+            (tag("div", tag("small", title), tag("b", a.percent), tag("small", _down(a))) for title, a in figures),
+        ),
+        tag("div.days", _days(record), role="img", aria_label=f"One bar for each of the last {DAYS} days"),
+        tag(
+            "div.line",
+            tag("small", f"Last {DAYS} days"),
+            tag("small.key.end", ((tag(f"i.{tone}"), meaning) for tone, meaning in key)),
+        ),
+    )
+
+
+def _days(record: Record) -> Iterator[Html]:
+    """Calendar days in the node's time zone."""
+    today = datetime.fromtimestamp(record.until_ms / 1000).replace(hour=0, minute=0, second=0, microsecond=0)
+    for day, following in pairwise(today + timedelta(days=n) for n in range(1 - DAYS, 2)):
+        account = record.account(round(day.timestamp() * 1000), round(following.timestamp() * 1000))
+        tone = "warn" if account.unplanned_ms else "plain" if account.planned_ms else "good"
+        said = _down(account) if account.covered_ms else "no data"
+        yield tag(f"i.{tone if account.covered_ms else 'none'}", title=f"{day.date()}: {said}")
+
+
+def _down(account: Account) -> str:
+    kinds = (("unplanned", account.unplanned_ms), ("planned", account.planned_ms))
+    return ", ".join(f"{took(ms)} {kind}" for kind, ms in kinds if ms) or "no outage"
+
+
+def _length(ms: int) -> str:
+    return took(ms) if ms else "none"

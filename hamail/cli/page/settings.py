@@ -1,0 +1,104 @@
+"""Where the page listens and who may see it. `hamailctl page enable` writes the file, and the server reads it."""
+
+import hashlib
+import hmac
+import ipaddress
+import os
+import re
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import msgspec
+from msgspec import Struct
+
+FILE = Path("/etc/hamail/page.json")
+DEFAULT_ADDRESS, DEFAULT_PORT = "127.0.0.1", 7463
+FIRST_PORT = 1024
+# A page on one of these would keep a service from starting when this node takes over.
+RESERVED_PORTS = {3306: "MariaDB", 4190: "ManageSieve", 5432: "PostgreSQL", 7461: "hamaild", 7462: "hamail's issuer"}
+
+
+class Password(Struct, frozen=True):
+    salt: bytes
+    scrypt: bytes
+
+    @classmethod
+    def of(cls, password: bytes) -> "Password":
+        salt = os.urandom(16)
+        return cls(salt, _scrypt(password, salt))
+
+    def matches(self, password: bytes) -> bool:
+        """Takes some hundredths of a second."""
+        return hmac.compare_digest(_scrypt(password, self.salt), self.scrypt)
+
+
+def _scrypt(password: bytes, salt: bytes) -> bytes:
+    return hashlib.scrypt(password, salt=salt, n=2**14, r=8, p=1, dklen=32)
+
+
+class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    password: Password | None  # no default: a file that has lost it must not open the page
+    address: str = DEFAULT_ADDRESS
+    port: int = DEFAULT_PORT
+    urls: tuple[str, ...] = ()  # under which browsers reach it: through a reverse proxy, or by a name in DNS
+    names: tuple[str, ...] = ()  # of this machine
+
+    @property
+    def listen(self) -> str:
+        return f"[{self.address}]:{self.port}" if ":" in self.address else f"{self.address}:{self.port}"
+
+
+def load(file: Path) -> Settings | None:
+    """None if the page is not set up. Raises ValueError."""
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=Settings)
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise ValueError(f"{file}: {error.strerror}") from error
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ValueError(f"{file} is damaged: {error}") from error
+
+
+def is_loopback(address: str) -> bool:
+    try:
+        found = ipaddress.ip_address(address)
+    except ValueError:
+        return False
+    return (getattr(found, "ipv4_mapped", None) or found).is_loopback
+
+
+def parse_listen(text: str) -> tuple[str, int]:
+    """ADDRESS, ADDRESS:PORT, [IPV6]:PORT, or a port alone, which means loopback. Raises ValueError."""
+    text = text.strip()
+    address, port = text, str(DEFAULT_PORT)
+    if re.fullmatch(r":?[0-9]+", text):
+        address, port = DEFAULT_ADDRESS, text.lstrip(":")
+    elif found := re.fullmatch(r"\[(.*)\](?::(.*))?", text) or re.fullmatch(r"([^:]*):([^:]*)", text):
+        address, port = found[1], port if found[2] is None else found[2]
+    try:
+        parsed = ipaddress.ip_address(DEFAULT_ADDRESS if address == "localhost" else address)
+    except ValueError:
+        raise ValueError(f"{address!r} is not an IP address; write 192.0.2.13, 192.0.2.13:8080 or [::1]:8080") from None
+    if "%" in address or parsed.is_link_local or parsed.is_multicast:
+        raise ValueError(f"{address!r} is a link-local or multicast address; choose another one")
+    if not re.fullmatch(r"[0-9]{1,5}", port) or not FIRST_PORT <= int(port) <= 65535:
+        raise ValueError(f"the port must be from {FIRST_PORT} to 65535, not {port!r}; for 443 use a reverse proxy")
+    if int(port) in RESERVED_PORTS:
+        raise ValueError(f"port {port} belongs to {RESERVED_PORTS[int(port)]}; choose another one")
+    return str(parsed), int(port)
+
+
+def parse_url(text: str) -> str:
+    """The URL in the form in which a browser sends it. Raises ValueError."""
+    wrong = f"{text!r} is not a URL like https://admin.example.org/hamail/"
+    try:
+        parts = urlsplit(text.strip())
+        host, port = (parts.hostname or "").encode("idna").decode(), parts.port
+    except ValueError:
+        raise ValueError(wrong) from None
+    plain = re.fullmatch(r"[a-z0-9_.:-]+", host) and re.fullmatch(r"[\w/.~%-]*", parts.path, re.ASCII)
+    if parts.scheme not in ("http", "https") or not plain or parts.query or parts.fragment or "@" in parts.netloc:
+        raise ValueError(wrong)
+    host = f"[{host}]" if ":" in host else host
+    return f"{parts.scheme}://{host}{f':{port}' if port else ''}{parts.path or '/'}"

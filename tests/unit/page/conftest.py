@@ -1,0 +1,37 @@
+"""Fixtures for the status page: its real server, and the real control server with a scripted cluster behind it."""
+
+from contextlib import ExitStack
+
+import pytest
+
+from hamail.cli.page import feed
+from tests.unit.control.fake import FakeBackend, serving
+from tests.unit.page.site import running
+
+
+@pytest.fixture
+def backend():
+    return FakeBackend()
+
+
+@pytest.fixture
+def path(tmp_path):
+    return tmp_path / "c.sock"
+
+
+@pytest.fixture
+def hamaild(backend, path):
+    """`hamaild.close()` stops it."""
+    with ExitStack() as stack:
+        stack.enter_context(serving(backend, path))
+        yield stack
+
+
+@pytest.fixture
+def site(path, monkeypatch):
+    """site(settings) -> a running server of the page."""
+    monkeypatch.setattr(feed, "PAUSE_S", 0.02)
+    monkeypatch.setattr(feed, "RETRY_S", 0.2)
+    monkeypatch.setattr(feed, "EVENTS_WAIT_MS", 500)
+    with ExitStack() as stack:
+        yield lambda settings, **more: stack.enter_context(running(settings, path, **more))

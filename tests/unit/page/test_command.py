@@ -1,0 +1,121 @@
+"""`hamailctl page`, with a stand-in for systemctl. tests/cluster/test_page.py runs it with the real one."""
+
+import codecs
+import json
+import os
+import socket
+from types import SimpleNamespace
+
+import jsonschema
+import pytest
+from click.testing import CliRunner
+
+from hamail.cli.main import cli
+from hamail.cli.outputs import schema
+from hamail.cli.page import install, settings
+from tests.steady import reserve_port
+
+
+@pytest.fixture
+def machine(tmp_path, monkeypatch):
+    machine = SimpleNamespace(on=False, failing=[])
+
+    def systemctl(verb, *_):
+        if verb in machine.failing:
+            machine.failing.remove(verb)
+            raise install.InstallError(f"systemctl {verb} failed")
+        if verb == "is-active" and not machine.on:
+            raise install.InstallError("inactive")
+        machine.on = {"start": True, "stop": False}.get(verb, machine.on)
+
+    monkeypatch.setattr(install, "_systemctl", systemctl)
+    monkeypatch.setattr(install, "DROP_IN", tmp_path / "socket.d" / "listen.conf")
+    monkeypatch.setattr(install.grp, "getgrnam", lambda _: SimpleNamespace(gr_gid=os.getgid()))
+    monkeypatch.setattr(settings, "FILE", tmp_path / "page.json")
+    monkeypatch.setattr(settings, "DEFAULT_PORT", reserve_port())
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(socket, "getfqdn", lambda: "n3.example.org")
+    return machine
+
+
+@pytest.fixture
+def page(machine, path):
+    def run(*words):
+        result = CliRunner().invoke(cli, ["page", *map(str, words), "--json"], env={"HAMAIL_SOCKET": str(path)})
+        assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
+        told = json.loads(result.stdout)
+        jsonschema.validate(told, schema(told["schema"].split("/")[1]))
+        return told
+
+    return run
+
+
+def test_it_begins_on_loopback_with_a_password_and_keeps_what_is_not_given(page, machine):
+    first = page("enable", "--listen", settings.DEFAULT_PORT)
+    assert (
+        machine.on and f"ListenStream=\nListenStream=127.0.0.1:{settings.DEFAULT_PORT}\n" in install.DROP_IN.read_text()
+    )
+    assert first["password"] not in settings.FILE.read_text() and settings.FILE.stat().st_mode & 0o777 == 0o640
+    second = page("enable", "--url", "https://Admin.example.org/hamail/")
+    assert second["urls"] == ["https://admin.example.org/hamail/", *first["urls"]] and not second["password"]
+    assert settings.load(settings.FILE).password.matches(first["password"].encode())
+    assert page("show")["urls"] == second["urls"]
+    assert not page("disable")["enabled"] and not page("show")["enabled"]
+    assert not (machine.on or settings.FILE.exists() or install.DROP_IN.parent.exists())
+
+
+def test_it_is_never_on_a_network_without_a_password(page, machine):
+    assert page("enable", "--no-password", "--listen", "0.0.0.0")["exit_code"] == 3 and not machine.on
+    assert not page("enable", "--no-password", "--listen", "localhost")["protected"]
+    assert page("enable", "--listen", "0.0.0.0")["password"]
+    assert page("enable", "--no-password")["exit_code"] == 3 and page("show")["protected"]
+
+
+@pytest.mark.parametrize(
+    "data", ["sésame 42\n".encode(), codecs.BOM_UTF8 + "sésame 42\r\n".encode(), "sésame 42".encode("utf-16")]
+)
+def test_a_password_file_from_any_editor(page, tmp_path, data):
+    (tmp_path / "password").write_bytes(data)
+    assert not page("enable", "--listen", "localhost", "--password-file", tmp_path / "password")["password"]
+    assert settings.load(settings.FILE).password.matches("sésame 42".encode())
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ("--listen mail.example.org", "not an IP address"),
+        ("--listen 127.0.0.1:", "the port must be"),
+        ("--listen 127.0.0.1:25", "the port must be"),
+        ("--listen [::1]:70000", "the port must be"),
+        ("--listen 4190", "ManageSieve"),
+        ("--listen fe80::1%eth0", "link-local"),
+        ("--listen 203.0.113.77", "neither an address of this machine nor a floating address"),
+        ("--url admin.example.org", "not a URL"),
+        ("--url https://me:secret@example.org/", "not a URL"),
+        ("--url https://example.org:x/", "not a URL"),
+        ("--password-file /dev/null", "at least 8 characters"),
+        ("--password-file /nowhere", "cannot be read"),
+        ("--new-password --no-password", "only one of"),
+    ],
+)
+def test_wrong_input_changes_nothing(page, machine, words, said):
+    told = page("enable", *words.split())
+    assert told["exit_code"] == 2 and said in told["error"]
+    assert not machine.on and not settings.FILE.exists()
+
+
+def test_a_change_that_fails_leaves_the_page_as_it_was(page, machine):
+    page("enable", "--listen", "localhost", "--no-password")
+    before = settings.FILE.read_bytes(), install.DROP_IN.read_bytes()
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        assert "another program listens" in page("enable", "--listen", other.getsockname()[1])["error"]
+    machine.failing.append("start")
+    assert "start failed" in page("enable", "--listen", reserve_port(), "--new-password")["error"]
+    assert machine.on and (settings.FILE.read_bytes(), install.DROP_IN.read_bytes()) == before
+
+
+@pytest.mark.parametrize("text", ["", "{}", '{"pasword": null}', "\udcff"])
+def test_damaged_settings_do_not_open_the_page(tmp_path, text):
+    (tmp_path / "page.json").write_text(text, errors="surrogateescape")
+    with pytest.raises(ValueError, match="is damaged"):
+        settings.load(tmp_path / "page.json")

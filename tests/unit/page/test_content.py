@@ -1,0 +1,132 @@
+"""What the page says, how large it gets, and `hamailctl status --html`."""
+
+import os
+
+import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from hamail.cli.main import cli
+from hamail.cli.page import document
+from hamail.cli.page.reader import Reader, merged
+from hamail.control.client import ControlClient
+from hamail.model.drills import TEXT_CHARS_MAX, Incident
+from hamail.model.limits import GROUPS_MAX
+from hamail.model.situation import MOVES_TOLD
+from hamail.model.state import EARLIER_KEPT, MOVES_KEPT, Maintenance, Past
+from hamail.model.status import CopyView
+from hamail.monitoring.summary import summarize
+from tests.unit.control.fake import ONE_MOVE, SCENES, T0
+from tests.unit.page.site import HOSTILE, Parsed
+
+
+def page(path) -> str:
+    return document.whole(Reader(ControlClient(path)).frame())
+
+
+def ctl(path, *words):
+    result = CliRunner().invoke(cli, ["status", *map(str, words)], env={"HAMAIL_SOCKET": str(path)})
+    assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
+    return result
+
+
+def history(count, **changes):
+    return tuple(replace(ONE_MOVE, id=100 + n, **changes) for n in range(count))
+
+
+@pytest.mark.parametrize("scene", SCENES)
+def test_it_says_what_status_says(hamaild, backend, path, scene):
+    SCENES[scene](backend)
+    summary, shown = summarize(backend.status()), Parsed(page(path)).text
+    for line in (*summary.headlines, *summary.causes):
+        assert line.text in shown and line.step in shown
+    for words in ("192.0.2.13", "n2 → n1", "outage 905 ms", "n2 fenced: surely off", "348 ms", "hamailctl why 17"):
+        assert words in shown
+
+
+def test_copies_are_shown(hamaild, backend, path):
+    old = CopyView(resource="disk", node="n2", role="copy", current=False, since_ms=T0, state="old", lag_bytes=3 << 20)
+    backend.group_changes["copies"] = (old,)
+    assert "mail/diskn2copy3.0 MiBold" in Parsed(page(path)).text
+
+
+def test_what_people_typed_stays_text(hamaild, backend, path):
+    backend.st = replace(
+        backend.st,
+        spec=replace(backend.st.spec, name=HOSTILE),
+        moves=(replace(ONE_MOVE, reason=HOSTILE, actor=HOSTILE, detail=HOSTILE, group=HOSTILE),),
+        maintenance=Maintenance(on=True, actor="root", reason=f"work {HOSTILE}", since_ms=backend.now + 3_600_000),
+        incidents=(Incident(id=3, title=f"title {HOSTILE}", opened_ms=T0, actor="root", since=1),),
+    )
+    backend.node_changes["n2"] = {"ready": False, "detail": f"disk {HOSTILE}"}
+    shown = Parsed(page(path))
+    assert all(f"{word} {HOSTILE}" in shown.text for word in ("work", "title", "disk", "by"))
+    assert not shown.all("img") and len(shown.all("script")) == 1
+    assert not [name for _, attributes in shown.tags for name in attributes if name.startswith("on") or name == "a"]
+
+
+def test_nothing_is_loaded_from_elsewhere(hamaild, path):
+    html = page(path)
+    links = [value for _, each in Parsed(html).tags for name, value in each.items() if name in ("src", "href")]
+    assert links == ["data:,"] and "url(" not in html and "default-src 'none'" in html
+
+
+@pytest.mark.parametrize("groups", [1, GROUPS_MAX])
+def test_it_stays_under_100_kb(hamaild, backend, path, groups):
+    attempts = tuple(Past(point="granted", node="n2", at_ms=T0 - 630) for _ in range(EARLIER_KEPT))
+    long = "<😀" * (TEXT_CHARS_MAX // 2)
+    names = ["mail", *(f"customer-{n}" for n in range(1, groups))]
+    specs = {name: replace(backend.st.spec.groups["mail"], name=name) for name in names}
+    backend.st = replace(
+        backend.st,
+        spec=replace(backend.st.spec, groups=specs),
+        groups=dict.fromkeys(names, backend.st.groups["mail"]),
+        moves=history(MOVES_KEPT, reason=long, detail=long, earlier=attempts),
+    )
+    SCENES["degraded"](backend)
+    html = page(path)
+    listed = [details["id"] for details in Parsed(html).all("details")]
+    assert len(html.encode()) < 100_000 and all(f'"group-{name}"' in html for name in names)
+    assert listed[0] == "move-299-mail" and f"{MOVES_KEPT - len(listed)} older moves" in html
+
+
+def test_the_whole_history_is_fetched_only_if_the_newest_moves_do_not_join_it():
+    moves = history(MOVES_KEPT + 5)
+    known, newest = moves[:MOVES_KEPT], moves[-MOVES_TOLD:]
+    assert merged(known, newest) == moves[5:]
+    assert merged(known, moves[:3]) == moves[:3]
+    assert merged((), newest) is None and merged(moves[:50], newest) is None
+    assert merged((replace(ONE_MOVE, group="web", result="running"), *known[1:]), newest) is None
+
+
+def test_a_file_is_replaced_in_one_step_and_keeps_its_mode(hamaild, path, tmp_path):
+    file = tmp_path / "www" / "status.html"
+    file.parent.mkdir()
+    file.write_text("before")
+    file.chmod(0o640)
+    with file.open() as reader:
+        assert ctl(path, "--html", file).exit_code == 0
+        assert reader.read() == "before"
+    assert "mail is active on n1" in file.read_text() and "data-tick" not in file.read_text()
+    assert file.stat().st_mode & 0o777 == 0o640 and os.listdir(file.parent) == ["status.html"]
+    assert ctl(path, "--html", "-").stdout == file.read_text()
+
+
+def test_a_file_never_shows_an_old_state_as_the_present(hamaild, backend, path, tmp_path):
+    file = tmp_path / "status.html"
+    SCENES["down"](backend)
+    assert ctl(path, "--html", file).exit_code == 1 and "<title>CRITICAL" in file.read_text()
+    hamaild.close()
+    assert ctl(path, "--html", file).exit_code == 4
+    assert "hamaild does not answer" in file.read_text() and "mail-pair" not in file.read_text()
+
+
+def test_what_is_not_a_regular_file_is_left_alone(hamaild, path, tmp_path):
+    (tmp_path / "precious").write_text("precious")
+    (tmp_path / "link").symlink_to("precious")
+    os.mkfifo(tmp_path / "pipe")
+    for name, said in (("link", "symbolic link"), ("pipe", "special file"), (".", "folder"), ("no/x", "No such file")):
+        result = ctl(path, "--html", tmp_path / name)
+        assert result.exit_code == 2 and said in result.stderr
+    assert (tmp_path / "link").read_text() == "precious" and (tmp_path / "pipe").is_fifo()
+    assert ctl(path, "--html", tmp_path / "x", "--watch").exit_code == 2 and not (tmp_path / "x").exists()

@@ -1,0 +1,56 @@
+"""What hamaild allows the page's user, should that process be taken over."""
+
+import asyncio
+import getpass
+import socket
+from contextlib import ExitStack
+
+import pytest
+
+from hamail.control import page_limits, web
+from hamail.control.client import ControlClient, Refused
+from hamail.model.order_requests import ClearRequest
+from tests.steady import PATIENCE_S, SteadyClock
+from tests.unit.control.fake import serving
+
+
+@pytest.fixture
+def as_page(backend, path, monkeypatch):
+    monkeypatch.setattr(page_limits, "USER", getpass.getuser())
+    with serving(backend, path):
+        yield ControlClient(path)
+
+
+def test_it_can_read_the_status_and_nothing_else(as_page, backend):
+    assert as_page.status().cluster == as_page.situation().cluster and as_page.history().moves and as_page.events()
+    others = (as_page.reports, as_page.config, lambda: as_page.check_config(""))
+    for call in (*others, lambda: as_page.order(ClearRequest(group="mail"))):
+        with pytest.raises(Refused, match="may only read the status"):
+            call()
+    assert not backend.submitted
+
+
+def test_it_cannot_take_all_connections(as_page, path):
+    with ExitStack() as stack:
+        held = [stack.enter_context(socket.socket(socket.AF_UNIX)) for _ in range(page_limits.CONNECTIONS_MAX + 1)]
+        for each in held:
+            each.settimeout(PATIENCE_S)
+            each.connect(str(path))
+        assert held[-1].recv(1) == b""
+        held[0].sendall(b"GET /v1/status HTTP/1.0\r\n\r\n")
+        assert held[0].recv(12) == b"HTTP/1.1 200"
+
+
+async def test_large_answers_come_no_faster_than_its_allowance(monkeypatch):
+    monkeypatch.setattr(page_limits, "BURST_S", 0.05)
+    clock, limits = SteadyClock(monkeypatch), page_limits.PageLimits()
+    request = type("Request", (), {"method": "GET", "path": "/v1/history"})
+    size, times = 10_000, []
+
+    async def handler(_):
+        times.append(clock.monotonic())
+        return web.Response(body=bytes(size))
+
+    await asyncio.gather(*(limits.answer(request, handler) for _ in range(4)))
+    each_s = (size + page_limits.REQUEST_BYTES) / page_limits.BYTES_PER_S
+    assert times[-1] - times[0] == pytest.approx(3 * each_s - 0.05, abs=0.01)
