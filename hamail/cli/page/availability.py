@@ -3,8 +3,8 @@
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from hamail.cli import moves_view
 from hamail.core.state.move_outcome import ASKED_AWAY
+from hamail.model.outage import SERVED, before_ms, begun_ms, length_ms
 from hamail.model.state import MOVES_KEPT, Evidence, Move, Phase, Trigger
 from hamail.model.status import GroupView
 
@@ -59,7 +59,7 @@ def record_of(group: GroupView, history: Sequence[Move], now_ms: int) -> Record 
     if births or len(history) < MOVES_KEPT:
         since_ms = next((end_ms for end_ms in map(_served_again_ms, moves) if end_ms is not None), None)
     elif moves or group.phase is Phase.ACTIVE:  # older moves have been dropped from the history
-        since_ms = moves_view.begun_ms(history[0])
+        since_ms = begun_ms(history[0])
     if since_ms is None or since_ms >= now_ms:
         return None
     still_ms = group.since_ms if group.phase is Phase.ACTIVE else now_ms
@@ -71,17 +71,17 @@ def _is_first_start(move: Move) -> bool:
 
 
 def _served_again_ms(move: Move) -> int | None:
-    length_ms = moves_view.length_ms(move)
-    return None if length_ms is None or move.result not in moves_view.SERVED else moves_view.begun_ms(move) + length_ms
+    lasted_ms = length_ms(move)
+    return None if lasted_ms is None or move.result not in SERVED else begun_ms(move) + lasted_ms
 
 
 def _outages(moves: Sequence[Move], counted_ms: int, still_ms: int, now_ms: int) -> Iterator[Outage]:
     """A move that did not bring the group back lasts until the next one begins; the last one until `still_ms`."""
     for place, move in enumerate(moves, start=1):
-        begin_ms = max(counted_ms, moves_view.begun_ms(move) - moves_view.before_ms(move))
+        begin_ms = max(counted_ms, begun_ms(move) - before_ms(move))
         end_ms = _served_again_ms(move)
         if end_ms is None:
-            end_ms = moves_view.begun_ms(moves[place]) if place < len(moves) else still_ms
+            end_ms = begun_ms(moves[place]) if place < len(moves) else still_ms
         end_ms = min(end_ms, now_ms)
         if end_ms > begin_ms:
             counted_ms = end_ms

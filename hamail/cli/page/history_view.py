@@ -8,6 +8,7 @@ from hamail.cli import moves_view
 from hamail.cli.page.availability import Account, Record, record_of
 from hamail.cli.page.markup import Html, badge, join, section, table, tag
 from hamail.cli.words import ago, clock, counted, moment, took
+from hamail.model.outage import before_ms, outage_ms
 from hamail.model.state import MOVES_KEPT, Move, Phase, Severity, Stamp
 from hamail.model.status import Status
 from hamail.wording import say
@@ -49,7 +50,7 @@ def moves(recent: Sequence[Html], total: int, room: int) -> Html:
 
 
 def _move(move: Move, local: Callable[[str], str]) -> Html:
-    lasted_ms = moves_view.outage_ms(move)
+    lasted_ms = outage_ms(move)
     outage = f"outage {took(lasted_ms)}" if lasted_ms is not None and (move.source or move.served_ms) else ""
     way = moves_view.path(move).replace("->", "→").removeprefix("- ").removesuffix(" → -")
     summary = tag(
@@ -74,7 +75,7 @@ def _steps(move: Move) -> Iterator[Html]:
     """Each step ends with the point that it is named after."""
     spans = moves_view.phases(move)
     names = [(moves_view.words(move, point), clock(point.at_ms)) for point in moves_view.points(move)]
-    if moves_view.before_ms(move):
+    if before_ms(move):
         names.insert(0, (f"{move.source} was silent" if move.silent_ms and move.source else "not served", ""))
     whole_ms = max((span.end_ms for span in spans), default=0) or 1
     for span, (name, at) in zip(spans, names, strict=True):

@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+import time
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
@@ -32,7 +33,7 @@ class Site:
         """Without `settings` it refuses everybody."""
         self.tasks = Supervisor()
         self.clients: list[_Client] = []  # oldest first
-        self._access = Access(settings, _now_s) if settings is not None else None
+        self._access = Access(settings, time.monotonic) if settings is not None else None
         self._feed = Feed(control_socket)
         self._visited_s = 0.0
 
@@ -41,9 +42,9 @@ class Site:
         loop = asyncio.get_running_loop()
         servers = [await loop.create_server(partial(_Client, self), sock=s, backlog=BACKLOG) for s in listeners]
         self._feed.start(self.tasks)
-        self._visited_s = _now_s()
+        self._visited_s = time.monotonic()
         try:
-            while (left_s := self._visited_s + IDLE_S - _now_s()) > 0:  # noqa: ASYNC110 - until a deadline that moves
+            while (left_s := self._visited_s + IDLE_S - time.monotonic()) > 0:  # noqa: ASYNC110 - until a deadline that moves
                 await asyncio.sleep(left_s)
         finally:
             for server in servers:
@@ -52,7 +53,7 @@ class Site:
 
     def make_room(self, new: "_Client") -> None:
         """If all places are taken, the address with most connections loses one; those that were let in go last."""
-        self._visited_s = _now_s()
+        self._visited_s = time.monotonic()
         if len(self.clients) >= CLIENTS_MAX:
             choice = [client for client in self.clients if not client.let_in] or self.clients
             crowded = Counter(client.source for client in choice).most_common(1)[0][0]
@@ -65,7 +66,7 @@ class Site:
         self.clients = [other for other in self.clients if other is not client]
 
     async def answer(self, client: "_Client", request: web.Request) -> web.Response:
-        self._visited_s = _now_s()
+        self._visited_s = time.monotonic()
         try:
             self._check(client, request)
             client.let_in = True
@@ -114,7 +115,3 @@ class _Client(web.Connection):
         self.address = peer[0] if isinstance(peer, tuple) else ""
         self.source = source_of(self.address)
         self._site.make_room(self)
-
-
-def _now_s() -> float:
-    return asyncio.get_running_loop().time()
