@@ -33,6 +33,7 @@ UNITS = (
     "hamail-leave",
     "hamail-mailtest",
     "hamail-notify@*",
+    "hamail-page",
     "hamail-system-mail",
 )
 MAIL_UNITS = ("postfix*", "dovecot*", "opendkim*", "rspamd*")

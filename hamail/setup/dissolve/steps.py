@@ -24,10 +24,11 @@ NODE = "/etc/hamail/node.toml"
 RECORD = "/etc/hamail/dissolved.json"
 METRICS = "/var/lib/prometheus/node-exporter/hamail.prom"
 EXECUTOR = "hamail-executor.service"
-ENABLED = ("hamaild.service", EXECUTOR, "hamail-renew.timer", "hamail-metrics.timer", "hamail-issuer.socket")
+SOCKETS = ("hamail-issuer.socket", "hamail-page.socket")
+ENABLED = ("hamaild.service", EXECUTOR, "hamail-renew.timer", "hamail-metrics.timer", *SOCKETS)
 # Not hamail-system-mail, which works without the cluster.
 STOPPED = tuple(
-    f"hamail-{name}.*" for name in ("executor", "agents", "renew", "metrics", "issuer", "mailtest", "notify")
+    f"hamail-{name}.*" for name in ("executor", "agents", "renew", "metrics", "issuer", "mailtest", "notify", "page")
 )
 FEEDER = "feed-watchdog.service"
 FEEDER_UNIT = """\
