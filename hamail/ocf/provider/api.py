@@ -1,6 +1,7 @@
 """What every provider's module offers, and what it is given."""
 
 import ipaddress
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
@@ -50,6 +51,9 @@ class Waiter:
             self._call.progress(self._words)
             self._told_s = boottime_s()
         return self._call.remaining_s(0.0) - RESERVE_S
+
+    def sleep(self, seconds: float) -> None:
+        self.until(time.sleep, seconds)
 
     def until(self, ended: Callable[[float], object], limit_s: float) -> bool:
         """`ended` waits at most the given seconds. False: the time is up."""

@@ -3,8 +3,6 @@
 Trouble with the provider never fails a running resource: it is reported, and the monitor keeps trying.
 """
 
-import time
-
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.detached import forget
@@ -91,7 +89,7 @@ class _Route:
             hopeless = isinstance(error, Refused) or (state.failures and state.due_s - state.failing_s > ERRORS_S)
             if hopeless or state.due_s - state.since_s > START_S:
                 break
-            waiter.until(time.sleep, state.due_s - boottime_s())
+            waiter.sleep(state.due_s - boottime_s())
             if waiter.left_s() <= 0:
                 break
         self._decline()

@@ -1,0 +1,363 @@
+"""The examples in etc/providers against the mock: `hamail:vip` without its interface, on the test's clock."""
+
+import re
+import shutil
+import socket
+import tempfile
+from collections.abc import Iterator
+from dataclasses import replace
+from ipaddress import ip_address
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from hamail.config import ConfigError, parse_cluster
+from hamail.config.allow import Allow
+from hamail.config.local import check_local
+from hamail.executor.policy import Policy
+from hamail.model import provider as names
+from hamail.ocf import detached
+from hamail.ocf.agent import Action
+from hamail.ocf.process import find
+from hamail.ocf.provider import account, api, command, hetzner, routing, web
+from tests.lab.provider import EXAMPLES, SERVERS, TOKEN, Provider, certificate, example_credentials
+from tests.unit.agents.support import PATIENCE_S, Answer, call, load, meta, until
+
+pytestmark = pytest.mark.root
+APIS = ("hetzner-cloud", "hetzner-robot", "ovh")
+EVERY = (*APIS, "aws-route")
+DOWN = (503, "<html>maintenance</html>")
+DEGRADED, UNKNOWN = 190, 126
+VIP = load("vip").AGENT
+AGENT = replace(
+    VIP,
+    start=Action(run=lambda c: routing.start(c, "vip"), timeout_s=600),
+    stop=Action(run=lambda _: routing.stop("vip"), timeout_s=600),
+    monitor=Action(run=lambda c: routing.monitor(c, "vip"), timeout_s=600),
+    validate=Action(run=lambda c: routing.validate(c, "vip"), timeout_s=600),
+)
+
+
+class Pair:
+    """Two nodes with the example's parameters. The address is at n1, and n2 is the one that is tested."""
+
+    def __init__(self, folder: Path, patch: pytest.MonkeyPatch) -> None:
+        self.folder, self.patch, self.now_s, self.epoch = folder, patch, 1000.0, 1
+        self.mock = Provider()
+        self.mock.at, self.mock.clock, self.mock.pause = "n1", lambda: self.now_s, self.sleep
+        self.parameters: dict[str, str] = {}
+        self.secret = folder / "credentials"
+
+    def sleep(self, seconds: float) -> None:
+        self.now_s += seconds
+
+    def use(self, name: str) -> None:
+        spec = parse_cluster((EXAMPLES / f"{name}.toml").read_text(), name)
+        given = next(r for r in spec.groups["mail"].resources if r.name == "vip").parameters
+        shutil.copy(EXAMPLES / "aws-route", self.folder)
+        self.parameters = {key: value.replace(names.COMMANDS_FOLDER, str(self.folder)) for key, value in given.items()}
+        self.parameters["credentials_file"], self.name = str(self.secret), name
+        self.write(example_credentials(name))
+        self.patch.setattr(names, "_COMMAND", re.compile(rf"{self.folder}/[\w-]+"))
+
+    def write(self, text: str) -> None:
+        self.secret.write_text(f"{text}\nurl = {self.mock.url}/{self.name}\n")
+        self.secret.chmod(0o600)
+
+    def script(self, text: str) -> Path:
+        """As the only command."""
+        self.use("aws-route")
+        file = self.folder / "own"
+        file.write_text(f"#!/bin/sh\n{text}\n")
+        file.chmod(0o755)
+        self.parameters |= {"move_command": str(file), "where_command": "", "check_command": ""}
+        return file
+
+    def run(self, action: str, evidence: str = "fenced", node: str = "n2") -> Answer:
+        self.patch.setattr(detached, "RUN", self.folder / node)
+        self.patch.setattr(account, "own_ips", lambda: frozenset({ip_address(self.mock.main_ips[node])}))
+        told = meta(evidence=evidence, epoch=str(self.epoch), progress="1") | {"OCF_RESKEY_CRM_meta_on_node": node}
+        answer = call(SimpleNamespace(main=AGENT.main), action, told, **self.parameters)
+        assert not re.search("API-TOKEN|PASSWORD|SECRET|CONSUMER-KEY", answer.out + answer.err)
+        return answer
+
+    def spare(self, node: str = "n2") -> Answer:
+        return self.run("validate-all", "spare", node)
+
+    def watch(self, seconds: int) -> list[Answer]:
+        """Monitors, as often as hamail runs them."""
+        answers = []
+        for _ in range(seconds // 10):
+            self.sleep(10)
+            answers.append(self.run("monitor"))
+        assert {answer.code for answer in answers} <= {0, DEGRADED}, "nothing else leaves the group alone"
+        return answers
+
+
+@pytest.fixture
+def pair(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
+    made = Pair(Path(tempfile.mkdtemp(prefix="hamail-provider-", dir="/run")), monkeypatch)  # root's alone
+    look_up = socket.getaddrinfo
+
+    def only_the_mock(host: str, *more: object) -> object:
+        assert host == "127.0.0.1", host
+        return look_up(host, *more)
+
+    monkeypatch.setattr(socket, "getaddrinfo", only_the_mock)
+    monkeypatch.setattr(routing, "boottime_s", lambda: made.now_s)
+    monkeypatch.setattr(api.Waiter, "sleep", lambda _waiter, seconds: made.sleep(seconds))
+    for module in (hetzner, command):
+        monkeypatch.setattr(module, "REQUEST_S", PATIENCE_S)
+    monkeypatch.setattr(web.Web.request, "__defaults__", ("", PATIENCE_S))
+    yield made
+    made.mock.close()
+    shutil.rmtree(made.folder)
+
+
+@pytest.mark.parametrize("name", EVERY)
+def test_the_example_moves_the_address_and_waits_until_it_is_there(pair: Pair, name: str) -> None:
+    pair.use(name)
+    pair.mock.move_s = 50 if name in ("hetzner-robot", "ovh") else 2
+    assert (pair.spare().code, pair.mock.moves) == (0, [])
+    assert (pair.run("start").code, pair.mock.at) == (0, "n2")
+    asked = len(pair.mock.requests)
+    assert [pair.run(action).code for action in ("start", "monitor", "stop", "stop")] == [0, 0, 0, 0]
+    assert len(pair.mock.requests) == asked
+    assert pair.run("start").code == 0 and len(pair.mock.moves) == 1, "it is there already"
+
+
+@pytest.mark.parametrize("name", APIS)
+def test_a_move_of_the_former_owner_is_waited_for(pair: Pair, name: str) -> None:
+    pair.use(name)
+    pair.mock.begin("stranger", after_s=40)
+    assert (pair.run("start").code, pair.mock.at) == (0, "n2")
+
+
+@pytest.mark.parametrize("name", APIS)
+def test_a_late_request_of_the_former_owner_is_undone(pair: Pair, name: str) -> None:
+    pair.use(name)
+    pair.mock.at = "n2"
+    pair.mock.begin("n1", after_s=15)
+    assert pair.run("start").code == 0
+    noticed = pair.watch(20)[-1]
+    assert "has been moved to n1" in noticed.err and "hamail-cause: address-elsewhere" in noticed.out
+    assert pair.mock.at == "n1", "a node that has just woken up must not take the address at its first look"
+    assert (pair.watch(20)[-1].code, pair.mock.at) == (0, "n2")
+
+
+@pytest.mark.parametrize("name", EVERY)
+@pytest.mark.parametrize("answer", [DOWN, (429, {}), (200, {"surprise": 1}), (401, {})], ids=lambda a: str(a[0]))
+def test_trouble_with_the_api_is_only_reported(pair: Pair, name: str, answer: tuple) -> None:
+    pair.use(name)
+    pair.mock.at = "n2"
+    pair.run("start")
+    pair.mock.broken = answer
+    assert pair.watch(10)[0].code == 0, "once is no reason for an alert"
+    pair.sleep(600)
+    assert "hamail-cause: provider" in pair.watch(10)[0].out
+    pair.mock.broken = None
+    pair.sleep(600)
+    assert pair.watch(10)[0].code == 0 and not pair.mock.moves
+
+
+@pytest.mark.parametrize("name", APIS)
+def test_a_takeover_during_an_outage_gets_the_address_later(pair: Pair, name: str) -> None:
+    pair.use(name)
+    pair.spare()
+    pair.mock.broken = DOWN
+    started = pair.run("start")
+    assert started.code == DEGRADED and "it goes to n1; last error: it answers 503" in started.reason
+    pair.mock.broken = None
+    assert (pair.watch(30)[-1].code, pair.mock.at) == (0, "n2")
+
+
+def test_a_switchover_during_an_outage_goes_back_but_only_once(pair: Pair) -> None:
+    pair.use("hetzner-cloud")
+    pair.run("start", node="n1")
+    pair.spare()
+    pair.mock.broken = DOWN
+    pair.run("stop", node="n1")
+    assert pair.run("start", "released").code == 1
+    back = pair.run("start", "released", node="n1")
+    assert back.code == DEGRADED and "was here when last checked" in back.reason
+    assert pair.run("start", "released").code == DEGRADED
+
+
+def test_a_move_without_an_answer_is_not_taken_for_a_failed_one(pair: Pair) -> None:
+    pair.use("hetzner-robot")
+    pair.patch.setattr(hetzner, "MOVE_S", 0.2)
+    pair.mock.silent, pair.mock.move_s, pair.mock.pause = "POST", 50, lambda _: None
+    assert (pair.run("start", "released").code, pair.mock.at) == (0, "n2")
+    assert pair.mock.used["POST /failover"] == 1
+
+
+@pytest.mark.parametrize("name", APIS)
+def test_a_move_that_fails_at_the_provider_is_repeated(pair: Pair, name: str) -> None:
+    pair.use(name)
+    pair.mock.moves_fail = True
+    started = pair.run("start")
+    assert started.code == DEGRADED and re.search("failed|ovhError", started.reason)
+    pair.mock.moves_fail = False
+    assert (pair.watch(150)[-1].code, pair.mock.at) == (0, "n2")
+
+
+def test_notes_of_an_earlier_grant_do_not_count(pair: Pair) -> None:
+    pair.use("hetzner-cloud")
+    pair.run("start")
+    pair.mock.at, pair.epoch = "n1", 2
+    assert (pair.run("start").code, pair.mock.at) == (0, "n2")
+
+
+@pytest.mark.parametrize("failing", [False, True])
+def test_an_hour_stays_within_robot_s_limits(pair: Pair, failing: bool) -> None:
+    pair.use("hetzner-robot")
+    pair.mock.moves_fail = failing
+    pair.run("start")
+    for _ in range(180):
+        pair.watch(20)
+        pair.spare("n1")
+    assert pair.mock.used["GET /failover"] <= (60 if failing else 30) and pair.mock.used["POST /failover"] <= 45
+
+
+def test_robot_still_moves_when_the_limit_for_looking_is_used_up(pair: Pair) -> None:
+    pair.use("hetzner-robot")
+    pair.mock.used["GET /failover"] = 100
+    pair.parameters["address"] = "203.0.113.8/32"
+    assert (pair.run("start").code, pair.mock.at) == (0, "n2")
+    pair.run("stop")
+    assert pair.run("start").code == 0, "FAILOVER_ALREADY_ROUTED"
+
+
+@pytest.mark.parametrize("name", EVERY)
+def test_a_spare_node_notices_wrong_credentials_and_their_fix(pair: Pair, name: str) -> None:
+    pair.use(name)
+    pair.write(re.sub("(WRITE|PASSWORD|SECRET)", r"\1-OLD", example_credentials(name)))
+    refused = pair.spare()
+    assert refused.code == 1 and re.search("401|INVALID_SIGNATURE|AuthFailure", refused.reason)
+    asked = len(pair.mock.requests)
+    assert pair.spare().code == 1 and len(pair.mock.requests) == asked, "failed logins get a client blocked"
+    pair.write(example_credentials(name))
+    assert pair.spare().code == 0
+
+
+@pytest.mark.parametrize(
+    ("name", "fault", "said"),
+    [
+        ("hetzner-cloud", "read_only", "token_readonly"),
+        ("ovh", "read_only", "lacks the right POST"),
+        ("aws-route", "read_only", "UnauthorizedOperation"),
+        ("aws-route", "filters_packets", "source/destination check"),
+        ("hetzner-cloud", "swapped", "is another machine"),
+        ("hetzner-robot", "swapped", "is this machine and not n1"),
+        ("hetzner-cloud", "unknown", "not_found"),
+        ("hetzner-robot", "unknown", "has no server"),
+        ("ovh", "unknown", "cannot be moved to"),
+        ("aws-route", "unknown", "InvalidNetworkInterfaceID"),
+    ],
+)
+def test_a_spare_node_notices_what_would_stop_a_move(pair: Pair, name: str, fault: str, said: str) -> None:
+    pair.use(name)
+    n1, n2 = SERVERS[name]["n1"], SERVERS[name]["n2"]
+    servers = {"swapped": f"n1={n2} n2={n1}", "unknown": f"n1={n1} n2={n2}0"}
+    if fault in servers:
+        pair.parameters["servers"] = servers[fault]
+    else:
+        setattr(pair.mock, fault, True)
+    found = pair.spare()
+    assert found.code == 1 and said in found.reason and not pair.mock.moves
+
+
+def test_a_spare_node_asks_again_at_once_after_one_error(pair: Pair) -> None:
+    pair.use("ovh")
+    pair.mock.broken = DOWN
+    assert pair.spare().code == UNKNOWN
+    pair.mock.broken = None
+    assert pair.spare().code == 0
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        (TOKEN, ""),
+        (f'\ufeff# ours\r\n[default]\r\nToken="{TOKEN}"\r', ""),
+        (f"tokn = {TOKEN}", "credentials:1: expected NAME = VALUE"),
+        (f"Bearer {TOKEN}", "credentials:1: token has a space"),
+        (f"{TOKEN}\n{TOKEN}", "credentials:2: token is given twice"),
+        ("", "has no line for token"),
+    ],
+)
+def test_credentials_as_people_write_them(pair: Pair, text: str, said: str) -> None:
+    pair.use("hetzner-cloud")
+    pair.write(text)
+    found = pair.spare()
+    assert found.code == bool(said) and said in found.reason
+
+
+def test_the_token_only_goes_to_a_server_with_a_trusted_certificate(pair: Pair) -> None:
+    pair.mock.close()
+    pair.mock = Provider(tls=certificate(pair.folder, "127.0.0.1"))
+    pair.use("hetzner-cloud")
+    assert "self-signed certificate" in pair.spare().reason and not pair.mock.requests
+    pair.write(f"{TOKEN}\nca_file = {pair.folder}/provider.pem")
+    assert pair.spare().code == 0
+
+
+def test_a_script_that_only_moves_is_run_for_nothing_else(pair: Pair) -> None:
+    pair.script(f'echo "$* $(head -1)" >>{pair.folder}/calls')
+    assert [pair.spare().code, pair.run("start").code, pair.watch(600)[-1].code, pair.run("stop").code] == [0] * 4
+    calls = (pair.folder / "calls").read_text()
+    assert calls == "move 192.168.77.10 eni-0a1b2c3d4e5f60012 aws_access_key_id = ACCESS-KEY-ID\n"
+
+
+def test_a_script_s_error_is_shown_without_secrets(pair: Pair) -> None:
+    pair.script("grep secret >&2; exit 77")
+    assert "own move ended with 77: aws_secret_access_key = (secret)" in pair.run("start").reason
+
+
+def test_a_script_that_hangs_is_killed_with_its_children(pair: Pair) -> None:
+    pair.script(f"sleep 1000 & echo $! >{pair.folder}/new; mv {pair.folder}/new {pair.folder}/pid; wait")
+
+    def until_it_hangs(_self: object, ended, _limit_s: float) -> bool:
+        while not (pair.folder / "pid").exists():
+            ended(0.01)
+        return False
+
+    pair.patch.setattr(api.Waiter, "until", until_it_hangs)
+    assert "did not end in time" in pair.watch(10)[0].reason
+    pid = int((pair.folder / "pid").read_text())
+    until(lambda: find(pid) is None or not find(pid).alive())
+
+
+def test_a_script_that_others_can_change_is_not_run(pair: Pair) -> None:
+    pair.script(f"touch {pair.folder}/ran").chmod(0o775)
+    assert "can be written by others" in pair.run("start").reason and not (pair.folder / "ran").exists()
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "new", "said"),
+    [
+        ("hetzner-cloud", " n2=4712", "", r":\d+: .*servers: has no entry for n2; add the server's numeric ID"),
+        ("hetzner-cloud", "n2=4712", "n2=4711", "names 4711 twice"),
+        ("hetzner-cloud", "n2=4712", "n2=mail2", "'mail2' is not a server's numeric ID"),
+        ("hetzner-cloud", '= "hetzner-cloud"', '= "hetzner"', "expected one of hetzner-cloud, hetzner-robot"),
+        ("hetzner-cloud", 'provider = "hetzner-cloud"', "", "has no effect without `provider`"),
+        ("hetzner-cloud", "10/32", "10/32 2001:db8::1/64", "one resource for each"),
+        ("hetzner-cloud", "credentials_file =", "token =", "a secret must not be written here"),
+        ("aws-route", 'move_command = "/etc/hamail/providers/', 'move_command = "/usr/bin/', "runs as root"),
+        ("aws-route", 'move_command = "/etc/hamail/providers/', 'move_command = "/etc/hamail/providers/../', "as root"),
+    ],
+)
+def test_mistakes_in_the_configuration(name: str, old: str, new: str, said: str) -> None:
+    with pytest.raises(ConfigError, match=said):
+        parse_cluster((EXAMPLES / f"{name}.toml").read_text().replace(old, new), name)
+
+
+def test_a_node_accepts_the_address_outside_its_network_but_no_file_outside_its_secrets() -> None:
+    text, allow = (EXAMPLES / "ovh.toml").read_text(), Allow()
+    assert not check_local(parse_cluster(text, "ovh"), {"eth0": ()}, "n1")
+    policy = Policy(agents=allow.agents, mounts=(), units=(), secrets=allow.secrets, fence_parameters=())
+    for path, allowed in (("/etc/hamail/secrets/ovh", True), ("/root/notes", False)):
+        spec = parse_cluster(text.replace("/etc/hamail/secrets/ovh", path), "ovh")
+        vip = next(r for r in spec.groups["mail"].resources if r.name == "vip")
+        assert (not policy.refuse_resource(vip)) == allowed
