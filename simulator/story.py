@@ -35,7 +35,7 @@ class Storyteller:
         world.machines["n1"].power_on()
         world.run_ms(5000)
         yield from self._news()
-        yield _line(world.now_ns, "It stays a standby: going back would be a second outage.")
+        yield _line(world.now_ns, "It stays a spare: going back would be a second outage.")
         yield from self._switch_back()
         yield _line(world.now_ns, f"Nodes active at the same time: {self._most_active()} at most, in the whole story.")
 

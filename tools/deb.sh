@@ -25,6 +25,8 @@ documents=$root/usr/share/doc/hamail
 install -D -m 0644 packaging/deb/copyright "$documents/copyright"
 gzip -9nc packaging/deb/changelog >"$documents/changelog.gz"
 install -D -m 0644 packaging/deb/lintian-overrides "$root/usr/share/lintian/overrides/hamail"
+install -D -m 0644 -t "$documents/docs" docs/*.md
+install -D -m 0644 -t "$documents/docs/reference" docs/reference/*.md
 ln -s ../../hamail/samples "$documents/examples"
 
 mkdir "$root/DEBIAN"

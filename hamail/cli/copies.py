@@ -1,5 +1,6 @@
 """hamailctl copies: the copies of replicated disks and databases, and what a person can do with them."""
 
+import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
     from hamail.model.state import ClusterState
 
 SEED_TIMEOUT_MS = 3_600_000
+LOSS_POLL_S = 0.25
 
 
 @click.group(
@@ -149,5 +151,23 @@ def use(app: App, group: str, node: str, resource: str, reason: str, request: st
         app.say(f"{copy.resource} on {node}: {lost} missing{amount}.", "yellow")
     if shown:
         app.confirm(f"Accept that loss, and start {group} on {node}?", yes)
+    _await_loss(app, group)
     report(app, _order(app, "use", group, node, resource, reason, request), "ordered")
     app.say(f"{node} may take {group} over now. To follow it: hamailctl status --watch")
+
+
+def _await_loss(app: App, group: str) -> None:
+    """Until a silent owner counts as lost or is heard again. If neither happens in time, hamaild refuses the order."""
+    from hamail.monitoring.copies import not_lost_yet
+
+    client = app.client
+    timings = client.timings().timings
+    limit_ms = timings.settle_ms + timings.restart_grace_ms + timings.detection_ms
+    for attempt in range(round(limit_ms / 1000 / LOSS_POLL_S)):
+        status = client.status()
+        view = next((g for g in status.groups if g.name == group), None)
+        if view is None or not status.quorum or not not_lost_yet(view, status, client.situation().state, timings):
+            return
+        if not attempt:
+            app.say(f"{view.owner} is silent, but does not count as lost yet. Waiting for that.")
+        time.sleep(LOSS_POLL_S)

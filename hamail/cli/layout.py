@@ -83,7 +83,10 @@ def size() -> tuple[int, int | None]:
     columns, rows = (int(number) if number.isdecimal() else 0 for number in wanted)
     if not sys.stdout.isatty():
         return columns or COLUMNS_UNKNOWN, None
-    told = os.get_terminal_size(sys.stdout.fileno())
+    try:
+        told = os.get_terminal_size(sys.stdout.fileno())
+    except OSError:
+        told = os.terminal_size((0, 0))
     return columns or told.columns or COLUMNS_SERIAL, rows or told.lines or ROWS_SERIAL
 
 

@@ -29,7 +29,7 @@ COMMANDS = {
     "events": "hamail.cli.history:events",
     "failover": "hamail.cli.moves:failover",
     "fence": "hamail.cli.act:fence",
-    "help": "hamail.cli.sections:show_help",
+    "help": "hamail.cli.help:show_help",
     "history": "hamail.cli.history:history",
     "import": "hamail.cli.importer:importer",
     "incident": "hamail.cli.incident:incident",
@@ -137,7 +137,7 @@ class _Main(click.Group):
 def cli(ctx: click.Context, socket: str) -> None:
     """Failover for pairs of mail servers: look at the cluster and move its groups.
 
-    Members of the group hamail may look, root may act.
+    Members of the group hamail may look, root may act. The manual is in /usr/share/doc/hamail/docs.
     """
     ctx.obj = App(socket, ctx.obj)
 

@@ -17,6 +17,7 @@ from hamail.cli.app import (
     yes_option,
 )
 from hamail.cli.moments import Moment
+from hamail.cli.only_group import only_group
 from hamail.cli.words import ago, moment, took
 from hamail.wording import say
 
@@ -48,7 +49,7 @@ def preflight_options(command: Callable[..., Any]) -> Callable[..., Any]:
         "hamailctl switchover mail --dry-run",
     ),
 )
-@click.argument("group")
+@click.argument("group", required=False, callback=only_group)
 @click.option("--to", metavar="NODE", help="Where to; without it the best node is taken.")
 @click.option("--at", "at_ms", type=Moment(future=True), help='Later: 03:00, "tomorrow 03:00", "2026-11-24 03:00 UTC".')
 @click.option("--in", "in_ms", type=DurationMs(), help="Later, so long from now: 2h.")
@@ -101,7 +102,7 @@ def switchover(
     short_help="Take a group from a node that cannot give it up in order.",
     epilog=examples("hamailctl failover mail", 'hamailctl failover mail --to n2 --reason "n1 hangs"'),
 )
-@click.argument("group")
+@click.argument("group", required=False, callback=only_group)
 @click.option("--to", metavar="NODE", help="Where to; without it the best node is taken.")
 @preflight_options
 @order_options
@@ -146,7 +147,7 @@ def failover(
     short_help="Restart one resource in place, or all of them.",
     epilog=examples("hamailctl restart mail postfix", 'hamailctl restart mail --reason "new certificates"'),
 )
-@click.argument("group")
+@click.argument("group", required=False, callback=only_group)
 @click.argument("resource", required=False, default="")
 @preflight_options
 @order_options

@@ -4,8 +4,6 @@ from collections.abc import Collection
 
 import click
 
-from hamail.cli.app import examples
-
 # Every command has its place here; a test fails for one that has none.
 SECTIONS = {
     "See what is going on": ("status", "why", "events", "history", "plan", "copies", "scheduled", "page"),
@@ -43,17 +41,3 @@ def write(main: click.Group, formatter: click.HelpFormatter) -> None:
         shown = [(name, command) for name in names if not (command := main.commands[name]).hidden]
         with formatter.section(title):
             formatter.write_dl([(name.ljust(widest), command.get_short_help_str(room)) for name, command in shown])
-
-
-@click.command("help", short_help="Show the help of a command.", epilog=examples("hamailctl help config edit"))
-@click.argument("words", metavar="[COMMAND]...", nargs=-1)
-@click.pass_context
-def show_help(ctx: click.Context, words: tuple[str, ...]) -> None:
-    """The same as `hamailctl COMMAND --help`."""
-    ctx = ctx.find_root()
-    for word in words:
-        command = ctx.command.get_command(ctx, word) if isinstance(ctx.command, click.Group) else None
-        if command is None:
-            ctx.fail(f"No such command '{word}'.")
-        ctx = click.Context(command, info_name=word, parent=ctx)
-    click.echo(ctx.get_help())

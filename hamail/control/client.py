@@ -25,6 +25,7 @@ from hamail.model.status import Status
 if TYPE_CHECKING:
     from hamail.model.order_requests import AnyOrder
 
+NODE_FILE = Path("/etc/hamail/node.toml")  # written by init and join
 ANSWER_TIMEOUT_MS = 30_000  # above the server's limit for an order
 WAIT_SLACK_MS = 5_000  # what an answer may take beyond the wait that was asked for
 
@@ -250,6 +251,8 @@ def _tame(answer: bytes) -> bytes:
 
 
 def _down(path: Path, error: OSError) -> str:
+    if error.errno == errno.ENOENT and str(path) == api.DEFAULT_SOCKET and _not_set_up():
+        return "hamaild is not running: this machine is not set up. Run hamailctl init, or hamailctl join TOKEN"
     if error.errno == errno.ENOENT:
         return f"hamaild is not running: there is no {path}. Try: systemctl status hamaild"
     if error.errno == errno.ECONNREFUSED:
@@ -257,6 +260,13 @@ def _down(path: Path, error: OSError) -> str:
     if isinstance(error, TimeoutError) or error.errno == errno.EAGAIN:
         return f"hamaild does not take connections on {path}: it hangs or is flooded. Try: systemctl status hamaild"
     return f"hamaild cannot be reached through {path}: {error.strerror or error}. Try: systemctl status hamaild"
+
+
+def _not_set_up() -> bool:
+    try:
+        return not NODE_FILE.exists()
+    except OSError:  # this user may not look
+        return False
 
 
 def _error(status: int, answer: bytes, request: RequestId) -> ControlError:

@@ -123,6 +123,6 @@ def versions(f: Findings) -> Opinions:
         }
         if len(set(found.values())) > 1:
             text = f"runs in different versions ({told(found)})"
-            yield warn(program.capitalize(), text, "bring both nodes to the same one, the standby first")
+            yield warn(program.capitalize(), text, "bring both nodes to the same one, the spare node first")
         elif len(found) > 1:
             yield ok(program.capitalize(), f"{next(iter(found.values()))} on {' and '.join(sorted(found))}")

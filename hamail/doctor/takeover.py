@@ -14,9 +14,7 @@ def tested(f: Findings) -> Opinions:
         for group, folders in sorted(report.unlinked.items()):
             yield fail(node, f"could start {group}, but some mail would be out of sight", folders)
         for group, why in faults.items():
-            yield fail(
-                node, f"could not start {group}: {why}", f"correct that on {node}; until then it is not a standby"
-            )
+            yield fail(node, f"could not start {group}: {why}", f"correct that on {node}; until then it is not a spare")
         if not faults and not report.unlinked:
             able = ", ".join(sorted(report.spare))
             yield ok(node, f"was tested: it could start {able}" if able else "has nothing to take over now")

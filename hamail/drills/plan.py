@@ -135,12 +135,12 @@ def _steps(spec: GroupSpec, name: str, source: str, target: str) -> Iterator[str
     elif name == NODE_LOSS:
         yield f"the power of {source} is cut through its fence device, without a word to the cluster"
         yield f"the others must notice, fence {source}, and start {group} on {target}"
-        yield f"then {source} is switched on again and joins as standby"
+        yield f"then {source} is switched on again and joins as a spare"
     elif name == NETWORK_LOSS:
         yield f"{source} loses its network; its own kernel gives it back after the time of the drill"
         if spec.requires is Requirement.FENCING:
             yield f"the others must notice and CUT THE POWER of {source}, then start {group} on {target}"
-            yield f"then {source} is switched on again and joins as standby"
+            yield f"then {source} is switched on again and joins as a spare"
         else:
             yield f"the others must wait until {source} has surely stopped, then start {group} on {target}"
     else:

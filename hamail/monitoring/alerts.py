@@ -278,8 +278,8 @@ def lost_storage(group: GroupView) -> str:
 
 
 def _without_storage(group: GroupView, storage: str, found: Alert) -> Alert:
-    error = group.troubles[storage].text.removeprefix(f"{storage}: ")
-    text = f"{storage} of {group.name} cannot run on {group.owner}, nor can what needs it; hamail keeps trying: {error}"
+    error = group.troubles[storage].text
+    text = f"{group.name} cannot run on {group.owner} without {storage}, and hamail keeps trying ({error})"
     return alert(found.name, group.name, text, node=group.owner or "", resource=storage)
 
 

@@ -3,14 +3,17 @@
 from collections.abc import Iterator
 
 from hamail.core.decide import copy_vetoes
+from hamail.core.state.evidence_rules import HELD, is_alone
 from hamail.model.alert import Alert, alert
 from hamail.model.ids import NodeName
-from hamail.model.reason import code_of
-from hamail.model.state import Phase
+from hamail.model.reason import Reason, code_of, reason
+from hamail.model.state import ClusterState, Phase
 from hamail.model.status import CopyView, GroupView, Status
+from hamail.model.timings import Timings
 from hamail.wording import statement
 
 BACKLOG_MS = 30_000
+BEATS_MISSED = 2
 BY_STANDING = {
     "standing.diverged": "copy-diverged",
     "standing.old": "copy-old",
@@ -26,6 +29,21 @@ def complete_on(group: GroupView) -> list[NodeName]:
     """Nodes that are heard, and whose copies are all current and usable."""
     lacking = {c.node for c in group.copies if c.role == "unknown" or code_of(c.cause) != "standing.current"}
     return [node for node in group.nodes if node not in lacking] if group.copies else []
+
+
+def not_lost_yet(group: GroupView, status: Status, state: ClusterState, timings: Timings) -> Reason | None:
+    """Why an old copy cannot be used just yet: the owner is silent, but the log does not have it as lost.
+
+    That takes `detection`, and up to ten seconds if a node has just started and gives the others time to be heard.
+    """
+    g = state.group(group.name)
+    owner = next((node for node in status.nodes if node.name == g.owner), None)
+    if owner is None or g.phase not in HELD or is_alone(g) or (group.policy is not None and group.policy.hands_off):
+        return None
+    linked = any(owner.name in link for link in status.broken_links)  # the others hear it
+    if linked or (owner.alive and owner.silent_ms <= BEATS_MISSED * timings.heartbeat_ms):
+        return None
+    return reason("order.owner_not_lost_yet", node=owner.name, silent_ms=owner.silent_ms)
 
 
 def only_old(group: GroupView, status: Status) -> Alert | None:

@@ -16,7 +16,7 @@ def of_all(status: Status, awaited: frozenset[NodeName]) -> Iterator[Alert]:
     for nodes, devices in _together(wrong):
         whys = "; ".join(dict.fromkeys(why for found in devices.values() for why in found))
         text = f"no takeover from {' or '.join(nodes)} relies on {' and '.join(devices)}: {whys}"
-        yield alert("fence-wrong", "-".join(nodes), text, nodes=" and ".join(nodes))
+        yield alert("fence-wrong", "-".join(nodes), text, nodes=" and ".join(nodes), node=nodes[0])
     silent = {
         n.name: {d: why for d, why in n.fence_devices.items() if why and d not in n.wrong_devices} for n in status.nodes
     }

@@ -150,6 +150,8 @@ def _order(node: NodeName, term: Term, status: Status, words: str, step: str) ->
 
 def terms(term: Term | Maintenance, status: Status) -> str:
     """For how long, by whom and why."""
-    when = f"for another {lasting(term.until_ms - status.at_ms)}" if term.until_ms else f"since {clock(term.since_ms)}"
+    when = f"since {clock(term.since_ms)}"
+    if term.until_ms:
+        when = f"for another {lasting(term.until_ms - status.at_ms)}, until {clock(term.until_ms)}"
     who = ": ".join(filter(None, (f"by {term.actor}" if term.actor else "", say(term.reason))))
     return f" {when} ({who})" if who else f" {when}"

@@ -4,7 +4,7 @@ import re
 
 from msgspec.structs import replace
 
-from hamail.model.alert import KINDS, Alert
+from hamail.model.alert import Alert
 from hamail.model.reason import Reason, code_of
 from hamail.model.status import NodeView, Status
 from hamail.wording import statement
@@ -42,7 +42,7 @@ def switched_off(node: NodeView) -> tuple[str, str] | None:
 def _awaited(name: str, then: Reason) -> str:
     if code_of(then) == "power.failed":
         return f"switch {name} on by hand, or try again: hamailctl fence on {name}"
-    return f"wait until {name} has booted; if it stays away, {KINDS['node-not-heard'].step.format(subject=name)}"
+    return f"wait until {name} has booted; if it stays away, check its console and network"
 
 
 def _switch_on(node: NodeView, why: Reason, doubt: bool) -> str:

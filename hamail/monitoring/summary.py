@@ -73,6 +73,9 @@ def _state(group: GroupView, status: Status) -> Line:
 def _service(group: GroupView, status: Status) -> tuple[Level, str]:
     """Of an active group."""
     name, owner = group.name, group.owner
+    silent = next((node for node in status.nodes if node.name == owner and not node.alive), None)
+    if silent is not None and not any(owner in link for link in status.broken_links):
+        return Level.WARNING, f"{name} was active on {owner}, which has not been heard for {lasting(silent.silent_ms)}"
     failed = [r for r, state in group.resources.items() if state == "failed" or _given_up(group, r)]
     if storage := alerts.lost_storage(group):
         what = "FAILED" if storage in failed else "is not running"

@@ -70,7 +70,7 @@ def _node(spec: ClusterSpec, state: ClusterState, name: str, x: float, y: float)
     node = spec.nodes[name]
     owned = [g for g in spec.groups if state.group(g).owner == name]
     fill = WITNESS if node.witness else (ACTIVE if owned else FILL)
-    role = "witness: votes only" if node.witness else (f"runs {', '.join(owned)}" if owned else "standby")
+    role = "witness: votes only" if node.witness else (f"runs {', '.join(owned)}" if owned else "spare")
     middle = x + BOX_WIDTH / 2
     lines = [_box(x, y, BOX_WIDTH, BOX_HEIGHT, fill), _text(middle, y + 24, name, bold=True)]
     lines += [_text(middle, y + 44, f"{node.address}, port {node.port}", colour=LINE), _text(middle, y + 64, role)]

@@ -41,7 +41,7 @@ def test_a_lost_node_that_no_device_can_fence(world: World) -> None:
     world.until_active(standby)
     world.until(lambda: "no-standby mail" in world.alerts(WITNESS), 5, "it is still gone")
     shown = world.ctl(WITNESS, "status", code=0).stdout  # mail is served
-    assert f"mail has no standby: {active} has not been heard for" in " ".join(shown.split())
+    assert f"mail has no spare: {active} has not been heard for" in " ".join(shown.split())
 
     world.lab.pdu_mode = Mode.OK
     world.lab.on(active)

@@ -62,7 +62,7 @@ EXIT_CODES = [
     ("status", 0, "mail is active on"),
     ("why mail", 0, "runs on"),
     ("timing", 0, "lease"),
-    ("switchover", 2, "Missing argument"),
+    ("standby", 2, "Missing argument"),
     ("switchover nosuch --yes", 3, "nosuch"),
     ("switchover mail --to n3 --yes", 3, "witness"),
     ("switchover mail --to n9 --yes", 3, "n9"),

@@ -41,6 +41,10 @@ WORDING = {
     "event.seed_failed": "The copy of {resource} on {node} could not be seeded: {problem}",
     "order.copy_not_used": "the copy on {node} is not used",
     "order.data_is_there": "{node} is up and has the current data; hamailctl why says what keeps the group from it",
+    "order.owner_not_lost_yet": (
+        "{node} has the current data and has been silent for {silent_ms:seconds} s, but does not count as lost yet; "
+        "try again in a few seconds"
+    ),
     "refused.copy": "{node} cannot take over: {why}",
     "refused.stale_copy_report": "the log has newer word on the copy of {resource} on {node}",
     "refused.copy_is_primary": "{node} has the primary of {resource}",

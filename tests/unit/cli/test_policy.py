@@ -165,7 +165,7 @@ def test_maintenance_of_the_cluster_with_an_end(run, backend):
 
 def test_standby_with_an_end(run, backend):
     code, out, _ = run("standby", "n2", "--for", "90m")
-    assert code == 0 and "n2 is on standby for 1 h 30 min." in out
+    assert code == 0 and "n2 is in standby for 1 h 30 min." in out
     assert [x.until_ms for x in sent(backend, c.SetStandby)] == [T0 + 5_400_000]
 
 
@@ -184,7 +184,7 @@ def test_status_shows_counts_and_who_is_kept_away(run, backend):
             hands_off="mail is in maintenance",
         )
     }
-    out = run("status")[1]
+    out = run("status", "-v")[1]
     assert "failovers 1 of 1 in 15m; restarts at most 3 in 10m (so far postfix 2)" in out
     assert "banned from n2 for another 1 h, until 2026-11-18 13:06:40 UTC by root@pts/0: bad memory" in out
     assert "nothing is done about it: mail is in maintenance" in out

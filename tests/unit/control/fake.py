@@ -38,7 +38,7 @@ from hamail.model.state import (
     Phase,
     Trigger,
 )
-from hamail.model.status import STATUS_SCHEMA, Candidate, GroupView, NodeView, Status
+from hamail.model.status import STATUS_SCHEMA, Candidate, GroupView, NodeView, PolicyView, Status
 from hamail.monitoring import alerts
 
 T0 = 1_795_000_000_000  # 2026-11-18 11:06:40 UTC
@@ -170,7 +170,8 @@ class FakeBackend:
                 protection="a confirmed fence of the former owner, or its verified stop", unsafe_reason=None,
                 lease_ms=4210 if g.owner == self.node else None,
                 resources=dict.fromkeys((r.name for r in spec.resources), up), candidates=self.candidates,
-                nodes=spec.nodes,
+                nodes=spec.nodes, addresses=("192.0.2.10",), target=g.target,
+                policy=PolicyView(restarts="3 in 10m", bans=g.bans) if g.bans else None,
             )  # fmt: skip
             groups.append(msgspec.structs.replace(base, **self.group_changes))
         status = Status(
@@ -179,7 +180,7 @@ class FakeBackend:
             quorum=self.quorum, coordinator="n1", term=4, applied=self.st.applied,
             config_revision=self.st.config.revision, maintenance=self.st.maintenance, nodes=tuple(nodes),
             groups=tuple(groups), last_drill=self.st.drills[-1] if self.st.drills else None,
-            incidents=tuple(i for i in self.st.incidents if not i.closed_ms),
+            scheduled=self.st.scheduled, incidents=tuple(i for i in self.st.incidents if not i.closed_ms),
         )  # fmt: skip
         status = msgspec.structs.replace(status, **self.status_changes)
         since_ms = status.at_ms - 90_000

@@ -577,7 +577,7 @@ def test_standby_of_the_only_node_that_can_needs_force():
 
 
 def test_restart_tells_what_else_is_interrupted():
-    assert "postfix, dovecot, address stand on store" in look("restart", resource="store").checks[-1].reason
-    assert "nothing stands on address" in look("restart", resource="address").checks[-1].reason
+    assert "a moment, too: postfix, dovecot, address" in look("restart", resource="store").checks[-1].reason
+    assert "nothing depends on address" in look("restart", resource="address").checks[-1].reason
     assert "no resource nosuch" in look("restart", resource="nosuch").refusals[0]
     assert "being restarted already" in look("restart", run(active(), restart(), start=20)).refusals[0]
