@@ -17,6 +17,7 @@ from hamail.cli.app import (
     pass_app,
     yes_option,
 )
+from hamail.cli.only_group import only_group
 from hamail.cli.words import listed, took
 from hamail.model.reason import Reason
 from hamail.text.names import meant
@@ -109,7 +110,7 @@ def standby(
     done = client.order(
         StandbyRequest(node=node, standby=True, reason=reason, force=force, request=request, for_ms=for_ms)
     )
-    app.say(f"{node} is on standby" + (f" for {took(for_ms)}." if for_ms else "."))
+    app.say(f"{node} is in standby" + (f" for {took(for_ms)}." if for_ms else "."))
     if state.maintenance.on and owned:
         app.say("Maintenance is on: nothing moves before it ends.", "yellow")
     elif owned and not no_wait:
@@ -174,12 +175,15 @@ def unstandby(app: App, node: str, reason: str, request: str) -> None:
 
 
 @click.command(short_help="Forget the failures of a group and try again.", epilog=examples("hamailctl clear mail"))
-@click.argument("group")
+@click.argument("group", required=False, callback=only_group)
 @order_options
 @json_option
 @pass_app
 def clear(app: App, group: str, reason: str, request: str) -> None:
-    """Forget the failures of GROUP, its used-up limits and the failed fences of its owner, and try again."""
+    """Forget the failures of GROUP, its used-up limits and the failed fences of its owner, and try again.
+
+    This is what pcs calls cleanup. Bans stay: lift one with unban.
+    """
     from hamail.model.order_requests import ClearRequest
 
     done = app.client.order(ClearRequest(group=group, reason=reason, request=request))

@@ -22,6 +22,7 @@ def render(plan: Plan, facts: bool = False) -> RenderableType:
 
 def _parts(plan: Plan, facts: bool) -> Iterator[RenderableType]:
     supposed = ", ".join(plan.supposed) or "nothing: what comes next by itself"
+    yield from (Text(_headline(f), style=SERVICE_STYLE[f.service]) for f in plan.groups)
     yield Text.assemble(("supposed: ", DIM), supposed)
     yield Text(f"as {plan.node} saw the cluster at {moment(plan.at_ms)}; nothing is done", style=DIM)
     yield Text()
@@ -105,12 +106,12 @@ def _headline(f: Forecast) -> str:
         return f"{f.group} stays on {f.after}, without interruption"
     if f.service is Service.INTERRUPTED:
         where = f"on {f.after} again" if f.after == f.before else f"on {f.after}"
-        return f"{f.group} is back {where}{_how_soon(f)}"
+        return f"{f.group} would come back {where}{_how_soon(f)}"
     return f"{f.group} would be DOWN, and stay so"
 
 
 def _how_soon(f: Forecast) -> str:
     if not f.phases:
         return "" if f.assumed else f" after about {took(f.outage_ms or 0)}"
-    words = "; how soon has no record yet" if f.usual_ms is None else f", usually within {took(f.usual_ms)}"
+    words = "; how fast is not measured yet" if f.usual_ms is None else f", usually within {took(f.usual_ms)}"
     return words + ("" if f.limit_ms is None else f", {_at_most(f.limit_ms)}")

@@ -26,7 +26,7 @@ def decide(app: App, found: Preflight, error: str, question: str, *, yes: bool, 
         app.emit({"schema": JSON_SCHEMA, "preflight": found, "would_be_refused": refused}, "preflight")
         raise SystemExit(int(Exit.REFUSED if refused else Exit.DONE))
     if not app.json and (dry_run or not yes or found.warnings):
-        app.console.print(render(found))
+        app.console.print(render(found, every_check=dry_run))
     if found.refusals:
         app.end(Exit.REFUSED, error, found.refusals, causes=found.causes(force=True))
     if refused:
@@ -37,7 +37,7 @@ def decide(app: App, found: Preflight, error: str, question: str, *, yes: bool, 
     app.confirm(question, yes)
 
 
-def render(found: Preflight) -> "RenderableType":
+def render(found: Preflight, *, every_check: bool = True) -> "RenderableType":
     from rich.console import Group
     from rich.table import Table
     from rich.text import Text
@@ -46,7 +46,10 @@ def render(found: Preflight) -> "RenderableType":
     grid.add_column(no_wrap=True)
     grid.add_column(no_wrap=True, style="dim")
     grid.add_column(overflow="fold", ratio=1)
-    for check in found.checks:
+    passed = [] if every_check else [check for check in found.checks if check.verdict is Verdict.GOOD]
+    if passed:
+        grid.add_row(Text(*MARK[Verdict.GOOD]), "checks", f"{len(passed)} passed; --dry-run lists them")
+    for check in (check for check in found.checks if check not in passed):
         word, style = MARK[check.verdict]
         grid.add_row(Text(word, style=style), Text(check.name), Text(_sentence(check)))
     for n, words in enumerate(found.loss):

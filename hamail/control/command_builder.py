@@ -179,7 +179,10 @@ class CommandBuilder:
     def _copies(self, body: r.CopyRequest) -> AnyCommand:
         group, node = known_group(self._state, body.group), known_node(self._state, body.node)
         if body.what == "use":
-            view = next(g for g in self._backend.status().groups if g.name == group)
+            status = self._backend.status()
+            view = next(g for g in status.groups if g.name == group)
+            if early := copies.not_lost_yet(view, status, self._state, self._backend.timings()):
+                raise self._refused(reason("order.copy_not_used", node=node), early)
             if (better := copies.complete_on(view)) and not view.retry:  # unless the group does not start there
                 raise self._refused(
                     reason("order.copy_not_used", node=node), reason("order.data_is_there", node=better[0])

@@ -250,7 +250,7 @@ CHECKS: tuple[Check, ...] = (
     _check(
         "boot-hamail", boot.hamail,
         "hamaild and hamail-executor are started at boot",
-        "a node that has been reset does not come back as a standby",
+        "a node that has been reset does not come back as a spare",
     ),
     _check(
         "boot-rivals", boot.rivals,

@@ -42,17 +42,17 @@ KINDS: dict[str, Kind] = {
     "fail-stop": _critical(
         "node",
         "the node that tells takes no part: its journal is damaged, its disk is full, or its own state is in doubt",
-        "do what the text says; journalctl -u hamaild -u hamail-executor on {subject}",
+        "do what the text says; for more, on {subject}: journalctl -u hamaild -u hamail-executor",
     ),
     "no-majority": _critical(
         "node",
         "the node that tells hears no majority: it decides nothing, and knows of the others only what was last heard",
-        "hamailctl status on the other nodes; then the links between them",
+        "switch on one of the nodes that it names, or repair the network",
     ),
     "no-coordinator": _critical(
         "node",
         "the node that tells knows of nobody who leads the log: nothing is decided until one does; a second is normal",
-        "hamailctl status on the other nodes; then the links between them",
+        "if it lasts, check the links between the nodes, and on the others: hamailctl status",
     ),
     "group-blocked": _critical(
         "group",
@@ -101,7 +101,7 @@ KINDS: dict[str, Kind] = {
         "node or nodes",
         "a fence device reports it off while it is running: no takeover relies on that device",
         "make sure that every plug in `targets` is on and feeds {nodes}; correct the others: hamailctl config edit; "
-        "if you have corrected the wiring instead: hamailctl fence trust NODE",
+        "if you have corrected the wiring instead: hamailctl fence trust {node}",
     ),
     "fence-failed": _critical(
         "node",
@@ -114,7 +114,7 @@ KINDS: dict[str, Kind] = {
     "no-standby": _warning(
         "group",
         "if the active node fails as well, mail stops",
-        "hamailctl why {subject} shows for each node why it could not take over",
+        "to see why each node could not take over: hamailctl why {subject}",
     ),
     "writes-wait": _warning(
         "copy",
@@ -173,12 +173,12 @@ KINDS: dict[str, Kind] = {
     "node-not-heard": _warning(
         "node",
         "a mail node is off, cut off, or its hamaild does not run",
-        "on {subject}: power, network, systemctl status hamaild",
+        "switch {subject} on; if it is on, check its network, and there: systemctl status hamaild",
     ),
     "witness-lost": _warning(
         "node",
         "a witness is off or cut off: one further loss, and no majority is left",
-        "on {subject}: power, network, systemctl status hamaild",
+        "switch {subject} on; if it is on, check its network, and there: systemctl status hamaild",
     ),
     "node-not-ready": _warning("node", "it is heard, but could not take a group over", "hamailctl doctor"),
     "fence-not-ready": _warning(
@@ -227,7 +227,7 @@ KINDS: dict[str, Kind] = {
         "notifications cannot be sent from at least one node; other nodes are tried, and what is not sent waits",
         "fix what the text names, then: hamailctl notify test {subject}",
     ),
-    "incident-open": _warning("incident", "its record has not been closed", "hamailctl incident close"),
+    "incident-open": _warning("incident", "its record has not been closed", "hamailctl incident close {subject}"),
 }
 
 

@@ -76,7 +76,7 @@ def _nodes(spec: ClusterSpec, state: ClusterState) -> Section:
     rows = []
     for name, node in sorted(spec.nodes.items()):
         owned = [g for g in spec.groups if state.group(g).owner == name]
-        role = "witness" if node.witness else (f"active for {', '.join(owned)}" if owned else "standby")
+        role = "witness" if node.witness else (f"active for {', '.join(owned)}" if owned else "spare")
         ways = "; or ".join(_way(spec, device, name) for device in spec.devices_for(name))
         rows.append((name, node.address, role, ways or "-", node.watchdog_device or "-"))
     head = ("node", "address", "role when printed", "switched off by", "watchdog")
@@ -133,7 +133,7 @@ def _scenarios(spec: ClusterSpec, t: Timings) -> Iterator[Section]:
     yield Section(
         "Scenario: planned work on a server",
         steps=(
-            Step("Empty it", f'hamailctl standby {node} --reason "…"', f"{node} is on standby"),
+            Step("Empty it", f'hamailctl standby {node} --reason "…"', f"{node} is in standby"),
             Step("Work; reboot as often as needed. Then", f"hamailctl unstandby {node}", "it may take over again"),
             Step("Is the pair whole again?", "hamailctl status", f"{node} could take over"),
         ),
@@ -143,7 +143,9 @@ def _scenarios(spec: ClusterSpec, t: Timings) -> Iterator[Section]:
         intro=f"The cluster does it by itself: noticed after {t.detection_ms} ms, fenced, started on the other one.",
         steps=(
             Step("See that it is done", "hamailctl history", "a move with the result done"),
-            Step("Mend the dead server and switch it on. It joins as standby by itself", "hamailctl status", "ready"),
+            Step(
+                "Fix the dead server and switch it on. It joins as a spare automatically", "hamailctl status", "ready"
+            ),
             Step("Nothing moves back by itself; if you want it back", f"hamailctl switchover {group}", "is active on"),
         ),
     )
@@ -171,7 +173,7 @@ def _scenarios(spec: ClusterSpec, t: Timings) -> Iterator[Section]:
         "Scenario: no majority",
         intro=f"At least {spec.majority()} of {len(spec.nodes)} machines must hear each other, or nothing is decided.",
         steps=(
-            Step("Which are heard?", "hamailctl status", "the column heard"),
+            Step("Which are heard?", "hamailctl status", "which machine to switch on"),
             Step("Bring one more up, the witness for instance", "systemctl start hamaild", "a majority again"),
         ),
     )
@@ -181,7 +183,7 @@ def _scenarios(spec: ClusterSpec, t: Timings) -> Iterator[Section]:
             Step("Nobody takes over while this is on", 'hamailctl maintenance on --reason "…"', "acknowledged by all"),
             Step("In force again", "hamailctl maintenance off"),
             Step(
-                "Outside maintenance, stop hamail and its groups on every machine: the standby first (or it takes the "
+                "Outside maintenance, stop hamail and its groups on every machine: the spare first (or it takes the "
                 "groups over), then the active one, the witness last",
                 STOP_ALL,
                 "returns when the groups have stopped in order; nobody is fenced",
@@ -194,7 +196,7 @@ def _scenarios(spec: ClusterSpec, t: Timings) -> Iterator[Section]:
 def _by_hand(spec: ClusterSpec, group: GroupSpec) -> Section:
     """Exact commands for this cluster's resources, in the order of the start."""
     steps = [
-        Step("On EVERY mail node, the standby first: stop hamail, so that it does not interfere", STOP_ALL),
+        Step("On EVERY mail node, the spare first: stop hamail, so that it does not interfere", STOP_ALL),
         *_make_sure(spec, group),
     ]
     for wave in waves(group):

@@ -46,6 +46,8 @@ EXPECTED = {
     "usr/share/zsh/vendor-completions/_hamailctl",
     "usr/share/fish/vendor_completions.d/hamailctl.fish",
     *(f"usr/share/doc/hamail/{name}" for name in ("copyright", "changelog.gz", "examples")),
+    *(f"usr/share/doc/hamail/{p.relative_to(ROOT)}" for p in ROOT.glob("docs/*.md")),
+    *(f"usr/share/doc/hamail/{p.relative_to(ROOT)}" for p in ROOT.glob("docs/reference/*.md")),
     "usr/share/lintian/overrides/hamail",
 }
 
