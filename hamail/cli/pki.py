@@ -112,6 +112,7 @@ def rotate(app: App, ca: bool, yes: bool) -> None:
 
 
 def _renew(app: App, force: bool, quiet: bool, text: str | None = None) -> None:
+    from hamail.cli.authority_sync import changed_state
     from hamail.cli.setup import read_or_end, refuse
     from hamail.config import ConfigError, load_cluster
     from hamail.setup.node import Layout
@@ -123,7 +124,9 @@ def _renew(app: App, force: bool, quiet: bool, text: str | None = None) -> None:
     _require_root(app)
     node = _load_node(app)
     try:
-        spec, _ = load_cluster(node.cluster_file)
+        spec = state.spec if (state := changed_state(app)) else load_cluster(node.cluster_file)[0]
+        if node.node not in spec.nodes:
+            app.end(Exit.REFUSED, f"{node.node} was removed from cluster {spec.name}")
         own = Own(node.certificates, Layout().group_id)
         done = begin_anew(own, spec, node.node, token) if token else ask(own, spec, node.node, force=force)
     except ConfigError as error:

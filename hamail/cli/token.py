@@ -160,7 +160,9 @@ def open_token(app: App, spec: "ClusterSpec", me: str, *, node: str, witness: bo
 
 def here(app: App, so: str) -> "tuple[ClusterSpec, str]":
     """The configuration, and who we are in it; ends where no authority is kept."""
+    from hamail.cli import authority_sync
     from hamail.config import ConfigError, load_cluster, load_node
+    from hamail.pki.files import PkiError
     from hamail.pki.keep import Keep
 
     _require_root(app)
@@ -171,8 +173,11 @@ def here(app: App, so: str) -> "tuple[ClusterSpec, str]":
             hint="Run it on the node where hamailctl init was run",
         )
     try:
+        authority_sync.update(app, CLUSTER_FILE, KEEP)
         spec, _ = load_cluster(CLUSTER_FILE)
         return spec, load_node(NODE_FILE).node
+    except (PkiError, OSError) as error:
+        app.end(Exit.FAILED, f"the authority could not be told about the changed nodes: {error}")
     except ConfigError as error:
         app.end(Exit.REFUSED, "the configuration cannot be used", [str(problem) for problem in error.problems])
 

@@ -12,6 +12,10 @@ def warnings(spec: ClusterSpec) -> tuple[str, ...]:
     found = typography.doubts(spec)
     if not any(node.witness for node in spec.nodes.values()):
         found.append("no node is a witness: fine with three or more mail nodes, a pair needs one")
+    if len(spec.nodes) % 2 == 0:
+        found.append(
+            f"{len(spec.nodes)} nodes: an even number can split into halves with no majority; add or remove one"
+        )
     if not spec.groups:
         found.append("there is no group yet: nothing will be kept running")
     for name, group in sorted(spec.groups.items()):

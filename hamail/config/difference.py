@@ -20,6 +20,7 @@ def diff(old: ClusterSpec, new: ClusterSpec) -> list[str]:
 def _plain(spec: ClusterSpec) -> dict[str, Any]:
     """Resources by name: a changed order alone changes nothing, since only `after` orders them."""
     plain: dict[str, Any] = msgspec.structs.asdict(spec)
+    del plain["non_voters"]  # not a setting
     plain["nodes"] = {name: msgspec.structs.asdict(node) for name, node in spec.nodes.items()}
     plain["objectives"] = msgspec.structs.asdict(spec.objectives)
     plain["notify"] = notify.as_written(spec.notify)

@@ -25,6 +25,7 @@ MAX_NUMBER = 2**63 - 1
 T = TypeVar("T")
 
 REGULAR, NO_OP = b"\x00", b"\x01"  # PySyncObj's command types; MEMBERSHIP (2) and VERSION (3) are refused
+_FOUR_FIELDS = 0x94  # msgpack: the first byte of a proposal without voters
 
 
 class CodecError(Exception):
@@ -151,6 +152,7 @@ class Proposal(Struct, frozen=True, array_like=True):
     incarnation: int
     number: int
     command: AnyCommand
+    voters: tuple[NodeName, ...] = ()  # added by the leader if the command changes them; left out otherwise
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -210,7 +212,7 @@ def check_logged(command: bytes) -> None:
 def encode_command(proposal: Proposal) -> bytes:
     """Raises CodecError if the command is too large for the log."""
     marks = (proposal.proposer, proposal.incarnation, proposal.number)
-    data = REGULAR + _encoder.encode((*marks, bare(proposal.command)))
+    data = REGULAR + _encoder.encode((*marks, bare(proposal.command), *filter(None, [proposal.voters])))
     if len(data) > MAX_COMMAND_BYTES:
         raise CodecError(f"a command of {len(data)} bytes is over the limit of {MAX_COMMAND_BYTES}")
     return data
@@ -222,6 +224,11 @@ def decode_command(command: bytes) -> Proposal:
     if command[:1] != REGULAR:
         raise CodecError(f"a command of type {command[:1].hex() or 'none'} is not allowed in the log")
     return _decode(_proposals, command[1:], "command")
+
+
+def voters_in(command: bytes) -> tuple[NodeName, ...]:
+    """The voters from this entry on; empty if it does not change them. Cheap for such an entry."""
+    return () if command == NO_OP or command[1] == _FOUR_FIELDS else decode_command(command).voters
 
 
 def encode_snapshot(snapshot: Snapshot) -> bytes:

@@ -15,7 +15,7 @@ class Election:
     def __init__(self, node: NodeName, majority: int, min_ms: int, max_ms: int, rng: Random) -> None:
         assert 0 < min_ms < max_ms
         self._node = node
-        self._majority = majority
+        self.majority = majority
         self._min_ns = min_ms * MS
         self._max_ns = max_ms * MS
         self._rng = rng
@@ -89,4 +89,4 @@ class Election:
             self._granted.add(peer)
 
     def won(self) -> bool:
-        return self._granted is not None and len(self._granted) >= self._majority
+        return self._granted is not None and len(self._granted) >= self.majority

@@ -30,10 +30,9 @@ class Link:
         self.mute = False  # a disk that is new or in doubt: it follows, but no majority may count on it
         self._peers = peers
         self._journal = journal
-        self._sequence = dict.fromkeys(peers, 0)
+        self._sequence: dict[NodeName, int] = {}
         self._outbox: list[tuple[NodeName, int, int, Body]] = []  # with sequence and term
         self._on_message: Callable[[Any, dict[str, Any]], None] | None = None
-        self._on_connected: Callable[[Any], None] | None = None
 
     # ------------------------------------------------------------------ out
 
@@ -47,7 +46,7 @@ class Link:
         return True
 
     def post(self, peer: NodeName, body: Body) -> None:
-        self._sequence[peer] += 1
+        self._sequence[peer] = self._sequence.get(peer, 0) + 1
         self._outbox.append((peer, self._sequence[peer], self._journal.term, body))
 
     def flush(self, send: Send) -> list[tuple[NodeName, int]]:
@@ -76,7 +75,7 @@ class Link:
     def accept(self, peer: NodeName, payload: bytes) -> Envelope | None:
         """The payload's content, or None where it must be dropped."""
         if peer not in self._peers:
-            log.warning("consensus payload of a node that is no voter dropped", peer=peer)
+            log.warning("consensus payload of an unknown node dropped", peer=peer)
             return None
         try:
             envelope = codec.decode_envelope(payload)
@@ -98,18 +97,10 @@ class Link:
     def setOnMessageReceivedCallback(self, callback: Callable[[Any, dict[str, Any]], None]) -> None:  # noqa: N802
         self._on_message = callback
 
-    def setOnNodeConnectedCallback(self, callback: Callable[[Any], None]) -> None:  # noqa: N802
-        self._on_connected = callback
-
-    def connect_all(self) -> None:
-        """For PySyncObj every voter is always connected; who is really there is the transport's business."""
-        assert self._on_connected is not None
-        for member in self._peers.values():
-            self._on_connected(member)
-
     def _ignore(self, *_: object) -> None:
         pass
 
+    setOnNodeConnectedCallback = _ignore  # noqa: N815 - for PySyncObj every node is always connected
     setOnNodeDisconnectedCallback = _ignore  # noqa: N815
     setOnReadonlyNodeConnectedCallback = _ignore  # noqa: N815
     setOnReadonlyNodeDisconnectedCallback = _ignore  # noqa: N815

@@ -34,6 +34,17 @@ class Machine(Protocol):
         """Replace the state by what `snapshot` gave, here or on another node."""
 
 
+class Members(Protocol):
+    """What the state machine says about the nodes. Names are sorted; none before the first configuration."""
+
+    def nodes(self) -> tuple[NodeName, ...]: ...
+
+    def voters(self) -> tuple[NodeName, ...]: ...
+
+    def voters_after(self, index: LogIndex, command: AnyCommand) -> tuple[NodeName, ...]:
+        """If this were the next entry. Changes nothing."""
+
+
 class ConsensusHealth(Struct, frozen=True, kw_only=True):
     """What this node believes. Display only."""
 

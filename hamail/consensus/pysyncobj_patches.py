@@ -192,6 +192,26 @@ def set_applied(library: Any, index: LogIndex) -> None:
     library._SyncObj__raftLastApplied = index
 
 
+def set_members(library: Any, voters: list[Member], followers: list[Member]) -> None:
+    """The other voters, and the nodes that only get the log. PySyncObj calls those read-only, and counts none of them."""
+    former = library._SyncObj__otherNodes
+    next_index, matched = library._SyncObj__raftNextIndex, library._SyncObj__raftMatchIndex
+    for member in {*voters, *followers} - library._SyncObj__connectedNodes:  # what is known may be of another term
+        next_index[member], matched[member] = _seat().journal.last_index + 1, 0
+        library._SyncObj__lastResponseTime[member] = 0.0
+    for member in former - set(voters):
+        matched[member] = 0  # the next machine of that name has nothing
+    library._SyncObj__otherNodes, library._SyncObj__readonlyNodes = set(voters), set(followers)
+    library._SyncObj__connectedNodes = {*voters, *followers}
+
+
+def is_up_to_date(library: Any, member: Member) -> bool:
+    """On the leader: has the peer acknowledged the whole log, and answered lately?"""
+    answered_s = library._SyncObj__lastResponseTime.get(member, 0.0)
+    lately = answered_s > _seat().now_s + CLOCK_OFFSET_S - library.conf.leaderFallbackTimeout
+    return bool(lately and library._SyncObj__raftMatchIndex.get(member) == _seat().journal.last_index)
+
+
 def next_append_ns(library: Any) -> int:
     """A leader's first tick after this moment speaks to its followers."""
     return round((float(library._SyncObj__newAppendEntriesTime) - CLOCK_OFFSET_S) * 1e9)

@@ -10,7 +10,7 @@ So a new life asks all peers before it says anything that counts. It does not wa
 could start while the third one is dead.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 import structlog
 
@@ -18,6 +18,7 @@ from hamail.consensus.codec import Answer, Envelope, Known, StepDown
 from hamail.consensus.journal import NOTHING, Journal, Mark
 from hamail.consensus.link import Link
 from hamail.consensus.records import NONCE_BITS
+from hamail.consensus.voters import Voters
 from hamail.model.ids import NodeName
 
 MS = 1_000_000  # ns
@@ -33,17 +34,16 @@ class Recovery:
         self,
         journal: Journal,
         link: Link,
-        peers: Iterable[NodeName],
-        majority: int,
+        voters: Voters,
         ask_max_ms: int,
         stand_down: Callable[[], None],
     ) -> None:
         """`stand_down`: called when this node may lead no longer."""
         self._journal = journal
         self._link = link
-        self._peers = tuple(peers)
-        # So many peers include one of each majority that this node may have been part of.
-        self._enough = len(self._peers) + 2 - majority
+        self._voters = voters
+        self._counted = voters.names  # by whose terms `above_term` was found
+        self._peers = voters.peers
         self._ask_max_ns = ask_max_ms * MS
         self._stand_down = stand_down
         self._ask_until_ns: int | None = None  # None: before the first tick
@@ -51,7 +51,7 @@ class Recovery:
         self._asked_by: set[NodeName] = set()  # peers that have told this life what they know
         self._introduced: set[NodeName] = set()  # peers that were given an answer: they listen to this life
         self._strange: set[NodeName] = set()  # peers that have spoken in a life that is new
-        self._seen = dict.fromkeys(self._peers, 0)  # sequence of the last payload, in the life that is known
+        self._seen: dict[NodeName, int] = {}  # sequence of the last payload, in the life that is known
         self._terms: dict[NodeName, int] = {}  # of peers, heard since the doubt
         self._step_down_asked_ns = 0
         self._settle()
@@ -66,7 +66,7 @@ class Recovery:
                 self._introduce(peer, (incarnation, position), envelope)
             case _ if strange:
                 self._strange.add(peer)
-            case _ if envelope.sequence <= self._seen[peer]:
+            case _ if envelope.sequence <= self._seen.get(peer, 0):
                 log.warning("late or doubled consensus payload dropped", peer=peer, sequence=envelope.sequence)
                 return False
             case _:
@@ -145,8 +145,12 @@ class Recovery:
 
     def _compare_terms(self) -> None:
         """Of a majority that has elected a leader by a vote that is forgotten, at least one is among enough peers."""
-        rejoining = self._journal.rejoining
-        if rejoining.pending and rejoining.above_term == 0 and len(self._terms) >= self._enough:
+        voters, before, self._counted = self._voters, self._counted, self._voters.names
+        if self._journal.rejoining.above_term and before != voters.names:  # the wrong peers may have been counted
+            self._journal.note_rejoining(0)
+        # So many voters include one of each majority that this node may have been part of.
+        enough = len(self._terms.keys() & voters.names) > len(voters.names) - voters.majority
+        if self._journal.rejoining.pending and self._journal.rejoining.above_term == 0 and enough:
             self._journal.note_rejoining(max(self._journal.term, *self._terms.values()))
 
     def rejoin(self, now_ns: int, caught_up: int, leader: NodeName | None) -> None:
@@ -157,9 +161,10 @@ class Recovery:
         applied an entry of a later term, every vote and entry that it may have forgotten is overruled, or known to the
         majority that elected that leader. `caught_up`: the term of the newest entry that is applied.
         """
-        rejoining, term = self._journal.rejoining, self._journal.term
-        if not rejoining.pending:
+        if not self._journal.rejoining.pending:
             return
+        self._compare_terms()
+        rejoining, term = self._journal.rejoining, self._journal.term
         if rejoining.above_term and caught_up == term > rejoining.above_term:
             self._journal.end_rejoining()
             self._settle()

@@ -8,40 +8,26 @@ Fail-stop: an error of the disk, an exception of the state machine or a broken i
 good. It then neither votes nor sends, and `health().problem` says why.
 """
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from random import Random
-from typing import Any, TypeAlias
+from typing import Any
 
 import structlog
 
 from hamail.consensus import codec, pysyncobj_patches
 from hamail.consensus.appends import BrokenInvariant, keep_what_agrees
-from hamail.consensus.codec import (
-    Ack,
-    Append,
-    Body,
-    Chunk,
-    CodecError,
-    Envelope,
-    Forward,
-    NotLeader,
-    PreVote,
-    PreVoteAnswer,
-    Proposal,
-    RequestVote,
-    StepDown,
-    TimeoutNow,
-    Vote,
-)
+from hamail.consensus.codec import Ack, Append, Body, Chunk, CodecError, Envelope, Forward, NotLeader, Proposal
 from hamail.consensus.election import Election
-from hamail.consensus.journal import Journal, JournalError, Work
+from hamail.consensus.journal import Journal, JournalError
+from hamail.consensus.writing import Background, Written, hindrance, inline
 from hamail.consensus.link import Link
-from hamail.consensus.port import ConsensusHealth, Done, Machine, Send
+from hamail.consensus.port import ConsensusHealth, Done, Machine, Members, Send
 from hamail.consensus.proposals import Proposals
 from hamail.consensus.recovery import Recovery
 from hamail.consensus.snapshots import COMPACT_ENTRIES, MachineFailed, Snapshots
+from hamail.consensus.voters import CHANGES, Fixed, Voters
 from hamail.disk import Disk
 from hamail.model.commands import AnyCommand
 from hamail.model.ids import LogIndex, NodeName
@@ -49,28 +35,13 @@ from hamail.model.timings import Timings
 
 log = structlog.get_logger(__name__)
 
-Written: TypeAlias = Callable[[JournalError | None], None]
-Background: TypeAlias = Callable[[Work, Written], None]
-"""Run the work anywhere, then call back in the thread that ticks."""
-
 MS = 1_000_000  # ns
 MAX_INBOX_BYTES = 16 * 1024 * 1024  # from each peer, until the next tick; Raft repeats what is dropped
 MAX_JOURNAL_BYTES = 32 * 1024 * 1024  # compact early where commands are large
-DISK_SLOW_MS = 1000
 ROOM_MS = 10_000  # between looks whether a full disk has room again
 # Answers of PySyncObj that mean: surely not in any log. (QUEUE_FULL, MISSING_LEADER, NOT_LEADER, REQUEST_DENIED)
 NOT_DONE = frozenset({1, 2, 4, 6})
 SUCCESS = 0
-
-
-def inline(work: Work, written: Written) -> None:
-    """Write at once, in this thread: for tests and the simulator."""
-    try:
-        work()
-    except JournalError as error:
-        written(error)
-    else:
-        written(None)
 
 
 class SyncObjConsensus:
@@ -92,15 +63,14 @@ class SyncObjConsensus:
         background: Background = inline,
         wake: Callable[[], None] = lambda: None,
         compact_entries: int = COMPACT_ENTRIES,
+        members: Members | None = None,
     ) -> None:
         """`path`: the directory of the journal. `wake`: called when there is work for a tick before the next is due."""
         assert node in voters, "a node that is no voter has no log"
         self._node = node
-        self._members = {
-            name: pysyncobj_patches.Member(name, number) for number, name in enumerate(sorted(voters), start=1)
-        }
-        self._peers = {name: member for name, member in self._members.items() if name != node}
-        self._majority = len(self._members) // 2 + 1
+        self._members = members or Fixed()
+        self._voters = Voters(node, voters, self._members)
+        self._peers = self._voters.peers
         self._cluster, self._path, self._disk = cluster, path, disk
         self._machine = machine
         self._timings = timings
@@ -112,9 +82,10 @@ class SyncObjConsensus:
         self._wake = wake
         self._compact_entries = compact_entries
         self._proposals = Proposals(timings.propose_ms, timings.raft_append_ms)
-        self._election = Election(node, self._majority, timings.election_min_ms, timings.election_max_ms, rng)
+        self._election = Election(node, self._voters.majority, timings.election_min_ms, timings.election_max_ms, rng)
         self._inbox: deque[tuple[NodeName, Envelope]] = deque()
-        self._inbox_bytes = dict.fromkeys(self._peers, 0)
+        self._inbox_bytes = Counter[NodeName]()
+        self._submitted = False  # in this tick
         self._forwarded: list[tuple[NodeName, Forward]] = []
         self._votes: tuple[int, set[NodeName]] = (0, set())
         self._problem = ""
@@ -148,20 +119,20 @@ class SyncObjConsensus:
         self._seat = pysyncobj_patches.Seat(self._rng, self._journal, self._snapshots)
         self._link = Link(self._peers, self._journal)
         ask_max_ms = 2 * self._timings.election_max_ms
-        self._recovery = Recovery(self._journal, self._link, self._peers, self._majority, ask_max_ms, self._stand_down)
+        self._recovery = Recovery(self._journal, self._link, self._voters, ask_max_ms, self._stand_down)
         self._now_ns = self._ticked_ns = self._clock()
         self._seat.set_clock(self._now_ns)
         with pysyncobj_patches.acting(self._seat):
             self._library = pysyncobj_patches.build(
-                self._members[self._node],
+                self._voters.me,
                 list(self._peers.values()),
                 self._link,
                 self._apply,
                 self._timings.raft_append_ms / 1000,
                 self._timings.leader_fallback_ms / 1000,
             )
-            self._link.connect_all()
             self._restore()
+            self._follow_voters()
         self._election.postpone(self._now_ns)
 
     def _restore(self) -> None:
@@ -246,8 +217,9 @@ class SyncObjConsensus:
                 peer, envelope = self._inbox.popleft()
                 if self._recovery.admits(peer, envelope):
                     self._handle(peer, envelope)
+                    self._follow_voters()
             self._recovery.tick(now_ns)
-            self._inbox_bytes = dict.fromkeys(self._peers, 0)
+            self._inbox_bytes.clear()
             if stalled:
                 self._election.stall(now_ns)
             self._hand_over_proposals()
@@ -255,10 +227,15 @@ class SyncObjConsensus:
             if self._journal.size_bytes > MAX_JOURNAL_BYTES and len(self._journal) > 2:
                 self._library.forceLogCompaction()
             self._library.doTick()
+            self._follow_voters()
         self._snapshots.applied = self._library.raftLastApplied
         caught_up = self._journal.term_at(self._library.raftLastApplied) or 0
         self._recovery.rejoin(now_ns, caught_up, self._leader())
         self._make_durable_and_send()
+
+    def _follow_voters(self) -> None:
+        if not self._problem and self._voters.follow(self._journal, self._library):
+            self._election.majority = self._voters.majority
 
     def _make_durable_and_send(self) -> None:
         work = self._journal.take()
@@ -314,10 +291,10 @@ class SyncObjConsensus:
 
     def _hand_over_proposals(self) -> None:
         """All messages are handled by now, so PySyncObj logs these in this tick or refuses them; it passes none on."""
+        self._submitted = False
         for peer, forward in self._forwarded:
-            if self._is_leader and self._may_say(peer, forward.command):
-                self._submit(forward.command, forward.number, peer)
-            else:
+            taken = self._is_leader and self._may_say(peer, forward.command)
+            if not (taken and self._offer(forward.command, forward.number, peer)):
                 self._link.post(peer, NotLeader(forward.number))
         self._forwarded.clear()
         leader = self._leader()
@@ -329,19 +306,33 @@ class SyncObjConsensus:
         if not self._proposals.has_unsent or (leader != self._node and not self._recovery.is_heard_by(leader)):
             return
         for proposed in self._proposals.to_send(leader, self._now_ns):
-            if leader == self._node:
-                self._submit(proposed.command, proposed.number, None)
-            else:
+            if leader != self._node:
                 self._link.post(leader, Forward(proposed.number, proposed.command))
+            elif not self._offer(proposed.command, proposed.number, None):
+                self._proposals.not_done(proposed.number, leader, self._now_ns)
 
     def _may_say(self, peer: NodeName, logged: bytes) -> bool:
         """A peer, known by its certificate, proposes in its own name only, and only what the machine takes from it."""
         proposal = codec.decode_command(logged)
-        forged = proposal.proposer != peer
+        forged = proposal.proposer != peer or proposal.voters
         why = f"it is signed {proposal.proposer}" if forged else self._machine.refusal(peer, proposal.command)
         if why:
             log.warning("command refused", peer=peer, command=type(proposal.command).__name__, reason=why)
         return not why
+
+    def _offer(self, logged: bytes, number: int, asked_by: NodeName | None) -> bool:
+        """False: not now; its proposer tries again. A leader does not remove itself, it hands the lead over first."""
+        proposal = codec.decode_command(logged)
+        if isinstance(proposal.command, CHANGES):
+            names = None if self._submitted else self._voters.after(self._journal, self._library, proposal.command)
+            if names and self._node not in names:
+                self.transfer_leadership(next(n for n in self._voters.up_to_date(self._library) if n in names))
+                return False
+            if not (names and (logged := self._voters.entry(self._library, proposal, names))):
+                return False
+        self._submitted = True
+        self._submit(logged, number, asked_by)
+        return True
 
     def _submit(self, command: bytes, number: int, asked_by: NodeName | None) -> None:
         """Into this leader's log. Success shows when the command is applied; only a sure failure is of interest."""
@@ -364,12 +355,14 @@ class SyncObjConsensus:
             proposal = codec.decode_command(logged)
         except CodecError as error:
             raise BrokenInvariant(f"the log holds something that is no command at index {index}: {error}") from None
+        voters = self._members.voters()
         try:
             outcome = self._machine.apply(index, proposal.command)
         except Exception as error:
             raise MachineFailed(
                 f"state machine raised {error!r} at log index {index}; this node takes no part until that is repaired"
             ) from error
+        self._voters.check(index, proposal, voters)
         if proposal.proposer == self._node and proposal.incarnation == self._journal.incarnation:
             self._proposals.applied(proposal.number, outcome)
 
@@ -393,27 +386,29 @@ class SyncObjConsensus:
                 self._handle_leader(peer, envelope.term, body)
             case Ack():
                 self._handle_ack(peer, envelope.term, body)
-            case Vote():
+            case codec.Vote():
                 self._handle_vote(peer, body)
-            case RequestVote():
+            case codec.RequestVote():
                 self._handle_request_vote(peer, body)
-            case PreVote():
+            case codec.PreVote():
                 self._handle_pre_vote(peer, body)
-            case PreVoteAnswer(number, granted):
-                self._election.answer(peer, number, granted)
+            case codec.PreVoteAnswer(number, granted):
+                self._election.answer(peer, number, granted and peer in self._voters.names)
                 if not granted and envelope.term > self._term and self._election.round_is_open:
                     pysyncobj_patches.adopt_term(self._link, self._peers[peer], envelope.term)
-            case TimeoutNow():
-                if not self._link.mute and body.term == envelope.term:
+            case codec.TimeoutNow():
+                if self._may_stand and body.term == envelope.term:
                     self._pass_on(peer, body)
             case Forward():
                 self._forwarded.append((peer, body))
             case NotLeader(number):
                 self._proposals.not_done(number, peer, self._now_ns)
-            case StepDown(term):
+            case codec.StepDown(term):
                 self._handle_step_down(peer, term)
 
-    def _pass_on(self, peer: NodeName, body: RequestVote | Vote | Append | Chunk | Ack | TimeoutNow) -> None:
+    def _pass_on(
+        self, peer: NodeName, body: codec.RequestVote | codec.Vote | Append | Chunk | Ack | codec.TimeoutNow
+    ) -> None:
         self._link.hand_over(self._peers[peer], codec.to_library(body))
 
     def _handle_leader(self, peer: NodeName, sender_term: int, body: Append | Chunk) -> None:
@@ -437,16 +432,16 @@ class SyncObjConsensus:
     def _handle_ack(self, peer: NodeName, sender_term: int, body: Ack) -> None:
         """An acknowledgement counts only for the leadership it was given to."""
         end = self._journal.last_index + 1
-        if sender_term != self._term or not self._is_leader:
+        if sender_term != self._term or not self._is_leader or not self._voters.is_served(peer):
             return
         if body.success and body.next_index > end:
             raise BrokenInvariant(f"{peer} acknowledges log entry {body.next_index - 1}, which does not exist")
         # A log longer than ours, or an answer of 0, would leave PySyncObj without an entry to go back to.
         self._pass_on(peer, Ack(max(2, min(body.next_index, end)), body.reset, body.success))
 
-    def _handle_vote(self, peer: NodeName, body: Vote) -> None:
+    def _handle_vote(self, peer: NodeName, body: codec.Vote) -> None:
         """PySyncObj counts messages, not voters."""
-        if self._link.mute:
+        if not self._may_stand or peer not in self._voters.names:
             return
         if self._votes[0] != body.term:
             self._votes = (body.term, set())
@@ -454,7 +449,7 @@ class SyncObjConsensus:
             self._votes[1].add(peer)
             self._pass_on(peer, body)
 
-    def _handle_request_vote(self, peer: NodeName, body: RequestVote) -> None:
+    def _handle_request_vote(self, peer: NodeName, body: codec.RequestVote) -> None:
         if self._link.mute:
             return
         before = (self._journal.term, self._journal.vote)
@@ -468,18 +463,20 @@ class SyncObjConsensus:
         if self._is_leader:
             self._election.hear(self._now_ns)
             return
-        if self._link.mute:
+        if not self._may_stand:
+            if not self._link.mute:
+                self._election.postpone(self._now_ns)  # or the next tick would always be due
             return
         if self._election.due(self._now_ns):
             number = self._election.open_round(self._now_ns)
-            ask = PreVote(number, self._term, self._journal.last_index, self._journal.last_term)
-            for peer in self._peers:
+            ask = codec.PreVote(number, self._term, self._journal.last_index, self._journal.last_term)
+            for peer in (name for name in self._voters.names if name != self._node):
                 self._link.post(peer, ask)
         if self._election.won():
             self._election.postpone(self._now_ns)
             pysyncobj_patches.campaign(self._library, self._link)
 
-    def _handle_pre_vote(self, peer: NodeName, body: PreVote) -> None:
+    def _handle_pre_vote(self, peer: NodeName, body: codec.PreVote) -> None:
         if body.term > self._term and self._is_leader:
             # The peer ran ahead (its campaign failed) and can hear no leader of this term any more: catch up with it.
             pysyncobj_patches.adopt_term(self._link, self._peers[peer], body.term)
@@ -499,14 +496,14 @@ class SyncObjConsensus:
         )
         if granted:
             self._election.give_way(self._now_ns)
-        self._link.post(peer, PreVoteAnswer(body.round, granted))
+        self._link.post(peer, codec.PreVoteAnswer(body.round, granted))
 
     def transfer_leadership(self, to: NodeName) -> bool:
         if self._problem or self._stopped or self._library is None or to not in self._peers or not self._is_leader:
             return False
         answers: list[int] = []
         with pysyncobj_patches.acting(self._seat):
-            self._library.transferLeadership(self._members[to], lambda _, error: answers.append(error))
+            self._library.transferLeadership(self._peers[to], lambda _, error: answers.append(error))
         self._wake()
         return answers == [SUCCESS]
 
@@ -534,6 +531,10 @@ class SyncObjConsensus:
         return int(self._library.raftCurrentTerm)
 
     @property
+    def _may_stand(self) -> bool:
+        return not self._link.mute and self._node in self._voters.names
+
+    @property
     def _is_leader(self) -> bool:
         return bool(self._library._isLeader())
 
@@ -558,6 +559,7 @@ class SyncObjConsensus:
         heard_ns = self._election.heard_ns
         now_ns = self._clock()
         since_ns = 0 if is_leader else now_ns - (self._ticked_ns if heard_ns is None else heard_ns)
+        stalled_ms = 0 if self._writing_since_ns is None else (now_ns - self._writing_since_ns) // MS
         return ConsensusHealth(
             leader=self._leader() if working else None,
             is_leader=is_leader,
@@ -567,23 +569,12 @@ class SyncObjConsensus:
             caught_up_term=is_leader and self._journal.term_at(applied) == self._journal.term,
             journal_ok=not self._journal.failure,
             problem=self._problem,
-            hindrance=self._hindrance(now_ns),
+            hindrance=hindrance(self._journal, stalled_ms),
             rejoining=self._journal.rejoining.pending,
             crowded=self._journal.crowded,
-            stalled_ms=0 if self._writing_since_ns is None else (now_ns - self._writing_since_ns) // MS,
+            stalled_ms=stalled_ms,
             heard_leader_ms=max(0, since_ns) // MS,
         )
 
-    def _hindrance(self, now_ns: int) -> str:
-        if self._writing_since_ns is not None and now_ns - self._writing_since_ns > DISK_SLOW_MS * MS:
-            waited_ms = (now_ns - self._writing_since_ns) // MS
-            return f"the disk under {self._path} has not answered a write of the journal for {waited_ms} ms"
-        if self._journal.rejoining.pending:
-            return (
-                "this node's disk was replaced, or put back to an older copy: "
-                "it does not vote before it has caught up and a new leader is elected"
-            )
-        return ""
 
-
-__all__ = ["Background", "Body", "SyncObjConsensus", "inline"]
+__all__ = ["Background", "Body", "SyncObjConsensus", "Written", "inline"]

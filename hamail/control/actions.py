@@ -5,7 +5,7 @@ from typing import cast
 
 import msgspec
 
-from hamail.control import api, errors, web
+from hamail.control import api, errors, nodes, web
 from hamail.control.api import PREFIX, REQUEST_HEADER
 from hamail.control.bodies import read
 from hamail.control.command_builder import CommandBuilder, Head, check_form, typed_text
@@ -27,7 +27,12 @@ class Actions:
         self._orders = orders
 
     def routes(self) -> list[web.RouteDef]:
-        return [web.post(f"{PREFIX}/{order.path}", partial(self._handle, order)) for order in ORDERS]
+        orders = [web.post(f"{PREFIX}/{order.path}", partial(self._handle, order)) for order in ORDERS]
+        return [*orders, web.post(f"{PREFIX}/nodes/check", self._check_nodes)]
+
+    async def _check_nodes(self, request: web.Request) -> web.Response:
+        refuse_if_dissolved(self._backend)
+        return answer(await nodes.preview(self._backend, await read(request, r.NodeRequest)))
 
     async def _handle(self, row: Order, request: web.Request) -> web.Response:
         body = cast(r.AnyOrder, await read(request, row.request))
@@ -40,11 +45,16 @@ class Actions:
         config = (
             await check_on_all_nodes(self._backend, body.source) if isinstance(body, r.ConfigRequest) else (None, ())
         )
+        if isinstance(body, r.NodeRequest):
+            nodes.check_form(body)
+            plan = await nodes.plan(self._backend, body)
 
         def prepare(order: RequestId) -> AnyCommand:
             if not (isinstance(body, r.MaintenanceRequest) and body.on and not body.for_ms):
                 refuse_if_dissolved(self._backend, order)
             head = Head(at_ms=self._backend.now_ms(), request=order, actor=actor(request), reason=reason)
+            if isinstance(body, r.NodeRequest):
+                return msgspec.structs.replace(nodes.command_of(plan, body, order), **head)
             command = CommandBuilder(self._backend, head, spec=config[0], problems=config[1]).build(body)
             assert isinstance(command, row.command), "permission and rule are those of the row"
             return command
@@ -62,6 +72,8 @@ def content_of(body: r.Request) -> bytes:
     """What was asked for, without what a retry may leave out."""
     if isinstance(body, r.ConfigRequest):
         body = msgspec.structs.replace(body, expected_revision=None)
+    if isinstance(body, r.NodeRequest):
+        body = msgspec.structs.replace(body, expected_revision=None, typed="")
     return type(body).__name__.encode() + msgspec.json.encode(msgspec.structs.replace(body, request=""))
 
 

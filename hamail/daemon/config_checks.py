@@ -17,7 +17,8 @@ from hamail.config.rules.addresses import floating_addresses
 from hamail.consensus.codec import MAX_COMMAND_BYTES
 from hamail.control.api import GIVEN
 from hamail.core.engine.engine import Engine
-from hamail.daemon import agent_check
+from hamail.core.quorum import membership
+from hamail.daemon import agent_check, new_addresses
 from hamail.daemon.interfaces import local_interfaces
 from hamail.daemon.questions import Questions
 from hamail.daemon.trials import Trials
@@ -65,6 +66,8 @@ class ConfigChecks:
         """Why this node could not take it. Blocks: call it in a thread. `given_only`: agents of other nodes' groups do
         not count."""
         me = self._engine.me
+        if unreachable := self._renumbered(spec):
+            return unreachable
         try:
             interfaces = local_interfaces() if any(floating_addresses(spec)) else {}
         except OSError as error:
@@ -79,13 +82,29 @@ class ConfigChecks:
             *agent_check.disallowed(spec, me, self._policy),
         )
 
+    def _renumbered(self, spec: ClusterSpec) -> tuple[str, ...]:
+        """Why this node would lose a link. Nothing can be tried with a node that is not heard."""
+        engine, before = self._engine, self._engine.spec.nodes
+        peers = engine.members.peers
+        heard = {engine.me, *(n for n in peers if peers[n].heartbeat)} - membership.all_missed(
+            engine.members, engine.now_ns, engine.timings
+        )
+        moved = sorted(n for n in heard & before.keys() & spec.nodes.keys() if spec.nodes[n] != before[n])
+        own = spec.nodes.get(engine.me)
+        found = (new_addresses.problems(engine.me, before[n], spec.nodes[n], own) for n in moved if own is not None)
+        return tuple(why for each in found for why in each)
+
     async def elsewhere(self, source: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Why mail nodes could not take it, and what is not known, each with its node's name.
 
-        Of this node only what its executor finds; the rest is `own`.
+        Of this node only what its executor finds; the rest is `own`. If the nodes change, every node checks all of it.
         """
-        spec = self._engine.state.spec if self._engine.state.config.revision else self._engine.bootstrap
-        asked = sorted(n for n in self._engine.members.peers if n in spec.nodes and not spec.nodes[n].witness)
+        spec, new = self._engine.spec, await asyncio.to_thread(parse_cluster, source, GIVEN)
+        everybody = new.nodes != spec.nodes
+        if everybody and (own := await asyncio.to_thread(self._look, source)):
+            return own, ()
+        peers = (n for n in self._engine.members.peers if n in spec.nodes)
+        asked = sorted(n for n in peers if everybody or not spec.nodes[n].witness)
         told = await asyncio.gather(self._tried(source), *(self._of(peer, source) for peer in asked))
         problems: list[str] = []
         unknown: list[str] = []
@@ -106,7 +125,8 @@ class ConfigChecks:
         return ConfigTold(nonce=nonce, problems=_short(problems), doubts=_short(doubts))
 
     async def _of(self, peer: NodeName, source: str) -> ConfigTold | str:
-        if self._engine.members.peers[peer].heartbeat is None or peer in self._engine.missed():
+        known = self._engine.members.peers.get(peer)
+        if known is None or known.heartbeat is None or peer in self._engine.missed():
             return "it is not heard"
         return await self._questions.ask(peer, lambda n: ConfigAsk(nonce=n, source=source), ANSWER_TIMEOUT_S)
 

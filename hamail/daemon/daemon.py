@@ -20,7 +20,8 @@ from hamail.control import mailtest, notify
 from hamail.control.api import DEPARTURE_LIMIT_S
 from hamail.control.server import ControlServer
 from hamail.core.engine.engine import Engine
-from hamail.daemon import served_file
+from hamail.core.engine.roster_duty import removed
+from hamail.daemon import address_book, served_file
 from hamail.daemon.audit_keeper import AuditKeeper
 from hamail.daemon.backend import DaemonBackend
 from hamail.daemon.certificate_watch import CertificateWatch
@@ -76,6 +77,13 @@ class Daemon:
             known = revoked_epochs.load()
         except RevokedEpochsError as e:
             known, problem = {}, str(e)
+        book_file = node.state_dir / address_book.FILE
+        book = address_book.load(book_file, spec.nodes)
+        if node.node in book.nodes:
+            spec = msgspec.structs.replace(spec, nodes=book.nodes)
+        else:
+            spec = msgspec.structs.replace(spec, nodes={node.node: spec.nodes[node.node]})  # it dials nobody
+            problem = removed(node.node, spec.name)
         self.engine = Engine(
             me=node.node,
             bootstrap=spec,
@@ -93,6 +101,8 @@ class Daemon:
         self._status_at_tick = 0
         self.shell = Shell(self.engine, revoked_epochs, self._alive, self._in_thread)
         self.transport = self._transport(node, spec)
+        self.book = address_book.AddressBook(book, book_file, self.engine, self.transport, node.bind_address)
+        self.shell.on_news = self.book.follow
         self.certificates = CertificateWatch(self.transport, Certificates.of(node.certificates))
         self.revocations = self._revocations(node, spec)
         self.shell.links = self.transport
@@ -143,6 +153,7 @@ class Daemon:
         self.revocations.begin()
         self.certificates.start(await self.transport.start())
         self.revocations.start()
+        self.book.start()
         await self.control.start()
         self.audit.start()
         if self.shell.executor is not None:
@@ -169,7 +180,7 @@ class Daemon:
         for close in (self.shell.stop, *(part.close for part in jobs)):
             with _stopping():
                 close()
-        watches = (self.prober, self.room, self.paths, self.served, self.certificates, self.revocations)
+        watches = (self.prober, self.room, self.paths, self.served, self.certificates, self.revocations, self.book)
         for part in (*watches, self.control, self.audit, self.link):
             with _stopping():
                 await part.stop()
@@ -212,7 +223,7 @@ class Daemon:
             spec.name,
             Certificates.of(node.certificates),
             node.state_dir,
-            revoke=self.transport.revoke,
+            revoke=self.book.revoke,
             links=self.transport.links,
             send=self.transport.send,
             understands=self._same_version,
@@ -256,6 +267,7 @@ class Daemon:
             rng=random.Random(),  # noqa: S311 - election jitter
             background=self._write,
             wake=self.shell.wake,
+            members=self.shell.machine,
         )
 
     def _write(self, work: Work, written: Written) -> None:

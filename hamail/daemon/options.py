@@ -7,6 +7,7 @@ import click
 
 from hamail import __version__
 from hamail.consensus.journal import JournalError, initialise
+from hamail.daemon import address_book
 from hamail.daemon.config_checks import too_large
 from hamail.daemon.main import fail, prepare, run
 from hamail.transport.certificates import CertificateError, Certificates, server_context
@@ -56,6 +57,7 @@ def main(config: Path, fresh: bool, replaced_disk: bool, check: bool) -> None:
         try:
             become_owner(node.state_dir)
             initialise(node.state_dir / "log", spec.name, node.node, replaced_disk=replaced_disk)
+            (node.state_dir / address_book.FILE).unlink(missing_ok=True)  # it belongs to the journal before
         except (JournalError, OSError) as e:
             fail(str(e))
         click.echo(f"{node.state_dir}: an empty journal for {node.node} in cluster {spec.name} is ready")

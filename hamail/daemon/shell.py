@@ -14,6 +14,7 @@ from hamail.consensus.port import Consensus, ConsensusHealth
 from hamail.core.engine.barrier import WriteBarrier
 from hamail.core.engine.engine import Engine
 from hamail.core.node.effects import Ask, Effect, Note, Propose, SaveRevokedEpochs, Send, Transfer
+from hamail.core.state.apply import apply
 from hamail.core.state.authorization import refusal
 from hamail.daemon.revoked_epochs import RevokedEpochsError, RevokedEpochsFile
 from hamail.model.actions import AnyNotice, AnyRequest
@@ -54,6 +55,15 @@ class EngineMachine:
             self.heard(index, command, outcome)
         self._applied()
         return outcome
+
+    def nodes(self) -> tuple[NodeName, ...]:
+        return tuple(sorted(self._engine.state.spec.nodes))
+
+    def voters(self) -> tuple[NodeName, ...]:
+        return self._engine.state.spec.voters()
+
+    def voters_after(self, index: LogIndex, command: AnyCommand) -> tuple[NodeName, ...]:
+        return apply(self._engine.state, index, command)[0].spec.voters()
 
     def snapshot(self) -> bytes:
         state = self._engine.state
@@ -133,6 +143,7 @@ class Shell:
         self.links: Links | None = None
         self.executor: Executor | None = None
         self.diagnostics: Diagnostics | None = None
+        self.on_news: Callable[[], None] = lambda: None  # the log has applied something, or answered a proposal
         self._revoked_epochs = revoked_epochs
         self._alive = alive
         self._applied = asyncio.Event()
@@ -246,6 +257,8 @@ class Shell:
         if now_ns >= self._log_due_ns or engine.pacer.needs_log:
             self._run_log()
         news, self._news = self._news, False
+        if news:
+            self.on_news()
         if now_ns >= engine.pacer.due_ns:
             self.perform(engine.wake(boottime_ns(), wall_ms()))
             self._alive()

@@ -23,6 +23,8 @@ def asked_for(order: Struct) -> str:
             flags = {"group": "--group ", "node": "--node "}
         case r.IncidentRequest() | c.ChangeIncident() | r.CopyRequest() | c.ChangeCopy():
             name += f" {order.what}"
+        case r.NodeRequest() | c.ChangeNodes():
+            name += f" {order.what}"
         case r.CancelRequest() | c.Cancel():
             name += f" {order.order}"
     said = ((flags.get(field, ""), str(getattr(order, field, "") or "")) for field in _SUBJECT)

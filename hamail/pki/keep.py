@@ -164,14 +164,14 @@ class Keep:
                 self._save(replace(state, lines={**state.lines, node: next_}))
             return Standing.GOOD if good else Standing.OLD
 
-    def revoke(self, node: NodeName, reason: str) -> Revocation:
+    def revoke(self, node: NodeName, reason: str, *, at_least: int = 0) -> Revocation:
         """All that the node was issued up to now. Its next certificate is good again, and begins a new line."""
         with self._changing() as state:
             if node not in state.revoked and len(state.revoked) >= NODES_MAX:
                 raise PkiError(f"{NODES_MAX} nodes are revoked already, more than a cluster has")
             now = self._wall()
             # Above this second as well: certificates that were made by hand have its number.
-            below = max(state.issued, int(now.timestamp())) + 1
+            below = max(state.issued, int(now.timestamp()), at_least) + 1
             revocation = Revocation(below=below, reason=reason, at=now.isoformat(timespec="seconds"))
             lines = {name: line for name, line in state.lines.items() if name != node}
             revoked = {**state.revoked, node: revocation}

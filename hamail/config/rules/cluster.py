@@ -23,10 +23,6 @@ def voters(spec: ClusterSpec, problems: Problems) -> None:
             f"{count} {'node' if count == 1 else 'nodes'}: the loss of one would leave no majority; "
             "add a witness (a small third machine that only votes)",
         )
-    elif count % 2 == 0:
-        problems.add(
-            ("nodes",), f"{count} nodes: an even number can split into halves with no majority; add or remove a witness"
-        )
     elif count > VOTERS_MAX:
         problems.add(("nodes",), f"{count} nodes: at most {VOTERS_MAX}, as every decision waits for a majority of them")
 

@@ -13,6 +13,8 @@ from hamail.core.engine.heartbeats import Heartbeats
 from hamail.core.engine.leader import Leader
 from hamail.core.engine.local_node import LocalNode
 from hamail.core.engine.pacing import Pace, Pacer
+from hamail.core.engine.proposer import Proposer
+from hamail.core.engine.roster_duty import RosterDuty
 from hamail.core.node import outdated_owner
 from hamail.core.node.effects import Effect, Note, Propose, SaveRevokedEpochs, Send
 from hamail.core.orders import maintenance_end
@@ -42,11 +44,10 @@ from hamail.model.timings import Timings
 from hamail.wording import say
 
 BARRIER = "barrier"
-REFUSED_PAUSE_MS = 500  # before the log is asked again for what it has just refused
 
 
 class Engine:
-    """`bootstrap` and `source` are the configuration file: they name the voters, and enter the log once.
+    """`bootstrap` and `source` are the configuration file: they enter the log once, and count until then.
 
     `edition`: of the rules for the first entries of the log, which may be older than this version.
     """
@@ -86,13 +87,13 @@ class Engine:
         self.crowded = False  # its disk is full: it hands over while it can still say so
         self.stalled_ms = 0  # for how long the log has waited for the disk
         self._out: list[Effect] = []
-        self._inflight: dict[str, int] = {}  # key of a proposal -> when to forget it
-        self._refused: dict[str, int] = {}  # key of a proposal -> not again before, unless something changes
+        self._proposer = Proposer()
         self._missed_then = (self.members, now_ns, self.timings, frozenset[NodeName]())
         self.heartbeats = Heartbeats(self, self.local, version)
         self.lead = Leader(self, self.local, self.served, self.release)
         self.pacer = Pacer(self, self.local, self.lead, self.heartbeats)
         self.retries = Retries()
+        self.roster = RosterDuty(self, self.local, self.lead, self.clocks, bootstrap, self.fail)
 
     # ---- events -------------------------------------------------------------------------------------------------
 
@@ -167,7 +168,7 @@ class Engine:
         self.stir()
         self.state, outcome = apply(self.state, index, command)
         if outcome.accepted:
-            self._refused.clear()
+            self._proposer.state_changed()
             self._follow(command)
         return outcome
 
@@ -189,11 +190,11 @@ class Engine:
     def proposed(self, key: str, result: c.Outcome | c.Unknown) -> None:
         """The answer to a Propose effect. Unknown is settled by looking at the state again, never by assuming."""
         self.stir()
-        self._inflight.pop(key, None)
+        self._proposer.answered(key)
         if key == BARRIER and isinstance(result, c.Outcome) and result.accepted:
             self._caught_up()  # also when a snapshot has swallowed the entry itself
         if isinstance(result, c.Outcome) and not result.accepted:
-            self._refused[key] = self.now_ns + REFUSED_PAUSE_MS * MS
+            self._proposer.refused(key, self.now_ns)
             self.note("info", f"the log refused {key}: {'; '.join(map(say, result.reasons))}")
 
     def leadership(self, leading: bool) -> None:
@@ -249,10 +250,9 @@ class Engine:
 
     def propose(self, key: str, command: c.AnyCommand) -> None:
         """Propose once; again only after an answer or a time-out."""
-        if key in self._inflight or self.now_ns < self._refused.get(key, 0) or editions.refusal(self.state, command):
-            return
-        self._inflight[key] = self.now_ns + 2 * self.timings.propose_ms * MS
-        self._out.append(Propose(key, editions.plain(self.state, command)))
+        if self._proposer.may(key, self.now_ns) and not editions.refusal(self.state, command):
+            self._proposer.sent(key, self.now_ns + 2 * self.timings.propose_ms * MS)
+            self._out.append(Propose(key, editions.plain(self.state, command)))
 
     def ask_voters(self, request: LeaseRequest) -> None:
         """Send to all voters, this node included."""
@@ -262,7 +262,7 @@ class Engine:
         self.local.lease_answer(self.me, answer)
 
     def majority(self) -> int:
-        return (len(self.members.peers) + 1) // 2 + 1
+        return self.members.majority
 
     def missed(self) -> frozenset[NodeName]:
         """Nodes that this one misses now."""
@@ -305,16 +305,16 @@ class Engine:
 
     def _review(self) -> None:
         """A full tick."""
-        self._inflight = {key: until for key, until in self._inflight.items() if until > self.now_ns}
-        self._refused = {key: until for key, until in self._refused.items() if until > self.now_ns}
+        self._proposer.expire(self.now_ns)
         if not self.problem:
             self._catch_up()
             self.local.step()
+            self.roster.step()
             self.retries.step(self.state, self.facts, self.now_ns)
             if self.leading:
                 self._coordinate()
         self.heartbeats.step(self.wall_ms)
-        self.pacer.ticked(proposing=bool(self._inflight or self._refused))
+        self.pacer.ticked(proposing=self._proposer.busy or self.roster.waiting)
 
     def _hear(self, sender: NodeName, beat: Heartbeat, now_ns: int) -> None:
         self.pacer.hear(sender, beat, now_ns)
@@ -322,7 +322,8 @@ class Engine:
         if membership.after_a_gap(self.members, sender, now_ns, self.timings):
             heard = membership.regain(self.members, heard, now_ns, self.timings)
         self.members = heard
-        self.clocks.hear(sender, beat.at_ms, now_ns)
+        if sender in heard.voters:
+            self.clocks.hear(sender, beat.at_ms, now_ns)
         self.served.hear(beat)
         if beat.resources:
             self.emit(*outdated_owner.news(self.state, sender, beat))
@@ -340,13 +341,16 @@ class Engine:
         if not self.voter.past_barrier:
             self.voter = replace(self.voter, past_barrier=True)
             self.note("info", "caught up with the log")
+            self.roster.follow()
 
     def _follow(self, command: c.AnyCommand) -> None:
         match command:
             case c.Barrier(node=self.me, reason=self.life):
                 self._caught_up()
-            case c.ApplyConfig():
+            case c.ApplyConfig() | c.ChangeNodes():
                 self._reconfigure()
+            case c.GiveVote():
+                self.roster.follow()
             case c.SetMaintenance(on=False) | c.Expire(lapse=c.Lapse.MAINTENANCE):
                 # Links may just be coming back. A node that is really lost is missed one `detection` later.
                 self.members = membership.listen_anew(self.members, self.now_ns)
@@ -365,16 +369,8 @@ class Engine:
         if state.config.revision:
             before, self.timings = self.timings, derive(spec.detection_ms, spec.watchdog_timeout_s)
             self.members = membership.hurry(self.members, before, self.now_ns, self.timings)
-            if set(spec.nodes) != set(self.bootstrap.nodes):
-                # Majorities would be counted differently here and elsewhere.
-                theirs, ours = ", ".join(sorted(spec.nodes)), ", ".join(sorted(self.bootstrap.nodes))
-                self.fail(f"the configuration file of this node names {ours}, but the cluster consists of {theirs}")
+            self.roster.follow()
         self.local.reconfigure()
-
-    def _hold_ms(self) -> int:
-        """The longest W that was ever in force: a voter that has restarted may have promised for so long."""
-        longest = derive(max(self.state.detection_ms_max, self.state.spec.detection_ms), 0).wait_ms
-        return max(self.timings.wait_ms, longest)
 
     def _promise(self, sender: NodeName, request: LeaseRequest) -> tuple[Effect, ...]:
         if self.problem or self.rejoining:  # who has lost a disk may have lost the epochs that it barred
@@ -385,7 +381,8 @@ class Engine:
     def release(self, sender: NodeName, request: ReleaseRequest) -> tuple[Effect, ...]:
         if self.problem:
             return ()
-        self.voter, answer = lease.release(self.voter, self.state, request, self.now_ns, self._hold_ms())
+        hold_ms = lease.hold_ms(self.state, self.timings)  # a voter that has restarted may have promised for so long
+        self.voter, answer = lease.release(self.voter, self.state, request, self.now_ns, hold_ms)
         # Every yes is saved before it is said, also a repeated one: the first may not have reached the disk.
         save = (SaveRevokedEpochs(self.voter.revoked_epochs),) if answer.yes else ()
         return (*save, Send(sender, answer))

@@ -77,10 +77,13 @@ class Leader:
 
     def forget(self) -> None:
         """The lead was won or lost."""
-        self._released.clear()
-        self._majority_at_ns.clear()
+        self.forget_releases()
         self.lag.forget()
         self.returns.forget()
+
+    def forget_releases(self) -> None:
+        self._released.clear()
+        self._majority_at_ns.clear()
 
     @property
     def pending(self) -> bool:
@@ -146,7 +149,7 @@ class Leader:
 
     def count(self, voter: NodeName, answer: ReleaseAnswer) -> None:
         """A voter's yes is durable, so it holds for good."""
-        if not answer.yes or not self.ctx.leading:
+        if not answer.yes or not self.ctx.leading or voter not in self.ctx.members.voters:
             return
         key = (answer.group, answer.epoch)
         self._released.setdefault(key, set()).add(voter)
@@ -163,7 +166,7 @@ class Leader:
             request = ReleaseRequest(group=name, epoch=ctx.state.group(name).epoch)
             said_yes = self._released.get((name, request.epoch), set())  # for good; each yes costs a write to the disk
             for peer in ctx.members.peers:
-                if peer not in said_yes:
+                if peer not in said_yes and peer in ctx.members.voters:
                     ctx.emit(Send(peer, request))
             if ctx.me in said_yes:
                 continue

@@ -185,7 +185,7 @@ class LocalNode:
         if not answer.promised:
             outdated_owner.stop(self.ctx, self, answer.group, answer.epoch)
         o = self.leases.get(answer.group)
-        if o is None:
+        if o is None or voter not in self.ctx.members.voters:
             return
         extended = lease.receive(o, voter, answer, self.ctx.majority(), self.ctx.timings)
         self.leases[answer.group] = extended

@@ -16,7 +16,7 @@ def heir(ctx: Context) -> NodeName | None:
         beat = m.peers[name].heartbeat
         if beat is None or name in deaf_to or not beat.ready or beat.detail or now < m.peers[name].excused_until_ns:
             continue
-        if ctx.state.node(name).left is not None:
+        if ctx.state.node(name).left is not None or name not in m.voters:
             continue
         owns = any(g.owner == name for g in ctx.state.groups.values())
         # Not one that is about to miss the same node: an election would only delay the takeover.

@@ -30,6 +30,12 @@ class Clocks:
         self.shift_ms = 0  # from this node's wall clock to the cluster's time
         self.sure = False  # a majority of the clocks is known
 
+    def count(self, voters: tuple[NodeName, ...]) -> None:
+        """The voters have changed: the clocks of other nodes are not heard from now on."""
+        self._majority = len(voters) // 2 + 1
+        self._others = {node: wall for node, wall in self._others.items() if node in voters}
+        self._heard_ns = {node: at_ns for node, at_ns in self._heard_ns.items() if node in voters}
+
     def hear(self, sender: NodeName, at_ms: int, now_ns: int) -> None:
         if at_ms and abs(at_ms) <= CLOCK_MS_MAX:
             self._others[sender] = at_ms - now_ns // MS

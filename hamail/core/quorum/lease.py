@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from hamail.core.state.evidence_rules import HELD, expires
-from hamail.core.timing import whole_ticks
+from hamail.core.timing import derive, whole_ticks
 from hamail.model.ids import Epoch, GroupName, NodeName
 from hamail.model.messages import LeaseAnswer, LeaseRequest, ReleaseAnswer, ReleaseRequest
 from hamail.model.state import ClusterState
@@ -135,6 +135,11 @@ def consider(
 def _promised_until(voter: Voter, group: GroupName, epoch: Epoch) -> int:
     promised, until_ns = voter.promises.get(group, (0, 0))
     return until_ns if promised == epoch else 0
+
+
+def hold_ms(state: ClusterState, t: Timings) -> int:
+    """The longest W that was ever in force: no promise and no lease lasts longer."""
+    return max(t.wait_ms, derive(max(state.detection_ms_max, state.spec.detection_ms), 0).wait_ms)
 
 
 def release(

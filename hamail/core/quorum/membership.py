@@ -6,6 +6,8 @@ moves nothing while a third hears both. An observer that was itself stalled accu
 one that had heard no majority: what was broken may have been its own link, or everybody's.
 """
 
+from collections.abc import Collection
+
 import msgspec
 from msgspec import Struct
 
@@ -38,11 +40,29 @@ class Membership(Struct, frozen=True, kw_only=True):
     began_ns: int
     ticked_ns: int
     peers: dict[NodeName, Peer]
+    voters: frozenset[NodeName]  # a new machine is a peer before it is a voter
+
+    @property
+    def majority(self) -> int:
+        return len(self.voters) // 2 + 1
 
 
 def begin(me: NodeName, voters: tuple[NodeName, ...], now_ns: int) -> Membership:
     peers = {n: Peer(heard_ns=now_ns, spoke_ns=now_ns) for n in voters if n != me}
-    return Membership(me=me, began_ns=now_ns, ticked_ns=now_ns, peers=peers)
+    return Membership(me=me, began_ns=now_ns, ticked_ns=now_ns, peers=peers, voters=frozenset(voters))
+
+
+def regroup(
+    m: Membership,
+    nodes: Collection[NodeName],
+    voters: Collection[NodeName],
+    replaced: Collection[NodeName],
+    now_ns: int,
+) -> Membership:
+    """The nodes have changed. What was heard of a machine that is `replaced` says nothing about the new one."""
+    new = Peer(heard_ns=now_ns, spoke_ns=now_ns)
+    peers = {n: new if n in replaced else m.peers.get(n, new) for n in sorted(nodes) if n != m.me}
+    return msgspec.structs.replace(m, peers=peers, voters=frozenset(voters))
 
 
 def hear(m: Membership, sender: NodeName, beat: Heartbeat, now_ns: int) -> Membership:
@@ -104,7 +124,8 @@ def regain(before: Membership, m: Membership, now_ns: int, t: Timings) -> Member
 
 def _majority_ns(m: Membership) -> int:
     """When this node last had heard enough others to be a majority with them."""
-    return sorted([p.spoke_ns for p in m.peers.values()], reverse=True)[(len(m.peers) + 1) // 2 - 1]
+    spoke_ns = sorted([p.spoke_ns for name, p in m.peers.items() if name in m.voters], reverse=True)
+    return spoke_ns[m.majority - (m.me in m.voters) - 1]
 
 
 def refused(m: Membership, node: NodeName, t: Timings) -> Membership:
@@ -113,7 +134,9 @@ def refused(m: Membership, node: NodeName, t: Timings) -> Membership:
     That is given the time of an announced restart from the last heartbeat on, but only once in a while: a hamaild that
     crashes again and again serves nobody. A node that is missed already stays missed: its machine is booting.
     """
-    peer = m.peers[node]
+    peer = m.peers.get(node)
+    if peer is None:
+        return m
     again = peer.crashed_ns and peer.spoke_ns - peer.crashed_ns < t.settle_ms * MS
     catching_up = peer.spoke_ns - m.ticked_ns > STALL_MS * MS  # its last heartbeat may still be unread
     if peer.heartbeat is None or again or catching_up or missed(m, node, m.ticked_ns, t):
@@ -230,7 +253,7 @@ def accusers(m: Membership, node: NodeName, now_ns: int, t: Timings) -> tuple[No
             continue
         if node in missed_by(peer.heartbeat, t):
             result.append(name)
-    return tuple(sorted(result))
+    return tuple(sorted(m.voters.intersection(result)))
 
 
 def suspected(m: Membership, node: NodeName, now_ns: int, t: Timings) -> bool:
@@ -240,10 +263,10 @@ def suspected(m: Membership, node: NodeName, now_ns: int, t: Timings) -> bool:
 
 def enough(m: Membership, accusing: tuple[NodeName, ...]) -> bool:
     """Are these a majority of all voters?"""
-    return len(accusing) >= (len(m.peers) + 1) // 2 + 1
+    return len(accusing) >= m.majority
 
 
 def hears_majority(m: Membership, missing: frozenset[NodeName]) -> bool:
     """`missing`: everybody whom this node misses."""
-    heard = 1 + sum(1 for n, peer in m.peers.items() if n not in missing and peer.heartbeat is not None)
-    return heard >= (len(m.peers) + 1) // 2 + 1
+    heard = [n for n, peer in m.peers.items() if n not in missing and peer.heartbeat is not None]
+    return len(m.voters.intersection([m.me, *heard])) >= m.majority

@@ -16,6 +16,8 @@ from hamail.wording import say
 
 def refusal(state: ClusterState, sender: NodeName, command: c.AnyCommand) -> str:
     """Why `sender` may not have this in the log; empty when it may."""
+    if state.config.revision and sender not in state.spec.nodes:
+        return f"{sender} is not a node of this cluster"
     match RULES[type(command)].permission:
         case Permission.LEADER:
             return "only the leader of the log decides that"

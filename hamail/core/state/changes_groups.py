@@ -139,6 +139,8 @@ def _expired(d: Transaction, command: c.Grant) -> Evidence:
     why_not = no_expiry(d.spec.groups[name].requires, g, d.node(g.owner), d.maintenance)
     if why_not:
         raise Rejected(reason("refused.expiry_no_proof", owner=g.owner, group=name, why=why_not))
+    if command.voters_since != d.roster.since:  # a name may stand for another machine by now
+        raise Rejected(reason("refused.other_voters"))
     said_yes = set(command.voters) & set(d.spec.voters())
     if len(said_yes) < d.spec.majority():
         raise Rejected(reason("refused.too_few_expired", count=len(said_yes), owner=g.owner))

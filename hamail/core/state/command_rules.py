@@ -98,6 +98,8 @@ RULES: dict[type[c.AnyCommand], Rule] = {
         Permission.SUBJECT, "A copy is current once it has every write, and the primary waits for it again."
     ),
     c.SeedEnded: Rule(Permission.SUBJECT, "How a seed ended is told by the node that carried it out."),
+    c.GiveVote: Rule(Permission.LEADER, "A new machine counts in a majority only after it has caught up."),
+    c.VotersSeen: Rule(Permission.SUBJECT),
     c.WatchdogTold: Rule(
         Permission.LEADER, "Time proves that a lost node is out only if its watchdog was armed by its own last word."
     ),

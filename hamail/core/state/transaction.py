@@ -56,6 +56,7 @@ class Transaction:
         self.drills = state.drills
         self.incidents = state.incidents
         self.audit = state.audit
+        self.roster = state.roster
         self._moves = list(state.moves)
         self._events = list(state.events)
 
@@ -76,6 +77,7 @@ class Transaction:
             drills=self.drills,
             incidents=self.incidents,
             audit=self.audit,
+            roster=self.roster,
             scheduled=self.scheduled,
             moves=tuple(self._moves[-MOVES_KEPT:]),
             events=tuple(self._events[-EVENTS_KEPT:]),
@@ -99,6 +101,9 @@ class Transaction:
 
     def set_node(self, name: NodeName, **changes: Any) -> None:
         self._nodes[name] = replace(self.node(name), **changes)
+
+    def forget_node(self, name: NodeName) -> None:
+        self._nodes.pop(name, None)
 
     def resumed(self, node: NodeName) -> None:
         """The dead-man's switch of this node is in force."""

@@ -1,0 +1,313 @@
+"""`hamailctl node`: add, remove, replace and renumber nodes while the cluster runs."""
+
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from hamail.cli.app import JSON_SCHEMA, App, Exit, examples, json_option, order_options, pass_app, yes_option
+
+if TYPE_CHECKING:
+    from hamail.model.order_requests import NodeRequest
+    from hamail.model.roster import NodesPreview
+    from hamail.model.status import NodeView, Status
+
+POLL_S = 0.5
+LINK_S = 15.0  # for a renumbered node to be heard again
+ISSUER_TIMEOUT_S = 2.0
+QUESTIONS = {
+    "add": "Add {} to the cluster?",
+    "remove": "Remove {} from the cluster?",
+    "replace": "Forget the old machine {}, and wait for a new one?",
+    "renumber": "Renumber {}?",
+}
+Decorator = Callable[[Any], Any]
+
+
+def _options(*options: Decorator) -> Decorator:
+    def decorate(command: Any) -> Any:
+        for option in reversed(options):
+            command = option(command)
+        return command
+
+    return decorate
+
+
+def _plugs(_context: click.Context, _option: click.Parameter, given: tuple[str, ...]) -> dict[str, tuple[str, ...]]:
+    found: dict[str, tuple[str, ...]] = {}
+    for text in given:
+        device, _, plug = text.partition("=")
+        if not device or not plug:
+            raise click.BadParameter(f"{text!r} is not DEVICE=PLUG, as in pdu=3")
+        found[device] = (*found.get(device, ()), plug)
+    return found
+
+
+addresses = _options(
+    click.option("--address", metavar="IP", help="Where the other nodes reach it."),
+    click.option("--port", type=click.IntRange(1, 65_535), help="The port of its hamaild."),
+    click.option("--second-address", metavar="IP", help='Its address in a second network; "" for none.'),
+)
+machine = _options(
+    click.option(
+        "--plug",
+        "plugs",
+        metavar="DEVICE=PLUG",
+        multiple=True,
+        callback=_plugs,
+        help="Its plug on a fence device. Repeat it for each device and each power supply.",
+    ),
+    click.option("--watchdog-device", metavar="PATH", help='Default: as on the present servers; "" for none.'),
+    click.option("--virtual/--physical", default=None, help="Default: as the present servers."),
+)
+common = _options(
+    click.option(
+        "--file",
+        type=click.Path(path_type=Path),
+        help="The whole configuration after the change, if the options cannot express it.",
+    ),
+    click.option("--dry-run", is_flag=True, help="Only show what would change."),
+    click.option("--force", is_flag=True, help="Also when there are warnings."),
+    order_options,
+    yes_option,
+    json_option,
+    pass_app,
+)
+
+
+@click.group(
+    short_help="Add, remove, replace or renumber a node.",
+    epilog=examples("hamailctl node add n4 --address 10.0.0.14 --plug pdu=3", "hamailctl node remove n1"),
+)
+def node() -> None:
+    """Change the nodes while mail runs, one at a time. Run it on a mail server.
+
+    Each command shows what it would change and asks first. It updates the fence devices and the groups in the same step.
+    """
+
+
+@node.command(
+    epilog=examples(
+        "hamailctl node add n4 --address 10.0.0.14 --plug pdu=3", "hamailctl node add w2 --address 10.0.0.20 --witness"
+    )
+)
+@click.argument("name")
+@addresses
+@click.option("--witness", is_flag=True, help="It only votes.")
+@click.option("--group", "groups", metavar="GROUP", multiple=True, help="A group that it may run. Default: all.")
+@click.option("--no-group", is_flag=True, help="Do not put it into any group yet.")
+@machine
+@common
+def add(app: App, groups: tuple[str, ...], no_group: bool, **given: Any) -> None:
+    """Add the machine NAME. It votes only after it has joined and caught up; `node remove` cancels that."""
+    if not (given["address"] or given["file"]):
+        raise click.UsageError("--address is needed: where do the other nodes reach it?")
+    if groups and no_group:
+        raise click.UsageError("give either --group or --no-group")
+    _change(app, "add", groups=() if no_group else groups or None, **given)
+
+
+@node.command(epilog=examples('hamailctl node remove n1 --reason "end of its lease"'))
+@click.argument("name")
+@common
+def remove(app: App, **given: Any) -> None:
+    """Remove the node NAME. It must not run a group. Its certificate stops counting."""
+    _change(app, "remove", **given)
+
+
+@node.command(epilog=examples("hamailctl node replace n2", "hamailctl node replace n3 --address 192.0.2.7"))
+@click.argument("name")
+@addresses
+@machine
+@click.option("--i-know-it-is-off", "typed", metavar="NAME", default="", help="The name again, if it was not fenced.")
+@common
+def replace(app: App, **given: Any) -> None:
+    """Put a new machine in the place of NAME, which must be off. The old machine's certificate stops counting."""
+    _change(app, "replace", **given)
+
+
+@node.command(
+    epilog=examples("hamailctl node renumber n2 --address 10.0.1.12", "hamailctl node renumber n2 --port 7500")
+)
+@click.argument("name")
+@addresses
+@common
+def renumber(app: App, **given: Any) -> None:
+    """Give NAME another address, port or second address. Add the address to the machine first, next to the old one."""
+    if all(given[key] is None for key in ("address", "port", "second_address", "file")):
+        raise click.UsageError("give --address, --port or --second-address")
+    _change(app, "renumber", **given)
+
+
+@node.command(name="list", epilog=examples("hamailctl node list"))
+@json_option
+@pass_app
+def list_command(app: App) -> None:
+    """The nodes with their addresses, and which of them vote."""
+    spec, heard = app.client.state().spec, {view.name: view.alive for view in app.client.status().nodes}
+    rows: list[dict[str, Any]] = [
+        {
+            "name": name,
+            "address": one.address,
+            "port": one.port,
+            "second_address": one.second or "",
+            "witness": one.witness,
+            "votes": name not in spec.joining,
+            "heard": heard.get(name, False),
+        }
+        for name, one in sorted(spec.nodes.items())
+    ]
+    if app.json:
+        app.emit({"schema": JSON_SCHEMA, "nodes": rows, "majority": spec.majority()})
+    table = [
+        (
+            row["name"],
+            "witness" if row["witness"] else "mail server",
+            " and ".join(filter(None, (row["address"], row["second_address"]))),
+            f"port {row['port']}",
+            ("votes" if row["votes"] else "joining") + ("" if row["heard"] else ", not heard"),
+        )
+        for row in rows
+    ]
+    for cells in table:
+        app.say("  ".join(cell.ljust(max(len(row[n]) for row in table)) for n, cell in enumerate(cells)).rstrip())
+    app.say(f"A majority is {spec.majority()} of {len(spec.voters())}." if rows else "The cluster has not started yet.")
+
+
+def _change(app: App, what: Any, *, name: str, file: Path | None, dry_run: bool, yes: bool, **given: Any) -> None:
+    from msgspec.structs import replace as changed
+
+    from hamail.cli.config import read_file
+    from hamail.model.order_requests import NodeRequest
+
+    order = NodeRequest(what=what, node=name, source=read_file(app, file) if file else "", **given)
+    body: dict[str, Any] = {"schema": JSON_SCHEMA, "node": name, "changes": [], "notes": [], "next": []}
+    if not order.request or dry_run:  # a retry is not examined again: it may have been carried out already
+        order, found = _examined(app, order, asking=not (yes or dry_run), waiting=not dry_run)
+        body |= {"changes": found.changes, "notes": (*found.warnings, *found.notes)}
+        if dry_run:
+            if app.json:
+                app.emit({**body, "result": "possible", "request": "", "revision": found.revision})
+            app.say("Nothing was changed (--dry-run).")
+            return
+        app.confirm(QUESTIONS[what].format(name), yes)
+        order = changed(order, expected_revision=found.revision)
+    done = app.client.order(order)
+    revision = app.client.config().config.revision
+    app.say(f"Done: revision {revision} of the configuration is in force.", "bold green")
+    body["next"] = _afterwards(app, order, done.index)
+    if app.json:
+        app.emit({**body, "result": "done", "request": done.request, "revision": revision})
+
+
+def _examined(app: App, order: "NodeRequest", *, asking: bool, waiting: bool) -> "tuple[NodeRequest, NodesPreview]":
+    """Shows what would change. Ends the command if it cannot be done."""
+    from msgspec.structs import replace as changed
+
+    from hamail.model.roster import NodesPreview
+
+    found = app.client.ask("nodes/check", order, NodesPreview)
+    if found.early and waiting:
+        app.say("Waiting until the last change of the nodes is complete ...", "dim")
+        deadline_s = time.monotonic() + 2 * app.client.timings().timings.wait_ms / 1000 + LINK_S
+        while found.early and time.monotonic() < deadline_s:
+            time.sleep(POLL_S)
+            found = app.client.ask("nodes/check", order, NodesPreview)
+    if found.unproven and asking:
+        click.echo(f"{order.node} was not fenced. Make sure that it is off, and that it stays off.", err=True)
+        try:
+            typed = click.prompt("Type its name to confirm that", default="", show_default=False, err=True)
+        except click.Abort:
+            typed = ""
+        order = changed(order, typed=typed if typed == order.node else "")
+        found = app.client.ask("nodes/check", order, NodesPreview)
+    error = f"{order.node} cannot be {order.what.removesuffix('e')}ed; nothing was changed"
+    if found.refusals:
+        app.end(Exit.REFUSED, error, found.refusals)
+    found = _with_authority(app, order, found)
+    if found.warnings and not order.force:
+        app.end(Exit.REFUSED, error, found.warnings, hint="To do it anyway, add --force")
+    app.times.keep(*found.changes)
+    app.say(f"Changes against revision {found.revision}:" if found.changes else "The configuration stays as it is.")
+    for line in found.changes:
+        app.say(f"  {line}")
+    for line in (*found.warnings, *found.notes):
+        app.say(f"! {line}", "yellow")
+    return order, found
+
+
+def _with_authority(app: App, order: "NodeRequest", found: "NodesPreview") -> "NodesPreview":
+    """Without the certificate authority no certificate is renewed, and no machine can join."""
+    from concurrent.futures import ThreadPoolExecutor
+
+    from msgspec.structs import replace as changed
+
+    if order.what != "remove":
+        return found
+    nodes = app.client.status().nodes
+    with ThreadPoolExecutor() as pool:
+        keepers = [view.name for view, keeps in zip(nodes, pool.map(_keeps_authority, nodes), strict=True) if keeps]
+    if keepers != [order.node]:
+        return found
+    warning = (
+        f"{order.node} has the cluster's certificate authority. Move it first; on another mail server, as root: "
+        f"ssh {order.node} tar -C /var/lib -c hamail-issuer | tar -C /var/lib -x && "
+        "systemctl enable --now hamail-issuer.socket"
+    )
+    return changed(found, warnings=(*found.warnings, warning))
+
+
+def _keeps_authority(view: "NodeView") -> bool:
+    import socket
+
+    from hamail.enrol.messages import DEFAULT_PORT
+
+    try:
+        if view.alive:
+            socket.create_connection((view.address, DEFAULT_PORT), ISSUER_TIMEOUT_S).close()
+    except OSError:
+        return False
+    return view.alive
+
+
+def _afterwards(app: App, order: "NodeRequest", index: int) -> list[str]:
+    """Says what is left to do. Returns the commands for it."""
+    from hamail.cli import token
+
+    name, spec = order.node, app.client.state().spec
+    has_authority = os.geteuid() == 0 and (token.KEEP / "state.json").exists()
+    if has_authority:
+        _, me = token.here(app, "")
+    if order.what == "renumber":
+        _wait_for_link(app, name, index)
+        return []
+    if order.what == "remove":
+        command = "systemctl disable --now hamaild hamail-executor hamail-renew.timer"
+        app.say(f"The voters are {', '.join(spec.voters())}. If {name} is still running, stop hamail there:")
+    elif name not in spec.joining:
+        return []
+    elif has_authority and me != name:
+        witness = spec.nodes[name].witness
+        command = token.join_command(token.open_token(app, spec, me, node=name, witness=witness), witness)
+        app.say(f"{name} votes as soon as it has joined. Install hamail on it, and run there within 30 minutes:")
+    else:
+        command = f"hamailctl token create --node {name}"
+        app.say(f"{name} votes as soon as it has joined. To let it join, run on the node with the authority:")
+    app.say(f"  {command}")
+    return [command]
+
+
+def _wait_for_link(app: App, name: str, index: int) -> None:
+    def arrived(status: "Status") -> bool:
+        return any(view.name == name and view.alive and view.applied >= index for view in status.nodes)
+
+    deadline_s = time.monotonic() + LINK_S
+    while not arrived(app.client.status()):
+        if time.monotonic() > deadline_s or not any(n.name == name and n.alive for n in app.client.status().nodes):
+            app.say(f"{name} has not confirmed it yet. Keep its old address until hamailctl status shows it.", "yellow")
+            return
+        time.sleep(POLL_S)
+    app.say(f"{name} has the new settings. Check its links with hamailctl doctor before you remove an old address.")

@@ -1,0 +1,95 @@
+"""Keeps a node's majorities in step with the nodes that the log names, and brings a change of them to its end."""
+
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from hamail.core.engine.leader import Leader
+from hamail.core.node.context import Context, Host
+from hamail.core.quorum import lease, membership
+from hamail.core.quorum.clocks import Clocks
+from hamail.core.quorum.lease import MS
+from hamail.core.state.changes_roster import unsettled
+from hamail.model import commands as c
+from hamail.model.ids import NodeName
+from hamail.model.roster import Roster
+from hamail.model.spec import ClusterSpec
+
+
+class RosterDuty:
+    def __init__(
+        self,
+        ctx: Context,
+        host: Host,
+        lead: Leader,
+        clocks: Clocks,
+        bootstrap: ClusterSpec,
+        fail: Callable[[str], None],
+    ) -> None:
+        self.ctx = ctx
+        self._host = host
+        self._lead = lead
+        self._clocks = clocks
+        self._bootstrap = bootstrap
+        self._fail = fail
+        self._roster = Roster()
+        self._since_ns = ctx.now_ns  # from when on this node counts by the present voters
+
+    def follow(self) -> None:
+        """The nodes may have changed, or this node has just caught up."""
+        ctx, spec, roster = self.ctx, self.ctx.spec, self.ctx.state.roster
+        # Until it has caught up, the state may be older than the list of nodes that this process was started with.
+        nodes = {*spec.nodes, *(() if ctx.caught_up else self._bootstrap.nodes)}
+        gone = {name for name, number in roster.retired.items() if self._roster.retired.get(name) != number}
+        ctx.members = membership.regroup(ctx.members, nodes, spec.voters(), gone, ctx.now_ns)
+        self._clocks.count(spec.voters())
+        if roster.since != self._roster.since:
+            self._count_anew()
+        self._roster = roster
+        if ctx.caught_up and ctx.me not in spec.nodes:
+            self._fail(removed(ctx.me, spec.name))
+        elif ctx.caught_up and not roster.changed and set(spec.nodes) != set(self._bootstrap.nodes):
+            theirs, ours = ", ".join(sorted(spec.nodes)), ", ".join(sorted(self._bootstrap.nodes))
+            self._fail(f"the configuration file of this node names {ours}, but the cluster consists of {theirs}")
+
+    def _count_anew(self) -> None:
+        """Answers of the former voters do not add up with those of the present ones. Leases run on to their end."""
+        self._since_ns = self.ctx.now_ns
+        self._host.leases = {name: replace(o, promised={}) for name, o in self._host.leases.items()}
+        self._lead.forget_releases()
+
+    @property
+    def waiting(self) -> bool:
+        """Does the next change wait for this node?"""
+        return bool(self._roster.since) and self.ctx.me in unsettled(self.ctx.state)
+
+    def step(self) -> None:
+        ctx = self.ctx
+        if not ctx.caught_up:
+            return
+        if self.waiting and ctx.now_ns - self._since_ns >= lease.hold_ms(ctx.state, ctx.timings) * MS:
+            since = self._roster.since
+            ctx.propose(f"voters seen {since}", c.VotersSeen(at_ms=ctx.at_ms, node=ctx.me, since=since))
+        for name in ctx.spec.joining if ctx.leading else ():
+            if self._is_ready(name) and not unsettled(ctx.state):
+                ctx.propose(
+                    f"vote for {name}", c.GiveVote(at_ms=ctx.at_ms, node=name, since=self._roster.changed[name])
+                )
+
+    def _is_ready(self, name: NodeName) -> bool:
+        """It has caught up, and has a link both ways with every node that this one hears."""
+        ctx = self.ctx
+        beats = {n: p.heartbeat for n, p in ctx.members.peers.items() if p.heartbeat and n not in ctx.missed()}
+        beat = beats.pop(name, None)
+        if beat is None or not beat.ready or beat.restarting_ms or beat.applied < self._roster.changed[name]:
+            return False
+        limit_ms = ctx.timings.detection_ms // 2
+        hears = all(beat.silent_ms.get(other, limit_ms) < limit_ms for other in (ctx.me, *beats))
+        return hears and all(other.silent_ms.get(name, limit_ms) < limit_ms for other in beats.values())
+
+
+def removed(node: NodeName, cluster: str) -> str:
+    return (
+        f"{node} was removed from cluster {cluster} and takes no part in it. To stop hamail here: "
+        "systemctl disable --now hamaild hamail-executor hamail-renew.timer"
+    )

@@ -1,0 +1,156 @@
+"""Where the other nodes are. hamaild must know that before it can read the log, and cannot write cluster.toml.
+
+So it keeps what the log has changed in a file of its own. An entry that somebody has edited in cluster.toml since then
+wins: that is the way back for a node that can no longer reach the others.
+"""
+
+import asyncio
+from collections.abc import Mapping
+from pathlib import Path
+
+import msgspec
+import structlog
+from msgspec import Struct
+from msgspec.structs import replace
+
+from hamail.core.engine.engine import Engine
+from hamail.disk import RealDisk, write_whole
+from hamail.model.ids import LogIndex, NodeName
+from hamail.model.spec import NodeSpec
+from hamail.model.state import ClusterState
+from hamail.tasks import Supervisor
+from hamail.transport.transport import Transport
+
+FILE = "nodes.json"
+FAREWELL_S = 2.0  # a removed node stays connected for so long, to learn of its removal
+RETRY_S = 2.0
+
+log = structlog.get_logger("hamail")
+
+
+class Book(Struct, frozen=True, kw_only=True):
+    nodes: dict[NodeName, NodeSpec]
+    configured: dict[NodeName, NodeSpec]  # what cluster.toml said
+    index: LogIndex = 0  # of the last change of the nodes that is in it
+    retired: dict[NodeName, int] = {}  # see `Roster`
+
+
+def load(path: Path, configured: dict[NodeName, NodeSpec]) -> Book:
+    try:
+        book = msgspec.json.decode(path.read_bytes(), type=Book)
+    except FileNotFoundError:
+        return Book(nodes=configured, configured=configured)
+    except (OSError, msgspec.MsgspecError) as error:
+        log.warning("the saved list of nodes cannot be read; using cluster.toml", path=str(path), reason=str(error))
+        return Book(nodes=configured, configured=configured)
+    edited = {name: node for name, node in configured.items() if _place(node) != _place(book.configured.get(name))}
+    return replace(book, nodes=book.nodes | edited, configured=configured)
+
+
+def followed(book: Book, state: ClusterState, *, caught_up: bool) -> Book:
+    """A node that has not caught up may be replaying changes that were undone later: it only gains peers."""
+    roster, nodes = state.roster, state.spec.nodes
+    newer = {name for name, index in roster.changed.items() if index > book.index}
+    retired = book.retired | {name: n for name, n in roster.retired.items() if name in newer}
+    if not caught_up:
+        return replace(book, nodes={name: nodes[name] for name in newer & nodes.keys()} | book.nodes, retired=retired)
+    if not roster.changed:
+        return book
+    known = {name: node if name in newer else book.nodes.get(name, node) for name, node in nodes.items()}
+    return replace(book, nodes=known, index=max(roster.changed.values()), retired=retired)
+
+
+def _place(node: NodeSpec | None) -> tuple[str, int, str | None] | None:
+    return None if node is None else (node.address, node.port, node.second)
+
+
+class AddressBook:
+    """Keeps the transport and the file in step with the log."""
+
+    def __init__(self, book: Book, path: Path, engine: Engine, transport: Transport, bind_address: str | None) -> None:
+        self._book = self._saved = book
+        self._path = path
+        self._engine = engine
+        self._transport = transport
+        self._bind_address = bind_address
+        self._looked: object = None
+        self._leaving: dict[NodeName, NodeSpec] = {}
+        self._revoked: Mapping[NodeName, int] = {}
+        self._bound = _place(book.nodes.get(engine.me))
+        self._changed = asyncio.Event()
+        self._tasks = Supervisor()
+        self.revoke({})
+
+    def start(self) -> None:
+        self._tasks.restart_on_failure("address book", self._keep)
+
+    async def stop(self) -> None:
+        await self._tasks.stop()
+
+    def revoke(self, below: Mapping[NodeName, int]) -> None:
+        """`below`: what the authority has revoked. The log ends the certificates of former machines as well."""
+        self._revoked, retired = below, self._book.retired
+        leaving = self._leaving.keys()
+        ended = {name: max(number, below.get(name, 0)) for name, number in retired.items() if name not in leaving}
+        self._transport.revoke({**below, **ended})
+
+    def follow(self) -> None:
+        """After the log has applied something."""
+        engine = self._engine
+        look = (engine.state.roster.changed, engine.caught_up)
+        if look == self._looked:
+            return
+        self._looked = look
+        before, self._book = self._book, followed(self._book, engine.state, caught_up=engine.caught_up)
+        if self._book != before:
+            self._leaving |= {name: node for name, node in before.nodes.items() if name not in self._book.nodes}
+            self._leaving = {name: node for name, node in self._leaving.items() if name not in self._book.nodes}
+            self._connect()
+            self._changed.set()
+
+    def _connect(self) -> None:
+        me, nodes = self._engine.me, self._leaving | self._book.nodes
+        others = {name: node for name, node in nodes.items() if name != me and me in nodes}
+        self._transport.set_peers(
+            {name: (node.address, node.port) for name, node in others.items()},
+            {name: (node.second, node.port) for name, node in others.items() if node.second},
+        )
+        self.revoke(self._revoked)
+        own = self._book.nodes.get(me)
+        if own is None or _place(own) == self._bound:
+            return
+        try:
+            second = (own.second, own.port) if own.second else None
+            self._transport.rebind((self._bind_address or own.address, own.port), second)
+            self._bound = _place(own)
+        except OSError as error:
+            log.warning("this node cannot listen on its new address yet", address=own.address, reason=str(error))
+
+    async def _keep(self) -> None:
+        while True:
+            await self._changed.wait()
+            self._changed.clear()
+            await self._save()
+            if leaving := set(self._leaving):
+                await asyncio.sleep(FAREWELL_S)
+                self._leaving = {name: node for name, node in self._leaving.items() if name not in leaving}
+                self._connect()
+            own = self._book.nodes.get(self._engine.me)
+            if self._unsaved or (own is not None and _place(own) != self._bound):
+                await asyncio.sleep(RETRY_S)
+                self._connect()
+                self._changed.set()
+
+    @property
+    def _unsaved(self) -> bool:
+        return self._engine.caught_up and self._book != self._saved
+
+    async def _save(self) -> None:
+        book = self._book
+        if not self._unsaved:
+            return
+        try:
+            await asyncio.to_thread(write_whole, RealDisk(), self._path, msgspec.json.encode(book))
+            self._saved = book
+        except OSError as error:
+            log.warning("the list of nodes cannot be saved", path=str(self._path), reason=error.strerror)

@@ -1,0 +1,67 @@
+"""Adding, removing, replacing and renumbering nodes."""
+
+WORDING = {
+    "event.node_added": "{node} ({address}) was added. It does not vote until it has joined and caught up.",
+    "event.node_removed": "{node} was removed. The voters are {voters:series}.",
+    "event.node_replaced": "{node} is being replaced. The new machine ({address}) votes when it has caught up.",
+    "event.node_renumbered": "{node} is now at {address}, port {port}<<, and at {also}>>.",
+    "event.node_votes": "{node} has caught up and votes. The voters are {voters:series}.",
+    "copy.replaced": "its machine is being replaced",
+    "unready.joining": "waiting for the new machine; hamailctl token create --node {node} lets it join",
+    "refused.voters_unsettled": (
+        "the last change of the nodes is not complete until {owners:series} has confirmed it, which takes as long as "
+        "a lease; if that node is down, its groups must start elsewhere first"
+    ),
+    "refused.not_joining": "{node} is not waiting for a vote",
+    "refused.other_voters": "the voters have changed in the meantime",
+    "refused.node_exists": "{node} is a node already; for a new machine of that name use hamailctl node replace {node}",
+    "refused.other_nodes_too": "the configuration must {what} {node} and leave all other nodes as they are",
+    "refused.too_few_nodes": (
+        "a cluster needs three nodes; run hamailctl node add first, or use hamailctl node replace {node}"
+    ),
+    "refused.role_changes": "a witness cannot become a mail server or the reverse; remove {node} and add it again",
+    "refused.more_than_addresses": "renumbering changes only the addresses and the port of {node}",
+    "refused.nodes_in_maintenance": "the cluster is in maintenance; end that first: hamailctl maintenance off",
+    "refused.one_change_at_a_time": (
+        "{node} has not finished joining, and nodes change one at a time; wait for it, or cancel that with "
+        "hamailctl node remove {node}"
+    ),
+    "refused.node_has_group": "{node} has the group {group} ({phase})",
+    "remedy.move_group_away": "move it first: hamailctl switchover {group}",
+    "remedy.see_why": "hamailctl why {group} says what it is waiting for",
+    "refused.only_current_copy": (
+        "{node} has the only current copy of {resource}; let another copy catch up, or accept an old one with "
+        "hamailctl copies use {group} NODE"
+    ),
+    "refused.node_outlived_fence": (
+        "{node} kept running after it was fenced and may still write to the storage; switch it off, then run "
+        "hamailctl fence trust {node}"
+    ),
+    "refused.node_switches_on": "{node} is switching {target} on; wait until that is done",
+    "refused.node_in_drill": "{node} is part of a drill; end it first: hamailctl drill --abort",
+    "refused.node_scheduled": "a move of {group} to {node} is scheduled; cancel it first: hamailctl cancel {order}",
+    "order.nodes_unchanged": "the nodes were not changed",
+    "nodes.other_name": "the name of the cluster cannot be changed; it is {name}",
+    "nodes.use_add": "{node} is not a node; to add it: hamailctl node add {node} --address {address}{witness: --witness|}",
+    "nodes.use_remove": "the node {node} is missing; to remove it: hamailctl node remove {node}",
+    "nodes.use_renumber": "{node} has another address or port; to change that: hamailctl node renumber {node}",
+    "nodes.use_replace": "{node} has other settings; they change with its machine: hamailctl node replace {node}",
+    "nodes.keep_them": "to keep the nodes as they are, copy them from the output of hamailctl config show",
+    "nodes.same_addresses": "{node} has these addresses already",
+    "nodes.no_majority_after": (
+        "only {heard:series} of the voters {voters:series} can be heard, which would not be a majority; "
+        "bring the others back first"
+    ),
+    "nodes.still_heard": "{node} is running; switch it off first, or add the new machine under another name",
+    "nodes.not_proven_off": ("nothing proves that {node} is off; check that it is, then add --i-know-it-is-off {node}"),
+    "nodes.replication_addresses": (
+        "{resource} of {group} replicates to the old address of {node}, and hamail does not change its settings; "
+        "correct them yourself"
+    ),
+    "nodes.no_standby_after": "no other node could take over {group} afterwards",
+    "nodes.even": "{count} voters survive no more failures than {fewer}; an odd number is better in the long run",
+    "nodes.absent": (
+        "{nodes:series} cannot be heard; if it does not find the others when it is back, copy the output of "
+        "hamailctl config show to its /etc/hamail/cluster.toml and restart hamaild there"
+    ),
+}
