@@ -25,6 +25,7 @@ from simulator.ending import EndingLines
 from simulator.fence_device import Mood
 from simulator.machine import Machine
 from simulator.script_copies import CopyLines
+from simulator.script_nodes import NodeLines
 from simulator.script_policy import PolicyLines, budgets, quarantine
 from simulator.spec import cluster, replicated
 from simulator.world import WALL_START_MS, World
@@ -53,6 +54,7 @@ class Script:
             *PolicyLines(self).commands,
             *EndingLines(self).commands,
             *CopyLines(self).commands,
+            *NodeLines(self).commands,
             (r"cluster (.+)", self._cluster),
             (r"start(?: (.+))?", self._start),
             (r"run until (\S+) active(?: on (\S+))?(?: within (\S+))?", self._until_active),
@@ -170,9 +172,11 @@ class Script:
             spec = changed(spec, {"detection": given.pop("detection")})
         dogs = frozenset(x for x in given.pop("watchdogs", "").split(",") if x)
         seed = int(given.pop("seed", "1"))
+        outside = frozenset(x for x in given.pop("outside", "").split(",") if x)
+        real_log = given.pop("log", "") == "raft"
         if given:
             raise ScriptError(f"unknown words: {', '.join(given)}")
-        self._world = World(spec, seed=seed, watchdogs=dogs)
+        self._world = World(spec, seed=seed, watchdogs=dogs, outside=outside, log="raft" if real_log else "perfect")
 
     def _start(self, names: str | None) -> None:
         for name in names.split(",") if names else sorted(self.world.machines):

@@ -117,5 +117,5 @@ def _majority(daemon: "Daemon") -> bool:
     e, world = daemon.engine, daemon.m.world
     if world.log.leader is None or not world.network.both_ways(daemon.m.name, world.log.leader):
         return False
-    heard = sum(1 for n in e.members.peers if not membership.missed(e.members, n, e.now_ns, e.timings))
-    return (heard + 1) * 2 > len(e.members.peers) + 1
+    heard = sum(1 for n in e.members.voters if not membership.missed(e.members, n, e.now_ns, e.timings))
+    return heard >= e.members.majority and e.me in world.members.nodes

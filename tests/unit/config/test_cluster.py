@@ -40,6 +40,7 @@ def test_what_is_good_is_read_in_full():
 
 
 ACCEPTED = {
+    "four voters, on the way to another three": changed((WITNESS, more_nodes(4))),
     "five voters": changed((WITNESS, more_nodes(4, 5))),
     "seven voters": changed((WITNESS, more_nodes(4, 5, 6, 7))),
     "fast": changed(('"1s"', '"300ms"')),
@@ -145,7 +146,6 @@ REFUSED = {
         "1 node: the loss of one would leave no majority",
     ),
     "two voters": ([(WITNESS, "")], "nodes", "2 nodes: the loss of one would leave no majority; add a witness"),
-    "four voters": ([(WITNESS, more_nodes(4))], "nodes", "4 nodes: an even number can split into halves"),
     "nine voters": ([(WITNESS, more_nodes(4, 5, 6, 7, 8, 9))], "nodes", "9 nodes: at most 7"),
     "host name for an address": ([("10.0.0.12", "n2.example.org")], "nodes.n2.address", "is not a numeric IP address"),
     "one address twice": ([("10.0.0.12", "10.0.0.11")], "nodes.n2.address", "10.0.0.11 is the address of n1 as well"),
