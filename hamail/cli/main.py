@@ -37,6 +37,7 @@ COMMANDS = {
     "join": "hamail.cli.setup:join",
     "maintenance": "hamail.cli.maintenance:maintenance",
     "metrics": "hamail.cli.metrics:metrics",
+    "node": "hamail.cli.nodes:node",
     "notify": "hamail.cli.notify:notify",
     "page": "hamail.cli.page.command:page",
     "pki": "hamail.cli.pki:pki",

@@ -111,6 +111,8 @@ class CommandBuilder:
                 return self._drill(body)
             case r.CopyRequest():
                 return self._copies(body)
+            case r.NodeRequest():
+                raise AssertionError("hamail.control.nodes builds it, after asking the other nodes")
             case r.EndDrillRequest():
                 return c.EndDrill(**head)
             case r.DrillRecordRequest():

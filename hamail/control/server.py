@@ -42,7 +42,7 @@ BUSY_ANSWER = (
     b'"request":"","schema":1}'
 )
 MAY_LOOK_ONLY = ("GET", "HEAD")
-CHECKS = (f"{PREFIX}/moves/check", f"{PREFIX}/config/check")  # POST, but they change nothing
+CHECKS = tuple(f"{PREFIX}/{what}/check" for what in ("moves", "config", "nodes"))  # POST, but they change nothing
 
 log = structlog.get_logger(__name__)
 

@@ -11,12 +11,12 @@ from hamail.control.api import GIVEN, Why
 from hamail.control.port import NotProposed
 from hamail.core.decide import no_successor, placement, power_back, retries
 from hamail.core.decide.facts import Facts, NodeFacts
+from hamail.core.decide.node_hints import other_nodes
 from hamail.core.engine import editions
 from hamail.core.orders import config_effects, preflight, preflight_source
 from hamail.core.quorum import links
 from hamail.core.state import decision_record, evidence_rules, failure_policy, refuted_fences
 from hamail.core.state.authorization import operator_refusal
-from hamail.core.state.changes_orders import NODES_ARE_FIXED
 from hamail.core.state.shutdown_reasons import told
 from hamail.core.why import copy_view, explain, explain_event, group_view, policy_view
 from hamail.daemon.config_checks import ConfigChecks, too_large
@@ -119,10 +119,10 @@ class DaemonBackend:
             return None, tuple(f"{p.place}: {p.reason}" for p in e.problems), ()
         if large := too_large(spec, source):
             return None, (f"{GIVEN}: {large}",), ()
+        if state.config.revision and (hints := other_nodes(state.spec, spec)):
+            return None, tuple(map(say, hints)), ()
         if unusable := self._configs.own(spec):
             return None, unusable, ()
-        if state.config.revision and (spec.name, spec.nodes) != (state.spec.name, state.spec.nodes):
-            return None, (say(NODES_ARE_FIXED),), ()
         changes = tuple(diff(state.spec, spec))
         return spec, (), changes or ((TEXT_ONLY,) if source != state.config.source else ())
 
@@ -185,7 +185,7 @@ class DaemonBackend:
         facts = engine.facts()
         health = self._shell.health()
         spec = state.spec if state.config.revision else engine.bootstrap
-        heard = sum(1 for n in spec.nodes if facts.node(n).alive)
+        heard = sum(1 for n in spec.voters() if facts.node(n).alive)
         ends = self._certificates_end()
         return Status(
             schema=STATUS_SCHEMA,
@@ -229,6 +229,8 @@ class DaemonBackend:
         configured = spec.nodes[name].watchdog_device is not None
         wrong = {device: say(why) for device, why in distrust.items()}
         detail = heard.why if n.left is None else told(n.left, heard.alive, back, state.maintenance.on)
+        if name in spec.joining and not heard.alive:
+            detail = reason("unready.joining", node=name)
         off, ran_on = power_back.words(state, name, facts.at_ms), refuted_fences.words(name, n)
         return NodeView(
             name=name,
@@ -271,6 +273,7 @@ class DaemonBackend:
             applied=state.applied if name == self._engine.me else (beat.applied if beat else 0),
             certificate_expires_ms=ends_ms,
             certificate_revoked=name in self._revoked(),
+            joining=name in spec.joining,
         )
 
     def _group(self, state: ClusterState, facts: Facts, name: GroupName) -> GroupView:

@@ -43,6 +43,9 @@ from hamail.model.power_commands import RequestPowerOn as RequestPowerOn
 from hamail.model.power_commands import TrustFence as TrustFence
 from hamail.model.power_commands import WatchdogTold as WatchdogTold
 from hamail.model.reason import Text
+from hamail.model.roster import ChangeNodes as ChangeNodes
+from hamail.model.roster import GiveVote as GiveVote
+from hamail.model.roster import VotersSeen as VotersSeen
 from hamail.model.shutdown_commands import Leave as Leave
 from hamail.model.shutdown_commands import Stay as Stay
 from hamail.model.spec import ClusterSpec
@@ -82,6 +85,7 @@ class Grant(Command, frozen=True, kw_only=True, tag="grant"):
     evidence: Evidence
     sentence: Text = ""
     voters: tuple[NodeName, ...] = ()  # who said that their promise has run out (Evidence.EXPIRED)
+    voters_since: LogIndex = 0  # `Roster.since` when they said so
     unheard: tuple[NodeName, ...] = ()  # joined, but lost: nobody can ask them what is left over there
     served_ms: int = 0  # the last moment at which the group is known to have been served; 0: not known
 
@@ -352,6 +356,9 @@ AnyCommand: TypeAlias = (
     | CopyCurrent
     | ChangeCopy
     | SeedEnded
+    | ChangeNodes
+    | GiveVote
+    | VotersSeen
 )
 
 

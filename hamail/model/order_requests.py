@@ -157,8 +157,28 @@ class CopyRequest(Request, frozen=True, kw_only=True):
     resource: ResourceName = ""  # "": every replicated resource of the group
 
 
+class NodeRequest(Request, frozen=True, kw_only=True):
+    """Change one node, by these settings or by `source`. None leaves a setting as it is, "" removes it."""
+
+    what: Literal["add", "remove", "replace", "renumber"]
+    node: NodeName
+    address: str | None = None
+    port: int | None = None
+    second_address: str | None = None
+    witness: bool = False
+    virtual: bool | None = None
+    watchdog_device: str | None = None
+    plugs: dict[DeviceName, tuple[str, ...]] = {}
+    groups: tuple[GroupName, ...] | None = None  # that a new mail server may run; None: all
+    source: str = ""  # the whole configuration afterwards
+    typed: NodeName = ""  # its name again: an operator vouches that the machine to be replaced is off
+    expected_revision: int | None = None
+    force: bool = False
+
+
 AnyOrder: TypeAlias = (
     MoveRequest
+    | NodeRequest
     | StandbyRequest
     | MaintenanceRequest
     | ClearRequest

@@ -164,6 +164,14 @@ ORDERS = (
         rule="A drill does to a node what a failure would do; what follows is decided as in earnest.",
     ),
     Order(
+        "node",
+        path="nodes",
+        request=r.NodeRequest,
+        command=c.ChangeNodes,
+        permission=Permission.MAIL_NODE,
+        rule="Nodes change one at a time, so that every majority before a change overlaps every majority after it.",
+    ),
+    Order(
         "drill --abort",
         path="drills/end",
         request=r.EndDrillRequest,

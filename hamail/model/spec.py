@@ -4,9 +4,11 @@ Durations are integers that carry their unit in the name. `hamail.config` makes 
 only reads them.
 """
 
+from collections.abc import Iterable
 from enum import StrEnum
 
 from msgspec import UNSET, Struct, UnsetType
+from msgspec.structs import replace
 
 from hamail.model.channels import NotifySpec
 from hamail.model.ids import DeviceName, GroupName, NodeName, ResourceName
@@ -144,12 +146,22 @@ class ClusterSpec(Struct, frozen=True, kw_only=True):
     power_on_after_fence: bool = True  # a server that hamail has cut off is switched on again after the takeover
     notify: NotifySpec | UnsetType = UNSET
 
+    non_voters: tuple[NodeName, ...] | UnsetType = UNSET  # set by the log, never by the file: see `joining`
+
+    @property
+    def joining(self) -> tuple[NodeName, ...]:
+        """New machines, which count in no majority until they have caught up."""
+        return self.non_voters or ()
+
+    def with_joining(self, nodes: Iterable[NodeName]) -> "ClusterSpec":
+        return replace(self, non_voters=tuple(sorted(nodes)) or UNSET)
+
     def voters(self) -> tuple[NodeName, ...]:
-        """Every node votes; the order is by name so that it is the same everywhere."""
-        return tuple(sorted(self.nodes))
+        """By name, so that the order is the same everywhere."""
+        return tuple(sorted(self.nodes.keys() - self.joining))
 
     def majority(self) -> int:
-        return len(self.nodes) // 2 + 1
+        return len(self.voters()) // 2 + 1
 
     def devices_for(self, target: NodeName) -> tuple[FenceDeviceSpec, ...]:
         """One device for each way to fence `target`, by level, then by name.

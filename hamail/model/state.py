@@ -15,6 +15,7 @@ from hamail.model.ids import DeviceName, Epoch, GroupName, LogIndex, NodeName, R
 from hamail.model.orders import RestartOrder, ScheduledMove
 from hamail.model.power import Cut, PowerOn, Refuted, Said
 from hamail.model.reason import Reason, Text
+from hamail.model.roster import Roster
 from hamail.model.spec import ClusterSpec
 
 EVENTS_KEPT = 1000
@@ -335,6 +336,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     drills: tuple[DrillRecord, ...] = ()  # newest last, bounded
     incidents: tuple[Incident, ...] = ()  # newest last, bounded
     audit: dict[NodeName, AuditHead] = {}  # how far each node's own trail had grown
+    roster: Roster = Roster()  # how the nodes have changed
     requests: tuple[tuple[RequestId, LogIndex, Text], ...] = ()  # answered requests, so that a retry is safe
 
     def group(self, name: GroupName) -> GroupState:

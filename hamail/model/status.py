@@ -47,6 +47,7 @@ class NodeView(Struct, frozen=True, kw_only=True):
     version: str = ""
     applied: LogIndex = 0
     certificate_expires_ms: int = 0  # wall clock; 0: not known, for no link to it is up
+    joining: bool = False  # a new machine that does not vote yet, and may not have been set up at all
     certificate_revoked: bool = False  # it shows one that was revoked; false when it shows none
     cut: Cut | None = None  # the last time that it counted as off: by whom, when and why
     power_on: PowerOn | None = None  # the last order to switch it on again

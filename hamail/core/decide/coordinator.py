@@ -158,6 +158,7 @@ def _granting(
         expected_epoch=state.group(name).epoch,
         evidence=evidence,
         voters=voters,
+        voters_since=state.roster.since if voters else 0,
         unheard=tuple(n for n in unclean if not placement.heard_of(facts, n)),
         sentence=reason("grant.chosen", node=node, why=chosen, others=others),
     )

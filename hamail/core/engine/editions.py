@@ -36,6 +36,9 @@ NEWER = (
     c.CopyCurrent,
     c.ChangeCopy,
     c.SeedEnded,
+    c.ChangeNodes,
+    c.GiveVote,
+    c.VotersSeen,
 )  # kinds that edition 0 has not
 NEWER_FIELDS: dict[type, dict[str, Any]] = {
     c.Grant: {"served_ms": 0},

@@ -19,6 +19,7 @@ from hamail.core.state import changes_orders as orders
 from hamail.core.state import changes_policy as policy
 from hamail.core.state import changes_power as power
 from hamail.core.state import changes_restart as restart
+from hamail.core.state import changes_roster as roster
 from hamail.core.state import changes_shutdown as leaving
 from hamail.core.state import decision_record, legacy
 from hamail.core.state.transaction import Rejected, Transaction
@@ -122,4 +123,7 @@ HANDLERS: dict[type, Callable[[Transaction, Any], None]] = {
     c.CopyCurrent: copies.copy_current,
     c.ChangeCopy: copies.change_copy,
     c.SeedEnded: copies.seed_ended,
+    c.ChangeNodes: roster.change_nodes,
+    c.GiveVote: roster.give_vote,
+    c.VotersSeen: roster.voters_seen,
 }

@@ -178,7 +178,7 @@ def apply_config(d: Transaction, command: c.ApplyConfig) -> None:
         d.revisions = keep_revisions((*d.revisions, current))
     else:
         d.edition = max(d.edition, min(command.edition, EDITION))
-    before, d.spec = d.spec, command.spec
+    before, d.spec = d.spec, command.spec.with_joining(d.spec.joining)
     d.config = ConfigRevision(
         revision=current.revision + 1,
         index=d.index,
