@@ -35,7 +35,7 @@ class Daemon:
             revoked_epochs, problem = {}, str(error)
         self.engine: Engine = Engine(
             me=machine.name,
-            bootstrap=world.spec,
+            bootstrap=machine.file or world.spec,
             source="simulated",
             revoked_epochs=revoked_epochs,
             life=life,

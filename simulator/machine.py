@@ -8,6 +8,7 @@ from hamail.core.executor.page import Page
 from hamail.executor.kinds import Kind, kind_of
 from hamail.model import actions as a
 from hamail.model.ids import GroupName, NodeName, ResourceName
+from hamail.model.spec import ClusterSpec
 from hamail.model.state import Incarnation
 from simulator.agents import Agents
 from simulator.checkers.claims import Hazard
@@ -29,6 +30,7 @@ class Machine:
         self.world = world
         self.name = name
         self.witness = witness
+        self.file: ClusterSpec | None = None  # its cluster.toml; None: that of the world
         self.dog = Watchdog(self, self._reset, armed=watchdog)
         self.clock = Clock(rate_ppm)
         self.powered = False

@@ -20,6 +20,7 @@ from simulator.machine import Machine
 from simulator.mail import EVERY_MS, Clients
 from simulator.network import Network
 from simulator.replicas import FLAVOURS, Store
+from simulator.roster import new_machine, only
 from simulator.storage import Lun
 from simulator.switch import Switch
 from simulator.trace import Trace
@@ -29,7 +30,10 @@ NOTES_KEPT = 200
 
 
 class World:
-    """`rates_ppm`: by how much each node's clock runs wrong. One seed makes one history."""
+    """`rates_ppm`: by how much each node's clock runs wrong. One seed makes one history.
+
+    `outside`: machines of `spec` that are not nodes at first.
+    """
 
     def __init__(
         self,
@@ -40,8 +44,11 @@ class World:
         rates_ppm: dict[NodeName, int] | None = None,
         log: LogKind = "perfect",
         traced: bool = False,
+        outside: frozenset[NodeName] = frozenset(),
     ) -> None:
         self.spec = spec
+        self._founders = only(spec, spec, spec.nodes.keys() - outside) if outside else spec
+        self.told_applied: dict[NodeName, LogIndex] = {}  # the most that a heartbeat of the node has said
         self.seed = seed
         self.trace = Trace() if traced else None
         self.agenda = Agenda()
@@ -70,6 +77,8 @@ class World:
             )
             for name, node in sorted(spec.nodes.items())
         }
+        for name, machine in self.machines.items() if outside else ():
+            machine.file = only(spec, spec, spec.nodes.keys() - outside | {name})
         self.checker = Checker(self)
         if log == "malicious":
             self.checker.hazard(Hazard.FORKED_LOG)
@@ -87,6 +96,11 @@ class World:
     @property
     def wall_ms(self) -> int:
         return WALL_START_MS + self.now_ns // MS
+
+    @property
+    def members(self) -> ClusterSpec:
+        """Who is a node and who votes, also before the log has a configuration."""
+        return self.state.spec if self.state.roster.changed else self._founders
 
     def lun(self, group: GroupName) -> Lun:
         """Each group has storage of its own."""
@@ -136,8 +150,8 @@ class World:
         return True
 
     def start_all(self) -> None:
-        for machine in self.machines.values():
-            machine.power_on()
+        for name in sorted(self.members.nodes):
+            self.machines[name].power_on()
 
     # ---- what happens to it -------------------------------------------------------------------------------------
 
@@ -229,6 +243,7 @@ class World:
             self.trace.add(self.now_ns, sender, receiver, message)
         if isinstance(message, Heartbeat):
             self.checker.hearing.beat(sender, receiver)
+            self.told_applied[sender] = max(message.applied, self.told_applied.get(sender, 0))
         daemon = self.machines[receiver].daemon
         if daemon is not None:
             daemon.message(sender, message)
@@ -238,3 +253,5 @@ class World:
         self.state, outcome = apply(before, index, command)
         self._outcomes[index] = outcome
         self.checker.committed(before, command, outcome)
+        if isinstance(command, c.ChangeNodes) and outcome.accepted and command.what in ("add", "replace"):
+            self.agenda.after_ms(0, lambda: new_machine(self, command.node))

@@ -85,7 +85,7 @@ common = _options(
 def node() -> None:
     """Change the nodes while mail runs, one at a time. Run it on a mail server.
 
-    Each command shows what it would change and asks first. It updates the fence devices and the groups in the same step.
+    Each command shows what it would change and asks first. Fence devices and groups are updated in the same step.
     """
 
 

@@ -193,7 +193,7 @@ def set_applied(library: Any, index: LogIndex) -> None:
 
 
 def set_members(library: Any, voters: list[Member], followers: list[Member]) -> None:
-    """The other voters, and the nodes that only get the log. PySyncObj calls those read-only, and counts none of them."""
+    """The other voters, and the nodes that only get the log. PySyncObj calls those read-only."""
     former = library._SyncObj__otherNodes
     next_index, matched = library._SyncObj__raftNextIndex, library._SyncObj__raftMatchIndex
     for member in {*voters, *followers} - library._SyncObj__connectedNodes:  # what is known may be of another term

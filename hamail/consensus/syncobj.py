@@ -21,13 +21,13 @@ from hamail.consensus.appends import BrokenInvariant, keep_what_agrees
 from hamail.consensus.codec import Ack, Append, Body, Chunk, CodecError, Envelope, Forward, NotLeader, Proposal
 from hamail.consensus.election import Election
 from hamail.consensus.journal import Journal, JournalError
-from hamail.consensus.writing import Background, Written, hindrance, inline
 from hamail.consensus.link import Link
 from hamail.consensus.port import ConsensusHealth, Done, Machine, Members, Send
 from hamail.consensus.proposals import Proposals
 from hamail.consensus.recovery import Recovery
 from hamail.consensus.snapshots import COMPACT_ENTRIES, MachineFailed, Snapshots
 from hamail.consensus.voters import CHANGES, Fixed, Voters
+from hamail.consensus.writing import Background, Written, hindrance, inline
 from hamail.disk import Disk
 from hamail.model.commands import AnyCommand
 from hamail.model.ids import LogIndex, NodeName

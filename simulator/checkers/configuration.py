@@ -18,13 +18,15 @@ class Configuration:
     def committed(self, before: ClusterState, command: c.AnyCommand, outcome: c.Outcome, after: ClusterState) -> None:
         if before.spec is after.spec:
             return
-        if not isinstance(command, c.ApplyConfig) or not outcome.accepted:
+        if isinstance(command, c.GiveVote) and after.spec.with_joining(()) == before.spec.with_joining(()):
+            return
+        if not isinstance(command, c.ApplyConfig | c.ChangeNodes) or not outcome.accepted:
             self._c.found("S13", "", f"{type(command).__name__} changes the configuration, which it must not")
-        elif after.spec != command.spec:
+        elif after.spec != command.spec.with_joining(after.spec.joining):
             self._c.found("S13", "", "a configuration is in force in part")
         elif after.config.revision != before.config.revision + 1:
             self._c.found("S13", "", f"revision {after.config.revision} follows {before.config.revision}")
-        elif before.config.revision and after.spec.nodes != before.spec.nodes:
+        elif isinstance(command, c.ApplyConfig) and before.config.revision and after.spec.nodes != before.spec.nodes:
             self._c.found("S13", "", "the nodes have changed under a running cluster")
 
     def settled(self) -> None:
@@ -36,8 +38,10 @@ class Configuration:
 
     def _strays(self, machine: "Machine") -> str:
         daemon, spec = machine.daemon, self._c.world.state.spec
-        if daemon is None or daemon.engine.problem:
+        if daemon is None or daemon.engine.problem or machine.name not in spec.nodes:
             return ""
+        if machine.name in spec.joining:
+            return "all is well, and it has no vote"
         if daemon.engine.state.spec != spec:
             return "another configuration is in force"
         if daemon.engine.timings != derive(spec.detection_ms, spec.watchdog_timeout_s):

@@ -1,9 +1,9 @@
-"""S11, as far as the world shows it: only members act, and a witness never holds anything."""
+"""S11, as far as the world shows it: only members act, a witness never holds anything, and majorities overlap."""
 
 from typing import TYPE_CHECKING
 
 from hamail.model import commands as c
-from hamail.model.ids import GroupName
+from hamail.model.ids import GroupName, LogIndex, NodeName
 from hamail.model.state import ClusterState
 
 if TYPE_CHECKING:
@@ -16,14 +16,43 @@ _NODES = ("node", "target", "by")
 class Members:
     def __init__(self, checker: "Checker") -> None:
         self._c = checker
+        self._voters: frozenset[NodeName] = frozenset()
+        self._since: LogIndex = 0
+        self._left: set[NodeName] = set()  # nodes that were removed
+        self.changes = 0  # of the voters
 
     def committed(self, command: c.AnyCommand, state: ClusterState) -> None:
         """An accepted command speaks of members only."""
+        if isinstance(command, c.ChangeNodes):
+            self._left = self._left - {command.node} | ({command.node} - state.spec.nodes.keys())
+        # What a node has sent before its removal may be committed after it. These change nothing.
+        late = isinstance(command, c.ChangeNodes | c.Barrier | c.Annotate)
         for field in _NODES:
             name = getattr(command, field, None)
-            if name and state.spec.nodes and name not in state.spec.nodes:
+            if name and state.spec.nodes and name not in state.spec.nodes and not (late and name in self._left):
                 self._c.found("S11", "", f"{type(command).__name__} of {name}, which is no member, was accepted")
+        voters = frozenset(state.spec.voters())
+        if self._voters and voters != self._voters:
+            self.changes += 1
+            self._voters_changed(voters, state)
+        self._voters = voters
+
+    def _voters_changed(self, voters: frozenset[NodeName], state: ClusterState) -> None:
+        world, named = self._c.world, ", ".join(sorted(voters))
+        if len(voters ^ self._voters) > 1:
+            self._c.found("S11", "", f"one entry changes the voters from {sorted(self._voters)} to {named}")
+        for name in voters - self._voters:
+            if world.told_applied.get(name, 0) < state.roster.changed[name]:
+                self._c.found("S11", "", f"{name} votes before it has caught up")
+        for group, g in state.groups.items():
+            daemon = world.machines[g.owner].daemon if g.owner else None
+            lease = daemon.engine.local.leases.get(group) if daemon else None
+            if daemon and lease and lease.epoch == g.epoch and daemon.engine.state.roster.since < self._since:
+                self._c.found("S11", group, f"the voters are {named}, and {g.owner} is two changes behind")
+        self._since = state.roster.since
 
     def placed(self, machine: "Machine", group: GroupName) -> None:
         if machine.witness:
             self._c.found("S11", group, f"the witness {machine.name} is active for {group}")
+        if machine.name in self._left:
+            self._c.found("S11", group, f"{machine.name} is active for {group} after its removal")

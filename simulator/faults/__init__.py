@@ -9,6 +9,7 @@ from simulator.faults.disks import disks
 from simulator.faults.fault import Fault, Kind
 from simulator.faults.fencing import fencing
 from simulator.faults.network import network
+from simulator.faults.nodes import nodes
 from simulator.faults.operators import operators
 from simulator.faults.orders import orders
 from simulator.faults.policies import policies
@@ -32,7 +33,7 @@ TOPICS = (
 )
 KINDS: dict[str, Kind] = {kind.name: kind for topic in TOPICS for kind in topic.kinds}
 assert len(KINDS) == sum(len(topic.kinds) for topic in TOPICS), "two kinds of one name"
-EVERY_KIND = KINDS | {kind.name: kind for kind in copies.kinds}
+EVERY_KIND = KINDS | {kind.name: kind for kind in (*copies.kinds, *nodes.kinds)}
 
 
 def kinds_for(requires: Requirement) -> list[Kind]:

@@ -74,13 +74,11 @@ def wrong_file(world: "World", node: NodeName, back_ms: float) -> None:
     if m.daemon is None:
         return
     world.remark(f"hamaild on {node} is started with the file of another cluster")
-    nodes = {**world.spec.nodes, "n9": replace(world.spec.nodes[node], name="n9", address="192.0.2.99")}
+    right, spec = m.file, m.file or world.spec
     m.end_daemon()
-    right, world.spec = world.spec, replace(world.spec, nodes=nodes)
-    try:
-        m.start_daemon()
-    finally:
-        world.spec = right
+    m.file = replace(spec, nodes={**spec.nodes, "n9": replace(spec.nodes[node], name="n9", address="192.0.2.99")})
+    m.start_daemon()
+    m.file = right
 
     def righted() -> None:
         m.end_daemon()

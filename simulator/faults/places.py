@@ -17,7 +17,7 @@ def where(world: "World", node: NodeName) -> NodeName:
     if node not in ("owner", "standby"):
         return node
     group = next(iter(sorted(world.groups)))
-    mail = [name for name, m in world.machines.items() if not m.witness]
+    mail = [name for name, m in world.machines.items() if not m.witness and name in world.members.nodes]
     owner = world.active_on(group) or world.state.group(group).owner or mail[0]
     return owner if node == "owner" else next(n for n in mail if n != owner)
 

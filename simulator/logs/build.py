@@ -25,6 +25,7 @@ def build(kind: LogKind, world: "World") -> Log:
             lambda: world.now_ns / MS,
             rng,
             world.committed,
+            lambda: world.members,
             SLOW_LOOK_MS if world.spec.detection_ms >= SLOW_MS else LOOK_MS,
         )
     return RaftLog(world, rng) if kind == "raft" else MaliciousLog(world, rng)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from hamail.model.commands import AnyCommand, Outcome, Unknown
 from hamail.model.ids import LogIndex, NodeName
+from hamail.model.spec import ClusterSpec
 from hamail.model.state import ClusterState
 from simulator.logs.port import Committed, Done
 
@@ -45,8 +46,10 @@ class PerfectLog:
         now_ms: Callable[[], float],
         rng: random.Random,
         committed: Committed,
+        members: Callable[[], ClusterSpec],
         look_ms: int = LOOK_MS,
     ) -> None:
+        self._members = members
         self._look_ms = look_ms
         self._machines = machines
         self._reaches = reaches
@@ -91,10 +94,15 @@ class PerfectLog:
 
     def _circle(self, name: NodeName) -> list[NodeName]:
         """Nodes that `name` could replicate to, itself included."""
-        return [n for n, m in self._machines.items() if m.votes and self._reaches(name, n)]
+        nodes = self._members().nodes
+        return [n for n, m in self._machines.items() if m.votes and n in nodes and self._reaches(name, n)]
 
     def _majority(self, name: NodeName) -> bool:
-        return self._machines[name].votes and len(self._circle(name)) * 2 > len(self._machines)
+        return self._machines[name].votes and self._enough(name, self._circle(name))
+
+    def _enough(self, leader: NodeName, circle: list[NodeName]) -> bool:
+        voters = self._members().voters()
+        return leader in voters and sum(name in voters for name in circle) * 2 > len(voters)
 
     def _look(self) -> None:
         self._after_ms(self._look_ms, self._look)
@@ -128,7 +136,7 @@ class PerfectLog:
         ):
             return False
         circle = self._circle(leader) if self._machines[leader].votes else []
-        return len(circle) * 2 > len(self._machines) and all(self.journaled[name] == last for name in circle)
+        return self._enough(leader, circle) and all(self.journaled[name] == last for name in circle)
 
     def _elect(self) -> None:
         able = [n for n in sorted(self._machines) if self._majority(n)]
@@ -183,7 +191,8 @@ class PerfectLog:
     def enter(self, sender: NodeName, command: AnyCommand, done: Told) -> None:
         """`done` is called at most once: with the index when the sender has applied it, or with unknown."""
         leader = self.leader
-        if leader is None or not self._reaches(sender, leader) or not self._machines[sender].votes:
+        able = self._machines[sender].votes and sender in self._members().nodes
+        if leader is None or not self._reaches(sender, leader) or not able:
             self._after_ms(UNKNOWN_MS / 2, lambda: done(Unknown(why="no leader is known")))
             return
 

@@ -122,12 +122,14 @@ class RaftSeat:
 
     def start(self) -> None:
         world, name = self.m.world, self.m.name
+        machine = WatchedMachine(self)
         self._consensus = consensus = SyncObjConsensus(
             node=name,
-            voters=world.spec.voters(),
+            voters=self.engine.bootstrap.voters(),
             cluster=world.spec.name,
             path=LOG_DIR,
-            machine=WatchedMachine(self),
+            machine=machine,
+            members=machine,
             timings=self.engine.timings,
             send=self._send,
             now_ns=lambda: self.m.local_ns,

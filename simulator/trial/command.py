@@ -21,6 +21,7 @@ from simulator.logs.build import LogKind
 from simulator.logs.quiet import quiet
 from simulator.trial.copies import with_copies
 from simulator.trial.draw import draw
+from simulator.trial.nodes import with_node_changes
 from simulator.trial.pace import PACES, Pace, pace_of, plan
 from simulator.trial.plan import Plan, load
 from simulator.trial.report import progress, table
@@ -61,8 +62,11 @@ class Choice(Struct, frozen=True):
     requires: str = ""
     pace: str = ""
     copies: bool = False
+    nodes: bool = False
 
     def plan(self, seed: int) -> Plan:
+        if self.nodes:
+            return with_node_changes(self._plain(seed))
         return with_copies(self._plain(seed)) if self.copies else self._plain(seed)
 
     def _plain(self, seed: int) -> Plan:
@@ -158,6 +162,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--pace", choices=PACES, default="", help="how fast faults follow each other; mixed by default")
     parser.add_argument("--only", nargs="*", default=(), help="these kinds of faults only")
     parser.add_argument("--copies", action="store_true", help="with a replicated disk or database in each group")
+    parser.add_argument("--nodes", action="store_true", help="nodes are added, removed and replaced meanwhile")
     parser.add_argument("--no-shrink", action="store_true")
     parser.add_argument("--plan", type=Path, help="run the plan in this file instead, and tell it")
     given = parser.parse_args(arguments)
@@ -166,7 +171,7 @@ def main(arguments: list[str]) -> int:
         regression = load(given.plan)
         say(timeline(regression.plan, regression))
         return 0
-    choice = Choice(tuple(given.only), given.log, given.requires, given.pace, given.copies)
+    choice = Choice(tuple(given.only), given.log, given.requires, given.pace, given.copies, given.nodes)
     goal = Goal(hours=given.hours, failovers=given.failovers) if given.hours or given.failovers else Goal(given.seeds)
     code = {"commit": commit(), "python": f"{platform.python_implementation()} {platform.python_version()}"}
     say(f"simulate: commit {code['commit']}, {code['python']}, seeds from {given.first}")

@@ -21,6 +21,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     detection_ms: int = 1000
     mail: tuple[NodeName, ...] = ("n1", "n2")
     witnesses: tuple[NodeName, ...] = ("n3",)
+    outside: tuple[NodeName, ...] = ()  # those of them that are not nodes at first
     groups: tuple[GroupName, ...] = ("mail",)
     levels: int = 2  # of fence devices
     log: LogKind = "perfect"
@@ -53,7 +54,8 @@ class Settings(Struct, frozen=True, kw_only=True):
 
     def world(self) -> World:
         dogs = frozenset(self.mail) if self.requires is Requirement.WATCHDOG else frozenset[NodeName]()
-        world = World(self.spec(), seed=self.seed, watchdogs=dogs, rates_ppm=self.rates_ppm, log=self.log)
+        outside = frozenset(self.outside)
+        world = World(self.spec(), seed=self.seed, watchdogs=dogs, rates_ppm=self.rates_ppm, log=self.log, outside=outside)
         world.log.late_share = self.late_share
         for name, machine in world.machines.items():
             machine.returns_ms = self.returns_ms.get(name, 3000)

@@ -42,6 +42,7 @@ ABOUT_N1 = [
     c.DeviceSaid(at_ms=0, node="n1", device="pdu", target="n2", on=False),
     c.Leave(at_ms=0, node="n1", how="reboot"),
     c.Stay(at_ms=0, node="n1"),
+    c.VotersSeen(at_ms=0, node="n1", since=3),
     c.CopyOld(at_ms=0, group="mail", node="n1", epoch=2, resource="data", copy="n2", mark=1),
     c.CopyCurrent(at_ms=0, group="mail", node="n1", epoch=2, resource="data", copy="n2", mark=1),
     c.SeedEnded(at_ms=0, group="mail", node="n1", resource="data", order=7),
@@ -84,6 +85,7 @@ OF_OPERATORS += [
 COORDINATORS += [
     c.Expire(at_ms=0, lapse=c.Lapse.STANDBY, since=1, node="n1"),
     c.NodeBack(at_ms=0, node="n1", silent_ms=1),
+    c.GiveVote(at_ms=0, node="n1", since=3),
     c.OwnerAlone(at_ms=0, group="mail", node="n1", epoch=2, silent_ms=1, voters=("n2", "n3")),
     c.OwnerHeard(at_ms=0, group="mail", node="n1", epoch=2),
     c.FenceRefuted(at_ms=0, target="n1", cut=3, life="boot"),
@@ -95,6 +97,7 @@ ONLY_WHERE_MAIL_RUNS = [
     c.FenceConfirmed(at_ms=0, target="n1"),
     c.ApplyConfig(at_ms=0, spec=SPEC, source="", expected_revision=1),
     c.TrustFence(at_ms=0, target="n1"),
+    c.ChangeNodes(at_ms=0, what="replace", node="n2", spec=SPEC, source="", expected_revision=1),
 ]
 
 

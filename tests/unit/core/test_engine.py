@@ -163,6 +163,8 @@ def test_a_node_with_another_list_of_nodes_is_passive():
     other = Engine(me="n1", bootstrap=cluster(("n1",), ("n3",)), source="", revoked_epochs={}, life="b", now_ns=0)
     assert not other.problem
     other.restore(b.e.state)
+    assert not other.problem, "the log may go on to say that n2 was removed"
+    other.apply(b.e.state.applied + 1, c.Barrier(at_ms=0, node="n1", reason="b"))
     assert "n2" in other.problem
     other.restore(empty_state())
     assert other.problem, "it stays passive"

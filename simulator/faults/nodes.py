@@ -1,0 +1,68 @@
+"""People change the nodes while things go wrong. They do not look at who is up: the cluster itself must refuse."""
+
+from typing import TYPE_CHECKING
+
+from hamail.model.ids import NodeName
+from simulator.faults.dice import Dice
+from simulator.faults.fault import Catalogue, Parameters
+from simulator.faults.operators import send
+from simulator.faults.places import later, where
+from simulator.roster import change
+
+if TYPE_CHECKING:
+    from simulator.world import World
+
+nodes = Catalogue()
+MAIL_NODES_MIN = 2  # hamailctl refuses a configuration in which nobody could fence the last one
+REPEAT_MS = 400
+
+
+def _draw_change(d: Dice) -> Parameters:
+    return {"node": d.node(), "tries": d.of(1, 5, 25)}
+
+
+@nodes.kind(43, draw=_draw_change, planned=True)
+def add_or_remove_node(world: "World", node: NodeName, tries: int) -> None:
+    """Whichever the machine allows; again and again, so that it follows the change before it as soon as it may."""
+    name, spec = where(world, node), world.state.spec
+    mail = [n for n in spec.nodes.values() if not n.witness and n.name != name]
+    if not world.state.config.revision or len(mail) < MAIL_NODES_MIN:
+        return
+    send(world, change(world, "remove" if name in spec.nodes else "add", name))
+
+    def again() -> None:
+        if tries > 1 and (name in world.state.spec.nodes) == (name in spec.nodes):
+            add_or_remove_node(world, name, tries - 1)
+
+    later(world, REPEAT_MS, again)
+
+
+@nodes.kind(43, draw=lambda d: {"node": d.node(), "after_ms": d.spell_ms()}, planned=True)
+def replace_node(world: "World", node: NodeName, after_ms: float) -> None:
+    name = where(world, node)
+    if name in world.state.spec.nodes:
+        world.power_off(name)
+        later(world, after_ms / 4, lambda: send(world, change(world, "replace", name)))
+
+
+@nodes.kind(43, draw=lambda d: {"node": d.node()}, planned=True)
+def renumber_node(world: "World", node: NodeName) -> None:
+    if (name := where(world, node)) in world.state.spec.nodes:
+        send(world, change(world, "renumber", name))
+
+
+@nodes.kind(43, draw=lambda d: {"some": d.rng.sample(d.nodes, d.of(1, 2)), "for_ms": d.spell_ms()})
+def owner_apart_with(world: "World", some: list[NodeName], for_ms: float) -> None:
+    """The owner keeps these nodes, and those that do not vote: any of them could make it believe in a majority."""
+    voters = world.state.spec.voters()
+    side = {where(world, "owner"), *some, *(name for name in world.machines if name not in voters)}
+    pairs = [(a, b) for a in sorted(side) for b in world.machines if b not in side]
+    world.remark(f"{', '.join(sorted(side))} are cut off from the others")
+    for a, b in pairs:
+        world.network.cut(a, b)
+
+    def mend() -> None:
+        for a, b in pairs:
+            world.network.mend(a, b)
+
+    later(world, for_ms, mend)
