@@ -20,6 +20,7 @@ class NodeLines:
 
     def _order(self, what: NodeChange, node: str) -> None:
         self._s.order(change(self._s.world, what, node))
+        self._s.world.run_ms(0)  # a new machine is set up
 
     def _voters(self, names: str, limit_s: str | None) -> None:
         world = self._s.world

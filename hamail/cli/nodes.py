@@ -11,6 +11,7 @@ import click
 from hamail.cli.app import JSON_SCHEMA, App, Exit, examples, json_option, order_options, pass_app, yes_option
 
 if TYPE_CHECKING:
+    from hamail.control.api import Done
     from hamail.model.order_requests import NodeRequest
     from hamail.model.roster import NodesPreview
     from hamail.model.status import NodeView, Status
@@ -195,12 +196,25 @@ def _change(app: App, what: Any, *, name: str, file: Path | None, dry_run: bool,
             return
         app.confirm(QUESTIONS[what].format(name), yes)
         order = changed(order, expected_revision=found.revision)
-    done = app.client.order(order)
+    done = _order(app, order)
     revision = app.client.config().config.revision
     app.say(f"Done: revision {revision} of the configuration is in force.", "bold green")
     body["next"] = _afterwards(app, order, done.index)
     if app.json:
         app.emit({**body, "result": "done", "request": done.request, "revision": revision})
+
+
+def _order(app: App, order: "NodeRequest") -> "Done":
+    """Removing the coordinator takes an election, in which the answer can be lost. A retry by its id is safe."""
+    from msgspec.structs import replace as changed
+
+    from hamail.control.client import OutcomeUnknown
+
+    try:
+        return app.client.order(order)
+    except OutcomeUnknown as error:
+        time.sleep(POLL_S)
+        return app.client.order(changed(order, request=error.request))
 
 
 def _examined(app: App, order: "NodeRequest", *, asking: bool, waiting: bool) -> "tuple[NodeRequest, NodesPreview]":

@@ -283,6 +283,31 @@ class CopiesDocument(Struct, frozen=True, kw_only=True):
     groups: dict[GroupName, tuple[CopyView, ...]]
 
 
+class NodeChangeDocument(Struct, frozen=True, kw_only=True):
+    result: str  # done; possible: with --dry-run
+    request: RequestId
+    node: NodeName
+    revision: int
+    changes: tuple[str, ...]
+    notes: tuple[str, ...]
+    next: tuple[str, ...]  # commands that are left to run, such as the one with which a new machine joins
+
+
+class NodeRow(Struct, frozen=True, kw_only=True):
+    name: NodeName
+    address: str
+    port: int
+    second_address: str
+    witness: bool
+    votes: bool  # false: a new machine that has not caught up yet
+    heard: bool
+
+
+class NodesDocument(Struct, frozen=True, kw_only=True):
+    nodes: tuple[NodeRow, ...]
+    majority: int
+
+
 ORDERS = (
     "switchover", "failover", "restart", "cancel", "standby", "unstandby", "maintenance", "clear", "fence-node",
     "fence-confirm", "fence-on", "fence-trust", "ban", "unban", "quarantine",
@@ -312,6 +337,8 @@ DOCUMENTS: dict[str, type[Struct]] = {
     "config-history": ConfigHistoryDocument,
     "config-rollback": ConfigApplyDocument,
     "config-edit": ConfigApplyDocument,
+    **dict.fromkeys(("node-add", "node-remove", "node-replace", "node-renumber"), NodeChangeDocument),
+    "node-list": NodesDocument,
     "doctor": DoctorDocument,
     "test-mail": MailTest,
     "notify-test": NotifyTest,

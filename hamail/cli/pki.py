@@ -85,6 +85,7 @@ def rotate(app: App, ca: bool, yes: bool) -> None:
     if not ca:
         _renew(app, force=True, quiet=False)
         return
+    from hamail.cli.token import here
     from hamail.enrol.audit import Audit
     from hamail.pki.files import PkiError
     from hamail.pki.keep import Keep
@@ -93,6 +94,7 @@ def rotate(app: App, ca: bool, yes: bool) -> None:
     keep = Keep(KEEP)
     if not keep.exists:
         app.end(Exit.REFUSED, "this node does not keep the authority", hint="Run it where hamailctl init was run")
+    here(app, "so it cannot be changed here")  # a node that was removed must not be waited for
     app.confirm("Make a new authority, and bring every node over to it?", yes)
     try:
         keep.begin_change()

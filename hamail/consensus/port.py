@@ -41,6 +41,9 @@ class Members(Protocol):
 
     def voters(self) -> tuple[NodeName, ...]: ...
 
+    def owners(self) -> tuple[NodeName, ...]:
+        """The nodes that run something. They would rather not lead the log."""
+
     def voters_after(self, index: LogIndex, command: AnyCommand) -> tuple[NodeName, ...]:
         """If this were the next entry. Changes nothing."""
 

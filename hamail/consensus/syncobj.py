@@ -326,7 +326,7 @@ class SyncObjConsensus:
         if isinstance(proposal.command, CHANGES):
             names = None if self._submitted else self._voters.after(self._journal, self._library, proposal.command)
             if names and self._node not in names:
-                self.transfer_leadership(next(n for n in self._voters.up_to_date(self._library) if n in names))
+                self.transfer_leadership(self._voters.successor(self._library, names))
                 return False
             if not (names and (logged := self._voters.entry(self._library, proposal, names))):
                 return False

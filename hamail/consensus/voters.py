@@ -34,6 +34,9 @@ class Fixed:
     def voters(self) -> Names:
         return ()
 
+    def owners(self) -> Names:
+        return ()
+
     def voters_after(self, index: LogIndex, command: AnyCommand) -> Names:
         return ()
 
@@ -102,6 +105,11 @@ class Voters:
     def up_to_date(self, library: Any) -> list[NodeName]:
         """On the leader: the peers that have its whole log and have answered lately."""
         return [name for name, member in self.peers.items() if pysyncobj_patches.is_up_to_date(library, member)]
+
+    def successor(self, library: Any, names: Names) -> NodeName:
+        """For a leader that is to be removed. An owner would hand the lead straight back."""
+        able = (name for name in self.up_to_date(library) if name in names)
+        return min(able, key=lambda name: name in self._members.owners())
 
     def entry(self, library: Any, proposal: Proposal, names: Names) -> bytes:
         """What the leader writes. PySyncObj sends it in the tick in which it writes it, so it learns the voters now."""

@@ -6,6 +6,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from hamail.config import ConfigError, diff, parse_cluster
+from hamail.config.node_edits import edited
 from hamail.control import errors
 from hamail.control.port import Backend
 from hamail.control.views import known_node
@@ -121,8 +122,6 @@ def _out_of_place(state: ClusterState, body: NodeRequest) -> Reason | None:
 
 def _afterwards(state: ClusterState, body: NodeRequest) -> tuple[str, ClusterSpec]:
     """Raises ConfigError."""
-    from hamail.config.node_edits import edited  # rarely needed
-
     source = body.source or edited(state.config.source, state.spec, body)
     return source, parse_cluster(source, AFTERWARDS)
 

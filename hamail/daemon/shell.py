@@ -62,6 +62,9 @@ class EngineMachine:
     def voters(self) -> tuple[NodeName, ...]:
         return self._engine.state.spec.voters()
 
+    def owners(self) -> tuple[NodeName, ...]:
+        return tuple(sorted({g.owner for g in self._engine.state.groups.values() if g.owner is not None}))
+
     def voters_after(self, index: LogIndex, command: AnyCommand) -> tuple[NodeName, ...]:
         return apply(self._engine.state, index, command)[0].spec.voters()
 

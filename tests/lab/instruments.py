@@ -17,7 +17,7 @@ def netns(lab: Lab, host: str) -> str:
 
 
 def recorder(lab: Lab, path: Path) -> Recorder:
-    places = {node: netns(lab, node) for node in MAIL_NODES}
+    places = {node: netns(lab, node) for node in lab.plugs}
     device = "/dev/lun" if lab.storage == "lun" else drbd.DEVICE
     return Recorder(path, places, (lab.addresses.vip, lab.addresses.vip6), netns(lab, "sw"), lun=device)
 

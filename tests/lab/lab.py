@@ -30,6 +30,7 @@ LAB_NUMBERS = 256
 PDU_TIMEOUT_S = 10.0
 HEALTHY_TIMEOUT_S = 60.0
 POLL_S = 0.05
+NEWCOMER = "n4"
 STORAGES = ("lun", "drbd", "drbd-empty")
 
 
@@ -67,12 +68,13 @@ class Lab:
     def _bind(self, number: int) -> None:
         self.addresses = Addresses(number)
         self.switch = Switch(self.prefix, self.addresses)
-        self.nodes = {name: self._node(name) for name in cluster.NODES}
-        self.plugs = cluster.MAIL_NODES
+        more = (NEWCOMER,) if self._state().get("newcomer") else ()
+        self.plugs = (*cluster.MAIL_NODES, *more)
+        self.nodes = {name: self._node(name) for name in (*cluster.NODES, *more)}
 
     def _node(self, name: str) -> Node:
         disk = self.image if self.storage == "lun" else self.folder / name / "disk.img"
-        image = disk if name in cluster.MAIL_NODES else None
+        image = disk if name in self.plugs else None
         return Node(self.name, self.prefix, name, self.folder / name, self.switch, image)
 
     # Life
@@ -98,6 +100,7 @@ class Lab:
         volatile: bool = False,
         packages: Sequence[str] = (),
         storage: str = "lun",
+        newcomer: bool = False,
     ) -> None:
         """Build what is not cached and boot everything, in place of an older lab of this name.
 
@@ -106,7 +109,8 @@ class Lab:
         Missing where the machine cannot host a lab. `profile`: the nodes have its software and mail configuration, and
         the LUN is empty (see `ordinary.up`). `volatile`: see `Node.mount_root`. `packages`: further Debian packages
         for nodes without a profile. `storage`: a shared "lun"; "drbd", set up and in sync (see `drbd.py`); or
-        "drbd-empty", with DRBD's tools and two empty disks.
+        "drbd-empty", with DRBD's tools and two empty disks. `newcomer`: a fourth machine on the LUN and the PDU, which
+        is not a node; it needs `hamail=False`.
         """
         if storage not in STORAGES:
             raise LabError(f"there is no storage {storage!r}: {', '.join(STORAGES)}")
@@ -115,7 +119,7 @@ class Lab:
         self.down()
         started_s = time.monotonic()
         number = self._claim_number()
-        self._save(detection=detection, mmp=mmp, watchdog_resets=watchdog_resets, storage=storage)
+        self._save(detection=detection, mmp=mmp, watchdog_resets=watchdog_resets, storage=storage, newcomer=newcomer)
         self._bind(number)
         cluster.make_password(self.pdu_password_file)
         self.switch.up()
@@ -134,12 +138,12 @@ class Lab:
                 made = pool.submit(drbd.create, disks, machine, content if storage == "drbd" else None, lun_bytes)
             else:
                 made = pool.submit(lun.create, self.image, content, mmp, lun_bytes)
-            cluster.make_certificates(self.folder / "pki")
+            cluster.make_certificates(self.folder / "pki", tuple(self.nodes))
             list(pool.map(lambda node: self._furnish(node, hamail, furnish), self.nodes.values()))
             made.result()
             self._start_pdu()
             list(pool.map(Node.on, self.nodes.values()))
-        self.say(f"three nodes booted in {time.monotonic() - started_s:.1f} s")
+        self.say(f"{len(self.nodes)} nodes booted in {time.monotonic() - started_s:.1f} s")
 
     def build(self, profile: Profile | None = None, packages: Sequence[str] = ()) -> list[Path]:
         """The layers of the nodes' root, built where they are not cached."""

@@ -12,7 +12,7 @@ from pathlib import Path
 
 COMMAND_TIMEOUT_S = 20
 TABLE = "lab"
-HOSTS = {"n1": 11, "n2": 12, "n3": 13, "client": 200, "pdu": 250}
+HOSTS = {"n1": 11, "n2": 12, "n3": 13, "n4": 14, "client": 200, "pdu": 250}
 VIP = 100
 
 
