@@ -90,12 +90,12 @@ def cluster_toml(addresses: Addresses, detection: str, storage: str = LUN) -> st
     return CLUSTER.format(**hosts, **names, vip=addresses.vip, vip6=addresses.vip6)
 
 
-def make_certificates(folder: Path) -> None:
+def make_certificates(folder: Path, nodes: tuple[str, ...] = NODES) -> None:
     """The cluster's authority in `folder`/ca, the nodes' certificates beside it."""
     from hamail.pki.authority import create_authority, issue  # only `up` needs the cryptography library
 
     create_authority(folder / "ca", NAME)
-    for node in NODES:
+    for node in nodes:
         issue(folder / "ca", NAME, node, folder / node)
 
 
@@ -135,12 +135,12 @@ ExecStart=/bin/mount -a
 def configure(root: Path, node: str, addresses: Addresses, source: str, certificates: Path, password: Path) -> None:
     """Write into the node's disk what differs from node to node. `source`: its cluster.toml."""
     witness = node == WITNESS
-    hosts = [*NODES, "client", "pdu"]
+    hosts = list(dict.fromkeys([*NODES, node, "client", "pdu"]))
     lines = [f"{address} {h}.lab {h}" for h in hosts for address in (addresses.v4(h), addresses.v6(h))]
     vips = [f"{address} mail.lab" for address in (addresses.vip, addresses.vip6)]
     write(root / "etc/hosts", "\n".join(["127.0.0.1 localhost", "::1 localhost", *lines, *vips]) + "\n")
     write(root / "etc/hostname", f"{node}\n")
-    write(root / "etc/machine-id", f"{NODES.index(node) + 1:032x}\n")
+    write(root / "etc/machine-id", f"{hosts.index(node) + 1:032x}\n")
     write(root / "etc/hamail/cluster.toml", source)
     write(root / "etc/hamail/node.toml", NODE.format(node=node) + ("" if witness else WATCHDOG + ALLOW))
     write(root / "etc/systemd/system/lab-fstab.service", FSTAB_UNIT)

@@ -41,7 +41,7 @@ NEWER = (
     c.VotersSeen,
 )  # kinds that edition 0 has not
 NEWER_FIELDS: dict[type, dict[str, Any]] = {
-    c.Grant: {"served_ms": 0},
+    c.Grant: {"served_ms": 0, "voters_since": 0},
     c.Failed: {"served_ms": 0},
     c.Released: {"served_ms": 0},
     c.FenceDone: {"was_off": False},
