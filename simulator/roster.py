@@ -40,6 +40,12 @@ def change(world: "World", what: NodeChange, node: NodeName) -> c.ChangeNodes:
     )
 
 
+def teller(world: "World", node: NodeName) -> NodeName | None:
+    """Where a change of `node` is ordered. The leader may have to change for it, and takes none from a witness."""
+    up = [n for n, m in world.machines.items() if m.votes and not m.witness and n in world.members.voters()]
+    return min(up, key=lambda name: name == node, default=None)
+
+
 def new_machine(world: "World", node: NodeName) -> None:
     """The log has added or replaced the node. No node talks to a former machine of that name from now on.
 

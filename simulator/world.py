@@ -20,7 +20,7 @@ from simulator.machine import Machine
 from simulator.mail import EVERY_MS, Clients
 from simulator.network import Network
 from simulator.replicas import FLAVOURS, Store
-from simulator.roster import new_machine, only
+from simulator.roster import new_machine, only, teller
 from simulator.storage import Lun
 from simulator.switch import Switch
 from simulator.trace import Trace
@@ -172,6 +172,8 @@ class World:
                 found.append(result.index)
 
         sender = next((n for n, m in self.machines.items() if m.votes and n == self.log.leader), None)
+        if isinstance(command, c.ChangeNodes):
+            sender = teller(self, command.node)
         if sender is None:
             return None
         self.log.propose(sender, command, done)

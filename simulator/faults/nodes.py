@@ -3,11 +3,11 @@
 from typing import TYPE_CHECKING
 
 from hamail.model.ids import NodeName
+from hamail.model.roster import NodeChange
 from simulator.faults.dice import Dice
 from simulator.faults.fault import Catalogue, Parameters
-from simulator.faults.operators import send
 from simulator.faults.places import later, where
-from simulator.roster import change
+from simulator.roster import change, teller
 
 if TYPE_CHECKING:
     from simulator.world import World
@@ -15,6 +15,12 @@ if TYPE_CHECKING:
 nodes = Catalogue()
 MAIL_NODES_MIN = 2  # hamailctl refuses a configuration in which nobody could fence the last one
 REPEAT_MS = 400
+
+
+def _order(world: "World", what: NodeChange, node: NodeName) -> None:
+    if (sender := teller(world, node)) is not None:
+        world.remark(f"order on {sender}: node {what} {node}")
+        world.log.propose(sender, change(world, what, node), lambda _result: None)
 
 
 def _draw_change(d: Dice) -> Parameters:
@@ -28,7 +34,7 @@ def add_or_remove_node(world: "World", node: NodeName, tries: int) -> None:
     mail = [n for n in spec.nodes.values() if not n.witness and n.name != name]
     if not world.state.config.revision or len(mail) < MAIL_NODES_MIN:
         return
-    send(world, change(world, "remove" if name in spec.nodes else "add", name))
+    _order(world, "remove" if name in spec.nodes else "add", name)
 
     def again() -> None:
         if tries > 1 and (name in world.state.spec.nodes) == (name in spec.nodes):
@@ -42,13 +48,13 @@ def replace_node(world: "World", node: NodeName, after_ms: float) -> None:
     name = where(world, node)
     if name in world.state.spec.nodes:
         world.power_off(name)
-        later(world, after_ms / 4, lambda: send(world, change(world, "replace", name)))
+        later(world, after_ms / 4, lambda: _order(world, "replace", name))
 
 
 @nodes.kind(43, draw=lambda d: {"node": d.node()}, planned=True)
 def renumber_node(world: "World", node: NodeName) -> None:
     if (name := where(world, node)) in world.state.spec.nodes:
-        send(world, change(world, "renumber", name))
+        _order(world, "renumber", name)
 
 
 @nodes.kind(43, draw=lambda d: {"some": d.rng.sample(d.nodes, d.of(1, 2)), "for_ms": d.spell_ms()})

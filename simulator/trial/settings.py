@@ -55,7 +55,9 @@ class Settings(Struct, frozen=True, kw_only=True):
     def world(self) -> World:
         dogs = frozenset(self.mail) if self.requires is Requirement.WATCHDOG else frozenset[NodeName]()
         outside = frozenset(self.outside)
-        world = World(self.spec(), seed=self.seed, watchdogs=dogs, rates_ppm=self.rates_ppm, log=self.log, outside=outside)
+        world = World(
+            self.spec(), seed=self.seed, watchdogs=dogs, rates_ppm=self.rates_ppm, log=self.log, outside=outside
+        )
         world.log.late_share = self.late_share
         for name, machine in world.machines.items():
             machine.returns_ms = self.returns_ms.get(name, 3000)

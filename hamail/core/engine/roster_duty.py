@@ -34,6 +34,7 @@ class RosterDuty:
         self._fail = fail
         self._roster = Roster()
         self._since_ns = ctx.now_ns  # from when on this node counts by the present voters
+        self._ready_ns: dict[NodeName, int] = {}  # since when a new machine has been ready for its vote
 
     def follow(self) -> None:
         """The nodes may have changed, or this node has just caught up."""
@@ -60,21 +61,25 @@ class RosterDuty:
 
     @property
     def waiting(self) -> bool:
-        """Does the next change wait for this node?"""
+        """Is a step due soon that nothing but time brings about?"""
+        return bool(self._ready_ns) or self._owes_word
+
+    @property
+    def _owes_word(self) -> bool:
         return bool(self._roster.since) and self.ctx.me in unsettled(self.ctx.state)
 
     def step(self) -> None:
-        ctx = self.ctx
+        ctx, roster = self.ctx, self._roster
         if not ctx.caught_up:
             return
-        if self.waiting and ctx.now_ns - self._since_ns >= lease.hold_ms(ctx.state, ctx.timings) * MS:
-            since = self._roster.since
-            ctx.propose(f"voters seen {since}", c.VotersSeen(at_ms=ctx.at_ms, node=ctx.me, since=since))
-        for name in ctx.spec.joining if ctx.leading else ():
-            if self._is_ready(name) and not unsettled(ctx.state):
-                ctx.propose(
-                    f"vote for {name}", c.GiveVote(at_ms=ctx.at_ms, node=name, since=self._roster.changed[name])
-                )
+        if self._owes_word and ctx.now_ns - self._since_ns >= lease.hold_ms(ctx.state, ctx.timings) * MS:
+            ctx.propose(f"voters seen {roster.since}", c.VotersSeen(at_ms=ctx.at_ms, node=ctx.me, since=roster.since))
+        ready = [name for name in ctx.spec.joining if ctx.leading and self._is_ready(name)]
+        self._ready_ns = {name: self._ready_ns.get(name, ctx.now_ns) for name in ready}
+        for name, since_ns in self._ready_ns.items():
+            # A node that has only just begun to listen misses nobody yet.
+            if ctx.now_ns - since_ns >= ctx.timings.detection_ms * MS and not unsettled(ctx.state):
+                ctx.propose(f"vote for {name}", c.GiveVote(at_ms=ctx.at_ms, node=name, since=roster.changed[name]))
 
     def _is_ready(self, name: NodeName) -> bool:
         """It has caught up, and has a link both ways with every node that this one hears."""

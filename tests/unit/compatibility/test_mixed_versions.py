@@ -64,7 +64,7 @@ def test_unknown_fields_of_a_peer_are_ignored() -> None:
 
 def test_unknown_fields_of_a_log_entry_are_ignored() -> None:
     command = c.Clear(at_ms=1, group="mail")
-    entry = msgspec.msgpack.encode(["n1", 1, 2, {**msgspec.to_builtins(command), "later": 1}, "later"])
+    entry = msgspec.msgpack.encode(["n1", 1, 2, {**msgspec.to_builtins(command), "later": 1}, [], "later"])
     assert codec.decode_command(codec.REGULAR + entry) == codec.Proposal("n1", 1, 2, command)
 
 
