@@ -17,6 +17,7 @@ from hamail.core.engine.engine import Engine
 from hamail.daemon.couriers import Couriers
 from hamail.daemon.shell import MS, boottime_ns
 from hamail.disk import RealDisk, write_whole
+from hamail.model.alert import Alert
 from hamail.model.channels import ChannelName, ChannelView, NotifySpec, NotifyView, kind_of
 from hamail.model.ids import NodeName
 from hamail.model.messages import AnyMessage, NotifyMessage, NotifyNews
@@ -79,6 +80,7 @@ class Notifier:
         self._peers: dict[NodeName, NotifierState] = {}
         self._shared: dict[NodeName, tuple[NotifierState, int]] = {}  # what each one was last sent, and when
         self._status: Status | None = None
+        self._own: dict[str, Alert] = {}
         self._busy: set[ChannelName] = set()
         self._retry: dict[ChannelName, tuple[int, int]] = {}  # when, and after which pause
         self._rejected: set[tuple[ChannelName, str]] = set()
@@ -224,13 +226,16 @@ class Notifier:
         status, now_ms = self._status, _now_ms()
         if status is None:
             return
+        # An alert keeps its first text here: one that counts seconds would be news at every look.
+        own = {ledger.key(a): a for a in status.alerts if a.name in decide.OWN}
+        self._own = {key: self._own.get(key) or compose.short(alert) for key, alert in own.items()}
         state = NotifierState(
             life=self._life,
             ledger=self.ledger,
             quorum=status.quorum,
             busy=tuple(sorted(self._busy)),
             channels=dict(self._couriers.results),
-            own=tuple(compose.short(a) for a in status.alerts if a.name in decide.OWN),
+            own=tuple(self._own.values()),
         )
         every_ms = SHARE_MS if any(entry.waiting for entry in self.ledger.outbox.values()) else SHARE_IDLE_MS
         for node in (n for n in status.nodes if n.name != status.node):

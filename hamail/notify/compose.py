@@ -39,8 +39,9 @@ def takeover(move: Move, state: ClusterState, status: Status) -> Takeover:
     node = next((n for n in status.nodes if n.name == move.source), None)
     steps = [f"hamailctl history {move.id} shows the timeline."]
     if node is not None and not node.alive:
-        causes.append(node.power)
         steps.insert(0, f"Find out why {source} failed (power, network, console), and bring it back.")
+    elif move.trigger is Trigger.NODE_RESTARTED:
+        steps.insert(0, f"Find out why {source} restarted (power, kernel, watchdog); there: journalctl -b -1 -e.")
     elif node is not None:
         steps.insert(0, f"Find the cause on {source}: journalctl -u hamaild -u hamail-executor -p warning.")
     drilled_ms = state.node(move.source).drilled_ms if move.source else 0
@@ -77,13 +78,13 @@ def notification(
     elif takeovers:
         title = f"{'DRILL' if takeovers[0].drill else 'TAKEOVER'}: {_moved(takeovers[-1])}{_more(takeovers)}"
     else:
-        title = f"RESOLVED: {resolved[0].text}{_more(resolved)}"
+        title = line(f"RESOLVED: {', '.join(map(_named, resolved))}")
     of_alerts = [f"{_label(a, repeated)}: {a.text}\n{_since(a)}Next: {a.next_step}" for a in alerts]
     of_takeovers = [_takeover_text(t) for t in takeovers]
     parts = [*of_alerts, *of_takeovers] if critical else [*of_takeovers, *of_alerts]
-    parts += [f"RESOLVED: {a.text}" for a in resolved]
+    parts += [f"RESOLVED: {_named(a)}\nIt was: {a.text}" for a in resolved]
     if still_open:
-        parts.append(line(f"Still open: {', '.join(f'{a.name} ({a.subject})' for a in still_open)}"))
+        parts.append(line(f"Still open: {', '.join(map(_named, still_open))}"))
     return Notification(
         id=name,
         cluster=status.cluster,
@@ -132,6 +133,10 @@ def _headline(alert: Alert, status: Status) -> str:
         groups = " and ".join(group.name for group in status.groups) or "mail"
         return f"{status.node} cannot reach {' and '.join(silent)}, so {groups} may be down"
     return alert.text
+
+
+def _named(alert: Alert) -> str:
+    return f"{alert.name} ({alert.subject})"
 
 
 def _more(parts: Sequence[object]) -> str:
