@@ -8,6 +8,7 @@ from hamail.cli.app import App
 from hamail.cli.progress import Progress, phase_of
 from hamail.control.client import ControlClient, Failed, SurelyNotDone
 from hamail.model.ids import LogIndex
+from hamail.model.outage import begun_ms
 from hamail.model.preflight import PhaseBudget
 from hamail.model.state import ClusterState, Event, Move, Stamp
 from hamail.wording import say
@@ -70,7 +71,7 @@ def _until_over(app: App, move_id: LogIndex, timeout_ms: int, progress: Progress
 
 
 def _show(app: App, move: Move, shown: set[str]) -> None:
-    first = moves_view.begun_ms(move)
+    first = begun_ms(move)
     for point in moves_view.points(move):
         told = moves_view.words(move, point)
         if told not in shown:

@@ -12,7 +12,7 @@ from hamail.cli import chart
 from hamail.cli.chart import Span
 from hamail.cli.words import clock, moment, took
 from hamail.model.ids import NodeName
-from hamail.model.outage import SERVED, before_ms, begun_ms, length_ms, outage_ms  # noqa: F401
+from hamail.model.outage import before_ms, begun_ms, length_ms, outage_ms
 from hamail.model.state import Evidence, Move, Stamp, Trigger
 from hamail.wording import say
 

@@ -114,7 +114,7 @@ class Couriers:
         if channel is None:
             return SendResult(error=f"{self._engine.me} does not know the channel {name} yet")
         result = await self._attempt(SendOrder(channel=channel, notification=notification))
-        if result.error and (notification is not None or result.error != self.results.get(name)):
+        if result.error and (notification is not None or not self.results.get(name)):
             log.warning("a channel for notifications has failed", channel=name, why=result.error)
         if result.sent and notification is not None:
             log.info("notification sent", channel=name, id=notification.id, title=notification.title)

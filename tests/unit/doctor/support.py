@@ -15,6 +15,7 @@ from hamail.doctor.check import Opinion
 from hamail.doctor.checks import CHECKS
 from hamail.doctor.findings import Findings
 from hamail.model.actions import WatchdogStatus
+from hamail.model.channels import ChannelView, CommandChannel, NotifySpec, NotifyView
 from hamail.model.machine import Account, CertificateFacts, MachineFacts, ProgramFacts, StorageFacts, UpgradeFacts
 from hamail.model.node_report import LinkFacts, NodeReport
 from hamail.model.spec import ClusterSpec, FenceDeviceSpec, GroupSpec, NodeSpec, ResourceSpec
@@ -48,6 +49,7 @@ def resource(name: str, **parameters: str) -> ResourceSpec:
 
 SPEC = ClusterSpec(
     name="mail",
+    notify=NotifySpec(channels={"sms": CommandChannel(name="sms", program="/etc/hamail/notify.d/sms")}),
     nodes={
         "n1": NodeSpec(name="n1", address="203.0.113.11", watchdog_device="/dev/watchdog"),
         "n2": NodeSpec(name="n2", address="203.0.113.12", watchdog_device="/dev/watchdog"),
@@ -145,6 +147,7 @@ def status(**devices: str) -> Status:
     return Status(
         schema=1, cluster="mail", node="n1", at_ms=AT_MS, version="1.0", quorum=True, coordinator="n3", term=1,
         applied=9, config_revision=1, maintenance=Maintenance(), nodes=tuple(view(n) for n in SPEC.nodes), groups=(),
+        notify=NotifyView(channels=(ChannelView(name="sms", kind="command", nodes=dict.fromkeys(SPEC.nodes, "")),)),
     )  # fmt: skip
 
 

@@ -30,7 +30,7 @@ def read(text):
 
 def test_the_examples_of_the_sample_are_valid():
     (block,) = re.findall(r"(?s)# \[notify\].*?(?=\n# What)", (ETC / "cluster.toml").read_text())
-    spec = read("\n" + re.sub(r"(?m)^# (chat_id.*)?", "", block))
+    spec = read("\n" + re.sub(r"(?m)^# ", "", block))
     assert list(spec.notify.channels) == ["admins", "chat", "sms"] and not warnings(spec)
 
 
