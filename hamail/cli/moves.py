@@ -372,9 +372,10 @@ def _follow(
 def finish(app: App, done: "Done", move: "Move | None", wanted: str = "done") -> None:
     """The last word. Exit code 0 only when what was asked for has happened."""
     from hamail.cli import moves_view
+    from hamail.model.outage import length_ms
 
     assert move is not None
-    length = moves_view.length_ms(move)
+    length = length_ms(move)
     elsewhere = move.result == "done" and wanted == "done" and bool(move.detail)
     if move.result == wanted and not elsewhere:
         report(app, done, "done", move=moves_view.as_json(move))

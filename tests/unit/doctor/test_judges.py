@@ -159,6 +159,8 @@ def surveyed(**of_n2: Any) -> Findings:
 NO_MILTER = InstanceSurvey(queue="/srv/mail/queue", interfaces="all", reachable=True, peers={"localhost:8891": False})
 TABLE = [
     *copies.ROWS,
+    ("notify-channels", findings(), OK, "passed its last check on n1, n2, n3"),
+    ("notify-channels", findings(status=None), UNKNOWN, "has not been checked on n1, n2, n3"),
     ("nodes-takeover", findings(), OK, "has nothing to take over now"),
     ("nodes-takeover", unfit(""), OK, "it could start mail"),
     ("nodes-takeover", unfit("postfix: bad value: ipv8"), FAIL, "could not start mail: postfix: bad value: ipv8"),

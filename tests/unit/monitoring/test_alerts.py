@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from hamail.model.alert import KINDS, Alert, alert
+from hamail.model.channels import ChannelView, NotifyView
 from hamail.model.drills import Incident
 from hamail.model.power import Cut, Refuted
 from hamail.model.reason import Reason
@@ -133,6 +134,8 @@ def test_a_healthy_cluster_has_none():
         ({"nodes": {"n2": {"maintenance": LONG}}}, "maintenance-on-long", "n2", "by root (new disk)"),
         ({"maintenance": Maintenance(suspended=("n2",))}, "deadman-suspended", "n2", "may still be suspended"),
         ({"fault": "its journal is damaged"}, "fail-stop", "n1", "n1 takes no part: its journal is damaged"),
+        ({"notify": NotifyView(channels=(ChannelView(name="chat", kind="webhook", nodes={"n3": "no file"}),))},
+         "notify-failed", "chat", "notifications through chat fail on n3: no file"),
         ({"quorum": False}, "no-coordinator", "n1", "nothing is decided: n1 knows of no coordinator"),
         ({"nodes": {"n2": SILENT, "n3": SILENT}}, "no-majority", "n1", "n1 decides nothing"),
         ({"incidents": (Incident(id=4, title="slow", opened_ms=T0, actor="root", since=4),)}, "incident-open", "4",
