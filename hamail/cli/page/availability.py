@@ -4,11 +4,13 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from hamail.core.state.move_outcome import ASKED_AWAY
+from hamail.model.drills import DrillRecord
 from hamail.model.outage import SERVED, before_ms, begun_ms, length_ms
 from hamail.model.state import MOVES_KEPT, Evidence, Move, Phase, Trigger
 from hamail.model.status import GroupView
 
 WENT_WRONG = ("failed", "rolled back")
+DRILL_MS = 60_000  # a move that begins this soon after the start of a drill belongs to it
 
 
 class Outage(NamedTuple):
@@ -50,7 +52,7 @@ class Record(NamedTuple):
         return Account(max(0, end_ms - begin_ms), *down_ms)
 
 
-def record_of(group: GroupView, history: Sequence[Move], now_ms: int) -> Record | None:
+def record_of(group: GroupView, history: Sequence[Move], drills: Sequence[DrillRecord], now_ms: int) -> Record | None:
     """None if the history does not show that the group has ever been served."""
     moves = [move for move in history if move.group == group.name]
     births = [place for place, move in enumerate(moves) if _is_first_start(move)]
@@ -63,7 +65,7 @@ def record_of(group: GroupView, history: Sequence[Move], now_ms: int) -> Record 
     if since_ms is None or since_ms >= now_ms:
         return None
     still_ms = group.since_ms if group.phase is Phase.ACTIVE else now_ms
-    return Record(since_ms, now_ms, tuple(_outages(moves, since_ms, still_ms, now_ms)))
+    return Record(since_ms, now_ms, tuple(_outages(moves, drills, since_ms, still_ms, now_ms)))
 
 
 def _is_first_start(move: Move) -> bool:
@@ -75,7 +77,9 @@ def _served_again_ms(move: Move) -> int | None:
     return None if lasted_ms is None or move.result not in SERVED else begun_ms(move) + lasted_ms
 
 
-def _outages(moves: Sequence[Move], counted_ms: int, still_ms: int, now_ms: int) -> Iterator[Outage]:
+def _outages(
+    moves: Sequence[Move], drills: Sequence[DrillRecord], counted_ms: int, still_ms: int, now_ms: int
+) -> Iterator[Outage]:
     """A move that did not bring the group back lasts until the next one begins; the last one until `still_ms`."""
     for place, move in enumerate(moves, start=1):
         begin_ms = max(counted_ms, begun_ms(move) - before_ms(move))
@@ -85,4 +89,10 @@ def _outages(moves: Sequence[Move], counted_ms: int, still_ms: int, now_ms: int)
         end_ms = min(end_ms, now_ms)
         if end_ms > begin_ms:
             counted_ms = end_ms
-            yield Outage(begin_ms, end_ms, move.trigger in ASKED_AWAY and move.result not in WENT_WRONG)
+            yield Outage(begin_ms, end_ms, _is_planned(move, drills))
+
+
+def _is_planned(move: Move, drills: Sequence[DrillRecord]) -> bool:
+    if move.result in WENT_WRONG:
+        return False
+    return move.trigger in ASKED_AWAY or any(0 <= move.started_at_ms - drill.at_ms <= DRILL_MS for drill in drills)

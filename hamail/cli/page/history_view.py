@@ -8,6 +8,7 @@ from hamail.cli import moves_view
 from hamail.cli.page.availability import Account, Record, record_of
 from hamail.cli.page.markup import Html, badge, join, section, table, tag
 from hamail.cli.words import ago, clock, counted, moment, took
+from hamail.model.drills import DrillRecord
 from hamail.model.outage import before_ms, outage_ms
 from hamail.model.state import MOVES_KEPT, Move, Phase, Severity, Stamp
 from hamail.model.status import Status
@@ -97,8 +98,8 @@ def doubt(status: Status) -> str:
     return ""
 
 
-def availability(status: Status, history: Sequence[Move], objective: str) -> Html:
-    records = {group.name: record_of(group, history, status.at_ms) for group in status.groups}
+def availability(status: Status, history: Sequence[Move], drills: Sequence[DrillRecord], objective: str) -> Html:
+    records = {group.name: record_of(group, history, drills, status.at_ms) for group in status.groups}
     if not records:
         return Html()
     if len(records) <= GROUPS_WITH_DAYS:

@@ -66,7 +66,7 @@ function showState() {
   const late = live ? failures > 1 || ageMs > OLD_MS : ageMs > FILE_OLD_MS;
   let warning = "";
   if (late && live && !paused) {
-    warning = `Not live: ${failure || "no news from the page's server"}. What you see is ${age} old. Still trying.`;
+    warning = `Not live: ${failure || "no news from the page's server"}. Last update ${age} ago. Still trying.`;
   } else if (late && !live) {
     warning = `This saved page is ${age} old. The cluster may have changed since.`;
   }

@@ -77,8 +77,8 @@ class Reader:
         doubt = history_view.doubt(status)
         key = (status.applied, doubt, status.at_ms // MINUTE_MS if calm else status.at_ms)
         if self._counted is None or self._counted[0] != key:
-            objective = self._state.spec.objectives.availability
-            self._counted = key, part("availability", history_view.availability(status, self._moves, objective))
+            drills, objective = self._state.drills, self._state.spec.objectives.availability
+            self._counted = key, part("availability", history_view.availability(status, self._moves, drills, objective))
         return self._counted[1]
 
     def _failed(self, why: str) -> Frame:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 
 from hamail.cli import copies_view, status_view
 from hamail.cli.layout import Text
-from hamail.cli.page.markup import Content, Html, badge, facts, join, section, table, tag
+from hamail.cli.page.markup import Content, Html, badge, facts, section, table, tag
 from hamail.cli.words import counted, moment, roughly, took
 from hamail.model.reason import code_of
 from hamail.model.state import Phase
@@ -105,24 +105,24 @@ def groups(summary: Summary, status: Status, local: Local) -> Html:
 def _group(group: GroupView, line: Line, status: Status, local: Local, *, told: bool) -> Html:
     """`told`: its headline is at the top of the page."""
     owner = next((node for node in status.nodes if node.name == group.owner), None)
-    known = status.quorum and (owner is None or (owner.alive and not owner.restarting))
+    heard = status.quorum and (owner is None or (owner.alive and not owner.restarting))
     state = f"{group.phase.value} on {group.owner}" if group.owner else group.phase.value
-    details = [
-        (
-            label.capitalize(),
-            join(tag("code", a) for a in group.addresses) if label.startswith("address") else local(text),
-        )
-        for label, text in line.details
-    ]
+    tone = TONES[line.level]
+    if not status.quorum or (group.phase is Phase.ACTIVE and not heard):
+        state, tone = f"last known: {state}", ""
+    elif group.phase is Phase.ACTIVE and line.level is not Level.CRITICAL:
+        tone = "good"
     resources = (
-        badge(f"{name} {now}", RESOURCE_TONES.get(now, "") if known else "") for name, now in group.resources.items()
+        badge(f"{name} {now}", RESOURCE_TONES.get(now, "") if heard else "") for name, now in group.resources.items()
     )
-    tone = "good" if group.phase is Phase.ACTIVE and line.level is not Level.CRITICAL else TONES[line.level]
     return tag(
         "div.item",
-        tag("div.line", tag("h3", group.name), badge(state, tone) if known else badge(f"last known: {state}", "")),
+        tag("div.line", tag("h3", group.name), badge(state, tone)),
         None if told else (tag(f"p.{TONES[line.level]}", local(line.text)), _step(line, local)),
-        facts(*details, ("Resources" if known else "Last seen", tag("div.chips", resources))),
+        facts(
+            *((label.capitalize(), local(text)) for label, text in line.details),
+            ("Resources" if heard else "Last seen", tag("div.chips", resources)),
+        ),
         id=f"group-{group.name}",
     )
 
@@ -130,11 +130,15 @@ def _group(group: GroupView, line: Line, status: Status, local: Local, *, told: 
 def nodes(status: Status, local: Local) -> Html:
     """The table of `hamailctl status -v`, with the addresses added."""
     titles, *rows = status_view.nodes(status).rows
-    cells = (
-        ((tag("b", node.name), " ", tag("small", node.address)), *(_coloured(cell, local) for cell in row[1:]))
-        for node, row in zip(status.nodes, rows, strict=True)
-    )
-    return section("Nodes", tag("div.card", table((title.plain.capitalize() for title in titles), cells)))
+    names = [title.plain.capitalize() for title in titles]
+    shown = []
+    for node, row in zip(status.nodes, rows, strict=True):
+        cells = {name: _coloured(cell, local) for name, cell in zip(names, row, strict=True)}
+        cells["Node"] = tag("b", node.name), " ", tag("small", node.address)
+        if node.alive and node.name != status.node:  # the milliseconds would make the columns jump
+            cells["Heard"] = tag("span.dim", "just now")
+        shown.append(cells.values())
+    return section("Nodes", tag("div.card", table(names, shown)))
 
 
 def _coloured(cell: Text, local: Local) -> Content:
@@ -150,7 +154,7 @@ def copies(status: Status, local: Local) -> Html:
     rows = [
         (
             tag("b", f"{group.name}/{copy.resource}"),
-            f"{copy.node}",
+            copy.node,
             copy.role,
             copies_view.lag(copy),
             _copy_state(copy, status, local),

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from hamail.cli.page import history_view
 from hamail.cli.page.availability import Account, record_of
+from hamail.model.drills import DrillRecord
 from hamail.model.state import MOVES_KEPT, Evidence, Move, Phase, Trigger
 from tests.unit.cli.status_samples import status
 from tests.unit.control.fake import T0
@@ -23,8 +24,8 @@ def move(at_ms, length_ms=None, trigger=Trigger.NODE_LOST, **more):
 FIRST = move(-5000, 5000, Trigger.FIRST_START, source=None, evidence=Evidence.NEVER_OWNED)
 
 
-def whole(*moves, phase=Phase.ACTIVE, now_ms=DAY):
-    record = record_of(status(group={"phase": phase}).groups[0], moves, T0 + now_ms)
+def whole(*moves, phase=Phase.ACTIVE, drills=(), now_ms=DAY):
+    record = record_of(status(group={"phase": phase}).groups[0], moves, drills, T0 + now_ms)
     return record and record.account(0, T0 + now_ms)
 
 
@@ -43,6 +44,11 @@ def test_an_outage_begins_when_mail_was_last_served():
 def test_ordered_moves_are_planned_unless_they_go_wrong():
     back = move(2 * HOUR, 9000, Trigger.SWITCHOVER, result="rolled back")
     assert whole(FIRST, move(HOUR, 800, Trigger.SWITCHOVER), back, move(3 * HOUR, 7, group="web")) == (DAY, 9000, 800)
+
+
+def test_a_drill_is_planned():
+    drill = DrillRecord(id="d", name="node-loss", group="mail", at_ms=T0 + HOUR, verdict="passed", rto_ms=900, rpo=0)
+    assert whole(FIRST, move(HOUR + 5000, 900), move(2 * HOUR, 700), drills=[drill]) == Account(DAY, 700, 900)
 
 
 def test_a_failed_move_lasts_until_mail_is_back_and_counts_once():
@@ -65,9 +71,9 @@ def test_the_figure_is_never_rounded_up(down_ms, shown):
 
 def test_only_covered_periods_and_days_are_shown():
     now = status(at_ms=T0 + 3 * DAY)
-    shown = Parsed(history_view.availability(now, [FIRST, move(DAY, 2000)], "99.9"))
+    shown = Parsed(history_view.availability(now, [FIRST, move(DAY, 2000)], (), "99.9"))
     assert "Last 24 hours100 %" in shown.text and "Whole history (3 d)99.999 %2.00 s unplanned" in shown.text
     assert "Last 7 days" not in shown.text
     days = [day["class"] for day in shown.all("i") if "title" in day]
     assert days == ["none"] * 26 + ["good", "warn", "good", "good"]
-    assert "has no majority" in history_view.availability(replace(now, quorum=False), [FIRST], "")
+    assert "has no majority" in history_view.availability(replace(now, quorum=False), [FIRST], (), "")
