@@ -211,7 +211,9 @@ class Questions:
         return self._answer("Mounted at", "", self._given["mount"], proposal, read)
 
     def _fence_options(self, nodes: dict[str, str]) -> tuple[Fence, ...]:
-        return tuple(read_fence(text, nodes) for text in _texts(self._given["fences"]))
+        """An answer file gives the devices themselves."""
+        given = self._given["fences"] if isinstance(self._given["fences"], tuple) else ()
+        return tuple(one if isinstance(one, Fence) else read_fence(one, nodes) for one in given)
 
     def _fencing(self, nodes: dict[str, str]) -> tuple[tuple[Fence, ...], str]:
         """The devices, and why there is none."""

@@ -1,6 +1,7 @@
 """`hamailctl init` and `join`: from a bare machine to a node. As root, and without a running hamaild."""
 
 import sys
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
@@ -35,6 +36,12 @@ meta_option = click.option(
     default="",
     help="A small, empty device for DRBD's meta-data.  [default: the end of the disk]",
 )
+answers_option = click.option(
+    "--answers",
+    type=click.Path(path_type=Path, readable=False),
+    metavar="FILE",
+    help="Take all answers from this file and ask nothing. Running it again changes nothing.",
+)
 start_option = click.option("--no-start", is_flag=True, help="Write everything, start nothing.")
 
 
@@ -42,6 +49,8 @@ start_option = click.option("--no-start", is_flag=True, help="Write everything, 
     short_help="Set up the first node of a new cluster.",
     epilog=examples(
         "hamailctl init     # asks; continues after an interruption",
+        "hamailctl init --print-answers >answers.toml",
+        "hamailctl init --answers answers.toml",
         "hamailctl init --cluster mail --node n1=10.0.0.11 --node n2=10.0.0.12 --witness n3=10.0.0.13"
         " --vip 10.0.0.100/24 --device /dev/disk/by-uuid/5f0c3c2e-8f0f-4b43-9d3b-9a7d6f5a1c11 --mount /srv/mail"
         ' --fence "pdu fence_apc n1=1 n2=2 ip=10.0.0.250 ssh=true username=hamail password=@/root/pdu.password" --yes',
@@ -96,19 +105,38 @@ start_option = click.option("--no-start", is_flag=True, help="Write everything, 
     help="Keep mail running until the witness has joined.  [default: at a terminal]",
 )
 @click.option("--cancel", is_flag=True, help="Give up an unfinished init, and remove what it has written and copied.")
+@answers_option
+@click.option("--check", is_flag=True, help="Only check the answer file; this works on any machine.")
+@click.option("--print-answers", is_flag=True, help="Print an answer file with comments, to start from.")
 @mail_option
 @start_option
 @test_option
 @yes_option
 @json_option
 @pass_app
-def init(app: App, /, template: str, cancel: bool, **given: Any) -> None:
+def init(
+    app: App, /, template: str, cancel: bool, answers: Path | None, check: bool, print_answers: bool, **given: Any
+) -> None:
     """Set up the first node, and bring its mail onto a shared disk, or one that DRBD mirrors.
 
     It shows the plan and asks. Then it copies and verifies the mail while the server keeps running, stops mail for
     the last changes, starts hamail, and sends a test mail. It prints the commands for the other machines when they are
     due. After an interruption the server works as before, and the same command continues.
     """
+    if print_answers:
+        from hamail.setup.unattended.template import TEMPLATE
+
+        _refuse_others(app, "--print-answers", ("print_answers",))
+        click.echo(TEMPLATE, nl=False)
+        return
+    if answers is not None:
+        from hamail.cli.setup_answers import Answered
+
+        _refuse_others(app, "--answers", ("answers", "check", "json", "yes"))
+        (Answered.check if check else Answered.init)(Answered(app, "init", answers))
+        return
+    if check:
+        app.end(Exit.USAGE, "--check needs --answers FILE")
     from hamail.cli.setup_flow import Choices, as_root
     from hamail.cli.setup_init import Init
 
@@ -127,9 +155,10 @@ def init(app: App, /, template: str, cancel: bool, **given: Any) -> None:
         "hamailctl join hamail1.lqRtYWls... --witness",
         "hamailctl join hamail1.lqRtYWls... --device /dev/disk/by-id/wwn-0x5000c500a1b2c3d4",
         "hamailctl join -",
+        "hamailctl join --answers answers.toml - <token.txt",
     ),
 )
-@click.argument("token")
+@click.argument("token", required=False)
 @click.option("--witness", is_flag=True, help="This machine only votes.")
 @click.option("--node", metavar="NAME", default="", help="Which node this is.  [default: by its addresses]")
 @click.option("--address", "addresses", metavar="ADDRESS", multiple=True, help="Find the node by this address only.")
@@ -145,13 +174,14 @@ def init(app: App, /, template: str, cancel: bool, **given: Any) -> None:
     is_flag=True,
     help="Join although this server's PostgreSQL or MariaDB has databases of its own. They are kept, unused.",
 )
+@answers_option
 @mail_option
 @start_option
 @test_option
 @yes_option
 @json_option
 @pass_app
-def join(app: App, /, token: str, witness: bool, node: str, addresses: tuple[str, ...], **choices: Any) -> None:
+def join(app: App, /, token: str | None, witness: bool, node: str, addresses: tuple[str, ...], **choices: Any) -> None:
     """Make this machine a node, with a TOKEN that the first node has printed ("-": read it from standard input).
 
     The machine gets configuration, certificate and fence passwords over a connection that the token's fingerprint
@@ -160,9 +190,28 @@ def join(app: App, /, token: str, witness: bool, node: str, addresses: tuple[str
     from hamail.cli.setup_flow import Choices, as_root
     from hamail.cli.setup_join import Join
 
+    if (answers := choices.pop("answers")) is not None:
+        from hamail.cli.setup_answers import Answered
+
+        _refuse_others(app, "--answers", ("answers", "token", "node", "json", "yes"))
+        if token not in (None, "-"):
+            why = "every user of this machine can see arguments, so --answers takes no token as one"
+            app.end(Exit.USAGE, why, hint="Give it on standard input, with - in its place, or set token_file")
+        Answered(app, "join", answers).join(node, from_input=token == "-")  # noqa: S105
+        return
+    if token is None:
+        raise click.UsageError("Missing argument 'TOKEN'.")
     device, meta = choices.pop("device"), choices.pop("meta_device")
     with as_root(app, "join"):
         Join(app, Choices(**choices), device, meta).run(read_or_end(app, token), node, addresses, witness)
+
+
+def _refuse_others(app: App, option: str, allowed: tuple[str, ...]) -> None:
+    context = click.get_current_context()
+    for other in context.command.params:
+        source = context.get_parameter_source(other.name or "")
+        if other.name not in allowed and source is click.core.ParameterSource.COMMANDLINE:
+            app.end(Exit.USAGE, f"{other.opts[0]} cannot be combined with {option}; nothing was changed")
 
 
 def read_or_end(app: App, text: str) -> "Token":

@@ -35,6 +35,7 @@ class Choices(Struct, frozen=True, kw_only=True):
     wait: bool | None = None
     shrink: bool = False
     overwrite: bool = False
+    filed: bool = False  # the answers come from a file: the output may go into a log, so no token is printed
 
 
 @contextlib.contextmanager
@@ -189,7 +190,8 @@ class Flow:
     def end(self, body: Mapping[str, object], test: MailTest | None, units: tuple[str, ...]) -> None:
         app, later = self.app, f"systemctl enable --now {' '.join(units)}"
         if app.json:
-            app.emit({"schema": JSON_SCHEMA, "result": "done", **body, "troubles": self.troubles, "test_mail": test})
+            done = {"schema": JSON_SCHEMA, "result": "done", "changed": True}
+            app.emit({**done, **body, "troubles": self.troubles, "test_mail": test})
             raise SystemExit(int(Exit.FAILED) if self.troubles else 0)
         if self.troubles:
             hint = "Look: hamailctl status. Then: " + (

@@ -6,6 +6,7 @@ import time
 from pathlib import PurePath
 
 import click
+import msgspec
 from msgspec.structs import replace
 
 from hamail.cli import setup_view as view
@@ -44,11 +45,14 @@ class Init(Flow):
     def __init__(self, app: App, choices: Choices) -> None:
         super().__init__(app, choices)
         self._commands: dict[str, str] = {}
+        self._invited: set[str] = set()
         self._planned: tuple[Answers, first.FirstPlan, Plan] | None = None
         self._options: dict[str, str] = {}
 
     def run(self, given: dict[str, object]) -> None:
         self._options = {name: str(value) for name, value in given.items() if value}
+        if self.choices.filed and given["fences"]:
+            self._options["fences"] = msgspec.json.encode(given["fences"]).decode()
         with self.unfinished() as migration:
             if migration is not None:
                 self._resume(migration)
@@ -123,7 +127,9 @@ class Init(Flow):
             first.unsettle(spec, self.layout)
             self.records.forget()
         if self.app.json:
-            self.app.emit({"result": "cancelled", "node": me, "join": {}, "troubles": [], "configuration": ""})
+            self.app.emit(
+                {"result": "cancelled", "changed": True, "node": me, "join": {}, "troubles": [], "configuration": ""}
+            )
         self.app.say(f"Cancelled. {as_before(migration.record)}", "bold green")
         for name in joined:
             self.app.say(f"On {name}: systemctl disable --now hamaild; rm -r /etc/hamail/* /var/lib/hamail/*")
@@ -195,7 +201,8 @@ class Init(Flow):
                 "What is there is not touched. Leave --prepare-storage out",
             )
         expected = len(outside) < len(setup.mail.folders)  # the settings say that mail is there: the wrong disk?
-        if empty and not (self.choices.prepare or self.asking or (self.applying and outside and not expected)):
+        implied = self.applying and outside and not expected and not (self.choices.filed and record.blank)
+        if empty and not (self.choices.prepare or self.asking or implied):
             raise SetupError(
                 f"{device} is empty: Postfix and Dovecot would not find their folders",
                 "If no machine has it mounted: hamailctl init --prepare-storage ...",
@@ -251,7 +258,7 @@ class Init(Flow):
             if plan.record.moved or witnesses:
                 plan = self._plan_again(migration, plan.surveys)
             view.catch_up(migration.open())
-            if all(map(_answers, witnesses)):
+            if all(map(listens, witnesses)):
                 break
         if self.applying:
             peers.publish(self.machine, self.layout.etc, plan)
@@ -269,6 +276,11 @@ class Init(Flow):
     def _invite(self, spec: ClusterSpec, me: str, other: NodeSpec, at_once: bool = False) -> None:
         if _joined(other):
             return
+        if self.choices.filed:
+            if other.name not in self._invited:
+                self.app.say(f"For the token of {other.name}: hamailctl token create --node {other.name}", "bold")
+            self._invited.add(other.name)
+            return
         command = join_command(open_token(self.app, spec, me, node=other.name, witness=other.witness), other.witness)
         if self.choices.test_to and not other.witness:
             command += f" --test-mail-to {shlex.quote(self.choices.test_to)}"
@@ -281,7 +293,7 @@ class Init(Flow):
     def _wait_for(self, spec: ClusterSpec, me: str, witness: NodeSpec) -> None:
         """Without it, this node has no majority and could not start mail again."""
         said = ""
-        while not ((joined := _joined(witness)) and _answers(witness)):
+        while not ((joined := _joined(witness)) and listens(witness)):
             what = f"answer on {witness.address} port {witness.port}" if joined else "join"
             if what != said:
                 self.app.say(f"Waiting for {witness.name} to {what}. Mail is not affected.")
@@ -292,7 +304,8 @@ class Init(Flow):
 
     def _conclude(self, migration: Migration) -> None:
         spec, me = here(self.app, NO_AUTHORITY)
-        body = {"node": me, "join": self._commands, "configuration": (self.layout.etc / "cluster.toml").read_text()}
+        source = (self.layout.etc / "cluster.toml").read_text()
+        body = {"node": me, "join": self._commands, "waiting": not_joined(spec, me), "configuration": source}
         self.show_changed(migration)
         others = [other for other in spec.nodes.values() if other.name != me]
         served = any(map(_joined, others)) and migration.record.start and not self.troubles
@@ -302,7 +315,7 @@ class Init(Flow):
         self.app.say(f"{me} is set up.", "bold green")
         for other in others:
             self._invite(spec, me, other)
-        if migration.record.drbd:
+        if migration.record.drbd and not self.choices.filed:
             self.app.say("The second server asks which of its disks gets the copy. In a script, add --device PATH.")
         self.app.say("\nA token is good for one machine, once. Another one: hamailctl token create --node NAME", "dim")
         self.end(body, test, UNITS)
@@ -318,18 +331,24 @@ class Init(Flow):
 
 def _require_answers(witnesses: list[NodeSpec]) -> None:
     for witness in witnesses:
-        if not any(_answers(witness) for _ in range(CONNECT_TRIES)):
+        if not any(listens(witness) for _ in range(CONNECT_TRIES)):
             raise SetupError(
                 f"the witness {witness.name} has stopped answering, and hamail cannot start mail without it",
                 f"On {witness.name}: systemctl enable --now hamaild",
             )
 
 
+def not_joined(spec: ClusterSpec, me: str) -> list[str]:
+    """The witness first: with it, the first server has a majority. Empty where no authority is kept."""
+    others = sorted((n for n in spec.nodes.values() if n.name != me), key=lambda n: not n.witness)
+    return [other.name for other in others if Keep(first.KEEP).exists and not _joined(other)]
+
+
 def _joined(other: NodeSpec) -> bool:
     return other.name in Keep(first.KEEP).state.joined
 
 
-def _answers(other: NodeSpec) -> bool:
+def listens(other: NodeSpec) -> bool:
     try:
         socket.create_connection((other.address, other.port), CONNECT_S).close()
     except OSError:

@@ -1,5 +1,7 @@
 """The course of `hamailctl join`. A second server never touches the storage that mail runs on."""
 
+from collections.abc import Callable
+
 import click
 from msgspec.structs import replace
 
@@ -9,9 +11,10 @@ from hamail.cli.app import App
 from hamail.cli.mailtest import final_test
 from hamail.cli.setup_disk import DiskForCopy
 from hamail.cli.setup_flow import Choices, Flow
-from hamail.config import load_node
+from hamail.config import load_cluster, load_node
 from hamail.enrol.messages import MailFolders
 from hamail.enrol.token import Token
+from hamail.model.spec import ClusterSpec
 from hamail.setup import fence_trial, node, storage
 from hamail.setup.further import FurtherPlan, Joining
 from hamail.setup.mail import Mail
@@ -32,14 +35,29 @@ class Join(Flow):
         super().__init__(app, choices)
         self._disk = DiskForCopy(app, self.machine, device, meta, asking=self.asking, overwrite=choices.overwrite)
 
-    def run(self, token: Token, name: str, addresses: tuple[str, ...], witness: bool) -> None:
+    def resumed(self) -> bool:
+        """Finishes an unfinished join, if there is one. That needs no token."""
         with self.unfinished() as migration:
             if migration is not None:
                 self._resume(migration)
-                self._conclude(load_node(self.layout.etc / "node.toml").node, token.cluster, witness=False)
-                return
+                cluster = load_cluster(self.layout.etc / "cluster.toml")[0].name
+                self._conclude(load_node(self.layout.etc / "node.toml").node, cluster, witness=False)
+            return migration is not None
+
+    def run(
+        self,
+        token: Token,
+        name: str,
+        addresses: tuple[str, ...],
+        witness: bool,
+        check: Callable[[ClusterSpec], None] = lambda _: None,
+    ) -> None:
+        """`check` may refuse the cluster before the token is used up."""
+        if self.resumed():
+            return
         joining = Joining(token, self.machine, self.layout)
         setup = joining.plan(node=name, addresses=addresses, witness=witness)
+        check(setup.spec)
         role = "the witness" if setup.witness else "a mail server"
         self.app.say(f"This machine becomes {setup.node}, {role} of cluster {setup.spec.name}.", "bold")
         if setup.rejoining:

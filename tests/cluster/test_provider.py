@@ -98,7 +98,7 @@ def test_the_provider_s_address_follows_the_group(hosted: Hosted) -> None:
     until(lambda: "address-elsewhere mail" not in world.alerts(first), "the alert is over")
 
     node = world.nodes[first]
-    node.run("hamailctl report --output /tmp/report.tar.gz")
+    node.run("hamailctl report -o /tmp/report.tar.gz")
     traces = node.run(
         "journalctl --no-pager; cat /run/hamail-agents/*; tar xzOf /tmp/report.tar.gz", check=False
     ).stdout

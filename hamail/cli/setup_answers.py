@@ -1,0 +1,234 @@
+"""`init` and `join` with --answers: no question, no secret in the output, and safe to run again."""
+
+import contextlib
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from hamail.cli.app import JSON_SCHEMA, App, Exit
+from hamail.cli.setup import read_or_end
+from hamail.cli.setup_flow import Choices, Flow, as_root
+from hamail.cli.setup_init import Init, listens, not_joined
+from hamail.cli.setup_join import Join
+from hamail.config import ConfigError, load_cluster, load_node
+from hamail.config.rules.cluster import numeric
+from hamail.control.client import ControlError
+from hamail.enrol.token import Token, TokenError, read_token
+from hamail.model.spec import ClusterSpec, NodeSpec
+from hamail.setup import node as setup_node
+from hamail.setup.fence_trial import secrets_of
+from hamail.setup.machine import Machine
+from hamail.setup.problem import SetupError
+from hamail.setup.unattended import compare
+from hamail.setup.unattended.file import CONSENTS, NO_WATCHDOG, AnswerFile, load
+from hamail.text.files import TextError, read_secret
+
+_OPTION = re.compile(r"(?:hamailctl init )?--([a-z][a-z-]+)( \.\.\.| NAME=ADDRESS)?")
+_KEYS = {"no_start": "start = false", "fence": "fencing", "node": "[nodes.NAME]"}
+_FLAGS = ("apply_mail_settings", "drbd", "wait_for_witness")
+
+
+class Answered:
+    def __init__(self, app: App, command: str, path: Path) -> None:
+        """Ends the command if the file is wrong."""
+        self._app, self._command, self._path, self._me = app, command, path, ""
+        try:
+            self._file, self._problems = load(path, for_init=command == "init")
+        except ConfigError as error:
+            hint = "Every key, with comments: hamailctl init --print-answers"
+            app.end(
+                Exit.USAGE, f"{path} cannot be used; nothing was changed", list(map(str, error.problems)), hint=hint
+            )
+
+    def check(self) -> None:
+        file = self._file
+        if self._app.json:
+            empty = {"join": {}, "troubles": [], "configuration": ""}
+            self._app.emit({"result": "checked", "changed": False, "node": file.first, **empty})
+        self._app.say(f"{self._path} can be used. Disks and secret files were not looked at.", "bold green")
+        self._app.say(f"Cluster {file.cluster}, floating address {' and '.join(file.vip)}")
+        for name, node in file.nodes.items():
+            role = "witness" if node.witness else f"mail on {file.disks_of(name)[0]}"
+            allowed = f"; allowed: {', '.join(node.consents)}" if node.consents else ""
+            self._app.say(f"  {name} ({node.address}): {'init' if name == file.first else 'join'}, {role}{allowed}")
+        for fence in file.fencing:
+            plugs = ", ".join(f"{name} on {' and '.join(plugs)}" for name, plugs in fence.targets.items())
+            self._app.say(f"  fence device {fence.name} ({fence.agent}): {plugs}")
+
+    def init(self) -> None:
+        with as_root(self._app, "init"), self._in_the_file_s_words():
+            file, me = self._file, self._identify("")
+            if me != file.first:
+                raise SetupError(
+                    f"this machine is {me}, and only {file.first} may run init; nothing was changed",
+                    f"Run hamailctl join --answers {self._path} here",
+                )
+            flow = Init(self._app, self._choices())
+            if self._is_set_up(flow):
+                return
+            if not flow.records.path.exists():
+                self._require_new_cluster()
+            device, meta = file.disks_of(me)
+            given: dict[str, object] = {
+                "cluster": file.cluster,
+                "nodes": tuple(f"{name}={address}" for name, address in file.addresses(witness=False).items()),
+                "witness": next((f"{name}={at}" for name, at in file.addresses(witness=True).items()), ""),
+                "vips": file.vip,
+                "device": device,
+                "meta_device": meta,
+                "databases": file.database,
+                "fences": file.fencing,
+                "watchdog": "" if file.watchdog == NO_WATCHDOG else file.watchdog or None,
+            }
+            flow.run(
+                given | {key: getattr(file, key) for key in ("interface", "drbd", "mount", "fstype", "no_fencing")}
+            )
+
+    def join(self, name: str, *, from_input: bool) -> None:
+        with as_root(self._app, "join"), self._in_the_file_s_words():
+            me = self._identify(name)
+            witness = self._file.nodes[me].witness
+            disks = self._file.disks_of(me) if self._file.drbd and not witness else ("", "")
+            flow = Join(self._app, self._choices(), *disks)
+            if not self._is_set_up(flow) and not flow.resumed():
+                flow.run(self._token(from_input), me, (), witness, self._require_agreement)
+
+    def _identify(self, name: str) -> str:
+        nodes, name = self._file.nodes, name or self._file.node
+        here = Machine().addresses()
+        found = [name] if name else [n for n, node in nodes.items() if numeric(node.address) in map(numeric, here)]
+        if name and name not in nodes:
+            raise SetupError(f"{self._path} has no [nodes.{name}]; nothing was changed")
+        if len(found) != 1:
+            raise SetupError(
+                f"{'several nodes' if found else 'no node'} in {self._path} {'have' if found else 'has'} an address "
+                f"of this machine ({', '.join(here) or 'none'}); nothing was changed",
+                'Correct the addresses. For a witness behind NAT, set node = "NAME" in its copy of the file',
+            )
+        self._me = found[0]
+        return self._me
+
+    def _choices(self) -> Choices:
+        file, allowed = self._file, self._file.nodes[self._me].consents
+        common = Choices(
+            apply_mail=file.apply_mail_settings,
+            no_start=not file.start,
+            yes=True,
+            test_to=file.test_mail_to,
+            filed=True,
+        )
+        if self._command == "init":
+            wait = file.wait_for_witness
+            return replace(common, prepare="prepare_storage" in allowed, shrink="shrink" in allowed, wait=wait)
+        aside, databases = "set_mail_aside" in allowed, "set_databases_aside" in allowed
+        return replace(common, aside=aside, databases_aside=databases, overwrite="overwrite_device" in allowed)
+
+    def _require_new_cluster(self) -> None:
+        """A playbook runs init again on a first server that was reinstalled, while the other one serves the mail."""
+        file = self._file
+        if len(file.addresses(witness=True)) != 1:
+            self._problems.add(("nodes",), "init sets up exactly one witness; add other nodes later")
+        for fence in file.fencing:
+            try:
+                secrets_of(fence)
+            except SetupError as error:
+                self._problems.add(("fencing", fence.name, "secret_files"), error.reason.partition(": ")[2])
+        if self._problems:
+            reasons = list(map(str, self._problems.found()))
+            self._app.end(Exit.USAGE, f"{self._path} cannot be used; nothing was changed", reasons)
+        for name, node in file.nodes.items():
+            if name != self._me and listens(NodeSpec(name=name, address=node.address)):
+                raise SetupError(
+                    f"hamail runs on {name} already, and init would found a second cluster; nothing was changed",
+                    "To replace a lost first server, see docs/install.md",
+                )
+
+    def _is_set_up(self, flow: Flow) -> bool:
+        """If it is, says that nothing was changed, or raises SetupError for a file that disagrees."""
+        etc, me = flow.layout.etc, self._me
+        if flow.records.path.exists():
+            return False
+        with flow.unfinished():  # takes back the files of a set-up that was cut off
+            if not ((etc / "cluster.toml").exists() and (etc / "node.toml").exists()):
+                return False
+        try:
+            known, (spec, source) = load_node(etc / "node.toml").node, load_cluster(etc / "cluster.toml")
+        except ConfigError as error:
+            reasons = tuple(map(str, error.problems))
+            raise SetupError("this machine's configuration cannot be read", reasons=reasons) from error
+        with contextlib.suppress(ControlError):  # the file in /etc is only the first configuration
+            if (config := self._app.client.state().config).revision:
+                spec, source = config.spec, config.source
+        witness = self._file.nodes[me].witness
+        if known != me:
+            self._problems.add(("nodes", me), f"this machine is set up as {known}")
+        for path, why in () if witness else compare.with_machine(self._file, spec, me, flow.machine, flow.layout):
+            self._problems.add(path, why)
+        self._require_agreement(spec)
+        self._report_unchanged(flow, spec, source, setup_node.services(witness))
+        return True
+
+    def _report_unchanged(self, flow: Flow, spec: ClusterSpec, source: str, units: tuple[str, ...]) -> None:
+        """What does not run is not started: somebody may have stopped it on purpose."""
+        app, me = self._app, self._me
+        stopped = " ".join(unit for unit in units if self._file.start and not flow.machine.active(unit))
+        troubles = [f"hamail does not run here. To start it: systemctl enable --now {stopped}"] if stopped else []
+        waiting = not_joined(spec, me) if self._command == "init" else []
+        if app.json:
+            more = {"join": {}, "waiting": waiting, "configuration": source} if self._command == "init" else {}
+            body = {"result": "unchanged", "changed": False, "node": me, "troubles": troubles, "test_mail": None}
+            app.emit({"schema": JSON_SCHEMA, **body, **more})
+            raise SystemExit(int(Exit.FAILED if troubles else Exit.DONE))
+        app.say(f"{me} is already set up as {self._path} says. Nothing was changed.", "bold green")
+        for name in waiting:
+            app.say(f"{name} has not joined yet. For its token: hamailctl token create --node {name}")
+        if troubles:
+            app.end(Exit.FAILED, troubles[0])
+
+    def _require_agreement(self, spec: ClusterSpec) -> None:
+        for path, why in compare.with_cluster(self._file, spec):
+            self._problems.add(path, why)
+        if self._problems:
+            raise SetupError(
+                f"{self._path} disagrees with the cluster that exists; nothing was changed",
+                "Correct the file, or change the cluster with hamailctl config edit",
+                tuple(map(str, self._problems.found())),
+            )
+
+    def _token(self, from_input: bool) -> Token:
+        hint = f"On {self._file.first}: hamailctl token create --node {self._me}"
+        if from_input and not sys.stdin.isatty():
+            return read_or_end(self._app, "-")
+        why = "is missing; or give the token through a pipe, with - as the last argument"
+        if self._file.token_file:
+            try:
+                return read_token(read_secret(self._file.token_file))
+            except (TokenError, TextError) as error:
+                why = str(error)
+        self._problems.add(("token_file",), why)
+        reasons = list(map(str, self._problems.found()))
+        self._app.end(Exit.USAGE, f"{self._me} needs a token to join; nothing was changed", reasons, hint=hint)
+
+    @contextlib.contextmanager
+    def _in_the_file_s_words(self) -> Iterator[None]:
+        """Refusals name keys instead of options. Their hint becomes a reason in JSON, which has no field for it."""
+        try:
+            yield
+        except SetupError as error:
+            reason, hint = (_OPTION.sub(self._key, text) for text in (error.reason, error.hint))
+            raise SetupError(
+                reason, hint, (*error.reasons, hint) if self._app.json and hint else error.reasons
+            ) from error
+
+    def _key(self, option: re.Match[str]) -> str:
+        key = option[1].replace("-", "_")
+        if key in CONSENTS:
+            return f"{key} = true under [nodes.{self._me}]"
+        if key == "node" and not option[2]:
+            return option[0]  # of another command
+        if key in _KEYS or key in _FLAGS:
+            return _KEYS.get(key, f"{key} = true")
+        return f"`{key}`" if key in AnswerFile.__struct_fields__ and key != "witness" else option[0]

@@ -1,0 +1,271 @@
+"""Reads an answer file. It looks at nothing else on the machine, so a file can be checked anywhere."""
+
+import re
+import tomllib
+from pathlib import Path
+from typing import Any
+
+from msgspec import Struct
+
+from hamail.config import ConfigError, Problem, parse_cluster
+from hamail.config.lines import Lines
+from hamail.config.load import FILE_BYTES_MAX, LINE_DOTS_MAX
+from hamail.config.problem import Problems
+from hamail.config.rules import typography
+from hamail.config.rules.addresses import parse
+from hamail.config.rules.cluster import numeric
+from hamail.config.rules.secrets import looks_secret
+from hamail.config.section import Section, nearest, wrong_path
+from hamail.config.syntax import not_toml
+from hamail.model.mailtest import RECIPIENT
+from hamail.setup.answers import Answers, Fence
+from hamail.setup.databases import TITLES
+from hamail.setup.draft import cluster_toml
+from hamail.text.files import TextError, read_text
+
+NO_WATCHDOG = "none"
+CONSENTS = ("prepare_storage", "shrink", "overwrite_device", "set_mail_aside", "set_databases_aside")
+# Where the keys of a generated cluster.toml come from; nodes and fence devices have the same keys in both files.
+_ORIGINS = {
+    "groups.mail.resources.vip.parameters.interface": "interface",
+    "groups.mail.resources.vip": "vip",
+    "groups.mail.resources.storage.parameters.directory": "mount",
+    "groups.mail.resources.storage": "device",
+    "groups.mail.unsafe_reason": "no_fencing",
+    "groups.mail": "fencing",
+}
+
+
+class Node(Struct, frozen=True, kw_only=True):
+    address: str
+    witness: bool
+    device: str
+    meta_device: str
+    consents: tuple[str, ...]
+
+
+class AnswerFile(Struct, frozen=True, kw_only=True):
+    """Fields are named like the keys. Empty: not given."""
+
+    cluster: str
+    nodes: dict[str, Node]
+    first: str
+    node: str
+    vip: tuple[str, ...]
+    interface: str
+    device: str
+    drbd: bool
+    meta_device: str
+    mount: str
+    fstype: str
+    database: tuple[str, ...]
+    fencing: tuple[Fence, ...]
+    no_fencing: str
+    watchdog: str
+    apply_mail_settings: bool
+    test_mail_to: str
+    start: bool
+    wait_for_witness: bool
+    token_file: str
+
+    def addresses(self, *, witness: bool) -> dict[str, str]:
+        return {name: node.address for name, node in self.nodes.items() if node.witness == witness}
+
+    def disks_of(self, name: str) -> tuple[str, str]:
+        """For mail, and for DRBD's meta-data."""
+        return self.nodes[name].device or self.device, self.nodes[name].meta_device or self.meta_device
+
+
+def load(path: Path, *, for_init: bool) -> tuple[AnswerFile, Problems]:
+    """Raises ConfigError with every problem. The empty `Problems` gives later findings their lines."""
+    try:
+        text = read_text(path, FILE_BYTES_MAX)
+        if any(line.replace("..", "").count(".") > LINE_DOTS_MAX for line in text.split("\n")):
+            raise TextError(f"has a line with more than {LINE_DOTS_MAX} dots")
+        data = tomllib.loads(text)
+    except TextError as error:
+        raise ConfigError((Problem(str(path), error.reason),)) from error
+    except (ValueError, RecursionError) as error:
+        raise ConfigError((not_toml(text, str(path), str(error)),)) from error
+    problems = Problems(str(path), Lines(text))
+    _tidy(data, problems)
+    typography.quotes_anywhere(data, problems)
+    answers = _read(Section(data, (), problems))
+    if not problems.incomplete:
+        _check_nodes(answers, problems)
+        _check_values(answers, problems)
+        if for_init:
+            _check_complete(answers, {key.lower() for key in data}, problems)
+    if for_init and not problems and len(answers.addresses(witness=True)) == 1:
+        _check_configuration(answers, problems)
+    if problems:
+        raise ConfigError(problems.found())
+    return answers, problems
+
+
+def _tidy(data: dict[str, Any], problems: Problems) -> None:
+    """Accepts the obvious short forms, and takes out keys that deserve more than "is not known"."""
+    for key in ("vip", "database"):
+        if isinstance(data.get(key), str):
+            data[key] = data[key].replace(",", " ").split()
+    if data.get("watchdog") == "" or data.get("watchdog") is False:
+        data["watchdog"] = NO_WATCHDOG
+    if data.pop("token", None) is not None:
+        problems.add(("token",), "is a secret; give it on standard input, or name its file in token_file")
+    for key in (key for key in CONSENTS if data.pop(key, None) is not None):
+        problems.add((key,), "belongs under the [nodes.NAME] of the server that it is meant for")
+    general = set(AnswerFile.__struct_fields__) - set(Node.__struct_fields__)
+    for kind in ("nodes", "fencing"):
+        tables = data[kind].items() if isinstance(data.get(kind), dict) else ()
+        for name, table in ((name, table) for name, table in tables if isinstance(table, dict)):
+            for key in sorted(general & table.keys()):
+                problems.add((kind, name, key), "is for the whole cluster; move it above the first [table]")
+                data.setdefault(key, table.pop(key))
+            if isinstance(targets := table.get("targets"), dict):
+                table["targets"] = {node: _plugs(plugs) for node, plugs in targets.items()}
+
+
+def _plugs(value: object) -> object:
+    if isinstance(value, list):
+        return [str(plug) if type(plug) is int else plug for plug in value]
+    return str(value) if type(value) is int else value
+
+
+def _read(root: Section) -> AnswerFile:
+    nodes = {name: _node(section) for name, section in root.tables("nodes", required=True)}
+    root.one_of("template", ("mail-pair",), "mail-pair")
+    answers = AnswerFile(
+        cluster=root.name("cluster"),
+        nodes=nodes,
+        first=root.optional_name("first") or next((name for name, node in nodes.items() if not node.witness), ""),
+        node=root.optional_name("node"),
+        vip=root.names("vip"),
+        interface=root.optional_text("interface") or "",
+        device=root.optional_path("device") or "",
+        drbd=root.boolean("drbd", False),
+        meta_device=root.optional_path("meta_device") or "",
+        mount=(root.optional_path("mount") or "").rstrip("/"),
+        fstype=root.optional_text("fstype") or "",
+        database=tuple(kind for kind in root.names("database") if kind != "none"),
+        fencing=tuple(_fence(name, section) for name, section in root.tables("fencing")),
+        no_fencing=root.optional_text("no_fencing", free=True) or "",
+        watchdog=root.optional_text("watchdog") or "",
+        apply_mail_settings=root.boolean("apply_mail_settings", False),
+        test_mail_to=root.optional_text("test_mail_to") or "",
+        start=root.boolean("start", True),
+        wait_for_witness=root.boolean("wait_for_witness", False),
+        token_file=root.optional_text("token_file") or "",
+    )
+    root.finish()
+    return answers
+
+
+def _node(section: Section) -> Node:
+    address = section.text("address")
+    if address and numeric(address) is None:
+        section.problem("address", f"{address!r} is not an IP address; write it as in 10.0.0.11")
+    node = Node(
+        address=str(numeric(address) or ""),
+        witness=section.boolean("witness", False),
+        device=section.optional_path("device") or "",
+        meta_device=section.optional_path("meta_device") or "",
+        consents=tuple(key for key in CONSENTS if section.boolean(key, False)),
+    )
+    section.finish()
+    return node
+
+
+def _fence(name: str, section: Section) -> Fence:
+    targets = section.texts_or_lists("targets")
+    fence = Fence(
+        name=name,
+        agent=section.text("agent"),
+        targets={node: (plugs,) if isinstance(plugs, str) else plugs for node, plugs in targets.items()},
+        parameters=section.parameters("parameters"),
+        secrets=section.parameters("secret_files"),
+        together=section.optional_name("together"),
+        never_suspended=section.boolean("never_suspended", False),
+    )
+    for key in filter(looks_secret, fence.parameters):
+        section.problem("parameters", f"{key} is a secret; put it into a file, and name that in secret_files")
+    for key in (key for key, file in fence.secrets.items() if wrong_path(file)):  # it may be the password itself
+        section.problem("secret_files", f"{key} must be the full path of a file that has the secret in it")
+    section.finish()
+    return fence
+
+
+def _check_nodes(answers: AnswerFile, problems: Problems) -> None:
+    for key, name in (("first", answers.first), ("node", answers.node)):
+        if name and name not in answers.nodes:
+            problems.add((key,), f"there is no [nodes.{name}]{nearest(name, tuple(answers.nodes))}")
+        elif key == "first" and name and answers.nodes[name].witness:
+            problems.add((key,), f"{name} is the witness; init runs on a mail server")
+    owners: dict[str, str] = {}
+    for name, node in answers.nodes.items():
+        if node.address and owners.setdefault(node.address, name) != name:
+            problems.add(("nodes", name, "address"), f"is the address of {owners[node.address]} as well")
+        for key in (key for key in ("device", "meta_device") if getattr(node, key)):
+            if node.witness or not answers.drbd:
+                problems.add(("nodes", name, key), "only a mail server with drbd = true has a disk of its own")
+        for key in node.consents if node.witness else ():
+            problems.add(("nodes", name, key), "a witness has no mail and no disk")
+        if answers.drbd and not node.witness and not answers.disks_of(name)[0]:
+            problems.add(("nodes", name, "device"), "is missing: DRBD needs a disk on each mail server")
+
+
+def _check_values(answers: AnswerFile, problems: Problems) -> None:
+    try:
+        parse(" ".join(answers.vip))
+    except ValueError as error:
+        problems.add(("vip",), str(error))
+    for kind in (kind for kind in answers.database if kind.partition(":")[0] not in TITLES):
+        problems.add(("database",), f"hamail replicates {' and '.join(TITLES)}, not {kind!r}")
+    if answers.watchdog not in ("", NO_WATCHDOG) and wrong_path(answers.watchdog):
+        problems.add(("watchdog",), f'is {answers.watchdog!r}; expected a path like "/dev/watchdog", or "none"')
+    if not re.match(RECIPIENT, answers.test_mail_to):
+        problems.add(("test_mail_to",), f"{answers.test_mail_to!r} is neither a mail address nor a user name")
+    if answers.token_file and wrong_path(answers.token_file):  # it may be the token itself
+        problems.add(("token_file",), "must be the full path of a file that has the token in it")
+    if answers.meta_device and not answers.drbd:
+        problems.add(("meta_device",), "is only used with drbd = true")
+    if answers.no_fencing and answers.fencing:
+        problems.add(("no_fencing",), f"contradicts [fencing.{answers.fencing[0].name}]; remove one of them")
+    if not answers.start and (answers.database or answers.wait_for_witness):
+        problems.add(("start",), f"must be true with {'database' if answers.database else 'wait_for_witness'}")
+
+
+def _check_complete(answers: AnswerFile, keys: set[str], problems: Problems) -> None:
+    if "nodes" in keys and len(answers.addresses(witness=False)) < 2:
+        problems.add(("nodes",), "two mail servers are needed, each as [nodes.NAME] with its address")
+    if "nodes" in keys and len(answers.nodes) < 4 and not answers.addresses(witness=True):
+        problems.add(("nodes",), "a witness is needed: a third [nodes.NAME] with witness = true")
+    if not answers.vip and ("vip" not in keys or not problems):
+        problems.add(("vip",), 'is missing: the floating address, as in vip = "10.0.0.100/24"')
+    if "device" not in keys and not answers.drbd:
+        problems.add(("device",), 'is missing: the disk for mail, as in device = "/dev/disk/by-id/..."')
+    if not (answers.fencing or "no_fencing" in keys):
+        problems.add(("fencing",), 'is missing: add a [fencing.NAME], or give a reason in no_fencing = "..."')
+
+
+def _check_configuration(answers: AnswerFile, problems: Problems) -> None:
+    """By the rules for the cluster.toml that init would write, with the lines of the answer file."""
+    draft = Answers(
+        cluster=answers.cluster,
+        nodes=answers.addresses(witness=False),
+        witness=answers.addresses(witness=True),
+        vips=answers.vip,
+        interface=answers.interface,
+        device=answers.disks_of(answers.first)[0],
+        mount=answers.mount or "/srv/mail",
+        fstype=answers.fstype or "ext4",
+        fences=answers.fencing,
+        unsafe_reason=answers.no_fencing,
+    )
+    try:
+        parse_cluster(cluster_toml(draft), "draft")
+    except ConfigError as error:
+        for problem in error.problems:
+            key = problem.place.partition(": ")[2]
+            key = next((origin for prefix, origin in _ORIGINS.items() if key.startswith(prefix)), key)
+            reason = problem.reason.partition("; if it belongs to another network")[0]
+            problems.add(tuple(filter(None, key.split("."))), reason)

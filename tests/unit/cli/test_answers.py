@@ -1,0 +1,212 @@
+"""`init` and `join` with --answers: the file, what reaches the set-up, and a second run."""
+
+import ipaddress
+import json
+import re
+from pathlib import Path
+
+import jsonschema
+import pytest
+from click.testing import CliRunner, Result
+
+from hamail.cli import setup, setup_answers
+from hamail.cli.main import cli
+from hamail.cli.outputs import schema
+from hamail.cli.setup_init import Init
+from hamail.cli.setup_join import Join
+from hamail.config import parse_cluster
+from hamail.enrol.messages import MAIL_FOLDERS_FILE
+from hamail.setup import first, node
+from hamail.setup.answers import Answers
+from hamail.setup.draft import cluster_toml
+from hamail.setup.machine import Machine
+from hamail.setup.problem import SetupError
+from hamail.setup.unattended.file import CONSENTS, AnswerFile
+from hamail.setup.unattended.template import TEMPLATE
+from tests.unit.cli.test_setup import GOOD
+
+
+class Server:
+    """A machine on which the set-up stops as soon as it has its answers."""
+
+    def __init__(self, folder: Path, patch: pytest.MonkeyPatch) -> None:
+        self.folder, self.patch, self.file = folder, patch, folder / "answers.toml"
+        (folder / "pdu.password").write_text("canary\n")
+        self.text = TEMPLATE.replace("/root/", f"{folder}/")
+        self.planned: list[tuple[Answers, object]] = []
+        self.running = True
+        layout = node.Layout(folder / "etc", folder / "var", "root")
+        patch.setattr(node, "Layout", lambda: layout)
+        patch.setattr(first, "KEEP", folder / "keep")
+        patch.setattr(Machine, "is_root", staticmethod(lambda: True))
+        for name, value in {"has_systemd": False, "fstype": "ext4", "virtual": False, "watchdog": ""}.items():
+            patch.setattr(Machine, name, lambda *_, value=value: value)
+        patch.setattr(Machine, "active", lambda *_: self.running)
+        patch.setattr(Init, "_plan", lambda flow, answers: self._plan(flow, answers))
+        patch.setattr(setup_answers, "listens", lambda _: False)
+        self.has("10.0.0.11")
+
+    def _plan(self, flow: Init, answers: Answers) -> None:
+        self.planned.append((answers, flow.choices))
+        raise SetupError("the disk is empty", "If no machine has it mounted: hamailctl init --prepare-storage ...")
+
+    def has(self, address: str) -> None:
+        self.patch.setattr(Machine, "interfaces", {"eth0": (ipaddress.ip_interface(f"{address}/24"),)})
+
+    def change(self, old: str, new: str) -> None:
+        assert old in self.text
+        self.text = self.text.replace(old, new, 1)
+
+    def run(self, command: str, *more: str, text: str = "") -> Result:
+        self.file.write_text(self.text)
+        words = [command, "--answers", str(self.file), *more]
+        done = CliRunner().invoke(cli, words, input=text, env={"HAMAIL_SOCKET": str(self.folder / "none")})
+        assert isinstance(done.exception, SystemExit | None), done.exception
+        assert "canary" not in done.output and GOOD not in done.output
+        return done
+
+    def set_up(self, name: str = "n1") -> None:
+        self.run("init")
+        (self.folder / "etc").mkdir()
+        source = cluster_toml(self.planned.pop()[0]).replace("/etc/hamail/secrets", f"{self.folder}/etc")
+        files = {"cluster.toml": source, "node.toml": f'node = "{name}"\n', "pdu": "canary\n", MAIL_FOLDERS_FILE: "{}"}
+        for file, text in files.items():
+            (self.folder / "etc" / file).write_text(text)
+
+
+@pytest.fixture
+def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Server:
+    return Server(tmp_path, monkeypatch)
+
+
+def test_the_template_has_a_key_for_every_option() -> None:
+    printed = CliRunner().invoke(cli, ["init", "--print-answers"]).output
+    keys = set(re.findall(r"(?m)^(?:# )?\[?(\w+)(?: =|\.)", printed))
+    assert keys >= {*AnswerFile.__struct_fields__, *CONSENTS}
+    options = {o.opts[0][2:].replace("-", "_") for c in (setup.init, setup.join) for o in c.params if "--" in o.opts[0]}
+    assert options - keys == {"fence", "no_start", "answers", "check", "print_answers", "cancel", "json", "yes"}
+
+
+def test_every_answer_reaches_init(server: Server) -> None:
+    server.text = re.sub(r"(?m)^# (?!no_fencing|database|node |together)(\w+ = )", r"\1", server.text)
+    for key in ("drbd", "prepare_storage", "wait_for_witness", "never_suspended"):
+        server.change(f"\n{key} = false", f"\n{key} = true")
+    server.change('n2 = "2" }', 'n2 = [2, "web 3"] }')
+    refused = json.loads(server.run("init", "--json").output)
+    assert refused["reasons"] == ["If no machine has it mounted: prepare_storage = true under [nodes.n1]"]
+    ((answers, choices),) = server.planned
+    assert (answers.cluster, answers.witness, answers.vips) == ("mail", {"n3": "10.0.0.13"}, ("10.0.0.100/24",))
+    assert (answers.drbd, answers.device, answers.meta_device) == (True, "/dev/vg/mail", "/dev/vg/meta")
+    assert (answers.interface, answers.watchdog) == ("eth0", "/dev/watchdog")
+    (fence,) = answers.fences
+    assert (fence.targets["n2"], fence.parameters["ssh"], fence.never_suspended) == (("2", "web 3"), "true", True)
+    assert (choices.prepare, choices.shrink, choices.wait, choices.test_to) == (True, False, True, "anna@example.org")
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "line", "said"),
+    [
+        ("vip =", "vips =", "vips", "is not known here (did you mean 'vip'?)"),
+        ("apply_mail_settings = true", 'apply_mail_settings = "yes"', "apply_mail", "is a text; expected true or"),
+        ("100/24", "100", "vip =", "has no prefix length"),
+        ("10.0.0.100/24", "10.0.0.12/24", "vip =", "is the address of n2 itself"),
+        ('address = "10.0.0.12"', "", "[nodes.n2]", "address: is missing"),
+        ('"10.0.0.12"', '"mx2.example.org"', "mx2", "is not an IP address"),
+        ('"10.0.0.12"', '"10.0.0.11" # again', "again", "is the address of n1 as well"),
+        ("witness = true ", "", "", "a witness is needed"),
+        ('\ndevice = "/dev/disk', '\n# "', "", "device: is missing"),
+        ('n2 = "2"', 'n4 = "2"', "targets =", "n4"),
+        ("ssh = true", 'password = "canary"', "parameters =", "password is a secret"),
+        ('{ password = "', '{ password = "canary', "secret_files", "must be the full path"),
+        ("pdu.password", "absent", "secret_files", "absent: cannot be read"),
+        ("# first", f'token = "{GOOD}"\n#', "token =", "is a secret"),
+        ("# first", f'token_file = "{GOOD}"\n#', "hamail1", "must be the full path"),
+        ("# first", "shrink = true\n#", "shrink = true", "belongs under the [nodes.NAME]"),
+        ("# together", "drbd = true\n#", "drbd = true", "move it above the first [table]"),
+        ("# no_fencing", "no_fencing", "no_fencing", "contradicts [fencing.pdu]"),
+        ('# device = "/dev/vg', 'device = "/dev/vg', "/dev/vg/mail", "only a mail server with drbd = true"),
+        ('cluster = "mail"', "cluster = mail", "cluster =", "put the value in quotes"),
+    ],
+)
+def test_a_wrong_file_is_refused_with_line_and_cause(server: Server, old: str, new: str, line: str, said: str) -> None:
+    server.change(old, new)
+    number = next(n for n, text in enumerate(server.text.split("\n"), 1) if line in text)
+    done = server.run("init")
+    place = f"{server.file}:{number}: " if line else f"{server.file}: "
+    assert done.exit_code == 2 and any(place in told and said in told for told in done.output.splitlines()), done.output
+    assert not server.planned and not (server.folder / "etc").exists()
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [(("init", "--drbd"), "--drbd cannot be combined"), (("join", GOOD), "can see arguments"), (("join",), "a token")],
+)
+def test_a_wrong_command_line(server: Server, words: tuple[str, ...], said: str) -> None:
+    done = server.run(*words)
+    assert done.exit_code == 2 and said in done.output
+
+
+def test_the_same_file_never_founds_a_second_cluster(server: Server) -> None:
+    server.has("10.0.0.12")
+    assert "only n1 may run init" in server.run("init").output
+    server.has("10.0.0.11")
+    server.patch.setattr(setup_answers, "listens", lambda other: other.name == "n2")
+    assert "hamail runs on n2 already" in server.run("init").output
+    assert not server.planned
+
+
+def test_join_gets_the_consents_of_its_own_node_only(server: Server) -> None:
+    server.set_up()
+    spec = parse_cluster((server.folder / "etc/cluster.toml").read_text(), "")
+    (server.folder / "etc/cluster.toml").unlink()
+    server.change("# prepare_storage = false", "overwrite_device = true")
+    server.change("# set_mail_aside = false", "set_mail_aside = true")
+    server.has("10.0.0.12")
+    joined = []
+
+    def run(flow: Join, token, name, _addresses, witness, check) -> None:
+        check(spec)
+        joined.append((token.cluster, name, witness, flow.choices.aside, flow.choices.overwrite))
+
+    server.patch.setattr(Join, "run", run)
+    server.run("join", "-", text=GOOD)
+    server.change("# token_file", "token_file")
+    (server.folder / "hamail.token").write_text(f"{GOOD}\r\n")
+    server.run("join", "--node", "n3")
+    assert joined == [("mail", "n2", False, True, False), ("mail", "n3", True, False, False)]
+    server.change('cluster = "mail"', 'cluster = "post"')
+    assert "is 'post', but the cluster has 'mail'" in server.run("join").output and len(joined) == 2
+
+
+@pytest.mark.parametrize("command", ["init", "join"])
+def test_a_second_run_changes_nothing(server: Server, command: str) -> None:
+    server.set_up()
+    done = server.run(command, "--json")
+    told = json.loads(done.output)
+    jsonschema.validate(told, schema(command))
+    assert (done.exit_code, told["changed"], told["result"], server.planned) == (0, False, "unchanged", [])
+    server.running = False
+    stopped = server.run(command)
+    assert stopped.exit_code == 1 and "hamail does not run here" in stopped.output
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "said"),
+    [
+        ("10.0.0.100", "10.0.0.101", "vip: is '10.0.0.101/24', but the cluster has '10.0.0.100/24'"),
+        ('"10.0.0.13"', '"10.0.0.14"', "nodes.n3.address: is '10.0.0.14'"),
+        ("wwn-0x5", "wwn-0x6", "device: is '/dev/disk/by-id/wwn-0x6"),
+        ("# drbd = false", "drbd = true", "drbd: is true, but the cluster has false"),
+        ('# mount = "/srv/mail"', 'mount = "/data"', "mount: is '/data'"),
+        ("# database", "database", "does not replicate postgresql"),
+        ("# watchdog", "watchdog", "but the cluster has 'none'"),
+        ('n2 = "2"', 'n2 = "5"', "targets.n2: is '5', but the cluster has '2'"),
+        ("10.0.0.250", "10.0.0.251", "parameters.ip: is '10.0.0.251'"),
+        ("pdu.password", "etc/node.toml", "has another password than"),
+    ],
+)
+def test_a_file_that_disagrees_is_reported(server: Server, old: str, new: str, said: str) -> None:
+    server.set_up()
+    server.change(old, new)
+    done = server.run("init")
+    assert done.exit_code == 3 and said in done.output and re.search(r"answers.toml:\d+: ", done.output), done.output
