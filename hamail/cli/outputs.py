@@ -215,7 +215,9 @@ class DissolveDocument(Struct, frozen=True, kw_only=True):
 class InitDocument(Struct, frozen=True, kw_only=True):
     result: str
     node: NodeName
-    join: dict[NodeName, str]  # the command for each of the other machines
+    changed: bool = True
+    join: dict[NodeName, str]  # the command for each of the other machines; empty with --answers
+    waiting: tuple[NodeName, ...] = ()  # nodes that have not joined yet
     troubles: tuple[str, ...]
     configuration: str
     test_mail: MailTest | None = None
@@ -223,6 +225,7 @@ class InitDocument(Struct, frozen=True, kw_only=True):
 
 class JoinDocument(Struct, frozen=True, kw_only=True):
     result: str
+    changed: bool = True
     node: NodeName
     troubles: tuple[str, ...]
     test_mail: MailTest | None = None

@@ -114,6 +114,8 @@ def test_a_healthy_cluster_has_none():
          "postfix of mail has failed on n1"),
         ({"group": {"troubles": {"postfix": FULL, "storage": FULL}}}, "storage-full", "mail",
          "mail on n1: /srv/mail has no room left"),
+        ({"group": {"troubles": {"vip": Trouble(text="it goes to n2", cause="address-elsewhere")}}},
+         "address-elsewhere", "mail", "it goes to n2"),
         ({"group": {"troubles": {"postfix": BUSY}}}, "service-degraded", "mail",
          "postfix of mail on n1: 100 of 100 processes serve clients"),
         ({"group": copy("old")}, "copy-old", "mail/disk@n2", "the copy of disk on n2 is old: it lacks what"),
