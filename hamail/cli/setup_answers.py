@@ -210,7 +210,7 @@ class Answered:
                 why = str(error)
         self._problems.add(("token_file",), why)
         reasons = list(map(str, self._problems.found()))
-        self._app.end(Exit.USAGE, f"{self._me} needs a token to join; nothing was changed", reasons, hint=hint)
+        return self._app.end(Exit.USAGE, f"{self._me} needs a token to join; nothing was changed", reasons, hint=hint)
 
     @contextlib.contextmanager
     def _in_the_file_s_words(self) -> Iterator[None]:

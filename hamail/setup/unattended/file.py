@@ -80,11 +80,13 @@ def load(path: Path, *, for_init: bool) -> tuple[AnswerFile, Problems]:
     """Raises ConfigError with every problem. The empty `Problems` gives later findings their lines."""
     try:
         text = read_text(path, FILE_BYTES_MAX)
-        if any(line.replace("..", "").count(".") > LINE_DOTS_MAX for line in text.split("\n")):
-            raise TextError(f"has a line with more than {LINE_DOTS_MAX} dots")
-        data = tomllib.loads(text)
     except TextError as error:
         raise ConfigError((Problem(str(path), error.reason),)) from error
+    for number, line in enumerate(text.split("\n"), start=1):
+        if line.replace("..", "").count(".") > LINE_DOTS_MAX:
+            raise ConfigError((Problem(f"{path}:{number}", f"has more than {LINE_DOTS_MAX} dots in one line"),))
+    try:
+        data = tomllib.loads(text)
     except (ValueError, RecursionError) as error:
         raise ConfigError((not_toml(text, str(path), str(error)),)) from error
     problems = Problems(str(path), Lines(text))

@@ -42,12 +42,12 @@ class Server:
         for name, value in {"has_systemd": False, "fstype": "ext4", "virtual": False, "watchdog": ""}.items():
             patch.setattr(Machine, name, lambda *_, value=value: value)
         patch.setattr(Machine, "active", lambda *_: self.running)
-        patch.setattr(Init, "_plan", lambda flow, answers: self._plan(flow, answers))
+        patch.setattr(Init, "_plan", lambda flow, answers: self._plan(answers, flow.choices))
         patch.setattr(setup_answers, "listens", lambda _: False)
         self.has("10.0.0.11")
 
-    def _plan(self, flow: Init, answers: Answers) -> None:
-        self.planned.append((answers, flow.choices))
+    def _plan(self, answers: Answers, choices: object) -> None:
+        self.planned.append((answers, choices))
         raise SetupError("the disk is empty", "If no machine has it mounted: hamailctl init --prepare-storage ...")
 
     def has(self, address: str) -> None:
