@@ -33,24 +33,36 @@ def read(text):
 
 STATUS_WELL = """\
 mail is active on n1; n2 could take over
-cluster mail-pair seen by n1 at 2026-11-18 12:06:40 UTC, coordinator n1, configuration 3
+  address  192.0.2.10
+  since    2026-11-18 11:06:39 UTC (1 h): node lost
+no alert is pending
+
+n1  active   ready
+n2  spare    ready
+n3  witness  votes
+seen by n1 at 2026-11-18 12:06:40 UTC; more with -v
+"""
+STATUS_WELL_VERBOSE = """\
+mail is active on n1; n2 could take over
+  address  192.0.2.10
+  since    2026-11-18 11:06:39 UTC (1 h): node lost
 no alert is pending
 no single failure ends in an outage (14 failures tried; longest time without service: not known yet)
-  ipmi cuts nothing: without it the loss of n1 would be an outage: nothing else could fence n1
+if ipmi ever fails, nothing else could fence n1: a second way to fence would help
 last drill: none yet
 
 mail
   state        ACTIVE on n1 for 1 h, since 2026-11-18 11:06:39 UTC
   why          node lost. n1 has started mail: every resource is up
-  standby      n2 could take over: ready
-  lease        4.21 s left, if no majority renews it
+  spare        n2 could take over: ready
   split brain  kept away by a confirmed fence of the former owner, or its verified stop (requires = fencing)
   resources    vip up  storage up  postfix up  dovecot up
 
 node  role     state      watchdog  fencing it  heard
 n1    active   ready      armed     ipmi ready  here
-n2    standby  ready      armed     ipmi ready  37 ms ago
+n2    spare    ready      armed     ipmi ready  37 ms ago
 n3    witness  votes      -         -           37 ms ago
+cluster mail-pair seen by n1 at 2026-11-18 12:06:40 UTC, coordinator n1, configuration 3
 """
 
 
@@ -61,6 +73,7 @@ def trimmed(text):
 def test_status_when_all_is_well(run):
     code, out, err = run("status")
     assert (code, trimmed(out), err) == (0, STATUS_WELL, "")
+    assert run("status", "-v")[1] == STATUS_WELL_VERBOSE
 
 
 def test_status_puts_what_needs_attention_before_the_details(run, backend):
@@ -69,11 +82,11 @@ def test_status_puts_what_needs_attention_before_the_details(run, backend):
     lines = [line.rstrip() for line in out.splitlines()]
     assert code == 0, "mail is served"
     assert lines[0] == "mail is active on n1; nobody could take over"
-    assert lines[2:5] == [
-        "1 alert pending",
-        "! mail has no standby: n2 has not been heard for 12 min; if n1 fails, mail stops (pending for 1 min)",
-        "  next: on n2: power, network, systemctl status hamaild",
+    assert lines[3:5] == [
+        "!  mail has no spare: n2 has not been heard for 12 min; if n1 fails, mail stops (for 1 min)",
+        "   next: switch n2 on; if it is on, check its network, and there: systemctl status hamaild",
     ]
+    out = run("status", "-v")[1]
     assert "n2 could NOT take over: not heard for 12 min" in out
     assert "not heard, called lost by a majority" in out
     assert "ipmi: connection timed out" in out
@@ -82,7 +95,7 @@ def test_status_puts_what_needs_attention_before_the_details(run, backend):
 def test_status_of_a_blocked_group_names_the_next_step(run, backend):
     SCENES["down"](backend)
     code, out, _ = run("status")
-    assert code == 1 and out.startswith("mail is BLOCKED on n2: only you can decide\n")
+    assert code == 1 and out.startswith("mail is blocked: only you can say whether n2 is off\n")
     assert "CRITICAL" in out and "next: make sure that n2 is off, then: hamailctl fence confirm n2" in out
     assert "may hold" in out
     assert run("status", "--json")[0] == 1
@@ -92,8 +105,8 @@ def test_status_of_a_blocked_group_names_the_next_step(run, backend):
     ("changes", "words"),
     [
         ({"phase": Phase.IDLE, "owner": None}, "mail is down: no node runs it"),
-        ({"phase": Phase.STARTING}, "mail is starting on n1"),
-        ({"phase": Phase.STOPPING}, "mail is stopping on n1"),
+        ({"phase": Phase.STARTING}, "mail is down: it is starting on n1"),
+        ({"phase": Phase.STOPPING}, "mail is down: it is stopping on n1"),
         ({"phase": Phase.FENCING}, "mail is down: n1 may still hold it and is being fenced"),
         ({"phase": Phase.WAITING}, "mail is down: n1 may still hold it until its time has run out"),
     ],
@@ -106,8 +119,14 @@ def test_status_headline_of_every_phase(run, backend, changes, words):
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({}, "mail is active on n1, but must stop within 4.21 s: no majority"),
+        ({}, "mail is active on n1, but must stop within 4.2 s: no majority"),
         ({"lease_ms": 0}, "mail is down: without a majority n1 had to stop it"),
+        ({"lease_ms": None}, "mail is down: without a majority n1 had to stop it"),
+        (
+            {"phase": Phase.STARTING, "owner": "n2"},
+            "mail was last known starting on n2; without a majority n1 knows no more",
+        ),
+        ({"phase": Phase.IDLE, "owner": None}, "mail was last known not to run; without a majority n1 knows no more"),
         ({"owner": "n2"}, "mail was last known active on n2; without a majority n1 knows no more"),
     ],
 )
@@ -116,7 +135,7 @@ def test_status_without_a_majority_promises_nothing(run, backend, changes, words
     backend.group_changes = changes
     _, out, _ = run("status")
     assert out.splitlines()[0] == words
-    assert "  may hold  " in out and "  active   " not in out
+    assert "  last known  " in out and not re.search(r"(?m)^n\d +active", out)
 
 
 def test_status_of_a_fence_that_fails_names_the_next_step(run, backend):
@@ -124,18 +143,16 @@ def test_status_of_a_fence_that_fails_names_the_next_step(run, backend):
     backend.node_changes = {"n2": {"alive": False, "fence_failure": "ipmi: timed out after 60 s"}}
     _, out, _ = run("status", columns=160)
     lines = out.splitlines()
-    step = "If you have made sure that it is off: hamailctl fence confirm n2"
-    assert lines[0] == f"mail is down: n2 could not be fenced. {step}"
-    assert lines[2] == "1 alert pending, 1 of them CRITICAL"
-    assert "! mail is down: n2 could not be fenced, and is tried again (ipmi: timed out after 60 s)" in out
-    assert "next: make sure that n2 is off, then: hamailctl fence confirm n2" in out
-    assert "resources    unknown, n2 is not heard; last known:" in out
+    assert lines[0] == "mail is down: n2 could not be fenced, and is tried again (ipmi: timed out after 60 s)"
+    assert lines[1] == "  next: make sure that n2 is off, then: hamailctl fence confirm n2"
+    assert lines[-1].startswith("1 alert, 1 CRITICAL; ") and out.count("could not be fenced") == 1
+    assert "resources    unknown, n2 is not heard; last known:" in run("status", "-v")[1]
 
 
 def test_status_does_not_vouch_for_the_resources_of_an_owner_whose_hamaild_restarts(run, backend):
     backend.group_changes = {"owner": "n2"}
     backend.node_changes = {"n2": {"restarting": True}}
-    assert "unknown, n2 is not heard; last known:" in run("status", columns=160)[1]
+    assert "unknown, n2 is not heard; last known:" in run("status", "-v", columns=160)[1]
 
 
 def test_the_first_line_of_status_tells_of_a_failed_service_and_of_hands_that_are_off(run, backend):
@@ -146,7 +163,7 @@ def test_the_first_line_of_status_tells_of_a_failed_service_and_of_hands_that_ar
     assert run("status")[1].startswith("mail is active on n1; only n2 could take over, in quarantine\n")
     backend.group_changes = {"candidates": (Candidate(node="n2", eligible=True, reason="it is up"),)}
     run("maintenance", "on")
-    _, out, _ = run("status")
+    _, out, _ = run("status", "-v")
     assert out.startswith("mail is active on n1; nobody takes over: maintenance is on\n")
     assert "n2 could take over once maintenance is over: it is up" in out
 
@@ -161,8 +178,8 @@ def test_wrong_usage_is_json_too_when_json_was_asked_for(run):
 def test_status_shows_maintenance_and_accepted_risks(run, backend):
     run("maintenance", "on", "--reason", "switch firmware")
     backend.group_changes = {"unsafe_reason": "no budget for power switches", "requires": "watchdog"}
-    _, out, _ = run("status", columns=200)
-    assert "MAINTENANCE since 2026-11-18 11:06:40 UTC by root" in out and "switch firmware" in out
+    _, out, _ = run("status", "-v", columns=200)
+    assert "MAINTENANCE since 2026-11-18 11:06:40 UTC (by root" in out and "switch firmware" in out
     assert "(requires = watchdog)" in out
     assert "LESS THAN FENCING on shared storage, accepted because: no budget for power switches" in out
 
@@ -171,9 +188,17 @@ def test_status_shows_maintenance_and_accepted_risks(run, backend):
 @pytest.mark.parametrize("scene", SCENES)
 def test_no_command_breaks_in_any_width(run, backend, columns, scene):
     SCENES[scene](backend)
-    for words in (["status"], ["history"], ["history", "17"], ["events"], ["why", "mail"], ["timing"]):
+    for words in (
+        ["status"],
+        ["status", "-v"],
+        ["history"],
+        ["history", "17"],
+        ["events"],
+        ["why", "mail"],
+        ["timing"],
+    ):
         code, out, _ = run(*words, columns=columns)
-        assert code == (words == ["status"] and scene == "down") and out.strip()
+        assert code == (words[0] == "status" and scene == "down") and out.strip()
         assert "\x1b" not in out  # no colours where nobody looks
         if words != [
             "why",
@@ -185,11 +210,11 @@ def test_no_command_breaks_in_any_width(run, backend, columns, scene):
 def test_status_before_the_cluster_has_started(run, backend):
     backend.status_changes = {"config_revision": 0, "groups": (), "quorum": False}
     _, out, _ = run("status")
-    assert (
-        out.splitlines()[0]
-        == "n1 has heard nothing of a running cluster since it started: it cannot say what runs where"
-    )
+    assert out.splitlines()[0] == "n1 has not reached a running cluster yet, and cannot say what runs where"
     assert "! nothing is decided: n1 knows of no coordinator" in out
+    backend.node_changes = {"n2": {"alive": False}, "n3": {"alive": False}}
+    out = " ".join(run("status")[1].split())
+    assert "n1 is waiting for n2 and n3 next: switch on n2 or n3" in out and "hamailctl token create" in out
 
 
 def test_status_json_is_the_model(run, backend):
@@ -368,7 +393,7 @@ def test_maintenance_off_waits_until_every_switch_is_in_force(run, backend):
     backend.still_suspended = ("n2",)
     code, _, err = run("maintenance", "off", "--timeout", "200ms")
     assert code == 1 and "n2 has not acknowledged it: its dead-man's switch may still be suspended" in err
-    assert "! maintenance is off, but the dead-man's switch of n2 may still be suspended" in run("status")[1]
+    assert "!  maintenance is off, but the dead-man's switch of n2 may still be suspended" in run("status")[1]
     backend.still_suspended = ()
     assert run("maintenance", "off")[0] == 0
 
@@ -480,7 +505,7 @@ def test_config_apply_with_problems_changes_nothing(run, backend, config_file):
 # --- wrong input ------------------------------------------------------------------------------------------------------
 
 WRONG = [
-    (["switchover"], 2, "Missing argument 'GROUP'"),
+    (["standby"], 2, "Missing argument 'NODE'"),
     (["switchover", "mial", "--yes"], 3, "no group 'mial' in this cluster; groups: mail"),
     (["switchover", "mail", "--to", "n9", "--yes"], 3, "no node 'n9' in this cluster; nodes: n1, n2, n3"),
     (["switchover", "mail", "--to", "n1", "--yes"], 3, "mail is on n1 already"),

@@ -7,7 +7,9 @@ import pytest
 from structlog.testing import capture_logs
 
 from hamail.cli.copies_view import size
+from hamail.control.client import ControlClient, Refused
 from hamail.daemon.backend import DaemonBackend
+from hamail.model.order_requests import CopyRequest
 from simulator.script import Script
 
 BEGIN = "cluster copies=database\nstart\nrun until mail active on n1\nwait 15s"
@@ -105,6 +107,19 @@ def test_use_tells_the_loss_and_asks(run, backend):
     assert code == 0
     assert "The copy of data on n1 was seeded" in out
     assert not alerts(backend)
+
+
+def test_use_waits_until_a_silent_owner_counts_as_lost(run, backend, path, monkeypatch):
+    """A node that has just started gives the others ten seconds to be heard."""
+    backend.play("cut n2\nwait 3s\ncut n1\npower on n2\nwait 4s")
+    with pytest.raises(Refused) as refused:
+        ControlClient(path).order(CopyRequest(what="use", group="mail", node="n2"))
+    assert [cause.code for cause in refused.value.causes] == ["order.owner_not_lost_yet"]
+    assert run("status")[1].startswith("mail was active on n1, which has not been heard for")
+    monkeypatch.setattr("hamail.cli.copies.time", SimpleNamespace(sleep=lambda _: backend.play("wait 1s")))
+    code, out, _ = run("copies", "use", "mail", "n2", "--yes")
+    assert code == 0 and "does not count as lost yet" in out
+    assert backend.script.world.active_on("mail") == "n2"
 
 
 def test_use_is_refused_while_the_current_data_is_there(run, backend):

@@ -18,7 +18,6 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from hamail.cli import glance
 from hamail.cli.watch_view import Screen
 from hamail.model.drills import DrillRecord, Incident
 from hamail.model.orders import ScheduledMove
@@ -45,13 +44,14 @@ def test_plan_says_what_would_be_done_and_why(run, backend):
         "n1 must be fenced before mail may start elsewhere",
         "instead of only wait until its promises run out: only a fence would",
         "n2 is to fence n1 with ipmi",
-        "mail is back on n2; how soon has no record yet",
+        "mail would come back on n2; how fast is not measured yet",
         "n3  could not take over: a witness votes and never owns a group",
         "time, counted from the last word of n1:",
         "start n2   usually 527 ms (1 move)",
         "detect n1  no record yet",
     ):
         assert words in out
+    assert out.startswith("mail would come back on n2"), "the answer comes first"
     assert max(map(len, out.splitlines())) <= 80
     assert backend.st == before and not backend.submitted, "nothing is done"
 
@@ -122,9 +122,9 @@ def test_suppositions_are_checked(run):
 
 def test_status_tells_which_single_failure_ends_in_an_outage(run, backend):
     backend.node_changes["n2"] = {"alive": False, "suspected": True, "silent_ms": 9000, "ready": False}
-    out = run("status")[1]
-    assert "ONE FAILURE AWAY FROM AN OUTAGE:" in out
-    assert "! n1 loses its power: mail would be down" in out
+    out = run("status", "-v")[1]
+    assert "one more failure would end in an outage:\n - n1 loses its power\n" in out
+    assert out.count("fails permanently") == 1, "one line for all resources"
     assert "n1 runs on, but nobody hears it" not in out, "its loss was told"
     body = json.loads(run("status", "--json")[1])
     assert not body["risks"][0]["continues"]
@@ -140,21 +140,21 @@ def test_status_tells_of_drills_incidents_schedules_and_limits(run, backend):
         incidents=(Incident(id=4, title="slow mail", opened_ms=T0, actor="root", since=4),),
         scheduled=(ScheduledMove(id=9, group="mail", target="n2", due_ms=T0 + 3_600_000, actor="root"),),
     )  # fmt: skip
-    out = run("status", columns=120)[1]
+    out = run("status", "-v", columns=160)[1]
     assert "last drill: switchover of mail 1 h ago, passed, service back after 1.80 s" in out
     assert "incident 4 is open since" in out
-    assert "scheduled: mail to n2 at" in out
-    assert "ban of mail from n2 until" in out and "noisy disk" in out
+    assert "mail is scheduled to move to n2 at" in out
+    assert "n2 is banned from mail for another 1 h, until" in out and "noisy disk" in out
     body = json.loads(run("status", "--json")[1])
     assert (body["last_drill"]["id"], body["limits"][0]["what"], body["scheduled"][0]["id"]) == ("d1", "ban", 9)
 
 
 def test_status_of_a_group_that_is_down_does_not_list_what_could_take_it_down(run, backend):
     backend.node_changes["n2"] = {"alive": False, "suspected": True, "silent_ms": 9000, "ready": False}
-    assert "ONE FAILURE AWAY" in run("status")[1]
+    assert "one more failure" in run("status", "-v")[1]
     backend.group_changes = {"phase": Phase.IDLE, "owner": None}
-    _, out, _ = run("status")
-    assert out.startswith("mail is down") and "ONE FAILURE AWAY" not in out
+    _, out, _ = run("status", "-v")
+    assert out.startswith("mail is down") and "one more failure" not in out
 
 
 # --- the live screen --------------------------------------------------------------------------------------------------
@@ -166,8 +166,7 @@ def screen(backend, columns=80, lines=24, events=None):
     )
     situation = backend.situation()
     many = [Event(index=n, at_ms=T0 + n, kind="note", sentence=f"event {n} " + "words " * 20) for n in range(50)]
-    seen = glance.look(situation)
-    console.print(Screen(backend.status(), situation, seen, many if events is None else events), end="")
+    console.print(Screen(backend.status(), situation, many if events is None else events), end="")
     return console.file.getvalue().split("\n")
 
 
@@ -191,7 +190,7 @@ def test_the_screen_shows_the_nodes_when_one_of_them_is_lost(backend):
     """What one more failure would do took up all the lines of a terminal with 24, and the table of nodes had none."""
     backend.node_changes["n2"] = {"alive": False, "suspected": True, "silent_ms": 9000, "ready": False}
     shown = "\n".join(screen(backend))
-    assert "not heard, called lost" in shown and "node  role" in shown
+    assert "n2  spare    not heard for 9 s" in shown
 
 
 def test_the_screen_shows_how_far_a_move_is(backend):
@@ -208,7 +207,8 @@ def test_the_screen_shows_how_far_a_move_is(backend):
     assert "fencing n1, 1.00 s of about 2.00 s" in text
 
 
-def test_the_live_view_leaves_the_terminal_as_it_was(backend, path):
+@pytest.mark.parametrize("key", [b"q", None])
+def test_the_live_view_leaves_the_terminal_as_it_was(backend, path, key):
     master, slave = pty.openpty()
     ioctl(slave, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 80, 0, 0))
     env = {**os.environ, "HAMAIL_SOCKET": str(path), "TERM": "xterm-256color", "PYTHONPATH": str(ROOT)}
@@ -226,8 +226,9 @@ def test_the_live_view_leaves_the_terminal_as_it_was(backend, path):
                     break
             if b"mail is active on n1" in seen and not interrupted:
                 interrupted = True
-                process.send_signal(signal.SIGINT)
-        assert process.wait(PATIENCE_S) == 130
+                os.write(master, key) if key else process.send_signal(signal.SIGINT)
+        assert process.wait(PATIENCE_S) == (0 if key else 130)
+    assert termios.tcgetattr(master)[3] & termios.ECHO
     os.close(master)
     assert seen.count(b"\x1b[?1049h") == 1, "it has the other screen"
     assert b"\x1b[?1049l" in seen and b"\x1b[?25h" in seen, "and gives both back"

@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from hamail.cli import glance
 from hamail.daemon.backend import DaemonBackend
 from hamail.model.status import Status
-from hamail.monitoring.summary import headline
+from hamail.monitoring.summary import Level, headline, summarize
+from hamail.wording import say
 from simulator.script import Script
 
 BEGIN = """cluster nodes=n1,n2 witness=n3 devices=1
@@ -37,21 +37,19 @@ def seen(story: str, by: str = "n3") -> Status:
     [
         pytest.param(
             "device pdu calls all off\nwait 65s",
-            "mail is active on n1; n2 could take over, but only with your help: nothing could fence n1 (pdu said that"
-            " n1 was off while n1 was running)",
+            "mail is active on n1; n2 could take over, but only with your help: nothing could fence n1",
             ["fence-wrong n1-n2"],
             id="a device that says off of running servers",
         ),
         pytest.param(
             "device pdu fails\ncut n1\nwait 30s",
-            "mail is down: n1 could not be fenced. If you have made sure that it is off: hamailctl fence confirm n1",
+            "mail is down: n1 could not be fenced, and is tried again (pdu: the device refused)",
             ["group-not-active mail"],
             id="a power cut, and a device that fails",
         ),
         pytest.param(
             "device pdu lies\nisolate n1\nwait 5s\nlinks heal\nwait 10s",
-            "mail is active on n2; n1 could take over, but only with your help: nothing could fence n2 (n1 ran on after"
-            " a fence with pdu; once that is mended: hamailctl fence trust n1)",
+            "mail is active on n2; n1 could take over, but only with your help: nothing could fence n2",
             ["fence-refuted n1"],
             id="a fence that proved nothing",
         ),
@@ -84,7 +82,7 @@ def seen(story: str, by: str = "n3") -> Status:
         ),
         pytest.param(
             "standby n2\nwait 2s",
-            "mail is active on n1; nobody could take over: n2 is in standby (next: hamailctl unstandby n2)",
+            "mail is active on n1; nobody could take over: n2 is in standby",
             [],
             id="a standby that was just ordered",
         ),
@@ -93,6 +91,24 @@ def seen(story: str, by: str = "n3") -> Status:
             "mail is active on n1; n2 could take over only once n3 is back: until then it would lack a majority",
             [],
             id="the witness is switched off",
+        ),
+        pytest.param(
+            "switchover mail to n2\nwait 100ms",
+            "mail is moving to n2, as anna ordered",
+            ["group-not-active mail"],
+            id="an ordered move",
+        ),
+        pytest.param(
+            "postfix cannot start on n1\npostfix of mail dies on n1\nwait 20s",
+            "mail is active on n2; n1 could take over, but postfix failed there 18 s ago",
+            [],
+            id="a service has failed on the other node",
+        ),
+        pytest.param(
+            "maintenance on\ncut n1\ncut n3\nwait 20s",
+            "mail was last known active on n1; without a majority n2 knows no more",
+            ["no-majority n2"],
+            id="no majority",
         ),
         pytest.param(
             "maintenance on\nreboot of n1, back after 20s\nwait 45s",
@@ -112,6 +128,10 @@ def test_one_cause_is_told_once_and_truly(story: str, first: str, alerts: list[s
     status = seen(story, by="n2")
     assert headline(status.groups[0], status).text == first
     assert [f"{a.name} {a.subject}" for a in status.alerts] == alerts
+    summary = summarize(status)
+    assert [line.alert for line in (*summary.headlines, *summary.causes) if line.alert] == [
+        a.name for a in status.alerts
+    ]
 
 
 def test_an_owner_that_is_left_alone_has_what_brings_mail_back_as_its_next_step() -> None:
@@ -134,11 +154,73 @@ def test_a_server_that_came_back_in_maintenance_is_not_being_restarted_for_good(
     assert [node.detail for node in going.nodes if node.name == "n1"] == ["is being restarted"]
 
 
-def test_what_one_more_failure_would_do_during_an_ordered_reboot_is_one_line_without_alarm() -> None:
-    def told(story: str) -> list[str]:
-        there = backend(story)
-        return [str(line) for line in glance.render(glance.look(there.situation()), there.status())]
+def causes(status: Status) -> list[tuple[str, str]]:
+    return [(line.text.replace("2026-01-01 ", ""), line.step) for line in summarize(status).causes]
 
-    expected = "while n1 is being restarted, one more failure ends in an outage: hamailctl status --json lists which"
-    assert told("reboot of n1, back after 180s\nwait 20s") == [expected, "last drill: none yet"]
-    assert told("cut n1\nwait 20s")[0] == "ONE FAILURE AWAY FROM AN OUTAGE:", "nobody has ordered that"
+
+def test_an_ordered_reboot_is_one_line_without_alarm() -> None:
+    summary = summarize(seen("reboot of n1, back after 180s\nwait 20s"))
+    assert [(line.level, line.text) for line in summary.causes] == [(Level.NOTE, "n1 is being restarted")]
+    assert summary.headlines[0].level is Level.NOTE
+
+
+def test_an_order_is_told_with_the_time_that_is_left() -> None:
+    assert causes(seen("standby n2 for 7200s\nwait 2s")) == [
+        ("n2 is in standby for another 1 h 59 min, until 12:00:10 UTC (by anna)", "hamailctl unstandby n2")
+    ]
+
+
+def test_who_has_cut_the_power_and_how_it_comes_back() -> None:
+    ((text, step),) = causes(seen("isolate n1\nwait 20s"))
+    assert "hamail switched it off with pdu at 10:00:1" in text and "it stays off" in text
+    assert step == "hamailctl fence on n1"
+
+
+def test_the_error_of_a_service_is_told_until_it_is_cleared() -> None:
+    story = "postfix cannot start on n1\npostfix of mail dies on n1\nwait 20s"
+    assert causes(seen(story)) == [
+        (
+            "postfix of mail failed on n1 at 10:00:12 UTC: it exited with code 1",
+            "fix postfix on n1, then: hamailctl clear mail",
+        )
+    ]
+    assert not causes(seen(f"{story}\nclear mail\nwait 1s"))
+    assert causes(seen("postfix of mail dies on n1\nwait 5s")) == [
+        ("postfix of mail failed on n1 and was restarted at 10:00:11 UTC: its main process ended by signal 9", "")
+    ]
+
+
+def test_a_group_that_starts_nowhere_has_the_error_of_each_node() -> None:
+    status = seen("store cannot start on n1\nstore cannot start on n2\nswitchover mail to n2\nwait 5s")
+    assert headline(status.groups[0], status).text.startswith("mail is down: it could not be started anywhere")
+    assert [text for text, _ in causes(status)] == [
+        f"store of mail failed on {node} at 10:00:11 UTC: it exited with code 1" for node in ("n1", "n2")
+    ]
+
+
+@pytest.mark.parametrize("before", ["standby n2", "maintenance on group mail"])
+def test_nothing_is_up_above_a_storage_that_has_failed(before: str) -> None:
+    status = seen(f"{before}\nwait 1s\nstore cannot start on n1\nstore of mail dies on n1\nwait 22s")
+    (group,) = status.groups
+    assert group.resources == {"store": "failed", "postfix": "down", "dovecot": "down", "address": "down"}
+    assert headline(group, status).text.startswith("mail is down on n1: store FAILED there")
+    (alert,) = status.alerts
+    assert "postfix" not in alert.text and "the rest does" not in alert.text
+
+
+def test_why_without_a_majority_says_what_status_says() -> None:
+    there = backend("cut n3\nwait 20s\ncut n2\nwait 30s", by="n1")
+    why, summary = [say(line) for line in there.why("mail")], summarize(there.status())
+    assert why[0] == f"{summary.headlines[0].text}." == "mail is down: without a majority n1 had to stop it."
+    assert why[2] == f"Next: {summary.causes[0].step}" and why[2].startswith("Next: switch on n2 or n3 (one is enough")
+    assert why[3] == "Last known:"
+
+
+def test_the_former_active_node_is_the_first_to_switch_on() -> None:
+    ((_, step),) = causes(seen("switchover mail to n2\nwait 5s\ncut n1\ncut n2\nwait 20s"))
+    assert step.startswith("switch on n2 or n1 ")
+
+
+def test_maintenance_keeps_a_group_running_without_a_majority() -> None:
+    status = seen("maintenance on\nwait 2s\ncut n2\ncut n3\nwait 30s", by="n1")
+    assert headline(status.groups[0], status).text == "mail still runs on n1, in maintenance and without a majority"

@@ -88,13 +88,13 @@ def test_a_healthy_cluster_has_none():
         ({"nodes": {"n2": {"certificate_expires_ms": NOW - 1}}}, "certificate-expired", "n2", "EXPIRED on"),
         ({"nodes": {"n2": {"certificate_revoked": True}}}, "certificate-revoked", "n2", "no other node talks to it"),
         ({"group": {"candidates": NOBODY}}, "no-standby", "mail",
-         "mail has no standby: n2 could not take over (not heard); if n1 fails, mail stops"),
+         "mail has no spare: n2 could not take over (not heard); if n1 fails, mail stops"),
         ({"nodes": {"n2": {"quarantine": LONG}}, "group": {"candidates": NOBODY, "last_resorts": ("n2",)}},
          "no-standby", "mail", ": new disk; if n1 fails, n2 is used all the same"),
         ({"group": {"candidates": UNFIT}}, "no-standby", "mail",
-         "mail has no standby: n2 could not start it (postfix: bad value: ipv8)"),
+         "mail has no spare: n2 could not start it (postfix: bad value: ipv8)"),
         ({"group": {"candidates": (*UNFIT, WELL)}}, "standby-unfit", "mail",
-         "mail has one standby fewer: n2 could not start it (postfix: bad value: ipv8)"),
+         "mail has one spare fewer: n2 could not start it (postfix: bad value: ipv8)"),
         ({"group": {"candidates": (Candidate(node="n2", eligible=True, reason="", unlinked="no link"),)}},
          "mail-not-linked", "mail", "a takeover by n2 would hide mail: no link"),
         ({"group": {"phase": Phase.BLOCKED}}, "group-blocked", "mail", "only you can say whether n1 is off"),
@@ -139,7 +139,7 @@ def test_a_healthy_cluster_has_none():
         ({"notify": NotifyView(channels=(ChannelView(name="chat", kind="webhook", nodes={"n3": "no file"}),))},
          "notify-failed", "chat", "notifications through chat fail on n3: no file"),
         ({"quorum": False}, "no-coordinator", "n1", "nothing is decided: n1 knows of no coordinator"),
-        ({"nodes": {"n2": SILENT, "n3": SILENT}}, "no-majority", "n1", "n1 decides nothing"),
+        ({"nodes": {"n2": SILENT, "n3": SILENT}}, "no-majority", "n1", "n1 has no majority"),
         ({"incidents": (Incident(id=4, title="slow", opened_ms=T0, actor="root", since=4),)}, "incident-open", "4",
          "incident 4 is open since 2026-11-18 11:06:40 UTC: slow"),
     ],
@@ -210,7 +210,7 @@ def test_the_worst_comes_first():
 def test_one_cause_is_one_alert():
     """What ails a node is told with the group that suffers from it, and its next step goes along."""
     (lost,) = pending(status(nodes={"n2": SILENT}, group={"candidates": NOBODY}))
-    assert lost.text == "mail has no standby: n2 has not been heard for 2.5 s; if n1 fails, mail stops"
+    assert lost.text == "mail has no spare: n2 has not been heard for 2.5 s; if n1 fails, mail stops"
     assert lost.next_step == KINDS["node-not-heard"].step.format(subject="n2")
     broken = {"fence_devices": {"pdu": "no answer"}}
     failing = {"n1": {**SILENT, **broken, "fence_failure": "pdu: no answer"}, "n2": broken}
@@ -261,7 +261,7 @@ def test_a_device_that_a_refuted_fence_names_is_not_told_again():
 @pytest.mark.parametrize(
     ("nodes", "group", "step"),
     [
-        ({"left": Departure(since=1, since_ms=0, how="reboot")}, {}, "on n2: power, network"),
+        ({"left": Departure(since=1, since_ms=0, how="reboot")}, {}, "switch n2 on"),
         ({"standby": True, "standby_term": LONG}, {}, "hamailctl unstandby n2"),
         ({"maintenance": SHORT}, {}, "hamailctl maintenance off --node n2"),
         ({}, {"policy": policy(bans={"n2": LONG})}, "hamailctl unban mail n2"),
