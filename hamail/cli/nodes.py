@@ -221,12 +221,13 @@ def _examined(app: App, order: "NodeRequest", *, asking: bool, waiting: bool) ->
     """Shows what would change. Ends the command if it cannot be done."""
     from msgspec.structs import replace as changed
 
+    from hamail.core.timing import derive
     from hamail.model.roster import NodesPreview
 
     found = app.client.ask("nodes/check", order, NodesPreview)
     if found.early and waiting:
         app.say("Waiting until the last change of the nodes is complete ...", "dim")
-        deadline_s = time.monotonic() + 2 * app.client.timings().timings.wait_ms / 1000 + LINK_S
+        deadline_s = time.monotonic() + derive(app.client.state().detection_ms_max, 0).wait_ms / 1000 + LINK_S
         while found.early and time.monotonic() < deadline_s:
             time.sleep(POLL_S)
             found = app.client.ask("nodes/check", order, NodesPreview)

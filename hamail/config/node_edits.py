@@ -20,7 +20,7 @@ def edited(source: str, spec: ClusterSpec, order: NodeRequest) -> str:
             return _without(source, spec, order.node)
         source = _with_settings(source, spec, order)
         source = _with_plugs(source, spec, order)
-        return _in_groups(source, spec, order) if order.what == "add" else source
+        return _in_lists(source, spec, order) if order.what == "add" else source
     except EditError:
         raise _problem("the configuration", f"its layout cannot be changed automatically. {BY_HAND}") from None
 
@@ -71,12 +71,17 @@ def _with_plugs(source: str, spec: ClusterSpec, order: NodeRequest) -> str:
     return source
 
 
-def _in_groups(source: str, spec: ClusterSpec, order: NodeRequest) -> str:
+def _in_lists(source: str, spec: ClusterSpec, order: NodeRequest) -> str:
+    """Of the groups, and of the fence devices that every mail server may run."""
     groups = order.groups if order.groups is not None else () if order.witness else sorted(spec.groups)
     for group in dict.fromkeys(groups):
         if group not in spec.groups:
             raise _problem("--group", f"no group is called {group!r}{meant(group, spec.groups)}")
         source = text_edit.append(source, ("groups", group, "nodes"), order.node)
+    servers = {name for name, node in spec.nodes.items() if not node.witness}
+    for name, device in spec.fencing.items():
+        if set(device.executors) == servers and not order.witness:
+            source = text_edit.append(source, ("fencing", name, "executors"), order.node)
     return source
 
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from hamail.core.engine.engine import Engine
 from hamail.disk import RealDisk, write_whole
 from hamail.model.ids import LogIndex, NodeName
-from hamail.model.spec import NodeSpec
+from hamail.model.spec import ClusterSpec, NodeSpec
 from hamail.model.state import ClusterState
 from hamail.tasks import Supervisor
 from hamail.transport.transport import Transport
@@ -35,7 +35,8 @@ class Book(Struct, frozen=True, kw_only=True):
     retired: dict[NodeName, int] = {}  # see `Roster`
 
 
-def load(path: Path, configured: dict[NodeName, NodeSpec]) -> Book:
+def load(state_dir: Path, configured: dict[NodeName, NodeSpec]) -> Book:
+    path = state_dir / FILE
     try:
         book = msgspec.json.decode(path.read_bytes(), type=Book)
     except FileNotFoundError:
@@ -45,6 +46,11 @@ def load(path: Path, configured: dict[NodeName, NodeSpec]) -> Book:
         return Book(nodes=configured, configured=configured)
     edited = {name: node for name, node in configured.items() if _place(node) != _place(book.configured.get(name))}
     return replace(book, nodes=book.nodes | edited, configured=configured)
+
+
+def in_force(spec: ClusterSpec, book: Book, me: NodeName) -> ClusterSpec:
+    """`spec` is what cluster.toml says. A node that was removed talks to nobody."""
+    return replace(spec, nodes=book.nodes if me in book.nodes else {me: spec.nodes[me]})
 
 
 def followed(book: Book, state: ClusterState, *, caught_up: bool) -> Book:
@@ -67,9 +73,11 @@ def _place(node: NodeSpec | None) -> tuple[str, int, str | None] | None:
 class AddressBook:
     """Keeps the transport and the file in step with the log."""
 
-    def __init__(self, book: Book, path: Path, engine: Engine, transport: Transport, bind_address: str | None) -> None:
+    def __init__(
+        self, book: Book, folder: Path, engine: Engine, transport: Transport, bind_address: str | None
+    ) -> None:
         self._book = self._saved = book
-        self._path = path
+        self._path = folder / FILE
         self._engine = engine
         self._transport = transport
         self._bind_address = bind_address

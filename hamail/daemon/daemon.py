@@ -38,7 +38,7 @@ from hamail.daemon.room import RoomWatch
 from hamail.daemon.shell import Shell, boottime_ns, wall_ms
 from hamail.executor.notify import from_environment
 from hamail.executor.policy import Policy
-from hamail.model.ids import NodeName
+from hamail.model.ids import Epoch, GroupName, NodeName
 from hamail.model.messages import (
     AnyMessage,
     ConfigAsk,
@@ -72,18 +72,11 @@ class Daemon:
     def __init__(self, node: "NodeConfig", spec: ClusterSpec, source: str) -> None:
         """Raises CertificateError, ValueError. A damaged state file makes the node passive, it raises nothing."""
         revoked_epochs = RevokedEpochsFile(node.state_dir / "barred")
-        problem = ""
-        try:
-            known = revoked_epochs.load()
-        except RevokedEpochsError as e:
-            known, problem = {}, str(e)
-        book_file = node.state_dir / address_book.FILE
-        book = address_book.load(book_file, spec.nodes)
-        if node.node in book.nodes:
-            spec = msgspec.structs.replace(spec, nodes=book.nodes)
-        else:
-            spec = msgspec.structs.replace(spec, nodes={node.node: spec.nodes[node.node]})  # it dials nobody
+        book = address_book.load(node.state_dir, spec.nodes)
+        known, problem = _remembered(revoked_epochs)
+        if node.node not in book.nodes:
             problem = removed(node.node, spec.name)
+        spec = address_book.in_force(spec, book, node.node)
         self.engine = Engine(
             me=node.node,
             bootstrap=spec,
@@ -101,7 +94,7 @@ class Daemon:
         self._status_at_tick = 0
         self.shell = Shell(self.engine, revoked_epochs, self._alive, self._in_thread)
         self.transport = self._transport(node, spec)
-        self.book = address_book.AddressBook(book, book_file, self.engine, self.transport, node.bind_address)
+        self.book = address_book.AddressBook(book, node.state_dir, self.engine, self.transport, node.bind_address)
         self.shell.on_news = self.book.follow
         self.certificates = CertificateWatch(self.transport, Certificates.of(node.certificates))
         self.revocations = self._revocations(node, spec)
@@ -300,6 +293,14 @@ class Daemon:
             return str(e)
         self.shell.consensus = self.consensus
         return ""
+
+
+def _remembered(file: RevokedEpochsFile) -> tuple[dict[GroupName, Epoch], str]:
+    """What it holds, or why it cannot be read."""
+    try:
+        return file.load(), ""
+    except RevokedEpochsError as e:
+        return {}, str(e)
 
 
 @contextlib.contextmanager

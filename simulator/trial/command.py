@@ -66,7 +66,9 @@ class Choice(Struct, frozen=True):
 
     def plan(self, seed: int) -> Plan:
         if self.nodes:
-            return with_node_changes(self._plain(seed))
+            return with_node_changes(
+                draw(seed, self.only, requires=Requirement(self.requires) if self.requires else None)
+            )
         return with_copies(self._plain(seed)) if self.copies else self._plain(seed)
 
     def _plain(self, seed: int) -> Plan:

@@ -29,7 +29,7 @@ COMPILE = ("gcc", "-w", "-DSAFETY", "-DCOLLAPSE", "-DNOFAIR", f"-DMEMLIM={MEMORY
 
 @dataclass(frozen=True)
 class Verdict:
-    found: str  # "safe", "S1", "S3", "S4", "S18", or why there is no verdict
+    found: str  # "safe", "S1", "S3", "S4", "S8", "S18", or why there is no verdict
     states: int
     depth: int
     elapsed_s: float
@@ -88,6 +88,8 @@ def read(output: str) -> Verdict:
 def _property(assertion: str) -> str:
     if "complete" in assertion:
         return "S18"
+    if "committed" in assertion:
+        return "S8"
     if "mounted_top" in assertion:
         return "S4"
     return "S3" if "epoch" in assertion else "S1"

@@ -19,6 +19,14 @@ def copies(name: str, what: str, flags: str, expected: str = "S18") -> Variant:
     return Variant(name, what, flags, expected, model="copies.pml")
 
 
+def voters(name: str, what: str, flags: str = "", expected: str = "S1") -> Variant:
+    return Variant(name, what, flags, expected, model="nodes_lease.pml")
+
+
+def log(name: str, what: str, flags: str = "", expected: str = "S8") -> Variant:
+    return Variant(name, what, flags, expected, model="nodes_log.pml")
+
+
 def safe(name: str, what: str, flags: str) -> Variant:
     return Variant(name, what, flags, "safe")
 
@@ -156,4 +164,12 @@ VARIANTS = (
     copies("no_mark", "a late report current overrides a newer entry old", "NO_MARK"),
     copies("no_epoch", "a report of an earlier owner is accepted", "NO_EPOCH"),
     copies("run_ignored", "a copy that was restarted is promoted", "RELAY RUN_IGNORED"),
+    voters("voters_change", "three changes of the voters under an owner that lags; machines are exchanged", "", "safe"),
+    voters("no_wait_for_owner", "the next change does not wait for the owner", "BUG_NO_WAIT_FOR_OWNER"),
+    voters("seen_at_once", "the owner confirms a change while its old lease runs", "BUG_SEEN_AT_ONCE"),
+    voters("answers_kept", "the yes of a former machine counts for its successor", "BUG_ANSWERS_KEPT"),
+    voters("newcomer_counts", "the promise of a machine without a vote counts", "BUG_NEWCOMER_COUNTS"),
+    log("log_voters_change", "leaders change while they add and remove voters", "", "safe"),
+    log("no_entry_of_its_own", "a new leader changes the voters at once", "BUG_NO_ENTRY_OF_ITS_OWN"),
+    log("two_at_once", "a change is written before the last one is committed", "BUG_TWO_AT_ONCE"),
 )

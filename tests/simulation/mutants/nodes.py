@@ -1,0 +1,59 @@
+"""Bugs in the change of nodes (ADR 40). Each is hunted with a story of tests/scenario that passes without it."""
+
+from hamail.consensus.voters import Voters
+from hamail.core.engine.local_node import LocalNode
+from hamail.core.engine.roster_duty import RosterDuty
+from hamail.core.state import changes_roster
+from simulator.script import Script
+from tests import ROOT
+from tests.simulation.mutants.mutant import Mutant
+
+
+def next_change_does_not_wait(monkeypatch):
+    """The voters change again although an owner still counts by those before the last change."""
+    for module in ("state.changes_roster", "engine.roster_duty"):
+        monkeypatch.setattr(f"hamail.core.{module}.unsettled", lambda view: ())
+
+
+def vote_before_catching_up(monkeypatch):
+    """A new machine is a voter as soon as it is added."""
+    monkeypatch.setattr(RosterDuty, "_is_ready", lambda self, name: True)
+    monkeypatch.setattr(Voters, "up_to_date", lambda self, library: list(self.peers))
+
+
+def newcomer_upholds_a_lease(monkeypatch):
+    """The promise of a machine without a vote counts for a lease."""
+    right = LocalNode.lease_answer
+
+    def lease_answer(self, voter, answer):
+        right(self, voter if voter in self.ctx.members.voters else "n3", answer)
+
+    monkeypatch.setattr(LocalNode, "lease_answer", lease_answer)
+
+
+def voters_from_the_file(monkeypatch):
+    """The log counts the nodes of cluster.toml, whatever its entries say."""
+    right = Voters.seat
+    monkeypatch.setattr(Voters, "seat", lambda self, library, _, **how: right(self, library, self._configured, **how))
+
+
+def owner_is_replaced(monkeypatch):
+    """A node is replaced although nothing has proved that its group has stopped."""
+    monkeypatch.setattr(changes_roster, "_check_idle", lambda d, name: None)
+
+
+def _mutant(plant, story):
+    def hunt(seed):
+        text = (ROOT / "tests" / "scenario" / f"nodes_{story}.txt").read_text()
+        Script().run(text.replace("log=raft", f"log=raft seed={seed + 1}"))
+
+    return Mutant(plant.__name__, plant.__doc__.strip(), plant, hunt, seeds_max=3, quick=(0,))
+
+
+MUTANTS = [
+    _mutant(next_change_does_not_wait, "owner_lags"),
+    _mutant(vote_before_catching_up, "never_comes"),
+    _mutant(newcomer_upholds_a_lease, "no_lease_from_a_newcomer"),
+    _mutant(voters_from_the_file, "witness_moves"),
+    _mutant(owner_is_replaced, "replace"),
+]

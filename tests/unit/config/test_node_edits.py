@@ -1,0 +1,101 @@
+"""A change of the nodes rewrites the operator's text: only what is meant, however the text is laid out."""
+
+import tomllib
+
+import pytest
+
+from hamail.config import ConfigError, parse_cluster, text_edit
+from hamail.config.node_edits import edited
+from hamail.model.order_requests import NodeRequest
+from tests import ROOT
+
+EXAMPLE = (ROOT / "etc" / "cluster.toml").read_text()
+REST = """
+[groups.mail.resources.postfix]
+agent = "hamail:postfix"
+"""
+INLINE = f"""
+cluster.name = "mail"
+nodes = {{ n1 = {{ address = "10.0.0.11" }}, n2 = {{address="10.0.0.12"}}, n3 = {{ address = "10.0.0.13", witness = true }} }}
+fencing.pdu = {{ agent = "fence_apc", targets = {{ n1 = "1", n2 = "2" }}, executors = ["n1", "n2"] }} # the rack's
+[groups.mail]
+nodes = ['n1', 'n2',]
+{REST}"""
+DOTTED = f'''
+[cluster]
+name = "mail"
+[contacts]
+jo = """[nodes.n1] # not a table"""
+[nodes]
+n1.address = "10.0.0.11"  # the old one
+"n2".address = "10.0.0.12"
+n3 = {{ address = "10.0.0.13", witness = true }}
+[fencing.pdu]
+agent = "fence_apc"
+[fencing.pdu.targets]
+n1 = ["1", "5"]
+n2 = "2"
+[groups.mail]
+nodes = [
+  "n1",  # first
+  "n2",  # second
+]
+{REST}'''.rstrip()
+LAYOUTS = {"example": EXAMPLE, "inline": INLINE, "dotted": DOTTED, "windows": EXAMPLE.replace("\n", "\r\n")}
+ADD = {"what": "add", "node": "n4", "address": "10.0.0.14", "plugs": {"pdu": ("4",)}}
+
+
+def after(text: str, **order: object) -> str:
+    return edited(text, parse_cluster(text, "before"), NodeRequest(**order))
+
+
+def comments(text: str) -> set[str]:
+    return {line.partition("#")[2].strip() for line in text.splitlines()}
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_a_server_is_added_renumbered_and_another_removed(layout: str) -> None:
+    text = after(LAYOUTS[layout], **ADD)
+    assert comments(text) >= comments(LAYOUTS[layout])
+    text = after(text, what="renumber", node="n2", address="10.0.0.22", port=7500, second_address="10.9.0.12")
+    text = after(text, what="remove", node="n1")
+    spec = parse_cluster(text, "after")
+    assert spec.voters() == ("n2", "n3", "n4") and spec.groups["mail"].nodes == ("n2", "n4")
+    assert spec.fencing["pdu"].targets == {"n2": "2", "n4": "4"}
+    assert (spec.nodes["n2"].address, spec.nodes["n2"].port, spec.nodes["n2"].second) == (
+        "10.0.0.22",
+        7500,
+        "10.9.0.12",
+    )
+    assert spec.nodes["n4"].watchdog_device == spec.nodes["n2"].watchdog_device
+    assert parse_cluster(after(text, what="renumber", node="n2", second_address=""), "after").nodes["n2"].second is None
+
+
+@pytest.mark.parametrize("layout", ["example", "dotted", "windows"])
+def test_a_cancelled_node_leaves_the_text_as_it_was(layout: str) -> None:
+    assert after(after(LAYOUTS[layout], **ADD), what="remove", node="n4") == LAYOUTS[layout]
+
+
+def test_a_device_of_the_removed_node_alone_goes_with_it() -> None:
+    own = '\n[fencing.ipmi-n1]\nagent = "fence_ipmilan"\ntargets = { n1 = "n1" }\nlevel = 2\n'
+    assert set(tomllib.loads(after(after(EXAMPLE + own, **ADD), what="remove", node="n1"))["fencing"]) == {"pdu"}
+
+
+def test_the_last_executor_of_a_device_is_not_removed() -> None:
+    own = '\n[fencing.ipmi-n2]\nagent = "fence_ipmilan"\ntargets = { n2 = "n2" }\nexecutors = ["n1"]\n'
+    with pytest.raises(ConfigError, match="n1 is the only node that may run this device"):
+        after(after(EXAMPLE + own, **ADD), what="remove", node="n1")
+
+
+def test_one_of_two_power_supplies_is_not_enough() -> None:
+    strips = "".join(
+        f'\n[fencing.{name}]\nagent = "fence_apc"\ntargets = {{ n1 = "1", n2 = "2" }}\ntogether = "both"\n'
+        for name in "ab"
+    )
+    with pytest.raises(ConfigError, match="a cuts only together with b"):
+        after(EXAMPLE + strips, **{**ADD, "plugs": {"a": ("4",)}})
+
+
+def test_what_a_user_types_stays_a_value() -> None:
+    odd = 'x" }\n[cluster]\nname = "\\'
+    assert tomllib.loads(text_edit.put(INLINE, ("nodes", odd, "address"), odd))["nodes"][odd] == {"address": odd}

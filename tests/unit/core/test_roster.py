@@ -1,0 +1,133 @@
+"""What the log accepts as a change of the nodes, and what it forgets with a machine."""
+
+import pytest
+from msgspec.structs import replace
+
+from hamail.core.decide.node_hints import other_nodes
+from hamail.core.state.apply import apply, empty_state
+from hamail.core.state.authorization import refusal
+from hamail.model import commands as c
+from hamail.model.spec import Replication, Requirement
+from hamail.model.state import ClusterState, Evidence, Incarnation
+from hamail.wording import say
+from simulator.roster import only
+from simulator.spec import cluster, replicated
+
+ALL = cluster(("n1", "n2", "n4"), ("n3", "n5"), requires=Requirement.LEASE, levels=0)
+
+
+def run(state: ClusterState, *commands: c.AnyCommand) -> ClusterState:
+    for command in commands:
+        state, outcome = apply(state, state.applied + 1, command)
+        assert outcome.accepted, say(outcome.reasons[0])
+    return state
+
+
+def refused(state: ClusterState, command: c.AnyCommand) -> str:
+    after, outcome = apply(state, state.applied + 1, command)
+    assert (after.spec, after.roster, after.nodes) == (state.spec, state.roster, state.nodes)
+    return outcome.reasons[0].code
+
+
+def running(*names: str, spec=ALL) -> ClusterState:
+    first = c.ApplyConfig(at_ms=0, spec=only(spec, spec, {*names}), source="", expected_revision=0)
+    joins = [c.Join(at_ms=0, node=name, incarnation=Incarnation(name, name)) for name in ("n1", "n2")]
+    grant = c.Grant(at_ms=0, group="mail", node="n1", expected_epoch=0, evidence=Evidence.NEVER_OWNED)
+    state = run(empty_state(), first, *joins, grant)
+    return run(state, c.Started(at_ms=0, group="mail", node="n1", epoch=state.group("mail").epoch))
+
+
+def change(state: ClusterState, what: str, node: str, **more: object) -> c.ChangeNodes:
+    names = {*state.spec.nodes} - {node} if what == "remove" else {*state.spec.nodes, node}
+    spec, revision = only(state.spec, ALL, names), state.config.revision
+    order = c.ChangeNodes(at_ms=9000, what=what, node=node, spec=spec, source="", expected_revision=revision)
+    return replace(order, **more)
+
+
+def test_an_order_changes_the_node_that_it_names_and_no_other() -> None:
+    state = running("n1", "n2", "n3")
+    assert refused(state, change(state, "add", "n4", spec=ALL)) == "refused.other_nodes_too"
+    assert refused(state, change(state, "add", "n2")) == "refused.node_exists"
+    assert refused(state, change(state, "remove", "n3")) == "refused.too_few_nodes"
+    assert refused(state, change(state, "add", "n4", expected_revision=0)) == "refused.other_revision"
+    for setting, code in (("witness", "refused.role_changes"), ("virtual", "refused.more_than_addresses")):
+        nodes = {**state.spec.nodes, "n2": replace(state.spec.nodes["n2"], **{setting: True})}
+        assert refused(state, change(state, "renumber", "n2", spec=replace(state.spec, nodes=nodes))) == code
+
+
+def test_a_configuration_that_is_applied_meanwhile_gives_no_vote() -> None:
+    state = running("n1", "n2", "n3")
+    state = run(state, change(state, "add", "n4"))
+    state = run(state, c.ApplyConfig(at_ms=0, spec=state.spec.with_joining(()), source="", expected_revision=2))
+    assert state.spec.joining == ("n4",) and state.spec.majority() == 2
+
+
+def test_a_vote_that_was_meant_for_the_machine_before_is_refused() -> None:
+    state = running("n1", "n2", "n3")
+    state = run(state, change(state, "add", "n4"))
+    late = c.GiveVote(at_ms=0, node="n4", since=state.applied)
+    assert refused(run(state, change(state, "replace", "n4")), late) == "refused.not_joining"
+
+
+def test_the_owner_confirms_each_change_before_the_next() -> None:
+    state = running(*ALL.nodes)
+    state = run(state, change(state, "remove", "n5"))
+    first = c.VotersSeen(at_ms=0, node="n1", since=state.applied)
+    assert refused(state, change(state, "remove", "n3")) == "refused.voters_unsettled"
+    state = run(state, first, change(state, "remove", "n3"))
+    assert refused(state, first) == "refused.other_voters"
+    assert refusal(state, "n3", c.Barrier(at_ms=0, node="n3")) == "n3 is not a node of this cluster"
+
+
+def test_releases_from_before_a_change_prove_nothing() -> None:
+    state = running(*ALL.nodes)
+    epoch, voters = state.group("mail").epoch, ("n2", "n3", "n4")
+    state = run(state, change(state, "remove", "n5"))
+    state = run(state, c.OwnerLost(at_ms=0, group="mail", node="n1", epoch=epoch, silent_ms=1, voters=voters))
+    grant = c.Grant(at_ms=0, group="mail", node="n2", expected_epoch=epoch, evidence=Evidence.EXPIRED, voters=voters)
+    assert refused(state, grant) == "refused.other_voters"
+    now = replace(grant, voters_since=state.roster.since)
+    assert refused(state, replace(now, voters=("n2", "n3", "n5"))) == "refused.too_few_expired"
+    assert run(state, now).group("mail").owner == "n2"
+
+
+def test_a_new_machine_inherits_nothing_and_its_copy_is_not_current() -> None:
+    state = running("n1", "n2", "n3", spec=replicated(ALL, "disk", Replication()))
+    g = state.group("mail")
+    ((resource, copies),) = g.copies.items()
+    current = c.CopyCurrent(
+        at_ms=0, group="mail", node="n1", epoch=g.epoch, resource=resource, copy="n2", mark=copies["n2"].mark
+    )
+    state = run(state, current, c.SetBan(at_ms=0, group="mail", node="n2", until_ms=10**9))
+    assert state.group("mail").copies[resource]["n2"].current
+    state = run(state, change(state, "replace", "n2"))
+    assert not state.group("mail").copies[resource]["n2"].current and not state.group("mail").bans
+    assert "n2" not in state.nodes and state.roster.retired == {"n2": 9} and state.spec.voters() == ("n1", "n3")
+    assert refused(state, current) == "refused.stale_copy_report"
+
+
+def test_the_only_current_copy_is_not_given_up() -> None:
+    state = running("n1", "n2", "n3", spec=replicated(ALL, "disk", Replication()))
+    state = run(state, c.Released(at_ms=0, group="mail", node="n1", epoch=state.group("mail").epoch))
+    assert refused(state, change(state, "replace", "n1")) == "refused.only_current_copy"
+
+
+@pytest.mark.parametrize(
+    ("before", "code"),
+    [
+        (c.SetMaintenance(at_ms=0, on=True), "refused.nodes_in_maintenance"),
+        (c.ScheduleMove(at_ms=0, group="mail", target="n2", due_ms=10**6), "refused.node_scheduled"),
+    ],
+)
+def test_a_node_stays_while_something_is_expected_of_it(before: c.AnyCommand, code: str) -> None:
+    state = run(running(*ALL.nodes), before)
+    assert refused(state, change(state, "remove", "n2")) == code
+
+
+def test_a_configuration_with_other_nodes_names_the_commands() -> None:
+    old, new = only(ALL, ALL, {"n1", "n2", "n3"}), only(ALL, ALL, {"n1", "n2", "n5"})
+    new = replace(new, nodes={**new.nodes, "n2": replace(new.nodes["n2"], port=1)})
+    said = "\n".join(map(say, other_nodes(old, new)))
+    for command in ("renumber n2", "remove n3", "add n5 --address 192.0.2.5 --witness"):
+        assert f"hamailctl node {command}" in said
+    assert not other_nodes(old, old)

@@ -1,0 +1,59 @@
+"""Which addresses hamaild uses when the log, its own list and cluster.toml disagree."""
+
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from hamail.core.state.apply import empty_state
+from hamail.daemon import address_book, new_addresses
+from hamail.daemon.address_book import Book, followed
+from hamail.model.roster import Roster
+from hamail.model.spec import NodeSpec
+from hamail.model.state import ClusterState
+from tests.steady import reserve_port
+
+
+def nodes(**last_bytes: int) -> dict[str, NodeSpec]:
+    return {name: NodeSpec(name=name, address=f"192.0.2.{byte}") for name, byte in last_bytes.items()}
+
+
+FILE = nodes(n1=1, n2=2, n3=3)
+FRESH = Book(nodes=FILE, configured=FILE)
+
+
+def state(known: dict[str, NodeSpec], **changed: int) -> ClusterState:
+    empty = empty_state()
+    return replace(empty, spec=replace(empty.spec, nodes=known), roster=Roster(changed=changed))
+
+
+def test_the_log_counts_only_for_the_nodes_that_it_has_changed() -> None:
+    """The files of a cluster may have been renumbered by hand, which the log knows nothing of."""
+    log = state(nodes(n1=91, n2=22, n4=4), n2=7, n3=8, n4=9)
+    assert followed(FRESH, log, caught_up=True).nodes == nodes(n1=1, n2=22, n4=4)
+
+
+def test_a_replay_of_old_changes_takes_no_peer_away() -> None:
+    log = state(nodes(n1=1, n2=22, n4=4), n2=7, n3=8, n4=9)
+    assert followed(FRESH, log, caught_up=False).nodes == nodes(n1=1, n2=2, n3=3, n4=4)
+
+
+def test_an_outdated_file_is_ignored_and_an_edited_entry_wins(tmp_path: Path) -> None:
+    log = state(nodes(n1=1, n2=22, n4=4), n2=7, n3=8, n4=9)
+    (tmp_path / address_book.FILE).write_bytes(msgspec.json.encode(followed(FRESH, log, caught_up=True)))
+    assert address_book.load(tmp_path, FILE).nodes == log.spec.nodes
+    edited = address_book.load(tmp_path, nodes(n1=1, n2=52, n3=3))
+    assert followed(edited, log, caught_up=True).nodes == nodes(n1=1, n2=52, n4=4)
+
+
+def test_a_damaged_list_does_not_prevent_a_start(tmp_path: Path) -> None:
+    (tmp_path / address_book.FILE).write_text("{")
+    assert address_book.load(tmp_path, FILE) == FRESH
+
+
+def test_a_node_is_renumbered_only_to_an_address_that_it_has() -> None:
+    old = NodeSpec(name="n1", address="127.0.0.1", port=reserve_port())
+    (why,) = new_addresses.problems("n1", old, replace(old, address="192.0.2.1"), old)
+    assert "n1 does not have the address 192.0.2.1" in why
+    for me in ("n1", "n2"):
+        assert not new_addresses.problems(me, old, replace(old, address="127.0.0.2"), old)
