@@ -11,7 +11,7 @@ from hamail.control.peer import peer_of
 from hamail.tasks import Supervisor
 
 USER = "hamail-page"
-PATHS = frozenset(f"{PREFIX}/{name}" for name in ("status", "situation", "history", "events"))
+PATHS = frozenset(f"{PREFIX}/{name}" for name in ("status", "situation", "history", "changes"))
 CONNECTIONS_MAX = 4
 # The work for an answer grows with its size, so the page is paced by bytes.
 BYTES_PER_S = 200_000

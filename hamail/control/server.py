@@ -18,6 +18,7 @@ from hamail.control import errors, mailtest, old_client, page_limits, web
 from hamail.control.actions import Actions, peer_behind
 from hamail.control.api import PREFIX, WAIT_MS_MAX
 from hamail.control.audited import Audited, Keep
+from hamail.control.changes import Changes
 from hamail.control.departure import Departures
 from hamail.control.errors import ApiError
 from hamail.control.insight import Insight
@@ -59,7 +60,9 @@ class ControlServer:
         self._group = group
         self._gid = -1
         orders = Orders(backend)
+        self.changes = Changes(backend)
         self._routes = [
+            *self.changes.routes(),
             *Views(backend).routes(),
             *Actions(backend, orders).routes(),
             *Previews(backend).routes(),
@@ -95,6 +98,7 @@ class ControlServer:
         server, self._server = self._server, None
         if server is not None:
             server.close()
+        self.changes.end()
         for connection in self._connections:
             connection.close()
         with contextlib.suppress(TimeoutError):

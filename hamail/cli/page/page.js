@@ -1,6 +1,6 @@
 "use strict";
 // Keeps the page current, and says so when it is not. All content is HTML from the server.
-const ANSWER_MS = 12000, RETRY_MS = 2000, OLD_MS = 15000, FILE_POLL_MS = 15000, FILE_OLD_MS = 180000;
+const ANSWER_MS = 15000, RETRY_MS = 2000, OLD_MS = 14000, FILE_POLL_MS = 15000, FILE_OLD_MS = 180000;
 const COLOURS = {good: "1a7f4b", warn: "d99a00", bad: "d12f2f", old: "8a929c"};
 const main = document.querySelector("main"), banner = document.getElementById("link");
 const live = "tick" in main.dataset;

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Sequence
+from pathlib import Path
 
 from hamail.cli.local_time import LocalTime
 from hamail.cli.page import history_view, view
@@ -11,20 +12,23 @@ from hamail.control.client import ControlClient, ControlError
 from hamail.model.situation import MOVES_TOLD
 from hamail.model.state import MOVES_KEPT, ClusterState, Move, Phase
 from hamail.model.status import Status
+from hamail.model.status_change import StatusChange
 from hamail.monitoring.summary import summarize
 
 PAGE_BYTES_MAX = 96_000  # older moves are left out to stay below this
 MINUTE_MS = 60_000
+ANSWER_MS = 5000
 
 
 class Reader:
     """Blocks. Only the status is fetched each time; the rest when the log has grown."""
 
-    def __init__(self, client: ControlClient) -> None:
-        self._client = client
+    def __init__(self, control_socket: Path | str) -> None:
+        self._socket = control_socket
+        self._client = ControlClient(control_socket, ANSWER_MS)
         self.status: Status | None = None
         self.error: ControlError | None = None  # of the last attempt
-        self.applied = 0  # the entry of the log that `status` is from
+        self._mark = ""
         self._state: ClusterState | None = None
         self._moves: tuple[Move, ...] = ()
         self._times = LocalTime(lambda: None)
@@ -32,17 +36,24 @@ class Reader:
         self._counted: tuple[object, Part] | None = None
         self._last: Frame | None = None
 
-    def frame(self) -> Frame:
+    def frame(self, wait_ms: int | None = None) -> Frame:
+        """`wait_ms`: for the status to change. Without it, this also works with hamaild 0.1.0."""
         try:
-            status = self._client.status()
-            if self._state is None or status.applied != self.applied or self.error is not None:
+            status = self._client.status() if wait_ms is None else self._changed(wait_ms)
+            if self.status is None or status.applied != self.status.applied or self.error is not None:
                 self._read_history()
         except ControlError as error:
             self.error = error
             return self._failed(error.error)
-        self.status, self.applied, self.error = status, status.applied, None
+        self.status, self.error = status, None
         self._last = self._frame_of(status)
         return self._last
+
+    def _changed(self, wait_ms: int) -> Status:
+        client = ControlClient(self._socket, wait_ms + ANSWER_MS)
+        change = client.get(f"changes?seen={self._mark}&wait_ms={wait_ms}", StatusChange)
+        self._mark = change.mark
+        return change.status
 
     def _read_history(self) -> None:
         """The situation has the newest moves, and costs hamaild far less than the whole history."""

@@ -41,7 +41,7 @@ class Site:
         """Returns when nobody has come for `IDLE_S`."""
         loop = asyncio.get_running_loop()
         servers = [await loop.create_server(partial(_Client, self), sock=s, backlog=BACKLOG) for s in listeners]
-        self._feed.start(self.tasks)
+        self.tasks.restart_on_failure("making the page", self._feed.run)
         self._visited_s = time.monotonic()
         try:
             while (left_s := self._visited_s + IDLE_S - time.monotonic()) > 0:  # noqa: ASYNC110 - until a deadline that moves

@@ -1,6 +1,7 @@
 """Fixtures for the status page: its real server, and the real control server with a scripted cluster behind it."""
 
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 
@@ -21,9 +22,11 @@ def path(tmp_path):
 
 @pytest.fixture
 def hamaild(backend, path):
-    """`hamaild.close()` stops it."""
+    """`hamaild.close()` stops it. `hamaild.look()` makes it work its status out, as it does every few seconds."""
     with ExitStack() as stack:
-        stack.enter_context(serving(backend, path))
+        control = stack.enter_context(serving(backend, path))
+        stack.look = partial(control["loop"].call_soon_threadsafe, control["server"].changes.status)
+        stack.changes = control["server"].changes
         yield stack
 
 
@@ -32,6 +35,5 @@ def site(path, monkeypatch):
     """site(settings) -> a running server of the page."""
     monkeypatch.setattr(feed, "PAUSE_S", 0.02)
     monkeypatch.setattr(feed, "RETRY_S", 0.2)
-    monkeypatch.setattr(feed, "EVENTS_WAIT_MS", 500)
     with ExitStack() as stack:
         yield lambda settings, **more: stack.enter_context(running(settings, path, **more))

@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from hamail.cli.page import document, feed
 from hamail.cli.page.reader import Reader
-from hamail.control.client import ControlClient
 from tests import browser
 from tests.steady import reserve_port
 from tests.unit.control.fake import ONE_MOVE, SCENES
@@ -61,7 +60,7 @@ def test_it_follows_the_cluster_and_says_when_it_cannot(tab, site, hamaild, back
 
 @pytest.mark.parametrize(("age_ms", "warning"), [(0, ""), (7_300_000, "This saved page is 2 h old.")])
 def test_a_saved_page_says_when_it_is_old(tab, hamaild, path, tmp_path, age_ms, warning):
-    frame = Reader(ControlClient(path)).frame()._replace(at_ms=round(time.time() * 1000) - age_ms)
+    frame = Reader(path).frame()._replace(at_ms=round(time.time() * 1000) - age_ms)
     (tmp_path / "status.html").write_text(document.whole(frame))
     tab.open((tmp_path / "status.html").as_uri())
     assert "mail is active on n1" in tab.text("#headline")

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from hamail.cli.main import cli
 from hamail.cli.page import document
 from hamail.cli.page.reader import Reader, merged
-from hamail.control.client import ControlClient
 from hamail.model.drills import TEXT_CHARS_MAX, Incident
 from hamail.model.limits import GROUPS_MAX
 from hamail.model.situation import MOVES_TOLD
@@ -21,7 +20,7 @@ from tests.unit.page.site import HOSTILE, Parsed
 
 
 def page(path) -> str:
-    return document.whole(Reader(ControlClient(path)).frame())
+    return document.whole(Reader(path).frame())
 
 
 def ctl(path, *words):

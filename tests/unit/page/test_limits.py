@@ -3,14 +3,16 @@
 import asyncio
 import getpass
 import socket
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
 
 from hamail.control import page_limits, web
-from hamail.control.client import ControlClient, Refused
+from hamail.control.client import ControlClient, Refused, SurelyNotDone
 from hamail.model.order_requests import ClearRequest
-from tests.steady import PATIENCE_S, SteadyClock
+from hamail.model.status_change import StatusChange
+from tests.steady import PATIENCE_S, SteadyClock, wait_until
 from tests.unit.control.fake import serving
 
 
@@ -22,7 +24,7 @@ def as_page(backend, path, monkeypatch):
 
 
 def test_it_can_read_the_status_and_nothing_else(as_page, backend):
-    assert as_page.status().cluster == as_page.situation().cluster and as_page.history().moves and as_page.events()
+    assert as_page.status().cluster == as_page.situation().cluster and as_page.history().moves
     others = (as_page.reports, as_page.config, lambda: as_page.check_config(""))
     for call in (*others, lambda: as_page.order(ClearRequest(group="mail"))):
         with pytest.raises(Refused, match="may only read the status"):
@@ -39,6 +41,18 @@ def test_it_cannot_take_all_connections(as_page, path):
         assert held[-1].recv(1) == b""
         held[0].sendall(b"GET /v1/status HTTP/1.0\r\n\r\n")
         assert held[0].recv(12) == b"HTTP/1.1 200"
+
+
+def test_who_waits_for_a_change_does_not_delay_a_restart(hamaild, path):
+    client = ControlClient(path)
+    mark = client.get("changes?wait_ms=30000", StatusChange).mark
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(client.get, f"changes?seen={mark}&wait_ms=30000", StatusChange)
+        wait_until(lambda: hamaild.changes._waiting)
+        hamaild.look()  # nothing has changed
+        hamaild.close()
+        with pytest.raises(SurelyNotDone, match="stopping or restarting"):
+            waiting.result()
 
 
 async def test_large_answers_come_no_faster_than_its_allowance(monkeypatch):

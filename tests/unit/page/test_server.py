@@ -9,8 +9,6 @@ from msgspec.structs import replace
 
 from hamail.cli.page import access, feed, server
 from hamail.cli.page.access import Access, Denied
-from hamail.control.client import ControlClient
-from hamail.model.order_requests import ClearRequest
 from tests.steady import PATIENCE_S, wait_until
 from tests.unit.control.fake import serving
 from tests.unit.page.site import LOCKED, OPEN, PASSWORD, Parsed, basic
@@ -87,7 +85,7 @@ def test_it_only_reads_and_passes_nothing_on(site, hamaild, backend):
 
 
 def test_many_visitors_are_one_question_to_hamaild(site, hamaild, backend, monkeypatch):
-    monkeypatch.setattr(feed, "REFRESH_S", 3600)
+    monkeypatch.setattr(feed, "REFRESH_S", 30)
     calls, page = counting(backend), site(OPEN)
     page.get()
     first = len(calls)
@@ -112,15 +110,14 @@ def test_slow_clients_do_not_keep_others_out(site, hamaild, monkeypatch):
         assert watcher.recv(4096).startswith(b"HTTP/1.1 200"), "who was let in keeps the connection"
 
 
-def test_an_event_is_sent_without_waiting_and_only_what_changed(site, hamaild, backend, path, monkeypatch):
-    monkeypatch.setattr(feed, "REFRESH_S", 3600)
-    monkeypatch.setattr(feed, "WAIT_S", PATIENCE_S)
-    monkeypatch.setattr(feed, "WATCHED_S", 3600)
+def test_a_change_is_sent_at_once_and_only_the_parts_that_differ(site, hamaild, backend, monkeypatch):
+    monkeypatch.setattr(feed, "REFRESH_S", 30)
     page = site(OPEN)
     first = Parsed(page.get().text)
     have = ".".join(section["data-version"] for section in first.all("section"))
+    wait_until(lambda: hamaild.changes._waiting)
     backend.node_changes["n2"] = {"watchdog": "not armed"}
-    ControlClient(path).order(ClearRequest(group="mail"))
+    hamaild.look()
     update = Parsed(page.get(f"/?after={first.all('main')[0]['data-tick']}&have={have}").text)
     sent = {section["id"] for section in update.all("section")}
     assert {"alerts", "nodes"} <= sent and "moves" not in sent and not update.all("script")
@@ -129,9 +126,11 @@ def test_an_event_is_sent_without_waiting_and_only_what_changed(site, hamaild, b
 def test_it_says_when_hamaild_is_gone_and_when_it_is_back(site, hamaild, backend, path):
     page = site(OPEN)
     assert "does not answer" not in Parsed(page.get().text).text
+    tick = Parsed(page.get().text).all("main")[0]["data-tick"]
+    wait_until(lambda: hamaild.changes._waiting)
     hamaild.close()
-    wait_until(lambda: "hamaild on n1 does not answer" in page.get().text)
-    shown = Parsed(page.get().text)
+    shown = Parsed(page.get(f"/?after={tick}").text)
+    assert "hamaild on n1 does not answer" in shown.text
     assert "data-failed" in shown.all("main")[0] and "what it last said, at 20" in shown.text
     with serving(backend, path):
         wait_until(lambda: "data-failed" not in Parsed(page.get().text).all("main")[0])
