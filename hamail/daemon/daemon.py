@@ -121,7 +121,7 @@ class Daemon:
         self.control = ControlServer(self.backend, node.control_socket, node.control_group, self.audit.asked)
         self.control.add(mailtest.route(self.mail_tests.run))
         self.notifications = Notifier(
-            self.engine, self.transport.send, self.backend.status, node.state_dir, node.executor_socket.parent
+            self.engine, self.transport.send, self.control.changes.status, node.state_dir, node.executor_socket.parent
         )
         self.backend.notify = self.notifications.view
         self.control.add(notify.route(self.notifications.test))
