@@ -26,7 +26,8 @@ class Names(click.types.StringParamType):
             status = ControlClient(ctx.find_root().params.get("socket") or DEFAULT_SOCKET, TIMEOUT_MS).status()
         except ControlError:
             return []
-        names = dict.fromkeys(_names(self._kind, status, ctx.params.get("group")))
+        of_group = any(isinstance(p, click.Argument) and p.name == "group" for p in ctx.command.params)
+        names = dict.fromkeys(_names(self._kind, status, ctx.params.get("group"), of_group))
         return [CompletionItem(name) for name in names if name.startswith(incomplete)]
 
 
@@ -37,6 +38,17 @@ def equip(command: click.Command, parent: str = "") -> None:
             param.type = Names(kind)
     for below in command.commands.values() if isinstance(command, click.Group) else ():
         equip(below, command.name or "")
+        if below.hidden and (first := next((p for p in below.params if isinstance(p, click.Argument)), None)):
+            _also_offer(command, first)
+
+
+def _also_offer(command: click.Command, param: click.Parameter) -> None:
+    """`fence NODE`: a hidden command stands in where no other is named."""
+
+    def both(ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        return type(command).shell_complete(command, ctx, incomplete) + param.shell_complete(ctx, incomplete)
+
+    command.shell_complete = both  # type: ignore[method-assign]
 
 
 def _kind(param: click.Parameter, parent: str) -> str:
@@ -49,8 +61,8 @@ def _kind(param: click.Parameter, parent: str) -> str:
     return next((kind for kind in KINDS if kind in words or f"{kind}s" in words), "")
 
 
-def _names(kind: str, status: Status, group: object) -> Iterator[str]:
-    """`group`: the one that has been typed, if any."""
+def _names(kind: str, status: Status, group: object, of_group: bool) -> Iterator[str]:
+    """`group`: the one that has been typed, if any. `of_group`: the command is about a group."""
     groups = [g for g in status.groups if g.name == group] or status.groups
     if kind == "group":
         yield from (g.name for g in status.groups)
@@ -58,9 +70,10 @@ def _names(kind: str, status: Status, group: object) -> Iterator[str]:
         yield from (resource for g in groups for resource in g.resources)
     elif kind == "supposition":
         yield from _suppositions(status)
+    elif of_group:
+        yield from (node for g in groups for node in g.nodes)
     else:
-        of_group = [node for g in status.groups if g.name == group for node in g.nodes]
-        yield from of_group or (node.name for node in status.nodes)
+        yield from (node.name for node in status.nodes)
 
 
 def _suppositions(status: Status) -> Iterator[str]:

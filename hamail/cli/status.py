@@ -93,7 +93,7 @@ class View:
         known = [group.name for group in now.groups]
         for name in (name for name in self._groups if name not in known):
             there = f"groups: {', '.join(known) or 'none'}"
-            self._app.end(Exit.REFUSED, f"there is no group '{name}' in this cluster{meant(name, known)}", [there])
+            self._app.end(Exit.USAGE, f"there is no group '{name}' in this cluster{meant(name, known)}", [there])
         others = set(known) - set(self._groups)
         return replace(
             now,

@@ -96,6 +96,8 @@ def _state_in_short(node: NodeView, now_ms: int) -> Text:
     """The details are among the causes."""
     if node.fence is not None:
         return Text("being fenced", BAD)
+    if node.joining:
+        return Text("joining" if node.alive else "has not joined yet", POOR)
     if not node.alive and node.left is None and not node.restarting:
         return Text(f"not heard for {roughly(node.silent_ms)}", BAD)
     if node.left is None and (held := policy_view.node_states(node)):

@@ -203,6 +203,10 @@ class Status(Struct, frozen=True, kw_only=True):
         return next((n for n in self.nodes if n.name == self.node), None)
 
     @property
+    def voters(self) -> tuple[NodeView, ...]:
+        return tuple(node for node in self.nodes if not node.joining)
+
+    @property
     def passive(self) -> str:
         """Why this node could not take a group, or not vote; empty when it could."""
         me = self.here

@@ -107,6 +107,9 @@ def _of_node(node: NodeView, status: Status) -> Iterator[Alert]:
     name, here = node.name, node.name == status.node
     if tuple(sorted((name, status.node))) in status.broken_links:
         pass  # others hear it: what is broken is the link
+    elif node.joining and not node.alive:
+        found = alert("node-not-ready", name, f"{name} has been added, and has not joined yet", node.cause)
+        yield with_step(found, f"run the join command on {name}; for a new one: hamailctl token create --node {name}")
     elif node.left is not None:
         if status.at_ms - node.left.since_ms > standbys.FORGOTTEN_MS:
             yield alert("witness-lost" if node.witness else "node-not-heard", name, f"{name} {say(gone(node.left))}")

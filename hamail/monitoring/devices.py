@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from hamail.model.alert import Alert, alert
 from hamail.model.ids import DeviceName, NodeName
 from hamail.model.status import Status
+from hamail.monitoring.steps import with_step
 
 Problems = dict[NodeName, dict[DeviceName, str]]
 
@@ -30,7 +31,10 @@ def of_all(status: Status, awaited: frozenset[NodeName]) -> Iterator[Alert]:
     for nodes, devices in _together(rest):
         whys = "; ".join(f"{device}: {', '.join(dict.fromkeys(found))}" for device, found in devices.items())
         text = f"if {' or '.join(nodes)} had to be fenced now, it would fail with {whys}"
-        yield alert("fence-not-ready", "-".join(nodes), text)
+        if owners := [name for name in nodes if any(g.unprovable and g.owner == name for g in status.groups)]:
+            text += f"; if {' or '.join(owners)} dies, mail stays down until you confirm that it is off"
+        found = alert("fence-not-ready", "-".join(nodes), text)
+        yield with_step(found, f"fix {' and '.join(devices)}, its address or its password, then: {found.next_step}")
 
 
 def _together(problems: Problems) -> Iterator[tuple[tuple[NodeName, ...], dict[DeviceName, list[str]]]]:

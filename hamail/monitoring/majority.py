@@ -7,29 +7,32 @@ from hamail.model.status import GroupView, NodeView, Status
 
 
 def heard(status: Status) -> bool:
-    return sum(node.alive for node in status.nodes) * 2 > len(status.nodes)
+    return sum(node.alive for node in status.voters) * 2 > len(status.voters)
 
 
 def last_known(group: GroupView, status: Status) -> Reason:
     """The state of a group. For certain the node knows only what it runs itself."""
     name, me = group.name, status.node
+    unsure = reason("minority.passive", node=me) if status.fault else reason("minority.alone", node=me)
     if group.owner is None:
-        return reason("minority.was_idle", group=name, node=me)
+        return reason("minority.was_idle", group=name, why=unsure)
     if group.phase is not Phase.ACTIVE or group.owner != me:
         phase = group.phase.value if group.phase in (Phase.ACTIVE, Phase.STARTING, Phase.STOPPING) else "down"
-        return reason("minority.was", group=name, phase=phase, owner=group.owner, node=me)
+        return reason("minority.was", group=name, phase=phase, owner=group.owner, why=unsure)
     if status.maintenance.on and group.held:  # maintenance suspends the lease
         return reason("minority.in_maintenance", group=name, node=me)
     if group.lease_ms:
         return reason("minority.must_stop", group=name, node=me, lease_ms=group.lease_ms)
+    if status.fault:
+        return reason("minority.was", group=name, phase=group.phase.value, owner=me, why=unsure)
     return reason("minority.stopped", group=name, node=me)
 
 
 def missing(status: Status) -> Reason:
     """Whom the node does not hear, with what to do as the remedy."""
-    silent = sorted((node for node in status.nodes if not node.alive), key=lambda node: _rank(node, status))
+    silent = sorted((node for node in status.voters if not node.alive), key=lambda node: _rank(node, status))
     names: tuple[NodeName, ...] = tuple(node.name for node in silent)
-    needed = len(status.nodes) // 2 + 1 - (len(status.nodes) - len(silent))
+    needed = len(status.voters) // 2 + 1 - (len(status.voters) - len(silent))
     if not status.config_revision:  # a new cluster, or a node that has lost its state
         join = reason("minority.join", nodes=names)
         return reason("minority.waiting", node=status.node, nodes=names, remedy=join)
@@ -46,7 +49,9 @@ def _rank(node: NodeView, status: Status) -> tuple[bool, bool]:
 def why(group: GroupView, status: Status, known: tuple[Reason, ...]) -> tuple[Reason, ...]:
     """The answer of `hamailctl why`. `known`: the answer by this node's log, which may be out of date."""
     lines = [reason("why.minority", why=last_known(group, status))]
-    if not heard(status):
+    if status.fault:
+        lines.append(reason("why.minority", why=status.fault.rstrip(".")))
+    elif not heard(status):
         whom = missing(status)
         lines += [reason("why.minority", why=Reason(whom.code, whom.values)), reason("why.next", step=whom.remedy)]
     past = [line for line in known if line.code in ("why.last_step", "why.last_move")]

@@ -2,14 +2,12 @@
 
 from collections.abc import Iterator
 
-from hamail.model.state import Phase, Trigger
+from hamail.model.state import Phase
 from hamail.model.status import FailureView, GroupView, Status
 from hamail.monitoring import standbys
 from hamail.monitoring.line import Level, Line
 from hamail.wording import remedy, statement
 from hamail.wording.times import clock
-
-FAILS = (Trigger.SERVICE_FAILED, Trigger.START_FAILED)
 
 
 def of(status: Status) -> Iterator[Line]:
@@ -27,13 +25,13 @@ def of(status: Status) -> Iterator[Line]:
 
 
 def _failures(group: GroupView) -> Iterator[Line]:
-    doubts = {c.node: c.doubt for c in group.candidates}
+    retold = {c.node for c in group.candidates if c.doubt} if group.phase is Phase.ACTIVE else set()  # by its last test
     for failure in group.failures:
         name, node = failure.resource, failure.node
         if failure.restarts:
             if name not in group.troubles:
                 yield _restarted(failure, group)
-        elif not (group.phase is Phase.ACTIVE and failure.error and failure.error in doubts.get(node, "")):
+        elif node not in retold:
             text = f"{name} of {group.name} failed on {node} at {clock(failure.at_ms)}{_error(failure)}"
             step = f"fix {name} on {node}, then: hamailctl clear {group.name}"
             yield Line(level=Level.NOTE if group.phase is Phase.ACTIVE else Level.CRITICAL, text=text, step=step)

@@ -49,15 +49,15 @@ def heard_by_others(group: GroupView, status: Status) -> tuple[NodeName, ...]:
 
 def missing_votes(group: GroupView, status: Status) -> tuple[NodeName, ...]:
     """Nodes without which nobody could take over, for those left without the owner would be no majority."""
-    others = [node for node in status.nodes if node.name != group.owner]
+    others = [node for node in status.voters if node.name != group.owner]
     linked = {name for link in status.broken_links for name in link}  # they live, and others hear them
     off = tuple(node.name for node in others if not node.alive and node.name not in linked)
-    return off if (len(others) - len(off)) * 2 <= len(status.nodes) else ()
+    return off if (len(others) - len(off)) * 2 <= len(status.voters) else ()
 
 
 def last_majority(status: Status) -> bool:
     """Would the loss of one more node end the majority?"""
-    return (sum(node.alive for node in status.nodes) - 1) * 2 <= len(status.nodes)
+    return (sum(node.alive for node in status.voters) - 1) * 2 <= len(status.voters)
 
 
 def of_group(group: GroupView, status: Status, ailing: Mapping[NodeName, Alert]) -> Iterator[Alert]:

@@ -9,6 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from hamail.model.alert import Alert
+from hamail.model.reason import Reason
 from hamail.model.spare import OUTSIDE
 from hamail.model.state import Phase, Severity
 from hamail.model.status import GroupView, Status
@@ -19,6 +20,7 @@ from hamail.wording.times import about, clock, lasting
 
 __all__ = ["Level", "Line", "Summary", "headline", "summarize"]
 
+RECENT_MS = 3_600_000  # as long as a switchover to that node warns
 FENCE_ALERTS = ("fence-not-ready", "fence-wrong", "fence-refuted")
 
 
@@ -126,7 +128,7 @@ def _proviso(group: GroupView, status: Status, able: list[str]) -> str:
         return f", but not all mail folders of {group.owner} lead to the storage"
     if unlinked := [c.node for c in group.candidates if c.unlinked and c.node in able]:
         return f", but some mail would be out of sight on {' and '.join(unlinked)}"
-    failed = [f for f in group.failures if f.node in able and not f.restarts]
+    failed = [f for f in group.failures if f.node in able and not f.restarts and status.at_ms - f.at_ms < RECENT_MS]
     if len(failed) == len(able):
         return f", but {failed[0].resource} failed there {about(max(0, status.at_ms - failed[0].at_ms))} ago"
     return ""
@@ -162,9 +164,13 @@ def _details(group: GroupView, status: Status) -> Iterator[tuple[str, str]]:
 
 
 def _trigger(group: GroupView) -> str:
-    by_hand = group.actor not in ("", "hamail")
-    told_below = (
-        not by_hand and any(not failure.restarts for failure in group.failures) and group.trigger in notes.FAILS
-    )
-    why = f" ({group.reason.rstrip('.')})" if group.reason and not told_below else ""
-    return f"{group.trigger}{f' by {group.actor}' if by_hand else ''}{why}"
+    """In short. The errors of programs are among the causes while they matter."""
+    who = "" if group.actor in ("", "hamail") else f" by {group.actor}"
+    match group.reason_cause:
+        case Reason("move.resource_error", {"resource": str(resource)}):
+            why = resource
+        case Reason("move.rolled_back" | "move.ended_elsewhere"):
+            why = "it did not start on the other node"
+        case _:
+            why = group.reason.rstrip(".")
+    return f"{group.trigger}{who}" + (f" ({why})" if why else "")

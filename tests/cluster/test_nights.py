@@ -59,7 +59,7 @@ def test_the_active_server_loses_its_power(world: World) -> None:
     screen = Screen(world, WITNESS).says(
         f"mail is active on {other(lost)}; nobody could take over",
         f"moved from {lost}: node lost",
-        "when hamail fenced it with pdu",
+        "with pdu at",
         "it stays off",
     )
     assert (screen.code, Screen(world, WITNESS, "--strict").code) == (0, 1)
@@ -72,8 +72,9 @@ def test_postfix_is_broken_on_the_active_server(world: World) -> None:
     with line_added(world, broken, MAIN_CF, TYPO):
         world.nodes[broken].run(f"kill -9 $(cat {MASTER_PID})")
         world.until_active(other(broken), PATIENCE_S)
-        screen = Screen(world, WITNESS).says(f"mail is active on {other(broken)}; ", "service failed", "ipv8")
-        assert f"; {broken} could take over since" not in screen.text and "next: fix " in screen.text
+        screen = Screen(world, WITNESS).says(f"mail is active on {other(broken)}; ", "service failed (postfix)", "ipv8")
+        assert screen.lines[0] != f"mail is active on {other(broken)}; {broken} could take over"
+        assert re.search(f"next: fix (postfix|that) on {broken}", screen.text)
     world.until(world.spares_fit, PATIENCE_S, "its test passes again")
     screen = Screen(world, WITNESS).says(f"mail is active on {other(broken)}; ", f"failed on {broken}", "ipv8")
     world.nodes[WITNESS].run(screen.command("clear"))

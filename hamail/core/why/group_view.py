@@ -3,7 +3,6 @@
 from collections.abc import Iterator, Mapping
 
 from hamail.core import ordering
-from hamail.core.decide import placement
 from hamail.core.state import failure_policy
 from hamail.model.ids import GroupName, NodeName, ResourceName
 from hamail.model.kinds import Kind, kind_of, parts_of
@@ -13,6 +12,7 @@ from hamail.model.state import ClusterState, Failure, Phase, Stamp
 from hamail.model.status import FailureView
 from hamail.wording import say
 
+SHOWN_MS = 86_400_000  # who comes in the morning still finds what failed at night
 WORKS = ("up", "degraded")
 OUT_OF_ORDER = ("failed", "down", "starting", "stopping")
 
@@ -54,8 +54,8 @@ def _given_up(state: ClusterState, group: GroupName, at_ms: int) -> Iterator[Fai
     """The last failure on each node that has not run the group since."""
     g = state.group(group)
     for node in state.spec.groups[group].nodes if g.failures else ():
-        failure = placement.failed_lately(state, group, node, at_ms)
-        if failure is None or (g.owner == node and g.phase is Phase.ACTIVE):
+        failure = next((f for f in reversed(g.failures) if f.node == node and f.resource), None)
+        if failure is None or at_ms - failure.at_ms >= SHOWN_MS or (g.owner == node and g.phase is Phase.ACTIVE):
             continue
         moves = [move for move in reversed(state.moves) if move.group == group]
         if not any(move.target == node and move.stamps.get(Stamp.DONE, 0) > failure.at_ms for move in moves):

@@ -1,8 +1,10 @@
 """What a node without a majority says."""
 
 WORDING = {
-    "minority.was": "{group} was last known {phase} on {owner}; without a majority {node} knows no more",
-    "minority.was_idle": "{group} was last known not to run; without a majority {node} knows no more",
+    "minority.was": "{group} was last known {phase} on {owner}; {why}",
+    "minority.was_idle": "{group} was last known not to run; {why}",
+    "minority.alone": "without a majority {node} knows no more",
+    "minority.passive": "{node} takes no part in the cluster, and knows no more",
     "minority.in_maintenance": "{group} still runs on {node}, in maintenance and without a majority",
     "minority.must_stop": "{group} is active on {node}, but must stop within {lease_ms:seconds} s: no majority",
     "minority.stopped": "{group} is down: without a majority {node} had to stop it",

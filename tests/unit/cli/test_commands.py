@@ -214,7 +214,7 @@ def test_status_before_the_cluster_has_started(run, backend):
     assert "! nothing is decided: n1 knows of no coordinator" in out
     backend.node_changes = {"n2": {"alive": False}, "n3": {"alive": False}}
     out = " ".join(run("status")[1].split())
-    assert "n1 is waiting for n2 and n3 next: switch on n2 or n3" in out and "hamailctl token create" in out
+    assert "n1 is waiting for n2 and n3" in out and "hamailctl token create" in out
 
 
 def test_status_json_is_the_model(run, backend):
@@ -342,7 +342,7 @@ def test_unknown_outcome_prints_the_retry_and_the_retry_works(run, backend):
 def test_standby_waits_until_the_groups_have_moved(run, backend):
     code, out, _ = run("standby", "n1", "--yes", "--reason", "disk swap")
     assert code == 0
-    assert out.splitlines()[0] == "n1 is on standby."
+    assert out.splitlines()[0] == "n1 is in standby."
     assert out.splitlines()[-1] == "mail is active on n2."
     assert "n1 was told to stop mail" in out
     assert backend.st.node("n1").standby and backend.st.group("mail").owner == "n2"

@@ -37,7 +37,7 @@ def run(run):
 
 SHOWN = """\
 switchover of mail: n1 -> n2
-ok  target  n2 is heard, has joined and is ready
+ok  checks  1 passed; --dry-run lists them
     costs   open client sessions end, and clients connect again; nothing that
             was acknowledged is lost
     time    stop: usually 310 ms; start: usually 490 ms, given up after 1 min

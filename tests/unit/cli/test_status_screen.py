@@ -70,7 +70,7 @@ def test_one_group_of_several(run, backend):
     assert run("status", "g0")[0] == run("status")[0] == 1
     assert [group["name"] for group in json.loads(run("status", "g0", "--json")[1])["groups"]] == ["g0"]
     code, _, err = run("status", "mial")
-    assert code == 3 and "there is no group 'mial'" in err
+    assert code == 2 and "there is no group 'mial'" in err
 
 
 def test_only_the_name_of_the_only_group_may_be_left_out(run, backend):

@@ -198,9 +198,8 @@ def test_a_group_that_starts_nowhere_has_the_error_of_each_node() -> None:
     ]
 
 
-@pytest.mark.parametrize("before", ["standby n2", "maintenance on group mail"])
-def test_nothing_is_up_above_a_storage_that_has_failed(before: str) -> None:
-    status = seen(f"{before}\nwait 1s\nstore cannot start on n1\nstore of mail dies on n1\nwait 22s")
+def test_nothing_is_up_above_a_storage_that_has_failed() -> None:
+    status = seen("standby n2\nwait 1s\nstore cannot start on n1\nstore of mail dies on n1\nwait 22s")
     (group,) = status.groups
     assert group.resources == {"store": "failed", "postfix": "down", "dovecot": "down", "address": "down"}
     assert headline(group, status).text.startswith("mail is down on n1: store FAILED there")

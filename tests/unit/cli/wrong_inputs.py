@@ -320,9 +320,9 @@ CONFIGURATION = (  # what is replaced in BASE, by what, the first problem that i
 
 COMMAND_LINE = (  # words, exit code, what is said
     ('statsu', 2, "No such command 'statsu'."),
-    ('status extra', 2, 'Got unexpected extra argument (extra)'),
+    ('status extra', 2, "there is no group 'extra'"),
     ('status --nonsense', 2, "No such option '--nonsense'."),
-    ('status --watch --json x', 2, 'Got unexpected extra argument (x)'),
+    ('status --watch --json x', 2, "there is no group 'x'"),
     ('why nothing', 3, "no group 'nothing' in this cluster; groups: mail"),
     ('why mail extra', 2, 'Got unexpected extra argument (extra)'),
     ('why 999999', 3, "the history has no entry 999999; 'hamailctl events' and 'hamailctl history' show"),

@@ -195,6 +195,14 @@ def test_without_a_majority_a_node_tells_of_itself_only():
     assert worse.name == "fail-stop", "why it is silent, not what follows from it"
 
 
+def test_a_machine_that_has_not_joined_yet_counts_in_no_majority():
+    seen = status(nodes={"n3": SILENT})
+    new = replace(seen.nodes[1], name="n4", joining=True, **SILENT)
+    found = pending(replace(seen, nodes=(*seen.nodes, new)))
+    assert told(found) == [("witness-lost", "n3"), ("node-not-ready", "n4")]
+    assert found[1].next_step.endswith("hamailctl token create --node n4")
+
+
 def test_while_a_leader_is_elected_the_rest_is_still_told():
     found = pending(status(nodes={"n2": SILENT}, quorum=False, coordinator=None))
     assert told(found) == [("no-coordinator", "n1"), ("node-not-heard", "n2")]
