@@ -96,7 +96,7 @@ def check(app: App, file: Path) -> None:
         _show_unknown(app, unknown)
 
 
-@config.command(epilog=examples('hamailctl config apply /etc/hamail/cluster.toml --reason "third node"'))
+@config.command(epilog=examples('hamailctl config apply /etc/hamail/cluster.toml --reason "longer timeouts"'))
 @click.argument("file", type=click.Path(path_type=Path))
 @order_options
 @yes_option
