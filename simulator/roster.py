@@ -49,10 +49,12 @@ def teller(world: "World", node: NodeName) -> NodeName | None:
 def new_machine(world: "World", node: NodeName) -> None:
     """The log has added or replaced the node. No node talks to a former machine of that name from now on.
 
-    The new one is set up with the configuration of this moment, and stays off until somebody switches it on.
+    The new one is set up with the configuration of this moment, and comes when a machine that was off would.
     """
     machine = world.machines[node]
     machine.power_off()
     machine.file = world.state.spec.with_joining(())
     if node in world.state.roster.retired:
         machine.replace_disk()
+    if machine.returns_ms is not None:
+        world.agenda.after_ms(machine.returns_ms, machine.power_on)

@@ -270,7 +270,7 @@ def _with_authority(app: App, order: "NodeRequest", found: "NodesPreview") -> "N
     warning = (
         f"{order.node} has the cluster's certificate authority. Move it first; on another mail server, as root: "
         f"ssh {order.node} tar -C /var/lib -c hamail-issuer | tar -C /var/lib -x && "
-        "systemctl enable --now hamail-issuer.socket"
+        "systemctl enable --now hamail-issuer.socket && hamailctl pki renew"
     )
     return changed(found, warnings=(*found.warnings, warning))
 

@@ -116,6 +116,7 @@ def rotate(app: App, ca: bool, yes: bool) -> None:
 def _renew(app: App, force: bool, quiet: bool, text: str | None = None) -> None:
     from hamail.cli.authority_sync import changed_state
     from hamail.cli.setup import read_or_end, refuse
+    from hamail.cli.token import here
     from hamail.config import ConfigError, load_cluster
     from hamail.setup.node import Layout
     from hamail.setup.problem import SetupError
@@ -125,6 +126,8 @@ def _renew(app: App, force: bool, quiet: bool, text: str | None = None) -> None:
     token = read_or_end(app, text) if text is not None else None
     _require_root(app)
     node = _load_node(app)
+    if os.access(KEEP / "state.json", os.R_OK):  # the timer's service cannot see it
+        here(app, "")
     try:
         spec = state.spec if (state := changed_state(app)) else load_cluster(node.cluster_file)[0]
         if node.node not in spec.nodes:

@@ -305,7 +305,8 @@ class Issuer:
             raise NotNow(f"the authority that has certified {peer.node} is no longer trusted", slow=True)
         spec, _ = self._spec()
         if peer.node not in spec.nodes:
-            raise NotNow(f"{peer.node} is not a node of cluster {spec.name} any more")
+            hint = "If it is one, update the authority's list of nodes. On its node: hamailctl pki renew"
+            raise NotNow(f"{peer.node} is not a node of cluster {spec.name} any more", hint)
         self._require_newest(peer)
         return peer.node
 

@@ -140,6 +140,7 @@ def remove_first_server(lab: Lab) -> None:
     assert "certificate authority" in refusal(lab, "n2", "node remove n1")
     authority = nodes["n1"].run("tar -C /var/lib -c hamail-issuer | base64").stdout
     nodes["n2"].run("base64 -d | tar -C /var/lib -x && systemctl enable --now hamail-issuer.socket", input=authority)
+    nodes["n2"].run("hamailctl pki renew")
     order(lab, "n2", "remove n1")
     assert voters(lab, "n4") == ["n2", "n3", "n4"]
     until(lambda: "was removed from cluster lab" in lab.status("n1")["fault"], "n1 knows")

@@ -16,7 +16,7 @@ agent = "hamail:postfix"
 """
 INLINE = f"""
 cluster.name = "mail"
-nodes = {{ n1 = {{ address = "10.0.0.11" }}, n2 = {{address="10.0.0.12"}}, n3 = {{ address = "10.0.0.13", witness = true }} }}
+nodes = {{ n1.address = "10.0.0.11", n2 = {{address="10.0.0.12"}}, n3 = {{ address = "10.0.0.13", witness = true }} }}
 fencing.pdu = {{ agent = "fence_apc", targets = {{ n1 = "1", n2 = "2" }}, executors = ["n1", "n2"] }} # the rack's
 [groups.mail]
 nodes = ['n1', 'n2',]
