@@ -3,8 +3,10 @@
 import re
 from itertools import pairwise
 
+from msgspec import UNSET, UnsetType
+
 from hamail.config.section import Section
-from hamail.model.spec import DEFAULT_FAILOVERS, DEFAULT_QUARANTINE, Budget
+from hamail.model.spec import DEFAULT_FAILOVERS, DEFAULT_GIVE_UP_MS, DEFAULT_QUARANTINE, Budget
 
 COUNT_MAX = 100
 BUDGETS_MAX = 4
@@ -63,3 +65,11 @@ def quarantine(section: Section) -> Budget | None:
     if found.limit < 2:  # to come back once is what nodes are for
         section.problem("quarantine", f"is {text!r}; a node that comes back once does not flap: at least 2")
     return found
+
+
+def give_up_after(section: Section) -> int | UnsetType:
+    """UNSET for the default, 0 for "off"."""
+    if section.peek("give_up_after") == OFF:
+        return 0
+    found_ms = section.optional_duration_ms("give_up_after", "10s", "30d")
+    return UNSET if found_ms in (None, DEFAULT_GIVE_UP_MS) else found_ms or 0

@@ -35,6 +35,11 @@ class Section:
     def has(self, key: str) -> bool:
         return key in self._data
 
+    def peek(self, key: str) -> Any:
+        """The value as it stands, for a key that takes several forms. None if it is not given."""
+        self._ask(key)
+        return self._data.get(key)
+
     def text(self, key: str, default: str | None = None, *, free: bool = False) -> str:
         """Required when there is no default. The stand-in is empty. `free`: any kind of space counts as a plain one."""
         value = self._take(key, str, default)

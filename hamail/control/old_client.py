@@ -9,7 +9,7 @@ from hamail.control.api import PREFIX
 from hamail.model.machine import MachineFacts
 from hamail.model.node_report import NodeReport
 from hamail.model.released import FIELDS
-from hamail.model.spec import ClusterSpec, FenceDeviceSpec, ResourceSpec
+from hamail.model.spec import ClusterSpec, FenceDeviceSpec, GroupSpec, ResourceSpec
 from hamail.model.state import Trigger
 
 
@@ -23,10 +23,13 @@ def adapted(request: web.Request, response: web.Response) -> web.Response:
 
 def for_0_1_0(path: str, body: bytes) -> bytes:
     body = body.replace(_trigger(Trigger.EXECUTOR_STOPPED), _trigger(Trigger.NODE_RESTARTED))
+    body = body.replace(_trigger(Trigger.GATEWAY_LOST), _trigger(Trigger.SWITCHOVER))
     answer = msgspec.json.decode(body.replace(_trigger(Trigger.LEFT), _trigger(Trigger.SWITCHOVER)))
     if path in ("state", "situation"):
         spec = answer["state"]["spec"]
         _drop_new_fields(spec, ClusterSpec)
+        for group in spec["groups"].values():
+            _drop_new_fields(group, GroupSpec)
         for resource in (r for group in spec["groups"].values() for r in group["resources"]):
             _drop_new_fields(resource, ResourceSpec)
         for device in spec["fencing"].values():

@@ -33,6 +33,10 @@ def _warning(about: str, meaning: str, step: str) -> Kind:
     return Kind(severity=Severity.WARNING, about=about, meaning=meaning, step=step)
 
 
+def _threshold(about: str, meaning: str, step: str) -> Kind:
+    return _warning(about, f"{meaning}. Critical beyond the critical limit in `[thresholds]`", step)
+
+
 AFTER_REFUTED_FENCE = (
     "check the mailboxes, and find out what the device really switches; then: hamailctl fence trust {subject}"
 )
@@ -86,6 +90,11 @@ KINDS: dict[str, Kind] = {
         "group",
         "one of its services can start on neither node; the others run, and hamail keeps trying",
         "correct on {node} what the text names, then: hamailctl restart {subject} {resource}",
+    ),
+    "gave-up": _critical(
+        "group",
+        "a resource has not started for `give_up_after`, and hamail has stopped trying; a warning if it is optional",
+        "on {node}: fix the cause, then: hamailctl clear {subject}",
     ),
     "storage-full": _critical(
         "group",
@@ -189,10 +198,66 @@ KINDS: dict[str, Kind] = {
         "its watchdog is configured, but would not reset it in time",
         "on {subject}: journalctl -u hamail-executor",
     ),
-    "clock-wrong": _warning(
+    "clock-wrong": _threshold(
         "node",
         "its wall clock differs from that of the other nodes; hamail goes by the majority, mail and logs do not",
         "on {subject}: timedatectl; then correct its time synchronisation (chrony, systemd-timesyncd)",
+    ),
+    "gateway-lost": _warning(
+        "cluster",
+        "the nodes that it names get no answer from their gateway; critical if a group is on one of them",
+        "on {node}: check ip route, the cable and the router",
+    ),
+    "gateway-unchecked": _warning(
+        "node",
+        "it cannot send pings, so no group moves to or from it for the gateway",
+        "on {subject}: journalctl -u hamail-ping",
+    ),
+    "storage-low": _threshold(
+        "group",
+        "its storage is running out of space or inodes",
+        "on {node}: delete something in {where}, or enlarge it",
+    ),
+    "database-disk-low": _threshold(
+        "copy",
+        "the disk under a replicated database is running out of space or inodes; when it is full, writes stop",
+        "on {node}: make room on the disk of {where}, or enlarge it; never delete the database's own log files",
+    ),
+    "state-disk-low": _threshold(
+        "node",
+        "the disk with hamail's state is running out of space or inodes; when it is full, the node drops out",
+        "on {node}: make room on the disk of {where} (try journalctl --vacuum-size=100M and apt clean)",
+    ),
+    "queue-backlog": _threshold(
+        "group",
+        "Postfix's queue is long, or has old or many deferred messages",
+        "on {node}: postqueue -p shows why mail waits; fix that, then: postqueue -f",
+    ),
+    "service-slow": _threshold(
+        "group", "greetings or logins are slow", "on {node}: check the mail log, the name server and the user database"
+    ),
+    "mail-certificate-expires": _threshold(
+        "group",
+        "a certificate of Postfix or Dovecot expires soon or has expired, on the active node or on a spare",
+        "on {node}: install a renewed certificate; on the active node, then reload Postfix and Dovecot",
+    ),
+    "node-overloaded": _threshold(
+        "node",
+        "programs spend much of their time waiting for CPU, memory or disks",
+        "on {node}: find the cause with {command}",
+    ),
+    "network-errors": _threshold(
+        "node",
+        "a network interface counts errors",
+        "on {node}: ip -s -s link show {where}; check the cable and the switch port",
+    ),
+    "backup-overdue": _threshold(
+        "cluster",
+        "no backup has been reported for too long",
+        "check the backup job; it must end with hamailctl backup done",
+    ),
+    "drill-overdue": _threshold(
+        "cluster", "a failover has not been practised for too long", "hamailctl drill switchover"
     ),
     "quarantined": _warning(
         "node",

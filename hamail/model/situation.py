@@ -6,6 +6,8 @@ from hamail.model.copy_reports import CopyReport
 from hamail.model.ids import DeviceName, GroupName, NodeName, ResourceName
 from hamail.model.reason import Reason, Text
 from hamail.model.state import ClusterState
+from hamail.model.thresholds import Reach
+from hamail.model.trouble import Trouble
 
 SITUATION_SCHEMA = "hamail/situation/1"
 MOVES_TOLD = 20  # of the history: enough to estimate durations from
@@ -32,6 +34,8 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     unable: tuple[GroupName, ...] = ()  # groups of which no retry would change that
     outside: dict[GroupName, str] = {}  # groups that it runs with mail folders outside the storage -> which
     copies: dict[GroupName, dict[ResourceName, CopyReport]] = {}
+    troubles: dict[GroupName, dict[ResourceName, Trouble]] = {}  # of what it runs
+    gateway: Reach = Reach.UNKNOWN
 
     @property
     def why(self) -> Text:

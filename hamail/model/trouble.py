@@ -11,6 +11,7 @@ class Trouble(Struct, frozen=True, kw_only=True):
     shared: bool = False  # the other nodes would have it as well: a move helps nobody
     down: bool = False  # it does not run, and no restart has helped; else it runs, but not as it should
     since_ms: int = 0  # wall clock
+    given_up: bool = False  # it is down, and hamail has stopped trying
 
 
 def mail_outside(troubles: dict[str, dict[str, Trouble]]) -> dict[str, str]:

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 from hamail.model.state import Phase
 from hamail.model.status import GroupView, NodeView, Status
+from hamail.monitoring import reading_metrics
 from hamail.wording.times import span
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -41,6 +42,7 @@ def _families(status: Status) -> Iterable[tuple[str, str, list[Sample]]]:
     yield from _nodes(status.nodes)
     yield from _groups(status)
     yield from _copies(status)
+    yield from reading_metrics.families(status)
 
 
 def _cluster(status: Status) -> Iterable[tuple[str, str, list[Sample]]]:

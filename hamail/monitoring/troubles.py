@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from hamail.model.alert import Alert, alert
 from hamail.model.spare import OUTSIDE
+from hamail.model.state import Severity
 from hamail.model.status import GroupView
 
 FULL = "storage-full"  # a cause, and the alert that it is
@@ -14,12 +15,17 @@ ELSEWHERE = "address-elsewhere"  # likewise
 
 def missing(group: GroupView) -> list[str]:
     """What no restart has brought back; the rest of the group runs without it."""
-    return [name for name, trouble in group.troubles.items() if trouble.down and name not in group.optional]
+    return [name for name, t in group.troubles.items() if t.given_up or (t.down and name not in group.optional)]
 
 
 def of_group(group: GroupView, owner: str) -> Iterator[Alert]:
     """Call for a group that is active on an owner that is heard. At most one alert of each kind."""
-    if lost := missing(group):
+    if left := [name for name, trouble in group.troubles.items() if trouble.given_up]:
+        said = "; ".join(f"{name}: {group.troubles[name].text.removeprefix(f'{name}: ')}" for name in left)
+        text = f"hamail has stopped trying to start {' and '.join(left)} of {group.name} on {owner}. {said}"
+        found = alert("gave-up", group.name, text, node=owner)
+        yield replace(found, severity=Severity.WARNING) if set(left) <= set(group.optional) else found
+    if lost := [name for name in missing(group) if name not in left]:
         # a failed restart says of which resource it speaks: it may be one below
         said = "; ".join(f"{name}: {group.troubles[name].text.removeprefix(f'{name}: ')}" for name in lost)
         who, it = " and ".join(lost), "it is" if len(lost) == 1 else "they are"

@@ -82,6 +82,11 @@ class Dialogue:
     def close(self) -> None:
         self._socket.close()
 
+    def certificate(self) -> bytes:
+        """The service's, in DER form; empty without TLS."""
+        peer = getattr(self._socket, "getpeercert", None)
+        return (peer(binary_form=True) if peer else None) or b""
+
     def _left_s(self) -> float:
         left_s = self._deadline_s - boottime_s()
         if left_s <= 0:
@@ -210,11 +215,14 @@ def wrong_endpoint(text: str) -> str:
     return ""
 
 
-def smtp_banner(endpoint: str, seconds: float, *, proxy: bool = False, tls: bool = False) -> None:
-    """220 and goodbye. Raises NoAnswer."""
+def smtp_banner(endpoint: str, seconds: float, *, proxy: bool = False, tls: bool = False) -> float:
+    """220 and goodbye. Returns the seconds until the 220. Raises NoAnswer."""
+    began_s = boottime_s()
     with Dialogue(endpoint, seconds, proxy=proxy, tls=tls) as talk:
         expect_220(talk)
+        took_s = boottime_s() - began_s
         talk.bye("QUIT")
+    return took_s
 
 
 def expect_220(talk: Dialogue) -> None:

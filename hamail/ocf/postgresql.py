@@ -7,7 +7,7 @@ from pathlib import Path
 from hamail.ocf import postgresql_links as links
 from hamail.ocf import postgresql_server as servers
 from hamail.ocf import postgresql_settings as settings
-from hamail.ocf import process, replica, units
+from hamail.ocf import process, readings, replica, units
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.postgresql_cluster import Cluster, chosen, names, read_settings
@@ -130,6 +130,7 @@ def stop(call: Call, cluster: Cluster) -> None:
 
 
 def monitor(call: Call, cluster: Cluster) -> Code:
+    readings.database_disk(call, lambda: (cluster.data, cluster.data / "pg_wal"))
     server = servers.find(cluster)
     if server is not None and servers.control_state(cluster) == servers.IN_PRODUCTION:
         _name_processes(call, server)

@@ -21,6 +21,14 @@ def _pause_of(g: GroupState) -> int:
     return 0 if g.changed_at > g.epoch else pause_ms(g.retries)
 
 
+def given_up(state: ClusterState, group: GroupName) -> bool:
+    """Nobody could start it, and the pauses between the tries add up to `give_up_after`."""
+    g, limit_ms = state.group(group), state.spec.groups[group].give_up_ms
+    if not limit_ms or not _waits(state, group) or not _pause_of(g):
+        return False
+    return sum(map(pause_ms, range(g.retries))) >= limit_ms
+
+
 def only_failures(state: ClusterState, facts: Facts, group: GroupName) -> bool:
     """May nobody have the group, and is there a node that could if it had not failed there?"""
     if not _waits(state, group) or placement.choose(state, facts, group) is not None:
@@ -35,7 +43,10 @@ def _waits(state: ClusterState, group: GroupName) -> bool:
 
 
 def words(state: ClusterState, facts: Facts, group: GroupName) -> Reason | None:
-    """Why it waits, and when the next try comes; None when none will."""
+    """Why it waits, and when the next try comes or that none will; None if it does not wait for one."""
+    if given_up(state, group) and only_failures(state, facts, group):
+        after_ms = state.spec.groups[group].give_up_ms
+        return reason("chain.gave_up_group", group=group, after_ms=after_ms, remedy=reason("chain.resume", group=group))
     left_ms = facts.retry_in_ms.get(group)
     if left_ms is None:
         return None
@@ -55,7 +66,9 @@ class Retries:
             self._since_ns.clear()
             return
         known = facts()
-        waiting = [(n, state.group(n).epoch) for n in candidates if only_failures(state, known, n)]
+        waiting = [
+            (n, state.group(n).epoch) for n in candidates if only_failures(state, known, n) and not given_up(state, n)
+        ]
         self._since_ns = {key: self._since_ns.get(key, now_ns) for key in waiting}
 
     def in_ms(self, state: ClusterState, now_ns: int) -> dict[GroupName, int]:

@@ -8,6 +8,7 @@ from hamail.core.quorum.clocks import Clocks
 from hamail.core.state import decision_record
 from hamail.model.ids import NodeName
 from hamail.model.reason import bounded, reason
+from hamail.model.thresholds import Reach
 from hamail.model.trouble import mail_outside
 from hamail.wording import say
 
@@ -38,6 +39,8 @@ def of_peer(ctx: Context, clocks: Clocks, name: NodeName) -> NodeFacts:
         unable=beat.unable if beat else (),
         copies=beat.copies if beat else {},
         outside=mail_outside(beat.troubles) if beat and beat.troubles else {},
+        troubles=beat.troubles if beat else {},
+        gateway=beat.gateway if beat else Reach.UNKNOWN,
     )
 
 

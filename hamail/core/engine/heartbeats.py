@@ -34,7 +34,7 @@ class Heartbeats:
         if ctx.problem:
             return
         self._content = beat = self._compose()
-        urgent = (beat.ready, beat.detail, beat.spare, beat.resources, beat.troubles, _roles(beat))
+        urgent = (beat.ready, beat.detail, beat.spare, beat.resources, beat.troubles, beat.gateway, _roles(beat))
         due_ns = min(self.due_ns, self._sent_ns + ctx.timings.heartbeat_ms * MS)
         if force or ctx.now_ns >= due_ns or ctx.missed() - self._missed or urgent != self._urgent:
             self._urgent = urgent
@@ -86,6 +86,7 @@ class Heartbeats:
             unable=me.unable,
             unlinked=me.unlinked,
             copies=me.copies,
+            gateway=me.gateway,
         )
 
 

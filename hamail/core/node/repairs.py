@@ -5,6 +5,7 @@ from msgspec import Struct
 from hamail.core.decide import placement
 from hamail.core.node import next_steps
 from hamail.core.node.context import Context, Host
+from hamail.core.node.giving_up import GivingUp
 from hamail.core.node.last_served import Served
 from hamail.core.node.log_reports import Reports
 from hamail.core.node.troubles import Troubles
@@ -52,6 +53,7 @@ class Repairs:
         self.reports = reports
         self.troubles = troubles
         self.served = served
+        self.giving_up = GivingUp(ctx, troubles)
         self._broken: dict[tuple[GroupName, ResourceName], a.ResourceFailed] = {}  # to be acted upon
         self._restarts: dict[tuple[GroupName, ResourceName], list[int]] = {}
         self._why: dict[tuple[GroupName, ResourceName], Text] = {}
@@ -80,16 +82,20 @@ class Repairs:
         if n.fatal and self._hold_back(n) is not None:
             if self.troubles.of(n.group, n.epoch, n.resource) is None:
                 self._down_ns[n.group, n.resource] = self.ctx.now_ns
+                self.giving_up.runs(n.group, n.resource)  # it has, since any earlier failure
+            self.giving_up.failed(n)
             trouble = Trouble(
                 text=n.detail or say(_why_failed(n)), cause=n.cause, shared=n.shared, down=True, since_ms=self.ctx.at_ms
             )
             self.troubles.set(n.group, n.epoch, n.resource, trouble)
         else:
             self._down_ns.pop((n.group, n.resource), None)
+            self.giving_up.runs(n.group, n.resource)
             self.troubles.over(n.group, n.epoch, n.resource)
 
     def forget(self, group: GroupName, resource: ResourceName) -> a.ResourceFailed | None:
         """An operator has it restarted. What was known to be wrong with it."""
+        self.giving_up.resume(group)
         return self._broken.pop((group, resource), None)
 
     def recovered(self, n: a.ResourceUp) -> None:
@@ -101,7 +107,7 @@ class Repairs:
     @property
     def busy(self) -> bool:
         """Does a failure wait to be acted on?"""
-        return bool(self._broken)
+        return any(not self.giving_up.due(n) for n in self._broken.values())
 
     def step(self) -> None:
         """Act on failures, as soon as the group is up and nobody works on it by hand."""
@@ -112,9 +118,15 @@ class Repairs:
             status = self.host.held.get(n.group)
             if status is None or status.epoch != n.epoch:
                 del self._broken[key]
-            elif status.state == "up" and self._pause_over(key, n):
+            elif status.state == "up" and not self._given_up(n) and self._pause_over(key, n):
                 del self._broken[key]
                 self._repair(n)
+
+    def _given_up(self, n: a.ResourceFailed) -> bool:
+        """Even then the group still moves if another node becomes able to run all of it."""
+        given_up = self.giving_up.due(n) and self._hold_back(n) is not None
+        self.giving_up.show(n, given_up=given_up)
+        return given_up
 
     def _recent(self, key: tuple[GroupName, ResourceName]) -> list[int]:
         spec = self.ctx.state.spec.groups.get(key[0])
@@ -140,12 +152,13 @@ class Repairs:
         others = [x.node for x in placement.candidates(ctx.state, facts, n.group) if x.eligible and x.node != ctx.me]
         if n.fatal:  # here it cannot run at all: a node that comes and goes is better than that
             others += placement.last_resorts(ctx.state, facts, n.group)
+        others = [node for node in others if node not in self.giving_up.tried(n)]
         if not others:
             return Stay(reason("stay.no_other_node"))
         kept = [self._no_better(n, other) for other in others]
         if any(stay is None for stay in kept):
             return None
-        if not any(stay is not None and stay.patient for stay in kept):
+        if self.giving_up.due(n) or not any(stay is not None and stay.patient for stay in kept):
             return kept[0]
         # It cannot run here at all, and what was wrong elsewhere may have been mended: wait, but not for ever.
         since_ns = self._held_ns.setdefault((n.group, n.resource), ctx.now_ns) if n.fatal else ctx.now_ns
@@ -226,6 +239,7 @@ class Repairs:
 
     def cleared(self, group: GroupName) -> None:
         """An operator has cleared the group."""
+        self.giving_up.resume(group)
         self._restarts = {key: at for key, at in self._restarts.items() if key[0] != group}
         self._told = {key: why for key, why in self._told.items() if key[0] != group}
         self._held_ns = {key: at for key, at in self._held_ns.items() if key[0] != group}

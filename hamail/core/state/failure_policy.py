@@ -21,6 +21,7 @@ BY_FAILURE = frozenset(
         Trigger.STOP_FAILED,
         Trigger.LEASE_LOST,
         Trigger.EXECUTOR_STOPPED,
+        Trigger.GATEWAY_LOST,
     }
 )  # moves that nobody ordered
 

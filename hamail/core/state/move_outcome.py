@@ -4,7 +4,9 @@ from hamail.model.ids import GroupName, NodeName
 from hamail.model.reason import Reason, Text, reason
 from hamail.model.state import Move, Trigger
 
-ASKED_AWAY = frozenset({Trigger.SWITCHOVER, Trigger.STANDBY, Trigger.FAILOVER, Trigger.BAN, Trigger.LEFT})
+ASKED_AWAY = frozenset(
+    {Trigger.SWITCHOVER, Trigger.STANDBY, Trigger.FAILOVER, Trigger.BAN, Trigger.LEFT, Trigger.GATEWAY_LOST}
+)
 
 
 def ended(move: Move, group: GroupName, node: NodeName) -> tuple[str, Text]:

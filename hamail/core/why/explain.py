@@ -3,6 +3,7 @@
 from hamail.core.decide import no_successor, placement, retries
 from hamail.core.decide.facts import Facts
 from hamail.core.state import evidence_rules, failure_policy, maintenance_scopes
+from hamail.core.why import remedies
 from hamail.model.ids import GroupName
 from hamail.model.reason import Reason, reason
 from hamail.model.spec import Requirement
@@ -63,6 +64,9 @@ def why(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Reason, ..
     if g.owner is not None and (failure := state.node(g.owner).fence_failure):
         lines.append(reason("why.fence_failed", failure=failure))
         lines.append(reason("why.fence_goes_on", owner=g.owner))
+    if steps := remedies.steps(state, facts, group):
+        lines.append(reason("chain.listed", chain=remedies.chain(state.spec.groups[group])))
+        lines += [reason("chain.step", why=step) for step in steps]
     lines.append(reason("why.protection", means=protection(state, group)))
     full = failure_policy.used_up(state.spec.groups[group], g, facts.at_ms)
     if full is not None and full.limit:

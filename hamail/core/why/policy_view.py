@@ -5,6 +5,7 @@ from msgspec.structs import asdict
 from hamail.core.decide import placement
 from hamail.core.decide.facts import Facts
 from hamail.core.state import failure_policy, maintenance_scopes
+from hamail.core.why import remedies
 from hamail.model.ids import GroupName
 from hamail.model.spec import Budget
 from hamail.model.state import ClusterState
@@ -16,10 +17,11 @@ def candidates(state: ClusterState, facts: Facts, name: GroupName) -> tuple[Cand
     return tuple(Candidate(reason=say(rating.cause), **asdict(rating)) for rating in placement.told(state, facts, name))
 
 
-def view(state: ClusterState, name: GroupName, at_ms: int) -> PolicyView:
+def view(state: ClusterState, name: GroupName, at_ms: int, facts: Facts | None = None) -> PolicyView:
     spec, g = state.spec.groups[name], state.group(name)
     full = failure_policy.used_up(spec, g, at_ms)
     used_up, off = failure_policy.exhausted(name, full) if full else None, maintenance_scopes.from_group(state, name)
+    steps = remedies.steps(state, facts, name) if facts else ()
     return PolicyView(
         restarts=str(Budget(limit=spec.restarts, window_ms=spec.restarts_window_ms)),
         restarted=failure_policy.restarts(spec, g, g.owner, at_ms) if g.owner is not None else {},
@@ -33,4 +35,7 @@ def view(state: ClusterState, name: GroupName, at_ms: int) -> PolicyView:
         maintenance=g.maintenance,
         hands_off=say(off),
         hands_off_cause=off,
+        remedies=say(remedies.chain(spec)),
+        steps=tuple(map(say, steps)),
+        steps_causes=steps,
     )

@@ -1,0 +1,73 @@
+"""How long the certificates of Postfix and Dovecot are still valid. Their agents load this only to measure."""
+
+import calendar
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from hamail.machine import certificates, programs
+from hamail.machine.run import output
+from hamail.model.machine import ProgramFacts
+from hamail.ocf import postconf
+from hamail.ocf.dovecot_listeners import Listener
+from hamail.ocf.greeting import Dialogue, NoAnswer
+from hamail.ocf.readings import Values
+
+POSTFIX_FILES = ("smtpd_tls_cert_file", "smtpd_tls_eccert_file")
+DOVECOT_SETTINGS = ("ssl", "ssl_cert", "ssl_server_cert_file")
+NOT_RELOADED = "the one that Dovecot still serves: reload Dovecot"
+SERVED_S = 1.0
+VERSION_TAG, UTC_TIME_TAG = 0xA0, 0x17
+
+
+def _elements(der: bytes) -> list[tuple[int, bytes]]:
+    """Tag and content of each."""
+    found = []
+    while der:
+        start = 2 + (der[1] & 0x7F if der[1] & 0x80 else 0)
+        end = start + (int.from_bytes(der[2:start]) if der[1] & 0x80 else der[1])
+        found.append((der[0], der[start:end]))
+        der = der[end:]
+    return found
+
+
+def not_after(der: bytes) -> int | None:
+    """Unix time; None if it is not a certificate. Read here because root's processes load no library for X.509."""
+    try:
+        signed = _elements(_elements(der)[0][1])[0][1]
+        _serial, _algorithm, _issuer, validity, *_ = (part for tag, part in _elements(signed) if tag != VERSION_TAG)
+        tag, end = _elements(validity)[1]
+        century = (b"20" if end < b"50" else b"19") if tag == UTC_TIME_TAG else b""
+        text = (century + end).decode()
+        return calendar.timegm((int(text[:4]), *(int(text[at : at + 2]) for at in range(4, 14, 2))))
+    except (IndexError, ValueError):
+        return None
+
+
+def _first_to_end(found: Iterable[tuple[bytes, str]]) -> Values:
+    """Of equal ones, the first."""
+    ends = [(end, where) for der, where in found if (end := not_after(der)) is not None]
+    if not ends:
+        return []
+    end, where = min(ends, key=lambda pair: pair[0])
+    return [{"measure": "certificate_left", "value": end - int(time.time()), "where": where}]
+
+
+def of_postfix(folder: str) -> Values:
+    """Raises Failed."""
+    asked = ("smtpd_tls_chain_files", *POSTFIX_FILES)
+    said = postconf.values(output("postconf", "-c", folder, *postconf.ANY_NETWORK, "-x", *asked))
+    paths = postconf.items(said.get(asked[0], "")) or [said.get(name, "") for name in POSTFIX_FILES]
+    return _first_to_end((certificates.read([Path(path)]).der, path) for path in paths if path.startswith("/"))
+
+
+def of_dovecot(file: str, running: Sequence[Listener]) -> Values:
+    """Dovecot keeps the old certificate until it is reloaded, so one of its TLS ports is asked too. Raises Failed."""
+    told = output("doveconf", "-c", file, *DOVECOT_SETTINGS, programs.CERTIFICATE_SINCE_2_4)
+    configured = certificates.configured(None, ProgramFacts(settings=programs.chosen(told, DOVECOT_SETTINGS)))
+    found = [(facts.der, facts.path) for facts in configured.values()]
+    if listener := next((one for one in running if one.tls and one.reachable()), None):
+        with suppress(NoAnswer), Dialogue(listener.endpoint, SERVED_S, proxy=listener.proxy, tls=True) as talk:
+            found.append((talk.certificate(), NOT_RELOADED))
+    return _first_to_end(found)

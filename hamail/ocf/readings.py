@@ -1,0 +1,124 @@
+"""Agents leave what they measure in small files for hamaild, which compares it with the thresholds.
+
+Measuring is part of a monitor, so it ends before the resource is stopped and cannot keep the storage busy. It never
+changes the monitor's result.
+"""
+
+import json
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TypeAlias
+
+from hamail.ocf import detached, marks
+from hamail.ocf.agent import MONITORS, Call
+from hamail.ocf.deadline import ProbeFailed, ProbeHung, run_with_deadline
+from hamail.ocf.process import boottime_s
+from hamail.ocf.space import Space, space_of
+from hamail.ocf.trouble import Trouble
+
+VALID_S = 120.0  # beyond the time when the next reading is due
+RESERVE_S = 2.0  # of the action's timeout
+SHARE = 300  # a measurement is repeated after at least so many times its own duration
+PAUSE_S_MAX = 600.0
+CERTIFICATE_EVERY_S = 300.0
+DATABASE_EVERY_S, DATABASE_LIMIT_S = 30.0, 0.5
+
+Values: TypeAlias = list[dict[str, str | float]]  # fields of hamail.model.thresholds.Reading
+
+
+def of_space(prefix: str, space: Space, where: str) -> Values:
+    parts = (("free", space.free_bytes, space.all_bytes), ("inodes", space.free_inodes, space.all_inodes))
+    return [
+        {"measure": f"{prefix}_{n}", "value": free, "total": total, "where": where} for n, free, total in parts if total
+    ]
+
+
+def _path(call: Call, topic: str) -> Path | None:
+    """None under another cluster manager."""
+    group, resource = call.meta("hamail_group"), call.environ.get("OCF_RESOURCE_INSTANCE", "")
+    name = f"reading.{group}.{resource}.{topic}"
+    return marks.FOLDER / name if group and resource and "/" not in name else None
+
+
+def leave(call: Call, topic: str, values: Values, pause_s: float = 0) -> None:
+    """`pause_s`: until it is measured again."""
+    if (path := _path(call, topic)) is None:
+        return
+    interval = call.meta("interval")
+    due_s = boottime_s() + pause_s
+    left = {
+        "group": call.meta("hamail_group"),
+        "resource": call.environ["OCF_RESOURCE_INSTANCE"],
+        "epoch": call.epoch or 0,
+        "due_s": due_s,
+        "until_s": due_s + VALID_S + (2 * int(interval) / 1000 if interval.isdecimal() else 0),
+        "readings": values,
+    }
+    new = path.with_name(f"new.{path.name}")
+    with suppress(OSError):
+        with new.open("w") as file:
+            os.fchmod(file.fileno(), 0o640)  # the folder gives it hamaild's group
+            file.write(json.dumps(left))
+        new.replace(path)
+
+
+def timed(call: Call, measure: str, seconds: float) -> None:
+    """How long the service took to answer a regular monitor."""
+    if call.action in MONITORS and not call.probe:
+        leave(call, measure, [{"measure": measure, "value": round(seconds, 3)}])
+
+
+def rarely(call: Call, topic: str, measure: Callable[[], Values], every_s: float, limit_s: float = 3.0) -> None:
+    """If it is due, measure in a child that may hang. No second child is sent after one that still hangs."""
+    path = _path(call, topic)
+    if path is None or not _due(call, path) or call.remaining_s(RESERVE_S) < limit_s:
+        return
+    with suppress(OSError, ValueError):
+        if detached.recall(path.name) is not None:
+            return
+        began_s = boottime_s()
+        try:
+            values = json.loads(run_with_deadline(lambda: json.dumps(measure()), limit_s))
+        except ProbeFailed:
+            values = []
+        except ProbeHung as hung:
+            values = []
+            if hung.child is not None:
+                detached.note(path.name, f"{hung.child.pid} {hung.child.start_ticks}")
+        leave(call, topic, values, max(every_s, min(PAUSE_S_MAX, SHARE * (boottime_s() - began_s))))
+
+
+def _due(call: Call, path: Path) -> bool:
+    try:
+        left = json.loads(path.read_bytes())
+        return bool(boottime_s() >= left["due_s"] or left["epoch"] != (call.epoch or 0))
+    except (OSError, ValueError, KeyError, TypeError):
+        return True
+
+
+@contextmanager
+def afterwards(measure: Callable[[], None]) -> Iterator[None]:
+    """Measure after the checks in this block, unless they have found a failure: reporting that must not wait."""
+    try:
+        yield
+    except Trouble:
+        measure()
+        raise
+    measure()
+
+
+def database_disk(call: Call, folders: Callable[[], tuple[Path, ...]]) -> None:
+    """The fullest disk under a database's folders, on the primary and on each copy, whether the server runs or not."""
+
+    def measure() -> Values:
+        found = [of_space("database", space_of(str(folder)), str(folder)) for folder in folders() if folder.exists()]
+        worst: dict[str | float, dict[str, str | float]] = {}
+        for value in sorted(
+            (v for values in found for v in values), key=lambda v: float(v["value"]) / float(v["total"])
+        ):
+            worst.setdefault(value["measure"], value)
+        return list(worst.values())
+
+    rarely(call, "disk", measure, DATABASE_EVERY_S, DATABASE_LIMIT_S)

@@ -1,0 +1,110 @@
+"""hamail-ping.service: pings once a second for hamaild, which may not open a raw socket.
+
+hamaild sends one line with the addresses; an empty line means the default gateway. After each round it gets a line
+with 1 if any of them answered or 0 if none did, followed by the addresses. The process ends when hamaild hangs up.
+"""
+
+import contextlib
+import os
+import select
+import socket
+import struct
+import sys
+import time
+
+LISTEN_DESCRIPTOR = 3
+ROUND_S = 1.0
+ORDER_S = 10.0
+ADDRESSES_MAX = 8
+ROUTE_UP_VIA_GATEWAY = 0x3
+ECHO = {socket.AF_INET: (8, 0), socket.AF_INET6: (128, 129)}  # request and reply
+PROTOCOL = {socket.AF_INET: socket.IPPROTO_ICMP, socket.AF_INET6: socket.IPPROTO_ICMPV6}
+
+
+def _rows(path: str) -> list[list[str]]:
+    with contextlib.suppress(OSError), open(path, errors="replace") as file:  # noqa: PTH123 - pathlib costs memory
+        return [line.split() for line in file]
+    return []
+
+
+def _usable(flags: str) -> bool:
+    return int(flags, 16) & ROUTE_UP_VIA_GATEWAY == ROUTE_UP_VIA_GATEWAY
+
+
+def default_ipv4(path: str = "/proc/net/route") -> list[str]:
+    rows = (row for row in _rows(path)[1:] if row[1] == row[7] == "00000000" and _usable(row[3]))
+    return [socket.inet_ntoa(int(row[2], 16).to_bytes(4, sys.byteorder)) for row in rows]
+
+
+def default_ipv6(path: str = "/proc/net/ipv6_route") -> list[str]:
+    rows = (row for row in _rows(path) if row[1] == "00" and _usable(row[8]))
+    found = ((socket.inet_ntop(socket.AF_INET6, bytes.fromhex(row[4])), row[-1]) for row in rows)
+    return [f"{address}%{interface}" if address.startswith("fe80:") else address for address, interface in found]
+
+
+def request(family: socket.AddressFamily, token: bytes) -> bytes:
+    """An echo request. `token`: 12 bytes that come back in the reply. The kernel fills in the checksum for IPv6."""
+    packet = bytes((ECHO[family][0], 0, 0, 0)) + token
+    total = sum(struct.unpack("!8H", packet))
+    while total >> 16:
+        total = (total & 0xFFFF) + (total >> 16)
+    return packet[:2] + struct.pack("!H", ~total & 0xFFFF) + token
+
+
+def is_reply(family: socket.AddressFamily, packet: bytes, token: bytes) -> bool:
+    icmp = packet[(packet[0] & 0xF) * 4 :] if packet and family == socket.AF_INET else packet
+    return icmp[4:] == token and icmp[0] == ECHO[family][1]
+
+
+def answers(addresses: list[str], seconds: float) -> bool:
+    """Does any of them answer in time? Raises PermissionError without CAP_NET_RAW."""
+    token, end_s = os.urandom(12), time.monotonic() + seconds
+    with contextlib.ExitStack() as stack:
+        wires = []
+        for address in addresses:
+            family = socket.AF_INET6 if ":" in address else socket.AF_INET
+            try:
+                wire = stack.enter_context(socket.socket(family, socket.SOCK_RAW, PROTOCOL[family]))
+            except PermissionError:
+                raise
+            except OSError:
+                continue  # IPv6 is switched off
+            with contextlib.suppress(OSError):  # no route, no interface, or a firewall
+                wire.setblocking(False)
+                wire.connect(socket.getaddrinfo(address.encode(), 0, family, flags=socket.AI_NUMERICHOST)[0][4])
+                wire.send(request(family, token))
+                wires.append(wire)
+        while wires and (left_s := end_s - time.monotonic()) > 0:
+            for wire in select.select(wires, [], [], left_s)[0]:
+                with contextlib.suppress(OSError):
+                    if is_reply(wire.family, wire.recv(256), token):
+                        return True
+    return False
+
+
+def serve(connection: socket.socket) -> None:
+    connection.settimeout(ORDER_S)
+    with connection.makefile("rb") as stream:
+        given = stream.readline(1024).decode(errors="replace").split()[:ADDRESSES_MAX]
+    had_ipv4 = False  # then IPv6 does not make up for a default route that has gone
+    while True:
+        end_s, addresses = time.monotonic() + ROUND_S, given
+        if not given:
+            addresses = default_ipv4()
+            had_ipv4 = had_ipv4 or bool(addresses)
+            addresses = (addresses if had_ipv4 else default_ipv6())[:ADDRESSES_MAX]
+        connection.sendall(f"{answers(addresses, ROUND_S):d} {' '.join(addresses)}\n".encode())
+        if select.select([connection], [], [], max(0.0, end_s - time.monotonic()))[0]:
+            return
+
+
+def main() -> None:
+    with socket.socket(fileno=LISTEN_DESCRIPTOR) as listener:
+        listener.setblocking(True)
+        connection, _ = listener.accept()
+    with connection, contextlib.suppress(ConnectionError, TimeoutError):
+        serve(connection)
+
+
+if __name__ == "__main__":
+    main()
