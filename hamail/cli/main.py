@@ -18,6 +18,7 @@ from hamail.control.api import DEFAULT_SOCKET
 COMMANDS = {
     "audit": "hamail.cli.audit:audit",
     "availability": "hamail.cli.availability:availability",
+    "backup": "hamail.cli.backup:backup",
     "ban": "hamail.cli.policy:ban",
     "cancel": "hamail.cli.moves:cancel",
     "clear": "hamail.cli.act:clear",
@@ -44,6 +45,7 @@ COMMANDS = {
     "plan": "hamail.cli.plan:plan",
     "probe": "hamail.cli.probe:probe",
     "quarantine": "hamail.cli.policy:quarantine",
+    "readings": "hamail.cli.readings:readings",
     "report": "hamail.cli.report:report",
     "restart": "hamail.cli.moves:restart",
     "runbook": "hamail.cli.runbook:runbook",

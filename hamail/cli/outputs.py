@@ -314,7 +314,7 @@ class NodesDocument(Struct, frozen=True, kw_only=True):
 ORDERS = (
     "switchover", "failover", "restart", "cancel", "standby", "unstandby", "maintenance", "clear", "fence-node",
     "fence-confirm", "fence-on", "fence-trust", "ban", "unban", "quarantine",
-    "copies-suspend", "copies-resume", "copies-seed", "copies-use",
+    "copies-suspend", "copies-resume", "copies-seed", "copies-use", "backup-done",
 )  # fmt: skip
 DOCUMENTS: dict[str, type[Struct]] = {
     "status": StatusDocument,
@@ -344,6 +344,7 @@ DOCUMENTS: dict[str, type[Struct]] = {
     "node-list": NodesDocument,
     "doctor": DoctorDocument,
     "test-mail": MailTest,
+    "readings": ReadingsDocument,
     "notify-test": NotifyTest,
     "notify-status": NotifyView,
     "system-mail-enable": SystemMailDocument,

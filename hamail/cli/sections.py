@@ -11,7 +11,7 @@ SECTIONS = {
     "Planned work": ("standby", "unstandby", "ban", "unban", "maintenance"),
     "After a failure": ("clear", "fence", "quarantine", "incident", "report"),
     "Check and practise": ("doctor", "test", "drill", "probe", "runbook", "timing"),
-    "Monitoring and records": ("notify", "backup", "metrics", "availability", "audit"),
+    "Monitoring and records": ("notify", "readings", "backup", "metrics", "availability", "audit"),
     "Set up and change": (
         "init", "join", "token", "config", "node", "storage", "system-mail", "pki", "import", "dissolve",
     ),

@@ -52,6 +52,9 @@ def _group(group: GroupView, status: Status) -> Table:
         if away := policy_view.kept_away(group, status.at_ms):
             grid.add_row(Text("kept away", DIM), away)
         grid.add_row(Text("policy", DIM), policy_view.line(group.policy))
+        if group.policy.remedies:
+            now = "".join(f"\nnow: {step}" for step in group.policy.steps)
+            grid.add_row(Text("remedies", DIM), Text(group.policy.remedies + now))
     grid.add_row(
         Text("resources", DIM), _resources(group, heard=owner is None or (owner.alive and not owner.restarting))
     )

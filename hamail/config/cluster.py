@@ -2,7 +2,7 @@
 
 from msgspec import UNSET
 
-from hamail.config import notify, policy, promises, replication
+from hamail.config import notify, policy, promises, replication, thresholds
 from hamail.config.section import Section
 from hamail.model.ids import DeviceName, GroupName, NodeName, ResourceName
 from hamail.model.spec import ClusterSpec, FenceDeviceSpec, GroupSpec, NodeSpec, Requirement, ResourceSpec
@@ -25,6 +25,8 @@ def read_cluster(root: Section) -> ClusterSpec:
         nodes={name: _node(name, section) for name, section in root.tables("nodes", required=True)},
         fencing={name: _device(name, section) for name, section in root.tables("fencing")},
         groups={name: _group(name, section) for name, section in root.tables("groups")},
+        thresholds=thresholds.thresholds(root),
+        gateway=thresholds.gateway(root),
         objectives=promises.objectives(root),
         contacts=promises.contacts(root),
         notify=notify.read(root),
@@ -84,6 +86,7 @@ def _group(name: GroupName, section: Section) -> GroupSpec:
         unsafe_reason=section.optional_text("unsafe_reason", free=True),
         restarts=restarts,
         restarts_window_ms=window_ms,
+        give_up_after_ms=policy.give_up_after(section),
         failovers=policy.failovers(section),
     )
     section.finish()

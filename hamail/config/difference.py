@@ -5,11 +5,11 @@ from typing import Any
 
 import msgspec
 
-from hamail.config import notify
+from hamail.config import notify, thresholds
 from hamail.model.spec import Budget, ClusterSpec, Replication, ResourceSpec
 from hamail.text.durations import format_duration
 
-OFF_IF_EMPTY = ("quarantine", "failovers")  # as the file says it: without the key there is a default
+OFF_IF_EMPTY = ("quarantine", "failovers", "give_up_after_ms")  # as the file says it; without the key, a default
 
 
 def diff(old: ClusterSpec, new: ClusterSpec) -> list[str]:
@@ -29,7 +29,9 @@ def _plain(spec: ClusterSpec) -> dict[str, Any]:
         name: msgspec.structs.asdict(group) | {"resources": {r.name: _resource(r) for r in group.resources}}
         for name, group in spec.groups.items()
     }
-    return plain
+    for name, group in spec.groups.items():
+        plain["groups"][name]["give_up_after_ms"] = group.give_up_ms
+    return plain | thresholds.in_words(spec.thresholds, spec.gateway)
 
 
 def _resource(spec: ResourceSpec) -> dict[str, Any]:

@@ -115,6 +115,8 @@ class CommandBuilder:
                 raise AssertionError("hamail.control.nodes builds it, after asking the other nodes")
             case r.EndDrillRequest():
                 return c.EndDrill(**head)
+            case r.BackupRequest():
+                return c.RecordBackup(**head)
             case r.DrillRecordRequest():
                 return c.RecordDrill(**head, record=body.record)
             case r.IncidentRequest():

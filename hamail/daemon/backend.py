@@ -33,6 +33,7 @@ from hamail.model.situation import MOVES_TOLD, SITUATION_SCHEMA, Situation
 from hamail.model.spec import ClusterSpec
 from hamail.model.state import ClusterState, Phase
 from hamail.model.status import STATUS_SCHEMA, DeadPath, GroupView, NodeView, Status
+from hamail.model.thresholds import Reading
 from hamail.model.timings import Timings
 from hamail.model.trouble import Trouble
 from hamail.monitoring import alerts, majority
@@ -61,6 +62,7 @@ class DaemonBackend:
         self._configs = configs
         self._certificates_end = certificates_end
         self._revoked = revoked
+        self.readings: Callable[[], tuple[Reading, ...]] = tuple
         self._board = Board()
         self.dead_paths: Callable[[], tuple[DeadPath, ...]] = tuple
         self.notify: Callable[[], NotifyView | None] = lambda: None
@@ -205,6 +207,7 @@ class DaemonBackend:
             dead_paths=self.dead_paths(),
             notify=self.notify(),
             fault=engine.problem,
+            readings=self.readings(),
             last_drill=state.drills[-1] if state.drills else None,
             scheduled=state.scheduled,
             incidents=tuple(i for i in state.incidents if not i.closed_ms),
@@ -307,7 +310,7 @@ class DaemonBackend:
             failures=group_view.failures(state, name, facts.at_ms),
             troubles=self._troubles(state, name),
             candidates=policy_view.candidates(state, facts, name),
-            policy=policy_view.view(state, name, facts.at_ms),
+            policy=policy_view.view(state, name, facts.at_ms, facts),
             optional=tuple(r.name for r in spec.resources if not r.critical),
             held=name in self._engine.local.held,
             denied=g.phase is Phase.ACTIVE and g.owner is not None and denies(facts.node(g.owner), name),

@@ -32,6 +32,7 @@ from hamail.daemon.node_reports import Reports
 from hamail.daemon.notifier import Notifier
 from hamail.daemon.path_watch import PathWatch
 from hamail.daemon.prober import Prober
+from hamail.daemon.readings import Readings
 from hamail.daemon.revocations import Revocations
 from hamail.daemon.revoked_epochs import RevokedEpochsError, RevokedEpochsFile
 from hamail.daemon.room import RoomWatch
@@ -47,6 +48,7 @@ from hamail.model.messages import (
     MailTestAsk,
     MailTestTold,
     NotifyMessage,
+    ReadingsTold,
     Revoked,
 )
 from hamail.model.spec import ClusterSpec
@@ -127,6 +129,8 @@ class Daemon:
         self.control.add(notify.route(self.notifications.test))
         self.prober = Prober(self.shell, self.reports)
         self.room = RoomWatch(node.state_dir, self.shell.on_disk_full)
+        self.readings = Readings(self.engine, self.transport.send, self.room, node.executor_socket.parent)
+        self.backend.readings = self.readings.known
         self.served = served_file.ServedKeeper(self.engine.served, node.state_dir / "served")
 
     async def run(self) -> int:
@@ -154,6 +158,7 @@ class Daemon:
         self.shell.start()
         self.prober.start()
         self.room.start()
+        self.readings.start()
         self.paths.start()
         if self.shell.executor is not None:
             self.served.start()
@@ -174,7 +179,7 @@ class Daemon:
             with _stopping():
                 close()
         watches = (self.prober, self.room, self.paths, self.served, self.certificates, self.revocations, self.book)
-        for part in (*watches, self.control, self.audit, self.link):
+        for part in (*watches, self.readings, self.control, self.audit, self.link):
             with _stopping():
                 await part.stop()
         with _stopping():
@@ -240,6 +245,8 @@ class Daemon:
             self.paths.hear(sender, message)
         elif isinstance(message, ConfigAsk | ConfigTold):
             self.configs.hear(sender, message)
+        elif isinstance(message, ReadingsTold):
+            self.readings.hear(sender, message)
         elif isinstance(message, MailTestAsk | MailTestTold):
             self.mail_tests.hear(sender, message)
         elif isinstance(message, NotifyMessage):

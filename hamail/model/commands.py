@@ -8,6 +8,7 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
+from hamail.model.backup_commands import RecordBackup as RecordBackup
 from hamail.model.command import Basis as Basis
 from hamail.model.command import Command as Command
 from hamail.model.copies import ChangeCopy as ChangeCopy
@@ -338,6 +339,7 @@ AnyCommand: TypeAlias = (
     | DrillDone
     | EndDrill
     | RecordDrill
+    | RecordBackup
     | ChangeIncident
     | ReportAudit
     | Leave

@@ -14,6 +14,7 @@ from hamail.model.node_report import NodeReport
 from hamail.model.notifications import Notification, NotifierState, SendResult
 from hamail.model.reason import Reason
 from hamail.model.state import Incarnation
+from hamail.model.thresholds import Reach, Reading
 from hamail.model.trouble import Trouble
 
 
@@ -39,6 +40,7 @@ class Heartbeat(Message, frozen=True, kw_only=True, tag="heartbeat"):
     detail: str = ""  # why not ready; of one that is, what may soon keep it from taking part
     cause: Reason | None = None  # the same as a code
     watchdog_armed: bool = False
+    gateway: Reach = Reach.UNKNOWN
     resources: dict[GroupName, dict[ResourceName, str]] = {}  # what the sender's executor holds
     troubles: dict[GroupName, dict[ResourceName, Trouble]] = {}  # what ails it
     spare: dict[GroupName, str] = {}  # groups that it could take over -> "" when its last test went well, else why not
@@ -119,6 +121,13 @@ class DeadPaths(Message, frozen=True, kw_only=True, tag="dead_paths"):
     networks: dict[NodeName, str]  # the one that is down: first | second
 
 
+class ReadingsTold(Message, frozen=True, kw_only=True, tag="readings"):
+    """What I have measured. Goes past the engine."""
+
+    readings: tuple[Reading, ...] = ()
+    asks: bool = False  # I have just started: send me all that you know
+
+
 class ConfigAsk(Message, frozen=True, kw_only=True, tag="config_ask"):
     """Could you take this configuration? Answered by `ConfigTold`; goes past the engine, and decides nothing."""
 
@@ -178,6 +187,7 @@ AnyMessage: TypeAlias = (
     | Ping
     | Pong
     | Revoked
+    | ReadingsTold
     | DeadPaths
     | ConfigAsk
     | ConfigTold

@@ -143,6 +143,10 @@ class DrillRecordRequest(Request, frozen=True, kw_only=True):
     record: DrillRecord
 
 
+class BackupRequest(Request, frozen=True, kw_only=True):
+    """A backup has just succeeded."""
+
+
 class IncidentRequest(Request, frozen=True, kw_only=True):
     what: Literal["open", "note", "close"]
     incident: LogIndex = 0
@@ -198,6 +202,7 @@ AnyOrder: TypeAlias = (
     | DrillRequest
     | EndDrillRequest
     | DrillRecordRequest
+    | BackupRequest
     | IncidentRequest
     | CopyRequest
 )

@@ -186,6 +186,13 @@ ORDERS = (
         rule="The result of a drill is kept by the cluster.",
     ),
     Order(
+        "backup done",
+        path="backups",
+        request=r.BackupRequest,
+        command=c.RecordBackup,
+        rule="The time of the last backup is kept by the cluster; it decides nothing.",
+    ),
+    Order(
         "incident",
         path="incidents",
         request=r.IncidentRequest,

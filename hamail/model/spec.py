@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from hamail.model.channels import NotifySpec
 from hamail.model.ids import DeviceName, GroupName, NodeName, ResourceName
+from hamail.model.thresholds import Gateway, Threshold
 
 
 class Requirement(StrEnum):
@@ -37,6 +38,7 @@ class Budget(Struct, frozen=True, kw_only=True):
 
 DEFAULT_FAILOVERS = (Budget(limit=3, window_ms=3_600_000),)
 DEFAULT_QUARANTINE = Budget(limit=3, window_ms=600_000)
+DEFAULT_GIVE_UP_MS = 86_400_000
 
 
 class NodeSpec(Struct, frozen=True, kw_only=True):
@@ -102,6 +104,12 @@ class GroupSpec(Struct, frozen=True, kw_only=True):
     restarts: int = 3  # local restarts of a failed resource within the window before the group moves
     restarts_window_ms: int = 600_000
     failovers: tuple[Budget, ...] = DEFAULT_FAILOVERS  # moves that failures may cause; shortest window first
+    give_up_after_ms: int | UnsetType = UNSET  # UNSET is not sent: hamail 0.1.0 refuses the field
+
+    @property
+    def give_up_ms(self) -> int:
+        """For how long hamail tries to start what will not start; 0: without end."""
+        return DEFAULT_GIVE_UP_MS if self.give_up_after_ms is UNSET else self.give_up_after_ms
 
 
 class FenceDeviceSpec(Struct, frozen=True, kw_only=True):
@@ -142,6 +150,8 @@ class ClusterSpec(Struct, frozen=True, kw_only=True):
     quarantine: Budget | None = DEFAULT_QUARANTINE  # a node that comes back that often is in quarantine; None: never
     quarantine_for_ms: int = 3_600_000
     objectives: Objectives = Objectives()
+    thresholds: dict[str, Threshold] = {}  # those that the file sets; the others have their defaults
+    gateway: Gateway | None = None  # None: it is not checked
     contacts: dict[str, str] = {}  # for the runbook: who -> how to reach them
     power_on_after_fence: bool = True  # a server that hamail has cut off is switched on again after the takeover
     notify: NotifySpec | UnsetType = UNSET

@@ -64,6 +64,7 @@ class Trigger(StrEnum):
     STANDBY = "standby"
     FENCE_REQUESTED = "fence requested"
     LEASE_LOST = "lease lost"
+    GATEWAY_LOST = "gateway lost"
     CLEARED = "cleared"
     TRIED_AGAIN = "tried again"
     BAN = "ban"
@@ -334,6 +335,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     scheduled: tuple[ScheduledMove, ...] = ()  # moves that wait for their time, in the order of their ids
     drill: DrillOrder | None = None  # the one that was ordered last, until it is ended
     drills: tuple[DrillRecord, ...] = ()  # newest last, bounded
+    backup_ms: int = 0  # when a backup was last reported; 0: never
     incidents: tuple[Incident, ...] = ()  # newest last, bounded
     audit: dict[NodeName, AuditHead] = {}  # how far each node's own trail had grown
     roster: Roster = Roster()  # how the nodes have changed

@@ -13,6 +13,7 @@ from hamail.model.orders import ScheduledMove
 from hamail.model.power import Cut, PowerOn, Refuted
 from hamail.model.reason import Reason
 from hamail.model.state import Departure, FenceOrder, Maintenance, Phase, Term
+from hamail.model.thresholds import Reading
 from hamail.model.trouble import Trouble
 
 STATUS_SCHEMA = 2  # `warnings` and `problems` became `alerts`
@@ -80,6 +81,9 @@ class PolicyView(Struct, frozen=True, kw_only=True):
     maintenance: Term | None = None  # of the group itself
     hands_off: str = ""  # why nothing is done about it, whatever the scope; "" when it is looked after
     hands_off_cause: Reason | None = None
+    remedies: str = ""  # the whole chain with its limits, in words
+    steps: tuple[str, ...] = ()  # what is being done about each problem now
+    steps_causes: tuple[Reason, ...] = ()
 
 
 class Candidate(Struct, frozen=True, kw_only=True):
@@ -191,6 +195,7 @@ class Status(Struct, frozen=True, kw_only=True):
     broken_links: tuple[tuple[NodeName, NodeName], ...] = ()  # both live, and at least one misses the other
     dead_paths: tuple[DeadPath, ...] = ()
     fault: str = ""  # why this node takes no part until somebody mends it
+    readings: tuple[Reading, ...] = ()  # of all nodes
     last_drill: DrillRecord | None = None
     scheduled: tuple[ScheduledMove, ...] = ()
     incidents: tuple[Incident, ...] = ()  # open ones

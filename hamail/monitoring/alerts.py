@@ -13,7 +13,7 @@ from hamail.model.alert import AFTER_REFUTED_FENCE, KINDS, Alert, alert
 from hamail.model.reason import Reason, Text, cause_of
 from hamail.model.state import Maintenance, Phase, Term, Trigger
 from hamail.model.status import GroupView, NodeView, Status
-from hamail.monitoring import channels, copies, devices, majority, paths, standbys, steps, troubles
+from hamail.monitoring import channels, copies, devices, majority, paths, standbys, steps, thresholds, troubles
 from hamail.monitoring.steps import with_step
 from hamail.wording import remedy, say, statement
 from hamail.wording.times import about, clock
@@ -22,7 +22,6 @@ MINUTE_MS = 60_000
 DAY_MS = 86_400_000
 CERTIFICATE_MS = 60 * DAY_MS  # a certificate that renews itself does so months earlier
 MAINTENANCE_LONG_MS = 4 * 3_600_000
-CLOCK_WRONG_MS = 2000
 BROKEN = ("failed", "down")  # a state of a resource of an active group
 DOWN = {
     Phase.IDLE: "no node runs it",
@@ -41,7 +40,7 @@ def pending(status: Status) -> tuple[Alert, ...]:
     """The worst first. Without `since_ms`: see `board`. A node without a majority tells of itself only."""
     found = [*_own(status), *_certificates(status)]
     if majority.heard(status) and not status.fault:
-        found += _of_nodes_and_groups(status)
+        found += thresholds.merged(list(_of_nodes_and_groups(status)), status)
         for one, other in status.broken_links:
             text = f"the link between {one} and {other} is broken: both live, but they do not hear each other"
             found.append(alert("link-broken", f"{one}-{other}", text, one=one, other=other))
@@ -52,7 +51,7 @@ def pending(status: Status) -> tuple[Alert, ...]:
             text = f"incident {incident.id} is open since {clock(incident.opened_ms)}: {incident.title}"
             found.append(alert("incident-open", str(incident.id), text))
     found = [steps.placed(a, status) for a in found]
-    return tuple(sorted(found, key=lambda a: (_ORDER[a.name], a.subject)))
+    return tuple(sorted(found, key=lambda a: (a.severity != "critical", _ORDER[a.name], a.subject)))
 
 
 def _of_nodes_and_groups(status: Status) -> Iterator[Alert]:
@@ -133,10 +132,6 @@ def _of_node(node: NodeView, status: Status) -> Iterator[Alert]:
     if node.alive and node.ready and node.watchdog == "not armed":
         whose = "this node's watchdog" if here else f"the watchdog of {name}"
         yield alert("watchdog-not-armed", name, f"{whose} is not armed: it would not reset {name} in time")
-    if abs(node.clock_ms) >= CLOCK_WRONG_MS:
-        where = "ahead of" if node.clock_ms > 0 else "behind"
-        off = f"{node.clock_ms / 1000:.1f} s" if abs(node.clock_ms) < MINUTE_MS else about(node.clock_ms)
-        yield alert("clock-wrong", name, f"the clock of {name} is {off.lstrip('-')} {where} that of the other nodes")
     if node.quarantine is not None:
         text = f"{name} is in quarantine until {clock(node.quarantine.until_ms)}: {say(node.quarantine.reason)}"
         yield alert("quarantined", name, text, node.quarantine.reason_cause or cause_of(node.quarantine.reason))

@@ -29,6 +29,7 @@ NEWER = (
     c.FenceRefuted,
     c.TrustFence,
     c.WatchdogTold,
+    c.RecordBackup,
     c.RequestPowerOn,
     c.OrderPowerOn,
     c.PowerOnDone,
@@ -70,6 +71,8 @@ def _news(spec: ClusterSpec) -> bool:
     if any(node.second for node in spec.nodes.values()):
         return True
     if spec.notify:
+        return True
+    if spec.thresholds or spec.gateway or any(isinstance(g.give_up_after_ms, int) for g in spec.groups.values()):
         return True
     resources = (r for group in spec.groups.values() for r in group.resources)
     if any(r.replication or (r.agent.endswith("hamail:vip") and _new_vip(r.parameters)) for r in resources):

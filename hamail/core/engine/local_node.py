@@ -13,6 +13,7 @@ from hamail.core.node.copy_duty import CopyDuty
 from hamail.core.node.drill_duty import DrillDuty
 from hamail.core.node.effects import Ask
 from hamail.core.node.fence_duty import FenceDuty
+from hamail.core.node.gateway_duty import GatewayDuty
 from hamail.core.node.group_duty import GroupDuty
 from hamail.core.node.last_served import Served
 from hamail.core.node.log_reports import Reports
@@ -61,6 +62,7 @@ class LocalNode:
         self.restarts = RestartDuty(ctx, self, self.repairs)
         self.fences = FenceDuty(ctx, self, self.reports)
         self.drills = DrillDuty(ctx, self)
+        self.gateway = GatewayDuty(ctx)
         self.preparation = Preparation(ctx, self, self.cleaning)
         self.departing = Departing(ctx, self, self.maintenance)
         self.lost_ns = ctx.now_ns  # since when the executor is not connected
@@ -104,6 +106,8 @@ class LocalNode:
             unable=self.preparation.spare.unable,
             copies=self.copies.reports(),
             outside=mail_outside(self.troubles.known()),
+            troubles=self.troubles.known(),
+            gateway=self.gateway.reach,
         )
 
     def resources(self) -> dict[GroupName, dict[ResourceName, str]]:
@@ -223,6 +227,7 @@ class LocalNode:
         self.preparation.step()
         self.fences.step()
         self.drills.step()
+        self.gateway.step()
 
     # ---- the executor ------------------------------------------------------------------------------------------------
 

@@ -10,6 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from hamail.core.state import changes_backups as backups
 from hamail.core.state import changes_copies as copies
 from hamail.core.state import changes_drills as practice
 from hamail.core.state import changes_groups as groups
@@ -105,6 +106,7 @@ HANDLERS: dict[type, Callable[[Transaction, Any], None]] = {
     c.DrillDone: practice.drill_done,
     c.EndDrill: practice.end_drill,
     c.RecordDrill: practice.record_drill,
+    c.RecordBackup: backups.record_backup,
     c.ChangeIncident: practice.incident,
     c.ReportAudit: practice.audit_head,
     c.Leave: leaving.leave,

@@ -14,7 +14,7 @@ from hamail.core.timing import problems
 from hamail.model import commands as c
 from hamail.model.edition import EDITION
 from hamail.model.ids import GroupName, NodeName
-from hamail.model.reason import Reason, reason
+from hamail.model.reason import Reason, code_of, reason
 from hamail.model.spec import ClusterSpec, GroupSpec
 from hamail.model.state import ConfigRevision, Maintenance, Phase, Severity, Stamp, Term, Trigger, keep_revisions
 
@@ -40,7 +40,8 @@ def request_move(d: Transaction, command: c.RequestMove) -> None:
         raise Rejected(reason("refused.already_owner", node=target, group=name, remedy=reason("remedy.see_candidates")))
     if g.phase not in RUNNING and g.phase is not Phase.IDLE:
         raise Rejected(reason("refused.group_busy", group=name, phase=g.phase))
-    d.open_move(name, Trigger.SWITCHOVER, command, target=target, stamps=ordered(command))
+    trigger = Trigger.GATEWAY_LOST if code_of(command.reason) == "gateway.lost" else Trigger.SWITCHOVER
+    d.open_move(name, trigger, command, target=target, stamps=ordered(command))
     d.set_group(name, target=target, failed_on=())
     if g.phase in RUNNING:
         d.step(name, What.ORDERED_AWAY, node=g.owner, target=target, why=ordered_by(command))

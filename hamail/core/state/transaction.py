@@ -54,6 +54,7 @@ class Transaction:
         self._nodes = dict(state.nodes)
         self.drill = state.drill
         self.drills = state.drills
+        self.backup_ms = state.backup_ms
         self.incidents = state.incidents
         self.audit = state.audit
         self.roster = state.roster
@@ -75,6 +76,7 @@ class Transaction:
             maintenance=self.maintenance,
             drill=self.drill,
             drills=self.drills,
+            backup_ms=self.backup_ms,
             incidents=self.incidents,
             audit=self.audit,
             roster=self.roster,
