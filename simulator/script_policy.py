@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from hamail.model import commands as c
 from hamail.model.spec import Budget
+from simulator.script_remedies import RemedyLines
 
 if TYPE_CHECKING:
     from simulator.script import Script
@@ -31,6 +32,7 @@ class PolicyLines:
     def __init__(self, script: "Script") -> None:
         self._s = script
         self.commands: tuple[tuple[str, Callable[..., None]], ...] = (
+            *RemedyLines(script).commands,
             (r'ban (\S+) (\S+) for (\S+)(?: "(.*)")?', self._ban),
             (r"unban (\S+) (\S+)", lambda g, n: self._order(c.LiftBan(group=g, node=n, **self._who()))),
             (r"quarantine clear (\S+)", lambda n: self._order(c.LiftQuarantine(node=n, **self._who()))),

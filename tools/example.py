@@ -4,6 +4,7 @@ from hamail.model.alert import alert
 from hamail.model.drills import DrillRecord
 from hamail.model.state import Maintenance, Phase
 from hamail.model.status import STATUS_SCHEMA, BudgetView, CopyView, GroupView, NodeView, PolicyView, Status
+from hamail.model.thresholds import GATEWAY, MEASURES, Reading
 
 _NODE = NodeView(
     name="n1", address="192.0.2.1", witness=False, alive=True, suspected=False, silent_ms=0, joined=True, standby=False,
@@ -16,9 +17,15 @@ _GROUP = GroupView(
     copies=(_COPY,),
     policy=PolicyView(restarts="", failovers=(BudgetView(allowed="3 in 24h", limit=3, window_ms=86_400_000, used=0),)),
 )  # fmt: skip
+_READINGS = tuple(
+    Reading(measure=name, value=1, total=2, node="n1", group="mail", resource="postfix")
+    if name.startswith(("storage_", "database_", "queue_", "greeting_", "login_", "certificate_"))
+    else Reading(measure=name, value=1, total=2, node="" if name in ("backup_age", "drill_age") else "n1")
+    for name in (*MEASURES, GATEWAY)
+)
 STATUS = Status(
     schema=STATUS_SCHEMA, cluster="mail-pair", node="n1", at_ms=1, version="", quorum=True, coordinator="n1", term=1,
     applied=1, config_revision=1, maintenance=Maintenance(), nodes=(_NODE,), groups=(_GROUP,),
     last_drill=DrillRecord(id="d", name="", group="mail", at_ms=1, verdict="passed", rto_ms=1, rpo=0),
-    alerts=(alert("no-standby", "mail", ""),),
+    alerts=(alert("no-standby", "mail", ""),), readings=_READINGS,
 )  # fmt: skip

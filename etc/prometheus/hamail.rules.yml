@@ -10,7 +10,7 @@ groups:
   - name: hamail
     rules:
       - alert: HamailCritical
-        expr: max by (cluster, name, subject) (hamail_alert{severity="critical"}) == 1
+        expr: max by (cluster, name, subject) (hamail_alert{severity="critical", name!~"storage-low|database-disk-low|state-disk-low|queue-backlog|service-slow|mail-certificate-expires|node-overloaded|network-errors|clock-wrong|backup-overdue|drill-overdue|gateway-lost"}) == 1
         for: 90s
         labels:
           severity: page
@@ -19,7 +19,7 @@ groups:
           description: "hamailctl status on any node says why, and what to do next."
 
       - alert: HamailWarning
-        expr: max by (cluster, name, subject) (hamail_alert{severity="warning", name!="no-standby"}) == 1
+        expr: max by (cluster, name, subject) (hamail_alert{severity="warning", name!~"no-standby|storage-low|database-disk-low|state-disk-low|queue-backlog|service-slow|mail-certificate-expires|node-overloaded|network-errors|clock-wrong|backup-overdue|drill-overdue|gateway-lost"}) == 1
         for: 10m
         labels:
           severity: ticket
@@ -115,16 +115,6 @@ groups:
           summary: "{{ $labels.cluster }}: {{ $labels.resource }} of {{ $labels.group }} has failed"
           description: "hamailctl why {{ $labels.group }}."
 
-      # Also when none was ever held.
-      - alert: HamailDrillOverdue
-        expr: time() - max by (cluster) (hamail_last_drill_seconds) > 90 * 86400
-        for: 1d
-        labels:
-          severity: ticket
-        annotations:
-          summary: "{{ $labels.cluster }}: no drill for 90 days"
-          description: "What was never practised does not work: hamailctl drill switchover."
-
       - alert: HamailVersionsDiffer
         expr: count by (cluster) (count by (cluster, version) (hamail_info)) > 1
         for: 1d
@@ -133,3 +123,125 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: nodes run different versions of hamail"
           description: "hamailctl status --json | jq '.nodes[] | {name, version}'."
+
+  # The limits are those of [thresholds] in cluster.toml, so that Prometheus, hamailctl status and notifications agree.
+  # The first two rules above leave these alerts out.
+  - name: hamail-thresholds
+    rules:
+      - alert: HamailStorageLow
+        expr: max by (cluster, subject, severity) (hamail_alert{name="storage-low"}) == 1
+        for: 2m
+        labels:
+          severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
+        annotations:
+          summary: "{{ $labels.cluster }}: the storage of {{ $labels.subject }} is filling up"
+          description: "hamailctl readings shows the values; hamailctl status says what to do."
+
+      - alert: HamailDatabaseDiskLow
+        expr: max by (cluster, subject, severity) (hamail_alert{name="database-disk-low"}) == 1
+        for: 2m
+        labels:
+          severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
+        annotations:
+          summary: "{{ $labels.cluster }}: the disk under {{ $labels.subject }} is filling up"
+          description: "hamailctl readings shows the values; hamailctl status says what to do."
+
+      - alert: HamailStateDiskLow
+        expr: max by (cluster, subject, severity) (hamail_alert{name="state-disk-low"}) == 1
+        for: 2m
+        labels:
+          severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
+        annotations:
+          summary: "{{ $labels.cluster }}: the state disk of {{ $labels.subject }} is filling up"
+          description: "hamailctl readings shows the values; hamailctl status says what to do."
+
+      - alert: HamailQueueBacklog
+        expr: max by (cluster, subject, severity) (hamail_alert{name="queue-backlog"}) == 1
+        for: 2m
+        labels:
+          severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
+        annotations:
+          summary: "{{ $labels.cluster }}: mail is piling up in the queue of {{ $labels.subject }}"
+          description: "hamailctl readings shows the values; hamailctl status says what to do."
+
+      - alert: HamailServiceSlow
+        expr: max by (cluster, subject, severity) (hamail_alert{name="service-slow"}) == 1
+        for: 2m
+        labels:
+          severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
+        annotations:
+          summary: "{{ $labels.cluster }}: greetings or logins of {{ $labels.subject }} are slow"
+          description: "hamailctl readings shows the values; hamailctl status says what to do."
+
+      - alert: HamailMailCertificateExpires
+        expr: max by (cluster, subject, severity) (hamail_alert{name="mail-certificate-expires"}) == 1
+        for: 2m
+        labels:
+          severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
+        annotations:
+          summary: "{{ $labels.cluster }}: a certificate of {{ $labels.subject }} expires soon, or has expired"
+          description: "hamailctl readings shows the values; hamailctl status says what to do."
+
+      - alert: HamailNodeOverloaded
+        expr: max by (cluster, subject, severity) (hamail_alert{name="node-overloaded"}) == 1
+        for: 2m
+        labels:
+          severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
+        annotations:
+          summary: "{{ $labels.cluster }}: {{ $labels.subject }} is short of CPU, memory or disk time"
+          description: "hamailctl readings shows the values; hamailctl status says what to do."
+
+      - alert: HamailNetworkErrors
+        expr: max by (cluster, subject, severity) (hamail_alert{name="network-errors"}) == 1
+        for: 2m
+        labels:
+          severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
+        annotations:
+          summary: "{{ $labels.cluster }}: a network interface of {{ $labels.subject }} counts errors"
+          description: "hamailctl readings shows the values; hamailctl status says what to do."
+
+      - alert: HamailClockWrong
+        expr: max by (cluster, subject, severity) (hamail_alert{name="clock-wrong"}) == 1
+        for: 2m
+        labels:
+          severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
+        annotations:
+          summary: "{{ $labels.cluster }}: the clock of {{ $labels.subject }} is wrong"
+          description: "hamailctl readings shows the values; hamailctl status says what to do."
+
+      - alert: HamailBackupOverdue
+        expr: max by (cluster, subject, severity) (hamail_alert{name="backup-overdue"}) == 1
+        for: 2m
+        labels:
+          severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
+        annotations:
+          summary: "{{ $labels.cluster }}: a backup is overdue"
+          description: "hamailctl readings shows the values; hamailctl status says what to do."
+
+      - alert: HamailDrillOverdue
+        expr: max by (cluster, subject, severity) (hamail_alert{name="drill-overdue"}) == 1
+        for: 2m
+        labels:
+          severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
+        annotations:
+          summary: "{{ $labels.cluster }}: a drill is overdue"
+          description: "hamailctl readings shows the values; hamailctl status says what to do."
+
+      - alert: HamailGatewayLost
+        expr: max by (cluster, subject, severity) (hamail_alert{name="gateway-lost"}) == 1
+        for: 2m
+        labels:
+          severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
+        annotations:
+          summary: "{{ $labels.cluster }}: a node has lost its gateway"
+          description: "hamailctl readings shows the values; hamailctl status says what to do."
+
+      # What only a history shows: at the rate of the last six hours it is full within a day.
+      - alert: HamailStorageFullSoon
+        expr: max by (cluster, group, resource) (predict_linear(hamail_storage_free_bytes[6h], 86400)) < 0
+        for: 2h
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.cluster }}: the storage of {{ $labels.group }} will be full within a day"
+          description: "hamailctl readings shows the values; hamailctl status says what to do."

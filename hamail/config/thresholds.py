@@ -64,15 +64,14 @@ def _limit(section: Section, level: str, unit: Unit, default: Limit | None) -> L
     if value is None or value == OFF:
         return default if value is None else None
     try:
-        if isinstance(value, bool) or not isinstance(value, str | int):
-            raise ValueError(f"is {described(value)}")
-        limit = _parsed(" ".join(str(value).split()), unit)
-        if limit.amount <= 0:
-            raise ValueError(f"is {limit.text}, but must be more than zero")
+        limit = _parsed(" ".join(str(value).split()), unit) if type(value) in (str, int) else None
+        if limit is not None and limit.amount > 0:
+            return limit
+        wrong = f"is {limit.text}, but must be more than zero" if limit else f"is {described(value)}"
     except ValueError as error:
-        section.problem(level, f'{error}; write {_FORMS[unit]}, or "{OFF}"')
-        return None
-    return limit
+        wrong = str(error)
+    section.problem(level, f'{wrong}; write {_FORMS[unit]}, or "{OFF}"')
+    return None
 
 
 def _parsed(text: str, unit: Unit) -> Limit:

@@ -60,7 +60,7 @@ class Readings:
         return (*filter(self._applies, fresh), *levels.ages(state, self._engine.at_ms))
 
     def hear(self, sender: NodeName, message: ReadingsTold) -> None:
-        """A hamaild that has just started asks for all that is known, its own levels included: a restart ends no alert."""
+        """After a restart hamaild asks for all that is known, its own levels included, so that no alert ends."""
         if message.asks:
             self._send(sender, ReadingsTold(readings=tuple(r for r in self.known() if r.node)))
             return

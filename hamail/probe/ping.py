@@ -22,7 +22,7 @@ PROTOCOL = {socket.AF_INET: socket.IPPROTO_ICMP, socket.AF_INET6: socket.IPPROTO
 
 
 def _rows(path: str) -> list[list[str]]:
-    with contextlib.suppress(OSError), open(path, errors="replace") as file:  # noqa: PTH123 - pathlib costs memory
+    with contextlib.suppress(OSError), open(path, errors="replace") as file:
         return [line.split() for line in file]
     return []
 

@@ -93,6 +93,8 @@ def people(recorder: Recorder) -> None:
     enter(c.EndDrill(at_ms=3, actor="anna"))
     record = DrillRecord(id="d1", name="kill", group="mail", at_ms=1, verdict="passed", rto_ms=900, rpo=0)
     enter(c.RecordDrill(at_ms=4, record=record))
+    for at_ms in (4, 5):
+        enter(c.RecordBackup(at_ms=at_ms, actor="root"))
     incident = enter(c.ChangeIncident(at_ms=5, what="open", text="slow"))
     enter(c.ChangeIncident(at_ms=6, what="note", incident=incident, text="the disk"))
     enter(c.ChangeIncident(at_ms=7, what="close", incident=incident))

@@ -164,6 +164,7 @@ def test_what_0_1_0_does_not_know_is_refused_with_the_reason(rules: None) -> Non
     assert editions.refusal(state, change) is None
     for refused in (
         c.TrustFence(at_ms=0, target="n1"),
+        c.RecordBackup(at_ms=0),
         replace(change, spec=replace(spec, groups={"mail": replace(group, resources=(anywhere,))})),
         replace(change, spec=replace(spec, power_on_after_fence=False)),
         replace(change, spec=replace(spec, fencing={"pdu": replace(spec.fencing["pdu"], together="psu")})),

@@ -11,7 +11,9 @@ from click.testing import CliRunner
 
 from hamail.cli.main import cli
 from hamail.model.alert import KINDS
+from hamail.model.thresholds import MEASURES
 from hamail.monitoring import metrics
+from hamail.monitoring.reading_metrics import METRICS
 from tests import ROOT
 from tests.unit.cli.command_lines import wrong_hamailctl
 from tests.unit.control.fake import FakeBackend, serving
@@ -22,6 +24,7 @@ BOARD = ROOT / "etc" / "grafana" / "hamail.json"
 TESTS = ROOT / "tests/unit/monitoring/prometheus/rules.test.yml"
 PROMTOOL = shutil.which("promtool")
 FROM_THE_SCRAPE = {"instance"}  # Prometheus adds it
+BY_LEVEL = '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
 FOR_S_MIN = 90  # two looks, 30 s apart, and two scrapes
 
 
@@ -68,12 +71,12 @@ def expressions() -> list[str]:
 @pytest.mark.parametrize("rule", rules(), ids=lambda rule: rule["alert"])
 def test_a_rule_asks_for_what_there_is(rule):
     assert not (why := wrong(rule["expr"])), why
-    assert rule["labels"]["severity"] in ("page", "ticket")
+    assert rule["labels"]["severity"] in ("page", "ticket", BY_LEVEL)
     number, unit = re.fullmatch(r"(\d+)([smhd])", rule["for"]).groups()
     assert int(number) * {"s": 1, "m": 60, "h": 3600, "d": 86_400}[unit] >= FOR_S_MIN
     assert set(rule["annotations"]) == {"summary", "description"}
     for line in re.findall(r"hamailctl [a-z][^;:.,]*", rule["annotations"]["description"]):
-        command = line.partition(" on ")[0].partition(" says")[0].partition(" does")[0].partition(" |")[0]
+        command = re.split(r" (?:on |says|shows|does|\|)", line)[0]
         assert not (why := wrong_hamailctl(re.sub(r"\{\{[^}]*\}\}", "GROUP", command))), f"{command}: {why}"
 
 
@@ -110,7 +113,7 @@ def test_this_test_can_fail(expression):
 @pytest.mark.parametrize("name", KINDS)
 def test_the_next_step_of_an_alert_is_a_command_that_exists(name):
     for line in re.findall(r"hamailctl [a-z][^;:,]*", KINDS[name].step):
-        command = re.split(r" (?:on|tells) ", line)[0]
+        command = re.split(r" (?:on|tells|shows) ", line)[0]
         assert not (why := wrong_hamailctl(re.sub(r"\{\w+\}", "n1", command.replace(" {scope}", "")))), (
             f"{command}: {why}"
         )
@@ -128,6 +131,13 @@ def test_the_metrics_are_as_prometheus_wants_them():
     text = metrics.render(STATUS)
     done = subprocess.run([PROMTOOL, "check", "metrics"], check=False, input=text, capture_output=True, text=True)
     assert (done.returncode, done.stdout + done.stderr) == (0, "")
+
+
+@pytest.mark.parametrize("measure", MEASURES)
+def test_every_threshold_has_a_metric_an_alert_and_a_rule_of_its_own(measure):
+    name = MEASURES[measure].alert
+    assert told()[f"hamail_{METRICS[measure][0]}"] and name in KINDS
+    assert len([rule for rule in rules() if f'name="{name}"' in rule["expr"]]) == 1
 
 
 def test_every_rule_is_tried():

@@ -1,5 +1,5 @@
 # promtool test rules rules.test.yml: what the rules do with series as the nodes tell them.
-rule_files: [../../../etc/prometheus/hamail.rules.yml]
+rule_files: [../../../../etc/prometheus/hamail.rules.yml]
 evaluation_interval: 30s
 tests:
   - name: a healthy cluster is quiet, and a planned move makes no noise
@@ -177,14 +177,6 @@ tests:
             exp_annotations:
               summary: "c: postfix of mail has failed"
               description: "hamailctl why mail."
-      - {eval_time: 24h, alertname: HamailDrillOverdue}
-      - eval_time: 26h
-        alertname: HamailDrillOverdue
-        exp_alerts:
-          - exp_labels: {severity: ticket, cluster: c}
-            exp_annotations:
-              summary: "c: no drill for 90 days"
-              description: "What was never practised does not work: hamailctl drill switchover."
       - {eval_time: 20h, alertname: HamailVersionsDiffer}
       - eval_time: 26h
         alertname: HamailVersionsDiffer
@@ -193,3 +185,88 @@ tests:
             exp_annotations:
               summary: "c: nodes run different versions of hamail"
               description: "hamailctl status --json | jq '.nodes[] | {name, version}'."
+
+  - name: each threshold has one rule, and pages only when it is critical
+    interval: 30s
+    input_series:
+      - {series: 'hamail_alert{cluster="c", instance="n1", name="storage-low", severity="critical", subject="x"}', values: '1x60'}
+      - {series: 'hamail_alert{cluster="c", instance="n1", name="database-disk-low", severity="warning", subject="x"}', values: '1x60'}
+      - {series: 'hamail_alert{cluster="c", instance="n1", name="state-disk-low", severity="critical", subject="x"}', values: '1x60'}
+      - {series: 'hamail_alert{cluster="c", instance="n1", name="queue-backlog", severity="warning", subject="x"}', values: '1x60'}
+      - {series: 'hamail_alert{cluster="c", instance="n1", name="service-slow", severity="critical", subject="x"}', values: '1x60'}
+      - {series: 'hamail_alert{cluster="c", instance="n1", name="mail-certificate-expires", severity="warning", subject="x"}', values: '1x60'}
+      - {series: 'hamail_alert{cluster="c", instance="n1", name="node-overloaded", severity="critical", subject="x"}', values: '1x60'}
+      - {series: 'hamail_alert{cluster="c", instance="n1", name="network-errors", severity="warning", subject="x"}', values: '1x60'}
+      - {series: 'hamail_alert{cluster="c", instance="n1", name="clock-wrong", severity="critical", subject="x"}', values: '1x60'}
+      - {series: 'hamail_alert{cluster="c", instance="n1", name="backup-overdue", severity="warning", subject="x"}', values: '1x60'}
+      - {series: 'hamail_alert{cluster="c", instance="n1", name="drill-overdue", severity="critical", subject="x"}', values: '1x60'}
+      - {series: 'hamail_alert{cluster="c", instance="n1", name="gateway-lost", severity="warning", subject="x"}', values: '1x60'}
+      - {series: 'hamail_storage_free_bytes{cluster="c", instance="n1", group="mail", resource="storage"}', values: '1000-1x300'}
+    alert_rule_test:
+      - {eval_time: 20m, alertname: HamailCritical}
+      - {eval_time: 20m, alertname: HamailWarning}
+      - eval_time: 3m
+        alertname: HamailStorageLow
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: c, subject: x}
+            exp_annotations: {summary: "c: the storage of x is filling up", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+      - eval_time: 3m
+        alertname: HamailDatabaseDiskLow
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: c, subject: x}
+            exp_annotations: {summary: "c: the disk under x is filling up", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+      - eval_time: 3m
+        alertname: HamailStateDiskLow
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: c, subject: x}
+            exp_annotations: {summary: "c: the state disk of x is filling up", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+      - eval_time: 3m
+        alertname: HamailQueueBacklog
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: c, subject: x}
+            exp_annotations: {summary: "c: mail is piling up in the queue of x", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+      - eval_time: 3m
+        alertname: HamailServiceSlow
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: c, subject: x}
+            exp_annotations: {summary: "c: greetings or logins of x are slow", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+      - eval_time: 3m
+        alertname: HamailMailCertificateExpires
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: c, subject: x}
+            exp_annotations: {summary: "c: a certificate of x expires soon, or has expired", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+      - eval_time: 3m
+        alertname: HamailNodeOverloaded
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: c, subject: x}
+            exp_annotations: {summary: "c: x is short of CPU, memory or disk time", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+      - eval_time: 3m
+        alertname: HamailNetworkErrors
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: c, subject: x}
+            exp_annotations: {summary: "c: a network interface of x counts errors", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+      - eval_time: 3m
+        alertname: HamailClockWrong
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: c, subject: x}
+            exp_annotations: {summary: "c: the clock of x is wrong", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+      - eval_time: 3m
+        alertname: HamailBackupOverdue
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: c, subject: x}
+            exp_annotations: {summary: "c: a backup is overdue", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+      - eval_time: 3m
+        alertname: HamailDrillOverdue
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: c, subject: x}
+            exp_annotations: {summary: "c: a drill is overdue", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+      - eval_time: 3m
+        alertname: HamailGatewayLost
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: c, subject: x}
+            exp_annotations: {summary: "c: a node has lost its gateway", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+      - eval_time: 2h10m
+        alertname: HamailStorageFullSoon
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: c, group: mail, resource: storage}
+            exp_annotations: {summary: "c: the storage of mail will be full within a day", description: "hamailctl readings shows the values; hamailctl status says what to do."}

@@ -1,0 +1,49 @@
+"""Lines of a scenario about the gateway and the end of the chain of remedies."""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from hamail.core.node.gateway_duty import ROUND_MS
+from hamail.model import commands as c
+from hamail.model.thresholds import Gateway
+from hamail.text.durations import parse_duration
+
+if TYPE_CHECKING:
+    from simulator.script import Script
+
+
+class RemedyLines:
+    def __init__(self, script: "Script") -> None:
+        self._s = script
+        self._answers: dict[str, bool | None] = {}
+        self.commands: tuple[tuple[str, Callable[..., None]], ...] = (
+            (r"the gateway is checked(, without moves)?", self._check),
+            (r"the gateway (answers|does not answer|cannot be pinged from) (\S+)", self._gateway),
+            (r"hamail gives up after (\S+)", self._give_up),
+        )
+
+    def _configure(self, **changes: Any) -> None:
+        world = self._s.world
+        spec, revision = replace(world.state.spec, **changes), world.state.config.revision
+        self._s.order(c.ApplyConfig(at_ms=world.wall_ms, spec=spec, source="", expected_revision=revision))
+
+    def _check(self, without_moves: str | None) -> None:
+        self._configure(gateway=Gateway(move=not without_moves))
+        if not self._answers:
+            self._answers = dict.fromkeys(self._s.world.machines, True)
+            self._ping()
+
+    def _ping(self) -> None:
+        for name, machine in self._s.world.machines.items():
+            if machine.daemon is not None:
+                machine.daemon.engine.local.gateway.pinged(self._answers.get(name))
+        self._s.world.agenda.after_ms(ROUND_MS, self._ping)
+
+    def _gateway(self, what: str, nodes: str) -> None:
+        self._answers |= dict.fromkeys(nodes.split(","), {"answers": True, "does not answer": False}.get(what))
+
+    def _give_up(self, duration: str) -> None:
+        groups = self._s.world.state.spec.groups
+        self._configure(groups={n: replace(g, give_up_after_ms=parse_duration(duration)) for n, g in groups.items()})

@@ -1,0 +1,81 @@
+"""`[thresholds]`, `[gateway]` and `give_up_after`."""
+
+import re
+
+import pytest
+from msgspec.structs import replace
+
+from hamail.config import ConfigError, diff, parse_cluster
+from hamail.core.engine import editions
+from hamail.core.state.apply import empty_state
+from hamail.model import commands as c
+from hamail.model.thresholds import MEASURES, Gateway, Limit, Threshold
+from tests import ROOT
+
+SAMPLE = (ROOT / "etc/cluster.toml").read_text()
+BASE = parse_cluster(SAMPLE, "f")
+
+
+def spec(more: str = "", group: str = ""):
+    return parse_cluster(SAMPLE.replace("[groups.mail]\n", f"[groups.mail]\n{group}\n") + more, "f")
+
+
+def test_the_sample_shows_the_real_defaults():
+    lines = re.findall(r"(?m)^# (\w+ = \{ warning.*)$", SAMPLE)
+    assert spec("\n".join(["[thresholds]", *lines])).thresholds == {n: m.default for n, m in MEASURES.items()}
+
+
+def test_what_is_left_out_keeps_its_default():
+    found = spec('[thresholds]\nstorage_free = { warning = "1.5 GB" }\nqueue_length.critical = "off"\ndrill_age = "off"')
+    assert found.thresholds == {
+        "storage_free": Threshold(Limit("1.5 GB", 1.5e9), Limit("3%", 3, relative=True)),
+        "queue_length": Threshold(Limit("1000", 1000), None, 120_000),
+        "drill_age": Threshold(),
+    }
+    assert spec('[gateway]\nping = "default"').gateway == Gateway() and BASE.gateway is None
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ('[thresholds]\nstorage_fre = "off"', "did you mean 'storage_free'"),
+        ('[thresholds]\nstorage_free = "10%"', 'write "off", or the limits as in { warning = "10%"'),
+        ("[thresholds]\nstorage_free = { warning = 10 }", "write a percentage or a size"),
+        ('[thresholds]\nstorage_free = { warning = "100%" }', "less than 100%"),
+        ('[thresholds]\nstorage_free = { warning = "2%" }', "warning (2%) must be above critical (3%, the default)"),
+        ("[thresholds]\nqueue_length = { warning = 20000 }", "must be below critical (10000, the default)"),
+        ("[thresholds]\nqueue_length = { warning = -1 }", "more than zero"),
+        ("[thresholds]\nqueue_length = { warning = true }", "is true or false"),
+        ("[thresholds]\nqueue_length = { warn = 1 }", "did you mean 'warning'"),
+        ("[thresholds]\nqueue_age = { warning = 5 }", "'5' is not a duration"),
+        ("[gateway]", "ping: is missing"),
+        ("[gateway]\nping = []", "between 1 and 8"),
+        ('[gateway]\nping = "router.example.org"', "not an IP address"),
+        ('[gateway]\nping = ["127.0.0.1"]', "not the address of another machine"),
+        ('[gateway]\nping = ["10.0.0.100"]', "belongs to this cluster"),
+        ('[gateway]\nping = ["10.0.0.11"]', "belongs to this cluster"),
+        ('[gateway]\nping = ["fe80::1"]', "add the interface"),
+        ('[gateway]\nping = "default"\nlost_after = "2s"', "between 5s and 1h"),
+    ],
+)
+def test_mistakes_are_named(text, words):
+    with pytest.raises(ConfigError) as caught:
+        spec(text)
+    (problem,) = caught.value.problems
+    assert words in f"{problem.place}: {problem.reason}"
+
+
+@pytest.mark.parametrize(
+    ("more", "group", "line"),
+    [
+        ('[thresholds]\nstorage_free.warning = "20%"', "", "thresholds.storage_free.warning: '10%' -> '20%'"),
+        ('[gateway]\nping = "default"', "", "gateway.ping: not set -> 'default'"),
+        ("", 'give_up_after = "1h"', "groups.mail.give_up_after: 24h -> 1h"),
+        ("", 'give_up_after = "off"', "groups.mail.give_up_after: 24h -> off"),
+    ],
+)
+def test_a_change_is_shown_and_waits_for_the_end_of_an_upgrade(more, group, line):
+    assert diff(BASE, spec(more, group)) == [line]
+    old = replace(empty_state(0), config=replace(empty_state().config, revision=1))
+    commands = [c.ApplyConfig(at_ms=0, spec=one, source="", expected_revision=1) for one in (BASE, spec(more, group))]
+    assert [bool(editions.refusal(old, command)) for command in commands] == [False, True]

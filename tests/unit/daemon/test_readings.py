@@ -1,0 +1,149 @@
+"""From an agent's measurement to every node's status."""
+
+import asyncio
+import os
+import socket
+import time
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from hamail.daemon.gauges import Gauges
+from hamail.daemon.readings import Readings
+from hamail.machine import certificates, expiry
+from hamail.model.thresholds import Reading
+from hamail.ocf import detached, marks, postfix_queue, readings
+from hamail.ocf.agent import Call
+from hamail.ocf.codes import Code, Failure
+from hamail.ocf.trouble import Trouble
+from hamail.pki.authority import create_authority
+from hamail.probe import ping
+from simulator.spec import cluster
+
+
+@pytest.fixture
+def call(tmp_path, monkeypatch) -> Call:
+    monkeypatch.setattr(marks, "FOLDER", tmp_path)
+    monkeypatch.setattr(detached, "RUN", tmp_path / "notes")
+    meta = {"hamail_group": "mail", "hamail_epoch": "7", "interval": "10000"}
+    environ = {f"OCF_RESKEY_CRM_meta_{name}": value for name, value in meta.items()}
+    return Call("monitor", environ | {"OCF_RESOURCE_INSTANCE": "postfix"}, {}, 600_000)
+
+
+def left(folder: Path, epoch: int = 7) -> dict[str, float]:
+    return {r.measure: r.value for r in Gauges(folder, folder / "no proc").read({"mail": epoch})}
+
+
+def test_an_expensive_check_runs_once_and_counts_only_under_its_grant(call, tmp_path):
+    for length in (5, 6):
+        readings.rarely(call, "queue", lambda n=length: [{"measure": "queue_length", "value": n}], 60, 60)
+    assert left(tmp_path) == {"queue_length": 5} and left(tmp_path, epoch=8) == {}
+
+
+@pytest.mark.parametrize("measure", [lambda: time.sleep(600), lambda: 1 / 0])
+def test_a_check_that_hangs_or_fails_does_not_fail_the_monitor(call, tmp_path, measure):
+    readings.rarely(call, "queue", measure, 60, 0.05)
+    assert left(tmp_path) == {}
+
+
+def test_a_failure_is_reported_without_waiting_for_measurements():
+    measured = []
+    for error in (Trouble("busy", "x"), Failure(Code.GENERIC, "x")):
+        with pytest.raises(Failure), readings.afterwards(lambda e=error: measured.append(type(e))):
+            raise error
+    assert measured == [Trouble]
+
+
+def test_the_disk_under_a_database_is_measured_on_a_copy_too(call, tmp_path, monkeypatch):
+    monkeypatch.setattr(readings, "DATABASE_LIMIT_S", 60)
+    readings.database_disk(call, lambda: (tmp_path, tmp_path / "missing"))
+    found = {r.measure: r for r in Gauges(tmp_path).read({})}["database_free"]
+    assert found.total == os.statvfs(tmp_path).f_blocks * os.statvfs(tmp_path).f_frsize and found.where == str(tmp_path)
+
+
+def test_the_age_of_a_message_is_that_of_its_arrival(tmp_path):
+    now = int(time.time())
+    for name, age_s in (("deferred/A/A1", 7200), ("active/B2", 60), ("hold/C3", 99_999)):
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_bytes(b"C_" + b"%15d " % 400 * 5 + b"%15dT\x11%d 123456Acreate" % (1, now - age_s))
+    (tmp_path / "active/half-written").touch()
+    length, deferred, age = (value["value"] for value in postfix_queue.measure(str(tmp_path)))
+    assert (length, deferred) == (3, 1) and 7200 <= age < 99_999
+
+
+@pytest.mark.parametrize("days", [30, 20_000])  # after 2049 the time has another form
+def test_the_end_of_a_certificate(tmp_path, days):
+    create_authority(tmp_path / "ca", "lab", days=days)
+    der = next(filter(None, (certificates.read([file]).der for file in (tmp_path / "ca").iterdir() if file.is_file())))
+    assert round((expiry.not_after(der) - time.time()) / 86_400) == days
+    assert expiry.not_after(der[:40]) is None and expiry.not_after(b"") is None
+
+
+def test_network_errors_are_a_rate_on_the_worst_interface(tmp_path):
+    (tmp_path / "net").mkdir()
+    gauges, found = Gauges(tmp_path, tmp_path), []
+    for at_s, errors in ((0, 900), (30, 910), (60, 930), (120, 930), (180, 0)):
+        (tmp_path / "net/dev").write_text(f"\n\n lo: 1 1 0 5 0 0 0 0 1 1 0 0\neth0:1 1 {errors} 7 0 0 0 0 1 1 4 0\n")
+        found += [(r.value, r.where) for r in gauges.network(at_s)]
+    assert found == [(10, "eth0"), (30, "eth0"), (0, ""), (0, "")]
+
+
+def node(name: str, nodes: dict[str, Readings], folder: Path, edition: int = 1) -> Readings:
+    engine = SimpleNamespace(
+        me=name,
+        at_ms=0,
+        caught_up=True,
+        spec=cluster(("n1", "n2"), ("n3",)),
+        state=SimpleNamespace(edition=edition, config=SimpleNamespace(revision=0)),
+        local=SimpleNamespace(held={}, gateway=SimpleNamespace(reach="")),
+        members=SimpleNamespace(peers=dict.fromkeys({"n1", "n3"} - {name})),
+        clocks=SimpleNamespace(sure=True, ahead_ms=lambda _: 0),
+    )
+    room = SimpleNamespace(seen=None, path=folder)
+    nodes[name] = Readings(engine, lambda to, message: nodes[to].hear(name, message), room, folder)
+    return nodes[name]
+
+
+def clock_level(one: Readings) -> list[str]:
+    return [r.level for r in one.known() if (r.measure, r.node) == ("clock_offset", "n1")]
+
+
+def test_the_witness_knows_the_levels_and_a_restart_ends_no_alert(tmp_path):
+    async def story() -> None:
+        nodes: dict[str, Readings] = {}
+        n1, witness = node("n1", nodes, tmp_path), node("n3", nodes, tmp_path)
+        n1._engine.clocks.ahead_ms = lambda _: 2100
+        await n1.measure()
+        assert clock_level(witness) == ["warning"]
+        n1 = node("n1", nodes, tmp_path)
+        n1._engine.clocks.ahead_ms = lambda _: 1900  # within the margin
+        await n1._ask_peers()
+        await n1.measure()
+        assert clock_level(n1) == clock_level(witness) == ["warning"]
+
+    asyncio.run(story())
+
+
+def test_nothing_is_sent_while_a_node_may_run_the_first_release(tmp_path):
+    nodes: dict[str, Readings] = {}
+    n1, witness = node("n1", nodes, tmp_path, edition=0), node("n3", nodes, tmp_path)
+    asyncio.run(n1.measure())
+    assert Reading(measure="clock_offset", value=0, node="n1") in n1.known() and not witness.known()
+
+
+def test_default_gateways_are_read_from_the_routing_tables(tmp_path):
+    rows = ["head", "eth0 00000000 010200C0 0003 0 0 0 00000000", "eth0 000200C0 00000000 0001 0 0 0 00FFFFFF"]
+    (tmp_path / "4").write_text("\n".join([*rows, "wg0 00000000 00000000 0001 0 0 0 00000000"]))
+    zero = "0" * 32
+    (tmp_path / "6").write_text(f"{zero} 00 {zero} 00 fe80{1:028} 400 1 0 450003 eth0\n{zero} 00 {zero} 00 {zero} f 1 0 200200 lo")
+    assert ping.default_ipv4(str(tmp_path / "4")) == ["192.0.2.1"]
+    assert ping.default_ipv6(str(tmp_path / "6")) == ["fe80::1%eth0"]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="pings need a raw socket")
+def test_only_the_reply_to_this_ping_counts():
+    assert ping.answers(["127.0.0.1"], 60) and not ping.answers([], 60)
+    own = ping.request(socket.AF_INET6, b"t" * 12)
+    assert not ping.is_reply(socket.AF_INET6, own, b"t" * 12)
+    assert [ping.is_reply(socket.AF_INET6, b"\x81" + own[1:], token * 12) for token in (b"t", b"x")] == [True, False]

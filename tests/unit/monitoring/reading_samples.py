@@ -1,0 +1,43 @@
+"""Readings beyond their thresholds, and the alert that each gives alone."""
+
+from hamail.model.thresholds import Reading
+from hamail.model.trouble import Trouble
+
+GIB = 1 << 30
+
+
+def reading(measure: str, value: float, resource: str = "", **more) -> Reading:
+    given = {"node": "n1", "level": "warning", "limit": "X", "group": "mail" if resource else ""} | more
+    return Reading(measure=measure, value=value, resource=resource, **given)
+
+
+STORE = reading("storage_free", 8 * GIB, "storage", total=100 * GIB, where="/srv/mail")
+DATABASE = reading("database_free", GIB, "users", total=20 * GIB, where="/var/lib/mysql", node="n2")
+STATE = reading("state_free", GIB / 4, total=20 * GIB, where="/var/lib/hamail", node="n2")
+QUEUE = reading("queue_length", 1500, "postfix")
+SLOW = reading("greeting_time", 2.5, "postfix")
+CPU = reading("cpu_pressure", 91.2)
+CERTIFICATE = reading("certificate_left", 9.5 * 86400, "postfix", where="/etc/ssl/mail.pem")
+GATEWAY = reading("gateway", 0, where="192.0.2.1", node="n2")
+GIVEN_UP = {"postfix": Trouble(text="fatal: bad value", down=True, given_up=True)}
+
+ALONE = [
+    *(({"readings": (one,)}, *rest) for one, *rest in [
+        (STORE, "storage-low", "mail", "the storage of mail, /srv/mail, has only 8.0 GiB or 8% free (limit X)"),
+        (DATABASE, "database-disk-low", "mail/users@n2", "the disk under users on n2, /var/lib/mysql, has only 1.0"),
+        (STATE, "state-disk-low", "n2", "the state disk of n2, /var/lib/hamail, has only 256.0 MiB"),
+        (QUEUE, "queue-backlog", "mail", "the queue of postfix has 1500 messages"),
+        (SLOW, "service-slow", "mail", "postfix on n1 takes 2.5 s to greet"),
+        (CERTIFICATE, "mail-certificate-expires", "mail", "on n1 expires in 9 d (/etc/ssl/mail.pem)"),
+        (CPU, "node-overloaded", "n1", "programs on n1 wait for the CPU 91% of the time"),
+        (reading("network_errors", 40, where="eth0"), "network-errors", "n1", "eth0 on n1 has 40 errors a minute"),
+        (reading("clock_offset", 7300), "clock-wrong", "n1", "the clock of n1 is 2 h ahead of the other nodes"),
+        (reading("clock_offset", -2.5), "clock-wrong", "n1", "the clock of n1 is 2.5 s behind the other nodes"),
+        (reading("backup_age", 3 * 86400, node=""), "backup-overdue", "mail-pair", "the last backup was 3 d ago"),
+        (reading("drill_age", 91 * 86400, node="", where="never"), "drill-overdue", "mail-pair", "no drill in 91 d"),
+        (GATEWAY, "gateway-lost", "mail-pair", "n2 gets no answer from its gateway 192.0.2.1"),
+        (reading("gateway", -1), "gateway-unchecked", "n1", "n1 cannot ping its gateway"),
+    ]),
+    ({"group": {"resources": {"postfix": "failed"}, "troubles": GIVEN_UP}}, "gave-up", "mail",
+     "hamail has stopped trying to start postfix of mail on n1. postfix: fatal: bad value"),
+]  # fmt: skip

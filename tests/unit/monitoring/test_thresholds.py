@@ -1,0 +1,108 @@
+"""Levels without flapping, and one alert for one cause."""
+
+import pytest
+from msgspec.structs import replace
+
+from hamail.core.state.apply import apply, empty_state
+from hamail.model import commands as c
+from hamail.model.state import Severity
+from hamail.model.thresholds import MEASURES, Limit, Reading, Threshold
+from hamail.model.trouble import Trouble
+from hamail.monitoring import levels
+from hamail.monitoring.alerts import pending
+from simulator.spec import cluster
+from tests.unit.cli.status_samples import status
+from tests.unit.monitoring.reading_samples import CERTIFICATE, CPU, DATABASE, GATEWAY, QUEUE, SLOW, STATE, STORE
+
+DAY_MS = 86_400_000
+
+
+def judged(measure, values, threshold=None, total=0, before=None) -> str:
+    """The first letter of the level after each value, 30 s apart."""
+    judge, found = levels.Levels(), ""
+    for step, value in enumerate(values):
+        reading = Reading(measure=measure, value=value, total=total)
+        before = judge.judge(reading, threshold or MEASURES[measure].default, before, step * 30_000)
+        found += before.level[:1] or "."
+    return found
+
+
+def test_an_alert_ends_only_well_beyond_its_limit():
+    assert judged("storage_free", [11, 9.9, 10.1, 9.9, 11.9, 2.9, 3.1, 3.7, 12.1, 10.5], total=100) == ".wwwwccw.."
+    assert judged("clock_offset", [-2.1, -1.9, 1.7, 1.5]) == "www."
+
+
+def test_a_limit_close_to_the_size_of_the_disk_can_still_be_left():
+    assert judged("storage_free", [85, 92, 96], Threshold(Limit("90%", 90, relative=True)), total=100) == "ww."
+
+
+def test_a_peak_raises_nothing_and_a_dip_ends_nothing():
+    assert judged("queue_length", [5000, 5000, 5000, 5000, 10, 5000, 5000]) == "......."
+    assert judged("queue_length", [5000] * 5 + [10, 10, 5000] + [10] * 5) == "....wwwwwwww."
+
+
+def test_only_the_level_that_held_all_the_time_is_reached():
+    assert judged("queue_length", [20000, 5000] + [20000] * 8) == "....wwwwwc"
+
+
+def test_a_changed_limit_takes_effect_at_once():
+    before = Reading(measure="queue_length", value=1200, level="warning", limit="1000")
+    assert judged("queue_length", [1200], Threshold(Limit("1300", 1300), for_ms=120_000), before=before) == "."
+    assert judged("queue_length", [1200], Threshold(), before=before) == "."
+
+
+def test_the_level_of_a_group_goes_with_it_to_the_next_node():
+    assert levels.key_of(QUEUE) == levels.key_of(replace(QUEUE, node="n2"))
+    assert levels.key_of(CERTIFICATE) != levels.key_of(replace(CERTIFICATE, node="n2"))
+
+
+def test_backups_are_expected_once_one_was_reported_or_a_limit_is_set():
+    def ages(state, days):
+        return {r.measure: r.level for r in levels.ages(state, days * DAY_MS)}
+
+    def configured(**changes):
+        spec = replace(cluster(("n1", "n2"), ("n3",)), **changes)
+        return apply(empty_state(), 1, c.ApplyConfig(at_ms=DAY_MS, spec=spec, source="", expected_revision=0))[0]
+
+    assert ages(configured(), 90) == {"drill_age": ""} and ages(configured(), 92) == {"drill_age": "warning"}
+    assert ages(configured(thresholds={"backup_age": MEASURES["backup_age"].default}), 4)["backup_age"] == "warning"
+    state = configured()
+    for index in (2, 3):
+        state, _ = apply(state, index, c.RecordBackup(at_ms=5 * DAY_MS + index))
+    assert [ages(state, days)["backup_age"] for days in (6, 8)] == ["", "warning"]
+    assert [event.kind for event in state.events].count("backup") == 1
+
+
+def trouble(resource: str, cause: str) -> dict:
+    return {"troubles": {resource: Trouble(text="why", cause=cause)}}
+
+
+@pytest.mark.parametrize(
+    ("readings", "seen", "name"),
+    [
+        ((STORE, replace(STORE, measure="storage_inodes")), {}, "storage-low"),
+        ((STORE, QUEUE), {"group": trouble("storage", "storage-full")}, "storage-full"),
+        ((QUEUE, replace(QUEUE, measure="queue_deferred"), replace(QUEUE, measure="queue_age")), {}, "queue-backlog"),
+        ((QUEUE, replace(GATEWAY, node="n1"), GATEWAY), {}, "gateway-lost"),
+        ((SLOW, CPU, replace(CPU, measure="io_pressure")), {}, "node-overloaded"),
+        ((SLOW, CPU), {"group": trouble("postfix", "overloaded")}, "service-degraded"),
+        ((DATABASE, STATE), {}, "database-disk-low"),
+        ((DATABASE, replace(STATE, level="critical")), {}, "state-disk-low"),
+        ((replace(STATE, node="n1", level="critical"),), {"group": trouble("postfix", "disk-full")}, "state-disk-low"),
+        ((STATE, GATEWAY), {"nodes": {"n2": {"alive": False}}}, "node-not-heard"),
+    ],
+)
+def test_one_cause_gives_one_alert(readings, seen, name):
+    assert [alert.name for alert in pending(status(readings=readings, **seen))] == [name]
+
+
+def test_one_certificate_for_both_services_on_both_nodes_is_told_once():
+    each = tuple(replace(CERTIFICATE, node=n, resource=r) for n in ("n1", "n2") for r in ("postfix", "dovecot"))
+    (found,) = pending(status(readings=each))
+    assert found.text == "the mail certificate on n1 and n2 expires in 9 d (/etc/ssl/mail.pem)"
+
+
+def test_what_is_critical_comes_first():
+    found = pending(status(readings=(replace(STORE, level="critical"),), nodes={"n3": {"alive": False}}))
+    assert [(a.name, a.severity) for a in found] == [("storage-low", "critical"), ("witness-lost", "warning")]
+    assert pending(status(readings=(replace(GATEWAY, node="n1"),)))[0].severity is Severity.CRITICAL
