@@ -26,6 +26,7 @@ from hamail.model.reason import Reason
 from hamail.model.situation import Situation
 from hamail.model.state import ConfigRevision, Event, Evidence, Term
 from hamail.model.status import STATUS_SCHEMA, CopyView, Status
+from hamail.model.thresholds import ReadingsDocument
 from hamail.model.timings import Timings
 
 VERSION = 1

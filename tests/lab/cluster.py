@@ -150,6 +150,8 @@ def configure(root: Path, node: str, addresses: Addresses, source: str, certific
         write(root / f"etc/systemd/system/{unit}.service.d/lab.conf", WEIGHT.format(niceness=niceness))
     write(root / "etc/systemd/system/lab-weight.service", WEIGHT_AT_START.format(niceness=NICENESS["hamaild"]))
     write(root / "etc/systemd/system/hamaild.service.d/lab-weight.conf", "[Unit]\nWants=lab-weight.service\n")
+    hidden = "[Service]\nInaccessiblePaths=-/proc/pressure\n"  # it is the host's, not this node's
+    write(root / "etc/systemd/system/hamaild.service.d/lab-pressure.conf", hidden)
     place = root / "etc/hamail/pki"
     place.mkdir(parents=True, exist_ok=True)
     for file in (certificates / node).iterdir():

@@ -329,6 +329,8 @@ class FakeBackend:
                 self.st, outcome = apply(self.st, index, command)
                 self.advance()
                 return outcome
+            case c.RecordBackup():
+                pass
             case c.RequestPowerOn() | c.TrustFence():
                 self.st, outcome = apply(self.st, index, command)
                 self.advance()

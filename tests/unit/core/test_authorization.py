@@ -74,6 +74,7 @@ OF_OPERATORS = [
         record=DrillRecord(id="d", name="switchover", group="mail", at_ms=0, verdict="passed", rto_ms=1, rpo=0),
     ),
     c.ChangeIncident(at_ms=0, what="open", text="x"),
+    c.RecordBackup(at_ms=0),
 ]
 OF_OPERATORS += [
     c.SetBan(at_ms=0, group="mail", node="n1", until_ms=1),

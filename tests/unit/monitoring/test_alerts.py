@@ -21,6 +21,7 @@ from hamail.monitoring.board import Board
 from hamail.monitoring.standbys import FORGOTTEN_MS
 from tests.unit.cli.status_samples import status
 from tests.unit.control.fake import T0, FakeBackend
+from tests.unit.monitoring import reading_samples
 
 SILENT = {"alive": False, "silent_ms": 2500}
 NOBODY = (Candidate(node="n1", eligible=True, reason=""), Candidate(node="n2", eligible=False, reason="not heard"))
@@ -75,8 +76,7 @@ def test_a_healthy_cluster_has_none():
         ({"nodes": {"n2": {"fence_devices": {"pdu": "no answer", "ipmi": ""}}}}, "fence-not-ready", "n2",
          "if n2 had to be fenced now, it would fail with pdu: no answer"),
         ({"nodes": {"n2": {"watchdog": "not armed"}}}, "watchdog-not-armed", "n2", "would not reset n2 in time"),
-        ({"nodes": {"n2": {"clock_ms": 7_300_000}}}, "clock-wrong", "n2", "clock of n2 is 2 h ahead of that of"),
-        ({"nodes": {"n3": {"clock_ms": -2500}}}, "clock-wrong", "n3", "the clock of n3 is 2.5 s behind that of the"),
+        *reading_samples.ALONE,
         ({"nodes": {"n2": {"quarantine": replace(LONG, until_ms=T0)}}}, "quarantined", "n2", "quarantine until"),
         ({"nodes": {"n2": {"ran_on": "n2 ran on although a fence"}}}, "fence-refuted", "n2", "n2 ran on although"),
         ({"nodes": {"n2": {"fence_devices": {"pdu": "why"}, "wrong_devices": {"pdu": "it said off"}}}}, "fence-wrong",
