@@ -8,7 +8,7 @@ from pathlib import Path
 import structlog
 
 from hamail.core.engine.engine import Engine
-from hamail.model.thresholds import GATEWAY, Gateway, Reach, Reading
+from hamail.model.thresholds import GATEWAY, Gateway, Level, Reach, Reading
 
 SOCKET_NAME = "ping.sock"  # next to the executor's
 SILENT_S = 4.0  # less than the shortest `lost_after`
@@ -37,7 +37,7 @@ class GatewayWatch:
             return Reading(measure=GATEWAY, value=UNCHECKED, node=me, level="warning")
         if reach in (Reach.UNKNOWN, Reach.DOUBTFUL):
             return None  # the last reading stands
-        level = "warning" if reach.missing else ""
+        level: Level = "warning" if reach.missing else ""
         return Reading(measure=GATEWAY, value=int(not reach.missing), node=me, where=self._addresses, level=level)
 
     async def run(self) -> None:

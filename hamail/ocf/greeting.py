@@ -244,7 +244,7 @@ def expect_imap_ok(talk: Dialogue) -> None:
         raise NoAnswer(f"{talk.endpoint} greets with {line[:120]!r} instead of * OK")
 
 
-def wait_for(check: Callable[[], None], seconds: float, worth: frozenset[Silence] = frozenset(Silence)) -> None:
+def wait_for(check: Callable[[], object], seconds: float, worth: frozenset[Silence] = frozenset(Silence)) -> None:
     """Repeat `check()` until it raises NoAnswer no more, or one that is not worth waiting.
 
     Raises the last NoAnswer when the time is over.

@@ -118,7 +118,9 @@ def test_hamail_stops_trying_and_goes_on_when_told(world: World) -> None:
     world.ctl(node.name, f"standby {other(node.name)} --yes")
     try:
         with configured(world, group='give_up_after = "10s"'):
-            node.run("echo 'inet_protocols = ipv8' >>/etc/postfix/main.cf; kill -9 $(cat /srv/mail/queue/pid/master.pid)")
+            node.run(
+                "echo 'inet_protocols = ipv8' >>/etc/postfix/main.cf; kill -9 $(cat /srv/mail/queue/pid/master.pid)"
+            )
             world.until(lambda: "gave-up" in alerts(world), 60, "it stops trying")
             assert "ipv8" in alerts(world)["gave-up"]["text"] and "stopped trying" in world.why(WITNESS)
             tries = starts()

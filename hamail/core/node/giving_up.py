@@ -18,6 +18,7 @@ class GivingUp:
         self.ctx = ctx
         self.troubles = troubles
         self._since_ns: dict[tuple[GroupName, ResourceName], tuple[Epoch, int]] = {}  # it has not run since then
+        self._resumed: set[tuple[GroupName, ResourceName]] = set()
 
     def failed(self, n: a.ResourceFailed) -> None:
         """A restart has not helped."""
@@ -27,6 +28,7 @@ class GivingUp:
 
     def runs(self, group: GroupName, resource: ResourceName) -> None:
         self._since_ns.pop((group, resource), None)
+        self._resumed.discard((group, resource))
 
     def resume(self, group: GroupName) -> None:
         """Somebody may have fixed the cause: the time counts from now."""
@@ -54,13 +56,21 @@ class GivingUp:
         if trouble is None or trouble.given_up == given_up:
             return
         self.troubles.set(n.group, n.epoch, n.resource, replace(trouble, given_up=given_up))
-        if given_up:
+        if not given_up:
+            self._resumed.add((n.group, n.resource))
+        else:
             after_ms = self.ctx.state.spec.groups[n.group].give_up_ms
             resume = reason("chain.resume", group=n.group)
             why = reason(
                 "chain.gave_up", resource=n.resource, group=n.group, node=self.ctx.me, after_ms=after_ms, remedy=resume
             )
             self.troubles.annotate(n.group, n.resource, reason("chain.gave_up_event", why=why), warning=True)
+
+    def just_resumed(self, n: a.ResourceFailed) -> bool:
+        """True once. Its last failure is old by now, so it gets a restart before the group may move for it."""
+        resumed = (n.group, n.resource) in self._resumed
+        self._resumed.discard((n.group, n.resource))
+        return resumed
 
     def _elsewhere_ms(self, n: a.ResourceFailed) -> int:
         """How long it has been failing on other nodes. Otherwise each move would begin the chain again."""

@@ -223,6 +223,7 @@ class Repairs:
         if not stay.kind or self._told.get(key) == stay.kind:
             return
         self._told[key] = stay.kind
+        patience_ms, give_up_ms = self._patience_ms(n), ctx.state.spec.groups[n.group].give_up_ms
         sentence = reason(
             "repair.held",
             group=n.group,
@@ -230,7 +231,7 @@ class Repairs:
             resource=n.resource,
             why=stay.why,
             pause_ms=PAUSE_MS,
-            patience_ms=self._patience_ms(n) if stay.patient else 0,
+            patience_ms=patience_ms if stay.patient and not 0 < give_up_ms <= patience_ms else 0,
         )
         ctx.propose(
             f"held {n.group} {n.resource}",
@@ -265,7 +266,8 @@ class Repairs:
             self._restart(n)
             return
         recent, count, stays = self._recent(key), self._count(key), self._hold_back(n)
-        what = next_steps.repair(spec, count, n.fatal, stays is None)
+        resumed = self.giving_up.just_resumed(n)
+        what = next_steps.repair(spec, count, n.fatal, stays is None and not resumed)
         if stays is not None and (n.fatal or count >= spec.restarts):
             self._tell_held(n, stays)
         else:

@@ -26,7 +26,9 @@ def test_the_sample_shows_the_real_defaults():
 
 
 def test_what_is_left_out_keeps_its_default():
-    found = spec('[thresholds]\nstorage_free = { warning = "1.5 GB" }\nqueue_length.critical = "off"\ndrill_age = "off"')
+    found = spec(
+        '[thresholds]\nstorage_free = { warning = "1.5 GB" }\nqueue_length.critical = "off"\ndrill_age = "off"'
+    )
     assert found.thresholds == {
         "storage_free": Threshold(Limit("1.5 GB", 1.5e9), Limit("3%", 3, relative=True)),
         "queue_length": Threshold(Limit("1000", 1000), None, 120_000),

@@ -136,7 +136,9 @@ def test_default_gateways_are_read_from_the_routing_tables(tmp_path):
     rows = ["head", "eth0 00000000 010200C0 0003 0 0 0 00000000", "eth0 000200C0 00000000 0001 0 0 0 00FFFFFF"]
     (tmp_path / "4").write_text("\n".join([*rows, "wg0 00000000 00000000 0001 0 0 0 00000000"]))
     zero = "0" * 32
-    (tmp_path / "6").write_text(f"{zero} 00 {zero} 00 fe80{1:028} 400 1 0 450003 eth0\n{zero} 00 {zero} 00 {zero} f 1 0 200200 lo")
+    (tmp_path / "6").write_text(
+        f"{zero} 00 {zero} 00 fe80{1:028} 400 1 0 450003 eth0\n{zero} 00 {zero} 00 {zero} f 1 0 200200 lo"
+    )
     assert ping.default_ipv4(str(tmp_path / "4")) == ["192.0.2.1"]
     assert ping.default_ipv6(str(tmp_path / "6")) == ["fe80::1%eth0"]
 
