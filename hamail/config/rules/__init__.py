@@ -2,6 +2,7 @@
 
 from hamail.config.problem import Problems
 from hamail.config.rules import addresses, cluster, fencing, groups, limits, protection, replication, typography
+from hamail.config.rules.gateway import outside
 from hamail.model.spec import ClusterSpec
 
 RULES = (
@@ -22,6 +23,7 @@ RULES = (
     protection.shared_storage,
     protection.requirement,
     addresses.floating,
+    outside,
 )
 
 # Versions before have accepted what these refuse. A cluster that has it must still start after an upgrade.

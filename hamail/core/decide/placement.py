@@ -123,7 +123,7 @@ def candidates(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Rat
         soon = bool(why_not) and _soon(state, facts, group, node)
         told_doubt = doubted if soon or not why_not else ""
         unlinked = facts.node(node).unlinked.get(group, "")
-        if (unlinked or copy_vetoes.lags(state, group, node)) and node != g.target:
+        if (unlinked or copy_vetoes.lags(state, group, node) or facts.node(node).gateway.missing) and node != g.target:
             last.append(node)
         result.append(
             Rating(node=node, eligible=not why_not, cause=cause, doubt=told_doubt, soon=soon, unlinked=unlinked)

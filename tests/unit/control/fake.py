@@ -329,9 +329,7 @@ class FakeBackend:
                 self.st, outcome = apply(self.st, index, command)
                 self.advance()
                 return outcome
-            case c.RecordBackup():
-                pass
-            case c.RequestPowerOn() | c.TrustFence():
+            case c.RequestPowerOn() | c.TrustFence() | c.RecordBackup():
                 self.st, outcome = apply(self.st, index, command)
                 self.advance()
                 return outcome
