@@ -67,7 +67,7 @@ class Readings:
         first = sender not in self._heard
         self._heard.add(sender)
         given = (r for r in message.readings[:READINGS_MAX] if self._applies(r) and math.isfinite(r.value + r.total))
-        self._keep([r for r in given if r.node == sender or (first and levels.key_of(r) not in self._known)])
+        self._keep(sender, [r for r in given if r.node == sender or (first and levels.key_of(r) not in self._known)])
 
     def _applies(self, reading: Reading) -> bool:
         """The configuration may have changed since it was measured."""
@@ -80,9 +80,14 @@ class Readings:
         configured = group is not None and any(r.name == reading.resource for r in group.resources)
         return reading.measure in MEASURES and (configured or not reading.group)
 
-    def _keep(self, readings: list[Reading]) -> None:
+    def _keep(self, node: NodeName, readings: list[Reading]) -> None:
+        """What the agents of `node` no longer measure is dropped at once. The rest may only be missing for a moment."""
         now_s = time.monotonic()
-        self._known = {key: kept for key, kept in self._known.items() if now_s < kept[1]}
+        self._known = {
+            key: (reading, until_s)
+            for key, (reading, until_s) in self._known.items()
+            if now_s < until_s and not (reading.group and key[-1] == node)
+        }
         for reading in readings:
             key = levels.key_of(reading)
             self._known[key] = (reading, now_s + (KEPT_S if key[-1] else KEPT_MOVING_S))
@@ -115,7 +120,7 @@ class Readings:
         own = [self._judged(reading) for r in found if self._applies(reading := replace(r, node=engine.me))]
         own += filter(None, [self._gateway.reading()])
         news, self._own = _levels_of(own) != _levels_of(self._own), tuple(own)
-        self._keep(own)
+        self._keep(engine.me, own)
         if engine.state.edition and (news or time.monotonic() - self._sent_s >= SEND_S):  # 0.1.0 would hang up
             self._sent_s = time.monotonic()
             for peer in engine.members.peers:

@@ -9,7 +9,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from hamail.ocf import detached, marks
 from hamail.ocf.agent import MONITORS, Call
@@ -18,7 +18,7 @@ from hamail.ocf.process import boottime_s
 from hamail.ocf.space import Space, space_of
 from hamail.ocf.trouble import Trouble
 
-VALID_S = 120.0  # beyond the time when the next reading is due
+VALID_S = 120.0  # after two readings have been missed
 RESERVE_S = 2.0  # of the action's timeout
 SHARE = 300  # a measurement is repeated after at least so many times its own duration
 PAUSE_S_MAX = 600.0
@@ -53,9 +53,13 @@ def leave(call: Call, topic: str, values: Values, pause_s: float = 0) -> None:
         "resource": call.environ["OCF_RESOURCE_INSTANCE"],
         "epoch": call.epoch or 0,
         "due_s": due_s,
-        "until_s": due_s + VALID_S + (2 * int(interval) / 1000 if interval.isdecimal() else 0),
+        "until_s": due_s + pause_s + VALID_S + (2 * int(interval) / 1000 if interval.isdecimal() else 0),
         "readings": values,
     }
+    _write(path, left)
+
+
+def _write(path: Path, left: dict[str, Any]) -> None:
     new = path.with_name(f"new.{path.name}")
     with suppress(OSError):
         with new.open("w") as file:
@@ -71,31 +75,33 @@ def timed(call: Call, measure: str, seconds: float) -> None:
 
 
 def rarely(call: Call, topic: str, measure: Callable[[], Values], every_s: float, limit_s: float = 3.0) -> None:
-    """If it is due, measure in a child that may hang. No second child is sent after one that still hangs."""
-    path = _path(call, topic)
-    if path is None or not _due(call, path) or call.remaining_s(RESERVE_S) < limit_s:
+    """If it is due, measure in a child that may hang. No second child is sent after one that still hangs.
+
+    After a failed attempt the last readings stay until they are too old, so that a slow moment ends no alert.
+    """
+    if (path := _path(call, topic)) is None or call.remaining_s(RESERVE_S) < limit_s:
         return
     with suppress(OSError, ValueError):
-        if detached.recall(path.name) is not None:
+        last, began_s = _last(path), boottime_s()
+        if (last.get("epoch") == (call.epoch or 0) and began_s < last["due_s"]) or detached.recall(path.name):
             return
-        began_s = boottime_s()
         try:
             values = json.loads(run_with_deadline(lambda: json.dumps(measure()), limit_s))
-        except ProbeFailed:
-            values = []
-        except ProbeHung as hung:
-            values = []
-            if hung.child is not None:
-                detached.note(path.name, f"{hung.child.pid} {hung.child.start_ticks}")
+        except (ProbeFailed, ProbeHung) as error:
+            if isinstance(error, ProbeHung) and error.child is not None:
+                detached.note(path.name, f"{error.child.pid} {error.child.start_ticks}")
+            if last.get("epoch") == (call.epoch or 0):
+                _write(path, last | {"due_s": boottime_s() + every_s})
+            else:
+                leave(call, topic, [], every_s)
+            return
         leave(call, topic, values, max(every_s, min(PAUSE_S_MAX, SHARE * (boottime_s() - began_s))))
 
 
-def _due(call: Call, path: Path) -> bool:
-    try:
-        left = json.loads(path.read_bytes())
-        return bool(boottime_s() >= left["due_s"] or left["epoch"] != (call.epoch or 0))
-    except (OSError, ValueError, KeyError, TypeError):
-        return True
+def _last(path: Path) -> dict[str, Any]:
+    with suppress(OSError, ValueError, TypeError):
+        return {"due_s": 0, **json.loads(path.read_bytes())}
+    return {}
 
 
 @contextmanager

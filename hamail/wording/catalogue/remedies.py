@@ -26,5 +26,6 @@ WORDING = {
     "gateway.lost_too": "{node} cannot reach it either",
     "gateway.not_known": "it is not certain that {node} reaches it",
     "gateway.pause": "it has recently moved for the same reason, and will not do so again before {until_ms:clock}",
+    "check.target_no_gateway": "{target} has lost its gateway, so clients may not reach {group} there",
     "event.backup": "{actor} has reported a backup.",
 }

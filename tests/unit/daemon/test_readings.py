@@ -45,6 +45,9 @@ def test_an_expensive_check_runs_once_and_counts_only_under_its_grant(call, tmp_
 def test_a_check_that_hangs_or_fails_does_not_fail_the_monitor(call, tmp_path, measure):
     readings.rarely(call, "queue", measure, 60, 0.05)
     assert left(tmp_path) == {}
+    readings.leave(call, "queue", [{"measure": "queue_length", "value": 5}])
+    readings.rarely(call, "queue", measure, 60, 0.05)
+    assert left(tmp_path) == {"queue_length": 5}, "a slow moment ends no alert"
 
 
 def test_a_failure_is_reported_without_waiting_for_measurements():
