@@ -42,6 +42,7 @@ def checks(
         _tested(facts, group, target, report),
         *_left_behind(facts, group, owner),
         _recent_failure(state, facts, group, target),
+        *_gateway(facts, group, target),
         _fence_device(state, facts, group, target),
         *_storage(state, group, target, report),
         _clock(target, report),
@@ -91,6 +92,11 @@ def _left_behind(facts: Facts, group: GroupName, owner: NodeName | None) -> list
         return []
     cause, step = reason("check.mail_outside", owner=owner, detail=told), reason("advice.correct_first")
     return [check("mail folders", Verdict.WARNING, cause, step)]
+
+
+def _gateway(facts: Facts, group: GroupName, target: NodeName) -> list[Check]:
+    cause = reason("check.target_no_gateway", target=target, group=group)
+    return [check("gateway", Verdict.WARNING, cause)] if facts.node(target).gateway.missing else []
 
 
 def _recent_failure(state: ClusterState, facts: Facts, group: GroupName, target: NodeName) -> Check:
