@@ -89,6 +89,15 @@ class Couriers:
         if due and not self._checking:
             self._checking.report_on_failure("check of the channels", self._check(due))
 
+    def forget_failures(self) -> None:
+        """This node's network is back: what failed without it says nothing about the channels."""
+        for name in [name for name, error in self.results.items() if error]:
+            del self.results[name]
+            self._checks[name] = (0, 0)
+
+    async def reachable(self, name: ChannelName) -> bool:
+        return (await self._here(name, None)).sent
+
     async def _check(self, names: list[ChannelName]) -> None:
         for name in names:
             await self._here(name, None)

@@ -98,7 +98,10 @@ class Notifier:
         if self._closed:
             return
         self._configure()
-        status = self._status = self._get_status()
+        status = self._get_status()
+        if status.quorum and self._status is not None and len(decide.senders(self._status)) == 1:
+            self._couriers.forget_failures()
+        self._status = status
         if not self._spec.channels:
             self._save()
             return
@@ -185,6 +188,8 @@ class Notifier:
         """Through the first of the nodes that can."""
         pause_ms = min(2 * self._retry.get(channel, (0, RETRY_MS // 2))[1], RETRY_MS_MAX)
         try:
+            if len(nodes) == 1 and not await self._really_alone(channel, notification):
+                nodes = []
             for node in nodes:
                 result = await self._couriers.send(node, channel, notification)
                 if result.sent:
@@ -199,6 +204,18 @@ class Notifier:
         finally:
             self._busy.discard(channel)
             self._soon()
+
+    async def _really_alone(self, channel: ChannelName, notification: Notification) -> bool:
+        """A node that has only lost its own network must not raise the alarm at the moment it gets it back.
+
+        So the receiver must be reachable, and the other nodes must still be silent some time after that.
+        """
+        if not any(alert.name == "no-majority" for alert in notification.alerts):
+            return True
+        if not await self._couriers.reachable(channel):
+            return False
+        await asyncio.sleep(decide.REJOIN_MS / 1000)
+        return len(decide.senders(self._get_status())) == 1
 
     def _on_sent(self, channel: ChannelName, notification: Notification) -> None:
         self.ledger = ledger.sent(self.ledger, notification.id, channel)

@@ -87,7 +87,7 @@ class SendOrder(Struct, frozen=True, kw_only=True):
 
 
 class SendResult(Struct, frozen=True, kw_only=True):
-    sent: bool = False
+    sent: bool = False  # after a check: it could have been
     error: str = ""  # can be set although it was sent: a relay has refused one of several recipients
     rejected: bool = False  # the receiver refuses this message, and may accept others
 

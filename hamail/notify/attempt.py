@@ -50,4 +50,4 @@ def run(order: SendOrder, secrets: dict[str, str]) -> SendResult:
         return SendResult(error=without_secrets(str(failure), known), rejected=failure.rejected)
     except Exception as error:  # noqa: BLE001 - its message, and so a traceback, may contain a secret
         return SendResult(error=f"unexpected {type(error).__name__} in hamail-notify")
-    return SendResult(sent=notification is not None, error=without_secrets(problem, known))
+    return SendResult(sent=True, error=without_secrets(problem, known))

@@ -128,7 +128,7 @@ def _label(alert: Alert, repeated: Sequence[Alert]) -> str:
 
 
 def _headline(alert: Alert, status: Status) -> str:
-    silent = [node.name for node in status.nodes if not node.alive]
+    silent = [node.name for node in status.nodes if not node.alive and not node.joining]
     if alert.name == "no-majority" and alert.subject == status.node and silent:
         groups = " and ".join(group.name for group in status.groups) or "mail"
         return f"{status.node} cannot reach {' and '.join(silent)}, so {groups} may be down"
@@ -169,6 +169,6 @@ def _footer(status: Status) -> str:
         f"{g.name} runs on {g.owner}" if g.phase is Phase.ACTIVE else f"{g.name} is not running" for g in status.groups
     ]
     now = f"{'Now' if status.quorum else 'Last known'}: {', '.join(places)}. " if places else ""
-    silent = [node.name for node in status.nodes if not node.alive]
+    silent = [node.name for node in status.nodes if not node.alive and not node.joining]
     unheard = f"Not answering: {', '.join(silent)}." if silent else "All nodes answer."
     return f"{line(now + unheard)}\nWritten by {status.node} at {clock(status.at_ms)}. More: hamailctl status"

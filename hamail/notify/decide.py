@@ -24,6 +24,7 @@ OWN = ("fail-stop", "no-majority")  # alerts that only the node itself can see
 SETTLE_MS = 1000  # after a takeover, for its last stamps and the alerts that follow from it
 COORDINATOR_MS = 1000  # a new coordinator first hears what the one before it has sent
 LEADERLESS_MS = 3000  # longer than an election
+REJOIN_MS = 3000  # a node whose network is back finds the others within this time
 EXCHANGE_MS = 5000  # how long the reporter waits for the ledger of a node that has just appeared
 PLANNED_MS = 120_000  # a planned move may take this long before it is an outage
 START_MS = 60_000  # after a start of hamaild, the other nodes may still be booting
@@ -45,7 +46,7 @@ def _reporter_after_ms(status: Status, peers: Mapping[NodeName, NotifierState]) 
         return COORDINATOR_MS if status.coordinator == status.node else None
     if any(peer.quorum for peer in peers.values()):
         return None
-    able = [(n.witness, n.name) for n in status.nodes if n.name == status.node or n.name in peers]
+    able = [(n.witness, n.name) for n in status.nodes if n.name in (status.node, *peers) and not n.joining]
     return LEADERLESS_MS if able and min(able)[1] == status.node else None
 
 
@@ -76,7 +77,7 @@ class Decider:
         pending = {key(a): a for a in (*status.alerts, *theirs)}
         self.reporter = self._is_reporter(status, peers)
         news = _News()
-        self._alerts(news, known, spec, pending, state)
+        self._alerts(news, known, spec, pending, state, alone=len(senders(status)) == 1)
         if status.quorum:
             self._ended(news, known, spec, pending, status)
             self._moves(news, known, spec, state)
@@ -103,7 +104,14 @@ class Decider:
         return after_ms is not None and self._lasted_ms("reporter", after_ms) >= after_ms and exchanged
 
     def _alerts(
-        self, news: "_News", known: Ledger, spec: NotifySpec, pending: Mapping[str, Alert], state: ClusterState
+        self,
+        news: "_News",
+        known: Ledger,
+        spec: NotifySpec,
+        pending: Mapping[str, Alert],
+        state: ClusterState,
+        *,
+        alone: bool,
     ) -> None:
         for name, alert in pending.items():
             told, critical = known.alerts.get(name), alert.severity is Severity.CRITICAL
@@ -118,6 +126,8 @@ class Decider:
             hold_ms = spec.critical_after_ms if critical else spec.warning_after_ms
             if critical and _planned(state, alert.subject):
                 hold_ms = max(hold_ms, PLANNED_MS)
+            if alert.name == "no-majority" and alone:
+                hold_ms -= REJOIN_MS  # the sender waits for the rest
             starting = self._started_ms is not None and self._now_ms - self._started_ms < START_MS
             if lasted_ms >= hold_ms and not starting:
                 news.due.append(alert)

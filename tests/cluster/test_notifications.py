@@ -143,6 +143,16 @@ def planned_work_wakes_nobody(world: World, outside: Outside) -> None:
     world.until(world.devices_ready, 20, "the fence devices answer")
 
 
+def a_witness_that_loses_its_network_raises_no_alarm(world: World, outside: Outside) -> None:
+    world.lab.isolate(WITNESS)
+    world.until(lambda: world.ask("status", WITNESS)["notify"]["channels"][1]["waiting"], 20, "it tries to send")
+    world.lab.heal()
+    world.wait_healthy(30)
+    outside.until_resolved()
+    assert not [hook["title"] for hook in outside.hooks() if hook["severity"] == "critical"]
+    outside.skip()
+
+
 def a_power_cut_is_one_message(world: World, outside: Outside) -> None:
     active, began_s = world.active, time.monotonic()
     world.lab.cut(active)
@@ -189,6 +199,7 @@ def the_witness_is_left_while_a_channel_is_down(world: World, outside: Outside) 
 def test_a_night_of_failures(world: World, outside: Outside) -> None:
     the_witness_lacks_its_files(world, outside)
     planned_work_wakes_nobody(world, outside)
+    a_witness_that_loses_its_network_raises_no_alarm(world, outside)
     a_power_cut_is_one_message(world, outside)
     the_witness_is_left_while_a_channel_is_down(world, outside)
     for name in NODES:
