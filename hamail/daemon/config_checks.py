@@ -101,11 +101,10 @@ class ConfigChecks:
         """
         spec, new = self._engine.spec, await asyncio.to_thread(parse_cluster, source, GIVEN)
         everybody = new.nodes != spec.nodes
-        if everybody and (own := await asyncio.to_thread(self._look, source)):
-            return own, ()
         peers = (n for n in self._engine.members.peers if n in spec.nodes)
         asked = sorted(n for n in peers if everybody or not spec.nodes[n].witness)
-        told = await asyncio.gather(self._tried(source), *(self._of(peer, source) for peer in asked))
+        own = self._checked(source) if everybody else self._tried(source)
+        told = await asyncio.gather(own, *(self._of(peer, source) for peer in asked))
         problems: list[str] = []
         unknown: list[str] = []
         for peer, answer in zip((self._engine.me, *asked), told, strict=True):
@@ -141,12 +140,13 @@ class ConfigChecks:
             self._tasks.report_on_failure(f"configuration check for {sender}", self._answer(sender, message))
 
     async def _answer(self, asker: NodeName, message: ConfigAsk) -> None:
+        self._send(asker, await self._checked(message.source, message.nonce))
+
+    async def _checked(self, source: str, nonce: int = 0) -> ConfigTold:
         async with self._one:
-            found = await asyncio.to_thread(self._look, message.source)
-            told = ConfigTold(nonce=message.nonce, problems=_short(found))
-            if not found:
-                told = await self._tried(message.source, message.nonce)
-        self._send(asker, told)
+            if found := await asyncio.to_thread(self._look, source):
+                return ConfigTold(nonce=nonce, problems=_short(found))
+            return await self._tried(source, nonce)
 
     def _look(self, source: str) -> tuple[str, ...]:
         try:

@@ -7,7 +7,7 @@ from hamail.model.ids import NodeName
 from hamail.model.spec import NodeSpec
 from hamail.transport.sockets import family
 
-CONNECT_TIMEOUT_S = 2.0
+CONNECT_TIMEOUT_S = 3.5  # Linux looks for a neighbour for 3 s; a try during that time would share its failure
 
 
 def problems(me: NodeName, old: NodeSpec, new: NodeSpec, own: NodeSpec) -> list[str]:
@@ -17,13 +17,13 @@ def problems(me: NodeName, old: NodeSpec, new: NodeSpec, own: NodeSpec) -> list[
     found = []
     for address, port in sorted(places):
         if new.name == me:
-            found.append(_cannot_listen(me, address, port, used=port == old.port))
+            found.append(_cannot_listen(address, port, used=port == old.port))
         elif address == new.address or own.second:  # only nodes with a second address use that of another
-            found.append(_cannot_reach(me, address, port))
+            found.append(_cannot_reach(address, port))
     return [why for why in found if why]
 
 
-def _cannot_listen(me: NodeName, address: str, port: int, *, used: bool) -> str:
+def _cannot_listen(address: str, port: int, *, used: bool) -> str:
     """`used`: hamaild has this port already, perhaps on all addresses."""
     try:
         with socket.socket(family(address)) as trial:
@@ -31,13 +31,13 @@ def _cannot_listen(me: NodeName, address: str, port: int, *, used: bool) -> str:
             trial.bind((address, port))
     except OSError as error:
         if error.errno == errno.EADDRNOTAVAIL:
-            return f"{me} does not have the address {address}; add it there, and keep the old one until this is done"
+            return f"the machine does not have the address {address}; add it there, and keep the old one until this is done"
         if error.errno != errno.EADDRINUSE or not used:
-            return f"{me} cannot listen on {address}, port {port}: {error.strerror}"
+            return f"it cannot listen on {address}, port {port}: {error.strerror}"
     return ""
 
 
-def _cannot_reach(me: NodeName, address: str, port: int) -> str:
+def _cannot_reach(address: str, port: int) -> str:
     """Nobody listens there yet, so a refusal is the right answer. A packet filter usually gives none."""
     try:
         socket.create_connection((address, port), CONNECT_TIMEOUT_S).close()
@@ -45,5 +45,5 @@ def _cannot_reach(me: NodeName, address: str, port: int) -> str:
         pass
     except OSError as error:
         why = error.strerror or "no answer"
-        return f"{me} cannot reach {address}, port {port} ({why}); check the route and the packet filters"
+        return f"it cannot reach {address}, port {port} ({why}); check the route and the packet filters"
     return ""

@@ -154,7 +154,7 @@ def remove_first_server(lab: Lab) -> None:
 def renumber_active_server(lab: Lab) -> None:
     n4, old = lab.nodes["n4"], lab.addresses.v4("n4")
     new = old.rpartition(".")[0] + ".24"
-    assert f"{new}" in refusal(lab, "n2", f"node renumber n4 --address {new}")
+    assert f"n4: the machine does not have the address {new}" in refusal(lab, "n2", f"node renumber n4 --address {new}")
     n4.run(f"echo 1 >/proc/sys/net/ipv4/conf/eth0/promote_secondaries; ip address add {new}/24 dev eth0")
     order(lab, "n2", f"renumber n4 --address {new} --port 7500")
     until(lambda: old not in n4.run("ss -Htn state established; ss -Htln").stdout, "n4 has left its old address")

@@ -95,6 +95,6 @@ class RosterDuty:
 
 def removed(node: NodeName, cluster: str) -> str:
     return (
-        f"{node} was removed from cluster {cluster} and takes no part in it. To stop hamail here: "
+        f"{node} was removed from cluster {cluster}. To stop hamail here: "
         "systemctl disable --now hamaild hamail-executor hamail-renew.timer"
     )

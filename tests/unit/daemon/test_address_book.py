@@ -54,6 +54,6 @@ def test_a_damaged_list_does_not_prevent_a_start(tmp_path: Path) -> None:
 def test_a_node_is_renumbered_only_to_an_address_that_it_has() -> None:
     old = NodeSpec(name="n1", address="127.0.0.1", port=reserve_port())
     (why,) = new_addresses.problems("n1", old, replace(old, address="192.0.2.1"), old)
-    assert "n1 does not have the address 192.0.2.1" in why
+    assert "does not have the address 192.0.2.1" in why
     for me in ("n1", "n2"):
         assert not new_addresses.problems(me, old, replace(old, address="127.0.0.2"), old)
