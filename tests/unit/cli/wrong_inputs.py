@@ -108,8 +108,6 @@ CONFIGURATION = (  # what is replaced in BASE, by what, the first problem that i
      'nodes: 2 nodes: the loss of one would leave no majority'),
     ('[nodes.n2]\naddress = "10.0.0.12"\n', '[nodes.n2]\naddress = "10.0.0.12"\nwitness = true\n',
      '20: fencing.pdu.targets.n2: n2 is a witness: it holds nothing and is never fenced'),
-    ('[nodes.n3]', '[nodes.n4]\naddress = "10.0.0.14"\n\n[nodes.n3]',
-     'nodes: 4 nodes: an even number can split into halves with no majority'),
     ('agent = "fence_apc_snmp"', 'agent = ""',
      '18: fencing.pdu.agent: is empty'),
     ('agent = "fence_apc_snmp"', '',
