@@ -147,6 +147,8 @@ class Executor:
                 self._returned(call, None)
             case fx.Open(handle):
                 self._drivers[handle] = GroupDriver(self, effect)
+            case fx.Redefine(handle, group):
+                self._drivers[handle].redefine(group)
             case fx.Close(handle):
                 self._drivers.pop(handle).monitored.clear()
             case fx.Monitor(handle):

@@ -11,7 +11,7 @@ from hamail.core.executor.group import EMERGENCY, EMERGENCY_BUDGET_MIN_MS
 from hamail.core.executor.scheduler import MS
 from hamail.model.ids import ResourceName
 from hamail.model.kinds import Kind, kind_of
-from hamail.model.spec import ResourceSpec
+from hamail.model.spec import GroupSpec, ResourceSpec
 from simulator.agents import STOP_TIMEOUT_MS, After
 from simulator.others import Others
 from simulator.premises import End
@@ -45,6 +45,12 @@ class GroupDriver:
         self._last_call: dict[ResourceName, int] = {}
         self._round_due = False
 
+    def redefine(self, group: GroupSpec) -> None:
+        self.m.world.checker.orders.redefined(self.m, self.spec, group)
+        self.spec, self.specs = group, {r.name: r for r in group.resources}
+        self.states = {name: self.states.get(name, State.DOWN) for name in self.specs}
+        self.monitored &= self.specs.keys()
+
     def report(self, name: ResourceName, news: ev.News) -> None:
         self.x.step(ev.Observed(self.handle, name, news))
 
@@ -66,6 +72,8 @@ class GroupDriver:
             case fx.Load():
                 self.states = dict.fromkeys(self.specs, State.DOWN)
                 done("")
+            case fx.Check():
+                after(PROBE_MS, lambda: done(""))
             case fx.Find():
                 after(PROBE_MS, lambda: done([name for name in self.specs if name in self.m.premises.of(self.name)]))
             case fx.FindRunning():

@@ -1,6 +1,7 @@
 """`hamailctl availability`: counted from outside probes; planned and unplanned apart, and what is left."""
 
 import itertools
+import math
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -10,10 +11,11 @@ import click
 from hamail.cli.app import JSON_SCHEMA, App, Exit, examples, json_option, pass_app
 
 if TYPE_CHECKING:
+    from hamail.model.state import ClusterState
     from hamail.probe.budget import Account, Planned
     from hamail.probe.records import AnyLine
 
-ON_PURPOSE = ("switchover", "standby", "restart", "failover")
+ON_PURPOSE = ("switchover", "standby", "restart", "failover", "failback", "start")
 MARGIN_MS = 2000  # clocks of probe and nodes, and the tail of a move
 SHOWN = 20
 DEFAULT_PERCENT = "99.999"
@@ -105,9 +107,21 @@ def _from_cluster(app: App) -> "tuple[tuple[Planned, ...], str, str, int]":
         for m in state.moves
         if m.trigger.value in ON_PURPOSE
     ]
+    found += _stops(state)
     found += [Planned(d.at_ms - MARGIN_MS, d.at_ms + (d.rto_ms or 0) + 60_000, f"drill {d.name}") for d in state.drills]
     since_ms = state.moves[0].started_at_ms if len(state.moves) >= MOVES_KEPT else 0
     return tuple(found), state.spec.objectives.availability or DEFAULT_PERCENT, "", since_ms
+
+
+def _stops(state: "ClusterState") -> "Iterator[Planned]":
+    """From each `hamailctl stop` to the start that has ended it."""
+    from hamail.probe.budget import Planned
+
+    for stop in (m for m in state.moves if m.trigger == "stop"):
+        starts = (m.started_at_ms for m in state.moves if m.group == stop.group and m.id > stop.id)
+        end_ms = next(starts, math.inf if state.group(stop.group).stopped else max(stop.stamps.values()))
+        words = f"{stop.actor} stopped {stop.group}" + (f": {stop.reason}" if stop.reason else "")
+        yield Planned(stop.started_at_ms - MARGIN_MS, end_ms + MARGIN_MS, words)
 
 
 def as_json(account: "Account", percent: str, known: str) -> dict[str, object]:

@@ -15,11 +15,13 @@ from hamail.cli.app import (
     pass_app,
     yes_option,
 )
-from hamail.cli.words import counted
+from hamail.cli.config_changes import activate, agrees, groups_in, interrupt_option, settle, with_groups_stopped
+from hamail.cli.words import counted, listed
 from hamail.control.api import GIVEN
 from hamail.model.reason import Reason
 
 FILE_BYTES_MAX = 512 * 1024
+RESTARTS = ("effect.needs_restart", "effect.needs_stop")
 
 
 @click.group(
@@ -100,19 +102,29 @@ def check(app: App, file: Path) -> None:
 @click.argument("file", type=click.Path(path_type=Path))
 @order_options
 @yes_option
+@interrupt_option
 @json_option
 @pass_app
-def apply(app: App, file: Path, reason: str, request: str, yes: bool) -> None:
-    """Make FILE the configuration of the whole cluster, after showing the changes and their effects."""
-    apply_source(app, read_file(app, file), str(file), reason, request, yes)
+def apply(app: App, file: Path, reason: str, request: str, yes: bool, interrupt: bool) -> None:
+    """Make FILE the configuration of the whole cluster, after showing the changes and their effects.
+
+    Changes that interrupt nothing take effect at once. For a restart or a stop you are asked separately; --yes does not
+    answer that question, --interrupt does.
+    """
+    apply_source(app, read_file(app, file), str(file), reason, request, yes, interrupt)
 
 
-def apply_source(app: App, source: str, name: str, reason: str, request: str, yes: bool) -> None:
+config.add_command(activate)
+
+
+def apply_source(app: App, source: str, name: str, reason: str, request: str, yes: bool, interrupt: bool) -> None:
     """`name`: of the text, for people. All nodes take it, or none. Of apply, rollback and edit."""
     from hamail.model.order_requests import ConfigRequest
 
     client = app.client
     expected: int | None = None  # a retry is not compared again: it may have been carried out already
+    causes: tuple[Reason, ...] = ()
+    restart: list[str] = []
     if not request:
         found = client.check_config(source)
         if found.problems:
@@ -129,13 +141,37 @@ def apply_source(app: App, source: str, name: str, reason: str, request: str, ye
         _show_changes(app, found.changes, f"revision {found.revision}")
         _show_effects(app, found.effects, found.effect_causes)
         _show_unknown(app, found.unknown)
-        expected = found.revision
+        expected, causes = found.revision, found.effect_causes
         app.confirm("Apply this to the whole cluster?", yes)
-    done = client.order(ConfigRequest(source=source, expected_revision=expected, reason=reason, request=request))
-    if app.json:
-        body = {"result": "done", "request": done.request, "revision": done.revision}
-        app.emit({"schema": JSON_SCHEMA, **body})
+        restart = _ask_to_interrupt(app, name, causes, yes, interrupt)
+    order = ConfigRequest(source=source, expected_revision=expected, reason=reason, request=request)
+    done = with_groups_stopped(app, groups_in(causes, "effect.group_stopped"), lambda: client.order(order))
     app.say(f"Applied as revision {done.revision}.", "bold green")
+    changed = groups_in(causes, "effect.started", "effect.retuned", *RESTARTS)
+    pending = settle(app, done, changed, restart, reason) if changed else []
+    for words in pending:
+        app.say(f"! {words}", "yellow")
+    if app.json:
+        body = {"result": "done", "request": done.request, "revision": done.revision, "pending": pending}
+        app.emit({"schema": JSON_SCHEMA, **body})
+
+
+def _ask_to_interrupt(app: App, name: str, causes: tuple[Reason, ...], yes: bool, interrupt: bool) -> list[str]:
+    """The groups whose resources may be restarted now. Ends the command if a group may not be stopped."""
+    removed = groups_in(causes, "effect.group_stopped")
+    if removed and not agrees(f"Stop and remove {listed(removed)}?", yes=yes, interrupt=interrupt):
+        ways = [f"{group} is running: add --interrupt, or first run hamailctl stop {group}" for group in removed]
+        app.end(Exit.REFUSED, f"{name} was not applied; nothing was changed", ways)
+    return [
+        group
+        for group in groups_in(causes, *RESTARTS)
+        if group not in groups_in(causes, "effect.after_maintenance")
+        and agrees(
+            f"Restart or stop these resources of {group} now? If not, they keep running as they are",
+            yes=yes,
+            interrupt=interrupt,
+        )
+    ]
 
 
 @config.command(epilog=examples("hamailctl config show > cluster.toml", "hamailctl config show --revision 3"))
@@ -183,4 +219,4 @@ def _show_effects(app: App, effects: tuple[str, ...], causes: tuple[Reason, ...]
     if effects:
         app.say("What that does:")
     for effect, cause in zip_longest(effects, causes):  # hamaild 0.1.0 sends no causes
-        app.say(f"  {effect}", "yellow" if cause and cause.values.get("less_safe") else "")
+        app.say(f"  {effect}", "yellow" if cause and (cause.values.get("less_safe") or cause.code in RESTARTS) else "")

@@ -56,6 +56,8 @@ def _steps(steps: tuple[Step, ...], facts: bool) -> Table:
 
 
 def _forecast(f: Forecast) -> RenderableType:
+    if f.stopped and f.phase == "idle":
+        return Text(f"{f.group} stays stopped: {f.then}", style="bold yellow")
     style = SERVICE_STYLE[f.service]
     lines = [Text(_headline(f), style=style)]
     grid = Table.grid(padding=(0, 2))
@@ -64,6 +66,7 @@ def _forecast(f: Forecast) -> RenderableType:
     for node, why in f.nodes.items():
         grid.add_row(f"  {node}", Text(why))
     lines_after = [Text(f"what then: {f.then}", style="bold")] if f.then else []
+    lines_after += [Text(f"later: {f.failback}")] if f.failback else []
     if f.trigger:
         evidence = f"; nobody holds it any more: {f.evidence}" if f.evidence else ""
         lines.append(Text(f"  set off by {f.trigger}{evidence}", style=DIM))

@@ -68,6 +68,9 @@ def _sentence(check: Check) -> str:
 def title(found: Preflight) -> str:
     if found.order in ("standby", "revocation"):
         return f"{found.order} of {found.node}"
+    if found.order in ("stop", "start"):
+        node = found.source or found.target
+        return f"{found.order} of {found.group}" + (f" on {node}" if node else "")
     if found.order == "ban":
         return f"ban of {found.group} from {found.node}"
     if found.order == "restart":

@@ -8,6 +8,7 @@ import click
 
 from hamail.cli.app import App, Exit, examples, json_option, order_options, pass_app, yes_option
 from hamail.cli.config import apply_source, config, read_file
+from hamail.cli.config_changes import interrupt_option
 from hamail.cli.words import moment
 from hamail.text.files import TextError, decode
 from hamail.wording import say
@@ -87,24 +88,26 @@ def history(app: App) -> None:
 @click.argument("revision", required=False, type=click.IntRange(min=1))
 @order_options
 @yes_option
+@interrupt_option
 @json_option
 @pass_app
-def rollback(app: App, revision: int | None, reason: str, request: str, yes: bool) -> None:
+def rollback(app: App, revision: int | None, reason: str, request: str, yes: bool, interrupt: bool) -> None:
     """Apply an earlier revision again, as a new one. Without REVISION: the one before the last change."""
     kept = app.client.revisions().revisions
     if revision is None and len(kept) < 2:
         app.end(Exit.REFUSED, "there is no earlier revision to go back to", ["hamailctl config history lists them"])
     wanted = kept[-2] if revision is None else _find(app, kept, revision)
     words = reason or f"back to revision {wanted.revision}"
-    apply_source(app, wanted.source, f"revision {wanted.revision}", words, request, yes)
+    apply_source(app, wanted.source, f"revision {wanted.revision}", words, request, yes, interrupt)
 
 
 @click.command(epilog=examples("hamailctl config edit", "EDITOR=nano hamailctl config edit"))
 @order_options
 @yes_option
+@interrupt_option
 @json_option
 @pass_app
-def edit(app: App, reason: str, request: str, yes: bool) -> None:
+def edit(app: App, reason: str, request: str, yes: bool, interrupt: bool) -> None:
     """Edit what is applied in your editor ($EDITOR), check it, and apply it after showing what changes.
 
     If there are problems, you can edit the file again. It is applied completely or not at all.
@@ -125,7 +128,7 @@ def edit(app: App, reason: str, request: str, yes: bool) -> None:
         except TextError as error:
             problems = (f"what you wrote {error}",)
         if not problems:
-            apply_source(app, text, "what you wrote", reason, request, yes)
+            apply_source(app, text, "what you wrote", reason, request, yes, interrupt)
             return
         for problem in problems:
             click.echo(f"  - {problem}", err=True)

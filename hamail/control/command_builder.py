@@ -44,6 +44,8 @@ def check_form(body: r.AnyOrder) -> None:
             raise errors.bad_request(f"at_ms and in_ms: {NUMBER_MAX} at most")
         case r.CancelRequest() if not 0 < body.order <= NUMBER_MAX:
             raise errors.bad_request(f"order: a number from 1 to {NUMBER_MAX}")
+        case r.ActivateRequest() if not 0 <= (body.expected_revision or 0) <= NUMBER_MAX:
+            raise errors.bad_request(f"expected_revision: a number from 1 to {NUMBER_MAX}")
         case r.HandsOffRequest() if bool(body.group) == bool(body.node):
             raise errors.bad_request("name either a group or a node")
         case r.HandsOffRequest() | r.BanRequest():
@@ -74,6 +76,8 @@ class CommandBuilder:
                 refuse(found, body.force, reason("order.no_restart", subject=body.resource or body.group), head)
                 epoch = state.group(body.group).epoch
                 return c.RequestRestart(**head, group=body.group, resource=body.resource, expected_epoch=epoch)
+            case r.StopRequest() | r.StartRequest() | r.ActivateRequest():
+                return self._of_group(body)
             case r.ScheduleRequest():
                 name, target = group(body.group), None if body.to is None else node(body.to)
                 due_ms = body.at_ms or head["at_ms"] + body.in_ms
@@ -141,6 +145,19 @@ class CommandBuilder:
         assert found.target is not None, "a preflight without a target refuses"
         command = c.RequestMove if planned else c.RequestFailover
         return command(**self._head, group=group, target=found.target, expected_epoch=self._state.group(group).epoch)
+
+    def _of_group(self, body: r.StopRequest | r.StartRequest | r.ActivateRequest) -> AnyCommand:
+        head, group = self._head, known_group(self._state, body.group)
+        if isinstance(body, r.ActivateRequest):
+            revision = body.expected_revision or self._state.config.revision
+            return c.RequestActivation(**head, group=group, expected_revision=revision)
+        if isinstance(body, r.StopRequest):
+            refuse(self._preflight(body, group=group), body.force, reason("order.no_stop", group=group), head)
+            return c.RequestStop(**head, group=group)
+        refuse(self._preflight(body, group=group, to=body.to), body.force, reason("order.no_start", group=group), head)
+        term = self._state.group(group).stopped
+        assert term is not None, "the preflight refuses a group that is not stopped"
+        return c.RequestStart(**head, group=group, since=term.since, target=body.to)
 
     def _standby(self, body: r.StandbyRequest) -> AnyCommand:
         node = known_node(self._state, body.node)

@@ -234,6 +234,8 @@ class Executor:
                 self._drivers[handle] = GroupDriver(
                     group, context, self._tools, partial(self._observed, handle), copies
                 )
+            case fx.Redefine(handle, group):
+                self._drivers[handle].redefine(group)
             case fx.Close(handle):
                 self._drivers.pop(handle).close()
             case fx.Monitor(handle):

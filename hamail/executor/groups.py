@@ -40,11 +40,14 @@ class GroupDriver:
         self._tools = tools
         self._report = report
         self._copies = copies or {}
+        self._agents: dict[str, tuple[Path, Metadata]] = {}  # those that were checked
 
     async def perform(self, action: fx.GroupAction[Any]) -> object:
         match action:
             case fx.Load():
                 return await self._load()
+            case fx.Check():
+                return await self._check(action.resources)
             case fx.Find():
                 return await self._find()
             case fx.FindRunning():
@@ -117,16 +120,32 @@ class GroupDriver:
         probes = await asyncio.gather(*(r.probe() for r in able))
         return frozenset(r.spec.name for r, p in zip(able, probes, strict=True) if runs(p) and not unclear(r.spec))
 
-    async def _load(self) -> str:
-        loaded = {}
+    async def _check(self, specs: Iterable[ResourceSpec]) -> str:
         try:
-            for spec in self.spec.resources:
+            for spec in specs:
                 metadata = await self._tools.agents.check(spec)
-                loaded[spec.name] = self._resource(spec, self._tools.agents.locate(spec.agent), metadata)
+                self._agents[spec.agent] = (self._tools.agents.locate(spec.agent), metadata)
         except AgentError as error:
             return str(error)
-        self.resources = loaded
         return ""
+
+    async def _load(self) -> str:
+        if problem := await self._check(self.spec.resources):
+            return problem
+        self.resources = {spec.name: self._resource(spec, *self._agents[spec.agent]) for spec in self.spec.resources}
+        return ""
+
+    def redefine(self, group: GroupSpec) -> None:
+        self.spec, self._context = group, self._context.with_mounts(group)
+        before, self.resources = self.resources, {}
+        for spec in group.resources:
+            if spec.name in before and before[spec.name].state is not State.DOWN:
+                self.resources[spec.name] = before.pop(spec.name)
+                self.resources[spec.name].retune(spec)
+            else:
+                self.resources[spec.name] = self._resource(spec, *self._agents[spec.agent])
+        for resource in before.values():
+            resource.close()
 
     def _resource(self, spec: ResourceSpec, path: Path, metadata: Metadata) -> Resource:
         kind = Resource if spec.replication is None else Promotable

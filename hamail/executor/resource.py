@@ -334,6 +334,11 @@ class Resource:
     def addresses(self) -> frozenset[str]:
         return self._addresses
 
+    def retune(self, spec: ResourceSpec) -> None:
+        """It is still the same thing, with other times or more addresses."""
+        self.spec, self._addresses = spec, addresses_of(spec)
+        self._interval_ms = max(MONITOR_INTERVAL_MIN_MS, spec.monitor_interval_ms)
+
     def close(self) -> None:
         """Forget it without touching what runs."""
         self.end_monitoring()

@@ -27,14 +27,23 @@ from hamail.executor.agents import (
 from hamail.executor.kinds import Kind, is_own, kind_of, parts_of
 from hamail.executor.processes import Finished, Job, members
 from hamail.executor.resource import Tools
-from hamail.model.actions import AnyNotice, AnyRequest, CleanUp, Prepare, RestartResource, StartGroup, StopGroup
+from hamail.model.actions import (
+    AnyNotice,
+    AnyRequest,
+    ChangeGroup,
+    CleanUp,
+    Prepare,
+    RestartResource,
+    StartGroup,
+    StopGroup,
+)
 from hamail.model.ids import GroupName, ResourceName
 from hamail.model.spare import FOLDERS, OUTSIDE, CheckSpare, SpareChecked, SpareFault
 from hamail.model.spec import GroupSpec, ResourceSpec
 from hamail.ocf.space import DISK_BYTES_MIN, DISK_FILES_MIN, DISKS
 from hamail.tasks import Supervisor
 
-GOES_FIRST = (StartGroup, Prepare, StopGroup, RestartResource, CleanUp)
+GOES_FIRST = (StartGroup, Prepare, StopGroup, RestartResource, ChangeGroup, CleanUp)
 SPARE = "spare"  # the evidence that an agent is told instead of one
 GROUPS_MAX = 64
 ACTION_TIMEOUT_MS = 10_000  # an agent that takes longer is late

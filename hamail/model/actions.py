@@ -25,7 +25,7 @@ from hamail.model.machine import MachineFacts
 from hamail.model.request import Notice as Notice
 from hamail.model.request import Request as Request
 from hamail.model.spare import CheckSpare, SpareChecked
-from hamail.model.spec import GroupSpec
+from hamail.model.spec import GroupSpec, ResourceSpec
 from hamail.model.state import Evidence, Incarnation
 from hamail.model.trouble import Trouble
 
@@ -47,6 +47,8 @@ class CleanUp(Request, frozen=True, kw_only=True, tag="clean_up"):
 
     Ends with `Cleaned`.
     """
+
+    only: tuple[GroupName, ...] = ()  # after the boot hold: just these groups
 
 
 class Prepare(Request, frozen=True, kw_only=True, tag="prepare"):
@@ -98,6 +100,18 @@ class RestartResource(Request, frozen=True, kw_only=True, tag="restart_resource"
     resource: ResourceName
 
 
+class ChangeGroup(Request, frozen=True, kw_only=True, tag="change_group"):
+    """Run the resources of `group` from now on, as far as that interrupts only those in `restart`.
+
+    Ends with `GroupChanged`, unless another change is under way. Each order is carried out once.
+    """
+
+    group: GroupSpec
+    epoch: Epoch
+    order: LogIndex
+    restart: tuple[ResourceName, ...] = ()
+
+
 class Maintain(Request, frozen=True, kw_only=True, tag="maintain"):
     """On: deadlines are suspended, nothing is started, stopped, restarted or policed."""
 
@@ -145,6 +159,7 @@ AnyRequest: TypeAlias = (
     | Extend
     | StopGroup
     | RestartResource
+    | ChangeGroup
     | RunFence
     | CheckFence
     | Practise
@@ -185,6 +200,7 @@ class Welcome(Notice, frozen=True, kw_only=True, tag="welcome"):
     maintenance: bool = False
     outlets: bool = False  # it knows nodes with several plugs, and SwitchOn; the version before did not
     copies: bool = False  # it knows replicated resources
+    changes: bool = False  # it knows ChangeGroup, and `only` of CleanUp
 
 
 class WatchdogChanged(Notice, frozen=True, kw_only=True, tag="watchdog_changed"):
@@ -298,6 +314,16 @@ class ResourceRestarted(Notice, frozen=True, kw_only=True, tag="resource_restart
     shared: bool = False
 
 
+class GroupChanged(Notice, frozen=True, kw_only=True, tag="group_changed"):
+    """`problem`: why something was taken back, or does not run."""
+
+    group: GroupName
+    epoch: Epoch
+    order: LogIndex
+    running: tuple[ResourceSpec, ...]
+    problem: str = ""
+
+
 class DeadlinePassed(Notice, frozen=True, kw_only=True, tag="deadline_passed"):
     """The dead-man's switch stops the group now; `GroupDown` or `GroupStopFailed` follows."""
 
@@ -343,6 +369,7 @@ AnyNotice: TypeAlias = (
     | ResourceDegraded
     | Remark
     | ResourceRestarted
+    | GroupChanged
     | DeadlinePassed
     | FenceResult
     | FenceChecked

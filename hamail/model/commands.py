@@ -26,6 +26,11 @@ from hamail.model.fence_commands import FenceConfirmed as FenceConfirmed
 from hamail.model.fence_commands import FenceDone as FenceDone
 from hamail.model.fence_commands import OrderFence as OrderFence
 from hamail.model.fence_commands import RequestFence as RequestFence
+from hamail.model.group_commands import ChangeEnded as ChangeEnded
+from hamail.model.group_commands import Failback as Failback
+from hamail.model.group_commands import RequestActivation as RequestActivation
+from hamail.model.group_commands import RequestStart as RequestStart
+from hamail.model.group_commands import RequestStop as RequestStop
 from hamail.model.ids import Epoch, GroupName, LogIndex, NodeName, ResourceName
 from hamail.model.orders import Lapse as Lapse
 from hamail.model.policy_commands import Expire as Expire
@@ -361,6 +366,11 @@ AnyCommand: TypeAlias = (
     | ChangeNodes
     | GiveVote
     | VotersSeen
+    | ChangeEnded
+    | Failback
+    | RequestActivation
+    | RequestStart
+    | RequestStop
 )
 
 

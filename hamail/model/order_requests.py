@@ -180,6 +180,24 @@ class NodeRequest(Request, frozen=True, kw_only=True):
     force: bool = False
 
 
+class StopRequest(Request, frozen=True, kw_only=True):
+    group: GroupName
+    force: bool = False  # also when the preflight warns
+
+
+class StartRequest(Request, frozen=True, kw_only=True):
+    group: GroupName
+    to: NodeName | None = None  # None: where it last ran, if possible
+    force: bool = False  # also when the preflight warns
+
+
+class ActivateRequest(Request, frozen=True, kw_only=True):
+    """Restart or stop the resources of the group that still run with an earlier configuration."""
+
+    group: GroupName
+    expected_revision: int | None = None  # None: whatever is applied now
+
+
 AnyOrder: TypeAlias = (
     MoveRequest
     | NodeRequest
@@ -205,4 +223,7 @@ AnyOrder: TypeAlias = (
     | BackupRequest
     | IncidentRequest
     | CopyRequest
+    | StopRequest
+    | StartRequest
+    | ActivateRequest
 )

@@ -5,7 +5,8 @@ from enum import StrEnum
 from msgspec import Struct
 
 from hamail.model.ids import Epoch, GroupName, LogIndex, NodeName, RequestId, ResourceName
-from hamail.model.reason import Text
+from hamail.model.reason import Reason, Text
+from hamail.model.spec import ResourceSpec
 
 SCHEDULED_MAX = 20  # moves that wait for their time
 
@@ -30,6 +31,16 @@ class RestartOrder(Struct, frozen=True, kw_only=True):
     actor: str = ""
     reason: Text = ""
     ordered_at_ms: int = 0
+
+
+class Changes(Struct, frozen=True, kw_only=True):
+    """The owner of a group runs other resources than those that are configured."""
+
+    running: tuple[ResourceSpec, ...]
+    order: LogIndex = 0  # the owner has yet to act on this entry; 0: it has done what it could
+    restart: tuple[ResourceName, ...] = ()  # what it may interrupt for that
+    problem: Text = ""  # why the last order was not carried out in full
+    problem_cause: Reason | None = None
 
 
 class ScheduledMove(Struct, frozen=True, kw_only=True):

@@ -56,6 +56,11 @@ class Forecast(Struct, frozen=True, kw_only=True):
     estimated_from: int  # starts of the past that are in the records
     node_causes: dict[NodeName, Reason] = {}  # `nodes` as codes
     then_cause: Reason | None = None
+    failback: str = (
+        ""  # whether it later moves to a node that it prefers; "" if there is none, or nothing is configured
+    )
+    failback_cause: Reason | None = None
+    stopped: bool = False  # by an administrator
 
 
 class Plan(Struct, frozen=True, kw_only=True):

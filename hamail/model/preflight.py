@@ -34,7 +34,7 @@ class PhaseBudget(Struct, frozen=True, kw_only=True):
 
 
 class PreflightAsk(Struct, frozen=True, kw_only=True):
-    order: str  # switchover | failover | standby | restart | ban
+    order: str  # switchover | failover | standby | restart | ban | stop | start
     group: GroupName = ""  # all but standby
     node: NodeName = ""  # standby
     to: NodeName | None = None  # switchover, failover; None: the best node. ban: from which node
@@ -42,7 +42,7 @@ class PreflightAsk(Struct, frozen=True, kw_only=True):
 
 
 class Preflight(Struct, frozen=True, kw_only=True):
-    order: str  # switchover | failover | standby | restart | ban | revocation
+    order: str  # switchover | failover | standby | restart | ban | stop | start | revocation
     group: GroupName = ""  # standby, revocation: ""
     node: NodeName = ""  # standby, revocation, ban: the node
     resource: ResourceName = ""  # restart: "" for every one

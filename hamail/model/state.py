@@ -12,7 +12,8 @@ from hamail.model.copies import Copy
 from hamail.model.drills import AuditHead, DrillOrder, DrillRecord, Incident
 from hamail.model.edition import Edition
 from hamail.model.ids import DeviceName, Epoch, GroupName, LogIndex, NodeName, RequestId, ResourceName
-from hamail.model.orders import RestartOrder, ScheduledMove
+from hamail.model.orders import Changes, RestartOrder, ScheduledMove
+from hamail.model.placement import Placed
 from hamail.model.power import Cut, PowerOn, Refuted, Said
 from hamail.model.reason import Reason, Text
 from hamail.model.roster import Roster
@@ -70,6 +71,9 @@ class Trigger(StrEnum):
     BAN = "ban"
     LEFT = "node shut down in order"
     EXECUTOR_STOPPED = "executor stopped"
+    STOP = "stop"
+    START = "start"
+    FAILBACK = "failback"
 
 
 class Incarnation(Struct, frozen=True):
@@ -178,7 +182,7 @@ class GroupState(Struct, frozen=True, kw_only=True):
     stuck: bool = False  # the owner has said that it could not stop the group
     failed_on: tuple[NodeName, ...] = ()  # it failed here during the open move; lifted by `clear` and `retry`
     retries: int = 0  # since it last ran: the pause before the next one grows with them
-    changed_at: LogIndex = 0  # configuration that added it, or its resources, to a cluster that had already started
+    changed_at: LogIndex = 0  # it or a resource was added, or it was started after a stop: its nodes clean up first
     bans: dict[NodeName, Term] = {}  # nodes that may not be given this group
     maintenance: Term | None = None  # watched, but not acted upon; the dead-man's switch stays in force
     failovers: tuple[int, ...] = ()  # when a failure has moved it to another node, newest last
@@ -188,6 +192,9 @@ class GroupState(Struct, frozen=True, kw_only=True):
     restart: RestartOrder | None = None  # an operator's order that the owner carries out in place
     alone: Term | None = None  # its owner is not heard, and keeps it: nobody could take over (`reason` says why)
     copies: dict[ResourceName, dict[NodeName, Copy]] = {}  # of its replicated resources
+    stopped: Term | None = None  # by an administrator: nobody is given it
+    changes: Changes | None = None
+    placed: Placed | None = None
     sentence: Text = ""  # the last transition
     cause: Reason | None = None
     since_ms: int = 0  # wall clock, for display only

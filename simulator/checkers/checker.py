@@ -24,6 +24,7 @@ from simulator.checkers.hands_off import HandsOff
 from simulator.checkers.harm import Harm
 from simulator.checkers.hearing import Hearing
 from simulator.checkers.members import Members
+from simulator.checkers.orders import Orders
 from simulator.checkers.outages import Outages
 from simulator.checkers.status import Status
 from simulator.checkers.terms import Terms
@@ -56,6 +57,7 @@ class Checker:
         self.terms = Terms(self)
         self.outages = Outages(self)
         self.copies = Copies(self)
+        self.orders = Orders(self)
         self._finding: Violation | None = None
 
     # ---- findings -----------------------------------------------------------------------------------------------
@@ -96,6 +98,7 @@ class Checker:
         self.audit.placed(machine, group, name, thing)
         self.members.placed(machine, group)
         self.outages.placed(machine, group)
+        self.orders.placed(machine, group, name, thing)
 
     def taken(self, machine: "Machine", group: GroupName, name: ResourceName, thing: "Thing", end: "End") -> None:
         self.active.taken(machine, group, name, thing, end)
@@ -136,6 +139,7 @@ class Checker:
         self.terms.committed(before, command)
         self.outages.committed(command, state)
         self.copies.committed(before, command)
+        self.orders.committed(before, command, state)
         match command:
             case c.Grant():
                 self.grants.granted(before, command, index)

@@ -1,5 +1,6 @@
 """What a configuration must obey beyond its shape. Each rule notes every breach with its place and reason."""
 
+from hamail.config import placement
 from hamail.config.problem import Problems
 from hamail.config.rules import addresses, cluster, fencing, groups, limits, protection, replication, typography
 from hamail.config.rules.gateway import outside
@@ -19,6 +20,7 @@ RULES = (
     groups.order,
     groups.parameters,
     groups.shared_devices,
+    placement.other_groups,
     replication.resources,
     protection.shared_storage,
     protection.requirement,
@@ -27,7 +29,7 @@ RULES = (
 )
 
 # Versions before have accepted what these refuse. A cluster that has it must still start after an upgrade.
-RULES_FOR_NEW = (fencing.proofs, replication.drbd_devices, limits.sizes, typography.quotes)
+RULES_FOR_NEW = (fencing.proofs, replication.drbd_devices, limits.sizes, typography.quotes, placement.zones)
 
 
 def check(spec: ClusterSpec, problems: Problems) -> None:

@@ -4,6 +4,8 @@ The coordinator is today's leader of the log. It is no authority: every proposal
 epoch it was made for, so two nodes that both believe to be coordinator can do no harm.
 """
 
+from msgspec.structs import replace
+
 from hamail.core.decide import decision_facts, expiry, no_successor, phase_limits, placement, power_back
 from hamail.core.decide.facts import Facts
 from hamail.core.decide.log_lag import lost, stuck
@@ -27,8 +29,12 @@ def decide(state: ClusterState, facts: Facts, t: Timings) -> tuple[c.AnyCommand,
     if state.maintenance.on:
         return tuple(result)
     fences: set[NodeName] = set()  # every group of a lost node asks for the same one
+    ahead = state  # with the grants of this turn, which the wishes of the next group go by
     for name in sorted(state.spec.groups):
-        for command in _for_group(state, facts, name, t):
+        for command in _for_group(ahead, facts, name, t):
+            if isinstance(command, c.Grant) and state.spec.placement:
+                granted = replace(state.group(name), owner=command.node, target=None)
+                ahead = replace(ahead, groups={**ahead.groups, name: granted})
             if isinstance(command, c.OrderFence):
                 if command.target in fences:
                     continue
@@ -126,7 +132,7 @@ def _grant(state: ClusterState, facts: Facts, name: GroupName, g: GroupState) ->
     if node is None:
         due = facts.retry_in_ms.get(name) == 0
         return [c.Retry(at_ms=facts.at_ms, group=name, expected_epoch=g.epoch)] if due else []
-    preferred = state.spec.groups[name].nodes[0]
+    preferred = placement.preferred(state, name)[0]
     cold = g.evidence in (Evidence.NEVER_OWNED, Evidence.REJOINED) and g.trigger is not Trigger.CLEARED
     could_come = preferred not in g.failed_on and not state.node(preferred).standby
     if cold and node != preferred and could_come and not facts.settled:

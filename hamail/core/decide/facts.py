@@ -23,6 +23,8 @@ class Facts(Struct, frozen=True, kw_only=True):
     fence_open_ms: dict[NodeName, int] = {}  # for how long this node has seen the open fence order of the node
     power_open_ms: dict[NodeName, int] = {}  # the same for the order to switch the node on again
     power_retry_at_ns: dict[NodeName, int] = {}  # do not try again to switch it on before
+    steady_ms: dict[tuple[GroupName, NodeName], int] = {}  # for how long the node could have taken the group back
+    utc_offsets_s: dict[str, int] = {}  # of the time zones of failback windows, as far as this node knows them
 
     def node(self, name: NodeName) -> NodeFacts:
         return self.nodes.get(name) or NodeFacts()

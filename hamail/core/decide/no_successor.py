@@ -12,6 +12,7 @@ orders the failover. The same holds for an owner that is heard, but cannot prove
 from hamail.core.decide import placement
 from hamail.core.decide.facts import Facts
 from hamail.core.state.evidence_rules import HELD, asked, is_alone
+from hamail.core.state.vetoes import stopped
 from hamail.model import power_commands as pc
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.reason import Reason, reason
@@ -30,6 +31,8 @@ def successors(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Nod
 def wanted(state: ClusterState, facts: Facts, group: GroupName) -> bool:
     """Is there a reason to make certain that the owner is out?"""
     g = state.group(group)
+    if g.stopped is not None and g.owner is not None and facts.node(g.owner).suspected:
+        return True  # whoever stops a group relies on it being off
     others = (*successors(state, facts, group), *_again(state, facts, group))
     return asked(g) or any(n == g.target or group not in facts.node(n).unable for n in others)
 
@@ -56,6 +59,8 @@ def _again(state: ClusterState, facts: Facts, group: GroupName) -> list[NodeName
 def kept_by_all(state: ClusterState, facts: Facts, group: GroupName) -> Reason:
     """Why no other node could take over."""
     owner, listed = state.group(group).owner, state.spec.groups[group].nodes
+    if by_order := stopped(group, state.group(group)):
+        return by_order
     others = [x for x in placement.candidates(state, facts, group) if x.node != owner and x.node in listed]
     if not others:
         return reason("alone.only_node")

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from hamail.core.decide import copy_vetoes
 from hamail.core.decide.facts import Facts
-from hamail.core.state import copy_rules, evidence_rules, failure_policy, vetoes
+from hamail.core.state import copy_rules, evidence_rules, failure_policy, vetoes, wishes
 from hamail.core.state.decision_record import clip
 from hamail.core.state.evidence_rules import RUNNING
 from hamail.model.ids import GroupName, NodeName
@@ -106,7 +106,7 @@ def heard_of(facts: Facts, node: NodeName) -> bool:
 def candidates(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Rating, ...]:
     """All nodes of the cluster, best first. An ordered target comes first, then the order of preference."""
     g = state.group(group)
-    order = list(state.spec.groups[group].nodes)
+    order = preferred(state, group)
     order += [n for n in sorted(state.spec.nodes) if n not in order]
     if g.target in order:
         order.remove(g.target)
@@ -119,7 +119,7 @@ def candidates(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Rat
         ailing = facts.node(node).why
         if not why_not and worse:
             last.append(node)
-        cause = why_not or _good(state, group, node, worse, doubted, ailing)
+        cause = why_not or _with_wishes(state, group, node, _good(state, group, node, worse, doubted, ailing))
         soon = bool(why_not) and _soon(state, facts, group, node)
         told_doubt = doubted if soon or not why_not else ""
         unlinked = facts.node(node).unlinked.get(group, "")
@@ -129,6 +129,30 @@ def candidates(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Rat
             Rating(node=node, eligible=not why_not, cause=cause, doubt=told_doubt, soon=soon, unlinked=unlinked)
         )
     return tuple(sorted(result, key=lambda c: (not c.eligible, bool(c.doubt) and c.node != g.target, c.node in last)))
+
+
+def preferred(state: ClusterState, group: GroupName) -> list[NodeName]:
+    """The nodes of the group by its wishes. After a stop it starts where it last ran."""
+    order = wishes.preferred(state.spec, state.group, group)
+    return sorted(order, key=lambda node: not _ran_last(state, group, node))
+
+
+def _ran_last(state: ClusterState, group: GroupName, node: NodeName) -> bool:
+    g = state.group(group)
+    return g.trigger is Trigger.START and g.owner is None and g.former == node
+
+
+def _with_wishes(state: ClusterState, group: GroupName, node: NodeName, why: Reason) -> Reason:
+    if _ran_last(state, group, node):
+        return reason("candidate.ran_last", why=why, group=group)
+    if not state.spec.placement:
+        return why
+    there, apart = wishes.neighbours(state.spec, state.group, group, node), wishes.apart(state.spec, group)
+    if near := tuple(name for name in there if name in apart):
+        return reason("candidate.wish", why=why, wish=reason("wish.conflict", others=near, group=group))
+    if wishes.of(state.spec, group).spread:
+        return reason("candidate.wish", why=why, wish=reason("wish.load", count=len(there)))
+    return reason("candidate.wish", why=why, wish=reason("wish.apart", others=tuple(sorted(apart)))) if apart else why
 
 
 def doubt(facts: Facts, group: GroupName, node: NodeName) -> str:

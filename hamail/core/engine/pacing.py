@@ -60,6 +60,7 @@ class Pacer:
     def ticked(self, *, proposing: bool) -> None:
         """After a full tick. `proposing`: a proposal is under way or will be repeated."""
         self.full_ticks += 1
+        self.lead.steadiness.step()
         self.log_pause_ms = log_pause_ms(self.ctx)
         self.pace = Pace.BUSY if proposing else choose(self.ctx, self.local)
         if self.pace is Pace.IDLE:
@@ -120,7 +121,9 @@ def log_pause_ms(ctx: Context) -> int:
 
 
 def _all_active(ctx: Context) -> bool:
-    return all(ctx.state.group(name).phase is Phase.ACTIVE for name in ctx.state.spec.groups)
+    """Apart from those that an administrator has stopped."""
+    groups = map(ctx.state.group, ctx.state.spec.groups)
+    return all(g.phase is (Phase.ACTIVE if g.stopped is None else Phase.IDLE) for g in groups)
 
 
 def _under_way(ctx: Context) -> bool:

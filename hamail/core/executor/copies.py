@@ -1,5 +1,6 @@
 """Jobs on replicated resources besides their promotion and demotion. A copy needs no lease and has no deadline."""
 
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -8,9 +9,14 @@ from msgspec.structs import replace
 from hamail.core.executor import effects as fx
 from hamail.core.executor.group import Group
 from hamail.core.executor.jobs import Jobs
+from hamail.core.executor.memory import Memory
+from hamail.core.executor.page import KnownCopy
 from hamail.core.executor.resources import OpenResources, Resources
 from hamail.core.executor.scheduler import Scheduler, Task, wait
+from hamail.core.state.resource_changes import same_thing
+from hamail.model.actions import Stray
 from hamail.model.copy_actions import CopyJob, CopySeen, TendCopy
+from hamail.model.copy_reports import CopyTerms, Role
 from hamail.model.ids import GroupName, ResourceName
 from hamail.model.spec import GroupSpec
 
@@ -18,13 +24,15 @@ ON_PRIMARY = (CopyJob.MONITOR, CopyJob.REPLICATE)
 
 
 class Copies:
-    def __init__(self, run: Scheduler, jobs: Jobs, opened: OpenResources) -> None:
+    def __init__(self, run: Scheduler, jobs: Jobs, opened: OpenResources, memory: Memory) -> None:
+        self._memory = memory
+        self._retiring: dict[Task[None], str] = {}  # with their agents
         self._run = run
         self._jobs = jobs
         self._opened = opened
         self._tasks: dict[Task[fx.Tended], tuple[GroupName, ResourceName]] = {}
 
-    def begin(self, request: TendCopy, spec: GroupSpec | None, held: Group | None, *, maintenance: bool) -> str:
+    def begin(self, request: TendCopy, spec: GroupSpec | None, held: Group | None) -> str:
         """Returns why not, or "". A primary is looked after in maintenance too: its writes would hang otherwise."""
         spec = held.spec if held is not None else spec
         resource = next((r for r in spec.resources if r.name == request.resource), None) if spec else None
@@ -34,18 +42,61 @@ class Copies:
             return f"group {request.group} is {'held under another epoch' if held else 'not held'} here"
         if held is not None and (request.job not in ON_PRIMARY or held.in_emergency):
             return f"group {request.group} is {held.state} here"
-        if maintenance and request.job not in ON_PRIMARY:
+        if self._memory.maintenance and request.job not in ON_PRIMARY:
             return "maintenance is on: nothing is started or stopped"
         if refused := self._jobs.busy():
             return refused
         key = (request.group, request.resource)
-        before = [task for task, other in self._tasks.items() if other == key]
         alone = replace(spec, resources=(resource,))
+        before: list[Task[Any]] = [task for task, other in self._tasks.items() if other == key]
+        before += self.retiring(alone)
+        known = self._memory.copies.get(key)
+        if known is None or (known.spec != alone and known.spec.resources[0].agent == resource.agent):
+            self._memory.copies[key] = KnownCopy(spec=alone, terms=CopyTerms(nodes=request.terms.nodes))
+            self._memory.save()
         resources = held.resources if held is not None else self._opened.open(alone, 0, "")
         task = self._jobs.spawn(partial(self._tend, request, resources, before))
         task.callbacks.append(partial(self._ended, request, resources, task))
         self._tasks[task] = key
         return ""
+
+    def retire(self, configured: Mapping[GroupName, GroupSpec]) -> None:
+        """Stop the copies that the configuration no longer has. One that will not stop is tried again the next time."""
+        wanted = [(g.name, r) for g in configured.values() for r in g.resources if r.replication is not None]
+        for key, copy in list(self._memory.copies.items()) if not self._memory.maintenance else ():
+            old = copy.spec.resources[0]
+            if any((group, r.name, r.agent) == (*key, old.agent) for group, r in wanted):
+                continue
+            if any(same_thing(old, r) for _, r in wanted):  # it has only got another name
+                del self._memory.copies[key]
+                self._memory.save()
+                continue
+            before = [*self.retiring(copy.spec), *(task for task, other in self._tasks.items() if other == key)]
+            self._retiring = {task: agent for task, agent in self._retiring.items() if not task.done}
+            self._retiring[self._jobs.spawn(partial(self._retire, key, copy, before))] = old.agent
+
+    def retiring(self, spec: GroupSpec) -> list[Task[Any]]:
+        """What nothing of this group may overtake: the copy that is being stopped may be the same server."""
+        agents = {r.agent for r in spec.resources}
+        return [task for task, agent in self._retiring.items() if agent in agents and not task.done]
+
+    async def _retire(self, key: tuple[GroupName, ResourceName], copy: KnownCopy, before: list[Task[Any]]) -> None:
+        await wait(before)
+        if self._memory.copies.get(key) is not copy:
+            return
+        resources = self._opened.open(copy.spec, 0, "")
+        stop = TendCopy(id=0, group=key[0], resource=key[1], job=CopyJob.STOP, epoch=0, terms=copy.terms)
+        try:
+            done = await self._tend(stop, resources, [])
+        finally:
+            self._opened.close(resources)
+        if not done.problem and done.report is not None and done.report.role is Role.STOPPED:
+            self._run.log("info", f"the copy of {key[1]} of group {key[0]} is stopped: it is no longer configured")
+            self._memory.copies.pop(key, None)
+            self._memory.save()
+        else:
+            self._run.log("error", f"the copy of {key[1]} of group {key[0]} could not be stopped: {done.problem}")
+            self._run.tell(Stray(group=key[0], what=f"the copy of {key[1]}", removed=False))
 
     def give_way(self, group: GroupName) -> list[Task[Any]]:
         """Cancel the jobs of a group. Returns those that have yet to end."""
@@ -54,7 +105,7 @@ class Copies:
             self._run.cancel(task)
         return [task for task in tasks if not task.done]
 
-    async def _tend(self, request: TendCopy, resources: Resources, before: list[Task[fx.Tended]]) -> fx.Tended:
+    async def _tend(self, request: TendCopy, resources: Resources, before: list[Task[Any]]) -> fx.Tended:
         await wait(before)
         if not request.epoch and (problem := await resources.load()):
             return fx.Tended(None, problem)

@@ -14,7 +14,7 @@ from hamail.model.copy_actions import CopyJob
 from hamail.model.copy_reports import CopyReport, CopyTerms
 from hamail.model.ids import Epoch, ResourceName
 from hamail.model.kinds import Kind
-from hamail.model.spec import GroupSpec
+from hamail.model.spec import GroupSpec, ResourceSpec
 
 T = TypeVar("T")
 Level: TypeAlias = Literal["info", "warning", "error", "critical"]
@@ -60,6 +60,12 @@ class GroupAction(Action[T], frozen=True):
 
 class Load(GroupAction[str], frozen=True):
     """Check agents and parameters. Result: why they cannot be used, or "": then every resource is new and down."""
+
+
+class Check(GroupAction[str], frozen=True):
+    """Check agents and parameters ahead of a `Redefine`. Result: why they cannot be used, or ""."""
+
+    resources: tuple[ResourceSpec, ...]
 
 
 class Find(GroupAction[list[ResourceName]], frozen=True):
@@ -146,6 +152,13 @@ class Open(Struct, frozen=True):
     copies: dict[ResourceName, CopyTerms] = {}
 
 
+class Redefine(Struct, frozen=True):
+    """The group has these resources from now on; their agents were checked. Only what is down is replaced."""
+
+    handle: int
+    group: GroupSpec
+
+
 class Close(Struct, frozen=True):
     """Forget the resources without touching what runs."""
 
@@ -187,4 +200,4 @@ class Log(Struct, frozen=True):
     error: BaseException | None = None
 
 
-Effect: TypeAlias = Call | Cancel | Open | Close | Monitor | Arm | Tell | Answer | Finished | Log
+Effect: TypeAlias = Call | Cancel | Open | Redefine | Close | Monitor | Arm | Tell | Answer | Finished | Log

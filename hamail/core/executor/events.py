@@ -126,6 +126,7 @@ Order: TypeAlias = (
     | a.Extend
     | a.StopGroup
     | a.RestartResource
+    | a.ChangeGroup
     | a.Maintain
     | TendCopy
 )

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from hamail.core import ordering
 from hamail.core.executor import effects as fx
+from hamail.core.executor.changes import Changes, Save
 from hamail.core.executor.effects import Left
 from hamail.core.executor.events import Failure, State
 from hamail.core.executor.resources import Resources, in_words
@@ -16,6 +17,7 @@ from hamail.core.executor.scheduler import MS, Future, Procedure, Scheduler, Tas
 from hamail.model import actions as a
 from hamail.model.ids import Epoch, ResourceName
 from hamail.model.kinds import Kind, parts_of
+from hamail.model.spec import GroupSpec
 from hamail.model.state import Stamp
 
 EMERGENCY_BUDGET_MIN_MS = 100  # of the first try; each further one may take twice as long: there is no hurry left
@@ -32,12 +34,12 @@ class Group:
     """A group under one epoch. `ended` is called once it is verified that nothing of it is here any more."""
 
     def __init__(self, run: Scheduler, resources: Resources, ended: Callable[["Group"], None]) -> None:
-        self.spec = resources.spec
         self.epoch = resources.epoch
         self.state: Literal["starting", "up", "stopping", "stop_failed"] = "starting"
         self.known = False  # is everything of this group on this node either ours or stopped?
         self.resources = resources
         self.restarts = Restarts(run, resources, self._spawn)
+        self.changes = Changes(run, resources, self.restarts, self._spawn)
         self.up_notice: a.GroupUp | None = None
         self._run = run
         self._ended = ended
@@ -46,6 +48,11 @@ class Group:
         self._emergency_task: Task[None] | None = None
         self._stop_epoch = self.epoch  # under which the end of a stop is told
         self._failure_owed = False  # a stop was asked for, and its failure has not been told yet
+
+    @property
+    def spec(self) -> GroupSpec:
+        """As it runs."""
+        return self.resources.spec
 
     # ---- what is asked of it ----------------------------------------------------------------------------------------
 
@@ -77,6 +84,13 @@ class Group:
     def restart(self, name: ResourceName) -> str:
         """Returns why not; "" when it has begun."""
         return self.restarts.restart(name) if self.state == "up" else f"group {self.spec.name} is {self.state}"
+
+    def change(self, request: a.ChangeGroup, save: Save) -> str:
+        """Returns why not; "" when it has begun."""
+        if self.state != "up" or self.resources.hands_off:
+            return f"group {self.spec.name} is {'in maintenance' if self.resources.hands_off else self.state}"
+        self.changes.begin(request, save)
+        return ""
 
     def hands_off(self, on: bool) -> None:
         """Maintenance: monitor nothing. Afterwards presume that everything is up, and look at once."""

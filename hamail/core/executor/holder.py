@@ -43,7 +43,7 @@ class Holder:
         self._jobs = Jobs(self._run)
         self._open = OpenResources(self._run)
         self._leftovers = Leftovers(self._run, self._jobs, self._open, self.held, self.memory.swept)
-        self._copies = Copies(self._run, self._jobs, self._open)
+        self._copies = Copies(self._run, self._jobs, self._open, self.memory)
         self._config: LogIndex = 0  # the entry of the log that put `configured` into force
         self._unknown = "nobody has said yet which groups there are"  # why not all groups are known
         self._clean = False
@@ -111,6 +111,7 @@ class Holder:
             maintenance=self.memory.maintenance,
             outlets=True,
             copies=True,
+            changes=True,
         )
 
     # ---- jobs and news ----------------------------------------------------------------------------------------------
@@ -191,20 +192,19 @@ class Holder:
                 self._unknown = self._configure(request)
                 return self._unknown
             case a.CleanUp():
-                return self._clean_up()
+                return self._clean_up(request.only)
             case a.Prepare():
                 return self._prepare(request.group)
             case a.StartGroup():
                 return self._start_group(request)
             case a.StopGroup():
                 return self._stop_group(request)
-            case a.RestartResource():
-                return self._restart_resource(request)
+            case a.RestartResource() | a.ChangeGroup():
+                return self._in_place(request)
             case a.Maintain():
                 return self._maintain(request)
             case TendCopy():
-                spec, held = self.configured.get(request.group), self.held.get(request.group)
-                return self._copies.begin(request, spec, held, maintenance=self.memory.maintenance)
+                return self._copies.begin(request, self.configured.get(request.group), self.held.get(request.group))
 
     def _extend(self, request: a.Extend) -> str:
         return self.deadman.extend(request.group, request.epoch, request.soft_ns, request.hard_ns, self._run.now_ns)
@@ -216,6 +216,7 @@ class Holder:
         self.configured = {group.name: group for group in request.groups}
         self._config = request.config
         self._leftovers.reconfigure(self.configured)
+        self._copies.retire(self.configured)
         self._jobs.in_background(fx.WarmUp(tuple(sorted({r.agent for g in request.groups for r in g.resources}))))
         return ""
 
@@ -248,7 +249,9 @@ class Holder:
             else:
                 clean_first = self._leftovers.cleaned.pop(name, None) != request.group
                 earlier = [*self._leftovers.searches.get(name, ()), *self._copies.give_way(name)]
-                group.start(earlier, clean_first=clean_first, partly=request.partly)
+                group.start(
+                    earlier + self._copies.retiring(request.group), clean_first=clean_first, partly=request.partly
+                )
             self._run.emit(fx.Answer(request.id, problem and f"{problem}; nothing was started"))
 
         self.memory.save(saved)
@@ -305,12 +308,15 @@ class Holder:
         self._copies.give_way(group.spec.name)
         self._open.close(group.resources)
 
-    def _restart_resource(self, request: a.RestartResource) -> str:
-        held = self.held.get(request.group)
+    def _in_place(self, request: a.RestartResource | a.ChangeGroup) -> str:
+        name = request.group if isinstance(request, a.RestartResource) else request.group.name
+        held = self.held.get(name)
         if self.memory.maintenance:
             return "maintenance is on: nothing is restarted"
         if held is None or held.epoch != request.epoch:
-            return f"group {request.group} is not held under epoch {request.epoch}"
+            return f"group {name} is not held under epoch {request.epoch}"
+        if isinstance(request, a.ChangeGroup):
+            return refuse_group(request.group) or held.change(request, self.memory.save)
         return held.restart(request.resource)
 
     def _maintain(self, request: a.Maintain) -> str | None:
@@ -328,6 +334,8 @@ class Holder:
             self.deadman.suspend(on)
             for group in self.held.values():
                 group.hands_off(on)
+            if not self._unknown:
+                self._copies.retire(self.configured)
             if not on and self.memory.left:
                 self._stopping_left = self._jobs.spawn(self._stop_left)
             self._run.emit(fx.Answer(request.id, ""))
@@ -337,18 +345,19 @@ class Holder:
 
     # ---- leftovers --------------------------------------------------------------------------------------------------
 
-    def _clean_up(self) -> str:
+    def _clean_up(self, only: tuple[GroupName, ...]) -> str:
         if self.memory.maintenance:
             return "maintenance is on: nothing is stopped"
         if self._unknown:
             return f"what to look for is not known: {self._unknown}"
         if self._cleaning is None or self._cleaning.done:  # else the end of that one will be told
-            self._cleaning = self._jobs.spawn(self._clean_all)
+            self._cleaning = self._jobs.spawn(partial(self._clean_all, only if self._clean else ()))
         return ""
 
-    async def _clean_all(self) -> None:
+    async def _clean_all(self, only: tuple[GroupName, ...]) -> None:
         """The boot hold. Once it is over, leftovers of a changed group do not bring it back."""
         config, specs = self._config, [spec for name, spec in self.configured.items() if name not in self.held]
+        specs = [spec for spec in specs if spec.name in only or not only]
         tasks = [self._jobs.spawn(partial(self._leftovers.clean, spec)) for spec in specs]
         left = [words for task in tasks if (words := await task)]
         ending = self._stopping or self._resetting

@@ -22,6 +22,7 @@ class Memory:
         self.reset_pending = page.reset_pending  # why the watchdog must not be fed any more
         self.epochs = page.epochs | {held.spec.name: held.epoch for held in page.groups}
         self.left = page.groups  # by the executor before this one, and not verified stopped yet
+        self.copies = {(copy.spec.name, copy.spec.resources[0].name): copy for copy in page.copies}
         self.stale = False  # the ledger does not say what it should
         self._run = run
         self._incarnation = incarnation
@@ -69,6 +70,7 @@ class Memory:
             cluster=self.cluster,
             groups=groups + tuple(held for held in self.left if held.spec.name not in self._held),
             epochs=dict(self.epochs),
+            copies=tuple(self.copies.values()),
             maintenance=self.maintenance,
             reset_pending=self.reset_pending,
         )

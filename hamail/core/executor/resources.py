@@ -2,20 +2,24 @@
 
 from collections.abc import Collection, Iterable
 
+from msgspec.structs import replace
+
 from hamail.core import ordering
 from hamail.core.executor import effects as fx
 from hamail.core.executor import events as ev
 from hamail.core.executor.effects import Left
 from hamail.core.executor.events import Failure, State
-from hamail.core.executor.scheduler import Future, Scheduler, first
+from hamail.core.executor.scheduler import MS, Future, Scheduler, first
 from hamail.model import actions as a
 from hamail.model.copy_reports import CopyTerms
 from hamail.model.ids import Epoch, ResourceName
 from hamail.model.kinds import Kind, kind_of
-from hamail.model.spec import GroupSpec
+from hamail.model.spec import GroupSpec, ResourceSpec
 from hamail.model.trouble import Trouble
 
 Terms = dict[ResourceName, CopyTerms]
+TRIAL_MS = 300_000  # until a resource that was added to a running group has been up for so long, it moves nothing
+ON_TRIAL = "it was added recently, so its group does not move for it"
 
 
 class Resources:
@@ -29,8 +33,29 @@ class Resources:
         self.troubles: dict[ResourceName, Trouble] = {}
         self.told_failed: set[ResourceName] = set()  # hamaild sees to their repair
         self.hands_off = False  # maintenance: nothing is monitored, and failures only go to the log
+        self.on_trial: dict[ResourceName, int] = {}  # since when each has been in its state
+        self.dropped: set[ResourceName] = set()  # by a change: hamaild may not have heard of that yet
         self._run = run
         run.emit(fx.Open(self.handle, spec, epoch, evidence, copies))
+
+    def redefine(self, specs: tuple[ResourceSpec, ...]) -> None:
+        """Whatever goes, or becomes something else, must be down."""
+        self.spec = replace(self.spec, resources=specs)
+        self.dropped = (self.dropped | self.specs.keys()) - {r.name for r in specs}
+        self.specs = {r.name: r for r in specs}
+        self.kinds = {r.name: kind_of(r) for r in specs}
+        self.states = {name: self.states.get(name, State.DOWN) for name in self.specs}
+        self.troubles = {name: trouble for name, trouble in self.troubles.items() if name in self.specs}
+        self.on_trial = {name: at_ns for name, at_ns in self.on_trial.items() if name in self.specs}
+        self.told_failed &= self.specs.keys()
+        self._run.emit(fx.Redefine(self.handle, self.spec))
+
+    def _judge_trial(self, name: ResourceName) -> None:
+        """Call before its state changes, or when systemd has restarted it."""
+        since_ns = self.on_trial.pop(name, None)
+        passed = since_ns and self.states[name] is State.UP and self._run.now_ns - since_ns >= TRIAL_MS * MS
+        if since_ns is not None and not passed:
+            self.on_trial[name] = self._run.now_ns
 
     def begun(self) -> list[ResourceName]:
         return [name for name, state in self.states.items() if state is not State.DOWN]
@@ -112,8 +137,11 @@ class Resources:
 
     def observe(self, name: ResourceName, news: ev.News) -> None:
         run, group, epoch = self._run, self.spec.name, self.epoch
+        if name in self.dropped:
+            return
         match news:
             case ev.Changed(state):
+                self._judge_trial(name)
                 self.states[name] = state
                 if state is State.UP:
                     self.told_failed.discard(name)
@@ -128,8 +156,10 @@ class Resources:
                 self._degraded(name, trouble)
             case ev.Mended(why):
                 run.log("warning", f"{name} of group {group} had failed: {why}")
+                self._judge_trial(name)
+                mended = a.ResourceRestarted(group=group, epoch=epoch, resource=name, ok=True, detail=why)
                 if not self.hands_off:
-                    run.tell(a.ResourceRestarted(group=group, epoch=epoch, resource=name, ok=True, detail=why))
+                    run.tell(replace(mended, shared=name in self.on_trial))
             case ev.Progressed(text):
                 run.log("info", f"{name} of group {group} is still starting: {text}")
                 trouble = Trouble(text=text, cause="starting", shared=True, since_ms=run.wall_ms)
@@ -149,8 +179,14 @@ class Resources:
         if not self.hands_off:
             self._run.tell(a.ResourceDegraded(group=group, epoch=self.epoch, resource=name, trouble=trouble))
 
+    def weighed(self, failure: Failure, name: ResourceName) -> Failure:
+        """A failure of `name` on trial counts as one that every node would have."""
+        if name not in self.on_trial or failure.shared:
+            return failure
+        return replace(failure, shared=True, detail=f"{failure.detail} ({ON_TRIAL})")
+
     def tell_failed(self, failure: Failure) -> None:
-        group = self.spec.name
+        group, failure = self.spec.name, self.weighed(failure, failure.resource)
         self._run.log("warning", f"resource {failure.resource} of group {group} has failed: {failure.detail}")
         if not self.hands_off:
             self.told_failed.add(failure.resource)

@@ -31,18 +31,20 @@ class Restarts:
         self._spawn = spawn
         self._tasks: dict[ResourceName, Task[None]] = {}
         self._hopeless: dict[ResourceName, bool] = {}  # its last restart has failed
+        self.change: tuple[Task[None], frozenset[ResourceName]] | None = None  # under way, and whom it concerns
 
     def under_way(self) -> dict[ResourceName, Task[None]]:
         return {name: task for name, task in self._tasks.items() if not task.done}
 
     def restart(self, name: ResourceName) -> str:
         """Returns why not; "" when it has begun."""
-        if name not in self._resources.states:
+        if name not in self._resources.states and name not in self._resources.dropped:
             return f"group {self._resources.spec.name} has no resource {name}"
         if name in self.under_way():
             return f"{name} is being restarted already"
         related = {*self._below(name), *self._above(name)}
         before = [task for other, task in self.under_way().items() if other in related]
+        before += [self.change[0]] if self.change is not None and name in self.change[1] else []
         self._begin(name, partial(self._restart, name, before))
         return ""
 
@@ -57,7 +59,7 @@ class Restarts:
         Not those that wait for a failed one: its repair starts them, or they are reported once it is up.
         """
         resources = self._resources
-        if resources.hands_off or self.under_way().keys() - {ended}:
+        if resources.hands_off or self.change is not None or self.under_way().keys() - {ended}:
             return
         seen_to = resources.left_out(name for name in resources.told_failed if not self._is_up(name))
         left = [n for n, state in resources.states.items() if state in (State.DOWN, State.FAILED) and n not in seen_to]
@@ -104,12 +106,13 @@ class Restarts:
         """Restarts `before` come first: this one must not start a service while its storage is being taken away."""
         await wait(before)
         began_ns = self._run.now_ns
-        failure = await self._stop_and_start(name)
+        failure = await self._stop_and_start(name) if name in self._resources.states else None
         notice = ResourceRestarted(group=self._resources.spec.name, epoch=self._resources.epoch, resource=name, ok=True)
         if failure is None:
             self._run.log("info", f"restarted {name} in {self._run.ms_since(began_ns)} ms")
         else:
             self._resources.told_failed.add(name)
+            failure = self._resources.weighed(failure, name)
             notice = replace(notice, ok=False, detail=failure.detail, cause=failure.cause, shared=failure.shared)
         self._run.tell(notice)
 

@@ -8,7 +8,8 @@ from hamail.core.decide import no_successor, placement
 from hamail.core.forecast import hypotheses, node_model, plan_times
 from hamail.core.forecast.hypotheses import Hypothesis, Suppose
 from hamail.core.forecast.sandbox import Sandbox
-from hamail.core.state import maintenance_scopes
+from hamail.core.orders import failback
+from hamail.core.state import maintenance_scopes, vetoes
 from hamail.core.state.evidence_rules import RUNNING
 from hamail.core.state.failure_counts import pause_ms
 from hamail.model.ids import GroupName, NodeName
@@ -37,8 +38,13 @@ def plan(situation: Situation, supposed: Iterable[Hypothesis] = (), *, ends: boo
         steps=tuple(Step(at_ms=at, event=shown(e), assumed=at >= sandbox.assumed_from_ms) for at, e in sandbox.told),
         groups=groups,
         at_rest=sandbox.at_rest,
-        continues=all(f.service is not Service.DOWN for f in groups),
+        continues=not any(map(_fails, groups)),
     )
+
+
+def _fails(f: Forecast) -> bool:
+    """A group that was stopped by order is no outage."""
+    return f.service is Service.DOWN and not f.stopped
 
 
 def _forecast(s: Sandbox, name: GroupName, events: list[Event]) -> Forecast:
@@ -55,6 +61,7 @@ def _forecast(s: Sandbox, name: GroupName, events: list[Event]) -> Forecast:
     if outage_ms and usual_ms is not None and trigger != Trigger.SERVICE_FAILED:  # there the repairs come before
         outage_ms = usual_ms
     nodes, then = _nodes(s, name, served), None if ended else _then(s, name)
+    back = failback.outlook(s.state, name) if name in s.state.spec.placement else None
     return Forecast(
         group=name,
         before=before.owner if before.phase is Phase.ACTIVE else None,
@@ -74,6 +81,9 @@ def _forecast(s: Sandbox, name: GroupName, events: list[Event]) -> Forecast:
         node_causes=nodes,
         then=say(then),
         then_cause=then,
+        failback=say(back),
+        failback_cause=back,
+        stopped=g.stopped is not None,
         estimated_from=s.estimates[name].seen,
     )
 
@@ -105,6 +115,8 @@ def _nodes(s: Sandbox, name: GroupName, served: NodeName | None) -> dict[NodeNam
 def _then(s: Sandbox, name: GroupName) -> Reason:
     """What would bring it back."""
     g = s.state.group(name)
+    if g.owner is None and (by_order := vetoes.stopped(name, g)):
+        return by_order
     if s.state.maintenance.on:
         return reason("plan.cluster_maintenance")
     if why := maintenance_scopes.from_group(s.state, name):
@@ -173,7 +185,7 @@ class _Trials:
         """A failed resource concerns only its group: the others fare as they would without it. Those that get a node
         fenced take part all the same."""
         state = self.situation.state
-        if not h.group or len(state.spec.groups) == 1:
+        if not h.group or len(state.spec.groups) == 1 or state.spec.placement:
             return self.plan(h, *further)
         names = {h.group, *self._fencing.values()}
         spec = replace(state.spec, groups={name: state.spec.groups[name] for name in names})
@@ -181,19 +193,19 @@ class _Trials:
         own = plan(replace(self.situation, state=part), (h, *further), ends=False)
         forecast = next(f for f in own.groups if f.group == h.group)
         groups = [forecast if f.group == h.group else f for f in self.plan(*further).groups]
-        return replace(own, groups=tuple(groups), continues=Service.DOWN not in {f.service for f in groups})
+        return replace(own, groups=tuple(groups), continues=not any(map(_fails, groups)))
 
 
 def _risk(trials: _Trials, h: Hypothesis, again: dict[Hypothesis, int]) -> Risk:
     if h.suppose is Suppose.FENCE_FAILS:
         return _fence_risk(trials, h)
     result = trials.failure(h)
-    why = tuple(_why_down(f) for f in result.groups if f.service is Service.DOWN)
+    why = tuple(_why_down(f) for f in result.groups if _fails(f))
     if result.continues and again:
         result = trials.failure(h, *again)
-        down = [f.group for f in result.groups if f.service is Service.DOWN]
+        down = [f.group for f in result.groups if _fails(f)]
         why = tuple(_why_again(a, ago_ms) for a, ago_ms in again.items() if a.group in down)
-    outages = [f.outage_ms for f in result.groups]
+    outages = [f.outage_ms for f in result.groups if not f.stopped]
     return Risk(
         failure=hypotheses.words(h),
         kind=str(h.suppose),

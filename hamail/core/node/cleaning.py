@@ -26,6 +26,7 @@ class Cleaning:
         self.maintenance = maintenance
         self._over = False  # the boot hold
         self.failed = False
+        self.selective = False  # can the executor search for single groups?
         self._left = reason("unready.cleaning")
         self._refused = ""  # why the executor does not take the configuration
         self.cleaned: dict[GroupName, LogIndex] = {}  # under which configuration
@@ -108,12 +109,16 @@ class Cleaning:
         due = self._asked_ns is None or now_ns - self._asked_ns >= RETRY_MS * MS
         if due and not self._refused and (not self._over or (self.host.joined and new)):
             self._asked_ns = now_ns
-            self.host.ask(a.CleanUp(id=self.host.next_id()))
+            self.host.ask(a.CleanUp(id=self.host.next_id(), only=tuple(new) if self._over and self.selective else ()))
 
     def _configure(self) -> None:
-        spec, config, now_ns = self.ctx.state.spec, self.ctx.state.config.index, self.ctx.now_ns
+        state, now_ns = self.ctx.state, self.ctx.now_ns
+        # A start after a stop counts as a new configuration: only a search that begins later is good for it.
+        spec, config = state.spec, max([state.config.index, *(g.changed_at for g in state.groups.values())])
         by_hand = self._by_hand()
         news = (self._configured, self._hands_off) != (config, by_hand)
+        if self._configured != config:
+            self._asked_ns, self._repeated = None, False
         if news or (self._refused and now_ns >= self._retry_ns):
             self._hands_off = by_hand
             self._configured, self._retry_ns = config, now_ns + RETRY_MS * MS

@@ -51,7 +51,9 @@ class RestartDuty:
             if running is not None and (g.restart is None or g.restart.id != running.order):
                 del self._running[group]  # the log has closed it
                 running = None
-            if g.restart is not None and g.owner == ctx.me and running is None:
+            # `ChangeDuty` carries out a restart that is a change; another one waits for the change to end.
+            changing = g.changes is not None and bool(g.changes.order)
+            if g.restart is not None and g.owner == ctx.me and running is None and not changing:
                 self._begin(group, g.restart)
             running = self._running.get(group)
             if running is not None and running.end is not None:

@@ -1,17 +1,28 @@
 """What a change of the configuration would do to what runs, said before it is applied."""
 
+from msgspec.structs import replace
+
+from hamail.core.orders import change_effects
+from hamail.core.state import maintenance_scopes, resource_changes
 from hamail.core.state.apply import apply
 from hamail.model import commands as c
 from hamail.model.ids import DeviceName, GroupName, NodeName
 from hamail.model.reason import Reason, Text, reason
 from hamail.model.spec import ClusterSpec, GroupSpec, Requirement
-from hamail.model.state import ClusterState
+from hamail.model.state import ClusterState, Phase
 
 STRICTNESS = {Requirement.LEASE: 0, Requirement.WATCHDOG: 1, Requirement.FENCING: 2}
 
 
 def refusals(state: ClusterState, new: ClusterSpec) -> tuple[Text, ...]:
-    """Why the cluster would not take it in its present state; the very rules that would refuse it are asked."""
+    """Why the cluster would not take it in its present state; the very rules that would refuse it are asked.
+
+    Groups that hamailctl would stop first count as stopped.
+    """
+    for name in change_effects.must_stop(state, new):
+        if why := maintenance_scopes.from_group(state, name):
+            return (why,)
+        state = replace(state, groups={**state.groups, name: replace(state.group(name), phase=Phase.IDLE, owner=None)})
     command = c.ApplyConfig(at_ms=0, spec=new, source="", expected_revision=state.config.revision)
     return apply(state, state.applied + 1, command)[1].reasons
 
@@ -22,12 +33,17 @@ def effects(state: ClusterState, new: ClusterSpec) -> tuple[Reason, ...]:
     found = [*_less_safe(old, new)]
     for name in sorted({*old.groups, *new.groups}):
         found += _of_group(state, name, old.groups.get(name), new.groups.get(name))
+        if name in old.groups and name in new.groups:
+            found += change_effects.of_placement(state, new, name)
     if new.detection_ms != old.detection_ms:
         found.append(reason("effect.detection", new_ms=new.detection_ms, old_ms=old.detection_ms))
     changed = sorted(name for name, device in new.fencing.items() if old.fencing.get(name) != device)
     if changed:
         found.append(reason("effect.devices_checked", changed=tuple(changed)))
-    return (*found, reason("effect.no_interruption"))
+    if any(effect.code in change_effects.INTERRUPTING for effect in found):
+        return (*found, reason("effect.only_if_agreed"))
+    moves = any(effect.code == "effect.failback" for effect in found)
+    return tuple(found) if moves else (*found, reason("effect.no_interruption"))
 
 
 def _less_safe(old: ClusterSpec, new: ClusterSpec) -> list[Reason]:
@@ -69,14 +85,17 @@ def _plugs(found: set[tuple[DeviceName, str]]) -> tuple[Reason, ...]:
 def _of_group(state: ClusterState, name: GroupName, old: GroupSpec | None, new: GroupSpec | None) -> list[Reason]:
     if old is None:
         return [reason("effect.group_added", group=name)]
+    owner, copies = state.group(name).owner, change_effects.copies(old, new)
     if new is None:
-        return [reason("effect.group_removed", group=name)]
+        stopped = reason("effect.group_stopped", group=name, owner=owner)
+        return [stopped if owner else reason("effect.group_removed", group=name), *copies]
+    if owner is not None and state.edition and resource_changes.pending(old.resources, new.resources):
+        return list(change_effects.of_resources(state, name, new))
     before = {r.name: r for r in old.resources}
     after = {r.name: r for r in new.resources}
     changed = sorted(r for r in {*before, *after} if before.get(r) != after.get(r))
-    owner = state.group(name).owner
     if not changed:
         return []
     if owner is None:
-        return [reason("effect.at_start", changed=tuple(changed), group=name)]
+        return [reason("effect.at_start", changed=tuple(changed), group=name), *copies]
     return [reason("effect.at_next_start", changed=tuple(changed), group=name, owner=owner)]

@@ -9,8 +9,9 @@ from typing import Any
 
 from hamail.core.decide import phase_limits, placement
 from hamail.core.decide.facts import Facts
-from hamail.core.orders import impact, preflight_ban, preflight_source, preflight_target
+from hamail.core.orders import impact, preflight_ban, preflight_source, preflight_stop, preflight_target
 from hamail.core.orders.checks import check
+from hamail.core.state import resource_changes
 from hamail.core.state.changes_restart import STALE_MS
 from hamail.model.ids import GroupName, NodeName, ResourceName
 from hamail.model.node_report import NodeReport
@@ -113,6 +114,9 @@ def restart(state: ClusterState, facts: Facts, t: Timings, group: GroupName, res
         cause = reason("check.already_restarting", subject=g.restart.resource or group, order=g.restart.id)
         checks.append(check("other restart", Verdict.BAD, cause, reason("advice.wait")))
     checks.append(impact.interrupted(spec.resources, resource))
+    changed = resource_changes.pending(g.changes.running, spec.resources) if g.changes is not None else ()
+    if changed := tuple(name for name in changed if resource in ("", name)):
+        checks.append(check("changes", Verdict.NOTE, reason("check.applies_changes", resources=changed)))
     meant = [r for r in spec.resources if r.name == resource] if resource else list(spec.resources)
     both = [
         (r.stop_timeout_ms or 0) + (r.start_timeout_ms or 0) for r in meant if r.stop_timeout_ms and r.start_timeout_ms
@@ -120,6 +124,19 @@ def restart(state: ClusterState, facts: Facts, t: Timings, group: GroupName, res
     limit_ms = sum(both) if len(both) == len(meant) and both else None
     phases = (PhaseBudget(phase="restart", limit_ms=limit_ms),)
     return _done("restart", checks, group=group, resource=resource, source=g.owner, target=g.owner, budget=phases)
+
+
+def stop(state: ClusterState, facts: Facts, t: Timings, group: GroupName) -> Preflight:
+    owner, checks = state.group(group).owner, preflight_stop.stop(state, facts, t, group)
+    if owner is None:
+        return _done("stop", checks, group=group)
+    phases = (phase_limits.stop(state, group),)
+    return _done("stop", checks, (reason("risk.service_ends"),), group=group, source=owner, budget=phases)
+
+
+def start(state: ClusterState, facts: Facts, group: GroupName, to: NodeName | None) -> Preflight:
+    checks, target = preflight_stop.start(state, facts, group, to)
+    return _done("start", checks, group=group, target=target, budget=(phase_limits.start(state, group),))
 
 
 def look(
@@ -133,6 +150,10 @@ def look(
             return failover(state, facts, t, ask.group, ask.to, report)
         case "standby":
             return standby(state, facts, ask.node)
+        case "stop":
+            return stop(state, facts, t, ask.group)
+        case "start":
+            return start(state, facts, ask.group, ask.to)
         case "ban":
             assert ask.to is not None, "a ban names its node"
             return ban(state, facts, t, ask.group, ask.to)

@@ -19,9 +19,11 @@ from hamail.core.state import changes_nodes as nodes
 from hamail.core.state import changes_orders as orders
 from hamail.core.state import changes_policy as policy
 from hamail.core.state import changes_power as power
+from hamail.core.state import changes_resources as resources
 from hamail.core.state import changes_restart as restart
 from hamail.core.state import changes_roster as roster
 from hamail.core.state import changes_shutdown as leaving
+from hamail.core.state import changes_stops as stops
 from hamail.core.state import decision_record, legacy
 from hamail.core.state.transaction import Rejected, Transaction
 from hamail.model import commands as c
@@ -128,4 +130,9 @@ HANDLERS: dict[type, Callable[[Transaction, Any], None]] = {
     c.ChangeNodes: roster.change_nodes,
     c.GiveVote: roster.give_vote,
     c.VotersSeen: roster.voters_seen,
+    c.RequestStop: stops.request_stop,
+    c.RequestStart: stops.request_start,
+    c.Failback: stops.failback,
+    c.RequestActivation: resources.request_activation,
+    c.ChangeEnded: resources.change_ended,
 }

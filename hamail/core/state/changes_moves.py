@@ -1,5 +1,6 @@
 """What an operator's orders about moves do to the replicated state: failover, scheduled moves, cancelling."""
 
+from hamail.core.state import failback_records
 from hamail.core.state.changes_groups import doubt
 from hamail.core.state.changes_orders import may_receive, ordered_by, request_move
 from hamail.core.state.evidence_rules import DOUBTFUL, believed, no_device, no_expiry, remedy
@@ -7,7 +8,7 @@ from hamail.core.state.failure_counts import off
 from hamail.core.state.move_outcome import ASKED_AWAY
 from hamail.core.state.transaction import Rejected, Transaction
 from hamail.core.state.transitions import What
-from hamail.core.state.vetoes import by_configuration
+from hamail.core.state.vetoes import by_configuration, stopped
 from hamail.model import commands as c
 from hamail.model.ids import GroupName, LogIndex, NodeName
 from hamail.model.orders import SCHEDULED_MAX, ScheduledMove
@@ -36,6 +37,7 @@ def request_failover(d: Transaction, command: c.RequestFailover) -> None:
         raise Rejected(why)
     d.open_move(name, Trigger.FAILOVER, command, target=target, stamps={Stamp.DETECTED: command.at_ms})
     d.set_group(name, target=target, failed_on=())
+    failback_records.chosen(d, name, target, command)
     if g.phase in DOUBTFUL and d.node(g.owner).fence is None:
         d.set_node(g.owner, fence_attempts=0)  # a new case: it waits for no pause of the one before
     doubt(d, name, ordered_by(command))
@@ -125,6 +127,8 @@ def cancel(d: Transaction, command: c.Cancel) -> None:
 def _turn_back(d: Transaction, name: GroupName, move: Move, command: c.Cancel) -> None:
     """Whoever has it or is about to stops it as ever, and it goes back where it came from."""
     g, back = d.group(name), move.source
+    if why := stopped(name, g):
+        raise Rejected(why)
     if move.trigger not in ASKED_AWAY:
         raise Rejected(reason("refused.move_not_ordered", group=name, trigger=move.trigger))
     if move.cancelled:

@@ -95,7 +95,7 @@ def order_fence(d: Transaction, command: c.OrderFence) -> None:
         raise Rejected(why)
     if d.maintenance.on:
         raise Rejected(reason("hands_off.cluster"))
-    needed = survives or any(evidence_rules.asked(d.group(name)) or others_may(d, name) for name in wanted)
+    needed = survives or any(evidence_rules.asked(d.group(n)) or d.group(n).stopped or others_may(d, n) for n in wanted)
     if d.edition and not needed:
         raise Rejected(reason("refused.fence_pointless", groups=tuple(wanted), node=command.target))
     order = FenceOrder(

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from hamail.core.state import changes_power, copy_records
+from hamail.core.state import changes_power, changes_resources, copy_records, failback_records
 from hamail.core.state.admission import objection
 from hamail.core.state.changes_nodes import known
 from hamail.core.state.evidence_rules import DOUBTFUL, RUNNING
@@ -43,6 +43,7 @@ def request_move(d: Transaction, command: c.RequestMove) -> None:
     trigger = Trigger.GATEWAY_LOST if code_of(command.reason) == "gateway.lost" else Trigger.SWITCHOVER
     d.open_move(name, trigger, command, target=target, stamps=ordered(command))
     d.set_group(name, target=target, failed_on=())
+    failback_records.chosen(d, name, target, command)
     if g.phase in RUNNING:
         d.step(name, What.ORDERED_AWAY, node=g.owner, target=target, why=ordered_by(command))
 
@@ -153,6 +154,7 @@ def clear(d: Transaction, command: c.Clear) -> None:
     if command.epoch not in (-1, g.epoch):
         raise Rejected(reason("refused.stale_clear", group=name))
     d.set_group(name, failed_on=(), retries=0, failovers=(), failures=(), restarts=(), pardoned=False)
+    failback_records.cleared(d, name)
     if g.phase is not Phase.ACTIVE:
         d.set_group(name, trigger=Trigger.CLEARED)
     if g.owner is not None:
@@ -191,6 +193,7 @@ def apply_config(d: Transaction, command: c.ApplyConfig) -> None:
     d.keep_groups(set(command.spec.groups))
     changes_power.reconfigured(d, before)
     copy_records.reconfigured(d, before)
+    changes_resources.reconfigured(d, before)
     if current.revision:  # before the first one nobody can join: whoever does has cleaned up under it
         for name, group in command.spec.groups.items():
             if name not in before.groups or not _named_by(group) <= _named_by(before.groups[name]):
@@ -223,7 +226,8 @@ def _check_change(d: Transaction, spec: ClusterSpec) -> None:
     for name, g in d.groups():
         changed = spec.groups.get(name)
         if changed is None and g.phase is not Phase.IDLE:
-            raise Rejected(reason("refused.removes_owned_group", group=name, phase=g.phase))
+            stop = reason("remedy.stop", group=name) if d.edition else None
+            raise Rejected(reason("refused.removes_owned_group", group=name, phase=g.phase, remedy=stop))
         if changed != d.spec.groups[name] and g.phase not in (Phase.IDLE, Phase.ACTIVE):
             raise Rejected(reason("refused.group_busy", group=name, phase=g.phase))
         if changed is not None and g.owner is not None and _replicated(changed) != _replicated(d.spec.groups[name]):
@@ -232,6 +236,8 @@ def _check_change(d: Transaction, spec: ClusterSpec) -> None:
             raise Rejected(reason("refused.removes_owner", owner=g.owner, group=name))
         if why := copy_records.objection(d, name, changed):
             raise Rejected(why)
+    if why := changes_resources.objection(d, spec):
+        raise Rejected(why)
     for name in d.spec.nodes:
         order = d.node(name).fence
         if order is not None and spec.fencing.get(order.device) != d.spec.fencing.get(order.device):

@@ -1,11 +1,12 @@
 """What an operator's restart in place does to the replicated state. The group stays where it is all the while."""
 
+from hamail.core.state import changes_resources
 from hamail.core.state.failure_counts import off
 from hamail.core.state.transaction import Rejected, Transaction
 from hamail.model import commands as c
 from hamail.model.orders import RestartOrder
 from hamail.model.reason import reason
-from hamail.model.state import Phase, Severity
+from hamail.model.state import Phase
 
 STALE_MS = 15 * 60_000  # an order that its owner has not answered for so long keeps no other one out
 
@@ -37,6 +38,7 @@ def request_restart(d: Transaction, command: c.RequestRestart) -> None:
         ordered_at_ms=command.at_ms,
     )
     d.set_group(name, restart=order)
+    changes_resources.restart_ordered(d, name, resource)
     words = reason("event.restart_ordered", owner=g.owner, resource=resource, group=name, actor=command.actor)
     d.event(
         "restart ordered",
@@ -56,15 +58,4 @@ def restart_ended(d: Transaction, command: c.RestartEnded) -> None:
     g = d.group(name)
     if g.restart is None or g.restart.id != command.order or g.owner != command.node:
         raise Rejected(reason("refused.restart_not_open", order=command.order, group=name))
-    resource = g.restart.resource
-    d.set_group(name, restart=None)
-    if command.ok:
-        d.event(
-            "restart done",
-            reason("event.restart_done", node=command.node, resource=resource, group=name),
-            group=name,
-            node=command.node,
-        )
-        return
-    words = reason("event.restart_failed", node=command.node, resource=resource, group=name, detail=command.detail)
-    d.event("restart failed", words, group=name, node=command.node, severity=Severity.WARNING)
+    changes_resources.restart_over(d, name, "" if command.ok else command.detail, failed=not command.ok)

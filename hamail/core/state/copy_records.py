@@ -79,7 +79,9 @@ def objection(d: Transaction, group: GroupName, changed: GroupSpec | None) -> Re
     for resource, agent in _recorded(d.spec.groups[group]).items():
         copies = d.group(group).copies.get(resource, {})
         current = tuple(node for node, copy in copies.items() if copy.current)
-        if kept.get(resource) != agent and len(current) < len(copies):
+        # A group that is added again takes the data on its first node.
+        harmless = changed is None and d.spec.groups[group].nodes[0] in current
+        if kept.get(resource) != agent and len(current) < len(copies) and not harmless:
             return reason("refused.forgets_copies", group=group, resource=resource)
         if changed is not None and resource in kept and not set(current) & set(changed.nodes):
             return reason("refused.removes_current_copy", group=group, resource=resource, nodes=current)

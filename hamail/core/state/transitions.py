@@ -17,6 +17,7 @@ class What(StrEnum):
     GRANTED = "granted"
     STARTED = "started"
     ORDERED_AWAY = "ordered away"
+    ORDERED_TO_STOP = "ordered to stop"
     LEFT = "left"
     FAILED = "failed"
     START_FAILED = "start failed"
@@ -72,6 +73,7 @@ def _rows() -> tuple[Row, ...]:
         *row((p.IDLE, p.WAITING, p.FENCING), w.GRANTED, p.STARTING),
         *row((p.STARTING,), w.STARTED, p.ACTIVE),
         *row((p.STARTING, p.ACTIVE), w.ORDERED_AWAY, p.STOPPING),
+        *row((p.STARTING, p.ACTIVE), w.ORDERED_TO_STOP, p.STOPPING),
         *row((p.STARTING, p.ACTIVE), w.LEFT, p.STOPPING),
         *row((p.STARTING, p.ACTIVE), w.FAILED, p.STOPPING),
         *row((p.STARTING, p.STOPPING, *doubtful), w.START_FAILED, p.IDLE),

@@ -6,7 +6,7 @@ The state machine judges log entries by these rules, so a change here needs a ne
 from collections.abc import Container, Iterator
 from typing import Protocol
 
-from hamail.core.state import copy_rules
+from hamail.core.state import copy_rules, wishes
 from hamail.core.state.shutdown_reasons import gone
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.reason import Reason, reason
@@ -39,6 +39,8 @@ def vetoes(view: View, group: GroupName, node: NodeName) -> Iterator[Reason]:
     if never := by_configuration(view.spec, group, node):
         yield never
     n, g = view.node(node), view.group(group)
+    if by_order := stopped(group, g):
+        yield by_order
     if n.fence is not None:
         yield reason("veto.being_fenced")
     if n.left is not None:
@@ -52,12 +54,23 @@ def vetoes(view: View, group: GroupName, node: NodeName) -> Iterator[Reason]:
         yield reason("veto.banned", actor=ban.actor, group=group, until_ms=ban.until_ms, why=ban.reason, remedy=lift)
     if n.maintenance is not None:
         yield reason("veto.maintenance", remedy=reason("remedy.end_node_maintenance", node=node))
+    for other in sorted(wishes.never_with(view.spec, group)) if view.spec.placement and g.owner != node else ():
+        if view.group(other).owner == node:
+            yield reason("veto.never_with", group=group, other=other)
     yield from copy_rules.vetoes(group, g, node)
     if node in g.failed_on:
         yield reason("veto.failed_there", group=group, remedy=reason("remedy.clear", group=group))
     if n.quarantine is not None:
         lift = reason("remedy.clear_quarantine", node=node)
         yield reason("veto.quarantined", until_ms=n.quarantine.until_ms, why=n.quarantine.reason, remedy=lift)
+
+
+def stopped(group: GroupName, g: GroupState) -> Reason | None:
+    """Who has stopped the group, when and why."""
+    if g.stopped is None:
+        return None
+    term, start = g.stopped, reason("remedy.start", group=group)
+    return reason("veto.stopped", actor=term.actor, group=group, since_ms=term.since_ms, note=term.reason, remedy=start)
 
 
 def by_configuration(spec: ClusterSpec, group: GroupName, node: NodeName) -> Reason | None:

@@ -1,0 +1,180 @@
+"""Changes the resources of a group while it is up (ADR 41).
+
+A resource is stopped with the definition that it was started with, and a new one is in the ledger, and so under the
+dead-man's switch, before it is started. What does not start is taken back: the rest of the group goes on as before.
+"""
+
+from collections.abc import Callable, Collection
+from functools import partial
+from itertools import count
+from typing import TypeAlias
+
+from msgspec.structs import replace
+
+from hamail.core import ordering
+from hamail.core.executor import effects as fx
+from hamail.core.executor.events import State
+from hamail.core.executor.resources import Resources, in_words
+from hamail.core.executor.restarts import Restarts
+from hamail.core.executor.scheduler import Future, Procedure, Scheduler, Task, first, wait
+from hamail.core.state import resource_changes as plan
+from hamail.core.state.resource_changes import Specs
+from hamail.model import actions as a
+from hamail.model.ids import ResourceName
+from hamail.model.spec import ResourceSpec
+
+Save: TypeAlias = Callable[[Callable[[str], None]], None]  # writes the ledger, then passes on why that failed, or ""
+Failures: TypeAlias = dict[ResourceName, str]  # "": only because another one has failed
+
+
+class Changes:
+    """`spawn` runs a procedure as an operation of the group, so that a stop cancels it."""
+
+    def __init__(
+        self, run: Scheduler, resources: Resources, restarts: Restarts, spawn: Callable[[Procedure[None]], Task[None]]
+    ) -> None:
+        self._run = run
+        self._resources = resources
+        self._restarts = restarts
+        self._spawn = spawn
+        self._task: Task[None] | None = None
+        self._last: a.GroupChanged | None = None
+        self._extras: Collection[ResourceName] = ()
+
+    @property
+    def under_way(self) -> bool:
+        return self._task is not None and not self._task.done
+
+    def begin(self, request: a.ChangeGroup, save: Save) -> None:
+        """hamaild repeats its request until it has the result, so one that comes too early is ignored."""
+        if not self.under_way:
+            self._task = self._spawn(partial(self._change, request, save))
+
+    async def _change(self, request: a.ChangeGroup, save: Save) -> None:
+        resources = self._resources
+        if self._last is None or self._last.order < request.order:
+            while repairs := self._restarts.under_way():
+                await wait(repairs.values())
+            if resources.hands_off:
+                return
+            problem = ". ".join(await self._carry_out(request, save))
+            self._last = a.GroupChanged(
+                group=resources.spec.name,
+                epoch=resources.epoch,
+                order=request.order,
+                running=resources.spec.resources,
+                problem=problem,
+            )
+            self._run.log(
+                "warning" if problem else "info", f"group {resources.spec.name} is changed. {problem}".strip()
+            )
+        self._restarts.change = None
+        self._run.tell(self._last)
+        self._restarts.report_left_behind()
+
+    async def _carry_out(self, request: a.ChangeGroup, save: Save) -> list[str]:
+        """Returns what went wrong."""
+        resources = self._resources
+        before = resources.spec.resources
+        target = plan.reachable(before, request.group.resources, request.restart)
+        found = plan.compare(before, target)
+        touched = {*plan.to_stop(before, target, request.restart), *found.added}
+        assert self._task is not None
+        self._restarts.change = (self._task, _related(touched, before, target))
+        if problem := await self._run.call(fx.Check(resources.handle, target)):
+            return [problem]
+        trial, extras = _addresses_apart(before, target)
+        self._extras = extras
+        failed = await self._go(trial, request.restart, save)
+        problems = [f"{extras.get(name, name)}: {why}" for name, why in failed.items() if why]
+        if failed:
+            undone = plan.compare(resources.spec.resources, trial)  # not empty if a stop has failed
+            back = plan.without(before, trial, {*failed, *undone.added, *undone.interrupting})
+            again = await self._go(back, failed, save, resume=touched)
+            problems += (f"going back, {extras.get(name, name)}: {why}" for name, why in again.items() if why)
+        if grown := {extra: name for extra, name in extras.items() if resources.states.get(extra) is State.UP}:
+            whole = {r.name: r.parameters for r in target if r.name in grown.values()}
+            kept = (r for r in resources.spec.resources if r.name not in grown)
+            resources.redefine(tuple(replace(r, parameters=whole.get(r.name, r.parameters)) for r in kept))
+            await self._save(save)
+        return problems
+
+    async def _go(
+        self, target: Specs, restart: Collection[ResourceName], save: Save, resume: Collection[ResourceName] = ()
+    ) -> Failures:
+        """Stop what goes or changes, switch to `target`, and start what is new, was stopped, or is in `resume`."""
+        resources, before = self._resources, self._resources.spec.resources
+        stopping, found = plan.to_stop(before, target, restart), plan.compare(before, target)
+        if left := await resources.stop_ordered(stopping.intersection(resources.begun())):
+            return {name: f"it could not be stopped ({'; '.join(in_words(left))})" for name in list(left)[:1]}
+        resources.redefine(target)
+        if problem := await self._save(save):
+            resources.redefine(before)
+            return dict.fromkeys((*found.added, *found.altered), problem)
+        for name in found.retuned:
+            if name not in stopping and resources.states[name] is not State.DOWN:
+                resources.monitor(name)
+        needed = {x for name in found.altered for x in ordering.below(target, name)}
+        resources.on_trial |= {name: 0 for name in found.added if name not in needed and not resume}
+        names = {*stopping, *found.added, *resume}
+        return await self._start({name for name in names if resources.states.get(name) is State.DOWN})
+
+    async def _save(self, save: Save) -> str:
+        saved: Future[str] = Future()
+
+        def then(problem: str) -> None:
+            saved.value = problem
+            saved.finish()
+
+        save(then)
+        return await saved
+
+    async def _start(self, names: set[ResourceName]) -> Failures:
+        """Each as soon as what it comes after has been tried. Nothing starts without its storage or address."""
+        resources, failed = self._resources, Failures()
+        running: dict[Future[fx.StartResult], ResourceName] = {}
+        while names or running:
+            unsettled = {*names, *running.values()}
+            for name in sorted(n for n in names if unsettled.isdisjoint(resources.specs[n].after)):
+                names.remove(name)
+                below = ordering.below(resources.spec.resources, name)
+                missing = [x for x in below if resources.states[x] is not State.UP]
+                if name not in resources.left_out(missing):
+                    running[resources.start(name)] = name
+                else:
+                    failed[name] = (
+                        f"it needs {missing[0]}, which is not up" if failed.keys().isdisjoint(missing) else ""
+                    )
+            if running:
+                done = await first(running)
+                name, result = running.pop(done), done.result()
+                if resources.states[name] is not State.UP:
+                    failed[name] = "it ended right after its start" if result.ok else result.failure.detail
+                elif name not in self._extras:
+                    resources.tell_up(name, result.took_ms)
+                    resources.monitor(name)
+        return failed
+
+
+def _related(names: set[ResourceName], *graphs: Specs) -> frozenset[ResourceName]:
+    """These, and all that they stand on or that stands on them."""
+    near = (find(specs, name) for specs in graphs for name in names for find in (ordering.above, ordering.below))
+    return frozenset(names).union(*near)
+
+
+def _addresses_apart(before: Specs, target: Specs) -> tuple[Specs, dict[ResourceName, ResourceName]]:
+    """New addresses of a running resource are started as a resource of their own, so that a failure spares the old.
+
+    Also returns the names of these extra resources, each with the name of the one that it belongs to.
+    """
+    old, found, extras = {r.name: r for r in before}, list[ResourceSpec](), dict[ResourceName, ResourceName]()
+    taken = {r.name for r in (*before, *target)}
+    free = (name for number in count(1) if (name := f"new-address-{number}") not in taken)
+    for r in target:
+        if r.name in old and (new := plan.gained(old[r.name], r)):
+            extras[extra := next(free)] = r.name
+            found.append(replace(r, name=extra, parameters=r.parameters | {"address": " ".join(new)}))
+            found.append(replace(r, parameters=old[r.name].parameters))
+        else:
+            found.append(r)
+    return tuple(found), extras

@@ -1,0 +1,133 @@
+"""What it takes to get from the resources that run to those that are configured (ADR 41).
+
+The executor acts on this, and the log and hamailctl use it to say what will happen.
+"""
+
+from collections.abc import Collection
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from hamail.core import ordering
+from hamail.model.ids import ResourceName
+from hamail.model.kinds import Kind, kind_of, parts_of
+from hamail.model.spec import ResourceSpec
+
+Specs = tuple[ResourceSpec, ...]
+Names = tuple[ResourceName, ...]
+
+
+class Difference(Struct, frozen=True, kw_only=True):
+    added: Names  # also an address resource that only gains addresses
+    retuned: Names  # intervals, time-outs, order: nothing has to stop for that
+    altered: Names  # they need a restart
+    removed: Names
+    replicated: Names  # altered, and only a new start of the group can do that
+
+    @property
+    def interrupting(self) -> Names:
+        return (*self.altered, *self.removed)
+
+
+def addresses(spec: ResourceSpec) -> tuple[str, ...]:
+    return tuple(spec.parameters.get("address", "").replace(",", " ").split())
+
+
+def same_thing(old: ResourceSpec, new: ResourceSpec) -> bool:
+    return (old.agent, old.parameters) == (new.agent, new.parameters)
+
+
+def gained(old: ResourceSpec, new: ResourceSpec) -> tuple[str, ...]:
+    """The new addresses of a `hamail:vip` of which nothing else has changed."""
+    rest_is_same = old.parameters | {"address": ""} == new.parameters | {"address": ""}
+    if old.agent != new.agent or not new.agent.endswith("hamail:vip") or not rest_is_same:
+        return ()
+    kept = set(addresses(old)) <= set(addresses(new))
+    return tuple(address for address in addresses(new) if address not in addresses(old)) if kept else ()
+
+
+def compare(running: Specs, wanted: Specs) -> Difference:
+    """A resource that comes to stand on new storage is altered: it would go on using the files below the mount."""
+    old, parts = {r.name: r for r in running}, parts_of(wanted)
+    new_storage = {r.name for r in wanted if r.name not in old and parts[r.name] is Kind.STORAGE}
+    added, retuned, altered, replicated = list[str](), list[str](), list[str](), list[str]()
+    for r in wanted:
+        before = old.get(r.name)
+        if before is None:
+            added.append(r.name)
+        elif new_storage.intersection(r.after) or not (same_thing(before, r) or gained(before, r)):
+            (altered if r.replication is None else replicated).append(r.name)
+        elif gained(before, r):
+            added.append(r.name)
+        elif before != r:
+            retuned.append(r.name)
+    return Difference(
+        added=tuple(added),
+        retuned=tuple(retuned),
+        altered=tuple(altered),
+        removed=tuple(name for name in old if name not in parts),
+        replicated=tuple(replicated),
+    )
+
+
+def reachable(running: Specs, wanted: Specs, restart: Collection[ResourceName]) -> Specs:
+    """What can run if only the resources in `restart` may be restarted or stopped."""
+    found = compare(running, wanted)
+    waiting = {*found.replicated, *(name for name in found.interrupting if name not in restart)}
+    return without(running, wanted, waiting | _held_up(running, wanted, waiting, found))
+
+
+def _held_up(running: Specs, wanted: Specs, waiting: set[ResourceName], found: Difference) -> set[ResourceName]:
+    """Changes that depend on one that waits, and those that may mean the very thing that still runs under its name."""
+    staying, parts = [r for r in running if r.name in waiting], parts_of(wanted)
+
+    def held_up(r: ResourceSpec) -> bool:
+        twin = any(x.agent == r.agent or (x.name in found.removed and kind_of(x) is kind_of(r)) for x in staying)
+        on_storage = any(parts[x] is Kind.STORAGE for x in waiting.intersection(ordering.below(wanted, r.name)))
+        under = parts[r.name] is Kind.STORAGE and not waiting.isdisjoint(ordering.above(wanted, r.name))
+        return twin or on_storage or under
+
+    return {r.name for r in wanted if r.name in found.added and held_up(r)}
+
+
+def without(running: Specs, wanted: Specs, names: Collection[ResourceName]) -> Specs:
+    """`wanted`, except that these resources stay as they are in `running`, or absent."""
+    if not names:
+        return wanted
+    old, new = {r.name: r for r in running}, {r.name: r for r in wanted}
+    absent = {name for name in names if name not in old}
+    storage = {name for name, part in parts_of(wanted).items() if part is Kind.STORAGE}
+    absent |= {x for name in absent & storage for x in ordering.above(wanted, name) if x not in old}
+    mixed = {name: r for name, r in new.items() if name not in absent}
+    for name in old.keys() & names:
+        was = old[name]
+        mixed[name] = replace(new.get(name, was), agent=was.agent, parameters=was.parameters, after=was.after)
+    found = _linked(mixed, {name: (*r.after, *_still_needed(old.get(name), new)) for name, r in mixed.items()})
+    try:
+        ordering.waves(found)
+    except ValueError:  # the old and the new order contradict each other: what runs keeps the old one
+        return _linked(mixed, {name: old.get(name, r).after for name, r in mixed.items()})
+    return found
+
+
+def _still_needed(old: ResourceSpec | None, new: Collection[ResourceName]) -> Names:
+    """What it was started after, and the configuration no longer has."""
+    return tuple(name for name in old.after if name not in new) if old is not None else ()
+
+
+def _linked(specs: dict[ResourceName, ResourceSpec], after: dict[ResourceName, Names]) -> Specs:
+    linked = {name: tuple(x for x in dict.fromkeys(after[name]) if x in specs) for name in specs}
+    return tuple(replace(specs[name], after=linked[name]) for name in sorted(specs))
+
+
+def to_stop(running: Specs, target: Specs, restart: Collection[ResourceName]) -> frozenset[ResourceName]:
+    """What has to stop on the way: all that goes or is restarted, and all that stands on such storage."""
+    found, parts = compare(running, target), parts_of(running)
+    names = {*found.interrupting, *(name for name in restart if name in parts)}
+    return frozenset(names).union(*(ordering.above(running, name) for name in names if parts[name] is Kind.STORAGE))
+
+
+def pending(running: Specs, wanted: Specs) -> Names:
+    """The resources that do not run as configured."""
+    found = compare(running, wanted)
+    return (*found.added, *found.interrupting, *found.replicated, *found.retuned)

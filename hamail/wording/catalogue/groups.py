@@ -1,0 +1,93 @@
+"""Stopping and starting groups, changing their resources, and placing them."""
+
+WORDING = {
+    # stop and start
+    "veto.stopped": "{actor} stopped {group} at {since_ms:clock}<< ({note})>>",
+    "remedy.start": "hamailctl start {group} starts it again",
+    "group.ordered_to_stop": "{node} stops {group}:<< {why:trim}>>",
+    "event.stop_ordered": "{actor} stops {group}<< ({note})>>. It stays stopped until: hamailctl start {group}",
+    "event.start_ordered": "{actor} starts {group}<< ({note})>>.",
+    "refused.not_stopped": "{group} was not stopped with hamailctl stop",
+    "refused.stopped_again": "{actor} has stopped {group} again in the meantime",
+    "remedy.stop": "hamailctl stop {group} stops it",
+    "order.no_stop": "{group} cannot be stopped now",
+    "order.no_start": "{group} cannot be started now",
+    "check.stops": "{group} stays stopped, also after reboots and failures, until: hamailctl start {group}",
+    "check.not_running": "{group} is not running",
+    "check.stop_needs_proof": "{why}; the stop is complete only when {owner} has verified it or has been fenced",
+    "check.copies_stay": "the copies of {resources:series} stay up, but none of them is the primary",
+    "check.scheduled_dropped": "scheduled move {order} is dropped if {group} is still stopped at {due_ms:clock}",
+    "check.starts_on": "{group} starts on {target}",
+    "check.starts_later": "no node can start {group} now ({why:semicolons}); it would start as soon as one can",
+    "check.cleans_first": "whatever was mounted or started by hand for {group} is stopped first, on all its nodes",
+    "risk.service_ends": "clients are disconnected, and other mail servers queue their mail and try again later",
+    "why.stopped": "{group} is stopped: {why}.",
+    "why.stop_unfinished": "{why}. {owner} has not verified the stop yet.",
+    "candidate.ran_last": "{why}, and {group} last ran there",
+    # changes to resources
+    "check.applies_changes": "the pending changes to {resources:series} are applied",
+    "change.overtaken": "the configuration was changed again",
+    "change.old_executor": "its executor still runs an older version, which cannot change a running group",
+    "change.still_waiting": "it is waiting for other changes; see hamailctl why {group}",
+    "change.under_way": "{owner} is applying changes to {resources:series} of {group}",
+    "change.pending": "{resources:series} of {group} {several:do|does} not run as configured<<: {problem}>>",
+    "remedy.activate": "hamailctl config activate {group} applies the changes",
+    "remedy.start_anew": "the changes take effect at the next start, for example with hamailctl switchover {group}",
+    "event.activation_ordered": "{actor} activates the changes to {group}<<, which interrupts {resources:series}>>.",
+    "event.change_done": "{node} has applied the changes to {resources:series} of {group}.",
+    "event.change_failed": "{node} could not apply all changes to {group}: {problem}.",
+    "refused.change_not_open": "change {order} of {group} is not open",
+    "refused.still_in_use": (
+        "{thing} is in use by {group} on {owner} and cannot be given to {other} yet; remove it from {group} first, or "
+        "run hamailctl stop {group}"
+    ),
+    "effect.started": "{resources:series} of {group}: started on {owner} now",
+    "effect.retuned": "{resources:series} of {group}: the new settings apply now, without a restart",
+    "effect.needs_restart": "! {resources:series} of {group}: must be restarted on {owner}",
+    "effect.needs_stop": "! {resources:series} of {group}: must be stopped on {owner}",
+    "effect.restarted_too": "! {resources:series} of {group}: restarted as well, because of the storage below",
+    "effect.started_later": "{resources:series} of {group}: started together with the restart or stop",
+    "effect.after_maintenance": "{group} is in maintenance: nothing of it changes before that ends",
+    "effect.group_stopped": "! {group} is stopped on {owner} and then removed",
+    "effect.copies_stopped": "the copies of {resources:series} are stopped on all nodes; their data stays",
+    "effect.only_if_agreed": "nothing is interrupted unless you agree, or give --interrupt",
+    "effect.placement": "{group} stays where it is; the new placement applies to its next move",
+    "effect.failback": "! {group} may move to {node} automatically<<, within {windows:or}>>",
+    "effect.still_together": "! {group} and {other} both stay on {node} until one of them moves",
+    "why.changes": "{why}.",
+    # placement
+    "veto.never_with": "{other} is there, and {group} must never share a node with it",
+    "candidate.wish": "{why}; {wish}",
+    "wish.conflict": "but it runs {others:series}, which {group} should stay apart from",
+    "wish.apart": "it does not run {others:or}",
+    "wish.load": "it runs {count} other group{count:s}",
+    "why.preference": "Preferred nodes, best first: {nodes}.",
+    "why.apart": "It stays apart from {others:series} {strict:at all times|unless no other node can run it}.",
+    "why.together": "It shares {node} with {others:series} at present.",
+    "why.spread": "It prefers the node that runs the fewest groups.",
+    "why.failback": "{why:capital}.",
+    "failback.off": "{group} does not move to {node} automatically; to move it: hamailctl switchover {group} --to {node}",
+    "failback.rule": (
+        "{group} moves to {node} automatically once {node} has been ready for {after_ms:span}<<, within {windows:or}>>"
+        "<<; {waits}>>"
+    ),
+    "failback.chosen": (
+        "{group} stays on {node}, because {actor} moved it there at {at_ms:clock}; failback resumes after its next move"
+    ),
+    "failback.suspended": (
+        "failback of {group} is suspended since {at_ms:clock}, because the last one to {node} failed or did not last; "
+        "hamailctl clear {group} allows it again"
+    ),
+    "failback.unready": "{node} is not ready now: {why}",
+    "failback.unsteady": "it has been ready for {steady_ms:about}",
+    "failback.closed": "that is not now",
+    "failback.unknown_zone": "this node does not know the time zone {zone}; install the package tzdata",
+    "failback.busy": "it waits for another move, a change or a drill to end",
+    "failback.checks": "the checks do not allow it now: {why:semicolons}",
+    "failback.due": "it prefers {node}, which has been ready for {steady_ms:about}",
+    "failback.step": "failback; {why}.",
+    "event.failback_suspended": (
+        "{group} has not stayed on {node} after its failback, so failback is suspended until: hamailctl clear {group}"
+    ),
+    "refused.no_failback_due": "no failback of {group} to {node} is due",
+}

@@ -1,0 +1,66 @@
+"""S17: stopped stays stopped. S18: a change interrupts only what it may. S19: groups are placed as configured."""
+
+from typing import TYPE_CHECKING
+
+from hamail.model import commands as c
+from hamail.model.ids import GroupName, NodeName, ResourceName
+from hamail.model.spec import GroupSpec
+from hamail.model.state import ClusterState
+
+if TYPE_CHECKING:
+    from simulator.checkers.checker import Checker
+    from simulator.machine import Machine
+    from simulator.premises import Thing
+
+
+class Orders:
+    """It keeps its own record of the orders, and does not rely on the state for them."""
+
+    def __init__(self, checker: "Checker") -> None:
+        self._c = checker
+        self._stopped: dict[GroupName, bool] = {}  # whether the log has the stop as complete
+        self._chosen: dict[GroupName, NodeName] = {}
+
+    def committed(self, before: ClusterState, command: c.AnyCommand, state: ClusterState) -> None:
+        match command:
+            case c.RequestStop(group=group):
+                self._stopped[group] = False
+            case c.RequestStart(group=group):
+                self._stopped.pop(group, None)
+            case c.RequestMove(group=group, target=node) if command.actor != "hamail":
+                if (wish := state.spec.placement.get(group)) is not None and wish.failback:
+                    self._chosen[group] = node
+            case c.Grant():
+                self._granted(command, state)
+            case c.Failback(group=group) if self._chosen.get(group) == before.group(group).owner:
+                self._c.found("S19", group, f"{group} fails back from the node that an administrator chose")
+            case _:
+                pass
+        self._stopped = {g: state.group(g).owner is None for g in self._stopped if g in state.spec.groups}
+
+    def _granted(self, grant: c.Grant, state: ClusterState) -> None:
+        group = grant.group
+        if group in self._stopped:
+            self._c.found("S17", group, f"{group} is granted to {grant.node} although it was stopped")
+        if self._chosen.get(group) != grant.node:
+            self._chosen.pop(group, None)
+        for name, wish in state.spec.placement.items():
+            for other in (x for x in wish.never_with if group in (name, x)):
+                if state.group(name).owner == state.group(other).owner:
+                    self._c.found("S19", group, f"{name} and {other} are both on {grant.node}")
+
+    def placed(self, machine: "Machine", group: GroupName, name: ResourceName, thing: "Thing") -> None:
+        if not thing.epoch:
+            return
+        if self._stopped.get(group):
+            self._c.found("S17", group, f"{machine.name} starts {name} of {group}, which counts as stopped")
+        if not any(r.name == name for held in machine.ledger.groups for r in held.spec.resources):
+            self._c.found("S18", group, f"{machine.name} starts {name} of {group}, which its ledger does not name")
+
+    def redefined(self, machine: "Machine", old: GroupSpec, new: GroupSpec) -> None:
+        """What is still there must keep the definition that it was started with."""
+        after = {r.name: r for r in new.resources}
+        for r in (r for r in old.resources if r.name in machine.premises.of(old.name)):
+            now = after.get(r.name)
+            if now is None or (now.agent, now.parameters) != (r.agent, r.parameters):
+                self._c.found("S18", old.name, f"{machine.name} forgets how it started {r.name} of {old.name}")
