@@ -43,7 +43,7 @@ BAR_STYLE: dict[str, str] = {
     Stamp.STOPPED: "yellow",
     Stamp.ANSWERED: "green",
 }
-ORDERED = (Trigger.SWITCHOVER, Trigger.STANDBY, Trigger.LEFT)
+ORDERED = (Trigger.SWITCHOVER, Trigger.STANDBY, Trigger.LEFT, Trigger.STOP, Trigger.START, Trigger.FAILBACK)
 ORDER = [stamp.value for stamp in Stamp]
 NARROW = 100  # columns; below, what set a move off has a line of its own
 BARS_FROM = 76  # columns; below there is no room for them

@@ -169,6 +169,7 @@ class ConfigApplyDocument(Struct, frozen=True, kw_only=True):
     revision: int
     request: RequestId = ""
     changes: tuple[str, ...] = ()
+    pending: tuple[str, ...] = ()  # what does not run as configured yet
 
 
 class ConfigDiffDocument(Struct, frozen=True, kw_only=True):
@@ -315,7 +316,8 @@ class NodesDocument(Struct, frozen=True, kw_only=True):
 ORDERS = (
     "switchover", "failover", "restart", "cancel", "standby", "unstandby", "maintenance", "clear", "fence-node",
     "fence-confirm", "fence-on", "fence-trust", "ban", "unban", "quarantine",
-    "copies-suspend", "copies-resume", "copies-seed", "copies-use", "backup-done",
+    "stop", "start", "config-activate", "backup-done",
+    "copies-suspend", "copies-resume", "copies-seed", "copies-use",
 )  # fmt: skip
 DOCUMENTS: dict[str, type[Struct]] = {
     "status": StatusDocument,

@@ -2,7 +2,7 @@
 
 from msgspec import UNSET
 
-from hamail.config import notify, policy, promises, replication, thresholds
+from hamail.config import notify, placement, policy, promises, replication, thresholds
 from hamail.config.section import Section
 from hamail.model.ids import DeviceName, GroupName, NodeName, ResourceName
 from hamail.model.spec import ClusterSpec, FenceDeviceSpec, GroupSpec, NodeSpec, Requirement, ResourceSpec
@@ -24,9 +24,10 @@ def read_cluster(root: Section) -> ClusterSpec:
         power_on_after_fence=cluster.boolean("power_on_after_fence", True),
         nodes={name: _node(name, section) for name, section in root.tables("nodes", required=True)},
         fencing={name: _device(name, section) for name, section in root.tables("fencing")},
-        groups={name: _group(name, section) for name, section in root.tables("groups")},
         thresholds=thresholds.thresholds(root),
         gateway=thresholds.gateway(root),
+        placement=placement.of_groups(groups := list(root.tables("groups"))),
+        groups={name: _group(name, section) for name, section in groups},
         objectives=promises.objectives(root),
         contacts=promises.contacts(root),
         notify=notify.read(root),

@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from hamail.config import notify, thresholds
+from hamail.config import notify, placement, thresholds
 from hamail.model.spec import Budget, ClusterSpec, Replication, ResourceSpec
 from hamail.text.durations import format_duration
 
@@ -31,6 +31,8 @@ def _plain(spec: ClusterSpec) -> dict[str, Any]:
     }
     for name, group in spec.groups.items():
         plain["groups"][name]["give_up_after_ms"] = group.give_up_ms
+        plain["groups"][name].update(placement.as_written(spec.placement.get(name)))
+    del plain["placement"]
     return plain | thresholds.in_words(spec.thresholds, spec.gateway)
 
 

@@ -23,8 +23,9 @@ def adapted(request: web.Request, response: web.Response) -> web.Response:
 
 def for_0_1_0(path: str, body: bytes) -> bytes:
     body = body.replace(_trigger(Trigger.EXECUTOR_STOPPED), _trigger(Trigger.NODE_RESTARTED))
-    body = body.replace(_trigger(Trigger.GATEWAY_LOST), _trigger(Trigger.SWITCHOVER))
-    answer = msgspec.json.decode(body.replace(_trigger(Trigger.LEFT), _trigger(Trigger.SWITCHOVER)))
+    for ordered in (Trigger.LEFT, Trigger.STOP, Trigger.START, Trigger.FAILBACK, Trigger.GATEWAY_LOST):
+        body = body.replace(_trigger(ordered), _trigger(Trigger.SWITCHOVER))
+    answer = msgspec.json.decode(body)
     if path in ("state", "situation"):
         spec = answer["state"]["spec"]
         _drop_new_fields(spec, ClusterSpec)

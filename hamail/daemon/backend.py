@@ -18,7 +18,7 @@ from hamail.core.quorum import links
 from hamail.core.state import decision_record, evidence_rules, failure_policy, refuted_fences
 from hamail.core.state.authorization import operator_refusal
 from hamail.core.state.shutdown_reasons import told
-from hamail.core.why import copy_view, explain, explain_event, group_view, policy_view
+from hamail.core.why import copy_view, explain, explain_event, group_view, order_view, policy_view
 from hamail.daemon.config_checks import ConfigChecks, too_large
 from hamail.daemon.node_reports import Reports
 from hamail.daemon.shell import Shell
@@ -323,6 +323,9 @@ class DaemonBackend:
             unprovable_cause=unprovable,
             nodes=spec.nodes,
             copies=copy_view.views(state, facts, name),
+            stopped=g.stopped,
+            changes=say(changes := order_view.changes(state, name)),
+            changes_cause=changes,
         )
 
     def _troubles(self, state: ClusterState, name: GroupName) -> dict[str, Trouble]:

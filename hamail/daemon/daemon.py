@@ -52,6 +52,7 @@ from hamail.model.messages import (
     Revoked,
 )
 from hamail.model.spec import ClusterSpec
+from hamail.text.zones import utc_offset_s
 from hamail.transport.certificates import Certificates
 from hamail.transport.transport import Transport
 
@@ -90,6 +91,7 @@ class Daemon:
             served=served_file.load(node.state_dir / "served"),
             edition=0,
         )
+        self.engine.lead.steadiness.utc_offset_s = utc_offset_s
         self.notifier = from_environment()
         self._disk = tasks.Worker("journal")
         self._alive_at_s = 0.0

@@ -274,6 +274,16 @@ KINDS: dict[str, Kind] = {
         "maintenance is off, but this node has not said that its dead-man's switch is in force again",
         "if it stays so, switch {subject} off",
     ),
+    "group-stopped-long": _warning(
+        "group",
+        "it was stopped with hamailctl stop over an hour ago, and may be forgotten",
+        "hamailctl start {subject}",
+    ),
+    "change-failed": _warning(
+        "group",
+        "a new or changed resource could not be started; the group runs as before, but its next start may fail",
+        "hamailctl config activate {subject}",
+    ),
     "maintenance-on-long": _warning(
         "cluster, group or node",
         "somebody may have forgotten it, and nothing is protected meanwhile",

@@ -14,7 +14,7 @@ def asked_for(order: Struct) -> str:
     row = ORDER_OF.get(type(order))
     name, flags = row.name if row else type(order).__name__, {"to": "--to "}
     match order:
-        case c.RequestMove() | c.ScheduleMove() | c.RequestFailover():
+        case c.RequestMove() | c.ScheduleMove() | c.RequestFailover() | c.RequestStart():
             flags = {"target": "--to "}
         case r.StandbyRequest(standby=False) | c.SetStandby(standby=False):
             name = "unstandby"

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from hamail.model.channels import NotifySpec
 from hamail.model.ids import DeviceName, GroupName, NodeName, ResourceName
+from hamail.model.placement import Placement
 from hamail.model.thresholds import Gateway, Threshold
 
 
@@ -155,6 +156,7 @@ class ClusterSpec(Struct, frozen=True, kw_only=True):
     contacts: dict[str, str] = {}  # for the runbook: who -> how to reach them
     power_on_after_fence: bool = True  # a server that hamail has cut off is switched on again after the takeover
     notify: NotifySpec | UnsetType = UNSET
+    placement: dict[GroupName, Placement] = {}  # of the groups that have any such setting
 
     non_voters: tuple[NodeName, ...] | UnsetType = UNSET  # set by the log, never by the file: see `joining`
 

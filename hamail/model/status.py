@@ -169,6 +169,9 @@ class GroupView(Struct, frozen=True, kw_only=True):
     without_storage: dict[ResourceName, ResourceName] = {}  # down because of storage that they need -> that storage
     nodes: tuple[NodeName, ...] = ()  # which may own it by the configuration
     copies: tuple[CopyView, ...] = ()
+    stopped: Term | None = None  # by `hamailctl stop`: who, when and why
+    changes: str = ""  # what of it does not run as configured, in words
+    changes_cause: Reason | None = None
 
 
 class DeadPath(Struct, frozen=True, kw_only=True):

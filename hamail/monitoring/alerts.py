@@ -13,7 +13,7 @@ from hamail.model.alert import AFTER_REFUTED_FENCE, KINDS, Alert, alert
 from hamail.model.reason import Reason, Text, cause_of
 from hamail.model.state import Maintenance, Phase, Term, Trigger
 from hamail.model.status import GroupView, NodeView, Status
-from hamail.monitoring import channels, copies, devices, majority, paths, standbys, steps, thresholds, troubles
+from hamail.monitoring import channels, copies, devices, majority, paths, standbys, steps, stops, thresholds, troubles
 from hamail.monitoring.steps import with_step
 from hamail.wording import remedy, say, statement
 from hamail.wording.times import about, clock
@@ -31,7 +31,7 @@ DOWN = {
     Phase.WAITING: "{owner} may still hold it until its time has run out",
 }
 OUT = ("node-not-heard", "node-not-ready", "quarantined")  # why a node cannot take over
-ORDERED = (Trigger.SWITCHOVER, Trigger.STANDBY, Trigger.BAN, Trigger.LEFT)
+ORDERED = (Trigger.SWITCHOVER, Trigger.STANDBY, Trigger.BAN, Trigger.LEFT, Trigger.FAILBACK)
 STEP_MS = MINUTE_MS  # an ordered stop or start that takes longer is worth a look
 _ORDER = {name: number for number, name in enumerate(KINDS)}
 
@@ -62,6 +62,7 @@ def _of_nodes_and_groups(status: Status) -> Iterator[Alert]:
     for group in status.groups:
         yield from _of_group(group, status)
         yield from _of_resources(group, status)
+        yield from stops.of_group(group, status)
         yield from copies.of_group(group, status)
         for found in standbys.of_group(group, status, ailing):
             yield found
@@ -148,6 +149,10 @@ def down(group: GroupView, status: Status) -> Alert | None:
     name, owner = group.name, group.owner or "nobody"
     if group.phase is Phase.BLOCKED:
         return alert("group-blocked", name, f"{name} is blocked: only you can say whether {owner} is off", node=owner)
+    if stops.as_ordered(group, status) is not None:
+        return None
+    if unverified := stops.unverified(group, status):
+        return unverified
     if why := neglected(group, status):
         keep = dissolving.survivor(status)
         step = dissolving.command(keep) if keep else f"hamailctl maintenance off {_scope(group, status)}"

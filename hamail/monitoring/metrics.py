@@ -105,6 +105,14 @@ def _groups(status: Status) -> Iterable[tuple[str, str, list[Sample]]]:
     yield "hamail_group_held", "1 when something of the group runs on the node that answers.", held
     able = [({"group": g.name}, float(_standbys(g))) for g in groups]
     yield "hamail_group_standbys", "Nodes that could take the group over now.", able
+    stopped = [({"group": g.name}, g.stopped.since_ms / 1000 if g.stopped else 0.0) for g in groups]
+    yield (
+        "hamail_group_stopped_seconds",
+        "When an administrator stopped the group, Unix time; 0 if nobody has.",
+        stopped,
+    )
+    pending = [({"group": g.name}, float(bool(g.changes))) for g in groups]
+    yield "hamail_group_changes_pending", "1 when a resource of the group does not run as configured.", pending
     unsafe = [({"group": g.name, "requires": g.requires}, float(g.unsafe_reason is not None)) for g in groups]
     yield "hamail_group_unsafe", "1 when less than fencing protects shared storage, by the operator's choice.", unsafe
     budgets = [

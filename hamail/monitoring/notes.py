@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from hamail.model.state import Phase
 from hamail.model.status import FailureView, GroupView, Status
-from hamail.monitoring import standbys
+from hamail.monitoring import standbys, stops
 from hamail.monitoring.line import Level, Line
 from hamail.wording import remedy, statement
 from hamail.wording.times import clock
@@ -15,7 +15,8 @@ def of(status: Status) -> Iterator[Line]:
     pending = {(alert.name, alert.subject) for alert in status.alerts}
     for group in status.groups:
         yield from _failures(group)
-        yield from _refusals(group, status)
+        yield from () if stops.as_ordered(group, status) else _refusals(group, status)
+        yield from stops.notes(group)
     yield from _maintenance(status, pending)
     yield from _orders(status, pending)
     for move in status.scheduled:

@@ -13,7 +13,7 @@ from hamail.model.reason import Reason
 from hamail.model.spare import OUTSIDE
 from hamail.model.state import Phase, Severity
 from hamail.model.status import GroupView, Status
-from hamail.monitoring import alerts, majority, notes, standbys
+from hamail.monitoring import alerts, majority, notes, standbys, stops
 from hamail.monitoring.line import Level, Line
 from hamail.wording import say
 from hamail.wording.times import about, clock, lasting
@@ -64,6 +64,8 @@ def headline(group: GroupView, status: Status) -> Line:
 def _state(group: GroupView, status: Status) -> Line:
     if not status.quorum:
         return Line(level=Level.CRITICAL, text=say(majority.last_known(group, status)))
+    if ordered := stops.as_ordered(group, status):
+        return ordered
     if down := alerts.down(group, status):
         line = _of_alert(next((a for a in status.alerts if (a.name, a.subject) == (down.name, down.subject)), down))
         return replace(line, level=Level.NOTE, step="") if alerts.moves_as_ordered(group, status) else line

@@ -95,4 +95,6 @@ def _outages(
 def _is_planned(move: Move, drills: Sequence[DrillRecord]) -> bool:
     if move.result in WENT_WRONG:
         return False
-    return move.trigger in ASKED_AWAY or any(0 <= move.started_at_ms - drill.at_ms <= DRILL_MS for drill in drills)
+    return move.trigger in {*ASKED_AWAY, Trigger.STOP, Trigger.START} or any(
+        0 <= move.started_at_ms - drill.at_ms <= DRILL_MS for drill in drills
+    )

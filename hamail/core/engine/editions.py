@@ -37,6 +37,11 @@ NEWER = (
     c.CopyCurrent,
     c.ChangeCopy,
     c.SeedEnded,
+    c.RequestStop,
+    c.RequestStart,
+    c.RequestActivation,
+    c.ChangeEnded,
+    c.Failback,
     c.ChangeNodes,
     c.GiveVote,
     c.VotersSeen,
@@ -70,7 +75,7 @@ def _news(spec: ClusterSpec) -> bool:
     """Does it use settings that 0.1.0 does not know, or leave out one that it needs?"""
     if any(node.second for node in spec.nodes.values()):
         return True
-    if spec.notify:
+    if spec.notify or spec.placement:
         return True
     if spec.thresholds or spec.gateway or any(isinstance(g.give_up_after_ms, int) for g in spec.groups.values()):
         return True

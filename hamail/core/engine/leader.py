@@ -10,13 +10,14 @@ from hamail.core.decide import coordinator, power_back
 from hamail.core.decide.node_flaps import NodeFlaps
 from hamail.core.engine import editions
 from hamail.core.engine.lag_meter import LogLag
+from hamail.core.engine.steadiness import Steadiness
 from hamail.core.engine.watchdogs import Watchdogs
 from hamail.core.node.context import Context, Host
 from hamail.core.node.effects import Effect, Send, Transfer
 from hamail.core.node.fence_survivors import Survivors
 from hamail.core.node.last_served import Served
 from hamail.core.node.succession import heir
-from hamail.core.orders import schedule
+from hamail.core.orders import failback, schedule
 from hamail.core.quorum.lease import MS
 from hamail.core.state import evidence_rules
 from hamail.core.state.evidence_rules import expires
@@ -49,6 +50,7 @@ class Leader:
         self._fence_retry_at_ns: dict[NodeName, int] = {}
         self.lag = LogLag(ctx, served)
         self.returns = NodeFlaps()
+        self.steadiness = Steadiness(ctx)
         self._survivors = Survivors(ctx)
         self._watchdogs = Watchdogs(ctx, host)
         self._fence_seen_ns: dict[LogIndex, int] = {}  # open orders -> since when this node has known them
@@ -57,6 +59,7 @@ class Leader:
     def facts(self) -> dict[str, Any]:
         """The leader's part of `Facts`."""
         return {
+            **self.steadiness.facts(),
             "released_by": {k: tuple(sorted(v)) for k, v in self._released.items()},
             "majority_at_ns": self._majority_at_ns,
             "fence_retry_at_ns": self._fence_retry_at_ns,
@@ -103,6 +106,8 @@ class Leader:
         ):
             if timely or not isinstance(command, c.Expire):
                 ctx.propose(_key(command), self._served.told(command))
+        for command in failback.due(ctx.state, facts, ctx.timings) if timely else ():
+            ctx.propose(_key(command), command)
         if ctx.state.scheduled and timely:
             for command in schedule.due(ctx.state, ctx.facts(), ctx.timings):
                 ctx.propose(_key(command), command)

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from hamail.core.decide.facts import NodeFacts
 from hamail.core.node import next_steps, outdated_owner, readiness
+from hamail.core.node.change_duty import ChangeDuty
 from hamail.core.node.cleaning import Cleaning
 from hamail.core.node.context import Context
 from hamail.core.node.copy_duty import CopyDuty
@@ -60,6 +61,7 @@ class LocalNode:
         self.troubles = Troubles(ctx, self)
         self.repairs = Repairs(ctx, self, self.reports, self.troubles, self.served)
         self.restarts = RestartDuty(ctx, self, self.repairs)
+        self.changes = ChangeDuty(ctx, self, self.repairs)
         self.fences = FenceDuty(ctx, self, self.reports)
         self.drills = DrillDuty(ctx, self)
         self.gateway = GatewayDuty(ctx)
@@ -126,7 +128,7 @@ class LocalNode:
             return False
         if not (self.connected and self.joined) or self.maintenance.suspended != self.ctx.state.maintenance.on:
             return True
-        asked = bool(self._pending) or self.groups.busy
+        asked = bool(self._pending) or self.groups.busy or self.changes.busy
         running = {name: (status.epoch, status.state) for name, status in self.held.items()}
         wanted = {name: (o.epoch, "up") for name, o in self.leases.items()}
         return asked or running != wanted or self.cleaning.busy or self.repairs.busy or self.fences.busy
@@ -166,6 +168,7 @@ class LocalNode:
             a.GroupUp: self.groups.up,
             a.GroupStartFailed: self.groups.start_failed,
             a.GroupDown: self.groups.down,
+            a.GroupChanged: self.changes.changed,
             a.GroupStopFailed: self.groups.stop_failed,
             a.ResourceFailed: self.repairs.failed,
             a.ResourceDegraded: self.troubles.degraded,
@@ -218,6 +221,7 @@ class LocalNode:
         self._join()
         self.repairs.step()
         self.restarts.step()
+        self.changes.step()
         self.copies.step()
         for step in next_steps.steps(ctx.state, ctx.me, self.held, self.leases, ctx.now_ns, ctx.timings):
             if isinstance(step, next_steps.Stop):
@@ -255,6 +259,7 @@ class LocalNode:
     def _welcome(self, n: a.Welcome) -> None:
         self.connected = True
         self.knows_outlets, self.knows_copies = n.outlets, n.copies
+        self.changes.possible = self.cleaning.selective = n.changes
         self.copies.reconnected()
         self.restarts.disconnected()
         self.incarnation = n.incarnation

@@ -304,7 +304,7 @@ class Repairs:
         status, spec = self.host.held.get(n.group), ctx.state.spec.groups.get(n.group)
         if spec is None or status is None or (status.epoch, status.state) != (n.epoch, "up"):
             return
-        failure = a.ResourceFailed(group=n.group, epoch=n.epoch, resource=n.resource, detail=n.detail)
+        failure = a.ResourceFailed(group=n.group, epoch=n.epoch, resource=n.resource, detail=n.detail, shared=n.shared)
         what = next_steps.repair(spec, self._count(key), fatal=False, elsewhere=self._hold_back(failure) is None)
         if what.move and not maintenance_scopes.from_group(ctx.state, n.group):
             ctx.note("warning", f"{n.resource} of {n.group} failed: {n.detail}; {say(what.why)}")

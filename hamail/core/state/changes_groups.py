@@ -1,6 +1,6 @@
 """What commands about the life of a group do to the replicated state: grants, and the reports of owners."""
 
-from hamail.core.state import copy_records, failure_counts, legacy
+from hamail.core.state import copy_records, failback_records, failure_counts, legacy
 from hamail.core.state.admission import objection
 from hamail.core.state.evidence_rules import (
     HELD,
@@ -40,6 +40,7 @@ def free(d: Transaction, group: GroupName, evidence: Evidence) -> None:
     g = d.group(group)
     assert g.owner is not None
     d.set_group(group, owner=None, former=g.owner, evidence=evidence, released_epoch=g.epoch, stuck=False, alone=None)
+    d.set_group(group, changes=None)  # it starts as configured the next time
     _fence_over(d, g.owner)
     if d.edition and all(failure_counts.shut(d, group, node) for node in d.spec.groups[group].nodes):
         d.mark(group, result="stopped")  # until somebody may have it again
@@ -86,6 +87,8 @@ def grant(d: Transaction, command: c.Grant) -> None:
         d.blame(name, g.target, reason("move.not_taken", why=_passed_over(command.sentence, g.target)), again=False)
     d.stamp(name, {Stamp.GRANTED: command.at_ms}, target=node)
     copy_records.granted(d, name, node, evidence)
+    d.set_group(name, changes=None)
+    failback_records.granted(d, name, node)
     failure_counts.granted(d, name, former, node)
     failure_counts.served(d, name, command.served_ms)
     d.mark(name, evidence=evidence, epoch=d.index, result="running")
@@ -347,5 +350,8 @@ def owner_back(d: Transaction, command: c.OwnerBack) -> None:
     if not trusted(g) or (d.edition == 0 and g.trigger in ORDERED):
         raise Rejected(reason("refused.owner_not_trusted", node=command.node, group=command.group))
     d.step(command.group, What.OWNER_BACK, node=command.node)
+    if g.stopped is not None:
+        why = reason("move.ordered_by", actor=g.stopped.actor, note=g.stopped.reason)
+        d.step(command.group, What.ORDERED_TO_STOP, node=command.node, why=why)
     copy_records.forget_acceptance(d, command.group)
     _fence_over(d, command.node)

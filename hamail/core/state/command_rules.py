@@ -97,6 +97,10 @@ RULES: dict[type[c.AnyCommand], Rule] = {
     c.CopyCurrent: Rule(
         Permission.SUBJECT, "A copy is current once it has every write, and the primary waits for it again."
     ),
+    c.ChangeEnded: Rule(Permission.SUBJECT, "The owner reports which changes to its resources it has applied."),
+    c.Failback: Rule(
+        Permission.LEADER, "A group with `failback` moves to a preferred node once that has been ready for long enough."
+    ),
     c.SeedEnded: Rule(Permission.SUBJECT, "How a seed ended is told by the node that carried it out."),
     c.GiveVote: Rule(Permission.LEADER, "A new machine counts in a majority only after it has caught up."),
     c.VotersSeen: Rule(Permission.SUBJECT),

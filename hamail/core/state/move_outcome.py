@@ -5,7 +5,15 @@ from hamail.model.reason import Reason, Text, reason
 from hamail.model.state import Move, Trigger
 
 ASKED_AWAY = frozenset(
-    {Trigger.SWITCHOVER, Trigger.STANDBY, Trigger.FAILOVER, Trigger.BAN, Trigger.LEFT, Trigger.GATEWAY_LOST}
+    {
+        Trigger.SWITCHOVER,
+        Trigger.STANDBY,
+        Trigger.FAILOVER,
+        Trigger.BAN,
+        Trigger.LEFT,
+        Trigger.FAILBACK,
+        Trigger.GATEWAY_LOST,
+    }
 )
 
 

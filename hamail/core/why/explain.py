@@ -3,7 +3,7 @@
 from hamail.core.decide import no_successor, placement, retries
 from hamail.core.decide.facts import Facts
 from hamail.core.state import evidence_rules, failure_policy, maintenance_scopes
-from hamail.core.why import remedies
+from hamail.core.why import order_view, remedies
 from hamail.model.ids import GroupName
 from hamail.model.reason import Reason, reason
 from hamail.model.spec import Requirement
@@ -33,6 +33,8 @@ def why(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Reason, ..
     g = state.group(group)
     left = no_successor.why(state, facts, group)
     lines = [reason("why.probably_down", group=group, why=left) if left else _headline(state, group)]
+    if stopped := order_view.stopped(state, group):
+        lines = [stopped] if g.owner is None else [stopped, *lines]
     if g.sentence:
         lines.append(reason("why.last_step", since_ms=g.since_ms, step=g.sentence))
     moves = [m for m in state.moves if m.group == group]
@@ -50,14 +52,14 @@ def why(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Reason, ..
                 detail=m.detail,
             )
         )
-    if g.phase is Phase.IDLE and placement.choose(state, facts, group) is None:
+    if g.phase is Phase.IDLE and not stopped and placement.choose(state, facts, group) is None:
         lines.append(reason("why.no_candidate", group=group))
         lines += [
             reason("why.refused_node", node=c.node, why=c.cause) for c in placement.candidates(state, facts, group)
         ]
         if soon := retries.words(state, facts, group):
             lines.append(reason("why.retry", why=soon))
-    elif g.owner is not None:
+    elif g.owner is not None and not stopped:
         for c in placement.told(state, facts, group):
             if c.node != g.owner and c.node in state.spec.groups[group].nodes:
                 lines.append(reason("why.candidate", node=c.node, could=c.could, why=c.cause))
@@ -67,6 +69,7 @@ def why(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Reason, ..
     if steps := remedies.steps(state, facts, group):
         lines.append(reason("chain.listed", chain=remedies.chain(state.spec.groups[group])))
         lines += [reason("chain.step", why=step) for step in steps]
+    lines += order_view.lines(state, facts, group)
     lines.append(reason("why.protection", means=protection(state, group)))
     full = failure_policy.used_up(state.spec.groups[group], g, facts.at_ms)
     if full is not None and full.limit:

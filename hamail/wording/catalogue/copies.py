@@ -51,8 +51,8 @@ WORDING = {
     "refused.no_such_copy": "hamail keeps no record of a copy<< of {resource}>> of {group} on {node}",
     "refused.primary_lives": "{owner} has {group} with all its data; an old copy is only for when that is lost",
     "refused.replication_changes": (
-        "replicated resources can be added to {group} or removed only while it is stopped; put its nodes into standby "
-        "first, {owner} last"
+        "replicated resources can be added to {group} or removed only while it is stopped, and it runs on {owner}; "
+        "run hamailctl stop {group} first, and hamailctl start {group} afterwards"
     ),
     "refused.copy_needed": "the copy of {resource} on {node} is current, and no primary runs to go on without it",
     "refused.forgets_copies": (
