@@ -8,6 +8,7 @@ from simulator.faults.copies import copies
 from simulator.faults.disks import disks
 from simulator.faults.fault import Fault, Kind
 from simulator.faults.fencing import fencing
+from simulator.faults.groups import groups
 from simulator.faults.network import network
 from simulator.faults.nodes import nodes
 from simulator.faults.operators import operators
@@ -33,7 +34,7 @@ TOPICS = (
 )
 KINDS: dict[str, Kind] = {kind.name: kind for topic in TOPICS for kind in topic.kinds}
 assert len(KINDS) == sum(len(topic.kinds) for topic in TOPICS), "two kinds of one name"
-EVERY_KIND = KINDS | {kind.name: kind for kind in (*copies.kinds, *nodes.kinds)}
+EVERY_KIND = KINDS | {kind.name: kind for kind in (*copies.kinds, *nodes.kinds, *groups.kinds)}
 
 
 def kinds_for(requires: Requirement) -> list[Kind]:
