@@ -26,6 +26,7 @@ from simulator.fence_device import Mood
 from simulator.machine import Machine
 from simulator.script_copies import CopyLines
 from simulator.script_nodes import NodeLines
+from simulator.script_groups import GroupLines
 from simulator.script_policy import PolicyLines, budgets, quarantine
 from simulator.spec import cluster, replicated
 from simulator.world import WALL_START_MS, World
@@ -54,6 +55,7 @@ class Script:
             *PolicyLines(self).commands,
             *EndingLines(self).commands,
             *CopyLines(self).commands,
+            *GroupLines(self).commands,
             *NodeLines(self).commands,
             (r"cluster (.+)", self._cluster),
             (r"start(?: (.+))?", self._start),

@@ -54,6 +54,18 @@ def replicated(spec: ClusterSpec, mixture: str, replication: Replication) -> Clu
     return replace(spec, groups=groups)
 
 
+def with_resource(spec: ClusterSpec, group: str, new: ResourceSpec) -> ClusterSpec:
+    """It replaces the one of its name, or is added."""
+    resources = {r.name: r for r in spec.groups[group].resources} | {new.name: new}
+    return replace(spec, groups={**spec.groups, group: replace(spec.groups[group], resources=(*resources.values(),))})
+
+
+def without_resource(spec: ClusterSpec, group: str, name: str) -> ClusterSpec:
+    rest = (r for r in spec.groups[group].resources if r.name != name)
+    resources = tuple(replace(r, after=tuple(x for x in r.after if x != name)) for r in rest)
+    return replace(spec, groups={**spec.groups, group: replace(spec.groups[group], resources=resources)})
+
+
 def cluster(
     mail: tuple[NodeName, ...] = ("n1", "n2"),
     witnesses: tuple[NodeName, ...] = ("n3",),

@@ -8,6 +8,7 @@ import click
 from hamail.cli.act import MOVE_TIMEOUT_MS, no_wait_option, report, still_running, timeout_option
 from hamail.cli.app import App, Exit, examples, json_option, order_options, pass_app, yes_option
 from hamail.cli.moves import preflight_options
+from hamail.cli.only_group import only_group
 from hamail.wording import say
 
 if TYPE_CHECKING:
@@ -108,7 +109,7 @@ def wait(app: App, done: "Done", what: str, timeout_ms: int, over: "Callable[[Cl
     short_help="Start a group that was stopped.",
     epilog=examples("hamailctl start mail", "hamailctl start mail --to n2"),
 )
-@click.argument("group")
+@click.argument("group", required=False, callback=only_group)
 @click.option("--to", metavar="NODE", help="Where to start it; without it, where it last ran if possible.")
 @preflight_options
 @order_options

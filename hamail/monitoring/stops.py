@@ -1,4 +1,4 @@
-"""Groups that were stopped by order, or do not run as configured. What was ordered is no alert until it looks forgotten."""
+"""Groups that were stopped by order, or do not run as configured. An order is no alert until it looks forgotten."""
 
 from collections.abc import Iterator
 

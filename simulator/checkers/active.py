@@ -46,7 +46,7 @@ class Active:
         if end == "gone by itself":
             self._crashed.add((machine.name, group, name))
         elif end == "stopped in order" and thing.epoch:
-            for above, needs in self._order(group).items():
+            for above, needs in self._order(machine, group).items():
                 if name in needs and above in machine.premises.of(group):
                     why = f"{machine.name} stops {name} of {group} while {above}, which stands on it, is up"
                     self._c.found("S6", group, why)
@@ -54,7 +54,7 @@ class Active:
 
     def _stands(self, machine: "Machine", group: GroupName, name: ResourceName) -> None:
         here = machine.premises.of(group)
-        for below in self._order(group).get(name, ()):
+        for below in self._order(machine, group).get(name, ()):
             if below not in here and (machine.name, group, below) not in self._crashed:
                 if here[name].kind is not Kind.STORAGE and self._left_out(machine, group, below):
                     continue  # a group may run without it (`ordering.left_out`), also if its start left no process
@@ -70,7 +70,9 @@ class Active:
         allowed = self._partly.get((machine.name, group)) == driver.epoch
         return allowed and driver.states.get(name) is State.FAILED and kind_of(driver.specs[name]) is Kind.SERVICE
 
-    def _order(self, group: GroupName) -> dict[ResourceName, tuple[ResourceName, ...]]:
+    def _order(self, machine: "Machine", group: GroupName) -> dict[ResourceName, tuple[ResourceName, ...]]:
+        if self._c.world.state.group(group).changes and machine.executor and group in machine.executor.groups:
+            return {r.name: r.after for r in machine.executor.groups[group].spec.resources}
         if group not in self._needs:
             specs = {**self._c.world.spec.groups, **self._c.world.state.spec.groups}
             found = specs.get(group)

@@ -106,6 +106,7 @@ class Checker:
     def began(self, machine: "Machine", group: GroupName, name: ResourceName, action: str) -> None:
         """An agent was called to start or stop."""
         self.hands_off.began(machine, group, name, action)
+        self.orders.began(machine, group, name, action)
 
     def told(self, machine: "Machine", notice: a.AnyNotice) -> None:
         """An executor says something."""

@@ -32,6 +32,7 @@ class HandsOff:
         held = executor.groups if executor is not None else {}
         self._under_way = {key for key in self._under_way if key[0] != node}
         busy = {name for name, g in held.items() if g.state in ("stopping", "stop_failed") or g.restarts.under_way()}
+        busy |= {name for name, g in held.items() if g.changes.under_way}
         self._under_way |= {(node, name) for name in busy}
 
     def committed(self, before: ClusterState, command: c.AnyCommand) -> None:

@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING
 
 from hamail.model import commands as c
-from hamail.model.ids import GroupName, NodeName, ResourceName
+from hamail.model.ids import Epoch, GroupName, NodeName, ResourceName
 from hamail.model.spec import GroupSpec
 from hamail.model.state import ClusterState
 
@@ -20,6 +20,7 @@ class Orders:
         self._c = checker
         self._stopped: dict[GroupName, bool] = {}  # whether the log has the stop as complete
         self._chosen: dict[GroupName, NodeName] = {}
+        self._agreed: dict[GroupName, Epoch] = {}  # under which an administrator has last ordered an interruption
 
     def committed(self, before: ClusterState, command: c.AnyCommand, state: ClusterState) -> None:
         match command:
@@ -30,6 +31,8 @@ class Orders:
             case c.RequestMove(group=group, target=node) if command.actor != "hamail":
                 if (wish := state.spec.placement.get(group)) is not None and wish.failback:
                     self._chosen[group] = node
+            case c.RequestActivation(group=group) | c.RequestRestart(group=group):
+                self._agreed[group] = state.group(group).epoch
             case c.Grant():
                 self._granted(command, state)
             case c.Failback(group=group) if self._chosen.get(group) == before.group(group).owner:
@@ -56,6 +59,13 @@ class Orders:
             self._c.found("S17", group, f"{machine.name} starts {name} of {group}, which counts as stopped")
         if not any(r.name == name for held in machine.ledger.groups for r in held.spec.resources):
             self._c.found("S18", group, f"{machine.name} starts {name} of {group}, which its ledger does not name")
+
+    def began(self, machine: "Machine", group: GroupName, name: ResourceName, action: str) -> None:
+        held = machine.executor.groups.get(group) if machine.executor is not None else None
+        if action != "stop" or held is None or held.state != "up" or self._agreed.get(group, 0) >= held.epoch:
+            return
+        if held.changes.under_way and not held.restarts.under_way() and name not in held.resources.on_trial:
+            self._c.found("S18", group, f"a change stops {name} of {group} on {machine.name}, and nobody has agreed")
 
     def redefined(self, machine: "Machine", old: GroupSpec, new: GroupSpec) -> None:
         """What is still there must keep the definition that it was started with."""

@@ -22,6 +22,8 @@ class Outages:
 
     def _whole(self, machine: "Machine", group: GroupName) -> bool:
         spec = self._c.world.state.spec.groups.get(group)
+        if machine.executor is not None and group in machine.executor.groups:
+            spec = machine.executor.groups[group].spec  # a change to it may be pending
         return spec is not None and len(machine.premises.of(group)) == len(spec.resources)
 
     def placed(self, machine: "Machine", group: GroupName) -> None:

@@ -85,7 +85,7 @@ def _lacks_something(machine: "Machine", group: GroupName) -> bool:
     held = machine.executor.groups.get(group) if machine.executor is not None else None
     if held is None or held.state != "up" or held.resources.hands_off:
         return False
-    return "down" in held.resources.states.values() and not held.restarts.under_way()
+    return "down" in held.resources.states.values() and not (held.restarts.under_way() or held.changes.under_way)
 
 
 def _shown_whole(daemon: "Daemon", group: GroupName) -> bool:

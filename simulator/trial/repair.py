@@ -6,6 +6,7 @@ from hamail.model.ids import GroupName, NodeName
 from hamail.model.state import Phase
 from simulator.faults.clocks import RATE_PPM_MAX
 from simulator.faults.disks import renew, usual_speed
+from simulator.faults.groups import start_if_stopped
 from simulator.fence_device import Mood
 from simulator.machine import Machine
 from simulator.trial.copies import see_to_copies
@@ -105,6 +106,7 @@ class Operators:
             self._lift_policies()
             self._trust_devices()
         for name in state.spec.groups:
+            start_if_stopped(self._world, name)
             self._see_to(name)
             if self._world.stores_of(name):
                 see_to_copies(self._world, name, self.lost_for_good)

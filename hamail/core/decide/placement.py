@@ -132,9 +132,12 @@ def candidates(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Rat
 
 
 def preferred(state: ClusterState, group: GroupName) -> list[NodeName]:
-    """The nodes of the group by its wishes. After a stop it starts where it last ran."""
+    """The nodes of the group by its wishes. After a stop it starts where it last ran, unless it avoids a group there."""
     order = wishes.preferred(state.spec, state.group, group)
-    return sorted(order, key=lambda node: not _ran_last(state, group, node))
+    if not any(_ran_last(state, group, node) for node in order):
+        return order
+    conflicts = {node: wishes.rank(state.spec, state.group, group, node).conflicts for node in order}
+    return sorted(order, key=lambda node: (conflicts[node], not _ran_last(state, group, node)))
 
 
 def _ran_last(state: ClusterState, group: GroupName, node: NodeName) -> bool:

@@ -60,10 +60,12 @@ class Copies:
         self._tasks[task] = key
         return ""
 
-    def retire(self, configured: Mapping[GroupName, GroupSpec]) -> None:
+    def retire(self, configured: Mapping[GroupName, GroupSpec] | None) -> None:
         """Stop the copies that the configuration no longer has. One that will not stop is tried again the next time."""
+        if configured is None or self._memory.maintenance:
+            return
         wanted = [(g.name, r) for g in configured.values() for r in g.resources if r.replication is not None]
-        for key, copy in list(self._memory.copies.items()) if not self._memory.maintenance else ():
+        for key, copy in list(self._memory.copies.items()):
             old = copy.spec.resources[0]
             if any((group, r.name, r.agent) == (*key, old.agent) for group, r in wanted):
                 continue

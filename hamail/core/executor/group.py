@@ -14,6 +14,7 @@ from hamail.core.executor.events import Failure, State
 from hamail.core.executor.resources import Resources, in_words
 from hamail.core.executor.restarts import Restarts
 from hamail.core.executor.scheduler import MS, Future, Procedure, Scheduler, Task, first, wait
+from hamail.core.executor.sizes import refuse_group
 from hamail.model import actions as a
 from hamail.model.ids import Epoch, ResourceName
 from hamail.model.kinds import Kind, parts_of
@@ -81,16 +82,19 @@ class Group:
     def in_emergency(self) -> bool:
         return self._emergency_task is not None
 
-    def restart(self, name: ResourceName) -> str:
+    def restart(self, request: a.RestartResource) -> str:
         """Returns why not; "" when it has begun."""
-        return self.restarts.restart(name) if self.state == "up" else f"group {self.spec.name} is {self.state}"
+        return (
+            self.restarts.restart(request.resource) if self.state == "up" else f"group {request.group} is {self.state}"
+        )
 
     def change(self, request: a.ChangeGroup, save: Save) -> str:
         """Returns why not; "" when it has begun."""
         if self.state != "up" or self.resources.hands_off:
             return f"group {self.spec.name} is {'in maintenance' if self.resources.hands_off else self.state}"
-        self.changes.begin(request, save)
-        return ""
+        if not (refused := refuse_group(request.group)):
+            self.changes.begin(request, save)
+        return refused
 
     def hands_off(self, on: bool) -> None:
         """Maintenance: monitor nothing. Afterwards presume that everything is up, and look at once."""

@@ -176,10 +176,8 @@ class Holder:
             group.hands_off(on=True)
         return [] if self.memory.maintenance else [*self.held, *(held.spec.name for held in self.memory.left)]
 
-    async def _remove_stray(self, job: ev.RemoveStray, resources: Resources) -> list[str]:
-        return (
-            ["maintenance is on: nothing is stopped"] if self.memory.maintenance else await resources.remove_stray(job)
-        )
+    async def _remove_stray(self, job: ev.RemoveStray, found: Resources) -> list[str]:
+        return ["maintenance is on: nothing is stopped"] if self.memory.maintenance else await found.remove_stray(job)
 
     # ---- orders -----------------------------------------------------------------------------------------------------
 
@@ -309,15 +307,12 @@ class Holder:
         self._open.close(group.resources)
 
     def _in_place(self, request: a.RestartResource | a.ChangeGroup) -> str:
-        name = request.group if isinstance(request, a.RestartResource) else request.group.name
-        held = self.held.get(name)
+        held = self.held.get(name := request.group if isinstance(request, a.RestartResource) else request.group.name)
         if self.memory.maintenance:
             return "maintenance is on: nothing is restarted"
         if held is None or held.epoch != request.epoch:
             return f"group {name} is not held under epoch {request.epoch}"
-        if isinstance(request, a.ChangeGroup):
-            return refuse_group(request.group) or held.change(request, self.memory.save)
-        return held.restart(request.resource)
+        return held.change(request, self.memory.save) if isinstance(request, a.ChangeGroup) else held.restart(request)
 
     def _maintain(self, request: a.Maintain) -> str | None:
         on = request.on
@@ -334,8 +329,7 @@ class Holder:
             self.deadman.suspend(on)
             for group in self.held.values():
                 group.hands_off(on)
-            if not self._unknown:
-                self._copies.retire(self.configured)
+            self._copies.retire(None if self._unknown else self.configured)
             if not on and self.memory.left:
                 self._stopping_left = self._jobs.spawn(self._stop_left)
             self._run.emit(fx.Answer(request.id, ""))
@@ -356,8 +350,8 @@ class Holder:
 
     async def _clean_all(self, only: tuple[GroupName, ...]) -> None:
         """The boot hold. Once it is over, leftovers of a changed group do not bring it back."""
-        config, specs = self._config, [spec for name, spec in self.configured.items() if name not in self.held]
-        specs = [spec for spec in specs if spec.name in only or not only]
+        config, names = self._config, set(only or self.configured) - self.held.keys()
+        specs = [spec for name, spec in self.configured.items() if name in names]
         tasks = [self._jobs.spawn(partial(self._leftovers.clean, spec)) for spec in specs]
         left = [words for task in tasks if (words := await task)]
         ending = self._stopping or self._resetting

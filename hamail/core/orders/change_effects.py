@@ -52,11 +52,14 @@ def of_resources(state: ClusterState, group: GroupName, new: GroupSpec) -> Itera
         yield reason("effect.after_maintenance", group=group)
 
 
+def _wishes(spec: ClusterSpec, group: GroupName) -> object:
+    return wishes.of(spec, group), wishes.apart(spec, group), wishes.never_with(spec, group), spec.groups[group].nodes
+
+
 def of_placement(state: ClusterState, new: ClusterSpec, group: GroupName) -> Iterator[Reason]:
     """For a group that is in both configurations."""
     old, owner, wish = state.spec, state.group(group).owner, wishes.of(new, group)
-    before, after = ((wishes.of(s, group), wishes.apart(s, group), s.groups[group].nodes) for s in (old, new))
-    if before == after or owner is None or not new.placement:
+    if _wishes(old, group) == _wishes(new, group) or owner is None or not new.placement:
         return
     outlook = failback.outlook(replace(state, spec=new), group)
     if outlook is not None and outlook.code == "failback.rule":

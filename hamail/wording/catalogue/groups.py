@@ -60,13 +60,13 @@ WORDING = {
     "candidate.wish": "{why}; {wish}",
     "wish.conflict": "but it runs {others:series}, which {group} should stay apart from",
     "wish.apart": "it does not run {others:or}",
-    "wish.load": "it runs {count} other group{count:s}",
+    "wish.load": "other groups there: {count}",
     "why.preference": "Preferred nodes, best first: {nodes}.",
     "why.apart": "It stays apart from {others:series} {strict:at all times|unless no other node can run it}.",
     "why.together": "It shares {node} with {others:series} at present.",
     "why.spread": "It prefers the node that runs the fewest groups.",
-    "why.failback": "{why:capital}.",
-    "failback.off": "{group} does not move to {node} automatically; to move it: hamailctl switchover {group} --to {node}",
+    "why.failback": "{why}.",
+    "failback.off": "{group} has no failback; to move it to {node}: hamailctl switchover {group} --to {node}",
     "failback.rule": (
         "{group} moves to {node} automatically once {node} has been ready for {after_ms:span}<<, within {windows:or}>>"
         "<<; {waits}>>"

@@ -1,0 +1,94 @@
+"""Lines of a scenario about stopping and starting groups, changing their resources, and placing them."""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from hamail.config import placement
+from hamail.config.lines import Lines
+from hamail.config.problem import Problems
+from hamail.config.section import Section
+from hamail.core.orders import config_effects
+from hamail.model import commands as c
+from hamail.model.spec import ClusterSpec, ResourceSpec
+from hamail.wording import say
+from simulator.spec import with_resource, without_resource
+
+if TYPE_CHECKING:
+    from simulator.premises import Thing
+    from simulator.script import Script
+
+
+class GroupLines:
+    def __init__(self, script: "Script") -> None:
+        self._s = script
+        self._seen: dict[str, dict[str, Thing]] = {}
+        self.commands: tuple[tuple[str, Callable[..., None]], ...] = (
+            (r'stop group (\S+)(?: "(.*)")?', lambda g, why: script.order(c.RequestStop(group=g, **self._who(why)))),
+            (r"start group (\S+)(?: on (\S+))?", self._start),
+            (r"add (\S+) to (\S+) as (\S+) after (\S+)", self._add),
+            (r"remove (\S+) from (\S+)", lambda r, g: self._apply(without_resource(self._spec, g, r))),
+            (r"set (\S+) of (\S+) (\w+)=(\S+)", self._set),
+            (r"activate (\S+)", self._activate),
+            (r"place (\S+) (.+)", self._place),
+            (r"resources of (\S+)", self._resources),
+            (r"copies of (\S+)", self._copies),
+        )
+
+    @property
+    def _spec(self) -> ClusterSpec:
+        return self._s.world.state.spec
+
+    def _who(self, reason: str | None = None) -> dict[str, Any]:
+        return {"at_ms": self._s.world.wall_ms, "actor": "anna", "reason": reason or ""}
+
+    def _start(self, group: str, node: str | None) -> None:
+        term = self._s.world.state.group(group).stopped
+        self._s.order(c.RequestStart(group=group, since=term.since if term else 0, target=node, **self._who()))
+
+    def _apply(self, spec: ClusterSpec) -> None:
+        """Prints what hamailctl would say about it first."""
+        state = self._s.world.state
+        for effect in config_effects.effects(state, spec):
+            self._s.show(say(effect))
+        self._s.order(c.ApplyConfig(spec=spec, source="", expected_revision=state.config.revision, **self._who()))
+
+    def _add(self, name: str, group: str, agent: str, after: str) -> None:
+        new = ResourceSpec(name=name, agent=f"hamail:{agent}", parameters={"which": name}, after=(after,))
+        self._apply(with_resource(self._spec, group, new))
+
+    def _set(self, name: str, group: str, key: str, value: str) -> None:
+        old = next(r for r in self._spec.groups[group].resources if r.name == name)
+        new = (
+            replace(old, monitor_interval_ms=int(value)) if key == "interval" else replace(old, parameters={key: value})
+        )
+        self._apply(with_resource(self._spec, group, new))
+
+    def _activate(self, group: str) -> None:
+        revision = self._s.world.state.config.revision
+        self._s.order(c.RequestActivation(group=group, expected_revision=revision, **self._who()))
+
+    def _place(self, group: str, words: str) -> None:
+        """The keys of cluster.toml, separated by commas."""
+        given: dict[str, Any] = dict(word.strip().partition("=")[::2] for word in words.split(","))
+        given |= {key: given[key].split() for key in ("avoid", "never_with") if key in given}
+        given |= {"spread": True} if "spread" in given else {}
+        wish = placement.read(Section(given, (), Problems("scenario", Lines(""))))
+        self._apply(replace(self._spec, placement={**self._spec.placement, group: wish}))
+
+    def _resources(self, group: str) -> None:
+        """What really runs, and whether it was started since the last time that this was asked."""
+        before, now = self._seen.get(group, {}), {}
+        for node, machine in sorted(self._s.world.machines.items()):
+            if things := machine.premises.of(group):
+                names = (name if before.get(name) is thing else f"{name} (started)" for name, thing in things.items())
+                self._s.show(f"{node}: {', '.join(sorted(names))}")
+                now |= things
+        self._seen[group] = now
+
+    def _copies(self, group: str) -> None:
+        for (name, resource), store in sorted(self._s.world.stores.items()):
+            if name == group:
+                roles = (f"{node} {replica.role.value}" for node, replica in sorted(store.replicas.items()))
+                self._s.show(f"{resource}: {', '.join(roles)}")
