@@ -25,8 +25,8 @@ from simulator.ending import EndingLines
 from simulator.fence_device import Mood
 from simulator.machine import Machine
 from simulator.script_copies import CopyLines
-from simulator.script_nodes import NodeLines
 from simulator.script_groups import GroupLines
+from simulator.script_nodes import NodeLines
 from simulator.script_policy import PolicyLines, budgets, quarantine
 from simulator.spec import cluster, replicated
 from simulator.world import WALL_START_MS, World

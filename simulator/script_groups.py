@@ -79,13 +79,13 @@ class GroupLines:
 
     def _resources(self, group: str) -> None:
         """What really runs, and whether it was started since the last time that this was asked."""
-        before, now = self._seen.get(group, {}), {}
+        before = self._seen.get(group, {})
+        now = self._seen[group] = {}
         for node, machine in sorted(self._s.world.machines.items()):
             if things := machine.premises.of(group):
                 names = (name if before.get(name) is thing else f"{name} (started)" for name, thing in things.items())
                 self._s.show(f"{node}: {', '.join(sorted(names))}")
                 now |= things
-        self._seen[group] = now
 
     def _copies(self, group: str) -> None:
         for (name, resource), store in sorted(self._s.world.stores.items()):

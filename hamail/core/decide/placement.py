@@ -132,7 +132,7 @@ def candidates(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Rat
 
 
 def preferred(state: ClusterState, group: GroupName) -> list[NodeName]:
-    """The nodes of the group by its wishes. After a stop it starts where it last ran, unless it avoids a group there."""
+    """The nodes of the group by its wishes. After a stop it starts where it last ran, unless `avoid` objects."""
     order = wishes.preferred(state.spec, state.group, group)
     if not any(_ran_last(state, group, node) for node in order):
         return order

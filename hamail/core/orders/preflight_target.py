@@ -26,6 +26,8 @@ def checks(
 ) -> list[Check]:
     """`gone`: a node that will be out afterwards."""
     owner = state.group(group).owner
+    if by_order := vetoes.stopped(group, state.group(group)):
+        return [check("group", Verdict.BAD, by_order)]
     if target is None:
         others = [x for x in placement.candidates(state, facts, group) if x.node in state.spec.groups[group].nodes]
         whys = [_refused(x.node, x.cause) for x in others if x.node != owner]
