@@ -1,7 +1,6 @@
 """`init` and `join` with --answers: no question, no secret in the output, and safe to run again."""
 
 import contextlib
-import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,16 +18,11 @@ from hamail.control.client import ControlError
 from hamail.enrol.token import Token, TokenError, read_token
 from hamail.model.spec import ClusterSpec, NodeSpec
 from hamail.setup import node as setup_node
-from hamail.setup.fence_trial import secrets_of
 from hamail.setup.machine import Machine
 from hamail.setup.problem import SetupError
 from hamail.setup.unattended import compare
-from hamail.setup.unattended.file import CONSENTS, NO_WATCHDOG, AnswerFile, load
+from hamail.setup.unattended.file import NO_WATCHDOG, AnswerFile, load
 from hamail.text.files import TextError, read_secret
-
-_OPTION = re.compile(r"(?:hamailctl init )?--([a-z][a-z-]+)( \.\.\.| NAME=ADDRESS)?")
-_KEYS = {"no_start": "start = false", "fence": "fencing", "node": "[nodes.NAME]"}
-_FLAGS = ("apply_mail_settings", "drbd", "wait_for_witness")
 
 
 class Answered:
@@ -59,7 +53,7 @@ class Answered:
             self._app.say(f"  fence device {fence.name} ({fence.agent}): {plugs}")
 
     def init(self) -> None:
-        with as_root(self._app, "init"), self._in_the_file_s_words():
+        with as_root(self._app, "init"), self._keeping_hints():
             file, me = self._file, self._identify("")
             if me != file.first:
                 raise SetupError(
@@ -88,7 +82,7 @@ class Answered:
             )
 
     def join(self, name: str, *, from_input: bool) -> None:
-        with as_root(self._app, "join"), self._in_the_file_s_words():
+        with as_root(self._app, "join"), self._keeping_hints():
             me = self._identify(name)
             witness = self._file.nodes[me].witness
             disks = self._file.disks_of(me) if self._file.drbd and not witness else ("", "")
@@ -118,7 +112,7 @@ class Answered:
             no_start=not file.start,
             yes=True,
             test_to=file.test_mail_to,
-            filed=True,
+            filed=self._me,
         )
         if self._command == "init":
             wait = file.wait_for_witness
@@ -132,10 +126,13 @@ class Answered:
         if len(file.addresses(witness=True)) != 1:
             self._problems.add(("nodes",), "init sets up exactly one witness; add other nodes later")
         for fence in file.fencing:
-            try:
-                secrets_of(fence)
-            except SetupError as error:
-                self._problems.add(("fencing", fence.name, "secret_files"), error.reason.partition(": ")[2])
+            for secret in fence.secrets.values():
+                try:
+                    why = "" if read_secret(secret).strip() else f"{secret}: is empty"
+                except TextError as error:
+                    why = str(error)
+                if why:
+                    self._problems.add(("fencing", fence.name, "secret_files"), why)
         if self._problems:
             reasons = list(map(str, self._problems.found()))
             self._app.end(Exit.USAGE, f"{self._path} cannot be used; nothing was changed", reasons)
@@ -160,8 +157,8 @@ class Answered:
             reasons = tuple(map(str, error.problems))
             raise SetupError("this machine's configuration cannot be read", reasons=reasons) from error
         with contextlib.suppress(ControlError):  # the file in /etc is only the first configuration
-            if (config := self._app.client.state().config).revision:
-                spec, source = config.spec, config.source
+            if (state := self._app.client.state()).config.revision:
+                spec, source = state.spec, state.config.source
         witness = self._file.nodes[me].witness
         if known != me:
             self._problems.add(("nodes", me), f"this machine is set up as {known}")
@@ -213,22 +210,11 @@ class Answered:
         return self._app.end(Exit.USAGE, f"{self._me} needs a token to join; nothing was changed", reasons, hint=hint)
 
     @contextlib.contextmanager
-    def _in_the_file_s_words(self) -> Iterator[None]:
-        """Refusals name keys instead of options. Their hint becomes a reason in JSON, which has no field for it."""
+    def _keeping_hints(self) -> Iterator[None]:
+        """JSON has no field for a hint, and nobody is there to run the command again without --json."""
         try:
             yield
         except SetupError as error:
-            reason, hint = (_OPTION.sub(self._key, text) for text in (error.reason, error.hint))
-            raise SetupError(
-                reason, hint, (*error.reasons, hint) if self._app.json and hint else error.reasons
-            ) from error
-
-    def _key(self, option: re.Match[str]) -> str:
-        key = option[1].replace("-", "_")
-        if key in CONSENTS:
-            return f"{key} = true under [nodes.{self._me}]"
-        if key == "node" and not option[2]:
-            return option[0]  # of another command
-        if key in _KEYS or key in _FLAGS:
-            return _KEYS.get(key, f"{key} = true")
-        return f"`{key}`" if key in AnswerFile.__struct_fields__ and key != "witness" else option[0]
+            if self._app.json and error.hint:
+                error.reasons += (error.hint,)
+            raise

@@ -15,6 +15,7 @@ from hamail.setup.mirrored.drbd import Mirrored
 from hamail.setup.problem import SetupError
 
 CONSENT = "overwrite"
+FLAG = "--overwrite-device"
 
 
 def show_disks(app: App, listed: list[Disk]) -> None:
@@ -27,9 +28,11 @@ def show_disks(app: App, listed: list[Disk]) -> None:
 class DiskForCopy:
     """Changes nothing. Methods raise SetupError, OSError."""
 
-    def __init__(self, app: App, machine: Machine, device: str, meta: str, *, asking: bool, overwrite: bool) -> None:
+    def __init__(
+        self, app: App, machine: Machine, device: str, meta: str, *, asking: bool, overwrite: bool, flag: str = FLAG
+    ) -> None:
         self._app, self._machine, self._device, self._meta = app, machine, device, meta
-        self._asking, self._overwrite = asking, overwrite
+        self._asking, self._overwrite, self._flag = asking, overwrite, flag
 
     def choose(self, setup: FurtherPlan) -> Mirrored | None:
         if setup.mirror is None or setup.storage is None:
@@ -80,5 +83,5 @@ class DiskForCopy:
         if self._asking and click.prompt(question, default="", show_default=False, err=True).strip() == CONSENT:
             return disk
         raise SetupError(
-            f"{found}; nothing was changed", "Is it the right disk? If nothing on it is needed, add --overwrite-device"
+            f"{found}; nothing was changed", f"Is it the right disk? If nothing on it is needed, add {self._flag}"
         )

@@ -35,7 +35,14 @@ class Choices(Struct, frozen=True, kw_only=True):
     wait: bool | None = None
     shrink: bool = False
     overwrite: bool = False
-    filed: bool = False  # the answers come from a file: the output may go into a log, so no token is printed
+    filed: str = ""  # with an answer file, this node's name in it. The output may go into a log: no token is printed
+
+    def named(self, option: str) -> str:
+        """How to give this flag, for a hint."""
+        if not self.filed:
+            return option
+        key = f"{option.removeprefix('--').replace('-', '_')} = true"
+        return key if option == "--apply-mail-settings" else f"{key} under [nodes.{self.filed}]"
 
 
 @contextlib.contextmanager

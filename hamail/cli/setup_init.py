@@ -182,7 +182,7 @@ class Init(Flow):
         if record.drbd.disk.shrink and not (self.choices.shrink or self.asking):
             raise SetupError(
                 f"the file system on {record.storage.device} leaves no room for DRBD's meta-data; nothing was changed",
-                "Add --shrink, or name a small, empty device for it: --meta-device PATH",
+                f"Add {self.choices.named('--shrink')}, or name a small, empty device for it: --meta-device PATH",
             )
 
     def _require_consent(self, setup: first.FirstPlan, record: Record) -> None:
@@ -191,21 +191,21 @@ class Init(Flow):
             if folder.link and survey(self.machine.path(folder.path), queue=False).personal:
                 raise SetupError(
                     f"{folder.path} holds mail that the second server could never see; nothing was changed",
-                    "Add --apply-mail-settings, which brings it onto the shared storage",
+                    f"Add {self.choices.named('--apply-mail-settings')}, which brings it onto the shared storage",
                 )
         device = record.storage.device
         empty = record.blank or (not record.was_mounted and storage.empty(self.machine, device, record.storage.fstype))
         if self.choices.prepare and not empty:
             raise SetupError(
                 f"--prepare-storage is for an empty disk; on {device} there is something, or it cannot be read",
-                "What is there is not touched. Leave --prepare-storage out",
+                f"What is there is not touched. Leave {self.choices.named('--prepare-storage')} out",
             )
         expected = len(outside) < len(setup.mail.folders)  # the settings say that mail is there: the wrong disk?
         implied = self.applying and outside and not expected and not (self.choices.filed and record.blank)
         if empty and not (self.choices.prepare or self.asking or implied):
             raise SetupError(
                 f"{device} is empty: Postfix and Dovecot would not find their folders",
-                "If no machine has it mounted: hamailctl init --prepare-storage ...",
+                f"If no machine has it mounted, add {self.choices.named('--prepare-storage')}",
             )
 
     def _plan_again(self, migration: Migration, known: dict[str, Survey]) -> Plan:

@@ -9,7 +9,7 @@ from hamail.cli import setup_copies
 from hamail.cli import setup_view as view
 from hamail.cli.app import App
 from hamail.cli.mailtest import final_test
-from hamail.cli.setup_disk import DiskForCopy
+from hamail.cli.setup_disk import FLAG, DiskForCopy
 from hamail.cli.setup_flow import Choices, Flow
 from hamail.config import load_cluster, load_node
 from hamail.enrol.messages import MailFolders
@@ -33,7 +33,9 @@ class Join(Flow):
 
     def __init__(self, app: App, choices: Choices, device: str = "", meta: str = "") -> None:
         super().__init__(app, choices)
-        self._disk = DiskForCopy(app, self.machine, device, meta, asking=self.asking, overwrite=choices.overwrite)
+        self._disk = DiskForCopy(
+            app, self.machine, device, meta, asking=self.asking, overwrite=choices.overwrite, flag=choices.named(FLAG)
+        )
 
     def resumed(self) -> bool:
         """Finishes an unfinished join, if there is one. That needs no token."""
@@ -92,7 +94,8 @@ class Join(Flow):
             if not (self.asking and click.confirm(question, err=True)):
                 raise SetupError(
                     f"{found}; nothing was changed",
-                    "Move those in use to the first server. Then add --set-databases-aside; nothing is deleted",
+                    "Move those in use to the first server. "
+                    f"Then add {self.choices.named('--set-databases-aside')}; nothing is deleted",
                 )
 
     def _as_mail_server(
@@ -134,14 +137,15 @@ class Join(Flow):
         if outside and replace(told, disk_bytes=0) != MailFolders() and not (self.applying or self.choices.no_start):
             raise SetupError(
                 f"after a takeover this server would look for mail in {outside[0]}, and find none; nothing was changed",
-                "Add --apply-mail-settings, as on the first server",
+                f"Add {self.choices.named('--apply-mail-settings')}, as on the first server",
             )
         plan = examine(self.machine, replace(record, aside=True), self.agreed(mail))
         personal = tuple(f"in {path}, for example {s.personal}" for path, s in plan.surveys.items() if s.personal)
         if personal and not (self.asking or self.choices.aside):
             raise SetupError(
                 "this server holds mail of its own, which would go out of sight; nothing was changed",
-                "To join all the same, add --set-mail-aside. Nothing is deleted: see docs/migration.md",
+                f"To join all the same, add {self.choices.named('--set-mail-aside')}. "
+                "Nothing is deleted: see docs/migration.md",
                 personal,
             )
         plan = replace(plan, record=replace(plan.record, aside=self.choices.aside or bool(personal)))

@@ -81,6 +81,7 @@ def test_the_provider_s_address_follows_the_group(hosted: Hosted) -> None:
     mock.begin(first, after_s=0)
     until(lambda: "address-elsewhere mail" in world.alerts(second), "the alert")
     world.serves(second)
+    until(lambda: "address-elsewhere mail" not in world.alerts(second), "the alert is over")
     mock.broken = (503, "maintenance")
     until(lambda: "service-degraded mail" in world.alerts(second), "the alert")
     print(world.ctl(second, "status", None).stdout)

@@ -192,7 +192,8 @@ class _Route:
 
     def _elsewhere(self) -> str:
         account, where, error = self.account, self._seen.where, self.state.error
-        now = "" if where is None else f", it goes to {account.describe(where)}"
-        return f"{account.pace.title} has not moved {account.ip} to {account.node}{now}" + (
-            error and f"; last error: {error}"
-        )
+        if where is None:
+            what = f"has not confirmed that it sends {account.ip} to {account.node}"
+        else:
+            what = f"sends {account.ip} to {account.describe(where)} instead of {account.node}"
+        return f"{account.pace.title} {what}" + (error and f"; last error: {error}")

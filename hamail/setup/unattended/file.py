@@ -7,7 +7,8 @@ from typing import Any
 
 from msgspec import Struct
 
-from hamail.config import ConfigError, Problem, parse_cluster
+from hamail.config import ConfigError, Problem, rules
+from hamail.config.cluster import read_cluster
 from hamail.config.lines import Lines
 from hamail.config.load import FILE_BYTES_MAX, LINE_DOTS_MAX
 from hamail.config.problem import Problems
@@ -25,14 +26,14 @@ from hamail.text.files import TextError, read_text
 
 NO_WATCHDOG = "none"
 CONSENTS = ("prepare_storage", "shrink", "overwrite_device", "set_mail_aside", "set_databases_aside")
-# Where the keys of a generated cluster.toml come from; nodes and fence devices have the same keys in both files.
+# Where a generated cluster.toml has its group's keys from; nodes and fence devices have the same keys in both files.
 _ORIGINS = {
-    "groups.mail.resources.vip.parameters.interface": "interface",
-    "groups.mail.resources.vip": "vip",
-    "groups.mail.resources.storage.parameters.directory": "mount",
-    "groups.mail.resources.storage": "device",
-    "groups.mail.unsafe_reason": "no_fencing",
-    "groups.mail": "fencing",
+    "interface": "interface",
+    "vip": "vip",
+    "directory": "mount",
+    "storage": "device",
+    "unsafe_reason": "no_fencing",
+    "groups": "fencing",
 }
 
 
@@ -263,11 +264,20 @@ def _check_configuration(answers: AnswerFile, problems: Problems) -> None:
         fences=answers.fencing,
         unsafe_reason=answers.no_fencing,
     )
-    try:
-        parse_cluster(cluster_toml(draft), "draft")
-    except ConfigError as error:
-        for problem in error.problems:
-            key = problem.place.partition(": ")[2]
-            key = next((origin for prefix, origin in _ORIGINS.items() if key.startswith(prefix)), key)
-            reason = problem.reason.partition("; if it belongs to another network")[0]
-            problems.add(tuple(filter(None, key.split("."))), reason)
+    translated = _Translated(problems)
+    spec = read_cluster(Section(tomllib.loads(cluster_toml(draft)), (), translated))
+    if not translated.incomplete:
+        rules.check(spec, translated)
+        rules.check_new(spec, translated)
+
+
+class _Translated(Problems):
+    """Passes the problems of a generated cluster.toml on, under the keys of the answer file."""
+
+    def __init__(self, problems: Problems) -> None:
+        super().__init__("", Lines(""))
+        self._to = problems
+
+    def add(self, path: tuple[str, ...], reason: str) -> None:
+        origins = (_ORIGINS[key] for key in reversed(path) if key in _ORIGINS)
+        self._to.add((next(origins),) if path[:1] == ("groups",) else path, reason)

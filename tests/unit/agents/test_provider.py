@@ -167,7 +167,7 @@ def test_a_takeover_during_an_outage_gets_the_address_later(pair: Pair, name: st
     pair.spare()
     pair.mock.broken = DOWN
     started = pair.run("start")
-    assert started.code == DEGRADED and "it goes to n1; last error: it answers 503" in started.reason
+    assert started.code == DEGRADED and "to n1 instead of n2; last error: it answers 503" in started.reason
     pair.mock.broken = None
     assert (pair.watch(30)[-1].code, pair.mock.at) == (0, "n2")
 

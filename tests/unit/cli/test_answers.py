@@ -12,6 +12,7 @@ from click.testing import CliRunner, Result
 from hamail.cli import setup, setup_answers
 from hamail.cli.main import cli
 from hamail.cli.outputs import schema
+from hamail.cli.setup_flow import Choices
 from hamail.cli.setup_init import Init
 from hamail.cli.setup_join import Join
 from hamail.config import parse_cluster
@@ -46,9 +47,9 @@ class Server:
         patch.setattr(setup_answers, "listens", lambda _: False)
         self.has("10.0.0.11")
 
-    def _plan(self, answers: Answers, choices: object) -> None:
+    def _plan(self, answers: Answers, choices: Choices) -> None:
         self.planned.append((answers, choices))
-        raise SetupError("the disk is empty", "If no machine has it mounted: hamailctl init --prepare-storage ...")
+        raise SetupError("the disk is empty", choices.named("--prepare-storage"))
 
     def has(self, address: str) -> None:
         self.patch.setattr(Machine, "interfaces", {"eth0": (ipaddress.ip_interface(f"{address}/24"),)})
@@ -93,7 +94,7 @@ def test_every_answer_reaches_init(server: Server) -> None:
         server.change(f"\n{key} = false", f"\n{key} = true")
     server.change('n2 = "2" }', 'n2 = [2, "web 3"] }')
     refused = json.loads(server.run("init", "--json").output)
-    assert refused["reasons"] == ["If no machine has it mounted: prepare_storage = true under [nodes.n1]"]
+    assert refused["reasons"] == ["prepare_storage = true under [nodes.n1]"]
     ((answers, choices),) = server.planned
     assert (answers.cluster, answers.witness, answers.vips) == ("mail", {"n3": "10.0.0.13"}, ("10.0.0.100/24",))
     assert (answers.drbd, answers.device, answers.meta_device) == (True, "/dev/vg/mail", "/dev/vg/meta")
