@@ -91,4 +91,6 @@ def show(app: App) -> None:
         app.say(f"{channel.name} ({channel.kind}): {channel.waiting or 'nothing'} waiting", "bold")
         for node in status.nodes:
             why = channel.nodes.get(node.name, "not checked yet") if node.alive else "the node does not answer"
-            app.say(f"  {node.name}: {why or 'ok'}", "yellow" if why else "")
+            app.say(f"  {node.name}: {why or 'reachable'}", "yellow" if why else "")
+    if view.channels:
+        app.say("Only a real message shows whether it arrives: hamailctl notify test", "dim")

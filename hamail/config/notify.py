@@ -141,7 +141,10 @@ def advice(spec: ClusterSpec) -> list[str]:
     own = {"localhost", "127.0.0.1", "::1", *(node.address for node in spec.nodes.values() if not node.witness)}
     for _, resource, _ in floating_addresses(spec):
         own |= {word.partition("/")[0] for word in resource.parameters.get("address", "").split()}
-    return [
+    found = []
+    if all(channel.severity == "critical" for channel in spec.notify.channels.values()):
+        found.append('every channel has severity = "critical": nobody is told about a takeover or a lost spare')
+    return found + [
         f"channel {name} uses the relay {channel.relay}, which is this cluster: it cannot report that mail is down"
         for name, channel in spec.notify.channels.items()
         if isinstance(channel, c.MailChannel) and channel.relay in own

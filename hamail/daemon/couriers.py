@@ -7,14 +7,15 @@ from pathlib import Path
 
 import msgspec
 import structlog
+from msgspec.structs import replace
 
 from hamail.core.engine.engine import Engine
 from hamail.daemon.questions import Questions
 from hamail.daemon.shell import MS, boottime_ns
-from hamail.model.channels import Channel, ChannelName
+from hamail.model.channels import Channel, ChannelName, CommandChannel, MailChannel
 from hamail.model.ids import NodeName
 from hamail.model.messages import AnyMessage, NotifyAsk, NotifyTold
-from hamail.model.notifications import SEND_LIMIT_S, Notification, SendOrder, SendResult
+from hamail.model.notifications import SEND_LIMIT_S, Notification, Obstacle, SendOrder, SendResult
 from hamail.notify.compose import line
 from hamail.tasks import Supervisor
 
@@ -23,7 +24,8 @@ LIMIT_S = SEND_LIMIT_S + 5  # with the start of the process
 ALIVE_EVERY_S = 0.5
 ASKED_MAX = 24  # requests of other nodes that run here at a time
 CHECK_MS = 3_600_000
-RECHECK_MS, RECHECK_MS_MAX = 15_000, 900_000  # a relay may lock an account after many failed logins
+RECHECK_MS, RECHECK_MS_MAX = 15_000, 900_000
+UNSEEN = (Obstacle.RECEIVER, Obstacle.ADDRESS, Obstacle.MESSAGE)
 FIRST_CHECK_MS = 3000  # after a start of hamaild, leases come first
 
 log = structlog.get_logger("hamail.notify")
@@ -35,14 +37,16 @@ class Couriers:
         engine: Engine,
         send: Callable[[NodeName, AnyMessage], bool],
         folder: Path,
-        on_sent: Callable[[ChannelName, Notification], None],
+        unserved: Callable[[Notification, MailChannel], tuple[str, ...]],
+        on_attempt: Callable[[ChannelName, Notification, SendResult], None],
         on_result: Callable[[], None],
     ) -> None:
-        """`on_sent`: this node has sent something. `on_result`: `results` has changed."""
+        """`on_attempt`: this node has tried to send something. `on_result`: `results` has changed."""
         self.results: dict[ChannelName, str] = {}  # of the last attempt or check: "" or the error
         self._engine, self._send = engine, send
         self._socket = folder / SOCKET_NAME
-        self._on_sent, self._on_result = on_sent, on_result
+        self._unserved, self._on_attempt, self._on_result = unserved, on_attempt, on_result
+        self._unseen: dict[ChannelName, Obstacle] = {}  # failures that a check cannot see, and so must not clear
         self._channels: dict[ChannelName, Channel] = {}
         self._checks: dict[ChannelName, tuple[int, int]] = {}  # when the next one is due, and after which pause
         self._first_check_ms = boottime_ns() // MS + FIRST_CHECK_MS
@@ -56,6 +60,7 @@ class Couriers:
     def configure(self, channels: dict[ChannelName, Channel]) -> None:
         same = {name for name, channel in channels.items() if self._channels.get(name) == channel}
         self.results = {name: result for name, result in self.results.items() if name in same}
+        self._unseen = {name: obstacle for name, obstacle in self._unseen.items() if name in same}
         self._checks = {name: self._checks[name] if name in same else (self._first_check_ms, 0) for name in channels}
         self._channels = channels
 
@@ -91,8 +96,22 @@ class Couriers:
 
     def forget_failures(self) -> None:
         """This node's network is back: what failed without it says nothing about the channels."""
-        for name in [name for name, error in self.results.items() if error]:
+        for name in [name for name, error in self.results.items() if error and name not in self._unseen]:
             del self.results[name]
+            self._checks[name] = (0, 0)
+
+    def recovered(self, name: ChannelName, error: str) -> None:
+        """Another node had this error, and no longer has it. A wrong URL may still be wrong here."""
+        if not self.results.get(name):
+            return
+        self._checks[name] = (0, 0)
+        if self.results[name] == error and self._unseen.get(name) is not Obstacle.ADDRESS:
+            self._unseen.pop(name, None)
+
+    def delivered(self, name: ChannelName) -> None:
+        """Another node has sent what this one could not, so a server's error has passed. A program's may be local."""
+        if self._unseen.get(name) is Obstacle.RECEIVER and not isinstance(self._channels[name], CommandChannel):
+            del self._unseen[name]
             self._checks[name] = (0, 0)
 
     async def reachable(self, name: ChannelName) -> bool:
@@ -110,9 +129,7 @@ class Couriers:
             return NotifyAsk(nonce=nonce, channel=channel, notification=notification)
 
         told = await self._questions.ask(node, question, LIMIT_S + 2, node)
-        return (
-            SendResult(error=told) if isinstance(told, str) else msgspec.structs.replace(told, error=line(told.error))
-        )
+        return SendResult(error=told) if isinstance(told, str) else replace(told, error=line(told.error))
 
     async def _answer(self, asker: NodeName, message: NotifyAsk) -> None:
         result = await self._here(message.channel, message.notification)
@@ -122,18 +139,34 @@ class Couriers:
         channel = self._channels.get(name)
         if channel is None:
             return SendResult(error=f"{self._engine.me} does not know the channel {name} yet")
-        result = await self._attempt(SendOrder(channel=channel, notification=notification))
+        order = SendOrder(channel=channel, notification=notification)
+        if notification is not None and isinstance(channel, MailChannel):
+            if not (to := self._unserved(notification, channel)):
+                return SendResult(sent=True)
+            order = replace(order, channel=replace(channel, to=to))
+        result = await self._attempt(order)
         if result.error and (notification is not None or not self.results.get(name)):
             log.warning("a channel for notifications has failed", channel=name, why=result.error)
-        if result.sent and notification is not None:
-            log.info("notification sent", channel=name, id=notification.id, title=notification.title)
-            self._on_sent(name, notification)
+        if notification is not None:
+            if result.sent:
+                log.info("notification sent", channel=name, id=notification.id, title=notification.title)
+            self._on_attempt(name, notification, result)
         if self._channels.get(name) == channel:
-            pause_ms = min(max(2 * self._checks[name][1], RECHECK_MS), RECHECK_MS_MAX) if result.error else 0
-            self._checks[name] = (boottime_ns() // MS + (pause_ms or CHECK_MS), pause_ms)
-            self.results[name] = result.error
-            self._on_result()
+            self._note(name, result, checked=notification is None)
         return result
+
+    def _note(self, name: ChannelName, result: SendResult, *, checked: bool) -> None:
+        pause_ms = min(max(2 * self._checks[name][1], RECHECK_MS), RECHECK_MS_MAX) if result.error else 0
+        pause_ms = RECHECK_MS_MAX if result.obstacle is Obstacle.LOGIN else pause_ms
+        self._checks[name] = (boottime_ns() // MS + (pause_ms or CHECK_MS), pause_ms)
+        if checked and name in self._unseen:
+            return
+        if not checked and result.obstacle in UNSEEN:
+            self._unseen[name] = result.obstacle
+        else:
+            self._unseen.pop(name, None)
+        self.results[name] = result.error
+        self._on_result()
 
     async def _attempt(self, order: SendOrder) -> SendResult:
         try:

@@ -18,16 +18,19 @@ from hamail.daemon.couriers import Couriers
 from hamail.daemon.shell import MS, boottime_ns
 from hamail.disk import RealDisk, write_whole
 from hamail.model.alert import Alert
-from hamail.model.channels import ChannelName, ChannelView, NotifySpec, NotifyView, kind_of
+from hamail.model.channels import ChannelName, ChannelView, MailChannel, NotifySpec, NotifyView, kind_of
 from hamail.model.ids import NodeName
 from hamail.model.messages import AnyMessage, NotifyMessage, NotifyNews
 from hamail.model.notifications import (
     Attempt,
+    Entry,
     Ledger,
     Notification,
     NotifierState,
     NotifyTest,
     NotifyTestRequest,
+    Obstacle,
+    SendResult,
 )
 from hamail.model.status import Status
 from hamail.notify import compose, decide, ledger
@@ -35,6 +38,7 @@ from hamail.tasks import Supervisor
 
 HURRY_S = 0.3
 RETRY_MS, RETRY_MS_MAX = 5000, 120_000
+LOCKED_OUT_MS = 900_000  # after a refused login: relays ban those who try again and again
 SHARE_MS, SHARE_IDLE_MS = 10_000, 300_000  # a message is lost with its link, so the state is sent again now and then
 
 log = structlog.get_logger("hamail.notify")
@@ -75,15 +79,17 @@ class Notifier:
         self._spec = self._saved.spec if self._revision else engine.bootstrap.notify or NotifySpec()
         self._life = secrets.token_hex(8)
         self._decider = decide.Decider(_now_ms())
-        self._couriers = Couriers(engine, send, socket_dir, self._on_sent, self._soon)
+        self._couriers = Couriers(engine, send, socket_dir, self._unserved, self._on_attempt, self._soon)
         self._couriers.configure(self._spec.channels)
         self._peers: dict[NodeName, NotifierState] = {}
         self._shared: dict[NodeName, tuple[NotifierState, int]] = {}  # what each one was last sent, and when
         self._status: Status | None = None
         self._own: dict[str, Alert] = {}
+        self._waited: set[ChannelName] = set()  # channels for which something was waiting
         self._busy: set[ChannelName] = set()
         self._retry: dict[ChannelName, tuple[int, int]] = {}  # when, and after which pause
-        self._rejected: set[tuple[ChannelName, str]] = set()
+        self._passed_over: dict[tuple[ChannelName, str], Obstacle] = {}  # these must not hold up later messages
+        self._unwanted: set[tuple[ChannelName, str]] = set()  # refused by a channel that has accepted others since
         self._saving = self._closed = False
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = Supervisor()
@@ -114,6 +120,9 @@ class Notifier:
             self._retry.clear()
         if self._decider.reporter:
             self._dispatch(status, peers)
+        waited, self._waited = self._waited, {name for name in self._spec.channels if self._waits(name)}
+        for name in waited - self._waited:
+            self._couriers.delivered(name)
         self._couriers.check(_now_ms(), self._waits)
         self._share()
         self._save()
@@ -128,6 +137,9 @@ class Notifier:
         before = self._peers.get(sender)
         if before is None or before.life != message.state.life:
             self._shared.pop(sender, None)
+        for channel, error in before.channels.items() if before else ():
+            if error and message.state.channels.get(channel) == "":
+                self._couriers.recovered(channel, error)
         self._peers[sender] = message.state
         self.ledger = ledger.merge(self.ledger, message.state.ledger)
         self._soon()
@@ -156,6 +168,7 @@ class Notifier:
         async def attempt(channel: ChannelName, node: NodeName) -> Attempt:
             trial = compose.trial(f"test-{node}-{secrets.token_hex(4)}", status, channel, node)
             result = await self._couriers.send(node, channel, trial)
+            self._on_attempt(channel, trial, result)
             return Attempt(channel=channel, node=node, sent=result.sent, error=result.error)
 
         channels = [name for name in sorted(self._spec.channels) if request.channel in ("", name)]
@@ -176,8 +189,7 @@ class Notifier:
             found = [n for n in found if not decide.false_alarm(self.ledger.outbox[n.id], status)]
             if not found or _now_ms() < self._retry.get(channel, (0, 0))[0]:
                 continue
-            # A message that the receiver refuses must not hold up the later ones.
-            notification = next((n for n in found if (channel, n.id) not in self._rejected), found[0])
+            notification = next((n for n in found if (channel, n.id) not in self._passed_over), found[0])
             failing = [name for name, peer in peers.items() if peer.channels.get(channel)]
             failing += [status.node] if self._couriers.results.get(channel) else []
             self._busy.add(channel)
@@ -187,20 +199,27 @@ class Notifier:
     async def _deliver(self, channel: ChannelName, notification: Notification, nodes: list[NodeName]) -> None:
         """Through the first of the nodes that can."""
         pause_ms = min(2 * self._retry.get(channel, (0, RETRY_MS // 2))[1], RETRY_MS_MAX)
+        which, obstacles = (channel, notification.id), set[Obstacle]()
+        last_try = which in self._unwanted
         try:
             if len(nodes) == 1 and not await self._really_alone(channel, notification):
                 nodes = []
             for node in nodes:
-                result = await self._couriers.send(node, channel, notification)
+                result = await self._couriers.send(
+                    node, channel, compose.bare(notification) if last_try else notification
+                )
+                self._on_attempt(channel, notification, result)
                 if result.sent:
-                    self._on_sent(channel, notification)
-                    self._rejected.discard((channel, notification.id))
                     self._retry.pop(channel, None)
                     return
-                if result.rejected:
-                    self._rejected = {pair for pair in self._rejected if pair[1] in self.ledger.outbox}
-                    self._rejected.add((channel, notification.id))
-            self._retry[channel] = (_now_ms() + pause_ms, pause_ms)
+                obstacles.add(result.obstacle)
+                if result.obstacle in (Obstacle.MESSAGE, Obstacle.RECIPIENT):
+                    self._passed_over[which] = result.obstacle
+            if last_try and Obstacle.MESSAGE in obstacles:
+                log.error("a notification is given up: it is refused", channel=channel, title=notification.title)
+                self.ledger = ledger.sent(self.ledger, notification.id, channel)
+            wait_ms = LOCKED_OUT_MS if obstacles == {Obstacle.LOGIN} else pause_ms
+            self._retry[channel] = (_now_ms() + wait_ms, pause_ms)
         finally:
             self._busy.discard(channel)
             self._soon()
@@ -217,10 +236,22 @@ class Notifier:
         await asyncio.sleep(decide.REJOIN_MS / 1000)
         return len(decide.senders(self._get_status())) == 1
 
-    def _on_sent(self, channel: ChannelName, notification: Notification) -> None:
-        self.ledger = ledger.sent(self.ledger, notification.id, channel)
+    def _on_attempt(self, channel: ChannelName, notification: Notification, result: SendResult) -> None:
+        if channel in self.ledger.outbox.get(notification.id, Entry(version=0, at_ms=0)).waiting:
+            self._waited.add(channel)
+        if result.sent:
+            self.ledger = ledger.sent(self.ledger, notification.id, channel)
+            waiting = {(c, name) for name, entry in self.ledger.outbox.items() for c in entry.waiting}
+            self._passed_over = {which: why for which, why in self._passed_over.items() if which in waiting}
+            refused = {w for w, why in self._passed_over.items() if w[0] == channel and why is Obstacle.MESSAGE}
+            self._unwanted = self._unwanted & waiting | refused
+        else:
+            self.ledger = ledger.served(self.ledger, notification.id, channel, result.served)
         self._share()
         self._save()
+
+    def _unserved(self, notification: Notification, channel: MailChannel) -> tuple[str, ...]:
+        return ledger.unserved(self.ledger, notification.id, channel)
 
     def _waits(self, channel: ChannelName) -> bool:
         return bool(ledger.waiting(self.ledger, channel))
@@ -237,7 +268,8 @@ class Notifier:
                 self._spec = spec
                 self._couriers.configure(spec.channels)
                 self._retry.clear()
-                self._rejected.clear()
+                self._passed_over.clear()
+                self._unwanted.clear()
 
     def _share(self) -> None:
         status, now_ms = self._status, _now_ms()

@@ -1,5 +1,7 @@
 """Notifications, and the record of what has been sent. Nodes exchange that record outside the log (ADR 37)."""
 
+from enum import StrEnum
+
 from msgspec import Struct
 
 from hamail.model.alert import Alert
@@ -49,6 +51,7 @@ class Reported(Struct, frozen=True, kw_only=True):
     alert: Alert | None = None  # None: it is over
     steps: tuple[str, ...] = ()  # the next steps that they were given
     early: bool = False  # it went out with a takeover, before it was due
+    returns: int = 0  # how often in a row it came back soon after it was over
 
 
 class Entry(Struct, frozen=True, kw_only=True):
@@ -59,6 +62,7 @@ class Entry(Struct, frozen=True, kw_only=True):
     notification: Notification | None = None  # None once no channel is waiting
     waiting: tuple[ChannelName, ...] = ()
     sent: bool = False  # through at least one channel
+    served: tuple[str, ...] = ()  # "CHANNEL ADDRESS": recipients who have it, while others of the channel wait
     alone: bool = False  # written by a node without a majority
 
 
@@ -86,10 +90,22 @@ class SendOrder(Struct, frozen=True, kw_only=True):
     notification: Notification | None = None  # None: check the channel, but send nothing
 
 
+class Obstacle(StrEnum):
+    """What kind of failure it was, which decides how to go on."""
+
+    CONNECTION = "connection"  # or a missing file: a check shows when it is fixed
+    LOGIN = "login"  # the same, but trying again soon may get the account locked
+    RECEIVER = "receiver"  # it fails for now, and only a real message shows when that is over
+    ADDRESS = "address"  # the receiver does not accept this node's URL or token
+    MESSAGE = "message"  # it refuses this message, and may accept others
+    RECIPIENT = "recipient"  # a relay asks to try some recipients later
+
+
 class SendResult(Struct, frozen=True, kw_only=True):
     sent: bool = False  # after a check: it could have been
     error: str = ""  # can be set although it was sent: a relay has refused one of several recipients
-    rejected: bool = False  # the receiver refuses this message, and may accept others
+    obstacle: Obstacle = Obstacle.CONNECTION
+    served: tuple[str, ...] = ()  # with RECIPIENT: those who need not be tried again
 
 
 class NotifyTestRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

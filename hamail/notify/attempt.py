@@ -36,7 +36,7 @@ def run(order: SendOrder, secrets: dict[str, str]) -> SendResult:
             from hamail.notify import mail
 
             password = secrets.get("password_file", "")
-            known.append(f"\0{channel.username}\0{password}")  # as AUTH PLAIN sends it
+            known.append(mail.plain_login(channel, password))
             problem = mail.send(channel, notification, password)
         elif isinstance(channel, c.WebhookChannel):
             from hamail.notify import webhook
@@ -47,7 +47,7 @@ def run(order: SendOrder, secrets: dict[str, str]) -> SendResult:
 
             problem = command.send(channel, notification, secrets.get("secret_file", ""))
     except Failure as failure:
-        return SendResult(error=without_secrets(str(failure), known), rejected=failure.rejected)
+        return SendResult(error=without_secrets(str(failure), known), obstacle=failure.obstacle, served=failure.served)
     except Exception as error:  # noqa: BLE001 - its message, and so a traceback, may contain a secret
         return SendResult(error=f"unexpected {type(error).__name__} in hamail-notify")
     return SendResult(sent=True, error=without_secrets(problem, known))

@@ -9,7 +9,7 @@ from typing import BinaryIO
 import msgspec
 
 from hamail.model.channels import CommandChannel, wrong_program
-from hamail.model.notifications import SEND_LIMIT_S, Notification
+from hamail.model.notifications import SEND_LIMIT_S, Notification, Obstacle
 from hamail.notify.failure import Failure
 from hamail.trust import Untrusted, trusted_executable
 
@@ -56,12 +56,13 @@ def _run(channel: CommandChannel, n: Notification, secret: str) -> None:
                 timeout=LIMIT_S,
             )
         except subprocess.TimeoutExpired:
-            raise Failure(f"{channel.program} did not end within {LIMIT_S} s") from None
+            raise Failure(f"{channel.program} did not end within {LIMIT_S} s", Obstacle.RECEIVER) from None
         except OSError as error:
-            raise Failure(f"{channel.program} cannot be run: {error.strerror}; check its first line (#!)") from None
+            why = f"{channel.program} cannot be run: {error.strerror}; check its first line (#!)"
+            raise Failure(why, Obstacle.RECEIVER) from None
         if code:
             how = f"exit code {code}" if code > 0 else f"signal {-code}"
-            raise Failure(f"{channel.program} ended with {how}{_last_line(output)}")
+            raise Failure(f"{channel.program} ended with {how}{_last_line(output)}", Obstacle.RECEIVER)
 
 
 def _file(content: bytes) -> BinaryIO:

@@ -73,13 +73,19 @@ def notification(
     alerts = sorted((*new, *repeated), key=lambda a: a.severity is not Severity.CRITICAL)
     critical = bool(alerts) and alerts[0].severity is Severity.CRITICAL
     kind = "takeover" if takeovers else "resolved" if not alerts else "alert" if new or resolved else "reminder"
-    if critical or (alerts and not takeovers):
+    resolved = sorted(resolved, key=lambda a: a.severity is not Severity.CRITICAL)
+    if resolved and resolved[0].severity is Severity.CRITICAL and not (critical or takeovers):
+        kind = "resolved"  # whoever was woken must see that first, whatever warnings come with it
+    if critical or kind in ("alert", "reminder"):
         title = f"{_label(alerts[0], repeated)}: {_headline(alerts[0], status)}{_more(alerts)}"
     elif takeovers:
         title = f"{'DRILL' if takeovers[0].drill else 'TAKEOVER'}: {_moved(takeovers[-1])}{_more(takeovers)}"
     else:
         title = line(f"RESOLVED: {', '.join(map(_named, resolved))}")
-    of_alerts = [f"{_label(a, repeated)}: {a.text}\n{_since(a)}Next: {a.next_step}" for a in alerts]
+    of_alerts = [
+        f"{_label(a, repeated)}: {_with_cause(a, status)}\nAlert: {_named(a)}{_since(a)}\nNext: {a.next_step}"
+        for a in alerts
+    ]
     of_takeovers = [_takeover_text(t) for t in takeovers]
     parts = [*of_alerts, *of_takeovers] if critical else [*of_takeovers, *of_alerts]
     parts += [f"RESOLVED: {_named(a)}\nIt was: {a.text}" for a in resolved]
@@ -113,6 +119,12 @@ def trial(name: str, status: Status, channel: str, sender: str) -> Notification:
     )
 
 
+def bare(notification: Notification) -> Notification:
+    """For a receiver that refuses the whole text."""
+    text = "The full text was refused by the receiver. See: hamailctl status"
+    return replace(notification, text=text, takeovers=(), alerts=(), resolved=())
+
+
 def short(alert: Alert) -> Alert:
     """An alert may quote a program or a person. Each of its texts becomes one line of limited length."""
     return replace(alert, text=line(alert.text), next_step=line(alert.next_step), causes=())
@@ -132,7 +144,14 @@ def _headline(alert: Alert, status: Status) -> str:
     if alert.name == "no-majority" and alert.subject == status.node and silent:
         groups = " and ".join(group.name for group in status.groups) or "mail"
         return f"{status.node} cannot reach {' and '.join(silent)}, so {groups} may be down"
-    return alert.text
+    return _with_cause(alert, status)
+
+
+def _with_cause(alert: Alert, status: Status) -> str:
+    """Whoever reads a notification does not have the table of nodes beside it."""
+    silent = {node.name for node in status.nodes if not node.alive}
+    lost = [g.owner for g in status.groups if g.name == alert.subject and g.owner in silent]
+    return f"{lost[0]} stopped answering; {alert.text}" if lost else alert.text
 
 
 def _named(alert: Alert) -> str:
@@ -144,7 +163,7 @@ def _more(parts: Sequence[object]) -> str:
 
 
 def _since(alert: Alert) -> str:
-    return f"Since: {clock(alert.since_ms)}\n" if alert.since_ms else ""
+    return f", since {clock(alert.since_ms)}" if alert.since_ms else ""
 
 
 def _moved(t: Takeover) -> str:

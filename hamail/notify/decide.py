@@ -30,6 +30,8 @@ PLANNED_MS = 120_000  # a planned move may take this long before it is an outage
 START_MS = 60_000  # after a start of hamaild, the other nodes may still be booting
 SOON_MS = 6000  # more than an idle hamaild waits between two looks at the status
 BLIP_MS = 10_000  # an alert that ends this soon after a takeover was part of it
+GAP_MS = 3000  # an alert that is back within this time has not been away
+FLAP_MS = 1_800_000  # one that is back within this time must stay away longer the next time to count as over
 STEPS_MAX = 3  # a critical alert is sent again when its next step changes, but not without end
 PARTS_MAX = 10  # of each kind in one notification; the rest follows in the next one
 
@@ -60,6 +62,7 @@ class Decider:
         self._started_ms: int | None = now_ms  # None once this node has been part of a majority
         self._since_ms: dict[tuple[object, ...], int] = {}
         self._before_ms: dict[tuple[object, ...], int] = {}
+        self._gaps: dict[tuple[object, ...], tuple[int, int]] = {}  # since when it was pending, and since when not
 
     def step(
         self,
@@ -77,6 +80,7 @@ class Decider:
         pending = {key(a): a for a in (*status.alerts, *theirs)}
         self.reporter = self._is_reporter(status, peers)
         news = _News()
+        self._bridge_gaps(pending)
         self._alerts(news, known, spec, pending, state, alone=len(senders(status)) == 1)
         if status.quorum:
             self._ended(news, known, spec, pending, status)
@@ -97,6 +101,14 @@ class Decider:
         self._since_ms[what] = self._before_ms.get(what, self._now_ms)
         return self._now_ms - self._since_ms[what]
 
+    def _bridge_gaps(self, pending: Mapping[str, Alert]) -> None:
+        for what, since_ms in self._before_ms.items():
+            if what[0] == "pending" and what[1] not in pending:
+                self._gaps[what] = (since_ms, self._now_ms)
+        gaps = {what: gap for what, gap in self._gaps.items() if self._now_ms - gap[1] < GAP_MS}
+        self._before_ms |= {what: gap[0] for what, gap in gaps.items() if what[1] in pending}
+        self._gaps = {what: gap for what, gap in gaps.items() if what[1] not in pending}
+
     def _is_reporter(self, status: Status, peers: Mapping[NodeName, NotifierState]) -> bool:
         unheard = [n.name for n in status.nodes if n.alive and n.name != status.node and n.name not in peers]
         exchanged = all([self._lasted_ms("unheard", name) >= EXCHANGE_MS for name in unheard])
@@ -116,7 +128,7 @@ class Decider:
         for name, alert in pending.items():
             told, critical = known.alerts.get(name), alert.severity is Severity.CRITICAL
             if told is None or told.alert is None:
-                lasted_ms = self._lasted_ms("pending", name, critical)
+                lasted_ms = self._lasted_ms("pending", name, alert.severity)
             elif critical and told.alert.severity is not Severity.CRITICAL:
                 lasted_ms = self._lasted_ms("worse", name)
             elif critical and compose.line(alert.next_step) not in told.steps and len(told.steps) < STEPS_MAX:
@@ -132,6 +144,7 @@ class Decider:
             if lasted_ms >= hold_ms and not starting:
                 news.due.append(alert)
             elif critical:
+                news.critical_held = True
                 news.critical_soon |= not starting and hold_ms - lasted_ms <= SOON_MS
             else:
                 (news.nearly_due if lasted_ms * 2 >= hold_ms else news.young).append(alert)
@@ -145,11 +158,13 @@ class Decider:
             critical = told.alert.severity is Severity.CRITICAL
             lasted_ms = self._lasted_ms("over", name)
             beside = (r for other, r in known.alerts.items() if other in pending and r.version == told.version)
+            hold_ms = spec.critical_after_ms if critical else spec.warning_after_ms // 2
+            hold_ms = max(hold_ms, min(hold_ms * 4 ** min(told.returns, 8), FLAP_MS))
             if told.early and status.at_ms - lasted_ms - told.at_ms < BLIP_MS and any(beside):
                 news.forgotten.append(told.alert)  # it was part of the takeover, which has been reported
-            elif lasted_ms >= (spec.critical_after_ms if critical else spec.warning_after_ms // 2):
+            elif lasted_ms >= hold_ms and not (critical and news.critical_held):  # no all-clear while mail may be down
                 news.over.append(told.alert)
-            elif critical or lasted_ms * 4 >= spec.warning_after_ms:
+            elif critical or lasted_ms * 2 >= hold_ms:
                 news.nearly_over.append(told.alert)
 
     def _moves(self, news: "_News", known: Ledger, spec: NotifySpec, state: ClusterState) -> None:
@@ -179,7 +194,7 @@ class _News:
         self.over: list[Alert] = []
         self.nearly_over: list[Alert] = []
         self.forgotten: list[Alert] = []  # over, and not worth a message
-        self.critical_soon = False
+        self.critical_held = self.critical_soon = False  # a critical alert is pending that is not due yet
         self.moves: list[Move] = []
         self.moves_due = False
         self.last_moves: dict[str, int] = {}
@@ -200,7 +215,9 @@ def _hidden(alert: Alert, status: Status) -> bool:
     for group in (g for g in status.groups if g.name in names and g.name in critical):
         if group.phase is not Phase.ACTIVE or group.owner in silent:
             return True
-    return alert.severity is not Severity.CRITICAL and not silent.isdisjoint(names)
+    if alert.severity is Severity.CRITICAL and alert.name not in OWN:
+        return any(a.name == "service-failed" and a.subject == alert.subject for a in status.alerts)
+    return not silent.isdisjoint(names)
 
 
 def _repeat(known: Ledger, alert: Alert, spec: NotifySpec, at_ms: int) -> bool:
@@ -221,7 +238,7 @@ def _without_false_alarms(known: Ledger, status: Status) -> Ledger:
     false = {name: e.notification for name, e in known.outbox.items() if e.notification and false_alarm(e, status)}
     if not false:
         return known
-    closed = Reported(version=ledger.next_version(known), at_ms=status.at_ms)
+    closed = Reported(version=ledger.next_version(known), at_ms=0)
     # If only a reminder or an update is withdrawn, people have the alert, and are told when it is over.
     first = (a for n in false.values() if n.kind == "alert" for a in n.alerts)
     records = {key(a): closed for a in first if known.alerts.get(key(a), closed).steps[:1] == (a.next_step,)}
@@ -243,13 +260,17 @@ def _report(
         return ledger.bounded(replace(known, alerts=known.alerts | records, moves=last_moves))
     new = [compose.short(a) for a in (*news.due, *news.nearly_due, *(news.young if moves else ()))][:PARTS_MAX]
     repeated = [compose.short(a) for a in news.repeated][:PARTS_MAX]
-    resolved = [*news.over, *news.nearly_over][:PARTS_MAX]
-    records |= {key(alert): closed for alert in resolved}
+    # Beside a warning, the end of a critical alert would read like an all-clear although another one is coming.
+    ending = (a for a in news.nearly_over if not (news.critical_held and a.severity is Severity.CRITICAL))
+    resolved = [*news.over, *ending][:PARTS_MAX]
+    records |= {key(alert): replace(closed, returns=known.alerts[key(alert)].returns) for alert in resolved}
     for alert in (*new, *repeated):
-        steps = known.alerts.get(key(alert), closed).steps
+        before = known.alerts.get(key(alert), replace(closed, at_ms=0))
+        back = abs(status.at_ms - before.at_ms) < FLAP_MS
+        returns = before.returns if before.alert else before.returns + 1 if back else 0
         early = any(key(other) == key(alert) for other in news.young)
-        steps = tuple(dict.fromkeys((*steps, alert.next_step)))[:STEPS_MAX]
-        records[key(alert)] = replace(closed, alert=alert, steps=steps, early=early)
+        steps = tuple(dict.fromkeys((*before.steps, alert.next_step)))[:STEPS_MAX]
+        records[key(alert)] = replace(closed, alert=alert, steps=steps, early=early, returns=returns)
     # Two nodes that report the same takeover at the same moment choose the same id, and it is sent once.
     name = f"move-{moves[0].id}-{moves[0].group}" if moves else f"{status.node}-{status.at_ms}-{version}"
     notification = compose.notification(

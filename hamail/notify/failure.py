@@ -7,15 +7,17 @@ import ssl
 from collections.abc import Iterable
 from urllib.parse import quote, unquote
 
+from hamail.model.notifications import Obstacle
+
 CONNECT_S = 8.0  # for each step of a connection
 CHARACTERS_MAX = 400
 PART_CHARACTERS_MIN = 6  # shorter parts of a URL are ordinary words, such as "hooks"
 
 
 class Failure(Exception):
-    def __init__(self, why: str, *, rejected: bool = False) -> None:
+    def __init__(self, why: str, obstacle: Obstacle = Obstacle.CONNECTION, served: tuple[str, ...] = ()) -> None:
         super().__init__(why)
-        self.rejected = rejected
+        self.obstacle, self.served = obstacle, served
 
 
 def tls_context(ca_file: str) -> ssl.SSLContext:
@@ -44,10 +46,14 @@ def of_network(error: BaseException | str) -> str:
 
 
 def without_secrets(text: str, secrets: Iterable[str]) -> str:
-    """Servers and programs repeat what they were given, so the parts of a URL are removed as well."""
+    """Servers and programs repeat what they were given, so the parts of a URL or of a file of settings go as well."""
     forms: set[str] = set()
     for secret in filter(None, (form for given in secrets for form in (given, given.strip()))):
-        parts = re.split(r"[/?&=:@#\s]+", secret) if "://" in secret or "\n" in secret else []
+        parts = [
+            *re.split(r"[/?&=:@#\s]+", secret),
+            *re.split(r"[\s\"',;{}=:]+", secret),
+            *re.findall(r"[\w%-]+", secret),
+        ]
         for part in (secret, *(p for p in parts if len(p) >= PART_CHARACTERS_MIN)):
             forms |= {part, unquote(part), quote(part, safe=""), base64.b64encode(part.encode()).decode()}
     if forms:

@@ -5,7 +5,7 @@ from collections.abc import Collection
 from msgspec.structs import replace
 
 from hamail.model.alert import Alert
-from hamail.model.channels import ChannelName
+from hamail.model.channels import ChannelName, MailChannel
 from hamail.model.notifications import Entry, Ledger, Notification
 
 FINISHED_KEPT = 200  # of alerts that are over, and of notifications that are sent
@@ -38,7 +38,8 @@ def merge(ours: Ledger, theirs: Ledger) -> Ledger:
     for name, entry in theirs.outbox.items():
         known = outbox.get(name, entry)
         first = min(known, entry, key=lambda e: (e.version, e.at_ms))
-        outbox[name] = _only(replace(first, sent=known.sent or entry.sent), set(known.waiting) & set(entry.waiting))
+        first = replace(first, sent=known.sent or entry.sent, served=tuple(sorted({*known.served, *entry.served})))
+        outbox[name] = _only(first, set(known.waiting) & set(entry.waiting))
     return bounded(Ledger(alerts=alerts, moves=moves, outbox=outbox))
 
 
@@ -53,6 +54,20 @@ def sent(ledger: Ledger, name: str, channel: ChannelName) -> Ledger:
         return ledger
     done = _only(replace(entry, sent=True), set(entry.waiting) - {channel})
     return replace(ledger, outbox=ledger.outbox | {name: done})
+
+
+def served(ledger: Ledger, name: str, channel: ChannelName, addresses: Collection[str]) -> Ledger:
+    """Some recipients have it, and the channel still waits for the others."""
+    entry = ledger.outbox.get(name)
+    if entry is None or not addresses:
+        return ledger
+    known = tuple(sorted({*entry.served, *(f"{channel} {address}" for address in addresses)}))
+    return replace(ledger, outbox=ledger.outbox | {name: replace(entry, sent=True, served=known)})
+
+
+def unserved(ledger: Ledger, name: str, channel: MailChannel) -> tuple[str, ...]:
+    known = ledger.outbox[name].served if name in ledger.outbox else ()
+    return tuple(address for address in channel.to if f"{channel.name} {address}" not in known)
 
 
 def withdrawn(ledger: Ledger, names: Collection[str]) -> Ledger:
@@ -92,7 +107,7 @@ def bounded(ledger: Ledger) -> Ledger:
 
 def _only(entry: Entry, channels: Collection[ChannelName]) -> Entry:
     left = tuple(channel for channel in entry.waiting if channel in channels)
-    return replace(entry, waiting=left, notification=entry.notification if left else None)
+    return replace(entry, waiting=left) if left else replace(entry, waiting=(), notification=None, served=())
 
 
 def _in_order(ledger: Ledger) -> list[tuple[str, Entry]]:

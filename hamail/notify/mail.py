@@ -11,7 +11,7 @@ from email.utils import formatdate
 from hashlib import sha256
 
 from hamail.model.channels import MailChannel
-from hamail.model.notifications import Notification
+from hamail.model.notifications import Notification, Obstacle
 from hamail.notify.compose import line
 from hamail.notify.failure import CONNECT_S, Failure, of_network, tls_context
 from hamail.text.files import secret_doubt
@@ -37,7 +37,7 @@ def message(channel: MailChannel, notification: Notification) -> bytes:
 
 
 def send(channel: MailChannel, notification: Notification | None, password: str) -> str:
-    """Returns which recipients were refused, if others were accepted. Raises Failure."""
+    """Returns which recipients were refused for good, if others were accepted. Raises Failure."""
     relay = f"{channel.relay} port {channel.port}"
     try:
         with contextlib.closing(_connect(channel)) as smtp:
@@ -50,13 +50,14 @@ def send(channel: MailChannel, notification: Notification | None, password: str)
             if channel.username:
                 _login(smtp, channel, password)
             refused = _envelope(smtp, channel)
-            if notification is not None:
+            if notification is not None and len(refused) < len(channel.to):
                 code, said = smtp.data(message(channel, notification))
                 if code not in ACCEPTED:
-                    raise Failure(f"{relay} refused the mail: {_answer(code, said)}", rejected=code >= 500)
+                    obstacle = Obstacle.MESSAGE if code >= 500 else Obstacle.RECEIVER
+                    raise Failure(f"{relay} refused the mail: {_answer(code, said)}", obstacle)
             with contextlib.suppress(OSError, Failure):  # the relay has it, whatever happens now
                 smtp.quit()
-            return refused
+            return _outcome(channel, refused)
     except smtplib.SMTPResponseException as error:
         raise Failure(f"{relay} answered {_answer(error.smtp_code, error.smtp_error)}") from None
     except OSError as error:
@@ -73,11 +74,15 @@ def _connect(channel: MailChannel) -> smtplib.SMTP:
     return smtplib.SMTP(channel.relay, channel.port, name, timeout=CONNECT_S)
 
 
+def plain_login(channel: MailChannel, password: str) -> str:
+    return _encoded(f"\0{channel.username}\0{password}")
+
+
 def _login(smtp: smtplib.SMTP, channel: MailChannel, password: str) -> None:
     """Not `smtp.login`: it takes ASCII passwords only, and tries a wrong one once for each mechanism."""
     offered = smtp.esmtp_features.get("auth", "").upper().split()
     if "PLAIN" in offered:
-        code, said = smtp.docmd("AUTH", f"PLAIN {_encoded(chr(0).join(('', channel.username, password)))}")
+        code, said = smtp.docmd("AUTH", f"PLAIN {plain_login(channel, password)}")
     elif "LOGIN" in offered:
         code, said = smtp.docmd("AUTH", "LOGIN")
         for answer in (channel.username, password):
@@ -88,18 +93,25 @@ def _login(smtp: smtplib.SMTP, channel: MailChannel, password: str) -> None:
     if code != LOGGED_IN:
         doubt = secret_doubt(password)
         hint = f"; {channel.password_file} has {doubt}" if doubt else ""
-        raise Failure(f"{channel.relay} refused the login of {channel.username}: {_answer(code, said)}{hint}")
+        why = f"{channel.relay} refused the login of {channel.username}: {_answer(code, said)}{hint}"
+        raise Failure(why, Obstacle.LOGIN if code >= 500 else Obstacle.CONNECTION)
 
 
-def _envelope(smtp: smtplib.SMTP, channel: MailChannel) -> str:
+def _envelope(smtp: smtplib.SMTP, channel: MailChannel) -> dict[str, tuple[int, bytes]]:
+    """The recipients that were refused."""
     code, said = smtp.mail(channel.sender)
     if code not in ACCEPTED:
         raise Failure(f"{channel.relay} refused the sender {channel.sender}: {_answer(code, said)}")
     answers = {address: smtp.rcpt(address) for address in channel.to}
-    refused = {address: answer for address, answer in answers.items() if answer[0] not in ACCEPTED}
+    return {address: answer for address, answer in answers.items() if answer[0] not in ACCEPTED}
+
+
+def _outcome(channel: MailChannel, refused: dict[str, tuple[int, bytes]]) -> str:
     why = "; ".join(f"{channel.relay} refused {address}: {_answer(*answer)}" for address, answer in refused.items())
-    if len(refused) == len(answers):
-        raise Failure(why)
+    if later := [address for address, (code, _) in refused.items() if code < 500]:
+        raise Failure(why, Obstacle.RECIPIENT, tuple(address for address in channel.to if address not in later))
+    if len(refused) == len(channel.to):
+        raise Failure(why, Obstacle.MESSAGE)
     return why
 
 

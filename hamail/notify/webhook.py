@@ -12,12 +12,12 @@ import msgspec
 
 from hamail import __version__
 from hamail.model.channels import WebhookChannel
-from hamail.model.notifications import Notification
+from hamail.model.notifications import Notification, Obstacle
 from hamail.notify import formats
 from hamail.notify.failure import CONNECT_S, Failure, of_network, tls_context
 
 ANSWER_BYTES_MAX = 8192
-ABOUT_THE_MESSAGE = (400, 413, 422)
+ABOUT_THE_MESSAGE, TRY_LATER = (400, 413, 422), (408, 425, 429)
 
 
 def send(channel: WebhookChannel, notification: Notification | None, url: str, token: str) -> str:
@@ -36,10 +36,11 @@ def send(channel: WebhookChannel, notification: Notification | None, url: str, t
         with _opener(channel, parts).open(request, timeout=CONNECT_S) as answer:
             if answer.status // 100 != 2:
                 why = _refusal(answer.status, answer.read(ANSWER_BYTES_MAX))
-                raise Failure(why, rejected=answer.status in ABOUT_THE_MESSAGE)
+                raise Failure(why, _obstacle(answer.status))
     except (OSError, http.client.HTTPException) as error:
         why = of_network(error.reason if isinstance(error, URLError) else error)
-        raise Failure(f"the server in {channel.url_file}: {why}") from None
+        obstacle = Obstacle.CONNECTION if notification is None or isinstance(error, URLError) else Obstacle.RECEIVER
+        raise Failure(f"the server in {channel.url_file}: {why}", obstacle) from None
     return ""
 
 
@@ -82,6 +83,12 @@ def _connect(channel: WebhookChannel, parts: SplitResult) -> None:
         connection = http.client.HTTPSConnection(host, timeout=CONNECT_S, context=tls_context(channel.ca_file))
     with contextlib.closing(connection):
         connection.connect()
+
+
+def _obstacle(status: int) -> Obstacle:
+    if status in ABOUT_THE_MESSAGE:
+        return Obstacle.MESSAGE
+    return Obstacle.RECEIVER if status >= 500 or status in TRY_LATER else Obstacle.ADDRESS
 
 
 def _refusal(status: int, body: bytes) -> str:

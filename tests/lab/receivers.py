@@ -90,7 +90,7 @@ class Web(BaseHTTPRequestHandler):
 
 
 class Relay(socketserver.StreamRequestHandler):
-    """Needs a login, and refuses recipients named nobody."""
+    """Needs a login, refuses recipients named nobody, and defers those named later."""
 
     server: Server
 
@@ -129,8 +129,8 @@ class Relay(socketserver.StreamRequestHandler):
             case "MAIL":
                 return "250 ok" if self.known else "530 5.7.0 log in first"
             case "RCPT":
-                if "nobody@" in rest:
-                    return "550 5.1.1 no such user"
+                if "nobody@" in rest or "later@" in rest:
+                    return "550 5.1.1 no such user" if "nobody@" in rest else "451 4.7.1 try again later"
                 self.to.append(rest[4:-1])
                 return "250 ok"
             case "DATA":

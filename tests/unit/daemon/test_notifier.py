@@ -12,24 +12,26 @@ from msgspec.structs import replace
 
 from hamail.cli.main import cli
 from hamail.cli.outputs import schema
-from hamail.model.channels import CommandChannel, NotifySpec
+from hamail.model.channels import NotifySpec, WebhookChannel
 from hamail.model.commands import ApplyConfig
-from hamail.model.notifications import Entry, Ledger, SendOrder, SendResult
+from hamail.model.notifications import Entry, Ledger, Obstacle, SendOrder, SendResult
 from hamail.notify import compose, ledger
 from tests.unit.daemon.world import NODES, World
 
 
 class Channel:
     def __init__(self):
-        self.sent, self.failing = [], set()
+        self.sent, self.failing, self.obstacle = [], set(), Obstacle.ADDRESS
 
     def serve(self, node):
         async def answer(reader, writer):
             notification = msgspec.json.decode(await reader.readline(), type=SendOrder).notification
             name = notification.id if notification else ""
-            result = SendResult(sent=bool(name))
-            if node in self.failing or name == "spam":
-                result = SendResult(error=f"refused for {node}", rejected=name == "spam")
+            result = SendResult(sent=True)
+            if name and node in self.failing:  # a check does not see it
+                result = SendResult(error=f"refused for {node}", obstacle=self.obstacle)
+            elif name == "spam" and "This is a test" in notification.text:
+                result = SendResult(error="looks like spam", obstacle=Obstacle.MESSAGE)
             elif name:
                 self.sent.append((node, name))
             writer.write(msgspec.json.encode(result) + b"\n")
@@ -49,7 +51,7 @@ async def channel(world: World, monkeypatch):
             server = await asyncio.start_unix_server(channel.serve(node), world.root / node / "notify.sock")
             await stack.enter_async_context(server)
         await world.until_whole()
-        spec = replace(world.spec, notify=NotifySpec(channels={"chat": CommandChannel(name="chat", program="x")}))
+        spec = replace(world.spec, notify=NotifySpec(channels={"chat": WebhookChannel(name="chat", url_file="x")}))
         await world.daemons["n1"].backend.submit(ApplyConfig(at_ms=1, spec=spec, source="", expected_revision=1))
         await world.until(lambda: all(daemon.backend.status().notify for daemon in world.daemons.values()))
         yield channel
@@ -59,7 +61,7 @@ async def test_another_node_steps_in_and_each_message_is_sent_once(world: World,
     def waiting():
         return [[n.id for n in ledger.waiting(d.notifications.ledger, "chat")] for d in world.daemons.values()]
 
-    witness, channel.failing = world.daemons["n3"], set(NODES)
+    witness, channel.failing, channel.obstacle = world.daemons["n3"], set(NODES), Obstacle.RECEIVER
     notes = [compose.trial(name, witness.backend.status(), "chat", "n3") for name in ("spam", "one", "two")]
     outbox = {n.id: Entry(version=v, at_ms=0, notification=n, waiting=("chat",)) for v, n in enumerate(notes)}
     witness.notifications.ledger = Ledger(outbox=outbox)
@@ -67,8 +69,9 @@ async def test_another_node_steps_in_and_each_message_is_sent_once(world: World,
     await world.until(lambda: waiting() == [["spam", "one", "two"]] * 3)
     await world.until(lambda: any("on n3: refused for n3" in a.text for a in witness.backend.status().alerts))
     channel.failing = {"n1", "n2"}
-    await world.until(lambda: waiting() == [["spam"]] * 3)
-    assert channel.sent == [("n3", "one"), ("n3", "two")]
+    await world.until(lambda: waiting() == [[]] * 3)
+    assert channel.sent == [("n3", "one"), ("n3", "two"), ("n3", "spam")], "the last one with its title only"
+    await world.until(lambda: not any(witness.backend.status().notify.channels[0].nodes.values()))
 
 
 async def test_notify_test_names_each_node_s_own_error(world: World, channel: Channel):
@@ -80,6 +83,9 @@ async def test_notify_test_names_each_node_s_own_error(world: World, channel: Ch
     done = await run("test")
     assert done.exit_code == 1
     assert "chat from n1: sent\nchat from n2: sent\nchat from n3: FAILED: refused for n3\n" in done.output
+    witness = world.daemons["n3"].notifications
+    assert await witness._couriers.reachable("chat")
+    assert witness.view().channels[0].nodes["n3"] == "refused for n3", "a check does not clear what it cannot see"
     for words in (("test", "chat", "--node", "n1"), ("status",)):
         done = await run(*words, "--json")
         body, _ = json.JSONDecoder().raw_decode(done.output, done.output.index('{\n  "schema"'))

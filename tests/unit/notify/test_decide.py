@@ -79,7 +79,8 @@ def test_a_takeover_and_what_follows_from_it_is_one_message(night):
 
 
 def test_a_slow_takeover_is_reported_as_an_outage_first(night):
-    assert night.kinds(8, DOWN) == ["alert"]
+    (first,) = night.run(8, DOWN, base=status({"n2": OFF}, {"owner": "n2", "phase": Phase.FENCING}))
+    assert first.title.endswith("CRITICAL: n2 stopped answering; mail is down")
     night.move()
     (told,) = night.run(100)
     assert (told.kind, told.resolved) == ("takeover", (DOWN,))
@@ -88,7 +89,7 @@ def test_a_slow_takeover_is_reported_as_an_outage_first(night):
 
 def test_blips_old_moves_and_planned_moves_wake_nobody(night):
     night.move(id=9)
-    assert not night.run(5, DOWN) + night.run(1) + night.run(5, DOWN) + night.run(50, NO_STANDBY) + night.run(1)
+    assert not night.run(5, DOWN) + night.run(5) + night.run(5, DOWN) + night.run(50, NO_STANDBY) + night.run(5)
     night.group(phase=Phase.STOPPING, move=20, trigger=Trigger.SWITCHOVER)
     assert not night.run(100, DOWN)
     night.move(id=20, trigger=Trigger.SWITCHOVER)
@@ -129,6 +130,33 @@ def test_what_something_worse_hides_is_not_resolved(night):
     night.run(70, NO_STANDBY)
     told = night.run(100, DOWN, base=status(group={"phase": Phase.FENCING}))
     assert [(n.alerts, n.resolved) for n in told] == [((DOWN,), ())]
+
+
+def test_a_majority_is_no_all_clear_while_mail_is_still_down(night):
+    night.run(30, ALONE, base=status({"n1": OFF, "n2": OFF}), nodes=("n3",))
+    night.group(phase=Phase.STARTING, move=20, trigger=Trigger.LEFT)
+    told = night.run(100, DOWN, NO_STANDBY)
+    assert not any(notification.resolved for notification in told)
+    assert [notification.resolved for notification in night.run(10, NO_STANDBY)] == [(ALONE,)]
+
+
+def test_a_fault_is_not_over_because_its_node_is_gone_or_a_restart_is_tried(night):
+    night.run(10, FULL, own=(alert("fail-stop", "n2", "its journal is damaged"),))
+    restarting = alert("service-failed", "mail", "postfix is restarted", node="n1")
+    assert not night.run(30, restarting, base=status({"n2": OFF}), nodes=("n1", "n3"))
+
+
+def test_the_end_of_a_critical_alert_gives_the_title_even_beside_a_warning(night):
+    night.run(40, FULL, NO_STANDBY)
+    (told,) = night.run(10, NO_STANDBY)
+    assert told.alerts == (NO_STANDBY,) and told.title.endswith("RESOLVED: storage-full (mail)")
+
+
+def test_an_alert_that_flaps_is_reported_but_only_a_few_times(night):
+    assert [kind for _ in range(3) for kind in night.kinds(5, FULL) + night.kinds(1)] == ["alert"]
+    kinds = [kind for _ in range(10) for kind in night.kinds(15) + night.kinds(15, FULL)]
+    assert kinds == ["resolved", "alert"]
+    assert night.kinds(30) == ["resolved"]
 
 
 def test_the_witness_reports_when_it_is_alone(night):

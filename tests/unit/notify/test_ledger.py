@@ -6,6 +6,7 @@ from functools import reduce
 from msgspec.structs import replace
 
 from hamail.model.alert import alert
+from hamail.model.channels import MailChannel
 from hamail.model.messages import NotifyNews
 from hamail.model.notifications import Entry, Ledger, NotifierState, Reported
 from hamail.notify import compose, ledger
@@ -46,3 +47,9 @@ def test_only_the_oldest_are_given_up_and_the_rest_fits_into_a_message():
 
 def test_nothing_waits_for_a_channel_that_was_removed():
     assert len(ledger.bounded(ledger.for_channels(with_outbox(300), ())).outbox) == ledger.FINISHED_KEPT
+
+
+def test_recipients_who_have_it_are_left_out_by_every_node():
+    channel = MailChannel(name="a", relay="", sender="", to=("x@a", "y@a", "z@a"))
+    one, other = (ledger.served(with_outbox(1), "0", "a", [address]) for address in ("x@a", "z@a"))
+    assert ledger.unserved(ledger.merge(one, other), "0", channel) == ("y@a",)

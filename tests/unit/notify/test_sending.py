@@ -13,7 +13,7 @@ from hamail.model import channels as c
 from hamail.model.alert import alert
 from hamail.model.notifications import SendOrder
 from hamail.notify import attempt, command, compose, formats
-from hamail.notify.failure import Failure
+from hamail.notify.failure import Failure, without_secrets
 from tests.lab import receivers
 from tests.unit.cli.status_samples import status
 
@@ -84,6 +84,20 @@ def test_what_a_relay_refuses_is_said_without_the_password(mail, relay):
     assert len(relay.got) == 1
 
 
+def test_a_recipient_that_the_relay_defers_is_not_lost(mail, relay):
+    result = mail(to=("later@b.test", "anna@b.test"))
+    assert (result.sent, result.obstacle, result.served) == (False, "recipient", ("anna@b.test",))
+    assert [got["to"] for got in relay.got] == [["anna@b.test"]]
+
+
+@pytest.mark.parametrize(
+    "secret",
+    ["TOKEN={}", 'USER="anna"\nTOKEN="{}"', '{{"token": "{}"}}', 'user = "anna:{}"', 'url = "https://h/?key={}"'],
+)
+def test_a_secret_inside_a_file_of_settings_is_cut_out(secret):
+    assert without_secrets(f"invalid key {TOKEN}", [secret.format(TOKEN)]) == "invalid key (secret)"
+
+
 def test_each_service_gets_text_that_stays_text(web):
     for form in c.FORMATS:
         assert post(web, format=form, chat_id="-100").sent
@@ -119,7 +133,11 @@ def test_a_long_text_is_cut_to_the_limit_of_the_service():
 def test_a_refusal_does_not_repeat_the_url(web, status_code, said, words):
     web.answer = lambda path: (status_code, said.format(path=path))
     result = post(web)
-    assert (result.sent, result.error, result.rejected) == (False, f"the server answered {words}", status_code == 400)
+    assert (result.sent, result.error, result.obstacle) == (
+        False,
+        f"the server answered {words}",
+        "message" if status_code == 400 else "address",
+    )
 
 
 @pytest.mark.parametrize("url", ['"http://{host}/{token}"', "{token}", "http://{host}/{token} x", "http://h:{token}/"])

@@ -1,7 +1,6 @@
 """`[notify]` in cluster.toml, and what doctor and the alerts make of the channels."""
 
 import os
-import re
 
 import msgspec
 import pytest
@@ -17,7 +16,7 @@ from hamail.model.channels import ChannelView, NotifyView
 from hamail.model.commands import ApplyConfig
 from hamail.monitoring.alerts import pending
 from tests.unit.cli.status_samples import status
-from tests.unit.config.samples import ETC, GOOD
+from tests.unit.config.samples import GOOD
 from tests.unit.control.fake import FakeBackend
 
 MAIL = '\n[notify.mail.admins]\nrelay = "smtp.example.net"\nfrom = "h@example.org"\nto = ["anna@example.net"]\n'
@@ -28,10 +27,10 @@ def read(text):
     return parse_cluster(GOOD + text, "c.toml")
 
 
-def test_the_examples_of_the_sample_are_valid():
-    (block,) = re.findall(r"(?s)# \[notify\].*?(?=\n# What)", (ETC / "cluster.toml").read_text())
-    spec = read("\n" + re.sub(r"(?m)^# ", "", block))
+def test_each_kind_of_channel_is_read():
+    spec = read(MAIL + 'tls = "tls"' + HOOK + '[notify.command.sms]\nprogram = "/etc/hamail/notify.d/sms"')
     assert list(spec.notify.channels) == ["admins", "chat", "sms"] and not warnings(spec)
+    assert spec.notify.channels["admins"].port == 465
 
 
 @pytest.mark.parametrize(
