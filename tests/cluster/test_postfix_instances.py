@@ -81,7 +81,8 @@ def test_instances_move_with_the_group_and_a_local_one_stays(world: World) -> No
     moved = {"queue", "queue-out", "queue-odd"}
     world.apply(source + RESOURCE.format("out", "/etc/postfix-out") + RESOURCE.format("odd", "/etc/oddmail"))
     try:
-        switch(world)  # new resources start with the next move
+        assert set(masters(world, second)) == moved
+        switch(world)
         assert set(masters(world, first)) == moved | set(local)
         switch(world)
         world.nodes[first].run(f"systemctl start postfix {OUT}")

@@ -146,6 +146,6 @@ def test_a_service_of_the_group_that_somebody_starts_on_the_spare_node_is_stoppe
         world.until_told("service sleeper of mail was found on .*, which does not have it, and was stopped")
         assert world.active == active
     finally:
-        world.apply(source)
+        world.apply(source, interrupt=True)
         for name in MAIL_NODES:
             world.nodes[name].run("systemctl stop rspamd; rm /run/systemd/system/rspamd.service", check=False)

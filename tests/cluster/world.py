@@ -328,9 +328,9 @@ class World:
     def client(self, node: str) -> ControlClient:
         return ControlClient(f"/proc/{self.nodes[node].init()}/root/{SOCKET}")
 
-    def apply(self, source: str, node: str = "n1") -> None:
+    def apply(self, source: str, node: str = "n1", *, interrupt: bool = False) -> None:
         self.nodes[node].run(["sh", "-c", "cat >/tmp/new.toml"], input=source)
-        self.ctl(node, "config apply /tmp/new.toml --yes --reason test")
+        self.ctl(node, "config apply /tmp/new.toml --yes --reason test" + " --interrupt" * interrupt)
 
     # Processes
 

@@ -20,6 +20,8 @@ def better_nodes(state: ClusterState, group: GroupName) -> list[NodeName]:
 def unready(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> Reason | str:
     """Why time does not count towards `failback_after` for this node; "" if it does."""
     heard = facts.node(node)
+    if heard.gateway.missing:
+        return reason("check.target_no_gateway", target=node, group=group)
     return placement.refusal(state, facts, group, node) or placement.doubt(facts, group, node) or heard.why or ""
 
 

@@ -79,8 +79,8 @@ def objection(d: Transaction, group: GroupName, changed: GroupSpec | None) -> Re
     for resource, agent in _recorded(d.spec.groups[group]).items():
         copies = d.group(group).copies.get(resource, {})
         current = tuple(node for node, copy in copies.items() if copy.current)
-        # A group that is added again takes the data on its first node.
-        harmless = changed is None and d.spec.groups[group].nodes[0] in current
+        unused = all(copy.current or not copy.since_ms for copy in copies.values())  # the others never had the data
+        harmless = changed is None and unused and d.spec.groups[group].nodes[0] in current
         if kept.get(resource) != agent and len(current) < len(copies) and not harmless:
             return reason("refused.forgets_copies", group=group, resource=resource)
         if changed is not None and resource in kept and not set(current) & set(changed.nodes):

@@ -29,9 +29,9 @@ def with_resource(name, **parameters):
 def test_what_runs_goes_on_and_the_operator_is_told_how_the_change_takes_effect():
     told = effects(active(), with_resource("store", device="/dev/other"))
     assert told == (
-        "store of mail: n1 goes on as it is; takes effect at the next start of mail, for instance by hamailctl "
-        "switchover mail",
-        CALM,
+        "! store of mail: must be restarted on n1",
+        "! address, dovecot and postfix of mail: restarted as well, because of the storage below",
+        "nothing is interrupted unless you agree, or give --interrupt",
     )
 
 

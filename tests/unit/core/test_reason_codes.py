@@ -115,7 +115,7 @@ def test_a_quarantine_and_the_last_step_of_a_group_have_their_codes():
 
 
 def test_a_configuration_that_cannot_be_applied_now_is_refused_with_a_code():
-    state = active()
+    state = run(active(), c.SetStandby(at_ms=1, node="n1", standby=True), start=20)
     (why,) = config_effects.refusals(state, replace(state.spec, groups={}))
     assert why.code == "refused.removes_owned_group"
 
