@@ -1,0 +1,103 @@
+"""Bugs in stopping groups, changing their resources and placing them. The stories of tests/scenario hunt them."""
+
+from hamail.core.engine.steadiness import Steadiness
+from hamail.core.executor.changes import Changes
+from hamail.core.executor.copies import Copies
+from hamail.core.executor.resources import Resources
+from hamail.core.node import change_duty
+from hamail.core.state import changes_stops, failback_records, resource_changes, vetoes, wishes
+from hamail.core.state.apply import HANDLERS
+from hamail.model import commands as c
+from tests.simulation.mutants.mutant import Mutant
+from tests.simulation.mutants.policy import told
+
+
+def stop_is_no_veto(monkeypatch):
+    """A stopped group is given to the next node."""
+    monkeypatch.setattr(vetoes, "stopped", lambda group, g: None)
+
+
+def start_cleans_nothing(monkeypatch):
+    """A group starts although its storage was mounted by hand on another node while it was stopped."""
+
+    def start(d, command):
+        before = d.group(command.group).changed_at
+        changes_stops.request_start(d, command)
+        d.set_group(command.group, changed_at=before)
+
+    monkeypatch.setitem(HANDLERS, c.RequestStart, start)
+
+
+def copies_are_left_running(monkeypatch):
+    """The copies of a removed group go on."""
+    monkeypatch.setattr(Copies, "retire", lambda self, configured: None)
+
+
+def restart_without_consent(monkeypatch):
+    """Changed parameters restart a resource although nobody has agreed."""
+    monkeypatch.setattr(resource_changes, "reachable", lambda running, wanted, restart: wanted)
+
+
+def redefined_while_it_runs(monkeypatch):
+    """A resource gets its new definition without having been stopped with the old one."""
+    monkeypatch.setattr(resource_changes, "to_stop", lambda running, target, restart: frozenset())
+
+
+def addition_not_in_the_ledger(monkeypatch):
+    """An executor that follows a crash would not know of a resource that was added."""
+
+    async def unsaved(self, save):
+        return ""
+
+    monkeypatch.setattr(Changes, "_save", unsaved)
+
+
+def addition_does_not_wait(monkeypatch):
+    """A new address is started before the other nodes have made sure that they do not have it."""
+    monkeypatch.setattr(change_duty.ChangeDuty, "_due", lambda self, name, g: name not in self._asked)
+
+
+def addition_moves_the_group(monkeypatch):
+    """A resource that was just added and keeps failing moves a healthy group."""
+    monkeypatch.setattr(Resources, "weighed", lambda self, failure, name: failure)
+
+
+def never_with_is_only_a_wish(monkeypatch):
+    """Groups that must never meet share a node."""
+    monkeypatch.setattr(wishes, "never_with", lambda spec, group: frozenset())
+
+
+def failback_overrules_the_administrator(monkeypatch):
+    """A failback undoes a switchover."""
+    monkeypatch.setattr(failback_records, "chosen", lambda d, group, node, command: None)
+
+
+def failback_after_a_break(monkeypatch):
+    """The time before a node was last lost counts as steady."""
+    right = Steadiness.step
+
+    def step(self):
+        before = self._since_ns
+        right(self)
+        self._since_ns |= before
+
+    monkeypatch.setattr(Steadiness, "step", step)
+
+
+STORIES = {
+    stop_is_no_veto: "group_stopped",
+    start_cleans_nothing: "group_stopped",
+    copies_are_left_running: "group_removed",
+    restart_without_consent: "resources_changed",
+    redefined_while_it_runs: "resources_changed",
+    addition_not_in_the_ledger: "resources_changed",
+    addition_does_not_wait: "resource_added_waits",
+    addition_moves_the_group: "resource_added_fails",
+    never_with_is_only_a_wish: "placement_apart",
+    failback_overrules_the_administrator: "failback_automatic",
+    failback_after_a_break: "failback_automatic",
+}
+MUTANTS = [
+    Mutant(plant.__name__, plant.__doc__, plant, told(story), seeds_max=1, quick=(0,) if "resource" in story else ())
+    for plant, story in STORIES.items()
+]
