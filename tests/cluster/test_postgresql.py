@@ -6,7 +6,7 @@ import pytest
 
 from tests.cluster import databases
 from tests.cluster.databases import PATIENCE_S, Database, Pair
-from tests.lab.cluster import WITNESS
+from tests.lab.cluster import MAIL_NODES, WITNESS
 from tests.lab.node import Node
 
 pytestmark = pytest.mark.alone
@@ -86,3 +86,18 @@ def test_a_restart_by_hand_is_mended(pair: Pair) -> None:
 
 def test_an_old_copy_waits_for_a_person(pair: Pair) -> None:
     databases.old_copy_alone(pair)
+
+
+def test_removing_the_group_stops_its_servers_on_both_nodes(pair: Pair) -> None:
+    """Keep this test last."""
+
+    def servers() -> list[str]:
+        return [n for n in MAIL_NODES if pair.nodes[n].run("pgrep -x postgres", check=False).returncode == 0]
+
+    pair.until_whole()
+    pair.ctl(WITNESS, "stop mail --yes", timeout_s=PATIENCE_S)
+    pair.ctl(WITNESS, "start mail --yes", timeout_s=PATIENCE_S)
+    pair.until_whole()
+    assert servers() == list(MAIL_NODES)
+    pair.apply(pair.source().partition("[groups.mail]")[0], interrupt=True)
+    pair.until(lambda: not servers(), PATIENCE_S, "no server runs")

@@ -41,6 +41,8 @@ def free(d: Transaction, group: GroupName, evidence: Evidence) -> None:
     assert g.owner is not None
     d.set_group(group, owner=None, former=g.owner, evidence=evidence, released_epoch=g.epoch, stuck=False, alone=None)
     d.set_group(group, changes=None)  # it starts as configured the next time
+    if g.stopped is not None and evidence is not Evidence.RELEASED:
+        d.event("stop", reason("event.stays_stopped", group=group, actor=g.stopped.actor), group=group)
     _fence_over(d, g.owner)
     if d.edition and all(failure_counts.shut(d, group, node) for node in d.spec.groups[group].nodes):
         d.mark(group, result="stopped")  # until somebody may have it again

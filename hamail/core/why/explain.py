@@ -34,7 +34,7 @@ def why(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Reason, ..
     left = no_successor.why(state, facts, group)
     lines = [reason("why.probably_down", group=group, why=left) if left else _headline(state, group)]
     if stopped := order_view.stopped(state, group):
-        lines = [stopped] if g.owner is None else [stopped, *lines]
+        lines = [stopped]
     if g.sentence:
         lines.append(reason("why.last_step", since_ms=g.since_ms, step=g.sentence))
     moves = [m for m in state.moves if m.group == group]

@@ -93,6 +93,13 @@ COORDINATORS += [
     c.OrderPowerOn(at_ms=0, target="n1", devices=("pdu",), by="n2", after=3),
     c.WatchdogTold(at_ms=0, target="n1", life=3, armed=True),
 ]
+ABOUT_N1.append(c.ChangeEnded(at_ms=0, group="mail", node="n1", order=3, running=()))
+COORDINATORS.append(c.Failback(at_ms=0, group="mail", target="n1", expected_epoch=2))
+OF_OPERATORS += [
+    c.RequestStop(at_ms=0, group="mail"),
+    c.RequestStart(at_ms=0, group="mail", since=3),
+    c.RequestActivation(at_ms=0, group="mail", expected_revision=1),
+]
 ONLY_WHERE_MAIL_RUNS = [
     c.ChangeCopy(at_ms=0, what="use", group="mail", node="n2", expected_epoch=2),
     c.FenceConfirmed(at_ms=0, target="n1"),
