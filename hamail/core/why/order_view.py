@@ -18,7 +18,7 @@ def stopped(state: ClusterState, group: GroupName) -> Reason | None:
         return None
     if g.owner is None:
         return reason("why.stopped", group=group, why=why)
-    return reason("why.stop_unfinished", why=why, owner=g.owner)
+    return reason("why.stop_unfinished", why=why, owner=g.owner, group=group)
 
 
 def changes(state: ClusterState, group: GroupName) -> Reason | None:

@@ -6,6 +6,7 @@ WORDING = {
     "remedy.start": "hamailctl start {group} starts it again",
     "group.ordered_to_stop": "{node} stops {group}:<< {why:trim}>>",
     "event.stop_ordered": "{actor} stops {group}<< ({note})>>. It stays stopped until: hamailctl start {group}",
+    "event.stays_stopped": "{group} stays stopped, as {actor} ordered.",
     "event.start_ordered": "{actor} starts {group}<< ({note})>>.",
     "refused.not_stopped": "{group} was not stopped with hamailctl stop",
     "refused.stopped_again": "{actor} has stopped {group} again in the meantime",
@@ -22,7 +23,10 @@ WORDING = {
     "check.cleans_first": "whatever was mounted or started by hand for {group} is stopped first, on all its nodes",
     "risk.service_ends": "clients are disconnected, and other mail servers queue their mail and try again later",
     "why.stopped": "{group} is stopped: {why}.",
-    "why.stop_unfinished": "{why}. {owner} has not verified the stop yet.",
+    "why.stop_unfinished": (
+        "{why:bare}, but it may still be running: {owner} has not verified the stop. If that has failed, fix the cause "
+        "and run hamailctl clear {group}; or switch {owner} off and run hamailctl fence confirm {owner}"
+    ),
     "candidate.ran_last": "{why}, and {group} last ran there",
     # changes to resources
     "check.applies_changes": "the pending changes to {resources:series} are applied",
