@@ -28,6 +28,9 @@ class Names(click.types.StringParamType):
             return []
         of_group = any(isinstance(p, click.Argument) and p.name == "group" for p in ctx.command.params)
         names = dict.fromkeys(_names(self._kind, status, ctx.params.get("group"), of_group))
+        before_resource = any(isinstance(p, click.Argument) and p.name == "resource" for p in ctx.command.params)
+        if self._kind == "group" and not param.required and before_resource and len(status.groups) == 1:
+            names |= dict.fromkeys(status.groups[0].resources)  # the only group may be left out
         return [CompletionItem(name) for name in names if name.startswith(incomplete)]
 
 

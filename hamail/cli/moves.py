@@ -17,7 +17,7 @@ from hamail.cli.app import (
     yes_option,
 )
 from hamail.cli.moments import Moment
-from hamail.cli.only_group import only_group
+from hamail.cli.only_group import group_or_resource, only_group
 from hamail.cli.words import ago, moment, took
 from hamail.wording import say
 
@@ -175,6 +175,8 @@ def restart(
     from hamail.cli.preflight_view import decide
     from hamail.model.order_requests import RestartRequest
 
+    if not resource:
+        group, resource = group_or_resource(app, group)
     what = f"{resource} of {group}" if resource else f"every resource of {group}"
     budget: Sequence[PhaseBudget] = ()
     if not request or dry_run:

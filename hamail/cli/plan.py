@@ -30,7 +30,7 @@ What can be supposed:
 
 
 @click.command(
-    short_help="What would hamail do, if?",
+    short_help="Show what hamail would do if something failed.",
     epilog=SUPPOSITIONS
     + "\n\n"
     + examples(

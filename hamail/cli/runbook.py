@@ -1,5 +1,6 @@
 """`hamailctl runbook`: what an operator needs on paper, from the configuration that is in force."""
 
+import sys
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -31,7 +32,8 @@ def runbook(app: App, form: str, output: Path | None) -> None:
         app.end(Exit.REFUSED, "no configuration is in force yet, so there is nothing to write down")
     made_at = format_time(datetime.now(UTC).timestamp() * 1000, UTC)
     book = content.make(state, client.timings().timings, made_at)
-    text = (paper.html if form == "html" else paper.markdown)(book, topology.draw(state))
+    on_screen = form != "html" and output is None and not app.json and sys.stdout.isatty()  # which shows no SVG
+    text = (paper.html if form == "html" else paper.markdown)(book, "" if on_screen else topology.draw(state))
     if output is not None:
         try:
             output.write_text(text, encoding="utf-8")

@@ -46,8 +46,8 @@ def status(
     !! marks what is critical, ! a warning, and - a note, such as a standby that somebody has ordered. With GROUP,
     other groups and their alerts are left out.
 
-    Exit code 1 while a critical alert is pending, for example because mail is not served; with --strict, while any
-    alert is pending. Otherwise 0.
+    Exit code 1 while a critical alert is pending, for example because mail is not served; with --strict, also
+    while there is a warning. Otherwise 0.
     """
     if html is not None:
         from hamail.cli.page import file
@@ -73,7 +73,10 @@ def status(
 
 
 def _exit_for_alerts(now: "Status", strict: bool) -> None:
-    if any(strict or alert.severity == "critical" for alert in now.alerts):
+    from hamail.monitoring.summary import Level, summarize
+
+    warned = strict and (now.alerts or summarize(now).level in (Level.CRITICAL, Level.WARNING))
+    if warned or any(alert.severity == "critical" for alert in now.alerts):
         sys.exit(Exit.FAILED)
 
 
@@ -190,7 +193,7 @@ def _live(app: App, view: View, shown: "Status") -> None:
                 client.events(shown.applied, MOVING_MS if _moving(situation) else WATCH_MS)
                 shown = view.fetch()
             except (Failed, SurelyNotDone) as error:
-                live.update(Text(f"{error.error}\n\n(watching on)", style="bold red"), refresh=True)
+                live.update(Text(f"{error.error}\n\nStill watching.", style="bold red"), refresh=True)
                 time.sleep(RETRY_S)
 
 

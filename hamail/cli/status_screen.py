@@ -13,6 +13,7 @@ DIM = "dim"
 STYLES = {Level.CRITICAL: "bold red", Level.WARNING: "yellow", Level.NOTE: "cyan", Level.GOOD: "green"}
 MARKS = {Level.CRITICAL: "!!", Level.WARNING: "! ", Level.NOTE: "- ", Level.GOOD: "- "}
 DETAILS, NODES = len(Level), len(Level) + 1  # their ranks, after those of all headlines and causes
+HEADLINES_FIRST = 6  # so many groups are shown before any warning is
 Convert = Callable[[str], str]
 
 
@@ -31,7 +32,7 @@ def short(status: Status, columns: int, rows: int | None, convert: Convert, firs
 
     parts = [Part(rank, laid_out(*blocks), line) for rank, blocks, line in _parts(summary, status, first)]
     parts.append(Part((NODES, 0), laid_out(Text(), status_view.nodes_in_short(status))))
-    end = laid_out(Text(f"{_tally(summary)}seen by {status.node} at {moment(status.at_ms)}; more with -v", DIM))
+    end = laid_out(Text(f"{_tally(summary, status)}seen by {status.node} at {moment(status.at_ms)}; more with -v", DIM))
     if rows is None or sum(len(part.lines) for part in parts) + len(end) <= rows:
         return [line for part in parts for line in part.lines] + end
     kept = _fitting(parts, rows - len(laid_out(_left_out(parts))))
@@ -59,14 +60,16 @@ def _parts(
 ) -> Iterator[tuple[tuple[int, int], list[Block], Line | None]]:
     """In the order of the screen. Headlines and causes of one level take turns, so that neither hides the other."""
     for number, line in enumerate(summary.headlines):
-        yield (line.level.rank if number else -1, number), [_headline(line), *_step(line, 2)], line
+        rank = (line.level.rank, number) if number >= HEADLINES_FIRST else (min(line.level.rank, 1), -1)
+        again = any(earlier.step == line.step for earlier in summary.headlines[:number])
+        yield rank if number else (-1, 0), [_headline(line), *([] if again else _step(line, 2))], line
         if line.details:
             table = Table(wrapped=(1,), indent=2)
             for label, text in line.details:
                 table.add_row(Text(label, DIM), Text(text))
             yield (DETAILS, number), [table], None
     yield (0, 0), list(first), None
-    if not status.alerts:
+    if not status.alerts and summary.level in (Level.NOTE, Level.GOOD):
         yield (DETAILS, -1), [Text("no alert is pending", DIM if summary.causes else STYLES[Level.GOOD])], None
     for number, line in enumerate(summary.causes):
         yield (line.level.rank, number), [_cause(line, status), *_step(line, 3)], line
@@ -88,9 +91,10 @@ def _step(line: Line, indent: int) -> list[Table]:
     return [Table(wrapped=(1,), gap=1, indent=indent).add_row(Text("next:", DIM), Text(line.step))] if line.step else []
 
 
-def _tally(summary: Summary) -> str:
-    alerts = [line for line in (*summary.headlines, *summary.causes) if line.alert and line.level is not Level.NOTE]
-    critical = sum(line.level is Level.CRITICAL for line in alerts)
+def _tally(summary: Summary, status: Status) -> str:
+    ordered = {(line.alert, line.group) for line in summary.headlines if line.level is Level.NOTE}
+    alerts = [alert for alert in status.alerts if (alert.name, alert.subject) not in ordered]
+    critical = sum(alert.severity == "critical" for alert in alerts)
     return f"{counted(len(alerts), 'alert')}{f', {critical} CRITICAL' if critical else ''}; " if alerts else ""
 
 

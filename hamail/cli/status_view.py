@@ -121,12 +121,16 @@ def nodes(status: Status) -> Table:
 def _role(node: NodeView, status: Status) -> str:
     if node.witness:
         return "witness"
-    held = [group for group in status.groups if group.owner == node.name]
-    if status.quorum and any(group.phase is Phase.ACTIVE and not group.left_alone for group in held):
-        return "active"
-    if held:
-        return "may hold"
-    return "spare" if status.quorum or node.name == status.node else "unknown"
+    own = [group for group in status.groups if group.owner == node.name]
+    here = node.name == status.node
+    known = [g.phase for g in own if status.quorum and not g.left_alone and g.phase in PHASE_STYLE]
+    if known:
+        return (Phase.ACTIVE if Phase.ACTIVE in known else known[0]).value
+    if any(group.held or not here for group in own):
+        return "may be active"
+    if not status.quorum:
+        return "-" if here else "unknown"
+    return "spare" if any(c.node == node.name and c.could for g in status.groups for c in g.candidates) else "-"
 
 
 def _heard(node: NodeView) -> Text:

@@ -148,7 +148,11 @@ def down(group: GroupView, status: Status) -> Alert | None:
     """That the group is not served, or probably not, and why."""
     name, owner = group.name, group.owner or "nobody"
     if group.phase is Phase.BLOCKED:
-        return alert("group-blocked", name, f"{name} is blocked: only you can say whether {owner} is off", node=owner)
+        because = group.cause.values.get("because") if group.cause else None
+        text = f"{name} is blocked, and probably down: only you can say whether {owner} is off"
+        return alert(
+            "group-blocked", name, text + (f" ({say(because)})" if isinstance(because, Reason) else ""), node=owner
+        )
     if stops.as_ordered(group, status) is not None:
         return None
     if unverified := stops.unverified(group, status):

@@ -19,7 +19,10 @@ def of_all(status: Status, awaited: frozenset[NodeName]) -> Iterator[Alert]:
         text = f"no takeover from {' or '.join(nodes)} relies on {' and '.join(devices)}: {whys}"
         yield alert("fence-wrong", "-".join(nodes), text, nodes=" and ".join(nodes), node=nodes[0])
     silent = {
-        n.name: {d: why for d, why in n.fence_devices.items() if why and d not in n.wrong_devices} for n in status.nodes
+        n.name: {
+            d: why for d, why in n.fence_devices.items() if why and d not in (*n.wrong_devices, *n.unchecked_devices)
+        }
+        for n in status.nodes
     }
     told = {device for n in status.nodes if n.name in awaited for device in n.fence_devices}
     away = {n.name for n in status.nodes if not n.alive}  # its device may be without power as well
@@ -29,8 +32,10 @@ def of_all(status: Status, awaited: frozenset[NodeName]) -> Iterator[Alert]:
         if name not in away and name not in awaited
     }
     for nodes, devices in _together(rest):
-        whys = "; ".join(f"{device}: {', '.join(dict.fromkeys(found))}" for device, found in devices.items())
-        text = f"if {' or '.join(nodes)} had to be fenced now, it would fail with {whys}"
+        whose = " and ".join(nodes)
+        text = "; ".join(
+            f"{d} does not work for {whose} ({', '.join(dict.fromkeys(why))})" for d, why in devices.items()
+        )
         if owners := [name for name in nodes if any(g.unprovable and g.owner == name for g in status.groups)]:
             text += f"; if {' or '.join(owners)} dies, mail stays down until you confirm that it is off"
         found = alert("fence-not-ready", "-".join(nodes), text)

@@ -1,7 +1,8 @@
 """What a node without a majority can say: what it last knew, whom it misses, and which machine to switch on."""
 
+from hamail.core.state.evidence_rules import DOUBTFUL
 from hamail.model.ids import NodeName
-from hamail.model.reason import Reason, reason
+from hamail.model.reason import Reason, code_of, reason
 from hamail.model.state import Phase
 from hamail.model.status import GroupView, NodeView, Status
 
@@ -11,21 +12,30 @@ def heard(status: Status) -> bool:
 
 
 def last_known(group: GroupView, status: Status) -> Reason:
-    """The state of a group. For certain the node knows only what it runs itself."""
+    """The state of a group. For certain the node knows only what it runs itself: the others may have taken over."""
     name, me = group.name, status.node
     unsure = reason("minority.passive", node=me) if status.fault else reason("minority.alone", node=me)
     if group.owner is None:
         return reason("minority.was_idle", group=name, why=unsure)
-    if group.phase is not Phase.ACTIVE or group.owner != me:
-        phase = group.phase.value if group.phase in (Phase.ACTIVE, Phase.STARTING, Phase.STOPPING) else "down"
-        return reason("minority.was", group=name, phase=phase, owner=group.owner, why=unsure)
-    if status.maintenance.on and group.held:  # maintenance suspends the lease
-        return reason("minority.in_maintenance", group=name, node=me)
+    if group.owner == me and group.phase is Phase.ACTIVE:
+        if group.held or group.lease_ms:
+            return _held(group, status)
+        others = tuple(node for node in group.nodes if node != me)
+        if status.here is not None and code_of(status.here.cause) == "unready.behind":
+            return reason("minority.restarted", group=name, node=me, others=others)
+        if not status.fault:
+            return reason("minority.stopped", group=name, node=me, others=others)
+    if group.phase in DOUBTFUL:
+        return reason("minority.was_in_doubt", group=name, owner=group.owner, why=unsure)
+    return reason("minority.was", group=name, phase=group.phase.value, owner=group.owner, why=unsure)
+
+
+def _held(group: GroupView, status: Status) -> Reason:
+    if status.maintenance.on:  # which suspends the lease
+        return reason("minority.in_maintenance", group=group.name, node=status.node)
     if group.lease_ms:
-        return reason("minority.must_stop", group=name, node=me, lease_ms=group.lease_ms)
-    if status.fault:
-        return reason("minority.was", group=name, phase=group.phase.value, owner=me, why=unsure)
-    return reason("minority.stopped", group=name, node=me)
+        return reason("minority.must_stop", group=group.name, node=status.node, lease_ms=group.lease_ms)
+    return reason("minority.not_stopped", group=group.name, node=status.node)
 
 
 def missing(status: Status) -> Reason:

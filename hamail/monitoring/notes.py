@@ -35,7 +35,7 @@ def _failures(group: GroupView) -> Iterator[Line]:
         elif node not in retold:
             text = f"{name} of {group.name} failed on {node} at {clock(failure.at_ms)}{_error(failure)}"
             step = f"fix {name} on {node}, then: hamailctl clear {group.name}"
-            yield Line(level=Level.NOTE if group.phase is Phase.ACTIVE else Level.CRITICAL, text=text, step=step)
+            yield Line(level=Level.WARNING if group.phase is Phase.ACTIVE else Level.CRITICAL, text=text, step=step)
 
 
 def _restarted(failure: FailureView, group: GroupView) -> Line:

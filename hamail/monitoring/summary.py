@@ -20,28 +20,54 @@ from hamail.wording.times import about, clock, lasting
 
 __all__ = ["Level", "Line", "Summary", "headline", "summarize"]
 
-RECENT_MS = 3_600_000  # as long as a switchover to that node warns
+IN_SHORT = {  # critical alerts of a group that is served
+    "storage-full": "its storage is FULL",
+    "storage-low": "its storage is almost full",
+    "database-disk-low": "the disk of its database is almost full",
+    "queue-backlog": "mail is piling up in its queue",
+    "service-slow": "it answers very slowly",
+    "mail-certificate-expires": "a certificate has expired or is about to",
+    "address-elsewhere": "clients cannot reach its address",
+}
 FENCE_ALERTS = ("fence-not-ready", "fence-wrong", "fence-refuted")
 
 
 class Summary(Struct, frozen=True, kw_only=True):
-    """Every pending alert is exactly one line: the headline of its group if it says that the group is down."""
+    """Every pending alert is in exactly one line: the headline of its group if it says that the group is down."""
 
     headlines: tuple[Line, ...]  # one for each group, the worst first; never empty
     causes: tuple[Line, ...]  # the worst first
+
+    @property
+    def level(self) -> Level:
+        """The worst of all."""
+        return _worst_first([*self.headlines, *self.causes])[0].level
 
 
 def summarize(status: Status) -> Summary:
     headlines = [headline(group, status) for group in status.groups] or [_no_group(status)]
     told = {(line.alert, line.group) for line in headlines}
-    causes = [_of_alert(a) for a in status.alerts if (a.name, a.subject) not in told]
-    if status.quorum:
-        causes += notes.of(status)
+    causes = list(_of_alerts([a for a in status.alerts if (a.name, a.subject) not in told], status))
+    for note in notes.of(status) if status.quorum else ():
+        repeats = any(line.alert and line.step.endswith(note.step) for line in (*headlines, *causes))
+        causes.append(replace(note, step="") if repeats and note.level is Level.NOTE else note)
     return Summary(headlines=_worst_first(headlines), causes=_worst_first(causes))
 
 
 def _worst_first(lines: list[Line]) -> tuple[Line, ...]:
     return tuple(sorted(lines, key=lambda line: line.level.rank))
+
+
+def _of_alerts(pending: list[Alert], status: Status) -> Iterator[Line]:
+    """Groups on one node that lack a spare for the same reason share a line."""
+    owners = {group.name: group.owner for group in status.groups}
+    same: dict[object, list[Alert]] = {}
+    for a in pending:
+        shared = a.name == "no-standby" and a.causes
+        same.setdefault((owners.get(a.subject), a.causes, a.next_step) if shared else id(a), []).append(a)
+    for first, *others in same.values():
+        also = f". The same goes for {', '.join(a.subject for a in others)}" if others else ""
+        yield replace(_of_alert(first), text=first.text + also)
 
 
 def _of_alert(alert: Alert) -> Line:
@@ -88,10 +114,9 @@ def _service(group: GroupView, status: Status) -> tuple[Level, str]:
         level = Level.WARNING if set(failed) <= set(group.optional) else Level.CRITICAL
         return level, f"{name} is on {owner}, but {' and '.join(failed)} FAILED there"
     critical = {a.name for a in status.alerts if a.severity is Severity.CRITICAL and _concerns(a, group)}
-    if "storage-full" in critical:
-        return Level.CRITICAL, f"{name} is active on {owner}, but its storage is FULL"
     if critical:
-        return Level.CRITICAL, f"{name} is active on {owner}, but needs your attention"
+        what = next((text for alert, text in IN_SHORT.items() if alert in critical), "has a critical alert")
+        return Level.CRITICAL, f"{name} is active on {owner}, but {what}"
     return Level.GOOD, f"{name} is active on {owner}"
 
 
@@ -130,7 +155,7 @@ def _proviso(group: GroupView, status: Status, able: list[str]) -> str:
         return f", but not all mail folders of {group.owner} lead to the storage"
     if unlinked := [c.node for c in group.candidates if c.unlinked and c.node in able]:
         return f", but some mail would be out of sight on {' and '.join(unlinked)}"
-    failed = [f for f in group.failures if f.node in able and not f.restarts and status.at_ms - f.at_ms < RECENT_MS]
+    failed = [f for f in group.failures if f.node in able and not f.restarts]
     if len(failed) == len(able):
         return f", but {failed[0].resource} failed there {about(max(0, status.at_ms - failed[0].at_ms))} ago"
     return ""

@@ -99,6 +99,7 @@ def test_the_mail_storage_is_full(world: World) -> None:
         assert Screen(world, WITNESS).says(headline, "/srv/mail", f"next: on {node.name}: delete").code == 1
     finally:
         node.run("rm /srv/mail/box/fill")
+    world.until(lambda: not world.alerts(WITNESS), PATIENCE_S, "making room is enough")
 
 
 def test_the_fence_password_is_wrong_and_then_the_active_server_dies(world: World) -> None:
@@ -131,8 +132,9 @@ def test_the_witness_is_off_and_then_the_spare_dies(world: World) -> None:
 
     world.lab.cut(spare)
     world.until(lambda: not world.holds(active), PATIENCE_S, "it stops without a majority")
-    world.until(lambda: world.group(active).get("lease_ms", 1) in (0, None), PATIENCE_S, "its lease is over")
-    headline, step = f"mail is down: without a majority {active} had to stop it", f"switch on {spare} or {WITNESS}"
+    world.until(lambda: not world.group(active)["held"], PATIENCE_S, "its executor has verified the stop")
+    world.until(lambda: not world.group(active)["lease_ms"], PATIENCE_S, "its lease is over")
+    headline, step = f"mail is down on {active}, which had to stop it", f"switch on {spare} or {WITNESS}"
     screen = Screen(world, active).says(headline, "last known", step)
     why = world.ctl(active, "why").stdout
     assert why.startswith(headline) and step in why and "runs on" not in why

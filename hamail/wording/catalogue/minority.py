@@ -7,12 +7,20 @@ WORDING = {
     "minority.passive": "{node} takes no part in the cluster, and knows no more",
     "minority.in_maintenance": "{group} still runs on {node}, in maintenance and without a majority",
     "minority.must_stop": "{group} is active on {node}, but must stop within {lease_ms:seconds} s: no majority",
-    "minority.stopped": "{group} is down: without a majority {node} had to stop it",
+    "minority.not_stopped": "{group} may still be running on {node}, which has no majority and has not stopped it yet",
+    "minority.stopped": (
+        "{group} is down on {node}, which had to stop it without a majority<<; if {others:or} is on, it may run there>>"
+    ),
+    "minority.restarted": (
+        "{group} was last known active on {node}, before hamaild started here<<; if {others:or} is on, it may run there>>"
+    ),
+    "minority.was_in_doubt": "{group} may still be running on {owner}, which was never proven to be off; {why}",
     "minority.silent": "{node} (for {silent_ms:about})",
-    "minority.missing": "{node} has no majority, so it shows the last known state: it does not hear {nodes:series}",
+    "minority.missing": "{node} has no majority: it does not hear {nodes:series}",
     "minority.switch_on": (
         "switch on {nodes:or} ({count} enough for a majority, and hamail then goes on automatically); if they are on, "
-        "check the network, and there: hamailctl status; if they are lost, see 'Manual takeover' in: hamailctl runbook"
+        "check the network, and there: hamailctl status; only if they are destroyed, see 'Manual takeover' in: "
+        "hamailctl runbook"
     ),
     "minority.waiting": "{node} is waiting for {nodes:series}",
     "minority.join": (

@@ -31,6 +31,7 @@ def read(text):
 
 # --- looking ----------------------------------------------------------------------------------------------------------
 
+STOPPED = "mail is down on n1, which had to stop it without a majority; if n2 is on, it may run there"
 STATUS_WELL = """\
 mail is active on n1; n2 could take over
   address  192.0.2.10
@@ -95,9 +96,9 @@ def test_status_puts_what_needs_attention_before_the_details(run, backend):
 def test_status_of_a_blocked_group_names_the_next_step(run, backend):
     SCENES["down"](backend)
     code, out, _ = run("status")
-    assert code == 1 and out.startswith("mail is blocked: only you can say whether n2 is off\n")
+    assert code == 1 and out.startswith("mail is blocked, and probably down: only you can say whether n2 is off\n")
     assert "CRITICAL" in out and "next: make sure that n2 is off, then: hamailctl fence confirm n2" in out
-    assert "may hold" in out
+    assert "may be active" in out
     assert run("status", "--json")[0] == 1
 
 
@@ -120,8 +121,8 @@ def test_status_headline_of_every_phase(run, backend, changes, words):
     ("changes", "words"),
     [
         ({}, "mail is active on n1, but must stop within 4.2 s: no majority"),
-        ({"lease_ms": 0}, "mail is down: without a majority n1 had to stop it"),
-        ({"lease_ms": None}, "mail is down: without a majority n1 had to stop it"),
+        ({"lease_ms": 0}, STOPPED),
+        ({"lease_ms": None}, STOPPED),
         (
             {"phase": Phase.STARTING, "owner": "n2"},
             "mail was last known starting on n2; without a majority n1 knows no more",

@@ -190,7 +190,7 @@ def test_the_screen_shows_the_nodes_when_one_of_them_is_lost(backend):
     """What one more failure would do took up all the lines of a terminal with 24, and the table of nodes had none."""
     backend.node_changes["n2"] = {"alive": False, "suspected": True, "silent_ms": 9000, "ready": False}
     shown = "\n".join(screen(backend))
-    assert "n2  spare    not heard for 9 s" in shown
+    assert "not heard for 9 s" in shown
 
 
 def test_the_screen_shows_how_far_a_move_is(backend):

@@ -14,6 +14,7 @@ from hamail.model.alert import KINDS, alert
 from hamail.model.drills import Incident
 from hamail.model.order_table import ORDER_OF, Permission
 from hamail.model.state import GroupState, Phase
+from hamail.model.status import FailureView
 from hamail.monitoring import steps
 from tests.unit.cli.status_samples import status
 from tests.unit.control.fake import SCENES, T0
@@ -63,6 +64,13 @@ def test_strict_fails_for_warnings(run, backend, more):
     assert (run("status", *more)[0], run("status", "--strict", *more)[0]) == (0, 1)
 
 
+def test_strict_fails_for_a_spare_on_which_a_service_has_failed(run, backend):
+    backend.group_changes = {"failures": (FailureView(resource="postfix", node="n2", at_ms=T0, error="fatal: x"),)}
+    code, out, _ = run("status", "--strict")
+    assert (code, run("status")[0]) == (1, 0)
+    assert "!  postfix of mail failed on n2" in out and "no alert" not in out
+
+
 def test_one_group_of_several(run, backend):
     add_groups(backend, 1, down=["g0"])
     code, out, _ = run("status", "mail")
@@ -76,6 +84,7 @@ def test_one_group_of_several(run, backend):
 def test_only_the_name_of_the_only_group_may_be_left_out(run, backend):
     assert run("why")[1] == run("why", "mail")[1]
     assert run("clear")[0] == 0 and backend.submitted[-1].group == "mail"
+    assert run("restart", "postfix", "--dry-run")[1].startswith("restart of postfix of mail on n1")
     add_groups(backend, 1)
     for command in ("why", "clear", "switchover", "failover", "restart"):
         code, _, err = run(command)

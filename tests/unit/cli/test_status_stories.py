@@ -17,9 +17,9 @@ wait 10s
 """
 
 
-def backend(story: str, by: str = "n3") -> DaemonBackend:
+def backend(story: str, by: str = "n3", begin: str = BEGIN) -> DaemonBackend:
     script = Script()
-    for line in (BEGIN + story).splitlines():
+    for line in (begin + story).splitlines():
         script.perform(line)
     world = script.world
     engine = world.machines[by].daemon.engine
@@ -204,15 +204,50 @@ def test_nothing_is_up_above_a_storage_that_has_failed() -> None:
     assert group.resources == {"store": "failed", "postfix": "down", "dovecot": "down", "address": "down"}
     assert headline(group, status).text.startswith("mail is down on n1: store FAILED there")
     (alert,) = status.alerts
-    assert "postfix" not in alert.text and "the rest does" not in alert.text
+    assert "postfix" not in alert.text and "mail runs" not in alert.text
 
 
 def test_why_without_a_majority_says_what_status_says() -> None:
     there = backend("cut n3\nwait 20s\ncut n2\nwait 30s", by="n1")
     why, summary = [say(line) for line in there.why("mail")], summarize(there.status())
-    assert why[0] == f"{summary.headlines[0].text}." == "mail is down: without a majority n1 had to stop it."
+    assert why[0] == f"{summary.headlines[0].text}."
     assert why[2] == f"Next: {summary.causes[0].step}" and why[2].startswith("Next: switch on n2 or n3 (one is enough")
     assert why[3] == "Last known:"
+
+
+@pytest.mark.parametrize(
+    ("story", "first"),
+    [
+        (
+            "cut n3\ncut n2\nwait 30s",
+            "mail is down on n1, which had to stop it without a majority; if n2 is on, it may run there",
+        ),
+        ("stops fail on n1\ncut n2\ncut n3\nwait 12s", "mail may still be running on n1, which has no majority"),
+        (
+            "cut n1\nwait 20s\nisolate n1\npower on n1\nwait 40s",
+            "mail was last known active on n1, before hamaild started here; if n2 is on, it may run there",
+        ),
+    ],
+    ids=["it has stopped", "its stop fails", "the other node has taken over"],
+)
+def test_a_node_without_a_majority_claims_only_what_it_knows(story: str, first: str) -> None:
+    assert summarize(seen(story, by="n1")).headlines[0].text.startswith(first)
+
+
+def test_an_owner_that_was_never_fenced_is_not_called_down() -> None:
+    status = seen("device pdu fails\ncut n1\nwait 30s\ncut n3\nwait 5s", by="n2")
+    assert summarize(status).headlines[0].text.startswith("mail may still be running on n1, which was never proven")
+
+
+def test_groups_that_lack_the_same_spare_share_a_line() -> None:
+    script = BEGIN.replace("devices=1", "devices=1 groups=mail,a,b")
+    status = backend("cut n1\nwait 20s", begin=script).status()
+    ((text, step),) = causes(status)
+    assert len(status.alerts) == 3 and text.endswith("The same goes for b, mail") and step == "hamailctl fence on n1"
+
+
+def test_a_step_is_not_repeated() -> None:
+    assert [step for _, step in causes(seen("standby n2\nwait 1s\ncut n1\nwait 20s"))] == [""]
 
 
 def test_the_former_active_node_is_the_first_to_switch_on() -> None:

@@ -74,7 +74,7 @@ def test_a_healthy_cluster_has_none():
         ({"nodes": {"n3": SILENT}}, "witness-lost", "n3", "witness n3 has not been heard for 2.5 s"),
         ({"nodes": {"n2": {"ready": False, "detail": "full"}}}, "node-not-ready", "n2", "n2 is not ready: full"),
         ({"nodes": {"n2": {"fence_devices": {"pdu": "no answer", "ipmi": ""}}}}, "fence-not-ready", "n2",
-         "if n2 had to be fenced now, it would fail with pdu: no answer"),
+         "pdu does not work for n2 (no answer)"),
         ({"nodes": {"n2": {"watchdog": "not armed"}}}, "watchdog-not-armed", "n2", "would not reset n2 in time"),
         *reading_samples.ALONE,
         ({"nodes": {"n2": {"quarantine": replace(LONG, until_ms=T0)}}}, "quarantined", "n2", "quarantine until"),
@@ -109,7 +109,7 @@ def test_a_healthy_cluster_has_none():
         ({"group": {"resources": FAILED, "optional": ("postfix",), "policy": policy(hands_off="why")}},
          "service-failed", "mail", "nothing is done about it: why"),
         ({"group": {"resources": FAILED, "troubles": GONE}}, "service-missing", "mail",
-         "postfix of mail cannot run on n1, the rest does; it is tried again and again. postfix: fatal: bad string"),
+         "mail runs on n1 without postfix, which hamail keeps trying to start. postfix: fatal: bad string"),
         ({"group": {"resources": FAILED, "troubles": GONE, "optional": ("postfix",)}}, "service-failed", "mail",
          "postfix of mail has failed on n1"),
         ({"group": {"troubles": {"postfix": FULL, "storage": FULL}}}, "storage-full", "mail",
@@ -158,6 +158,7 @@ def test_each_is_told_alone_with_what_to_do_next(seen, name, subject, text):
         {"nodes": {"n2": {**SILENT, "restarting": True}}},  # it has said so
         {"nodes": {"n2": {"standby": True}}},
         {"nodes": {"n3": {"watchdog": "none"}}},
+        {"nodes": {"n2": {"fence_devices": {"pdu": "not checked yet"}, "unchecked_devices": ("pdu",)}}},
         {"group": {"policy": policy(bans={"n2": LONG})}},
         {"group": {"policy": policy(used_up="mail never moves", failovers=(budget(0, 0),))}},  # as it is configured
         {"group": {"policy": policy(maintenance=SHORT)}},
@@ -235,7 +236,7 @@ def test_a_device_that_ails_for_several_nodes_is_told_once():
     silent = {"fence_devices": {"pdu": "no answer"}}
     (one,) = pending(status(nodes={"n1": silent, "n2": silent}))
     assert (one.name, one.subject) == ("fence-not-ready", "n1-n2")
-    assert one.text == "if n1 or n2 had to be fenced now, it would fail with pdu: no answer"
+    assert one.text == "pdu does not work for n1 and n2 (no answer)"
     (wrong,) = pending(status(nodes={n: {"wrong_devices": {"pdu": f"it said off of {n}"}} for n in ("n1", "n2")}))
     assert (wrong.name, wrong.subject) == ("fence-wrong", "n1-n2") and "n1 and n2" in wrong.next_step
     assert wrong.text == "no takeover from n1 or n2 relies on pdu: it said off of n1; it said off of n2"

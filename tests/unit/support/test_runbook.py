@@ -76,8 +76,9 @@ def commands(state) -> list[str]:
 
 
 def test_manual_takeover_has_this_cluster_s_commands_in_the_order_of_the_start(state) -> None:
-    (by_hand,) = (s for s in book(state).sections if s.title.startswith("Manual takeover of mail"))
-    said = [step.command for step in by_hand.steps]
+    by_hand, back = (s for s in book(state).sections if "manual takeover of mail" in s.title.lower())
+    said = [step.command for step in (*by_hand.steps, *back.steps)]
+    assert not any("umount" in step.command for step in by_hand.steps), "the way back is a list of its own"
 
     def place(text: str) -> int:
         return next(n for n, command in enumerate(said) if text in command)
