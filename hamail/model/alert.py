@@ -89,7 +89,7 @@ KINDS: dict[str, Kind] = {
     "service-missing": _critical(
         "group",
         "one of its services can start on neither node; the others run, and hamail keeps trying",
-        "correct on {node} what the text names, then: hamailctl restart {subject} {resource}",
+        "fix {resource} on {node}, then: hamailctl restart {subject} {resource}",
     ),
     "gave-up": _critical(
         "group",

@@ -28,8 +28,7 @@ def of_group(group: GroupView, owner: str) -> Iterator[Alert]:
     if lost := [name for name in missing(group) if name not in left]:
         # a failed restart says of which resource it speaks: it may be one below
         said = "; ".join(f"{name}: {group.troubles[name].text.removeprefix(f'{name}: ')}" for name in lost)
-        who, it = " and ".join(lost), "it is" if len(lost) == 1 else "they are"
-        text = f"{who} of {group.name} cannot run on {owner}, the rest does; {it} tried again and again. {said}"
+        text = f"{group.name} runs on {owner} without {' and '.join(lost)}, which hamail keeps trying to start. {said}"
         yield alert("service-missing", group.name, text, node=owner, resource=lost[0])
     ailing = {name: t for name, t in group.troubles.items() if not t.down}
     if astray := [name for name, t in ailing.items() if t.cause == ELSEWHERE and name not in group.optional]:

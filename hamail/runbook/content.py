@@ -65,7 +65,7 @@ def make(state: ClusterState, t: Timings, made_at: str) -> Runbook:
         _order(spec),
         _look(),
         *_scenarios(spec, t),
-        *(_by_hand(spec, group) for group in spec.groups.values()),
+        *(section for group in spec.groups.values() for section in (_by_hand(spec, group), _back(group))),
         _drills(state),
         _promises(spec),
     ]
@@ -193,6 +193,15 @@ def _scenarios(spec: ClusterSpec, t: Timings) -> Iterator[Section]:
     )
 
 
+def _back(group: GroupSpec) -> Section:
+    steps = [_stop(resource) for resource in reversed([r for wave in waves(group) for r in wave])]
+    return Section(
+        f"Back to hamail after a manual takeover of {group.name}",
+        intro="Later, when hamail can be used again. Stop everything on the machine where you started it.",
+        steps=(*steps, Step("Then on every machine", START_ALL, "hamailctl status: active on one")),
+    )
+
+
 def _by_hand(spec: ClusterSpec, group: GroupSpec) -> Section:
     """Exact commands for this cluster's resources, in the order of the start."""
     steps = [
@@ -202,9 +211,6 @@ def _by_hand(spec: ClusterSpec, group: GroupSpec) -> Section:
     for wave in waves(group):
         for resource in wave:
             steps += _start(resource)
-    steps.append(Step("Back to hamail: stop all of this again, on the machine where it runs"))
-    steps += [_stop(resource) for resource in reversed([r for wave in waves(group) for r in wave])]
-    steps.append(Step("Then on every machine", START_ALL, "hamailctl status: active on one"))
     return Section(
         f"Manual takeover of {group.name} without hamail",
         intro=f"When hamail itself cannot be used. Choose ONE of {', '.join(group.nodes)}; all commands as root there.",
