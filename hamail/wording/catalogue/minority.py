@@ -7,7 +7,7 @@ WORDING = {
     "minority.passive": "{node} takes no part in the cluster, and knows no more",
     "minority.in_maintenance": "{group} still runs on {node}, in maintenance and without a majority",
     "minority.must_stop": "{group} is active on {node}, but must stop within {lease_ms:seconds} s: no majority",
-    "minority.not_stopped": "{group} may still be running on {node}, which has no majority and has not stopped it yet",
+    "minority.not_stopped": "{group} may still be running on {node}, which has no majority and has not stopped it",
     "minority.stopped": (
         "{group} is down on {node}, which had to stop it without a majority<<; if {others:or} is on, it may run there>>"
     ),
