@@ -193,8 +193,9 @@ def _not_active(group: GroupView, status: Status) -> Alert:
     text = f"{name} is down: {DOWN[group.phase].format(owner=group.owner or 'nobody')}"
     if moves_as_ordered(group, status):
         where = f" to {target}" if (target := group.owner if group.phase is Phase.STARTING else group.target) else ""
-        who = "because its node is shutting down" if group.trigger == Trigger.LEFT else f"as {group.actor} ordered"
-        text = f"{name} is moving{where}, {who}"
+        who = " automatically" if group.actor in ("", "hamail") else f", as {group.actor} ordered"
+        why = ", because its node is shutting down" if group.trigger == Trigger.LEFT else who
+        text = f"{name} is moving{where}{why}"
     return alert("group-not-active", name, text, group.cause)
 
 

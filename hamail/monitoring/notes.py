@@ -6,7 +6,6 @@ from hamail.model.state import Phase
 from hamail.model.status import FailureView, GroupView, Status
 from hamail.monitoring import standbys, stops
 from hamail.monitoring.line import Level, Line
-from hamail.wording import remedy, statement
 from hamail.wording.times import clock
 
 
@@ -58,8 +57,8 @@ def _refusals(group: GroupView, status: Status) -> Iterator[Line]:
         return
     for c in group.candidates:
         if c.node in group.nodes and c.node not in told:
-            text = f"{c.node} cannot run {group.name}: {statement(c.cause or c.reason)}"
-            yield Line(level=Level.WARNING, text=text, step=remedy(c.cause))
+            text = f"{c.node} cannot run {group.name}: {c.reason}"
+            yield Line(level=Level.WARNING, text=text)
 
 
 def _maintenance(status: Status, pending: set[tuple[str, str]]) -> Iterator[Line]:

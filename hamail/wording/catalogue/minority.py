@@ -12,7 +12,8 @@ WORDING = {
         "{group} is down on {node}, which had to stop it without a majority<<; if {others:or} is on, it may run there>>"
     ),
     "minority.restarted": (
-        "{group} was last known active on {node}, before hamaild started here<<; if {others:or} is on, it may run there>>"
+        "{group} was last known active on {node}, before hamaild started here"
+        "<<; if {others:or} is on, it may run there>>"
     ),
     "minority.was_in_doubt": "{group} may still be running on {owner}, which was never proven to be off; {why}",
     "minority.silent": "{node} (for {silent_ms:about})",

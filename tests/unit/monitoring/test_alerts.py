@@ -42,6 +42,11 @@ FAILED = {"vip": "up", "postfix": "failed"}
 GONE = {"postfix": Trouble(text="fatal: bad string length 0 < 1: myhostname", down=True)}
 FULL = Trouble(text="/srv/mail has no room left", cause="storage-full", shared=True)
 BUSY = Trouble(text="100 of 100 processes serve clients", cause="busy", shared=True)
+NOT_APPLIED = Reason(
+    "change.pending",
+    {"group": "mail", "resources": ("filter",), "several": False, "problem": "no such unit"},
+    Reason("remedy.activate", {"group": "mail"}),
+)
 
 
 def told(found: tuple[Alert, ...]) -> list[tuple[str, str]]:
@@ -138,6 +143,8 @@ def test_a_healthy_cluster_has_none():
         ({"fault": "its journal is damaged"}, "fail-stop", "n1", "n1 takes no part: its journal is damaged"),
         ({"notify": NotifyView(channels=(ChannelView(name="chat", kind="webhook", nodes={"n3": "no file"}),))},
          "notify-failed", "chat", "notifications through chat fail on n3: no file"),
+        ({"group": {"phase": Phase.IDLE, "owner": None, "stopped": LONG}}, "group-stopped-long", "mail", "is STOPPED"),
+        ({"group": {"changes_cause": NOT_APPLIED}}, "change-failed", "mail", "no such unit"),
         ({"quorum": False}, "no-coordinator", "n1", "nothing is decided: n1 knows of no coordinator"),
         ({"nodes": {"n2": SILENT, "n3": SILENT}}, "no-majority", "n1", "n1 has no majority"),
         ({"incidents": (Incident(id=4, title="slow", opened_ms=T0, actor="root", since=4),)}, "incident-open", "4",
