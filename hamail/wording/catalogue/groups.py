@@ -35,7 +35,7 @@ WORDING = {
     "change.still_waiting": "it is waiting for other changes; see hamailctl why {group}",
     "change.under_way": "{owner} is applying changes to {resources:series} of {group}",
     "change.pending": "{resources:series} of {group} {several:do|does} not run as configured<<: {problem}>>",
-    "remedy.activate": "hamailctl config activate {group} applies the changes",
+    "remedy.activate": "to apply the changes: hamailctl config activate {group}",
     "remedy.start_anew": "the changes take effect at the next start, for example with hamailctl switchover {group}",
     "event.activation_ordered": "{actor} activates the changes to {group}<<, which interrupts {resources:series}>>.",
     "event.change_done": "{node} has applied the changes to {resources:series} of {group}.",
