@@ -50,6 +50,7 @@ class GroupDriver:
         self.spec, self.specs = group, {r.name: r for r in group.resources}
         self.states = {name: self.states.get(name, State.DOWN) for name in self.specs}
         self.monitored &= self.specs.keys()
+        self.m.world.checker.outages.placed(self.m, self.name)  # it is whole without what was removed
 
     def report(self, name: ResourceName, news: ev.News) -> None:
         self.x.step(ev.Observed(self.handle, name, news))

@@ -166,12 +166,18 @@ def wait_gone(
 @json_option
 @pass_app
 def unstandby(app: App, node: str, reason: str, request: str) -> None:
-    """Let NODE take over again. Nothing moves back automatically."""
+    """Let NODE take over again. Only groups with `failback` move back automatically."""
     from hamail.model.order_requests import StandbyRequest
 
     done = app.client.order(StandbyRequest(node=node, standby=False, reason=reason, force=False, request=request))
     report(app, done, "done")
-    app.say(f"{node} may take over again; nothing moves back automatically.")
+    app.say(f"{node} may take over again; {what_moves_back(app)}.")
+
+
+def what_moves_back(app: App, only: str = "") -> str:
+    wishes = app.client.state().spec.placement
+    groups = sorted(name for name, wish in wishes.items() if wish.failback and only in ("", name))
+    return f"{', '.join(groups)} may move back, as `failback` says" if groups else "nothing moves back automatically"
 
 
 @click.command(short_help="Forget the failures of a group and try again.", epilog=examples("hamailctl clear mail"))
@@ -313,7 +319,7 @@ def fence_confirm(app: App, node: str, typed: str | None, reason: str, request: 
 @json_option
 @pass_app
 def fence_on(app: App, node: str, reason: str, request: str, no_wait: bool, timeout_ms: int) -> None:
-    """Switch NODE on with its fence devices. It joins the cluster again. Nothing moves back automatically."""
+    """Switch NODE on with its fence devices. It joins the cluster again, as a spare node."""
     from hamail.cli.follow import follow_state
     from hamail.model.order_requests import PowerOnRequest
 

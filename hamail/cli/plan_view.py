@@ -22,7 +22,7 @@ def render(plan: Plan, facts: bool = False) -> RenderableType:
 
 def _parts(plan: Plan, facts: bool) -> Iterator[RenderableType]:
     supposed = ", ".join(plan.supposed) or "nothing: what comes next by itself"
-    yield from (Text(_headline(f), style=SERVICE_STYLE[f.service]) for f in plan.groups)
+    yield from (Text(_headline(f), style=_style(f)) for f in plan.groups)
     yield Text.assemble(("supposed: ", DIM), supposed)
     yield Text(f"as {plan.node} saw the cluster at {moment(plan.at_ms)}; nothing is done", style=DIM)
     yield Text()
@@ -35,6 +35,10 @@ def _parts(plan: Plan, facts: bool) -> Iterator[RenderableType]:
     for forecast in plan.groups:
         yield Text()
         yield _forecast(forecast)
+
+
+def _style(f: Forecast) -> str:
+    return "bold yellow" if _rests(f) else SERVICE_STYLE[f.service]
 
 
 def _steps(steps: tuple[Step, ...], facts: bool) -> Table:
@@ -56,9 +60,9 @@ def _steps(steps: tuple[Step, ...], facts: bool) -> Table:
 
 
 def _forecast(f: Forecast) -> RenderableType:
-    if f.stopped and f.phase == "idle":
-        return Text(f"{f.group} stays stopped: {f.then}", style="bold yellow")
-    style = SERVICE_STYLE[f.service]
+    if _rests(f):
+        return Text(f.then)
+    style = _style(f)
     lines = [Text(_headline(f), style=style)]
     grid = Table.grid(padding=(0, 2))
     grid.add_column(no_wrap=True)
@@ -110,7 +114,11 @@ def _headline(f: Forecast) -> str:
     if f.service is Service.INTERRUPTED:
         where = f"on {f.after} again" if f.after == f.before else f"on {f.after}"
         return f"{f.group} would come back {where}{_how_soon(f)}"
-    return f"{f.group} would be DOWN, and stay so"
+    return f"{f.group} stays stopped, as ordered" if _rests(f) else f"{f.group} would be DOWN, and stay so"
+
+
+def _rests(f: Forecast) -> bool:
+    return f.stopped and f.phase == "idle"
 
 
 def _how_soon(f: Forecast) -> str:

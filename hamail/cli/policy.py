@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from hamail.cli.act import MOVE_TIMEOUT_MS, no_wait_option, report, timeout_option, wait_gone
+from hamail.cli.act import MOVE_TIMEOUT_MS, no_wait_option, report, timeout_option, wait_gone, what_moves_back
 from hamail.cli.app import App, DurationMs, Exit, examples, json_option, order_options, pass_app, yes_option
 from hamail.cli.words import counted, moment, roughly, took
 
@@ -80,13 +80,13 @@ def ban(
 @json_option
 @pass_app
 def unban(app: App, group: str, node: str, reason: str, request: str) -> None:
-    """Let NODE have GROUP again. Nothing moves back automatically."""
+    """Let NODE have GROUP again. It moves back automatically only with `failback`."""
 
     from hamail.model.order_requests import UnbanRequest
 
     done = app.client.order(UnbanRequest(group=group, node=node, reason=reason, request=request))
     report(app, done, "done")
-    app.say(f"{node} may have {group} again; nothing moves back automatically.")
+    app.say(f"{node} may have {group} again; {what_moves_back(app, group)}.")
 
 
 @click.command(

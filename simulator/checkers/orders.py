@@ -1,4 +1,4 @@
-"""S17: stopped stays stopped. S18: a change interrupts only what it may. S19: groups are placed as configured."""
+"""S20: stopped stays stopped. S21: a change interrupts only what it may. S22: groups are placed as configured."""
 
 from typing import TYPE_CHECKING
 
@@ -36,7 +36,7 @@ class Orders:
             case c.Grant():
                 self._granted(command, state)
             case c.Failback(group=group) if self._chosen.get(group) == before.group(group).owner:
-                self._c.found("S19", group, f"{group} fails back from the node that an administrator chose")
+                self._c.found("S22", group, f"{group} fails back from the node that an administrator chose")
             case _:
                 pass
         self._stopped = {g: state.group(g).owner is None for g in self._stopped if g in state.spec.groups}
@@ -44,28 +44,28 @@ class Orders:
     def _granted(self, grant: c.Grant, state: ClusterState) -> None:
         group = grant.group
         if group in self._stopped:
-            self._c.found("S17", group, f"{group} is granted to {grant.node} although it was stopped")
+            self._c.found("S20", group, f"{group} is granted to {grant.node} although it was stopped")
         if self._chosen.get(group) != grant.node:
             self._chosen.pop(group, None)
         for name, wish in state.spec.placement.items():
             for other in (x for x in wish.never_with if group in (name, x)):
                 if state.group(name).owner == state.group(other).owner:
-                    self._c.found("S19", group, f"{name} and {other} are both on {grant.node}")
+                    self._c.found("S22", group, f"{name} and {other} are both on {grant.node}")
 
     def placed(self, machine: "Machine", group: GroupName, name: ResourceName, thing: "Thing") -> None:
         if not thing.epoch:
             return
         if self._stopped.get(group):
-            self._c.found("S17", group, f"{machine.name} starts {name} of {group}, which counts as stopped")
+            self._c.found("S20", group, f"{machine.name} starts {name} of {group}, which counts as stopped")
         if not any(r.name == name for held in machine.ledger.groups for r in held.spec.resources):
-            self._c.found("S18", group, f"{machine.name} starts {name} of {group}, which its ledger does not name")
+            self._c.found("S21", group, f"{machine.name} starts {name} of {group}, which its ledger does not name")
 
     def began(self, machine: "Machine", group: GroupName, name: ResourceName, action: str) -> None:
         held = machine.executor.groups.get(group) if machine.executor is not None else None
         if action != "stop" or held is None or held.state != "up" or self._agreed.get(group, 0) >= held.epoch:
             return
         if held.changes.under_way and not held.restarts.under_way() and name not in held.resources.on_trial:
-            self._c.found("S18", group, f"a change stops {name} of {group} on {machine.name}, and nobody has agreed")
+            self._c.found("S21", group, f"a change stops {name} of {group} on {machine.name}, and nobody has agreed")
 
     def redefined(self, machine: "Machine", old: GroupSpec, new: GroupSpec) -> None:
         """What is still there must keep the definition that it was started with."""
@@ -73,4 +73,4 @@ class Orders:
         for r in (r for r in old.resources if r.name in machine.premises.of(old.name)):
             now = after.get(r.name)
             if now is None or (now.agent, now.parameters) != (r.agent, r.parameters):
-                self._c.found("S18", old.name, f"{machine.name} forgets how it started {r.name} of {old.name}")
+                self._c.found("S21", old.name, f"{machine.name} forgets how it started {r.name} of {old.name}")

@@ -15,9 +15,9 @@ from tests.lab.pdu import Mode
 WAIT_S = 60
 ZONE = "Asia/Kolkata"  # five and a half hours from UTC
 UNITS = {
-    "filter-a": "ExecStart=/bin/sleep 1001",
-    "filter-b": "ExecStart=/bin/sleep 1002",
-    "broken": "Type=oneshot\nExecStart=/bin/false",
+    "rspamd-a": "ExecStart=/bin/sleep 1001",
+    "rspamd-b": "ExecStart=/bin/sleep 1002",
+    "rspamd-broken": "Type=oneshot\nExecStart=/bin/false",
 }
 SERVICE = '\n[groups.{}.resources.filter]\nagent = "hamail:systemd"\nparameters = {{ unit = "{}.service" }}\n'
 LISTS = '\n[groups.lists]\nnodes = ["n1", "n2"]\nshared_storage = false\navoid = ["mail"]\n'
@@ -46,7 +46,7 @@ def apply(world: World, source: str, flags: str = "", code: int = 0) -> str:
 
 
 def sleepers(world: World) -> dict[str, str]:
-    """The nodes on which filter-a or filter-b runs, each with the number in its command."""
+    """The nodes on which rspamd-a or rspamd-b runs, each with the number in its command."""
     found = {node: world.nodes[node].run("pgrep -axf '/bin/sleep 100[12]'", check=False).stdout for node in MAIL_NODES}
     return {node: " ".join(line.split()[-1] for line in text.splitlines()) for node, text in found.items() if text}
 
@@ -89,16 +89,16 @@ def test_changes_that_interrupt_nothing_apply_at_once_and_others_wait(changing: 
     second, spare = (world.lab.addresses.vip.rpartition(".")[0] + end for end in (".177", ".178"))
     grown = with_address(world, source, second)
     with world.probing("changes") as probe:
-        assert "broken" in apply(world, source + SERVICE.format("mail", "broken"), code=1)
+        assert "rspamd-broken" in apply(world, source + SERVICE.format("mail", "rspamd-broken"), code=1)
         assert "change-failed mail" in world.alerts(active)
-        apply(world, grown + SERVICE.format("mail", "filter-a"))
+        apply(world, grown + SERVICE.format("mail", "rspamd-a"))
         assert has(world, active, second) and sleepers(world) == {active: "1001"}
         world.lab.run("client", f"bash -c 'exec 3<>/dev/tcp/{second}/25; head -c3 <&3 | grep 220'")
-        assert "config activate mail" in apply(world, grown + SERVICE.format("mail", "filter-b"))
+        assert "config activate mail" in apply(world, grown + SERVICE.format("mail", "rspamd-b"))
         assert sleepers(world) == {active: "1001"}, "--yes alone interrupts nothing"
         print(world.ctl(WITNESS, "status").stdout, world.ctl(WITNESS, "config activate mail --yes").stdout)
         assert sleepers(world) == {active: "1002"}
-        apply(world, grown + SERVICE.format("mail", "broken"), "--interrupt", code=1)
+        apply(world, grown + SERVICE.format("mail", "rspamd-broken"), "--interrupt", code=1)
         assert sleepers(world) == {active: "1002"}, "it runs with its earlier settings again"
         world.ctl("n1", "config rollback --yes")
         world.lab.run("client", f"ip addr add {spare}/32 dev eth0")
@@ -113,7 +113,7 @@ def test_changes_that_interrupt_nothing_apply_at_once_and_others_wait(changing: 
     assert (world.epoch(), world.nodes[active].run(f"cat {MASTER_PID}").stdout) == (epoch, master)
 
     # The dead-man's switch covers what was added: hamaild stands still, and nobody can cut the power.
-    apply(world, grown + SERVICE.format("mail", "filter-a"))
+    apply(world, grown + SERVICE.format("mail", "rspamd-a"))
     world.lab.pdu_mode = Mode.FAIL
     generation, daemon = world.nodes[active].generation, world.main_pid(active, "hamaild")
     world.nodes[active].run(f"kill -STOP {daemon}")
@@ -131,7 +131,7 @@ def test_a_group_keeps_apart_returns_in_its_window_and_is_rolled_back(changing: 
     def lists(hours: int) -> str:
         begin = now + timedelta(hours=hours)
         window = f"{begin:%a %H:%M}-{begin + timedelta(hours=2):%H:%M} {ZONE}"
-        return f'{source}{LISTS}failback = "{window}"\nfailback_after = "10s"\n{SERVICE.format("lists", "filter-a")}'
+        return f'{source}{LISTS}failback = "{window}"\nfailback_after = "10s"\n{SERVICE.format("lists", "rspamd-a")}'
 
     apply(world, lists(-6))  # open now only if the time zone were ignored
     world.until(lambda: sleepers(world) == {spare: "1001"}, WAIT_S, "lists runs apart from mail")
