@@ -146,7 +146,7 @@ def _scenarios(spec: ClusterSpec, t: Timings) -> Iterator[Section]:
             Step(
                 "Fix the dead server and switch it on. It joins as a spare automatically", "hamailctl status", "ready"
             ),
-            Step("Nothing moves back by itself; if you want it back", f"hamailctl switchover {group}", "is active on"),
+            Step("If you want it back on that server now", f"hamailctl switchover {group}", "is active on"),
         ),
     )
     yield Section(

@@ -57,7 +57,7 @@ GROUP = """
 # What lives together on one node and moves together. Resources start as soon as what they name in `after` is up.
 
 [groups.mail]
-nodes = [{nodes}]           # in order of preference for the first start; a group never moves back by itself
+nodes = [{nodes}]           # in order of preference; a group moves back only if you set failback
 # restarts = "3 in 10m"     # a failed service is restarted in place this often before the group moves
 """
 DRBD = """
