@@ -184,6 +184,17 @@ def started(database: Database) -> Iterator[Pair]:
             pair.lab.down()
 
 
+def low_disk(pair: Pair) -> None:
+    """The nodes share the host's disk, so the limit is raised instead of the disk being filled."""
+    before, low = pair.source(), lambda: {a for a in pair.alerts(WITNESS) if a.startswith("database-disk-low")}
+    pair.apply(before + '\n[thresholds]\ndatabase_free = { warning = "99.9%" }\n')
+    pair.until(lambda: {alert.partition("@")[2] for alert in low()} == set(MAIL_NODES), PATIENCE_S, "one for each copy")
+    size = int(pair.nodes["n2"].run("df -B1 --output=size /var/lib | tail -n 1").stdout)
+    assert {r["total"] for r in pair.ask("status", WITNESS)["readings"] if r["measure"] == "database_free"} == {size}
+    pair.apply(before)
+    pair.until(lambda: not low(), PATIENCE_S, "the alerts end")
+
+
 def power_cuts(pair: Pair) -> None:
     """The primary loses power under load, and comes back as a copy without being seeded."""
     kept = {name: pair.kept(name) for name in MAIL_NODES}

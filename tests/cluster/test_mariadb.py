@@ -54,6 +54,10 @@ def test_power_cuts_lose_no_acknowledged_write_and_need_no_full_copy(pair: Pair)
     databases.power_cuts(pair)
 
 
+def test_a_low_disk_is_reported_for_the_primary_and_the_copy(pair: Pair) -> None:
+    databases.low_disk(pair)
+
+
 def test_a_switchover_loses_nothing(pair: Pair) -> None:
     databases.switchover(pair)
 
