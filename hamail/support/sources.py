@@ -32,6 +32,7 @@ UNITS = (
     "hamail-metrics",
     "hamail-leave",
     "hamail-mailtest",
+    "hamail-ping",
     "hamail-notify@*",
     "hamail-page",
     "hamail-system-mail",
