@@ -9,6 +9,7 @@ from hamail.config.section import Section, nearest
 from hamail.model.placement import DAY_MINUTES, DAYS, FAILBACK_AFTER_MS, Placement, Window
 from hamail.model.spec import ClusterSpec
 from hamail.text.durations import format_duration
+from hamail.text.zones import utc_offset_s
 
 WINDOWS_MAX = 8
 EXAMPLE = '"Mon-Fri 02:00-04:00 Europe/Berlin"'
@@ -100,8 +101,6 @@ def other_groups(spec: ClusterSpec, problems: Problems) -> None:
 
 def zones(spec: ClusterSpec, problems: Problems) -> None:
     """Only for a new configuration: hamaild must start even if tzdata was removed later."""
-    from hamail.text.zones import utc_offset_s
-
     for name, wish in sorted(spec.placement.items()):
         for zone in sorted({window.zone for window in wish.windows}):
             if utc_offset_s(zone, 0) is None:
