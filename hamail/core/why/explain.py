@@ -25,6 +25,22 @@ def protection(state: ClusterState, group: GroupName) -> Reason:
     return reason("protection.lease")
 
 
+def _who_could(state: ClusterState, facts: Facts, group: GroupName) -> list[Reason]:
+    g, lines = state.group(group), list[Reason]()
+    if g.phase is Phase.IDLE and placement.choose(state, facts, group) is None:
+        lines.append(reason("why.no_candidate", group=group))
+        lines += [
+            reason("why.refused_node", node=c.node, why=c.cause) for c in placement.candidates(state, facts, group)
+        ]
+        if soon := retries.words(state, facts, group):
+            lines.append(reason("why.retry", why=soon))
+    elif g.owner is not None:
+        for c in placement.told(state, facts, group):
+            if c.node != g.owner and c.node in state.spec.groups[group].nodes:
+                lines.append(reason("why.candidate", node=c.node, could=c.could, why=c.cause))
+    return lines
+
+
 def why(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Reason, ...]:
     """The story of a group's present place, newest fact first, then what keeps it there."""
     if group not in state.spec.groups:
@@ -52,17 +68,8 @@ def why(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Reason, ..
                 detail=m.detail,
             )
         )
-    if g.phase is Phase.IDLE and not stopped and placement.choose(state, facts, group) is None:
-        lines.append(reason("why.no_candidate", group=group))
-        lines += [
-            reason("why.refused_node", node=c.node, why=c.cause) for c in placement.candidates(state, facts, group)
-        ]
-        if soon := retries.words(state, facts, group):
-            lines.append(reason("why.retry", why=soon))
-    elif g.owner is not None and not stopped:
-        for c in placement.told(state, facts, group):
-            if c.node != g.owner and c.node in state.spec.groups[group].nodes:
-                lines.append(reason("why.candidate", node=c.node, could=c.could, why=c.cause))
+    if not stopped:
+        lines += _who_could(state, facts, group)
     if g.owner is not None and (failure := state.node(g.owner).fence_failure):
         lines.append(reason("why.fence_failed", failure=failure))
         lines.append(reason("why.fence_goes_on", owner=g.owner))

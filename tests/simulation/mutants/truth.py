@@ -212,7 +212,7 @@ def repairs_go_on_during_maintenance(patch):
 
     patch.setattr(Repairs, "step", step)
     patch.setattr(Group, "hands_off", lambda self, on: None)
-    patch.setattr(Holder, "_restart_resource", without(Holder._restart_resource))
+    patch.setattr(Holder, "_in_place", without(Holder._in_place))
 
 
 def half_a_stop_is_reported(patch):
