@@ -34,14 +34,14 @@ def readings(app: App) -> None:
         own = limits.get(r.measure)
         texts = [limit.text if limit else "off" for limit in (own.warning, own.critical)] if own else ["", ""]
         of = "@".join(filter(None, (r.group and f"{r.group}/{r.resource}", r.node))) or "cluster"
-        rows.append((r.measure, of, _value(r), texts[0], texts[1], r.level))
+        rows.append((r.measure, of, value_of(r), texts[0], texts[1], r.level))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         style = {"warning": "yellow", "critical": "bold red"}.get(row[-1], "")
         app.say("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip(), style)
 
 
-def _value(r: "Reading") -> str:
+def value_of(r: "Reading") -> str:
     from hamail.model.thresholds import MEASURES, Unit
     from hamail.wording.amounts import duration, size
 
