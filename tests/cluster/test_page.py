@@ -48,9 +48,10 @@ def test_a_failover_is_seen_live_from_the_witness(world: World, tab: browser.Bro
     tab.open(status_page.enable(world.lab, WITNESS))
     assert f"mail is active on {active}; {other(active)} could take over" in tab.text("#headline")
     assert world.lab.addresses.vip in tab.text("#groups")
+    tab.until_shown("#readings", "Free mail storage")
     check_sandbox(world, WITNESS)
     tab.screen(browser.PHONE)
-    tab.run("window.mark = document.querySelector('details'); mark.firstChild.click(); mark.scrollIntoView()")
+    tab.run("window.mark = document.querySelector('#moves details'); mark.firstChild.click(); mark.scrollIntoView()")
     place = tab.run("mark.getBoundingClientRect().top")
 
     world.lab.cut(active)
@@ -59,9 +60,9 @@ def test_a_failover_is_seen_live_from_the_witness(world: World, tab: browser.Bro
     tab.until_shown("#availability", "unplanned\n")
     assert tab.run("mark.isConnected && mark.open")
     assert tab.run("mark.getBoundingClientRect().top") == pytest.approx(place, abs=2)
-    tab.run("document.querySelector('summary').click()")
+    tab.run("document.querySelector('#moves summary').click()")
     for words in (f"{active} → {other(active)}", "node lost", f"{active} was silent", f"{active} fenced"):
-        assert words in tab.text("details")
+        assert words in tab.text("#moves details")
 
     world.lab.on(active)
     world.wait_healthy(45)

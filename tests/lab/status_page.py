@@ -25,7 +25,7 @@ from tests.steady import wait_until
 
 PASSWORD = "only-for-the-lab"
 PAGE, HAMAILD = ("hamail-page.service",), ("hamaild.service",)
-RESTING_S = 30  # until the page has stopped asking hamaild
+RESTING_S = 40  # until the page has stopped asking hamaild
 
 
 def enable(lab: Lab, node: str, address: str = "") -> str:

@@ -55,7 +55,7 @@ class Frame(NamedTuple):
     """What the page shows at one moment."""
 
     title: str
-    tone: str  # good | warn | bad
+    tone: str  # good | plain | warn | bad
     at_ms: int  # when it was made
     failure: str  # why hamaild gave no answer; the parts then show what it said last
     parts: tuple[Part, ...]

@@ -9,11 +9,12 @@ from pathlib import Path
 from hamail.cli.page.document import Frame
 from hamail.cli.page.reader import Reader
 
-REFRESH_S = 10.0  # while nothing changes
+REFRESH_S = 20.0  # while nothing changes
 RETRY_S = 2.0  # while hamaild does not answer
 PAUSE_S = 0.5  # between two frames, however much happens
 WATCHED_S = 15.0  # after a visitor's last request
-WAIT_S = 12.0  # for the next frame; page.js gives up a little later
+HEARTBEAT_S = 5.0  # an open page gets an answer this often, so that it notices soon when this server is gone
+FRESH_WAIT_S = 10.0
 
 
 class Feed:
@@ -40,9 +41,10 @@ class Feed:
         self._asked_s = time.monotonic()
         resting = not self._watched.is_set()
         self._watched.set()
-        if resting or after == self.tick or self._frame is None or self.age_ms > REFRESH_S * 1000:
+        old = resting or self._frame is None or self.age_ms > (REFRESH_S + 1) * 1000
+        if old or after == self.tick:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(WAIT_S):
+                async with asyncio.timeout(FRESH_WAIT_S if after is None else HEARTBEAT_S):
                     await self._next.wait()
         return self._frame
 

@@ -19,7 +19,7 @@ GROUPS_WITH_DAYS = 4  # more groups get a table, to keep the page small
 DAYS = 30
 DAY_MS = 86_400_000
 PERIODS = (("Last 24 hours", DAY_MS), ("Last 7 days", 7 * DAY_MS), ("Last 30 days", 30 * DAY_MS))
-RESULT_TONES = {"done": "good", "failed": "bad"}
+RESULT_TONES = {"done": "good", "failed": "bad", "stopped": "plain"}
 BAR_TONES: dict[str, str] = {
     moves_view.SILENT: "bad",
     Stamp.FENCED: "warn",

@@ -1,10 +1,12 @@
 "use strict";
 // Keeps the page current, and says so when it is not. All content is HTML from the server.
-const ANSWER_MS = 15000, RETRY_MS = 2000, OLD_MS = 14000, FILE_POLL_MS = 15000, FILE_OLD_MS = 180000;
-const COLOURS = {good: "1a7f4b", warn: "d99a00", bad: "d12f2f", old: "8a929c"};
+// The server answers every 5 s, and hears from hamaild at least every 20 s.
+const ANSWER_MS = 9000, OLD_MS = 30000, RETRY_MS = 2000, FILE_POLL_MS = 15000, FILE_OLD_MS = 180000;
+const COLOURS = {good: "1a7f4b", plain: "4a7fc4", warn: "d99a00", bad: "d12f2f", old: "8a929c"};
 const main = document.querySelector("main"), banner = document.getElementById("link");
 const live = "tick" in main.dataset;
-let title = document.title, madeAt = timeOf(main), failure = "", failures = 0, wokeAt = 0, wake = () => {};
+let title = document.title, madeAt = timeOf(main), heardAt = Date.now();
+let failure = "", failures = 0, wokeAt = 0, wake = () => {};
 
 // The live page goes by this browser's clock alone. A saved file can only compare it with the node's.
 function timeOf(frame) {
@@ -61,9 +63,10 @@ function keepingPlace(change) {
 }
 
 function showState() {
-  const ageMs = Date.now() - madeAt, age = duration(ageMs);
-  const paused = live && (document.hidden || (!failures && wokeAt > madeAt && Date.now() - wokeAt < RETRY_MS));
-  const late = live ? failures > 1 || ageMs > OLD_MS : ageMs > FILE_OLD_MS;
+  const ageMs = Date.now() - madeAt, silentMs = Date.now() - heardAt;
+  const age = duration(live && ageMs - silentMs < OLD_MS ? silentMs : ageMs);
+  const paused = live && (document.hidden || (!failures && wokeAt > heardAt && Date.now() - wokeAt < RETRY_MS));
+  const late = live ? failures > 1 || silentMs > ANSWER_MS || ageMs > OLD_MS : ageMs > FILE_OLD_MS;
   let warning = "";
   if (late && live && !paused) {
     warning = `Not live: ${failure || "no news from the page's server"}. Last update ${age} ago. Still trying.`;
@@ -109,6 +112,7 @@ async function refresh() {
   });
   title = page.title;
   madeAt = timeOf(frame);
+  heardAt = Date.now();
   return "";
 }
 

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hamail.cli.local_time import LocalTime
-from hamail.cli.page import history_view, view
+from hamail.cli.page import history_view, readings_view, view
 from hamail.cli.page.document import FRAME_BYTES, Frame, Part, part
 from hamail.cli.page.markup import Html
 from hamail.control.client import ControlClient, ControlError
@@ -17,7 +17,7 @@ from hamail.monitoring.summary import summarize
 
 PAGE_BYTES_MAX = 96_000  # older moves are left out to stay below this
 MINUTE_MS = 60_000
-ANSWER_MS = 5000
+ANSWER_MS = 4000
 
 
 class Reader:
@@ -75,6 +75,7 @@ class Reader:
             part("groups", view.groups(summary, status, local)),
             part("nodes", view.nodes(status, local)),
             part("copies", view.copies(status, local)),
+            part("readings", readings_view.readings(status)),
             self._availability(status),
         ]
         room = PAGE_BYTES_MAX - FRAME_BYTES - sum(len(each.html.encode()) for each in parts)

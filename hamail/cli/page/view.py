@@ -13,25 +13,27 @@ from hamail.monitoring.summary import Level, Line, Summary
 
 Local = Callable[[str], str]  # converts the times in a sentence to the node's zone
 
-PARTS = ("top", "failure", "headline", "alerts", "groups", "nodes", "copies", "moves", "availability")
+PARTS = ("top", "failure", "headline", "alerts", "groups", "nodes", "copies", "readings", "moves", "availability")
 HEADLINES_MAX = 4
 ALERTS_MAX = 30
 TONES = {Level.CRITICAL: "bad", Level.WARNING: "warn", Level.NOTE: "plain", Level.GOOD: "good"}
+TITLES = {Level.CRITICAL: "CRITICAL", Level.WARNING: "Warning", Level.NOTE: "Planned work", Level.GOOD: "OK"}
 STYLE_TONES = {status_view.GOOD: "good", status_view.POOR: "warn", status_view.BAD: "bad", status_view.DIM: "dim"}
 RESOURCE_TONES = {"up": "good", "degraded": "warn", "starting": "warn", "stopping": "warn", "failed": "bad"}
 
 
 def _worst(summary: Summary) -> Level:
-    return min((line.level for line in (*summary.headlines, *summary.causes)), key=lambda level: level.rank)
+    """A note counts only in a headline, where it says that a group is stopped, moving or in maintenance."""
+    lines = (*summary.headlines, *(line for line in summary.causes if line.level is not Level.NOTE))
+    return min((line.level for line in lines), key=lambda level: level.rank)
 
 
 def tone(summary: Summary) -> str:
-    return {Level.CRITICAL: "bad", Level.WARNING: "warn"}.get(_worst(summary), "good")
+    return TONES[_worst(summary)]
 
 
 def title(summary: Summary, status: Status) -> str:
-    word = {Level.CRITICAL: "CRITICAL", Level.WARNING: "Warning"}.get(_worst(summary), "OK")
-    return f"{word} · {status.cluster} · hamail"
+    return f"{TITLES[_worst(summary)]} · {status.cluster} · hamail"
 
 
 def top(status: Status | None) -> Html:
@@ -107,6 +109,7 @@ def _group(group: GroupView, line: Line, status: Status, local: Local, *, told: 
     owner = next((node for node in status.nodes if node.name == group.owner), None)
     heard = status.quorum and (owner is None or (owner.alive and not owner.restarting))
     state = f"{group.phase.value} on {group.owner}" if group.owner else group.phase.value
+    state = "stopped" if group.stopped is not None and group.phase is Phase.IDLE else state
     tone = TONES[line.level]
     if not status.quorum or (group.phase is Phase.ACTIVE and not heard):
         state, tone = f"last known: {state}", ""

@@ -46,6 +46,14 @@ def test_ordered_moves_are_planned_unless_they_go_wrong():
     assert whole(FIRST, move(HOUR, 800, Trigger.SWITCHOVER), back, move(3 * HOUR, 7, group="web")) == (DAY, 9000, 800)
 
 
+def test_the_time_between_stop_and_start_is_planned():
+    stop, start = (
+        move(HOUR, None, Trigger.STOP, result="stopped"),
+        move(2 * HOUR, 900, Trigger.START, served_ms=T0 + HOUR),
+    )
+    assert whole(FIRST, stop, start) == Account(DAY, 0, HOUR + 900)
+
+
 def test_a_drill_is_planned():
     drill = DrillRecord(id="d", name="node-loss", group="mail", at_ms=T0 + HOUR, verdict="passed", rto_ms=900, rpo=0)
     assert whole(FIRST, move(HOUR + 5000, 900), move(2 * HOUR, 700), drills=[drill]) == Account(DAY, 700, 900)

@@ -7,13 +7,14 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from hamail.cli.main import cli
-from hamail.cli.page import document
+from hamail.cli.page import document, readings_view
 from hamail.cli.page.reader import Reader, merged
 from hamail.model.drills import TEXT_CHARS_MAX, Incident
 from hamail.model.limits import GROUPS_MAX
 from hamail.model.situation import MOVES_TOLD
-from hamail.model.state import EARLIER_KEPT, MOVES_KEPT, Maintenance, Past
+from hamail.model.state import EARLIER_KEPT, MOVES_KEPT, Maintenance, Past, Phase, Term
 from hamail.model.status import CopyView
+from hamail.model.thresholds import MEASURES, Reading
 from hamail.monitoring.summary import summarize
 from tests.unit.control.fake import ONE_MOVE, SCENES, T0
 from tests.unit.page.site import HOSTILE, Parsed
@@ -47,6 +48,25 @@ def test_copies_are_shown(hamaild, backend, path):
     old = CopyView(resource="disk", node="n2", role="copy", current=False, since_ms=T0, state="old", lag_bytes=3 << 20)
     backend.group_changes["copies"] = (old,)
     assert "mail/diskn2copy3.0 MiBold" in Parsed(page(path)).text
+
+
+def test_the_worst_reading_of_a_measure_stands_out(hamaild, backend, path):
+    free = Reading(measure="storage_free", value=50 << 30, total=100 << 30, node="n1", group="mail", resource="big")
+    low = replace(free, value=2 << 30, resource="small", level="critical", limit="3%")
+    backend.status_changes["readings"] = (free, low, Reading(measure="cpu_pressure", value=7, node="n2"))
+    shown = Parsed(page(path))
+    assert "Free mail storage2.0 GiB (2%)mail/small on n1, limit 3%" in shown.text and {"class": "bad"} in shown.all(
+        "b"
+    )
+    assert "mail/big on n1: 50.0 GiB (50%)" in shown.text and "CPU pressuren2: 7%" in shown.text
+    assert readings_view.TITLES.keys() >= MEASURES.keys()
+
+
+def test_a_stopped_group_does_not_look_fine(hamaild, backend, path):
+    term = Term(since=1, since_ms=backend.status().at_ms, actor="root", reason="restore")
+    backend.group_changes.update(phase=Phase.IDLE, owner=None, stopped=term)
+    shown = Parsed(page(path)).text
+    assert shown.startswith("\nPlanned work") and "mail is STOPPED" in shown and "Next: hamailctl start mail" in shown
 
 
 def test_what_people_typed_stays_text(hamaild, backend, path):
@@ -83,8 +103,13 @@ def test_it_stays_under_100_kb(hamaild, backend, path, groups):
         moves=history(MOVES_KEPT, reason=long, detail=long, earlier=attempts),
     )
     SCENES["degraded"](backend)
+    backend.status_changes["readings"] = tuple(
+        Reading(measure=measure, value=1, node="n1", group=name, resource="postfix")
+        for measure in MEASURES
+        for name in names
+    )
     html = page(path)
-    listed = [details["id"] for details in Parsed(html).all("details")]
+    listed = [details["id"] for details in Parsed(html).all("details") if details["id"] != "all-readings"]
     assert len(html.encode()) < 100_000 and all(f'"group-{name}"' in html for name in names)
     assert listed[0] == "move-299-mail" and f"{MOVES_KEPT - len(listed)} older moves" in html
 

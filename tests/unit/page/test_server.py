@@ -112,6 +112,7 @@ def test_slow_clients_do_not_keep_others_out(site, hamaild, monkeypatch):
 
 def test_a_change_is_sent_at_once_and_only_the_parts_that_differ(site, hamaild, backend, monkeypatch):
     monkeypatch.setattr(feed, "REFRESH_S", 30)
+    monkeypatch.setattr(feed, "HEARTBEAT_S", 20)
     page = site(OPEN)
     first = Parsed(page.get().text)
     have = ".".join(section["data-version"] for section in first.all("section"))
@@ -121,6 +122,14 @@ def test_a_change_is_sent_at_once_and_only_the_parts_that_differ(site, hamaild, 
     update = Parsed(page.get(f"/?after={first.all('main')[0]['data-tick']}&have={have}").text)
     sent = {section["id"] for section in update.all("section")}
     assert {"alerts", "nodes"} <= sent and "moves" not in sent and not update.all("script")
+
+
+def test_an_open_page_hears_from_the_server_while_nothing_changes(site, hamaild, monkeypatch):
+    monkeypatch.setattr(feed, "HEARTBEAT_S", 0.05)
+    monkeypatch.setattr(feed, "REFRESH_S", 30)
+    page = site(OPEN)
+    tick = Parsed(page.get().text).all("main")[0]["data-tick"]
+    assert Parsed(page.get(f"/?after={tick}").text).all("main")[0]["data-tick"] == tick
 
 
 def test_it_says_when_hamaild_is_gone_and_when_it_is_back(site, hamaild, backend, path):
