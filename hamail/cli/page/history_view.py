@@ -53,7 +53,9 @@ def moves(recent: Sequence[Html], total: int, room: int) -> Html:
 def _move(move: Move, local: Callable[[str], str]) -> Html:
     lasted_ms = outage_ms(move)
     outage = f"outage {took(lasted_ms)}" if lasted_ms is not None and (move.source or move.served_ms) else ""
-    way = moves_view.path(move).replace("->", "→").removeprefix("- ").removesuffix(" → -")
+    way = moves_view.path(move).replace("->", "→")
+    if not (move.source and move.target):
+        way = f"on {node}" if (node := move.source or move.target) else ""
     summary = tag(
         "summary",
         tag("span.dim", moment(move.started_at_ms)),

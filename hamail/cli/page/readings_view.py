@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 from hamail.cli.page.markup import Content, Html, badge, facts, section, tag
 from hamail.cli.readings import value_of
+from hamail.model.state import Phase
 from hamail.model.status import Status
 from hamail.model.thresholds import GATEWAY, MEASURES, Reading
 from hamail.monitoring.levels import NEVER, RANK
@@ -36,10 +37,12 @@ EACH_MAX = 6  # readings of one measure
 
 
 def readings(status: Status) -> Html:
-    if not status.readings:
+    unserved = {group.name for group in status.groups if group.phase is not Phase.ACTIVE}  # their readings are old
+    current = [reading for reading in status.readings if reading.level or reading.group not in unserved]
+    if not current:
         return Html()
     found: dict[str, list[Reading]] = {measure: [] for measure in TITLES}
-    for reading in sorted(status.readings, key=_worst_first):
+    for reading in sorted(current, key=_worst_first):
         found.setdefault(reading.measure, []).append(reading)
     worst = [each[0] for measure, each in found.items() if each and (measure in MAIN or each[0].level)]
     rows = ((_title(measure), tag("div.chips", _chips(each))) for measure, each in found.items() if each)
