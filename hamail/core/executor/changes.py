@@ -57,7 +57,7 @@ class Changes:
                 await wait(repairs.values())
             if resources.hands_off:
                 return
-            problem = ". ".join(await self._carry_out(request, save))
+            problem = ". ".join(text.rstrip(".") for text in await self._carry_out(request, save))
             self._last = a.GroupChanged(
                 group=resources.spec.name,
                 epoch=resources.epoch,
