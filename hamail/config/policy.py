@@ -7,6 +7,7 @@ from msgspec import UNSET, UnsetType
 
 from hamail.config.section import Section
 from hamail.model.spec import DEFAULT_FAILOVERS, DEFAULT_GIVE_UP_MS, DEFAULT_QUARANTINE, Budget
+from hamail.text.durations import format_duration
 
 COUNT_MAX = 100
 BUDGETS_MAX = 4
@@ -71,5 +72,5 @@ def give_up_after(section: Section) -> int | UnsetType:
     """UNSET for the default, 0 for "off"."""
     if section.peek("give_up_after") == OFF:
         return 0
-    found_ms = section.optional_duration_ms("give_up_after", "10s", "30d")
-    return UNSET if found_ms in (None, DEFAULT_GIVE_UP_MS) else found_ms or 0
+    found_ms = section.duration_ms("give_up_after", format_duration(DEFAULT_GIVE_UP_MS), "10s", "30d")
+    return UNSET if found_ms == DEFAULT_GIVE_UP_MS else found_ms

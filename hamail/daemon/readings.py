@@ -17,6 +17,7 @@ from hamail.model.ids import NodeName
 from hamail.model.messages import AnyMessage, ReadingsTold
 from hamail.model.thresholds import GATEWAY, MEASURES, Reading
 from hamail.monitoring import levels
+from hamail.monitoring.troubles import FULL
 from hamail.tasks import Supervisor
 
 EVERY_S = 10.0
@@ -42,6 +43,7 @@ class Readings:
         self._levels = levels.Levels()
         self._known: dict[levels.Key, tuple[Reading, float]] = {}  # each with the time when it is forgotten
         self._own: tuple[Reading, ...] = ()
+        self._full: dict[levels.Key, float] = {}
         self._heard: set[NodeName] = set()
         self._sent_s = -math.inf
         self._tasks = Supervisor()
@@ -126,7 +128,18 @@ class Readings:
             for peer in engine.members.peers:
                 self._send(peer, ReadingsTold(readings=self._own))
 
+    def _was_full(self, reading: Reading) -> bool:
+        """Was it taken while the storage was full? That has an alert of its own, and must not outlive it."""
+        key, troubles = levels.key_of(reading), self._engine.local.troubles.known().get(reading.group, {})
+        if any(trouble.cause == FULL for trouble in troubles.values()):
+            self._full[key] = reading.value
+        elif self._full.get(key) != reading.value:
+            self._full.pop(key, None)
+        return key in self._full
+
     def _judged(self, reading: Reading) -> Reading:
+        if reading.measure.startswith("storage_") and self._was_full(reading):
+            return reading
         before, _ = self._known.get(levels.key_of(reading), (None, 0))
         threshold = levels.threshold_of(self._engine.spec.thresholds, reading.measure)
         return self._levels.judge(reading, threshold, before, int(time.monotonic() * 1000))

@@ -57,7 +57,7 @@ def _explained(reading: Reading, beyond: list[Reading], groups: dict[str, GroupV
     here = [other for other in beyond if other.node == reading.node]
     match name:
         case "storage-low":
-            return reading.resource in troubles and troubles[reading.resource].cause == "storage-full"
+            return "storage-full" in causes
         case "queue-backlog":
             lost = any(other.measure == GATEWAY and not other.value for other in here)
             return lost or "storage-full" in causes or any(t.down for t in troubles.values())

@@ -128,6 +128,15 @@ def test_the_witness_knows_the_levels_and_a_restart_ends_no_alert(tmp_path):
     asyncio.run(story())
 
 
+def test_making_room_on_a_full_storage_raises_no_alert_from_an_old_reading(tmp_path):
+    n1, found = node("n1", {}, tmp_path), []
+    for free, cause in ((1, "storage-full"), (1, ""), (2, "")):
+        troubles = {"mail": {"postfix": SimpleNamespace(cause=cause)}}
+        n1._engine.local.troubles = SimpleNamespace(known=troubles.copy)
+        found.append(n1._judged(Reading(measure="storage_free", value=free, total=100, group="mail")).level)
+    assert found == ["", "", "critical"]
+
+
 def test_nothing_is_sent_while_a_node_may_run_the_first_release(tmp_path):
     nodes: dict[str, Readings] = {}
     n1, witness = node("n1", nodes, tmp_path, edition=0), node("n3", nodes, tmp_path)

@@ -81,7 +81,7 @@ def trouble(resource: str, cause: str) -> dict:
     ("readings", "seen", "name"),
     [
         ((STORE, replace(STORE, measure="storage_inodes")), {}, "storage-low"),
-        ((STORE, QUEUE), {"group": trouble("storage", "storage-full")}, "storage-full"),
+        ((STORE, QUEUE), {"group": trouble("postfix", "storage-full")}, "storage-full"),
         ((QUEUE, replace(QUEUE, measure="queue_deferred"), replace(QUEUE, measure="queue_age")), {}, "queue-backlog"),
         ((QUEUE, replace(GATEWAY, node="n1"), GATEWAY), {}, "gateway-lost"),
         ((SLOW, CPU, replace(CPU, measure="io_pressure")), {}, "node-overloaded"),
