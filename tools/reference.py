@@ -105,6 +105,15 @@ class Recorder(Section):
     def table(self, key: str, *, required: bool = True) -> Section:
         return Recorder((*self.path, key), self.keys)
 
+    def has(self, key: str) -> bool:
+        return key == "gateway"
+
+    def peek(self, key: str) -> None:
+        if self.path == ("thresholds",):
+            self._note(key, 'limits, or "off"', "see [Thresholds](../thresholds.md)")
+        elif self.path == ("gateway",):
+            self._note(key, '"default", or a list of addresses', "required")
+
     def problem(self, key: str, reason: str) -> None:
         pass
 
