@@ -7,7 +7,7 @@ WORDING = {
     ),
     "chain.listed": "Remedies: {chain}.",
     "chain.step": "Present step: {why}.",
-    "chain.restarted": "{resource} was restarted {count} time{count:s} ({allowed} are allowed before a move)",
+    "chain.restarted": "{resource} was restarted {count} time{count:s} (limit before a move: {allowed})",
     "chain.useless": (
         "{resource} is left running, because {shared:neither a restart nor a move would help|a restart would not help."
         " If the other node is in better shape, use hamailctl switchover}"
