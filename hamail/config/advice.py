@@ -1,5 +1,7 @@
 """What is allowed but leaves less than it could: shown to the operator, never refused."""
 
+import ipaddress
+
 from hamail.config import notify
 from hamail.config.fence_advice import fencing
 from hamail.config.rules import typography
@@ -30,6 +32,7 @@ def warnings(spec: ClusterSpec) -> tuple[str, ...]:
         if group.unsafe_reason is not None:
             found.append(f"group {name} accepts a risk: {group.unsafe_reason}")
     found += _same_service(spec)
+    found += _second_addresses(spec)
     found += fencing(spec)
     found += notify.advice(spec)
     for node in sorted(spec.nodes):
@@ -41,6 +44,18 @@ def warnings(spec: ClusterSpec) -> tuple[str, ...]:
                 "one is enough. If each feeds one of its power supplies, give them the same `together`"
             )
     return tuple(found)
+
+
+def _second_addresses(spec: ClusterSpec) -> list[str]:
+    seconds = {name: ipaddress.ip_address(n.second) for name, n in sorted(spec.nodes.items()) if n.second}
+    found = [f"only {name} has a second address: it takes two to use one" for name in seconds if len(seconds) == 1]
+    for name, second in seconds.items():
+        usual = ipaddress.ip_network((second, 24 if second.version == 4 else 64), strict=False)
+        if second.is_loopback or (second.version == 6 and second.is_link_local):
+            found.append(f"the second address of {name} cannot be reached from another machine")
+        elif ipaddress.ip_address(spec.nodes[name].address) in usual:
+            found.append(f"both addresses of {name} seem to be in one subnet: Linux would then use one cable for both")
+    return found
 
 
 def _same_service(spec: ClusterSpec) -> list[str]:

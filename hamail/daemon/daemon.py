@@ -119,7 +119,7 @@ class Daemon:
         policy = Policy(**msgspec.structs.asdict(node.allow))
         self.configs = ConfigChecks(self.engine, self.transport.send, agents, policy, self.reports.trials)
         self.backend = DaemonBackend(self.shell, self.reports, self.configs, self.certificates.expiries, self._revoked)
-        self.paths = PathWatch(node.node, self.transport.links, self.transport.send)
+        self.paths = PathWatch(self.engine, self.transport.links, self.transport.send)
         self.backend.dead_paths = self.paths.dead
         self.mail_tests = MailTests(self.engine, self.transport.send, node.executor_socket.parent)
         self.control = ControlServer(self.backend, node.control_socket, node.control_group, self.audit.asked)

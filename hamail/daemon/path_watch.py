@@ -1,15 +1,18 @@
-"""Which of the two networks between the nodes is down while the other one still works. It decides nothing."""
+"""Which of the two networks between the nodes is down while the other one still works."""
 
 import asyncio
 from collections.abc import Callable
 
+from hamail.core.decide import gateway
+from hamail.core.engine.engine import Engine
+from hamail.core.node.gateway_duty import ROUND_MS
 from hamail.model.ids import NodeName
 from hamail.model.messages import AnyMessage, DeadPaths
 from hamail.model.status import DeadPath
 from hamail.tasks import Supervisor
 from hamail.transport.links import LinkStatus
 
-EVERY_S = 5.0  # a path counts as dead when two looks in a row find it so
+LOOK_EVERY = 5  # rounds; a path counts as dead when two looks in a row find it so
 FORGOTTEN_AFTER = 3  # looks, when a node no longer repeats what it has told
 
 
@@ -18,11 +21,12 @@ class PathWatch:
 
     def __init__(
         self,
-        me: NodeName,
+        engine: Engine,
         links: Callable[[], dict[NodeName, LinkStatus]],
         send: Callable[[NodeName, AnyMessage], bool],
     ) -> None:
-        self._me, self._links, self._send = me, links, send
+        self._engine, self._me, self._links, self._send = engine, engine.me, links, send
+        self._judging = False
         self._seen: dict[NodeName, str] = {}
         self._looks = 0
         self._told: dict[NodeName, tuple[int, dict[NodeName, str]]] = {}  # by whom -> at which look, and what
@@ -36,15 +40,25 @@ class PathWatch:
 
     async def _often(self) -> None:
         while True:
-            await asyncio.sleep(EVERY_S)
+            rounds = LOOK_EVERY if gateway.settings(self._engine.spec) is gateway.FIRST_NETWORK else 1
+            for _ in range(rounds):
+                await asyncio.sleep(LOOK_EVERY * ROUND_MS / 1000 / rounds)
+                self.judge()
             self.look()
+
+    def judge(self) -> None:
+        """Tells the engine whether this node reaches any other over the first network, in place of a ping."""
+        was, self._judging = self._judging, gateway.settings(self._engine.spec) is gateway.FIRST_NETWORK
+        if self._judging or was:
+            up = [link for link in self._links().values() if link.up and self._judging]
+            self._engine.local.gateway.pinged(any(link.dead_path != "first" for link in up) if up else None)
 
     def look(self) -> None:
         links = self._links()
         now = {peer: link.dead_path for peer, link in links.items() if link.dead_path}
         dead = dict(now.items() & self._seen.items())
         self._seen, self._looks = now, self._looks + 1
-        if dead or self._me in self._told:
+        if self._engine.state.edition and (dead or self._me in self._told):
             for peer in links:
                 self._send(peer, DeadPaths(networks=dead))
         self.hear(self._me, DeadPaths(networks=dead))

@@ -176,7 +176,7 @@ KINDS: dict[str, Kind] = {
     ),
     "path-down": _warning(
         "network",
-        "nodes with a second address reach each other over only one network: another cut would separate them",
+        "nodes reach each other over only one of their two networks; critical if the active node has lost its first",
         "on {nodes}: check the cable, the interface and the firewall of the {network} network",
     ),
     "node-not-heard": _warning(

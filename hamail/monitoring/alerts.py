@@ -41,9 +41,6 @@ def pending(status: Status) -> tuple[Alert, ...]:
     found = [*_own(status), *_certificates(status)]
     if majority.heard(status) and not status.fault:
         found += thresholds.merged(list(_of_nodes_and_groups(status)), status)
-        for one, other in status.broken_links:
-            text = f"the link between {one} and {other} is broken: both live, but they do not hear each other"
-            found.append(alert("link-broken", f"{one}-{other}", text, one=one, other=other))
         found += paths.of_all(status)
         found += _forgotten(status)
         found += channels.of_all(status)

@@ -77,6 +77,10 @@ class Dialer:
         return self._link is not None
 
     @property
+    def outdated(self) -> bool:
+        return self.up and self._outdated
+
+    @property
     def queued_bytes(self) -> int:
         return self._link.queued_bytes if self._link is not None else 0
 

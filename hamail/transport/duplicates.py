@@ -16,9 +16,9 @@ class DuplicateFilter:
 
     def passes(self, accepted: int, life: str, number: int) -> bool:
         """`accepted` counts the connections in the order in which we accepted them."""
+        if accepted < self._accepted and (life != self._life or not life):
+            return False
         if life != self._life:
-            if accepted < self._accepted:
-                return False
             self._life, self._next = life, 0
         self._accepted = max(self._accepted, accepted)
         if life and number < self._next:

@@ -17,4 +17,5 @@ class LinkStatus(Struct, frozen=True, kw_only=True):
     last_heard_ns: int  # 0: never
     certificate_expires: str = ""  # of the peer, as OpenSSL prints it; empty until it has connected
     revoked: bool = False  # it is down because the peer showed a revoked certificate
+    outdated: bool = False  # a connection still uses a former address, because the present ones do not work yet
     dead_path: str = ""  # first | second: it is down, while the other one is up

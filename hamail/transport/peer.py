@@ -27,7 +27,7 @@ class Peer:
     def __init__(self, life: str) -> None:
         """`life`: the name under which this process numbers its messages."""
         self.dialers: dict[int, Dialer] = {}
-        self.incoming: dict[int, Incoming] = {}
+        self.incoming: dict[str, Incoming] = {}  # by our address on which it came in
         self.filter = DuplicateFilter()
         self.found: Identity | None = None
         self.hears_since_ns = 0
@@ -72,5 +72,6 @@ class Peer:
             received=self.received,
             last_heard_ns=self.last_heard_ns,
             certificate_expires=self.found.expires if self.found is not None else "",
+            outdated=any(d.outdated for d in self.dialers.values()),
             dead_path=next((NAMES[path] for path, d in self.dialers.items() if dialer.up and not d.up), ""),
         )

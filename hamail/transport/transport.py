@@ -13,7 +13,6 @@ import ssl
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from ipaddress import ip_address
 
 import structlog
 from msgspec import Struct
@@ -300,8 +299,8 @@ class Transport:
         self._loop.call_soon(self._tell_link, name, up, why)
 
     def _refused(self, peer: Peer, path: int, name: NodeName) -> None:
-        """While the peer answers on its other address, a refusal says nothing about its hamaild."""
-        if not any(dialer.up for other, dialer in peer.dialers.items() if other != path):
+        """While the peer answers on another address, a refusal says nothing about its hamaild."""
+        if not any(d.outdated or (d.up and other != path) for other, d in peer.dialers.items()):
             self._on_refused(name)
 
     def _tell_link(self, peer: NodeName, up: bool, why: str) -> None:
@@ -340,21 +339,19 @@ class Transport:
         self._refuse(channel, host, revocation_of(peer))
 
     def _supersede(self, channel: Channel, host: str, found: Identity) -> None:
-        peer, second = self._peers[found.node], self._binds.get(SECOND)
-        here = ip_address(channel.tls.getsockname()[0])
-        path = SECOND if second is not None and here == ip_address(second[0]) else FIRST
+        peer, here = self._peers[found.node], channel.tls.getsockname()[0]
         welcomed = channel.write(WELCOME)  # before the old one ends: who renews its link then has no time without one
         if not welcomed:
             return
-        if path in peer.incoming:
+        if here in peer.incoming:
             # Before anything of the new connection is read: nothing of the old one may come in between.
-            peer.incoming[path].channel.close(f"superseded by a new connection from {host}")
-        incoming = peer.incoming[path] = Incoming(channel, found, next(self._accepted))
+            peer.incoming[here].channel.close(f"superseded by a new connection from {host}")
+        incoming = peer.incoming[here] = Incoming(channel, found, next(self._accepted))
         peer.found, peer.hears_since_ns = found, self._now_ns()
         channel.on_data = partial(self._receive, peer, incoming)
-        channel.on_closed = partial(self._hung_up, peer, path, host)
-        if path in peer.dialers:
-            peer.dialers[path].peer_is_there()
+        channel.on_closed = partial(self._hung_up, peer, here, host)
+        for dialer in list(peer.dialers.values()):
+            dialer.peer_is_there()
 
     def _receive(self, peer: Peer, incoming: Incoming, _: Channel, data: bytes) -> None:
         incoming.reader.feed(data)
@@ -385,8 +382,8 @@ class Transport:
                 channel.close("the receiver failed")  # the frames behind it must not wait for the next read
                 raise
 
-    def _hung_up(self, peer: Peer, path: int, host: str, _: Channel, why: str) -> None:
-        incoming = peer.incoming.pop(path)
+    def _hung_up(self, peer: Peer, here: str, host: str, _: Channel, why: str) -> None:
+        incoming = peer.incoming.pop(here)
         if self._loop is None:
             return
         reason = f"{why}, in the middle of a frame" if incoming.reader.unfinished else why

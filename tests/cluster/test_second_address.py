@@ -69,6 +69,16 @@ def test_one_cut_cable_switches_nobody_off(cabled: World) -> None:
     switch.plug(active)
     ip_batch(switch.namespace_of(active), f"addr replace {world.lab.addresses.v6(active)}/64 dev eth0 nodad")
     world.wait_healthy(PATIENCE_S)
+    world.until(world.spares_fit, PATIENCE_S * 2, "its test passes again")
+    world.ctl(active, "clear mail")
+
+    switch.isolate(spare)  # as behind a dead uplink: the carrier stays
+    with instruments.probe(world.lab, BUILD / "cluster-probe-second-address.txt") as probe:
+        assert probe.wait_until_up(("smtp", "imap"), PATIENCE_S), world.why(active)
+    assert world.holds(active) and not world.holds(spare)
+    assert f"{spare} has lost its first network" in world.why(active)
+    switch.heal()
+    world.wait_healthy(PATIENCE_S)
     assert {name: node.init() for name, node in world.nodes.items()} == boots
     world.check_evidence(world.began_ns)
     assert world.verdict().passed

@@ -1,4 +1,8 @@
-"""Whether a group moves because the active node has lost its gateway."""
+"""Whether a group moves because the active node has lost its gateway.
+
+Nodes with second addresses stay in touch when their first network fails, so nobody is fenced for that. Unless a
+gateway is pinged, the first network takes its place here.
+"""
 
 from msgspec import Struct
 
@@ -7,11 +11,13 @@ from hamail.core.decide.facts import Facts
 from hamail.core.state import failure_policy, maintenance_scopes
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.reason import Reason, reason
+from hamail.model.spec import ClusterSpec
 from hamail.model.state import ClusterState, Phase, Trigger
-from hamail.model.thresholds import Reach
+from hamail.model.thresholds import Gateway, Reach
 
 PAUSE_MS = 600_000  # after a move for the gateway; doubled by each further one within a day
 DAY_MS = 86_400_000
+FIRST_NETWORK = Gateway(lost_after_ms=5000)
 
 
 class Verdict(Struct, frozen=True):
@@ -19,9 +25,18 @@ class Verdict(Struct, frozen=True):
     target: NodeName | None = None  # None: the group stays
 
 
+def settings(spec: ClusterSpec) -> Gateway | None:
+    """None: nothing is checked."""
+    return spec.gateway or (FIRST_NETWORK if any(node.second for node in spec.nodes.values()) else None)
+
+
+def watched(spec: ClusterSpec) -> Reason:
+    return reason("gateway.its_gateway") if spec.gateway else reason("gateway.its_first_network")
+
+
 def verdict(state: ClusterState, facts: Facts, group: GroupName) -> Verdict | None:
     """None unless the group is active on a node that has lost its gateway."""
-    g, spec, check = state.group(group), state.spec.groups[group], state.spec.gateway
+    g, spec, check = state.group(group), state.spec.groups[group], settings(state.spec)
     if check is None or g.owner is None or g.phase is not Phase.ACTIVE:
         return None
     if not facts.node(g.owner).alive or facts.node(g.owner).gateway is not Reach.LOST:
@@ -40,7 +55,7 @@ def verdict(state: ClusterState, facts: Facts, group: GroupName) -> Verdict | No
         return Verdict(failure_policy.exhausted(group, full))
     if (until_ms := _pause_ends_ms(state, group, facts.at_ms)) > facts.at_ms:
         return Verdict(reason("gateway.pause", until_ms=until_ms))
-    return Verdict(reason("gateway.lost", node=g.owner, target=target), target)
+    return Verdict(reason("gateway.lost", node=g.owner, what=watched(state.spec), target=target), target)
 
 
 def _objection(state: ClusterState, facts: Facts, group: GroupName, rating: placement.Rating) -> Reason | None:

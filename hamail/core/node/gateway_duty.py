@@ -21,7 +21,7 @@ class GatewayDuty:
 
     def pinged(self, answered: bool | None) -> None:
         """The result of one round. None: the gateway is not, or cannot be, pinged."""
-        check, before = self.ctx.spec.gateway, self.reach
+        check, before = gateway.settings(self.ctx.spec), self.reach
         if answered is None or check is None:
             self.reach, self._missed, self._steady = Reach.UNKNOWN, 0, 0
         else:

@@ -32,7 +32,7 @@ def steps(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Reason, 
         return ()
     found = []
     if lost := gateway.verdict(state, facts, group):
-        stays = reason("gateway.stays", node=g.owner, group=group, why=lost.why)
+        stays = reason("gateway.stays", node=g.owner, what=gateway.watched(state.spec), group=group, why=lost.why)
         found.append(reason("gateway.moves", group=group, why=lost.why) if lost.target else stays)
     if maintenance_scopes.from_group(state, group):
         return tuple(found)

@@ -7,11 +7,15 @@ from hamail.model.status import DeadPath
 from hamail.monitoring import paths
 
 
+def engine(me):
+    return SimpleNamespace(me=me, state=SimpleNamespace(edition=1))
+
+
 def test_a_lasting_fault_reaches_a_node_without_a_second_address_and_is_taken_back():
     dead = {"n2": "second", "n3": ""}
-    witness = PathWatch("n3", dict, lambda peer, message: True)
+    witness = PathWatch(engine("n3"), dict, lambda peer, message: True)
     one = PathWatch(
-        "n1",
+        engine("n1"),
         lambda: {peer: SimpleNamespace(dead_path=path) for peer, path in dead.items()},
         lambda peer, message: peer == "n3" and witness.hear("n1", message),
     )
@@ -32,6 +36,13 @@ def test_a_lasting_fault_reaches_a_node_without_a_second_address_and_is_taken_ba
 def test_one_cut_cable_is_one_alert_that_names_its_node():
     nodes = [SimpleNamespace(name=name, alive=True) for name in ("n1", "n2", "n3")]
     dead = [DeadPath(network="second", nodes=pair) for pair in (("n1", "n2"), ("n2", "n3"))]
-    (found,) = paths.of_all(SimpleNamespace(nodes=nodes, dead_paths=dead))
+    (found,) = paths.of_all(SimpleNamespace(nodes=nodes, dead_paths=dead, broken_links=()))
     assert "between n1 and n2, and between n2 and n3" in found.text
     assert found.next_step.startswith("on n2: check the cable")
+
+
+def test_an_active_node_without_its_first_network_is_one_critical_alert():
+    nodes = [SimpleNamespace(name=name, alive=name != "n1") for name in ("n1", "n2", "n3")]  # as the witness sees it
+    dead, groups = [DeadPath(network="first", nodes=("n1", "n2"))], [SimpleNamespace(name="mail", owner="n1")]
+    (found,) = paths.of_all(SimpleNamespace(nodes=nodes, dead_paths=dead, broken_links=[("n1", "n3")], groups=groups))
+    assert (found.severity, found.next_step[:6]) == ("critical", "on n1:")

@@ -161,7 +161,7 @@ async def test_a_frame_cut_short(nodes, pki):
             assert await client.welcomed()
             client.writer.write(b"\0\0\1\0half")
             await client.writer.drain()
-            await until(lambda: nodes[0].transport._peers["n3"].incoming[0].reader.unfinished)
+            await until(lambda: nodes[0].transport._peers["n3"].incoming["127.0.0.1"].reader.unfinished)
         await until(check.reasons)
         assert len(check.reasons()) == 1 and check.reasons()[0].endswith("in the middle of a frame")
 
@@ -171,7 +171,7 @@ async def test_an_unfinished_frame_costs_no_more_than_the_limit(nodes, pki):
         assert await client.welcomed()
         client.writer.write(FRAME_BYTES_MAX.to_bytes(4, "big") + b"\0" * (FRAME_BYTES_MAX - 1))
         await client.writer.drain()
-        reader = nodes[0].transport._peers["n3"].incoming[0].reader
+        reader = nodes[0].transport._peers["n3"].incoming["127.0.0.1"].reader
         await until(lambda: reader.unfinished == FRAME_BYTES_MAX + 3)
 
 
