@@ -53,7 +53,8 @@ def verdict(state: ClusterState, facts: Facts, group: GroupName) -> Verdict | No
         return Verdict(reason("gateway.no_target", whys=whys) if whys else reason("stay.no_other_node"))
     if full := failure_policy.used_up(spec, g, facts.at_ms):
         return Verdict(failure_policy.exhausted(group, full))
-    if (until_ms := _pause_ends_ms(state, group, facts.at_ms)) > facts.at_ms:
+    # A gateway may merely ignore pings. A node that reaches no other is surely cut off, and that cannot wait.
+    if check is not FIRST_NETWORK and (until_ms := _pause_ends_ms(state, group, facts.at_ms)) > facts.at_ms:
         return Verdict(reason("gateway.pause", until_ms=until_ms))
     return Verdict(reason("gateway.lost", node=g.owner, what=watched(state.spec), target=target), target)
 
