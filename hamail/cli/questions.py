@@ -117,6 +117,7 @@ class Questions:
             drbd=drbd,
             meta_device=self._meta_device(drbd),
             databases=self._databases(),
+            provider=provider if isinstance(provider := given.get("provider"), dict) else {},
         )
 
     def _answer(self, topic: str, more: str, option: object, proposal: str, read: Callable[[str], T]) -> T:

@@ -7,7 +7,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from hamail.cli.app import JSON_SCHEMA, App, Exit
+from hamail import trust
+from hamail.cli.app import App, Exit
 from hamail.cli.setup import read_or_end
 from hamail.cli.setup_flow import Choices, Flow, as_root
 from hamail.cli.setup_init import Init, listens, not_joined
@@ -21,7 +22,7 @@ from hamail.setup import node as setup_node
 from hamail.setup.machine import Machine
 from hamail.setup.problem import SetupError
 from hamail.setup.unattended import compare
-from hamail.setup.unattended.file import NO_WATCHDOG, AnswerFile, load
+from hamail.setup.unattended.file import NO_WATCHDOG, load
 from hamail.text.files import TextError, read_secret
 
 
@@ -43,6 +44,8 @@ class Answered:
             empty = {"join": {}, "troubles": [], "configuration": ""}
             self._app.emit({"result": "checked", "changed": False, "node": file.first, **empty})
         self._app.say(f"{self._path} can be used. Disks and secret files were not looked at.", "bold green")
+        if len(file.addresses(witness=True)) > 1:
+            self._app.say("It only fits a cluster that exists: init sets up exactly one witness.", "yellow")
         self._app.say(f"Cluster {file.cluster}, floating address {' and '.join(file.vip)}")
         for name, node in file.nodes.items():
             role = "witness" if node.witness else f"mail on {file.disks_of(name)[0]}"
@@ -75,6 +78,7 @@ class Answered:
                 "meta_device": meta,
                 "databases": file.database,
                 "fences": file.fencing,
+                "provider": file.provider,
                 "watchdog": "" if file.watchdog == NO_WATCHDOG else file.watchdog or None,
             }
             flow.run(
@@ -133,6 +137,11 @@ class Answered:
                     why = str(error)
                 if why:
                     self._problems.add(("fencing", fence.name, "secret_files"), why)
+        try:
+            if "credentials_file" in file.provider:
+                trust.read_secret(Path(file.provider["credentials_file"]))
+        except trust.Untrusted as error:
+            self._problems.add(("provider", "credentials_file"), str(error))
         if self._problems:
             reasons = list(map(str, self._problems.found()))
             self._app.end(Exit.USAGE, f"{self._path} cannot be used; nothing was changed", reasons)
@@ -177,7 +186,7 @@ class Answered:
         if app.json:
             more = {"join": {}, "waiting": waiting, "configuration": source} if self._command == "init" else {}
             body = {"result": "unchanged", "changed": False, "node": me, "troubles": troubles, "test_mail": None}
-            app.emit({"schema": JSON_SCHEMA, **body, **more})
+            app.emit(body | more)
             raise SystemExit(int(Exit.FAILED if troubles else Exit.DONE))
         app.say(f"{me} is already set up as {self._path} says. Nothing was changed.", "bold green")
         for name in waiting:

@@ -22,6 +22,7 @@ class CheckSpare(Request, frozen=True, kw_only=True, tag="check_spare"):
 
     groups: tuple[GroupSpec, ...]
     proposed: bool = False
+    wanted: bool = False  # a person is waiting for it, so agents must not answer from memory
 
 
 class SpareFault(Struct, frozen=True, kw_only=True):

@@ -56,6 +56,7 @@ class Answers(Struct, frozen=True, kw_only=True):
     drbd_resource: str = ""
     drbd_device: str = ""
     databases: tuple[Database, ...] = ()
+    provider: dict[str, str] = {}  # parameters of hamail:vip for a hosting provider
 
 
 def read_named(text: str, option: str) -> tuple[str, str]:

@@ -84,7 +84,7 @@ after = [{needs}]
 {instances}
 [groups.mail.resources.vip]
 agent = "hamail:vip"
-parameters = {{ address = {vips}{interface} }}
+parameters = {{ address = {vips}{more} }}
 after = ["dovecot"]         # IMAP clients are back first; SMTP clients try again until Postfix is up, too
 """
 INSTANCE = """
@@ -139,12 +139,19 @@ def cluster_toml(answers: Answers) -> str:
             needs=needs,
             instances=_instances(answers.instances, needs),
             vips=quoted(" ".join(answers.vips)),
-            interface=f", interface = {quoted(answers.interface)}" if answers.interface else "",
+            more=_vip_parameters(answers),
         )
     )
     if _in_another_network(answers):
         parts.append('network_check = "off"       # the nodes talk to each other over another network\n')
     return "".join(parts)
+
+
+def _vip_parameters(answers: Answers) -> str:
+    more = ({"interface": answers.interface} if answers.interface else {}) | answers.provider
+    if answers.interface and not answers.provider and _in_another_network(answers):
+        more["conflict_wait_ms"] = "0"  # a routed address: the provider's router may answer for it
+    return f", {_pairs(more)}" if more else ""
 
 
 def _in_another_network(answers: Answers) -> bool:

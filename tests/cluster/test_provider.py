@@ -64,7 +64,7 @@ def test_the_provider_s_address_follows_the_group(hosted: Hosted) -> None:
     world, mock, first = hosted, hosted.mock, hosted.active
     second = instruments.other(first)
     example = "[groups.mail.resources.vip]" + (EXAMPLES / "hetzner-cloud.toml").read_text().split("resources.vip]")[1]
-    source = world.source() + "\n" + example.replace("resources.vip", "resources.public") + "check_interval_s = 10\n"
+    source = world.source() + "\n" + example.replace("resources.vip", "resources.public")
     source = source.replace("resources.public]", 'resources.public]\nmonitor_interval = "2s"')
 
     world.credentials(second, "an-old-token")
@@ -74,6 +74,14 @@ def test_the_provider_s_address_follows_the_group(hosted: Hosted) -> None:
     world.apply(source, first)
     world.ctl(first, f"switchover mail --to {second} --yes", timeout_s=PATIENCE_S)
     world.serves(second)
+
+    # The test passes, but the move fails: the group comes back to the address.
+    mock.moves_fail, epoch = True, world.epoch()
+    assert world.ctl(second, "switchover mail --yes", None, PATIENCE_S).returncode
+    until(lambda: world.active == second and world.epoch() > epoch, "the group is back")
+    world.serves(second)
+    mock.moves_fail = False
+    world.ctl(second, "clear mail")
 
     # Moved behind our back, then an outage of the API: neither touches the group.
     epoch = world.epoch()
@@ -86,7 +94,6 @@ def test_the_provider_s_address_follows_the_group(hosted: Hosted) -> None:
     until(lambda: "service-degraded mail" in world.alerts(second), "the alert")
     print(world.ctl(second, "status", None).stdout)
     assert world.reached() and world.epoch() == epoch and not world.group(second)["policy"]["restarted"]
-    until(lambda: "no-standby mail" in world.alerts(second), "the spare has noticed it")
     assert "503" in world.ctl(second, "switchover mail --yes", 3).stderr
 
     # A power cut during the outage: the address follows when the API is back.

@@ -41,6 +41,8 @@ def floating(spec: ClusterSpec, problems: Problems) -> None:
         here = (*path, "address")
         for key, why in provider.mistakes(resource.parameters, tuple(owners(spec, group))):
             problems.add((*path, key), why)
+        if resource.parameters.get("provider") and (resource.monitor_timeout_ms or 10_000) < 10_000:
+            problems.add((*path[:-1], "monitor_timeout"), "must be at least 10s, so that the provider can answer")
         try:
             interfaces = parse(resource.parameters.get("address", ""))
         except ValueError as error:

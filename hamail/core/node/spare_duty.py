@@ -81,13 +81,13 @@ class SpareDuty:
             self._asked = None
         if self._asked is not None or (now_ns < self._due_ns and not self._hurried):
             return
-        wanted, self._hurried = self._wanted(), False
+        wanted, hurried, self._hurried = self._wanted(), self._hurried, False
         if not wanted:
             self._due_ns = now_ns + IDLE_MS * MS
             return
         self._asked = (self.host.next_id(), now_ns)
         groups = tuple(self.ctx.state.spec.groups[name] for name in wanted)
-        self.host.ask(CheckSpare(id=self._asked[0], groups=groups))
+        self.host.ask(CheckSpare(id=self._asked[0], groups=groups, wanted=hurried))
 
     def checked(self, n: SpareChecked) -> None:
         if self._asked is None or n.id != self._asked[0]:

@@ -14,6 +14,7 @@ from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.provider import credentials
 from hamail.ocf.provider.api import IP, Api, ProviderError, Waiter, Wish
+from hamail.ocf.provider.memory import Seen
 
 REASON_CHARS_MAX = 200
 
@@ -63,22 +64,24 @@ class Account:
         return nodes.get(server) or (f"server {server[:64]}" if server else "no server")
 
     @contextlib.contextmanager
-    def api(self) -> Iterator[Api]:
+    def api(self, seen: Seen) -> Iterator[Api]:
         """Whatever goes wrong inside is raised as a ProviderError without secrets: it must not fail the resource."""
         path, secret = self._call.text("credentials_file"), ""
         try:
             secret = credentials.read(path) if path else ""
-            yield self._open(secret, path)
+            yield self._open(secret, path, seen)
         except ProviderError as error:
             words = credentials.without_secrets(str(error), secret)
             raise type(error)(" ".join(words.split())[:REASON_CHARS_MAX], error.wait_s) from None
         except Exception as error:  # noqa: BLE001 - an answer can have any shape
             raise ProviderError(f"its answer cannot be read ({type(error).__name__})") from None
 
-    def _open(self, secret: str, path: str) -> Api:
+    def _open(self, secret: str, path: str, seen: Seen) -> Api:
         """HTTP and TLS are only loaded when a request is due."""
         call, kind = self._call, self._call.text("provider")
-        wish = Wish(ip=self.ip, server=self.server, others=self.others, own_ips=own_ips(), waiter=self.waiter)
+        wish = Wish(
+            ip=self.ip, server=self.server, others=self.others, own_ips=own_ips(), waiter=self.waiter, seen=seen
+        )
         if kind == names.COMMAND:
             from hamail.ocf.provider.command import Command
 

@@ -8,6 +8,7 @@ from typing import Protocol
 
 from hamail.ocf.agent import Call
 from hamail.ocf.process import boottime_s
+from hamail.ocf.provider.memory import Seen
 
 IP = ipaddress.IPv4Address | ipaddress.IPv6Address
 REQUEST_S = 8.0
@@ -34,6 +35,10 @@ class Busy(ProviderError):
 
 class Limited(ProviderError):
     """Too many requests of this kind."""
+
+
+class TaskFailed(ProviderError):
+    """The provider accepted the move, and has given it up."""
 
 
 class Unanswered(ProviderError):
@@ -73,6 +78,7 @@ class Wish:
     others: dict[str, str]  # the other nodes -> their servers
     own_ips: frozenset[IP]
     waiter: Waiter
+    seen: Seen
 
 
 class Api(Protocol):
@@ -85,7 +91,7 @@ class Api(Protocol):
         """Returns the ID of the task that moves it, or "" if it has moved already."""
 
     def finished(self, task: str) -> bool:
-        """Raises ProviderError also if the task has failed."""
+        """Raises TaskFailed."""
 
     def check(self) -> None:
         """Could this node move the address to itself? Changes nothing."""

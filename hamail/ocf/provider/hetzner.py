@@ -7,7 +7,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 from hamail.ocf.provider import credentials
-from hamail.ocf.provider.api import MOVE_S, REQUEST_S, Busy, Limited, ProviderError, Refused, Wish
+from hamail.ocf.provider.api import MOVE_S, REQUEST_S, Busy, Limited, Refused, TaskFailed, Wish
 from hamail.ocf.provider.web import Reply, Web
 
 CLOUD_URL = "https://api.hetzner.cloud/v1"
@@ -41,7 +41,7 @@ class Cloud:
     def finished(self, task: str) -> bool:
         action = self._ask("GET", f"/actions/{task}")["action"]
         if action["status"] == "error":
-            raise ProviderError(f"its action {task} has failed ({action['error']['message']})")
+            raise TaskFailed(f"its action {task} has failed ({action['error']['message']})")
         return bool(action["status"] == "success")
 
     def check(self) -> None:
@@ -72,19 +72,19 @@ class Robot:
         self._wish, self._web = wish, Web(ROBOT_URL, given, wish.waiter)
         login = base64.b64encode(f"{given['user']}:{given['password']}".encode()).decode()
         self._headers = {"Authorization": f"Basic {login}", "Content-Type": "application/x-www-form-urlencoded"}
-        self._failover = str(wish.ip)  # of a subnet: its first address
 
     def where(self) -> str:
         for entry in (entry["failover"] for entry in self._ask("GET", "/failover")):
             bits = int(ip_address(entry["netmask"])).bit_count()
             if self._wish.ip in ip_network((entry["ip"], bits), strict=False):
-                self._failover = entry["ip"]
+                self._wish.seen.block = entry["ip"]
                 return self._name(entry["active_server_ip"])
         raise Refused(f"the account has no failover address {self._wish.ip}")
 
     def move(self) -> str:
         """The answer only comes when the route has changed."""
-        self._ask("POST", f"/failover/{self._failover}", urlencode({"active_server_ip": self._wish.server}))
+        path = f"/failover/{self._wish.seen.block or self._wish.ip}"
+        self._ask("POST", path, urlencode({"active_server_ip": self._wish.server}))
         return ""
 
     def finished(self, task: str) -> bool:
@@ -116,7 +116,7 @@ class Robot:
         if code == "FAILOVER_NOT_COMPLETE":
             raise Busy(str(error))
         if reply.status == 401:
-            raise Refused(str(error), ROBOT_BLOCK_S)
+            raise Refused(f"{error}; after two failed logins hamail waits ten minutes", ROBOT_BLOCK_S)
         raise error
 
 

@@ -5,7 +5,7 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct
 
-from hamail.ocf.detached import note, noted
+from hamail.ocf.detached import note, note_path, noted
 
 T = TypeVar("T", bound=Struct)
 
@@ -22,13 +22,14 @@ class Active(Struct):
     sent_s: float = 0.0  # when a move was sent that may still take effect
     error: str = ""
     failing_s: float = 0.0  # since when
-    failures: int = 0
+    failures: int = 0  # since the provider last said that the address is here
 
 
 class Spare(Struct):
     """The last test of whether this node could get the address."""
 
     mark: int = 0
+    tested_s: float = 0.0
     due_s: float = 0.0
     error: str = ""
     refused: bool = False
@@ -37,7 +38,9 @@ class Spare(Struct):
 
 class Seen(Struct):
     where: str | None = None  # the server that had the address when this node last asked
-    declined: bool = False  # a start here has failed, so that the group would go back to that server
+    epoch: int | None = None  # the grant under which it last arrived here
+    block: str = ""  # the provider's name for the subnet that the address is in
+    declined_s: float = 0.0  # when a start here failed, so that the group would go back
 
 
 def load(name: str, kind: type[T]) -> T:
@@ -45,6 +48,11 @@ def load(name: str, kind: type[T]) -> T:
         return msgspec.json.decode(noted(f"{name}.{kind.__name__}"), type=kind)
     except msgspec.MsgspecError:
         return kind()
+
+
+def all_active() -> list[Active]:
+    """Of every address on this node."""
+    return [load(path.stem, Active) for path in note_path("any").parent.glob(f"*.{Active.__name__}")]
 
 
 def save(name: str, *memories: Struct) -> None:

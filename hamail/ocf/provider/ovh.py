@@ -10,7 +10,7 @@ from typing import Any
 from urllib.parse import quote, unquote
 
 from hamail.ocf.provider import credentials
-from hamail.ocf.provider.api import ProviderError, Refused, Wish
+from hamail.ocf.provider.api import Refused, TaskFailed, Wish
 from hamail.ocf.provider.web import Reply, Web
 
 ENDPOINTS = {
@@ -39,7 +39,7 @@ class Ovh:
     def finished(self, task: str) -> bool:
         found = self._ask("GET", f"{self._path}/task/{task}")
         if found["status"] in FAILED:
-            raise ProviderError(f"its task {task} has ended with {found['status']} ({found.get('comment') or '-'})")
+            raise TaskFailed(f"its task {task} has ended with {found['status']} ({found.get('comment') or '-'})")
         return bool(found["status"] == "done")
 
     def check(self) -> None:

@@ -3,20 +3,25 @@
 Trouble with the provider never fails a running resource: it is reported, and the monitor keeps trying.
 """
 
+import math
+
+from msgspec.structs import replace
+
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.detached import forget
 from hamail.ocf.process import boottime_s
 from hamail.ocf.provider.account import Account
-from hamail.ocf.provider.api import Api, Busy, Limited, ProviderError, Refused, Unanswered
-from hamail.ocf.provider.memory import Active, Seen, Spare, load, save
+from hamail.ocf.provider.api import Api, Busy, Limited, ProviderError, Refused, TaskFailed, Unanswered
+from hamail.ocf.provider.memory import Active, Seen, Spare, all_active, load, save
 from hamail.ocf.trouble import Trouble
 
 START_S = 180.0  # then the start ends, and the monitor goes on waiting
 ERRORS_S = 12.0  # how long a start keeps trying while it gets only errors
 TASK_S = 300.0  # a task that takes longer is given up
 SOON_S = 10.0
-REFUSED_S = 60.0
+AGAIN_S = 60.0  # for a spare node whose test has failed
+DECLINE_EVERY_S = 3600.0
 
 
 def start(call: Call, name: str) -> None:
@@ -40,31 +45,35 @@ def stop(name: str) -> None:
 
 
 def validate(call: Call, name: str) -> None:
-    """hamail tests a spare node every minute, which is more than some providers allow: the result is kept."""
-    account, last = Account(call), load(name, Spare)
+    """hamail tests a spare node every minute, which is more than some providers allow. So the result is kept, unless
+    a person is waiting for it."""
+    account, last, wanted = Account(call), load(name, Spare), bool(call.meta("hamail_wanted"))
     if last.mark != account.mark:
         last = Spare(mark=account.mark)
-    if not call.spare or boottime_s() >= last.due_s:
+    if not call.spare or boottime_s() >= min(last.due_s, last.tested_s + account.pace.first_s if wanted else math.inf):
         last = _test(account, name, last, ask=call.spare)
+        if wanted and last.failures == 1 and not last.refused and account.waiter.left_s() > 2:
+            last = _test(account, name, last, ask=True)
     if last.error:
         # Not CONFIGURED or INSTALLED: those would rule a takeover out, and the address can still be moved by hand.
-        code = Code.GENERIC if last.refused else Code.UNKNOWN
+        code = Code.GENERIC if last.refused or last.failures > 1 or wanted else Code.UNKNOWN
         raise Failure(code, f"{account.pace.title} could not move {account.ip} to {account.node}: {last.error}")
 
 
 def _test(account: Account, name: str, last: Spare, *, ask: bool) -> Spare:
-    seen, result = load(name, Seen), Spare(mark=account.mark, due_s=boottime_s() + account.interval_s)
+    seen, result = load(name, Seen), Spare(mark=account.mark, tested_s=boottime_s())
+    again_s = max(AGAIN_S, account.pace.longest_s)
     try:
-        with account.api() as api:
+        with account.api(seen) as api:
             if ask:
                 seen.where = api.where()
                 api.check()
-                seen.declined = False
+        leaving = seen.where == account.server  # the new owner's move is still under way
+        pause_s = min(again_s, account.interval_s) if leaving else account.interval_s
     except ProviderError as error:
-        refused = isinstance(error, Refused)
-        pause_s = max(REFUSED_S, account.pace.longest_s) if refused or last.failures else 0
-        result.due_s = boottime_s() + max(pause_s, error.wait_s)
-        result.error, result.refused, result.failures = str(error), refused, last.failures + 1
+        result.error, result.refused, result.failures = str(error), isinstance(error, Refused), last.failures + 1
+        pause_s = max(again_s if result.refused or last.failures else 0, error.wait_s)
+    result.due_s = boottime_s() + pause_s
     if ask:
         save(name, result, seen)
     return result
@@ -79,6 +88,14 @@ class _Route:
         if self.state.epoch != call.epoch or (call.action == "start" and call.epoch is None):
             self.state = Active(epoch=call.epoch)
 
+    @property
+    def _where(self) -> str | None:
+        """None: unknown, also while a move of this node may have taken effect."""
+        return None if self.state.sent_s else self._seen.where
+
+    def _save(self) -> None:
+        save(self._name, self.state, replace(self._seen, where=self._where))
+
     def fetch(self) -> None:
         """Steps until the address is here, or until waiting no longer helps."""
         state, waiter = self.state, self.account.waiter
@@ -86,41 +103,49 @@ class _Route:
             error = self.step()
             if state.here:
                 return
-            hopeless = isinstance(error, Refused) or (state.failures and state.due_s - state.failing_s > ERRORS_S)
-            if hopeless or state.due_s - state.since_s > START_S:
+            if state.due_s - state.since_s > START_S or (error is not None and self._hopeless(error)):
                 break
             waiter.sleep(state.due_s - boottime_s())
             if waiter.left_s() <= 0:
                 break
         self._decline()
 
+    def _hopeless(self, error: ProviderError) -> bool:
+        if isinstance(error, Busy):
+            return False
+        came_back = self._call.released and self._where == self.account.server
+        return came_back or isinstance(error, Refused) or self.state.due_s - self.state.failing_s > ERRORS_S
+
     def _decline(self) -> None:
         """After a clean handover the former owner still has the address, and could serve. But it may be shutting down,
         or somebody may have moved the address by hand, so the next start here goes ahead."""
-        seen = self._seen
-        usable = self._call.released and seen.where in self.account.others.values()
-        if usable and self.state.failures and not self.state.sent_s and not seen.declined:
-            seen.declined = True
-            save(self._name, seen)
-            stop(self._name)
-            raise Failure(Code.GENERIC, self._elsewhere())
+        seen, epoch = self._seen, self._call.epoch
+        if not self._call.released or self._where not in self.account.others.values():
+            return
+        if seen.declined_s and boottime_s() - seen.declined_s < DECLINE_EVERY_S:
+            return
+        if any(other.epoch == epoch and (other.here or other.sent_s) for other in all_active()):
+            return  # another address of the group has come here, and would be left behind
+        seen.declined_s = boottime_s()
+        self._save()
+        stop(self._name)
+        raise Failure(Code.GENERIC, self._elsewhere())
 
     def step(self) -> ProviderError | None:
         state, failed = self.state, None
         state.mark, state.since_s = self.account.mark, state.since_s or boottime_s()
         try:
-            with self.account.api() as api:
+            with self.account.api(self._seen) as api:
                 self._advance(api)
-            state.error, state.failures = "" if state.here else state.error, 0
+            if state.here:
+                state.error, state.failures = "", 0
         except ProviderError as error:
             failed, state.error = error, str(error)
-            if isinstance(error, Busy) and not state.here:
-                state.failures = 0
-            else:
+            if state.here or not isinstance(error, Busy):
                 state.failing_s = state.failing_s if state.failures else boottime_s()
                 state.failures += 1
-        state.due_s = boottime_s() + max(self._pause_s(failed), failed.wait_s if failed else 0)
-        save(self._name, state, self._seen)
+        state.due_s = boottime_s() + self._pause_s(failed)
+        self._save()
         return failed
 
     def _advance(self, api: Api) -> None:
@@ -148,51 +173,61 @@ class _Route:
 
     def _task_is_over(self, api: Api) -> bool:
         state = self.state
-        task, state.task = state.task, ""  # after an error, the address itself says how the task has ended
-        if not api.finished(task) and boottime_s() - state.sent_s < TASK_S:
-            state.task = task
+        task, state.task = state.task, ""  # after another error, the address itself says how the task has ended
+        try:
+            if not api.finished(task) and boottime_s() - state.sent_s < TASK_S:
+                state.task = task
+        except TaskFailed:
+            state.sent_s = 0.0
+            raise
         return not state.task
 
     def _move(self, api: Api) -> None:
-        state, before = self.state, self._seen.where
-        save(self._name, Seen(declined=self._seen.declined))  # this process may be killed while it waits
-        state.sent_s, self._seen.where = boottime_s(), None
+        state = self.state
+        state.sent_s = boottime_s()
+        self._save()  # this process may be killed while it waits
         try:
             state.task = api.move()
         except ProviderError as error:
             if not isinstance(error, Unanswered):
-                state.sent_s, self._seen.where = 0.0, before
+                state.sent_s = 0.0
             raise
         if not state.task:
             self._arrived()
 
     def _arrived(self) -> None:
-        state = self.state
+        state, seen = self.state, self._seen
         state.since_s = state.since_s if state.here else boottime_s()
-        state.here, state.sent_s, self._seen = True, 0.0, Seen(where=self.account.server)
+        state.here, state.sent_s = True, 0.0
+        seen.where, seen.epoch, seen.declined_s = self.account.server, state.epoch, 0.0
 
     def _pause_s(self, error: ProviderError | None) -> float:
         """Pauses grow with time. They are short after a move, when a former owner's request may still arrive."""
         state, pace, now_s = self.state, self.account.pace, boottime_s()
+        least_s = error.wait_s if error else 0.0
+        if isinstance(error, Refused):
+            least_s = max(SOON_S, least_s if state.failures > 1 else 0.0)
         if state.here:
             calm_s = now_s - (state.failing_s if error else state.since_s)
-            return min(max(SOON_S, calm_s), self.account.interval_s)
-        pause_s = min(max(pace.first_s, (now_s - state.since_s) / 4), pace.longest_s)
-        return max(pause_s, SOON_S) if isinstance(error, Refused) else pause_s
+            return max(least_s, min(max(SOON_S, calm_s), self.account.interval_s))
+        return max(least_s, min(max(pace.first_s, (now_s - state.since_s) / 4), pace.longest_s))
 
     def report(self) -> None:
-        """Raises Trouble unless the address is known to be here. One failed look is not worth an alert."""
+        """Raises Trouble unless the address is known to be here. One failed look is not worth an alert.
+
+        What this node saw before its grant proves nothing: the former owner may have taken the address since.
+        """
         state, account = self.state, self.account
         if state.here and state.failures < 2:
             return
-        if state.here or self._seen.where == account.server:
+        if state.here or (self._where == account.server and self._seen.epoch == state.epoch):
             what = f"{account.ip} was here when last checked, but {account.pace.title} cannot be asked"
             raise Trouble("provider", f"{what}: {state.error}")
         raise Trouble("address-elsewhere", f"{self._elsewhere()}. hamail keeps trying; you can also move it by hand")
 
     def _elsewhere(self) -> str:
-        account, where, error = self.account, self._seen.where, self.state.error
-        if where is None:
+        account, where, error = self.account, self._where, self.state.error
+        if where is None or where == account.server:
             what = f"has not confirmed that it sends {account.ip} to {account.node}"
         else:
             what = f"sends {account.ip} to {account.describe(where)} instead of {account.node}"

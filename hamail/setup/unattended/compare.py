@@ -73,12 +73,15 @@ def _shown(value: object) -> str:
 
 def _addresses(answers: AnswerFile, spec: ClusterSpec) -> Differences:
     given = (resource.parameters for _, resource, _ in floating_addresses(spec))
-    interfaces = {address: p.get("interface", "") for p in given for address in parse(p.get("address", ""))}
+    known = {address: p for p in given for address in parse(p.get("address", ""))}
     for address in parse(" ".join(answers.vip)):
-        if address not in interfaces:
-            yield from _differs(("vip",), str(address), tuple(map(str, interfaces)) or "")
-        elif answers.interface:
-            yield from _differs(("interface",), answers.interface, interfaces[address])
+        if address not in known:
+            yield from _differs(("vip",), str(address), tuple(map(str, known)) or "")
+            continue
+        if answers.interface:
+            yield from _differs(("interface",), answers.interface, known[address].get("interface", ""))
+        for key, value in answers.provider.items():
+            yield from _differs(("provider", "name" if key == "provider" else key), value, known[address].get(key, ""))
 
 
 def _storage(answers: AnswerFile, spec: ClusterSpec) -> Differences:

@@ -19,7 +19,8 @@ from hamail.config.rules.secrets import looks_secret
 from hamail.config.section import Section, nearest, wrong_path
 from hamail.config.syntax import not_toml
 from hamail.model.mailtest import RECIPIENT
-from hamail.setup.answers import Answers, Fence
+from hamail.model.provider import KEYS
+from hamail.setup.answers import SECRETS, Answers, Fence
 from hamail.setup.databases import TITLES
 from hamail.setup.draft import cluster_toml
 from hamail.text.files import TextError, read_text
@@ -68,6 +69,7 @@ class AnswerFile(Struct, frozen=True, kw_only=True):
     start: bool
     wait_for_witness: bool
     token_file: str
+    provider: dict[str, str]  # as parameters of hamail:vip
 
     def addresses(self, *, witness: bool) -> dict[str, str]:
         return {name: node.address for name, node in self.nodes.items() if node.witness == witness}
@@ -99,7 +101,7 @@ def load(path: Path, *, for_init: bool) -> tuple[AnswerFile, Problems]:
         _check_values(answers, problems)
         if for_init:
             _check_complete(answers, {key.lower() for key in data}, problems)
-    if for_init and not problems and len(answers.addresses(witness=True)) == 1:
+    if for_init and not problems:
         _check_configuration(answers, problems)
     if problems:
         raise ConfigError(problems.found())
@@ -118,6 +120,9 @@ def _tidy(data: dict[str, Any], problems: Problems) -> None:
     for key in (key for key in CONSENTS if data.pop(key, None) is not None):
         problems.add((key,), "belongs under the [nodes.NAME] of the server that it is meant for")
     general = set(AnswerFile.__struct_fields__) - set(Node.__struct_fields__)
+    provider = data.get("provider")
+    if isinstance(provider, dict) and isinstance(servers := provider.get("servers"), dict):
+        provider["servers"] = " ".join(f"{node}={server}" for node, server in servers.items())
     for kind in ("nodes", "fencing"):
         tables = data[kind].items() if isinstance(data.get(kind), dict) else ()
         for name, table in ((name, table) for name, table in tables if isinstance(table, dict)):
@@ -158,9 +163,20 @@ def _read(root: Section) -> AnswerFile:
         start=root.boolean("start", True),
         wait_for_witness=root.boolean("wait_for_witness", False),
         token_file=root.optional_text("token_file") or "",
+        provider=_provider(root.table("provider")) if root.has("provider") else {},
     )
     root.finish()
     return answers
+
+
+def _provider(section: Section) -> dict[str, str]:
+    found = {"provider": section.text("name")}
+    found |= {key: section.optional_text(key) or "" for key in KEYS if key != "check_interval_s"}
+    found["check_interval_s"] = str(section.integer("check_interval_s", 0, 10, 86_400) or "")
+    if (file := found["credentials_file"]) and str(Path(file).parent) != SECRETS:
+        section.problem("credentials_file", f"must be the path of a file in {SECRETS}")
+    section.finish()
+    return {key: value for key, value in found.items() if value}
 
 
 def _node(section: Section) -> Node:
@@ -231,6 +247,8 @@ def _check_values(answers: AnswerFile, problems: Problems) -> None:
         problems.add(("token_file",), "must be the full path of a file that has the token in it")
     if answers.meta_device and not answers.drbd:
         problems.add(("meta_device",), "is only used with drbd = true")
+    if answers.provider and len(answers.vip) > 1:
+        problems.add(("vip",), "with [provider], give one address; add the others later with hamailctl config apply")
     if answers.no_fencing and answers.fencing:
         problems.add(("no_fencing",), f"contradicts [fencing.{answers.fencing[0].name}]; remove one of them")
     if not answers.start and (answers.database or answers.wait_for_witness):
@@ -240,7 +258,7 @@ def _check_values(answers: AnswerFile, problems: Problems) -> None:
 def _check_complete(answers: AnswerFile, keys: set[str], problems: Problems) -> None:
     if "nodes" in keys and len(answers.addresses(witness=False)) < 2:
         problems.add(("nodes",), "two mail servers are needed, each as [nodes.NAME] with its address")
-    if "nodes" in keys and len(answers.nodes) < 4 and not answers.addresses(witness=True):
+    if "nodes" in keys and not answers.addresses(witness=True):
         problems.add(("nodes",), "a witness is needed: a third [nodes.NAME] with witness = true")
     if not answers.vip and ("vip" not in keys or not problems):
         problems.add(("vip",), 'is missing: the floating address, as in vip = "10.0.0.100/24"')
@@ -256,6 +274,7 @@ def _check_configuration(answers: AnswerFile, problems: Problems) -> None:
         cluster=answers.cluster,
         nodes=answers.addresses(witness=False),
         witness=answers.addresses(witness=True),
+        provider=answers.provider,
         vips=answers.vip,
         interface=answers.interface,
         device=answers.disks_of(answers.first)[0],
@@ -279,5 +298,8 @@ class _Translated(Problems):
         self._to = problems
 
     def add(self, path: tuple[str, ...], reason: str) -> None:
+        if path[:1] == ("groups",) and path[-1] in ("provider", *KEYS):
+            self._to.add(("provider", "name" if path[-1] == "provider" else path[-1]), reason)
+            return
         origins = (_ORIGINS[key] for key in reversed(path) if key in _ORIGINS)
         self._to.add((next(origins),) if path[:1] == ("groups",) else path, reason)

@@ -54,4 +54,10 @@ parameters = { ip = "10.0.0.250", username = "hamail", ssh = true }
 secret_files = { password = "/root/pdu.password" }  # on the first server; join gets a copy from there
 # together = "power-supplies"       # a node is off when all devices with this name have cut it
 # never_suspended = false           # true: nobody suspends, hibernates or saves these virtual machines
+
+# At a hosting provider, with one address in `vip` and with `interface` (docs/hosting-providers.md):
+# [provider]
+# name = "hetzner-cloud"            # or "hetzner-robot", "ovh", or "command" with move_command and the like
+# servers = "n1=4711 n2=4712"       # what the provider calls each mail server
+# credentials_file = "/etc/hamail/secrets/provider"   # put it there on the first server; join gets a copy
 """

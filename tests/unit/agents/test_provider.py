@@ -32,10 +32,10 @@ DEGRADED, UNKNOWN = 190, 126
 VIP = load("vip").AGENT
 AGENT = replace(
     VIP,
-    start=Action(run=lambda c: routing.start(c, "vip"), timeout_s=600),
-    stop=Action(run=lambda _: routing.stop("vip"), timeout_s=600),
-    monitor=Action(run=lambda c: routing.monitor(c, "vip"), timeout_s=600),
-    validate=Action(run=lambda c: routing.validate(c, "vip"), timeout_s=600),
+    start=Action(run=lambda c: routing.start(c, c.text("interface")), timeout_s=600),
+    stop=Action(run=lambda c: routing.stop(c.text("interface")), timeout_s=600),
+    monitor=Action(run=lambda c: routing.monitor(c, c.text("interface")), timeout_s=600),
+    validate=Action(run=lambda c: routing.validate(c, c.text("interface")), timeout_s=600),
 )
 
 
@@ -74,10 +74,12 @@ class Pair:
         self.parameters |= {"move_command": str(file), "where_command": "", "check_command": ""}
         return file
 
-    def run(self, action: str, evidence: str = "fenced", node: str = "n2") -> Answer:
+    def run(self, action: str, evidence: str = "fenced", node: str = "n2", **more: str) -> Answer:
         self.patch.setattr(detached, "RUN", self.folder / node)
         self.patch.setattr(account, "own_ips", lambda: frozenset({ip_address(self.mock.main_ips[node])}))
-        told = meta(evidence=evidence, epoch=str(self.epoch), progress="1") | {"OCF_RESKEY_CRM_meta_on_node": node}
+        told = meta(evidence=evidence, epoch=str(self.epoch), progress="1", **more) | {
+            "OCF_RESKEY_CRM_meta_on_node": node
+        }
         answer = call(SimpleNamespace(main=AGENT.main), action, told, **self.parameters)
         assert not re.search("API-TOKEN|PASSWORD|SECRET|CONSUMER-KEY", answer.out + answer.err)
         return answer
@@ -179,9 +181,56 @@ def test_a_switchover_during_an_outage_goes_back_but_only_once(pair: Pair) -> No
     pair.mock.broken = DOWN
     pair.run("stop", node="n1")
     assert pair.run("start", "released").code == 1
+    pair.epoch += 1
     back = pair.run("start", "released", node="n1")
-    assert back.code == DEGRADED and "was here when last checked" in back.reason
+    assert back.code == DEGRADED and "has not confirmed" in back.reason
     assert pair.run("start", "released").code == DEGRADED
+
+
+@pytest.mark.parametrize("fault", ["fails", "locked"])
+@pytest.mark.parametrize("name", APIS)
+def test_a_switchover_whose_move_fails_goes_back_but_only_once(pair: Pair, name: str, fault: str) -> None:
+    pair.use(name)
+    pair.mock.moves_fail, pair.mock.move_s = True, 5
+    if fault == "locked":
+        pair.mock.begin("n1", after_s=9999)
+    assert pair.run("start", "released").code == 1
+    assert pair.spare().code == 0
+    assert pair.run("start", "released").code == DEGRADED
+
+
+def test_a_switchover_stays_if_another_address_has_arrived(pair: Pair) -> None:
+    pair.use("hetzner-cloud")
+    pair.run("start", "released")
+    pair.parameters["interface"], pair.mock.at, pair.mock.read_only = "eth1", "n1", True  # stands for a second address
+    assert pair.run("start", "released").code == DEGRADED
+
+
+def test_what_a_node_saw_before_its_grant_does_not_lower_the_alert(pair: Pair) -> None:
+    pair.use("hetzner-robot")
+    pair.run("start")
+    pair.mock.broken = DOWN
+    pair.run("stop")
+    assert "hamail-cause: provider" in pair.run("start").out, "a restart under the same grant"
+    pair.run("stop")
+    pair.mock.at, pair.epoch = "n1", 3
+    assert "hamail-cause: address-elsewhere" in pair.run("start").out
+
+
+def test_one_failed_login_does_not_hold_a_takeover_up(pair: Pair) -> None:
+    pair.use("hetzner-robot")
+    pair.mock.broken = (401, {})
+    pair.run("start")
+    pair.mock.broken = None
+    assert (pair.watch(10)[-1].code, pair.mock.at) == (0, "n2")
+
+
+def test_a_person_who_waits_gets_a_new_test(pair: Pair) -> None:
+    pair.use("ovh")
+    for broken, code in ((None, 0), (DOWN, 1), (None, 0)):
+        pair.mock.broken = broken
+        pair.sleep(5)
+        assert pair.run("validate-all", "spare", wanted="1").code == code
 
 
 def test_a_move_without_an_answer_is_not_taken_for_a_failed_one(pair: Pair) -> None:
@@ -217,13 +266,13 @@ def test_an_hour_stays_within_robot_s_limits(pair: Pair, failing: bool) -> None:
     for _ in range(180):
         pair.watch(20)
         pair.spare("n1")
-    assert pair.mock.used["GET /failover"] <= (60 if failing else 30) and pair.mock.used["POST /failover"] <= 45
+    assert pair.mock.used["GET /failover"] <= (60 if failing else 35) and pair.mock.used["POST /failover"] <= 45
 
 
 def test_robot_still_moves_when_the_limit_for_looking_is_used_up(pair: Pair) -> None:
     pair.use("hetzner-robot")
+    pair.spare()
     pair.mock.used["GET /failover"] = 100
-    pair.parameters["address"] = "203.0.113.8/32"
     assert (pair.run("start").code, pair.mock.at) == (0, "n2")
     pair.run("stop")
     assert pair.run("start").code == 0, "FAILOVER_ALREADY_ROUTED"

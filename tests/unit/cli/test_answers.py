@@ -82,23 +82,27 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Server:
 
 def test_the_template_has_a_key_for_every_option() -> None:
     printed = CliRunner().invoke(cli, ["init", "--print-answers"]).output
-    keys = set(re.findall(r"(?m)^(?:# )?\[?(\w+)(?: =|\.)", printed))
+    keys = set(re.findall(r"(?m)^(?:# )?\[?(\w+)(?: =|\.|\])", printed))
     assert keys >= {*AnswerFile.__struct_fields__, *CONSENTS}
     options = {o.opts[0][2:].replace("-", "_") for c in (setup.init, setup.join) for o in c.params if "--" in o.opts[0]}
     assert options - keys == {"fence", "no_start", "answers", "check", "print_answers", "cancel", "json", "yes"}
 
 
 def test_every_answer_reaches_init(server: Server) -> None:
-    server.text = re.sub(r"(?m)^# (?!no_fencing|database|node |together)(\w+ = )", r"\1", server.text)
+    server.text = re.sub(r"(?m)^# (?!no_fencing|database|node |together)(\w+ = |\[provider)", r"\1", server.text)
+    server.patch.setattr("hamail.trust.read_secret", lambda _: "canary")
+    server.change("10.0.0.100/24", "203.0.113.10/32")
     for key in ("drbd", "prepare_storage", "wait_for_witness", "never_suspended"):
         server.change(f"\n{key} = false", f"\n{key} = true")
     server.change('n2 = "2" }', 'n2 = [2, "web 3"] }')
     refused = json.loads(server.run("init", "--json").output)
     assert refused["reasons"] == ["prepare_storage = true under [nodes.n1]"]
     ((answers, choices),) = server.planned
-    assert (answers.cluster, answers.witness, answers.vips) == ("mail", {"n3": "10.0.0.13"}, ("10.0.0.100/24",))
+    assert (answers.cluster, answers.witness, answers.vips) == ("mail", {"n3": "10.0.0.13"}, ("203.0.113.10/32",))
     assert (answers.drbd, answers.device, answers.meta_device) == (True, "/dev/vg/mail", "/dev/vg/meta")
     assert (answers.interface, answers.watchdog) == ("eth0", "/dev/watchdog")
+    vip = parse_cluster(cluster_toml(answers), "").groups["mail"].resources[-1].parameters
+    assert (vip["provider"], vip["servers"], vip["interface"]) == ("hetzner-cloud", "n1=4711 n2=4712", "eth0")
     (fence,) = answers.fences
     assert (fence.targets["n2"], fence.parameters["ssh"], fence.never_suspended) == (("2", "web 3"), "true", True)
     assert (choices.prepare, choices.shrink, choices.wait, choices.test_to) == (True, False, True, "anna@example.org")
@@ -124,6 +128,8 @@ def test_every_answer_reaches_init(server: Server) -> None:
         ("# first", f'token_file = "{GOOD}"\n#', "hamail1", "must be the full path"),
         ("# first", "shrink = true\n#", "shrink = true", "belongs under the [nodes.NAME]"),
         ("# together", "drbd = true\n#", "drbd = true", "move it above the first [table]"),
+        ("# [provider]", '[provider]\nname = "ovh"\nservers = { n1 = "a" }', "servers = {", "has no entry for n2"),
+        ("[fencing.pdu]", '[nodes.n4]\naddress = "10.0.0.14"\nwitness = true\n[fencing.pdu]', "", "nodes: "),
         ("# no_fencing", "no_fencing", "no_fencing", "contradicts [fencing.pdu]"),
         ('# device = "/dev/vg', 'device = "/dev/vg', "/dev/vg/mail", "only a mail server with drbd = true"),
         ('cluster = "mail"', "cluster = mail", "cluster =", "put the value in quotes"),
