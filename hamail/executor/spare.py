@@ -175,6 +175,8 @@ class SpareChecks:
         processes = self._tools.sets.get(_set_name(group, spec))
         context = self._context(group.name, 0, SPARE).with_mounts(group)
         environment = action_environment(path, spec, context, action, timeout_ms=ACTION_TIMEOUT_MS, interval_ms=0)
+        if self._request is not None and (self._request.wanted or self._request.proposed):
+            environment["OCF_RESKEY_CRM_meta_hamail_wanted"] = "1"
         job = Job(
             path=path,
             arguments=(action,),
