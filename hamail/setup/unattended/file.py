@@ -172,7 +172,8 @@ def _read(root: Section) -> AnswerFile:
 def _provider(section: Section) -> dict[str, str]:
     found = {"provider": section.text("name")}
     found |= {key: section.optional_text(key) or "" for key in KEYS if key != "check_interval_s"}
-    found["check_interval_s"] = str(section.integer("check_interval_s", 0, 10, 86_400) or "")
+    if section.has("check_interval_s"):
+        found["check_interval_s"] = str(section.integer("check_interval_s", 300, 10, 86_400))
     if (file := found["credentials_file"]) and str(Path(file).parent) != SECRETS:
         section.problem("credentials_file", f"must be the path of a file in {SECRETS}")
     section.finish()

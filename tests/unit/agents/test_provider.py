@@ -21,7 +21,7 @@ from hamail.ocf import detached
 from hamail.ocf.agent import Action
 from hamail.ocf.process import find
 from hamail.ocf.provider import account, api, command, hetzner, routing, web
-from tests.lab.provider import EXAMPLES, SERVERS, TOKEN, Provider, certificate, example_credentials
+from tests.lab.provider import EXAMPLES, ROBOT_LIMITS, SERVERS, TOKEN, Provider, certificate, example_credentials
 from tests.unit.agents.support import PATIENCE_S, Answer, call, load, meta, until
 
 pytestmark = pytest.mark.root
@@ -266,7 +266,8 @@ def test_an_hour_stays_within_robot_s_limits(pair: Pair, failing: bool) -> None:
     for _ in range(180):
         pair.watch(20)
         pair.spare("n1")
-    assert pair.mock.used["GET /failover"] <= (60 if failing else 35) and pair.mock.used["POST /failover"] <= 45
+    assert all(pair.mock.used[kind] <= limit for kind, limit in ROBOT_LIMITS.items())
+    assert failing or pair.mock.used["GET /failover"] * 3 <= ROBOT_LIMITS["GET /failover"], "room for three addresses"
 
 
 def test_robot_still_moves_when_the_limit_for_looking_is_used_up(pair: Pair) -> None:
