@@ -22,6 +22,16 @@ def changed_state(app: "App") -> "ClusterState | None":
     return state if state.roster.changed else None
 
 
+def cut_off(app: "App") -> bool:
+    """hamaild runs, but is not with a majority. This machine may have been replaced without knowing it."""
+    from hamail.control.client import ControlClient, ControlError
+
+    try:
+        return not ControlClient(app.socket, ASK_TIMEOUT_MS).status().quorum
+    except ControlError:
+        return False
+
+
 def update(app: "App", cluster_file: Path, folder: Path) -> None:
     """On the node with the authority, as root. Raises OSError, PkiError, ControlError."""
     from hamail.config import ConfigError, load_cluster

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from hamail.control.api import Done
     from hamail.model.order_requests import NodeRequest
     from hamail.model.roster import NodesPreview
-    from hamail.model.status import NodeView, Status
+    from hamail.model.status import NodeView
 
 POLL_S = 0.5
 LINK_S = 15.0  # for a renumbered node to be heard again
@@ -316,13 +316,23 @@ def _afterwards(app: App, order: "NodeRequest", index: int) -> list[str]:
 
 
 def _wait_for_link(app: App, name: str, index: int) -> None:
-    def arrived(status: "Status") -> bool:
-        return any(view.name == name and view.alive and view.applied >= index for view in status.nodes)
-
+    """A link of the old address goes on until a new one works, so being heard proves nothing."""
     deadline_s = time.monotonic() + LINK_S
-    while not arrived(app.client.status()):
-        if time.monotonic() > deadline_s or not any(n.name == name and n.alive for n in app.client.status().nodes):
-            app.say(f"{name} has not confirmed it yet. Keep its old address until hamailctl status shows it.", "yellow")
+    while True:
+        heard = {view.name: view.applied for view in app.client.status().nodes if view.alive}
+        if name not in heard:
+            app.say(f"{name} cannot be heard. When it is back, check its links with hamailctl doctor.", "yellow")
             return
+        if min(heard.values()) >= index and _links_are_new(app, set(heard)):
+            app.say(f"{name} is connected with its new settings. An old address can be removed now.")
+            return
+        if time.monotonic() > deadline_s:
+            error = f"{name} was renumbered, but not all of its links work with the new settings"
+            app.end(Exit.FAILED, error, hint="Keep its old address, and see: hamailctl doctor")
         time.sleep(POLL_S)
-    app.say(f"{name} has the new settings. Check its links with hamailctl doctor before you remove an old address.")
+
+
+def _links_are_new(app: App, heard: set[str]) -> bool:
+    reports = app.client.reports().reports
+    links = [link for report in reports.values() for peer, link in report.links.items() if peer in heard]
+    return heard <= reports.keys() and all(link.rtt_us is not None and not link.outdated for link in links)

@@ -72,6 +72,11 @@ def renew(app: App, force: bool, token: str | None, quiet: bool) -> None:
 
     hamaild uses the new ones without dropping a connection or a lease.
     """
+    from hamail.cli.authority_sync import cut_off
+
+    if quiet and not (force or token or app.json) and cut_off(app):  # a replaced machine must not certify itself
+        app.say("Nothing was renewed, because this node is not with a majority. To do it anyway: hamailctl pki renew")
+        return
     _renew(app, force, quiet, token)
 
 

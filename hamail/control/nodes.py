@@ -1,8 +1,10 @@
 """What a change of the nodes would do, and why it cannot be made: for its preview, and again for the order."""
 
 import asyncio
+import ipaddress
+import re
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from hamail.config import ConfigError, diff, parse_cluster
@@ -13,12 +15,13 @@ from hamail.control.views import known_node
 from hamail.core.engine import editions
 from hamail.core.state.apply import apply
 from hamail.core.state.authorization import operator_refusal
-from hamail.core.state.changes_roster import NODES_MIN, UNSETTLED
+from hamail.core.state.changes_roster import NODES_MIN, UNSETTLED, too_few
 from hamail.model.commands import ChangeNodes
+from hamail.model.ids import NAME_PATTERN
 from hamail.model.order_requests import NodeRequest
 from hamail.model.reason import Reason, Text, reason
 from hamail.model.roster import NodesPreview
-from hamail.model.spec import ClusterSpec
+from hamail.model.spec import ClusterSpec, ResourceSpec
 from hamail.model.state import ClusterState
 from hamail.model.status import Status
 from hamail.wording import say
@@ -43,6 +46,8 @@ class Plan(Struct, frozen=True, kw_only=True):
 
 def check_form(body: NodeRequest) -> None:
     """Raises ApiError."""
+    if not re.fullmatch(NAME_PATTERN, body.node):
+        raise errors.bad_request(f"node: '{body.node[:80]}' is not a name: up to 32 of a-z, 0-9 and - between them")
     plain = NodeRequest(what=body.what, node=body.node)
     for name in SETTINGS:
         if getattr(body, name) != getattr(plain, name) and (body.source or name not in TAKES[body.what]):
@@ -72,10 +77,14 @@ async def plan(backend: Backend, body: NodeRequest) -> Plan:
         return Plan(command=command, refusals=(held,) if held else outcome.reasons)
     refusals: tuple[Text, ...] = tuple(_refusals(state, after.spec, status, body))
     unknown: tuple[str, ...] = ()
-    if not refusals and body.what != "remove":  # a node that is in trouble must not prevent its own removal
-        refusals, unknown = await backend.check_config_elsewhere(source)
+    if not refusals and (body.what != "remove" or body.source):
+        problems, unknown = await backend.check_config_elsewhere(source)
+        # A node that is in trouble must not prevent its own removal.
+        refusals = tuple(p for p in problems if body.what != "remove" or not p.startswith(f"{body.node}: "))
+    less_safe = (effect for effect in backend.config_effects(spec)[1] if effect.values.get("less_safe"))
+    warnings = (*less_safe, *_warnings(state, spec, status, body))
     notes = (*_notes(after.spec, status, body), *(unknown if body.what == "renumber" else ()))
-    return Plan(command=command, refusals=refusals, warnings=tuple(_warnings(state, spec, status, body)), notes=notes)
+    return Plan(command=command, refusals=refusals, warnings=warnings, notes=notes)
 
 
 async def preview(backend: Backend, body: NodeRequest) -> NodesPreview:
@@ -90,7 +99,7 @@ async def preview(backend: Backend, body: NodeRequest) -> NodesPreview:
         source=found.command.source if found.command else "",
         changes=tuple(diff(state.spec, found.command.spec)) if found.command else (),
         refusals=tuple(map(say, found.refusals)),
-        warnings=tuple(map(say, found.warnings)),
+        warnings=tuple(say(warning).removeprefix("! ") for warning in found.warnings),
         notes=tuple(map(say, found.notes)),
         early=codes == [UNSETTLED],
         unproven=codes == [UNPROVEN],
@@ -116,7 +125,7 @@ def _out_of_place(state: ClusterState, body: NodeRequest) -> Reason | None:
     if (body.node in state.spec.nodes) == (body.what == "add"):
         return reason("refused.node_exists" if body.what == "add" else "refused.unknown_node", node=body.node)
     if body.what == "remove" and len(state.spec.nodes) <= NODES_MIN:
-        return reason("refused.too_few_nodes", node=body.node)
+        return too_few(state.spec, body.node)
     return None
 
 
@@ -127,10 +136,14 @@ def _afterwards(state: ClusterState, body: NodeRequest) -> tuple[str, ClusterSpe
 
 
 def _refusals(state: ClusterState, after: ClusterSpec, status: Status, body: NodeRequest) -> list[Reason]:
-    """What the log cannot know: who is heard."""
+    """Besides those of the log, which cannot know who is heard."""
     name, heard = body.node, {node.name for node in status.nodes if node.alive}
     if body.what == "renumber" and after.nodes == state.spec.nodes:
         return [reason("nodes.same_addresses", node=name)]
+    if _resources(after) != _resources(state.spec):
+        return [reason("nodes.resources_too")]
+    if len(_versions(after)) > len(_versions(state.spec)):
+        return [reason("nodes.other_family", node=name)]
     if body.what == "replace" and name in heard:
         return [reason("nodes.still_heard", node=name)]
     if len(able := tuple(node for node in after.voters() if node in heard)) < after.majority():
@@ -141,6 +154,16 @@ def _refusals(state: ClusterState, after: ClusterSpec, status: Status, body: Nod
     if body.what == "replace" and not (fenced or shut_down or body.typed):
         return [reason(UNPROVEN, node=name)]
     return []
+
+
+def _resources(spec: ClusterSpec) -> dict[tuple[str, str], tuple[ResourceSpec, bool]]:
+    """Without the settings of their replication, which name nodes."""
+    each = ((group.name, resource) for group in spec.groups.values() for resource in group.resources)
+    return {(group, r.name): (replace(r, replicated=UNSET), r.replication is None) for group, r in each}
+
+
+def _versions(spec: ClusterSpec) -> set[int]:
+    return {ipaddress.ip_address(node.address).version for node in spec.nodes.values()}
 
 
 def _warnings(state: ClusterState, after: ClusterSpec, status: Status, body: NodeRequest) -> list[Reason]:
@@ -157,6 +180,10 @@ def _warnings(state: ClusterState, after: ClusterSpec, status: Status, body: Nod
         for resource in state.spec.groups[group.name].resources:
             if moves and resource.replication is not None:
                 found.append(reason("nodes.replication_addresses", node=name, group=group.name, resource=resource.name))
+    for node in status.nodes if body.what == "remove" else ():
+        missed = tuple(n for n in sorted(after.nodes) if state.roster.changed.get(n, 0) > node.applied)
+        if missed and not node.alive and node.name in after.nodes:
+            found.append(reason("nodes.left_behind", node=node.name, nodes=missed))
     return found
 
 

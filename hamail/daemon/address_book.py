@@ -7,12 +7,14 @@ wins: that is the way back for a node that can no longer reach the others.
 import asyncio
 from collections.abc import Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 import structlog
 from msgspec import Struct
 from msgspec.structs import replace
 
+from hamail.config import ConfigError, load_cluster
 from hamail.core.engine.engine import Engine
 from hamail.disk import RealDisk, write_whole
 from hamail.model.ids import LogIndex, NodeName
@@ -20,6 +22,9 @@ from hamail.model.spec import ClusterSpec, NodeSpec
 from hamail.model.state import ClusterState
 from hamail.tasks import Supervisor
 from hamail.transport.transport import Transport
+
+if TYPE_CHECKING:
+    from hamail.config.node import NodeConfig
 
 FILE = "nodes.json"
 FAREWELL_S = 2.0  # a removed node stays connected for so long, to learn of its removal
@@ -30,7 +35,7 @@ log = structlog.get_logger("hamail")
 
 class Book(Struct, frozen=True, kw_only=True):
     nodes: dict[NodeName, NodeSpec]
-    configured: dict[NodeName, NodeSpec]  # what cluster.toml said
+    configured: dict[NodeName, NodeSpec]  # what cluster.toml said at the start, or when the log last moved the node
     index: LogIndex = 0  # of the last change of the nodes that is in it
     retired: dict[NodeName, int] = {}  # see `Roster`
 
@@ -66,6 +71,19 @@ def followed(book: Book, state: ClusterState, *, caught_up: bool) -> Book:
     return replace(book, nodes=known, index=max(roster.changed.values()), retired=retired)
 
 
+def overruling(book: Book, before: Book, in_file: Mapping[NodeName, NodeSpec]) -> Book:
+    """What the file says of a node when the log moves it is outdated, even if it was written after hamaild's start."""
+    moved = (name for name in in_file if _place(book.nodes.get(name)) != _place(before.nodes.get(name)))
+    return replace(book, configured=book.configured | {name: in_file[name] for name in moved})
+
+
+def _in_file(path: Path) -> Mapping[NodeName, NodeSpec]:
+    try:
+        return load_cluster(path)[0].nodes
+    except ConfigError:
+        return {}  # hamaild would not start with it
+
+
 def _place(node: NodeSpec | None) -> tuple[str, int, str | None] | None:
     return None if node is None else (node.address, node.port, node.second)
 
@@ -73,14 +91,13 @@ def _place(node: NodeSpec | None) -> tuple[str, int, str | None] | None:
 class AddressBook:
     """Keeps the transport and the file in step with the log."""
 
-    def __init__(
-        self, book: Book, folder: Path, engine: Engine, transport: Transport, bind_address: str | None
-    ) -> None:
+    def __init__(self, book: Book, node: "NodeConfig", engine: Engine, transport: Transport) -> None:
         self._book = self._saved = book
-        self._path = folder / FILE
+        self._path = node.state_dir / FILE
+        self._cluster_file = node.cluster_file
         self._engine = engine
         self._transport = transport
-        self._bind_address = bind_address
+        self._bind_address = node.bind_address
         self._looked: object = None
         self._leaving: dict[NodeName, NodeSpec] = {}
         self._revoked: Mapping[NodeName, int] = {}
@@ -115,6 +132,10 @@ class AddressBook:
             self._leaving = {name: node for name, node in self._leaving.items() if name not in self._book.nodes}
             self._connect()
             self._changed.set()
+        for name in engine.state.roster.changed if engine.caught_up else ():
+            used, logged = _place(self._book.nodes.get(name)), _place(engine.state.spec.nodes.get(name))
+            if used != logged:
+                log.warning("an edit of cluster.toml overrules a node's address", node=name, used=used, cluster=logged)
 
     def _connect(self) -> None:
         me, nodes = self._engine.me, self._leaving | self._book.nodes
@@ -154,9 +175,10 @@ class AddressBook:
         return self._engine.caught_up and self._book != self._saved
 
     async def _save(self) -> None:
-        book = self._book
         if not self._unsaved:
             return
+        in_file = await asyncio.to_thread(_in_file, self._cluster_file)
+        book = self._book = overruling(self._book, self._saved, in_file)
         try:
             await asyncio.to_thread(write_whole, RealDisk(), self._path, msgspec.json.encode(book))
             self._saved = book

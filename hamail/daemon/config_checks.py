@@ -91,7 +91,8 @@ class ConfigChecks:
         )
         moved = sorted(n for n in heard & before.keys() & spec.nodes.keys() if spec.nodes[n] != before[n])
         own = spec.nodes.get(engine.me)
-        found = (new_addresses.problems(engine.me, before[n], spec.nodes[n], own) for n in moved if own is not None)
+        others = [before[n] for n in sorted(heard & before.keys()) if n != engine.me]
+        found = (new_addresses.problems(before[n], spec.nodes[n], own, others) for n in moved if own is not None)
         return tuple(why for each in found for why in each)
 
     async def elsewhere(self, source: str) -> tuple[tuple[str, ...], tuple[str, ...]]:

@@ -98,7 +98,7 @@ class Daemon:
         self._status_at_tick = 0
         self.shell = Shell(self.engine, revoked_epochs, self._alive, self._in_thread)
         self.transport = self._transport(node, spec)
-        self.book = address_book.AddressBook(book, node.state_dir, self.engine, self.transport, node.bind_address)
+        self.book = address_book.AddressBook(book, node, self.engine, self.transport)
         self.shell.on_news = self.book.follow
         self.certificates = CertificateWatch(self.transport, Certificates.of(node.certificates))
         self.revocations = self._revocations(node, spec)
@@ -114,6 +114,7 @@ class Daemon:
         if not spec.nodes[node.node].witness:
             self.shell.executor = self.link
         self.reports = Reports(self.engine, self.transport.send, self.link.send if self.shell.executor else None)
+        self.reports.links = self.transport.links
         self.shell.diagnostics = self.reports
         agents = () if spec.nodes[node.node].witness else node.agent_dirs
         policy = Policy(**msgspec.structs.asdict(node.allow))

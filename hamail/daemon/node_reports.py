@@ -22,6 +22,7 @@ from hamail.model.messages import AnyMessage, Diagnostic, Ping, Pong, ReportAnsw
 from hamail.model.node_report import LinkFacts, NodeReport
 from hamail.model.spare import SpareChecked
 from hamail.tasks import Supervisor
+from hamail.transport.links import LinkStatus
 
 GATHER_TIMEOUT_S = 9.0  # above the executor's own limit
 COLLECT_TIMEOUT_S = 12.0
@@ -53,6 +54,7 @@ class Reports:
         self._tested = asyncio.Event()
         self._test_from = 0  # an answer to a request above this number is fresh
         self.trials = Trials(engine, ask)
+        self.links: Callable[[], dict[NodeName, LinkStatus]] = dict
         self._report: asyncio.Task[NodeReport] | None = None
         self._askers: dict[NodeName, int] = {}
         self._tasks = Supervisor()
@@ -188,7 +190,9 @@ class Reports:
                 break
             best = min(best, one) if best else one
         silent_ms = self._engine.facts().node(peer).silent_ms
-        return LinkFacts(silent_ms=silent_ms, rtt_us=best[0] if best else None, offset_us=best[1] if best else None)
+        rtt_us, offset_us = best or (None, None)
+        outdated = (link := self.links().get(peer)) is not None and link.outdated
+        return LinkFacts(silent_ms=silent_ms, rtt_us=rtt_us, offset_us=offset_us, outdated=outdated)
 
     async def _ping(self, peer: NodeName) -> tuple[int, int] | None:
         """Round-trip time and clock offset in microseconds."""

@@ -36,7 +36,12 @@ def reach(f: Findings) -> Opinions:
             since = f"for {seconds:.1f} s" if seconds else "at all"
             remedy = NO_WAY.format(port=spec.port, to=node, address=spec.address, of=name)
             yield fail(f"{name} to {node}", f"{node} has not heard {name} {since}", remedy)
-        if not deaf:
+        outdated = [n for n in others if n not in deaf and report.links[n].outdated]
+        for name in outdated:
+            spec = f.spec.nodes[name]
+            remedy = NO_WAY.format(port=spec.port, to=name, address=spec.address, of=node)
+            yield fail(f"{node} to {name}", "only the old address works; keep it for now", remedy)
+        if not deaf and not outdated:
             yield ok(node, f"hears {' and '.join(others)}")
 
 

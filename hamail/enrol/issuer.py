@@ -150,8 +150,12 @@ class Issuer:
             node=node,
             witness=spec.nodes[node].witness,
             configuration=source,
-            rejoining=node in self._keep.state.joined,
+            rejoining=self._existed(node),
         )
+
+    def _existed(self, node: NodeName) -> bool:
+        """An authority from an old backup has not seen it join, but is told of its replacement."""
+        return node in self._keep.state.joined or node in self._keep.state.revoked
 
     def _mail_folders(self, token: OpenToken) -> MailFolders:
         path = self._cluster_file.with_name(MAIL_FOLDERS_FILE)
@@ -185,7 +189,7 @@ class Issuer:
             certificate=public_pem(certificate).decode(),
             authorities=self._keep.bundle(),
             configuration=source,
-            rejoining=request.node in self._keep.state.joined,
+            rejoining=self._existed(request.node),
             secrets=secrets,
         )
 

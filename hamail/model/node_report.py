@@ -13,6 +13,7 @@ class LinkFacts(Struct, frozen=True, kw_only=True):
     silent_ms: int  # since the last heartbeat from there
     rtt_us: int | None = None  # the quickest of a few; None: no answer
     offset_us: int | None = None  # its wall clock less ours; the true value is at most rtt / 2 away
+    outdated: bool = False  # one of the two was renumbered, and only a connection of the old address works
 
 
 class NodeReport(Struct, frozen=True, kw_only=True):

@@ -156,13 +156,18 @@ def renumber_active_server(lab: Lab) -> None:
     new = old.rpartition(".")[0] + ".24"
     assert f"n4: the machine does not have the address {new}" in refusal(lab, "n2", f"node renumber n4 --address {new}")
     n4.run(f"echo 1 >/proc/sys/net/ipv4/conf/eth0/promote_secondaries; ip address add {new}/24 dev eth0")
-    order(lab, "n2", f"renumber n4 --address {new} --port 7500")
-    until(lambda: old not in n4.run("ss -Htn state established; ss -Htln").stdout, "n4 has left its old address")
+    assert "all IPv4 or all IPv6" in refusal(lab, "n2", "node renumber n4 --address fd00::4")
+    order(lab, "n4", f"renumber n4 --address {new} --port 7500")  # not on n2, whose file keeps the old address
+    assert old not in n4.run("ss -Htn state established; ss -Htln").stdout
     assert f"{new}:7500" in n4.run("ss -Htln").stdout
     n4.run(f"ip address del {old}/24 dev eth0")
     assert "n4" not in lab.nodes["n3"].run("cat /etc/hamail/cluster.toml").stdout
     lab.nodes["n3"].run("systemctl restart hamaild")
     until(lambda: voters(lab, "n3") == ["n2", "n3", "n4"], "n3 finds the others without its file")
+    assert old in lab.nodes["n2"].run("cat /etc/hamail/cluster.toml").stdout
+    lab.nodes["n2"].run("systemctl restart hamaild")
+    until(lambda: f"{new}:7500" in lab.nodes["n2"].run("ss -Htn state established").stdout, "n2 calls the new address")
+    until(lambda: voters(lab, "n4") == voters(lab, "n2") == ["n2", "n3", "n4"], "n2 is back")
 
 
 def replace_witness(lab: Lab) -> None:

@@ -13,7 +13,7 @@ from hamail.core.state.transaction import Rejected, Transaction
 from hamail.model import commands as c
 from hamail.model.copies import Copy
 from hamail.model.ids import NodeName
-from hamail.model.reason import reason
+from hamail.model.reason import Reason, reason
 from hamail.model.spec import ClusterSpec, NodeSpec
 from hamail.model.state import ClusterState, Phase
 
@@ -26,6 +26,12 @@ def unsettled(view: ClusterState | Transaction) -> tuple[NodeName, ...]:
     groups = (view.group(name) for name in view.spec.groups)
     owners = {g.owner for g in groups if g.owner is not None and g.epoch < view.roster.since}
     return tuple(sorted(owners - set(view.roster.seen)))
+
+
+def too_few(spec: ClusterSpec, name: NodeName) -> Reason:
+    if spec.joining:
+        return reason("refused.replacement_open", node=spec.joining[0])
+    return reason("refused.too_few_nodes", node=name)
 
 
 def change_nodes(d: Transaction, command: c.ChangeNodes) -> None:
@@ -87,7 +93,7 @@ def _check_order(d: Transaction, command: c.ChangeNodes) -> None:
     if _others(spec, name) != _others(d.spec, name) or (new is None) != (what == "remove"):
         raise Rejected(reason("refused.other_nodes_too", what=what, node=name))
     if len(spec.nodes) < NODES_MIN:
-        raise Rejected(reason("refused.too_few_nodes", node=name))
+        raise Rejected(too_few(d.spec, name))
     if old is not None and new is not None and old.witness != new.witness:
         raise Rejected(reason("refused.role_changes", node=name))
     if what == "renumber":
@@ -99,7 +105,8 @@ def _check_order(d: Transaction, command: c.ChangeNodes) -> None:
     if d.maintenance.on:
         raise Rejected(reason("refused.nodes_in_maintenance"))
     if waiting := [other for other in d.spec.joining if other != name]:
-        raise Rejected(reason("refused.one_change_at_a_time", node=waiting[0]))
+        code = "refused.one_change_at_a_time" if len(d.spec.nodes) > NODES_MIN else "refused.replacement_open"
+        raise Rejected(reason(code, node=waiting[0]))
 
 
 def _others(spec: ClusterSpec, name: NodeName) -> dict[NodeName, NodeSpec]:
@@ -108,7 +115,13 @@ def _others(spec: ClusterSpec, name: NodeName) -> dict[NodeName, NodeSpec]:
 
 def _check_idle(d: Transaction, name: NodeName) -> None:
     """The log is about to forget this machine, so nothing may run there or be expected of it."""
+    if d.node(name).maintenance is not None:
+        remedy = reason("remedy.end_node_maintenance", node=name)
+        raise Rejected(reason("refused.in_maintenance_here", what=name, node=name, remedy=remedy))
     for group, g in d.groups():
+        if g.maintenance is not None and name in d.spec.groups[group].nodes:
+            remedy = reason("remedy.end_group_maintenance", group=group)
+            raise Rejected(reason("refused.in_maintenance_here", what=group, node=name, remedy=remedy))
         if g.owner == name:
             remedy = reason("remedy.move_group_away" if g.phase is Phase.ACTIVE else "remedy.see_why", group=group)
             raise Rejected(reason("refused.node_has_group", node=name, group=group, phase=g.phase, remedy=remedy))

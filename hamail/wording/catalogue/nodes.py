@@ -26,6 +26,11 @@ WORDING = {
         "{node} has not finished joining, and nodes change one at a time; wait for it, or cancel that with "
         "hamailctl node remove {node}"
     ),
+    "refused.replacement_open": (
+        "{node} is being replaced, and a cluster of three needs it; let a machine join as {node} first "
+        "(hamailctl node replace {node} --address IP chooses another one)"
+    ),
+    "refused.in_maintenance_here": "{what} is in maintenance, so services may have been started on {node} by hand",
     "refused.node_has_group": "{node} has the group {group} ({phase})",
     "remedy.move_group_away": "move it first: hamailctl switchover {group}",
     "remedy.see_why": "hamailctl why {group} says what it is waiting for",
@@ -57,6 +62,12 @@ WORDING = {
     "nodes.replication_addresses": (
         "{resource} of {group} replicates to the old address of {node}, and hamail does not change its settings; "
         "correct them yourself"
+    ),
+    "nodes.resources_too": "the file also changes resources; do that in a step of its own: hamailctl config apply",
+    "nodes.other_family": "{node} could not reach the others: their addresses must be all IPv4 or all IPv6",
+    "nodes.left_behind": (
+        "{node} is down and may not know where to find {nodes:series}, so it could not make up a majority; "
+        "switch it on first"
     ),
     "nodes.no_standby_after": "no other node could take over {group} afterwards",
     "nodes.even": "{count} voters survive no more failures than {fewer}; an odd number is better in the long run",

@@ -8,7 +8,7 @@ from hamail.core.state.apply import apply, empty_state
 from hamail.core.state.authorization import refusal
 from hamail.model import commands as c
 from hamail.model.spec import Replication, Requirement
-from hamail.model.state import ClusterState, Evidence, Incarnation
+from hamail.model.state import ClusterState, Evidence, Incarnation, Term
 from hamail.wording import say
 from simulator.roster import only
 from simulator.spec import cluster, replicated
@@ -53,6 +53,21 @@ def test_an_order_changes_the_node_that_it_names_and_no_other() -> None:
     for setting, code in (("witness", "refused.role_changes"), ("virtual", "refused.more_than_addresses")):
         nodes = {**state.spec.nodes, "n2": replace(state.spec.nodes["n2"], **{setting: True})}
         assert refused(state, change(state, "renumber", "n2", spec=replace(state.spec, nodes=nodes))) == code
+
+
+def test_an_open_replacement_among_three_names_its_way_out() -> None:
+    state = running("n1", "n2", "n3")
+    state = run(state, change(state, "replace", "n3"))
+    for order in (change(state, "add", "n5"), change(state, "remove", "n3")):
+        assert refused(state, order) == "refused.replacement_open"
+    assert run(state, change(state, "replace", "n3")).spec.joining == ("n3",)
+
+
+def test_a_node_is_not_forgotten_while_a_person_may_run_its_group() -> None:
+    state = running(*ALL.nodes)
+    state = replace(state, groups={"mail": replace(state.group("mail"), maintenance=Term(since=1, since_ms=0))})
+    assert refused(state, change(state, "remove", "n2")) == "refused.in_maintenance_here"
+    assert "n5" not in run(state, change(state, "remove", "n5")).spec.nodes
 
 
 def test_a_configuration_that_is_applied_meanwhile_gives_no_vote() -> None:

@@ -1,5 +1,6 @@
 """Which addresses hamaild uses when the log, its own list and cluster.toml disagree."""
 
+import socket
 from pathlib import Path
 
 import msgspec
@@ -46,6 +47,15 @@ def test_an_outdated_file_is_ignored_and_an_edited_entry_wins(tmp_path: Path) ->
     assert followed(edited, log, caught_up=True).nodes == nodes(n1=1, n2=52, n4=4)
 
 
+def test_a_file_that_was_rewritten_before_the_last_change_is_no_edit(tmp_path: Path) -> None:
+    rewritten = nodes(n1=1, n2=2, n3=3, n4=4)
+    added = followed(FRESH, state(rewritten, n4=7), caught_up=True)
+    log = state(nodes(n1=1, n2=2, n3=3, n4=44), n4=9)
+    book = address_book.overruling(followed(added, log, caught_up=True), added, rewritten)
+    (tmp_path / address_book.FILE).write_bytes(msgspec.json.encode(book))
+    assert address_book.load(tmp_path, rewritten).nodes == log.spec.nodes
+
+
 def test_a_damaged_list_does_not_prevent_a_start(tmp_path: Path) -> None:
     (tmp_path / address_book.FILE).write_text("{")
     assert address_book.load(tmp_path, FILE) == FRESH
@@ -53,7 +63,20 @@ def test_a_damaged_list_does_not_prevent_a_start(tmp_path: Path) -> None:
 
 def test_a_node_is_renumbered_only_to_an_address_that_it_has() -> None:
     old = NodeSpec(name="n1", address="127.0.0.1", port=reserve_port())
-    (why,) = new_addresses.problems("n1", old, replace(old, address="192.0.2.1"), old)
+    (why,) = new_addresses.problems(old, replace(old, address="192.0.2.1"), old)
     assert "does not have the address 192.0.2.1" in why
-    for me in ("n1", "n2"):
-        assert not new_addresses.problems(me, old, replace(old, address="127.0.0.2"), old)
+    for own in (old, replace(old, name="n2")):
+        assert not new_addresses.problems(old, replace(old, address="127.0.0.2"), own)
+
+
+def test_a_renumbered_node_must_reach_the_others_from_its_new_address() -> None:
+    old = NodeSpec(name="n1", address="127.0.0.1", port=reserve_port())
+    new = replace(old, address="127.0.0.2")
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        peer = NodeSpec(name="n2", address="127.0.0.1", port=server.getsockname()[1])
+        assert not new_addresses.problems(old, new, new, [peer])
+        connection, (source, _) = server.accept()
+        connection.close()
+    assert source == new.address
+    (why,) = new_addresses.problems(old, new, new, [peer])
+    assert "from 127.0.0.2 (Connection refused)" in why

@@ -121,6 +121,7 @@ class World:
         config = SimpleNamespace(
             node=name,
             state_dir=directory,
+            cluster_file=directory / "cluster.toml",
             certificates=self.root / "pki" / name,
             executor_socket=directory / "executor.sock",
             control_socket=directory / "control.sock",
