@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from hamail.model.machine import MachineFacts
 from hamail.model.messages import Heartbeat
-from hamail.model.node_report import NodeReport
+from hamail.model.node_report import LinkFacts, NodeReport
 from hamail.model.spec import ClusterSpec, FenceDeviceSpec, GroupSpec, ResourceSpec
 
 # The structs that it gets from this version and that have gained fields. These lists never change.
@@ -15,6 +15,7 @@ FIELDS: dict[type[Struct], str] = {
     "watchdog_armed resources",
     MachineFacts: "certificates dkim dovecot files files_left_out fstab groups hostname networks postfix problems "
     "rivals storage units users virtual",
+    LinkFacts: "offset_us rtt_us silent_ms",
     NodeReport: "at_ms fence_ready links machine machine_problem version watchdog",
     ClusterSpec: "contacts detection_ms fencing groups name nodes objectives quarantine quarantine_for_ms "
     "watchdog_timeout_s",
