@@ -335,4 +335,4 @@ def _wait_for_link(app: App, name: str, index: int) -> None:
 def _links_are_new(app: App, heard: set[str]) -> bool:
     reports = app.client.reports().reports
     links = [link for report in reports.values() for peer, link in report.links.items() if peer in heard]
-    return heard <= reports.keys() and all(link.rtt_us is not None and not link.outdated for link in links)
+    return heard <= reports.keys() and all(link.rtt_us is not None and link.outdated is not True for link in links)

@@ -64,10 +64,10 @@ def _with_plugs(source: str, spec: ClusterSpec, order: NodeRequest) -> str:
         value = plugs[0] if len(plugs) == 1 else list(plugs)
         source = text_edit.put(source, ("fencing", device, "targets", order.node), value)
     # A server is off only when all of its power supplies are.
-    for device in (spec.fencing[name] for name in order.plugs if spec.fencing[name].together):
+    for given in (spec.fencing[name] for name in order.plugs if spec.fencing[name].together):
         for other in spec.fencing.values():
-            if other.together == device.together and other.name not in order.plugs and order.node not in other.targets:
-                raise _problem("--plug", f"{device.name} cuts only together with {other.name}: give that plug too")
+            if other.together == given.together and other.name not in order.plugs and order.node not in other.targets:
+                raise _problem("--plug", f"{given.name} cuts only together with {other.name}: give that plug too")
     return source
 
 

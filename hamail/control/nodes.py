@@ -83,7 +83,7 @@ async def plan(backend: Backend, body: NodeRequest) -> Plan:
         refusals = tuple(p for p in problems if body.what != "remove" or not p.startswith(f"{body.node}: "))
     less_safe = (effect for effect in backend.config_effects(spec)[1] if effect.values.get("less_safe"))
     warnings = (*less_safe, *_warnings(state, spec, status, body))
-    notes = (*_notes(after.spec, status, body), *(unknown if body.what == "renumber" else ()))
+    notes: tuple[Text, ...] = (*_notes(after.spec, status, body), *(unknown if body.what == "renumber" else ()))
     return Plan(command=command, refusals=refusals, warnings=warnings, notes=notes)
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 import structlog
+from msgspec import UNSET
 
 from hamail import __version__
 from hamail.core.engine.engine import Engine
@@ -192,7 +193,7 @@ class Reports:
         silent_ms = self._engine.facts().node(peer).silent_ms
         rtt_us, offset_us = best or (None, None)
         outdated = (link := self.links().get(peer)) is not None and link.outdated
-        return LinkFacts(silent_ms=silent_ms, rtt_us=rtt_us, offset_us=offset_us, outdated=outdated)
+        return LinkFacts(silent_ms=silent_ms, rtt_us=rtt_us, offset_us=offset_us, outdated=outdated or UNSET)
 
     async def _ping(self, peer: NodeName) -> tuple[int, int] | None:
         """Round-trip time and clock offset in microseconds."""

@@ -36,7 +36,7 @@ def reach(f: Findings) -> Opinions:
             since = f"for {seconds:.1f} s" if seconds else "at all"
             remedy = NO_WAY.format(port=spec.port, to=node, address=spec.address, of=name)
             yield fail(f"{name} to {node}", f"{node} has not heard {name} {since}", remedy)
-        outdated = [n for n in others if n not in deaf and report.links[n].outdated]
+        outdated = [n for n in others if n not in deaf and report.links[n].outdated is True]
         for name in outdated:
             spec = f.spec.nodes[name]
             remedy = NO_WAY.format(port=spec.port, to=name, address=spec.address, of=node)

@@ -1,6 +1,6 @@
 """What one node tells of itself and its links when `hamailctl doctor` asks; never older than a few seconds."""
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from hamail.model.actions import WatchdogStatus
 from hamail.model.ids import DeviceName, GroupName, NodeName
@@ -13,7 +13,8 @@ class LinkFacts(Struct, frozen=True, kw_only=True):
     silent_ms: int  # since the last heartbeat from there
     rtt_us: int | None = None  # the quickest of a few; None: no answer
     offset_us: int | None = None  # its wall clock less ours; the true value is at most rtt / 2 away
-    outdated: bool = False  # one of the two was renumbered, and only a connection of the old address works
+    # After a renumbering only a connection of the old address works. UNSET is not sent: hamail 0.1.0 refuses the field.
+    outdated: bool | UnsetType = UNSET
 
 
 class NodeReport(Struct, frozen=True, kw_only=True):

@@ -1,0 +1,88 @@
+"""What is refused or needs --force before a change of the nodes reaches the log."""
+
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from hamail.config import parse_cluster
+from hamail.config.node_edits import edited
+from hamail.control import nodes
+from hamail.control.errors import ApiError
+from hamail.core.orders import config_effects
+from hamail.core.state.apply import apply, empty_state
+from hamail.model.commands import ApplyConfig
+from hamail.model.edition import EDITION
+from hamail.model.order_requests import NodeRequest
+from hamail.model.roster import Roster
+
+SOURCE = """
+[cluster]
+name = "mail"
+[nodes]
+n1.address = "10.0.0.11"
+n2.address = "10.0.0.12"
+n3 = { address = "10.0.0.13", witness = true }
+n4 = { address = "10.0.0.14", witness = true }
+[fencing.pdu]
+agent = "fence_apc"
+targets = { n1 = "1", n2 = ["2", "6"] }
+[groups.mail]
+nodes = ["n1", "n2"]
+[groups.mail.resources.postfix]
+agent = "hamail:postfix"
+"""
+SPEC = parse_cluster(SOURCE, "the test")
+
+
+async def codes(order: NodeRequest, **down: int) -> tuple[list[str], list[str]]:
+    """Of the refusals and the warnings. n4 was added by entry 5; `down`: node -> the last entry that it has applied."""
+    first = ApplyConfig(at_ms=0, spec=SPEC, source=SOURCE, expected_revision=0)
+    state = replace(apply(empty_state(edition=EDITION), 9, first)[0], roster=Roster(changed={"n4": 5}))
+    views = [SimpleNamespace(name=n, alive=n not in down, applied=down.get(n, 9)) for n in SPEC.nodes]
+
+    async def elsewhere(_source: str) -> tuple[tuple[()], tuple[()]]:
+        return (), ()
+
+    backend = SimpleNamespace(
+        state=lambda: state,
+        status=lambda: SimpleNamespace(node="n1", nodes=views, groups=()),
+        now_ms=lambda: 0,
+        check_config_elsewhere=elsewhere,
+        config_effects=lambda spec: ((), config_effects.effects(state, spec)),
+    )
+    found = await nodes.plan(backend, order)
+    return [why.code for why in found.refusals], [why.code for why in found.warnings]
+
+
+async def test_a_power_supply_is_not_forgotten_silently() -> None:
+    order = NodeRequest(what="replace", node="n2", typed="n2")
+    assert await codes(order, n2=9) == ([], [])
+    assert await codes(replace(order, plugs={"pdu": ("2",)}), n2=9) == ([], ["effect.fewer_plugs"])
+
+
+async def test_a_file_cannot_change_resources_on_the_side() -> None:
+    order = NodeRequest(what="remove", node="n3")
+    source = edited(SOURCE, SPEC, order)
+    assert await codes(replace(order, source=source)) == ([], [])
+    source += '[groups.mail.resources.dovecot]\nagent = "hamail:dovecot"\n'
+    assert await codes(replace(order, source=source)) == (["nodes.resources_too"], [])
+
+
+async def test_a_majority_is_not_left_to_a_node_that_does_not_know_the_newest() -> None:
+    order = NodeRequest(what="remove", node="n3")
+    assert await codes(order, n2=4) == ([], ["nodes.left_behind"])
+    assert await codes(order, n2=5) == await codes(order, n3=4) == ([], [])
+
+
+async def test_addresses_are_of_one_family() -> None:
+    assert await codes(NodeRequest(what="add", node="n5", address="fd00::5", witness=True)) == (
+        ["nodes.other_family"],
+        [],
+    )
+
+
+@pytest.mark.parametrize("name", ["", "N 5", "n5\n"])
+def test_a_name_is_checked_before_it_is_written_anywhere(name: str) -> None:
+    with pytest.raises(ApiError):
+        nodes.check_form(NodeRequest(what="add", node=name, address="10.0.0.15"))
