@@ -249,8 +249,8 @@ def _examined(app: App, order: "NodeRequest", *, asking: bool, waiting: bool) ->
     app.say(f"Changes against revision {found.revision}:" if found.changes else "The configuration stays as it is.")
     for line in found.changes:
         app.say(f"  {line}")
-    for line in (*found.warnings, *found.notes):
-        app.say(f"! {line}", "yellow")
+    for line in (*found.warnings, *(f"Note: {note}" for note in found.notes)):
+        app.say(line, "yellow")
     return order, found
 
 

@@ -77,10 +77,8 @@ async def plan(backend: Backend, body: NodeRequest) -> Plan:
         return Plan(command=command, refusals=(held,) if held else outcome.reasons)
     refusals: tuple[Text, ...] = tuple(_refusals(state, after.spec, status, body))
     unknown: tuple[str, ...] = ()
-    if not refusals and (body.what != "remove" or body.source):
-        problems, unknown = await backend.check_config_elsewhere(source)
-        # A node that is in trouble must not prevent its own removal.
-        refusals = tuple(p for p in problems if body.what != "remove" or not p.startswith(f"{body.node}: "))
+    if not refusals and (body.what != "remove" or body.source):  # a node in trouble must not prevent its plain removal
+        refusals, unknown = await backend.check_config_elsewhere(source)
     less_safe = (effect for effect in backend.config_effects(spec)[1] if effect.values.get("less_safe"))
     warnings = (*less_safe, *_warnings(state, spec, status, body))
     notes: tuple[Text, ...] = (*_notes(after.spec, status, body), *(unknown if body.what == "renumber" else ()))
@@ -99,7 +97,7 @@ async def preview(backend: Backend, body: NodeRequest) -> NodesPreview:
         source=found.command.source if found.command else "",
         changes=tuple(diff(state.spec, found.command.spec)) if found.command else (),
         refusals=tuple(map(say, found.refusals)),
-        warnings=tuple(say(warning).removeprefix("! ") for warning in found.warnings),
+        warnings=tuple(map(say, found.warnings)),
         notes=tuple(map(say, found.notes)),
         early=codes == [UNSETTLED],
         unproven=codes == [UNPROVEN],
