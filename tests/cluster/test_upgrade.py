@@ -143,6 +143,11 @@ def test_upgrade_from_0_1_0_node_by_node(released: World) -> None:
     for node in NODES:
         assert stored(world, node) == before
 
+    added = "10.88.1.177/24"  # the old executor leaves that for the next start
+    world.apply(world.source().replace("10.88.1.100/24", f"10.88.1.100/24 {added}"))
+    assert "older version" in " ".join(world.ctl(WITNESS, "why mail").stdout.split())
+    assert added not in world.nodes[active].run("ip -o addr").stdout and world.epoch() == epoch
+
     assert f"hamailctl standby {active}" in done.stderr
     old_ctl(world, active, f"standby {active} --yes --reason upgrade")
     world.until_active(other(active), HEALTHY_S)
@@ -151,7 +156,7 @@ def test_upgrade_from_0_1_0_node_by_node(released: World) -> None:
     world.wait_healthy(HEALTHY_S)
     old_ctl(world, active, f"switchover mail --to {active} --yes --force --reason back")
     world.wait_healthy(HEALTHY_S)
-    assert world.active == active
+    assert world.active == active and added in world.nodes[active].run("ip -o addr").stdout
     for words in QUESTIONS:
         assert old_ctl(world, active, words)
     doctor = world.nodes[active].run(f"{OLD_HAMAILCTL} doctor --only fence", check=False, timeout_s=120)
