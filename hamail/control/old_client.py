@@ -9,7 +9,7 @@ from hamail.control.api import PREFIX
 from hamail.model.machine import MachineFacts
 from hamail.model.node_report import NodeReport
 from hamail.model.released import FIELDS
-from hamail.model.spec import ClusterSpec, FenceDeviceSpec, GroupSpec, ResourceSpec
+from hamail.model.spec import ClusterSpec, FenceDeviceSpec, GroupSpec, NodeSpec, ResourceSpec
 from hamail.model.state import Trigger
 
 
@@ -29,6 +29,8 @@ def for_0_1_0(path: str, body: bytes) -> bytes:
     if path in ("state", "situation"):
         spec = answer["state"]["spec"]
         _drop_new_fields(spec, ClusterSpec)
+        for node in spec["nodes"].values():
+            _drop_new_fields(node, NodeSpec)
         for group in spec["groups"].values():
             _drop_new_fields(group, GroupSpec)
         for resource in (r for group in spec["groups"].values() for r in group["resources"]):

@@ -7,7 +7,7 @@ from msgspec import Struct
 from hamail.model.machine import MachineFacts
 from hamail.model.messages import Heartbeat
 from hamail.model.node_report import LinkFacts, NodeReport
-from hamail.model.spec import ClusterSpec, FenceDeviceSpec, GroupSpec, ResourceSpec
+from hamail.model.spec import ClusterSpec, FenceDeviceSpec, GroupSpec, NodeSpec, ResourceSpec
 
 # The structs that it gets from this version and that have gained fields. These lists never change.
 FIELDS: dict[type[Struct], str] = {
@@ -19,6 +19,7 @@ FIELDS: dict[type[Struct], str] = {
     NodeReport: "at_ms fence_ready links machine machine_problem version watchdog",
     ClusterSpec: "contacts detection_ms fencing groups name nodes objectives quarantine quarantine_for_ms "
     "watchdog_timeout_s",
+    NodeSpec: "address name port virtual watchdog_device witness",
     FenceDeviceSpec: "agent executors level name parameters secret_files targets timeout_ms",
     GroupSpec: "failovers name nodes requires resources restarts restarts_window_ms shared_storage unsafe_reason",
     ResourceSpec: "after agent critical monitor_interval_ms monitor_timeout_ms name network_check parameters "
