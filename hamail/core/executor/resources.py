@@ -209,6 +209,12 @@ class Resources:
         run.tell(
             a.ResourceUp(group=group, epoch=self.epoch, resource=name, agent=agent, at_ms=run.wall_ms, took_ms=took_ms)
         )
+        self.repeat_trouble(name)
+
+    def repeat_trouble(self, name: ResourceName) -> None:
+        """hamaild forgets a trouble when it hears that the resource is up, but the start itself may have found one."""
+        if (trouble := self.troubles.get(name)) is not None and not self.hands_off:
+            self._run.tell(a.ResourceDegraded(group=self.spec.name, epoch=self.epoch, resource=name, trouble=trouble))
 
 
 def in_words(left: Left) -> list[str]:

@@ -115,6 +115,7 @@ class Restarts:
             failure = self._resources.weighed(failure, name)
             notice = replace(notice, ok=False, detail=failure.detail, cause=failure.cause, shared=failure.shared)
         self._run.tell(notice)
+        self._resources.repeat_trouble(name)
 
     async def _stop_and_start(self, name: ResourceName) -> Failure | None:
         """What stands on it follows only if it went down, or has to so that a storage can be stopped.
