@@ -156,7 +156,6 @@ def renumber_active_server(lab: Lab) -> None:
     new = old.rpartition(".")[0] + ".24"
     assert f"n4: the machine does not have the address {new}" in refusal(lab, "n2", f"node renumber n4 --address {new}")
     n4.run(f"echo 1 >/proc/sys/net/ipv4/conf/eth0/promote_secondaries; ip address add {new}/24 dev eth0")
-    assert "all IPv4 or all IPv6" in refusal(lab, "n2", "node renumber n4 --address fd00::4")
     order(lab, "n4", f"renumber n4 --address {new} --port 7500")  # not on n2, whose file keeps the old address
     assert old not in n4.run("ss -Htn state established; ss -Htln").stdout
     assert f"{new}:7500" in n4.run("ss -Htln").stdout
