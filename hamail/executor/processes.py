@@ -18,6 +18,7 @@ from pathlib import Path
 from hamail.executor import spawn
 from hamail.executor.agent_server import command, fork_server, not_from_root
 from hamail.executor.cgroups import ProcessSet, describe
+from hamail.ocf.codes import Code
 from hamail.trust import Untrusted, trusted_executable
 
 OUTPUT_BYTES_MAX = 64 << 10
@@ -199,7 +200,7 @@ class Processes:
         if code is not None and code < 0:
             why = f"killed by signal {-code} ({_signal_name(-code)})"
             code = None
-        left, stuck = await self._sweep(job, keep=job.keep_children and code == 0)
+        left, stuck = await self._sweep(job, keep=job.keep_children and code in (Code.SUCCESS, Code.DEGRADED))
         return Finished(exit_code=code, why=why, timed_out=timed_out, left_behind=left, stuck=stuck)
 
     async def _spawn(self, id_: int, job: Job, streams: "_Streams") -> None:
