@@ -33,7 +33,7 @@ OVERDUE = "a group should have been stopped"
 class Executor:
     def __init__(self, machine: "Machine", incarnation: Incarnation) -> None:
         self.m = machine
-        self.core = Holder(incarnation, machine.ledger)
+        self.core = Holder(machine.name, incarnation, machine.ledger)
         self.groups = self.core.held
         self.alive = True
         self.recovered = False

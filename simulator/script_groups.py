@@ -32,6 +32,7 @@ class GroupLines:
             (r"set (\S+) of (\S+) (\w+)=(\S+)", self._set),
             (r"activate (\S+)", self._activate),
             (r"place (\S+) (.+)", self._place),
+            (r"nodes of (\S+) are (\S+)", self._nodes),
             (r"resources of (\S+)", self._resources),
             (r"copies of (\S+)", self._copies),
         )
@@ -76,6 +77,10 @@ class GroupLines:
         given |= {"spread": True} if "spread" in given else {}
         wish = placement.read(Section(given, (), Problems("scenario", Lines(""))))
         self._apply(replace(self._spec, placement={**self._spec.placement, group: wish}))
+
+    def _nodes(self, group: str, nodes: str) -> None:
+        changed = replace(self._spec.groups[group], nodes=tuple(nodes.split(",")))
+        self._apply(replace(self._spec, groups={**self._spec.groups, group: changed}))
 
     def _resources(self, group: str) -> None:
         """What really runs, and whether it was started since the last time that this was asked."""

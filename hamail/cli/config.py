@@ -15,7 +15,7 @@ from hamail.cli.app import (
     pass_app,
     yes_option,
 )
-from hamail.cli.config_changes import activate, agrees, groups_in, interrupt_option, settle, with_groups_stopped
+from hamail.cli.config_changes import activate, agrees, catch_up, groups_in, interrupt_option, settle, with_groups_stopped
 from hamail.cli.words import counted, listed
 from hamail.control.api import GIVEN
 from hamail.model.reason import Reason
@@ -130,10 +130,9 @@ def apply_source(app: App, source: str, name: str, reason: str, request: str, ye
         if found.problems:
             _refuse(app, name, found.problems)
         if not found.changes:
-            app.say(f"{name} is what is applied already (revision {found.revision}): nothing to do.")
-            if app.json:
-                nothing = {"schema": JSON_SCHEMA, "result": "done", "changes": [], "revision": found.revision}
-                app.emit(nothing)
+            rest = "" if any(g.changes for g in client.state().groups.values()) else ": nothing to do"
+            app.say(f"{name} is what is applied already (revision {found.revision}){rest}.")
+            _finish(app, catch_up(app, interrupt, reason, strict=True), changes=[], revision=found.revision)
             return
         if found.refusals:
             error = f"{name} cannot be applied now; nothing was changed"
@@ -149,11 +148,15 @@ def apply_source(app: App, source: str, name: str, reason: str, request: str, ye
     app.say(f"Applied as revision {done.revision}.", "bold green")
     changed = groups_in(causes, "effect.started", "effect.retuned", *RESTARTS)
     pending = settle(app, done, changed, restart, reason) if changed else []
+    pending += catch_up(app, interrupt, reason, skip=changed)
+    _finish(app, pending, request=done.request, revision=done.revision)
+
+
+def _finish(app: App, pending: list[str], **body: object) -> None:
     for words in pending:
         app.say(f"! {words}", "yellow")
     if app.json:
-        body = {"result": "done", "request": done.request, "revision": done.revision, "pending": pending}
-        app.emit({"schema": JSON_SCHEMA, **body})
+        app.emit({"schema": JSON_SCHEMA, "result": "done", **body, "pending": pending})
 
 
 def _ask_to_interrupt(app: App, name: str, causes: tuple[Reason, ...], yes: bool, interrupt: bool) -> list[str]:

@@ -56,6 +56,31 @@ def with_groups_stopped(app: App, groups: Sequence[str], apply: "Callable[[], Do
             app.client.order(StartRequest(group=group, force=True, reason="it was not removed after all"))
             app.say(f"{group} is not removed, and is being started again.", "yellow")
         raise
+    except SystemExit:
+        again = "; ".join(f"hamailctl start {group}" for group in stopped)
+        click.echo(f"The configuration was not applied. Run this command again, or undo the stop: {again}", err=True)
+        raise
+
+
+def catch_up(app: App, interrupt: bool, reason: str, *, skip: Sequence[str] = (), strict: bool = False) -> list[str]:
+    """Deal with what earlier revisions have left pending. `strict`: a change that has failed ends the command."""
+    from hamail.core.state.maintenance_scopes import from_group
+    from hamail.core.why.order_view import changes
+    from hamail.model.order_requests import ActivateRequest
+
+    state, pending = app.client.state(), list[str]()
+    for group in sorted(state.spec.groups.keys() - set(skip)):
+        if (why := changes(state, group)) is None:
+            continue
+        error = f"{group} does not run as configured"
+        if interrupt and state.group(group).phase == "active" and not from_group(state, group):
+            order = ActivateRequest(group=group, expected_revision=state.config.revision, reason=reason)
+            pending += _outcome(app, app.client.order(order), [group], error)
+        elif strict and why.values.get("problem") and not _by_old_executor(why):
+            app.end(Exit.FAILED, error, [say(why)], causes=[why])
+        else:
+            pending.append(say(why))
+    return pending
 
 
 def settle(app: App, done: "Done", groups: Sequence[str], restart: Sequence[str], reason: str) -> list[str]:

@@ -61,7 +61,7 @@ class Executor:
         self._fences = Fences(processes, sets, self.tell, settings.policy)
         self._drills = DrillFaults(settings.policy, agents, processes, sets, self._fences, self._find_up, self.tell)
         self._looks = Looks(settings.policy, self._tools, self._context, self.tell)
-        self._core = Holder(ledger.next_incarnation(), ledger.page)
+        self._core = Holder(settings.node, ledger.next_incarnation(), ledger.page)
         self._effects: deque[fx.Effect] = deque()
         self._performing = False
         self._answer: fx.Answer | None = None  # to the request that is being handled

@@ -37,6 +37,8 @@ class Changes(Struct, frozen=True, kw_only=True):
     """The owner of a group runs other resources than those that are configured."""
 
     running: tuple[ResourceSpec, ...]
+    since_ms: int = 0
+    overtaken: tuple[ResourceSpec, ...] = ()  # of orders that were replaced before they ended: these may run too
     order: LogIndex = 0  # the owner has yet to act on this entry; 0: it has done what it could
     restart: tuple[ResourceName, ...] = ()  # what it may interrupt for that
     problem: Text = ""  # why the last order was not carried out in full

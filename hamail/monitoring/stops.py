@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from hamail.model.alert import Alert, alert
-from hamail.model.reason import code_of
+from hamail.model.reason import Reason, code_of
 from hamail.model.state import Phase, Trigger
 from hamail.model.status import GroupView, Status
 from hamail.monitoring import standbys
@@ -12,6 +12,7 @@ from hamail.monitoring.steps import with_step
 from hamail.wording import remedy, statement
 
 FORGOTTEN_MS = 3_600_000
+PENDING_MS = 86_400_000  # a change may well wait for the night
 START_MS = 60_000  # a start that takes longer is an outage like any other
 
 
@@ -58,15 +59,20 @@ def unverified(group: GroupView, status: Status) -> Alert | None:
 def of_group(group: GroupView, status: Status) -> Iterator[Alert]:
     if (line := as_ordered(group, status)) is not None and line.alert:
         yield alert(line.alert, group.name, line.text)
-    if _failed(group):
-        found = alert("change-failed", group.name, statement(group.changes_cause), group.changes_cause)
+    if kind := _change_alert(group, status):
+        found = alert(kind, group.name, statement(group.changes_cause), group.changes_cause)
         yield with_step(found, remedy(group.changes_cause))
 
 
-def notes(group: GroupView) -> Iterator[Line]:
-    if group.changes_cause is not None and not _failed(group):
+def notes(group: GroupView, status: Status) -> Iterator[Line]:
+    if group.changes_cause is not None and not _change_alert(group, status):
         yield Line(level=Level.NOTE, text=statement(group.changes_cause), step=remedy(group.changes_cause))
 
 
-def _failed(group: GroupView) -> bool:
-    return group.changes_cause is not None and bool(group.changes_cause.values.get("problem"))
+def _change_alert(group: GroupView, status: Status) -> str:
+    values = group.changes_cause.values if group.changes_cause is not None else {}
+    problem = values.get("problem")
+    if problem and not (isinstance(problem, Reason) and problem.code == "change.old_executor"):
+        return "change-failed"
+    since_ms = values.get("since_ms")
+    return "change-pending-long" if isinstance(since_ms, int) and status.at_ms - since_ms >= PENDING_MS else ""

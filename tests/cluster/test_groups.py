@@ -91,6 +91,8 @@ def test_changes_that_interrupt_nothing_apply_at_once_and_others_wait(changing: 
     with world.probing("changes") as probe:
         assert "rspamd-broken" in apply(world, source + SERVICE.format("mail", "rspamd-broken"), code=1)
         assert "change-failed mail" in world.alerts(active)
+        assert "broken" in apply(world, source + SERVICE.format("mail", "rspamd-broken"), code=1), "still so"
+        assert "would try it again" in " ".join(world.ctl("n1", "switchover mail --dry-run", 3).stdout.split())
         apply(world, grown + SERVICE.format("mail", "rspamd-a"))
         assert has(world, active, second) and sleepers(world) == {active: "1001"}
         world.lab.run("client", f"bash -c 'exec 3<>/dev/tcp/{second}/25; head -c3 <&3 | grep 220'")
@@ -98,8 +100,12 @@ def test_changes_that_interrupt_nothing_apply_at_once_and_others_wait(changing: 
         assert sleepers(world) == {active: "1001"}, "--yes alone interrupts nothing"
         print(world.ctl(WITNESS, "status").stdout, world.ctl(WITNESS, "config activate mail --yes").stdout)
         assert sleepers(world) == {active: "1002"}
+        assert "in use by mail" in apply(world, grown + LISTS + SERVICE.format("lists", "rspamd-b"), code=3)
+        for unit, flags in (("rspamd-a", ""), ("rspamd-a", "--interrupt")):
+            apply(world, grown + SERVICE.format("mail", unit), flags)
+            assert sleepers(world) == {active: "1001" if flags else "1002"}
         apply(world, grown + SERVICE.format("mail", "rspamd-broken"), "--interrupt", code=1)
-        assert sleepers(world) == {active: "1002"}, "it runs with its earlier settings again"
+        assert sleepers(world) == {active: "1001"}, "it runs with its earlier settings again"
         world.ctl("n1", "config rollback --yes")
         world.lab.run("client", f"ip addr add {spare}/32 dev eth0")
         try:

@@ -91,7 +91,8 @@ class Changes:
             undone = plan.compare(resources.spec.resources, trial)  # not empty if a stop has failed
             back = plan.without(before, trial, {*failed, *undone.added, *undone.interrupting})
             again = await self._go(back, failed, save, resume=touched)
-            problems += (f"going back, {extras.get(name, name)}: {why}" for name, why in again.items() if why)
+            news = {name: why for name, why in again.items() if why not in ("", failed.get(name))}
+            problems += (f"going back, {extras.get(name, name)}: {why}" for name, why in news.items())
         if grown := {extra: name for extra, name in extras.items() if resources.states.get(extra) is State.UP}:
             whole = {r.name: r.parameters for r in target if r.name in grown.values()}
             kept = (r for r in resources.spec.resources if r.name not in grown)

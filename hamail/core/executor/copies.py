@@ -17,14 +17,15 @@ from hamail.core.state.resource_changes import same_thing
 from hamail.model.actions import Stray
 from hamail.model.copy_actions import CopyJob, CopySeen, TendCopy
 from hamail.model.copy_reports import CopyTerms, Role
-from hamail.model.ids import GroupName, ResourceName
+from hamail.model.ids import GroupName, NodeName, ResourceName
 from hamail.model.spec import GroupSpec
 
 ON_PRIMARY = (CopyJob.MONITOR, CopyJob.REPLICATE)
 
 
 class Copies:
-    def __init__(self, run: Scheduler, jobs: Jobs, opened: OpenResources, memory: Memory) -> None:
+    def __init__(self, run: Scheduler, jobs: Jobs, opened: OpenResources, memory: Memory, node: NodeName) -> None:
+        self._node = node
         self._memory = memory
         self._retiring: dict[Task[None], str] = {}  # with their agents
         self._run = run
@@ -61,10 +62,11 @@ class Copies:
         return ""
 
     def retire(self, configured: Mapping[GroupName, GroupSpec] | None) -> None:
-        """Stop the copies that the configuration no longer has. One that will not stop is tried again the next time."""
+        """Stop the copies that are no longer configured here. One that will not stop is tried again the next time."""
         if configured is None or self._memory.maintenance:
             return
-        wanted = [(g.name, r) for g in configured.values() for r in g.resources if r.replication is not None]
+        here = (g for g in configured.values() if self._node in g.nodes)
+        wanted = [(g.name, r) for g in here for r in g.resources if r.replication is not None]
         for key, copy in list(self._memory.copies.items()):
             old = copy.spec.resources[0]
             if any((group, r.name, r.agent) == (*key, old.agent) for group, r in wanted):

@@ -18,7 +18,7 @@ from hamail.core.executor.sizes import refuse_group, refuse_groups
 from hamail.core.state.evidence_rules import goes_by_time
 from hamail.model import actions as a
 from hamail.model.copy_actions import TendCopy
-from hamail.model.ids import GroupName, LogIndex
+from hamail.model.ids import GroupName, LogIndex, NodeName
 from hamail.model.kinds import Kind
 from hamail.model.spec import GroupSpec
 from hamail.model.state import Incarnation
@@ -32,7 +32,7 @@ class Holder:
     `page`: what the executor before this one has written down in this boot.
     """
 
-    def __init__(self, incarnation: Incarnation, page: Page) -> None:
+    def __init__(self, node: NodeName, incarnation: Incarnation, page: Page) -> None:
         self.incarnation = incarnation
         self.configured: dict[GroupName, GroupSpec] = {}
         self.held: dict[GroupName, Group] = {}
@@ -43,7 +43,7 @@ class Holder:
         self._jobs = Jobs(self._run)
         self._open = OpenResources(self._run)
         self._leftovers = Leftovers(self._run, self._jobs, self._open, self.held, self.memory.swept)
-        self._copies = Copies(self._run, self._jobs, self._open, self.memory)
+        self._copies = Copies(self._run, self._jobs, self._open, self.memory, node)
         self._config: LogIndex = 0  # the entry of the log that put `configured` into force
         self._unknown = "nobody has said yet which groups there are"  # why not all groups are known
         self._clean = False

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from hamail.core.node.context import Context, Host
 from hamail.core.quorum.lease import MS
+from hamail.core.state.changes_resources import watched
 from hamail.core.state.evidence_rules import HELD
 from hamail.model import actions as a
 from hamail.model import commands as c
@@ -71,7 +72,10 @@ class Served:
         away = [name for name, state in status.resources.items() if state in NOT_SERVED]
         away += [name for name, trouble in status.troubles.items() if trouble.cause == AWAY]
         away += [name for g, epoch, name in self.host.being_restarted if (g, epoch) == (group, status.epoch)]
-        return bool(away) and any(r.critical and r.name in away for r in self.ctx.state.spec.groups[group].resources)
+        return bool(away) and any(r.critical and r.name in away for r in self._resources(group))
+
+    def _resources(self, group: GroupName) -> tuple[ResourceSpec, ...]:
+        return watched(self.ctx.state.spec, group, self.ctx.state.group(group))
 
     def notice(self, n: a.AnyNotice) -> None:
         """What the executor says, before anything is done about it."""
@@ -79,7 +83,7 @@ class Served:
             self._executor_ends = isinstance(n, a.Cleaned) and not n.ok and not n.config
         if not isinstance(n, About) or n.group not in self.ctx.state.spec.groups:
             return
-        spec = next((r for r in self.ctx.state.spec.groups[n.group].resources if r.name == n.resource), None)
+        spec = next((r for r in self._resources(n.group) if r.name == n.resource), None)
         if spec is not None and spec.critical:
             last = self._answered.get((n.group, n.resource))
             if last is None or last.epoch != n.epoch:

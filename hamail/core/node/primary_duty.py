@@ -33,6 +33,7 @@ class Primary:
         self.resource = resource
         self.epoch = epoch
         self.in_force: tuple[NodeName, ...] | None = None  # the `alone` that the agent is known to go by
+        self._told_of: set[NodeName] = set()  # the peers at the last `replicate`: it may wait for one that is gone
         self._doubtful_to = born if born >= epoch else 0
         self._awaited: dict[NodeName, LogIndex] = {}  # the mark under which each was last taken out of `alone`
         self._runs: dict[NodeName, tuple[LogIndex, str]] = {}  # mark and run, from before the last `replicate`
@@ -68,7 +69,8 @@ class Primary:
         if not all(self._is_awaited(node, copy) for node, copy in old.items()):
             return False
         unproven = any(self._proven.get(node, (0, ""))[0] != copy.mark for node, copy in old.items())
-        return unproven or self.in_force != self.alone() or (again and bool(self.alone()))
+        outdated = self.in_force != self.alone() or not self._told_of <= self.peers.keys()
+        return unproven or outdated or (again and bool(self.alone()))
 
     # ---- before the start -------------------------------------------------------------------------------------------
 
@@ -87,7 +89,7 @@ class Primary:
 
     def replicating(self, facts: Facts) -> None:
         """`replicate` is asked for now. What it finds in step is these runs of the copies, or later ones."""
-        self.in_force, self._runs = None, {}
+        self.in_force, self._runs, self._told_of = None, {}, set(self.peers)
         for node, copy in self.peers.items():
             seen = copy_vetoes.report_of(facts, self.group, self.resource, node)
             if self._is_awaited(node, copy) and seen is not None:

@@ -24,6 +24,8 @@ def copies(old: GroupSpec, new: GroupSpec | None) -> Iterator[Reason]:
     kept = copy_rules.replicated(new) if new is not None else {}
     if gone := tuple(name for name in copy_rules.replicated(old) if name not in kept):
         yield reason("effect.copies_stopped", resources=gone)
+    if new is not None and kept and (left := tuple(node for node in old.nodes if node not in new.nodes)):
+        yield reason("effect.copies_left", resources=tuple(kept), nodes=left)
 
 
 def of_resources(state: ClusterState, group: GroupName, new: GroupSpec) -> Iterator[Reason]:
@@ -65,7 +67,7 @@ def of_placement(state: ClusterState, new: ClusterSpec, group: GroupName) -> Ite
     if outlook is not None and outlook.code == "failback.rule":
         windows = tuple(map(str, wish.windows))
         yield reason("effect.failback", group=group, node=outlook.values["node"], windows=windows)
-    else:
+    elif wish != wishes.of(old, group):
         yield reason("effect.placement", group=group)
     for other in sorted(wishes.never_with(new, group)):
         if group < other and state.group(other).owner == owner:

@@ -90,12 +90,12 @@ def _of_group(state: ClusterState, name: GroupName, old: GroupSpec | None, new: 
         stopped = reason("effect.group_stopped", group=name, owner=owner)
         return [stopped if owner else reason("effect.group_removed", group=name), *copies]
     if owner is not None and state.edition and resource_changes.pending(old.resources, new.resources):
-        return list(change_effects.of_resources(state, name, new))
+        return [*change_effects.of_resources(state, name, new), *copies]
     before = {r.name: r for r in old.resources}
     after = {r.name: r for r in new.resources}
     changed = sorted(r for r in {*before, *after} if before.get(r) != after.get(r))
     if not changed:
-        return []
+        return list(copies)
     if owner is None:
         return [reason("effect.at_start", changed=tuple(changed), group=name), *copies]
     return [reason("effect.at_next_start", changed=tuple(changed), group=name, owner=owner)]

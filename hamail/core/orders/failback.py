@@ -59,6 +59,8 @@ def _waits(state: ClusterState, facts: Facts, t: Timings, group: GroupName, node
     if wish.windows and not any(window.is_open(facts.at_ms, facts.utc_offsets_s[window.zone]) for window in known):
         unknown = [window.zone for window in wish.windows if window not in known]
         return reason("failback.unknown_zone", zone=unknown[0]) if unknown else reason("failback.closed")
+    if state.group(group).changes is not None:
+        return reason("failback.changes")
     if _busy(state):
         return reason("failback.busy")
     objections = preflight.switchover(state, facts, t, group, node).causes()

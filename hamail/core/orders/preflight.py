@@ -11,8 +11,9 @@ from hamail.core.decide import phase_limits, placement
 from hamail.core.decide.facts import Facts
 from hamail.core.orders import impact, preflight_ban, preflight_source, preflight_stop, preflight_target
 from hamail.core.orders.checks import check
-from hamail.core.state import resource_changes
+from hamail.core.state import changes_resources
 from hamail.core.state.changes_restart import STALE_MS
+from hamail.core.state.resource_changes import at_next_start, pending
 from hamail.model.ids import GroupName, NodeName, ResourceName
 from hamail.model.node_report import NodeReport
 from hamail.model.preflight import Check, PhaseBudget, Preflight, PreflightAsk, Verdict
@@ -36,6 +37,7 @@ def switchover(
         preflight_source.maintenance(state, group),
         preflight_source.at_rest(state, group),
         preflight_source.owner_can_stop(state, facts, t, group),
+        *preflight_source.changes(state, group),
         *preflight_target.checks(state, facts, group, target, report),
     ]
     phases = ((phase_limits.stop(state, group),) if g.owner else ()) + (phase_limits.start(state, group),)
@@ -81,6 +83,7 @@ def standby(state: ClusterState, facts: Facts, node: NodeName) -> Preflight:
             continue
         checks.append(preflight_source.maintenance(state, group, group))
         checks += preflight_target.leaves(state, facts, group, node)
+        checks += preflight_source.changes(state, group, group)
         phases = (phase_limits.stop(state, group), phase_limits.start(state, group))
     if not owned:
         checks.append(check("groups", Verdict.GOOD, reason("check.owns_nothing", node=node)))
@@ -114,8 +117,9 @@ def restart(state: ClusterState, facts: Facts, t: Timings, group: GroupName, res
         cause = reason("check.already_restarting", subject=g.restart.resource or group, order=g.restart.id)
         checks.append(check("other restart", Verdict.BAD, cause, reason("advice.wait")))
     checks.append(impact.interrupted(spec.resources, resource))
-    changed = resource_changes.pending(g.changes.running, spec.resources) if g.changes is not None else ()
-    if changed := tuple(name for name in changed if resource in ("", name)):
+    running = changes_resources.running(state.spec, group, g)
+    changed, later = (find(running, spec.resources) for find in (pending, at_next_start))
+    if changed := tuple(name for name in changed if resource in ("", name) and name not in later):
         checks.append(check("changes", Verdict.NOTE, reason("check.applies_changes", resources=changed)))
     meant = [r for r in spec.resources if r.name == resource] if resource else list(spec.resources)
     both = [

@@ -4,13 +4,24 @@ from hamail.core.decide import log_lag
 from hamail.core.decide.coordinator import fence_attempts
 from hamail.core.decide.facts import Facts
 from hamail.core.orders.checks import check
-from hamail.core.state import maintenance_scopes
+from hamail.core.state import maintenance_scopes, resource_changes
 from hamail.core.state.evidence_rules import DOUBTFUL, RUNNING, believed, no_device, no_expiry
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.preflight import Check, Verdict
-from hamail.model.reason import Reason, reason
+from hamail.model.reason import Reason, code_of, reason
 from hamail.model.state import ClusterState, Phase
 from hamail.model.timings import Timings
+
+
+def changes(state: ClusterState, group: GroupName, name: str = "changes") -> list[Check]:
+    """The next owner starts the group as it is configured."""
+    found = state.group(group).changes
+    if found is None or not (names := resource_changes.pending(found.running, state.spec.groups[group].resources)):
+        return []
+    if found.problem and code_of(found.problem) != "change.old_executor":
+        cause = reason("check.change_failed", group=group, problem=found.problem)
+        return [check(name, Verdict.WARNING, cause, reason("advice.change_failed", group=group))]
+    return [check(name, Verdict.NOTE, reason("check.applies_changes", resources=names))]
 
 
 def maintenance(state: ClusterState, group: GroupName, name: str = "maintenance") -> Check:

@@ -1,7 +1,5 @@
 """How the log follows a change to the resources of a group that is running."""
 
-from collections.abc import Iterator
-
 from msgspec.structs import replace
 
 from hamail.core.state import resource_changes
@@ -22,6 +20,38 @@ def running(spec: ClusterSpec, name: GroupName, g: GroupState) -> tuple[Resource
     return g.changes.running if g.changes is not None else spec.groups[name].resources
 
 
+def watched(spec: ClusterSpec, name: GroupName, g: GroupState) -> tuple[ResourceSpec, ...]:
+    """The same, to judge failures by. What waits for its removal matters only as storage, or if it may be renamed."""
+    wanted = spec.groups[name].resources
+    if g.changes is None:
+        return wanted
+    critical = {r.name: r.critical for r in wanted}
+    renamed = not critical.keys() <= {r.name for r in g.changes.running}
+    return tuple(
+        replace(r, critical=critical.get(r.name, r.critical and (renamed or kind_of(r) is Kind.STORAGE)))
+        for r in g.changes.running
+    )
+
+
+def _in_use(spec: ClusterSpec, name: GroupName, g: GroupState) -> tuple[ResourceSpec, ...]:
+    """All that the owner may be running, or be about to start."""
+    if g.changes is None or not g.changes.order:
+        return running(spec, name, g)
+    return (*g.changes.running, *g.changes.overtaken, *spec.groups[name].resources)
+
+
+def _order(d: Transaction, spec: ClusterSpec, name: GroupName, restart: tuple[ResourceName, ...] = ()) -> None:
+    """Open an order for the owner. `spec`: the configuration that an open one was about."""
+    g = d.group(name)
+    now, overtaken = running(spec, name, g), list[ResourceSpec]()
+    for r in _in_use(spec, name, g):
+        if not any(resource_changes.same_thing(r, known) for known in (*now, *overtaken)):
+            overtaken.append(r)
+    since_ms = g.changes.since_ms if g.changes is not None else d.at_ms
+    changes = Changes(running=now, since_ms=since_ms, overtaken=tuple(overtaken), order=d.index, restart=restart)
+    d.set_group(name, changes=changes)
+
+
 def reconfigured(d: Transaction, before: ClusterSpec) -> None:
     """The owner of each changed group is told to do what interrupts nothing. A removed group leaves no orders."""
     if not d.edition:
@@ -34,28 +64,34 @@ def reconfigured(d: Transaction, before: ClusterSpec) -> None:
             continue
         if g.changes is not None and g.restart is not None and g.restart.id == g.changes.order:
             restart_over(d, name, reason("change.overtaken"))
-        d.set_group(name, changes=Changes(running=running(before, name, g), order=d.index))
+        _order(d, before, name)
 
 
 def objection(d: Transaction, spec: ClusterSpec) -> Reason | None:
-    """An address or a device must not be given to a group while another one still has it."""
-    wanted = {thing: name for name, group in spec.groups.items() for r in group.resources for thing in _things(r)}
+    """An address, a device or a service must not be given to a group while another one still has it."""
+    wanted = {name: _things(group.resources) for name, group in spec.groups.items()}
+    before = {name: _things(group.resources) for name, group in d.spec.groups.items()}
+    given = {thing: name for name, things in wanted.items() for thing in things if thing not in before.get(name, ())}
     for name, g in d.groups() if d.edition else ():
-        if g.owner is None:
-            continue
-        kept = {thing for r in spec.groups[name].resources for thing in _things(r)} if name in spec.groups else set()
-        for thing in (thing for r in running(d.spec, name, g) for thing in _things(r)):
-            if thing in wanted and thing not in kept:
-                return reason("refused.still_in_use", thing=thing, group=name, owner=g.owner, other=wanted[thing])
+        for thing, words in _things(_in_use(d.spec, name, g) if g.owner is not None else ()).items():
+            if thing in given and thing not in wanted.get(name, ()):
+                return reason("refused.still_in_use", thing=words, group=name, owner=g.owner, other=given[thing])
     return None
 
 
-def _things(r: ResourceSpec) -> Iterator[str]:
-    if kind_of(r) is Kind.ADDRESS:
-        words = (*resource_changes.addresses(r), *r.parameters.get("ip", "").split())
-        yield from (word.partition("/")[0].lower() for word in words)
-    elif kind_of(r) is Kind.STORAGE and r.parameters.get("device"):
-        yield r.parameters["device"]
+def _things(resources: tuple[ResourceSpec, ...]) -> dict[object, str]:
+    """What they stand for in the world, each with its name for people."""
+    found: dict[object, str] = {}
+    for r in resources:
+        words = [r.parameters.get("unit", "").removesuffix(".service")]
+        if kind_of(r) is Kind.ADDRESS:
+            addresses = (*resource_changes.addresses(r), *r.parameters.get("ip", "").split())
+            words += (word.partition("/")[0].lower() for word in addresses)
+        elif kind_of(r) is Kind.STORAGE:
+            words.append(r.parameters.get("device", ""))
+        found |= {word: word for word in words if word}
+        found[r.agent, *sorted(r.parameters.items())] = r.name
+    return found
 
 
 def request_activation(d: Transaction, command: c.RequestActivation) -> None:
@@ -72,7 +108,7 @@ def request_activation(d: Transaction, command: c.RequestActivation) -> None:
     if g.restart is not None:
         raise Rejected(reason("refused.already_restarting", subject=g.restart.resource or name, order=g.restart.id))
     names = resource_changes.compare(running(d.spec, name, g), d.spec.groups[name].resources).interrupting
-    d.set_group(name, changes=Changes(running=running(d.spec, name, g), order=d.index, restart=names))
+    _order(d, d.spec, name, names)
     words = reason("event.activation_ordered", actor=command.actor, group=name, resources=names)
     d.event("change ordered", words, group=name, actor=command.actor, reason=command.reason)
 
@@ -85,7 +121,7 @@ def restart_ordered(d: Transaction, name: GroupName, resource: ResourceName) -> 
     now = g.changes.running
     if not resource or g.changes.order or resource in resource_changes.pending(now, d.spec.groups[name].resources):
         names = (resource,) if resource else tuple(r.name for r in now)
-        d.set_group(name, changes=Changes(running=now, order=d.index, restart=names))
+        _order(d, d.spec, name, names)
 
 
 def change_ended(d: Transaction, command: c.ChangeEnded) -> None:
@@ -94,7 +130,7 @@ def change_ended(d: Transaction, command: c.ChangeEnded) -> None:
         raise Rejected(reason("refused.change_not_open", order=command.order, group=name))
     left = resource_changes.pending(command.running, d.spec.groups[name].resources)
     problem = head(command.problem, 2 * DETAIL_CHARS_MAX)
-    rest = replace(g.changes, running=command.running, order=0, restart=(), problem=problem)
+    rest = replace(g.changes, running=command.running, overtaken=(), order=0, restart=(), problem=problem)
     d.set_group(name, changes=rest if left else None)
     if problem:
         words = reason("event.change_failed", node=command.node, group=name, problem=problem)

@@ -78,14 +78,18 @@ def reachable(running: Specs, wanted: Specs, restart: Collection[ResourceName]) 
 
 
 def _held_up(running: Specs, wanted: Specs, waiting: set[ResourceName], found: Difference) -> set[ResourceName]:
-    """Changes that depend on one that waits, and those that may mean the very thing that still runs under its name."""
+    """Changes that depend on one that waits, and those that may mean the very thing that still runs under its name.
+
+    New storage may hide files that are in use, so it needs the restart of something that stands on it.
+    """
     staying, parts = [r for r in running if r.name in waiting], parts_of(wanted)
 
     def held_up(r: ResourceSpec) -> bool:
         twin = any(x.agent == r.agent or (x.name in found.removed and kind_of(x) is kind_of(r)) for x in staying)
         on_storage = any(parts[x] is Kind.STORAGE for x in waiting.intersection(ordering.below(wanted, r.name)))
         under = parts[r.name] is Kind.STORAGE and not waiting.isdisjoint(ordering.above(wanted, r.name))
-        return twin or on_storage or under
+        hides = kind_of(r) is Kind.STORAGE and set(found.altered).isdisjoint(ordering.above(wanted, r.name))
+        return twin or on_storage or under or hides
 
     return {r.name for r in wanted if r.name in found.added and held_up(r)}
 
@@ -125,6 +129,11 @@ def to_stop(running: Specs, target: Specs, restart: Collection[ResourceName]) ->
     found, parts = compare(running, target), parts_of(running)
     names = {*found.interrupting, *(name for name in restart if name in parts)}
     return frozenset(names).union(*(ordering.above(running, name) for name in names if parts[name] is Kind.STORAGE))
+
+
+def at_next_start(running: Specs, wanted: Specs) -> Names:
+    """What no restart of single resources can bring about."""
+    return pending(reachable(running, wanted, compare(running, wanted).interrupting), wanted)
 
 
 def pending(running: Specs, wanted: Specs) -> Names:

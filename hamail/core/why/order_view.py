@@ -28,11 +28,11 @@ def changes(state: ClusterState, group: GroupName) -> Reason | None:
         return None
     if g.changes.order:
         return reason("change.under_way", owner=g.owner, group=group, resources=names)
-    anew = bool(resource_changes.compare(g.changes.running, wanted).replicated)
+    anew = bool(resource_changes.at_next_start(g.changes.running, wanted))
     anew = anew or code_of(g.changes.problem) == "change.old_executor"
     step = reason("remedy.start_anew", group=group) if anew else reason("remedy.activate", group=group)
-    problem, several = g.changes.problem, len(names) > 1
-    return reason("change.pending", group=group, resources=names, several=several, problem=problem, remedy=step)
+    values = {"several": len(names) > 1, "problem": g.changes.problem, "since_ms": g.changes.since_ms}
+    return Reason("change.pending", {"group": group, "resources": names, **values, "remedy": step})
 
 
 def lines(state: ClusterState, facts: Facts, group: GroupName) -> Iterator[Reason]:

@@ -8,6 +8,8 @@ from msgspec.structs import replace
 from hamail.core import ordering
 from hamail.core.orders import config_effects
 from hamail.core.state import resource_changes as plan
+from hamail.core.state.apply import apply
+from hamail.model import commands as c
 from hamail.model.spec import ResourceSpec
 from simulator.spec import cluster, with_resource, without_resource
 from tests.unit.core.states import active
@@ -57,6 +59,11 @@ def test_storage_is_not_mounted_under_a_running_service():
     assert plan.to_stop(RUNNING, plan.reachable(RUNNING, wanted, ["postfix"]), ()) == {"postfix"}
 
 
+def test_storage_that_may_hide_files_in_use_waits_for_the_next_start():
+    wanted = (*RUNNING, resource("index", "filesystem", "store", device="/dev/b"), resource("x", "systemd", "index"))
+    assert set(plan.at_next_start(RUNNING, wanted)) == {"index", "x"}
+
+
 def test_nothing_new_starts_on_storage_that_is_about_to_change():
     assert "x" not in at_once(
         replace(STORE, parameters={"device": "/dev/b"}), POSTFIX, VIP, resource("x", "systemd", "store")
@@ -88,7 +95,8 @@ def test_whatever_changes_the_result_has_an_order_and_interrupts_only_what_was_a
         target = plan.reachable(running, wanted, agreed)
         ordering.waves(target)
         assert set(plan.compare(running, target).interrupting) <= set(agreed), (running, wanted, agreed)
-        assert plan.reachable(running, wanted, plan.compare(running, wanted).interrupting) == wanted
+        if all(r.name in {x.name for x in running} for r in wanted if r.agent == "hamail:filesystem"):
+            assert not plan.at_next_start(running, wanted)
 
 
 def test_an_address_cannot_go_to_another_group_while_its_old_one_runs():
@@ -96,3 +104,22 @@ def test_an_address_cannot_go_to_another_group_while_its_old_one_runs():
     moved = with_resource(without_resource(spec, "mail", "vip"), "lists", VIP)
     (why,) = config_effects.refusals(active(spec), moved)
     assert (why.code, why.values["thing"]) == ("refused.still_in_use", "192.0.2.1")
+
+
+def test_nor_can_a_service_but_both_groups_may_name_it():
+    fetcher = resource("fetcher", "custom", account="a")
+    spec = with_resource(cluster(groups=("lists", "mail")), "mail", fetcher)
+    both = with_resource(spec, "lists", fetcher)
+    moved = without_resource(both, "mail", "fetcher")
+    (why,) = config_effects.refusals(active(spec), moved)
+    assert why.values["thing"] == "fetcher"
+    assert not config_effects.refusals(active(spec), both) and not config_effects.refusals(active(both), moved)
+
+
+def test_nor_can_an_address_that_its_owner_may_be_starting():
+    plain = cluster(groups=("lists", "mail"))
+    state = active(plain)
+    for spec in (with_resource(plain, "mail", VIP), plain):
+        change = c.ApplyConfig(at_ms=0, spec=spec, source="", expected_revision=state.config.revision)
+        state, _ = apply(state, state.applied + 1, change)
+        assert config_effects.refusals(state, with_resource(plain, "lists", VIP))

@@ -28,7 +28,7 @@ class Shell:
 
     def __init__(self, page=None):
         self.page = page or Page(boot_id="b")
-        self.core = Holder(Incarnation("b", "b/1"), self.page)
+        self.core = Holder("n1", Incarnation("b", "b/1"), self.page)
         self.now_ns = S
         self.slow = ()
         self.starts_work = True
