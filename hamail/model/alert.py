@@ -279,6 +279,11 @@ KINDS: dict[str, Kind] = {
         "it was stopped with hamailctl stop over an hour ago, and may be forgotten",
         "hamailctl start {subject}",
     ),
+    "change-pending-long": _warning(
+        "group",
+        "it has not run as configured for over a day; its next move applies the changes",
+        "hamailctl config activate {subject}",
+    ),
     "change-failed": _warning(
         "group",
         "a new or changed resource could not be started; the group runs as before, but its next start may fail",

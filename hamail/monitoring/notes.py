@@ -15,7 +15,7 @@ def of(status: Status) -> Iterator[Line]:
     for group in status.groups:
         yield from _failures(group)
         yield from () if stops.as_ordered(group, status) else _refusals(group, status)
-        yield from stops.notes(group)
+        yield from stops.notes(group, status)
     yield from _maintenance(status, pending)
     yield from _orders(status, pending)
     for move in status.scheduled:

@@ -10,13 +10,14 @@ from hamail.core.node.last_served import Served
 from hamail.core.node.log_reports import Reports
 from hamail.core.node.troubles import Troubles
 from hamail.core.quorum.lease import MS
-from hamail.core.state import failure_policy, maintenance_scopes
+from hamail.core.state import changes_resources, failure_policy, maintenance_scopes
 from hamail.core.state.failure_counts import pause_ms
 from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.ids import GroupName, NodeName, ResourceName
 from hamail.model.kinds import Kind, essentials, kind_of, services
 from hamail.model.reason import Reason, Text, reason
+from hamail.model.spec import ResourceSpec
 from hamail.model.trouble import Trouble
 from hamail.wording import say
 
@@ -139,12 +140,15 @@ class Repairs:
         spec, g = ctx.state.spec.groups[key[0]], ctx.state.group(key[0])
         return max(len(self._recent(key)), failure_policy.restarts(spec, g, ctx.me, ctx.at_ms).get(key[1], 0))
 
+    def _resources(self, group: GroupName) -> tuple[ResourceSpec, ...]:
+        return changes_resources.watched(self.ctx.state.spec, group, self.ctx.state.group(group))
+
     def _hold_back(self, n: a.ResourceFailed) -> Stay | None:
         """Why the group does not move for this; None when it may. The first call starts a limited wait."""
         ctx = self.ctx
         if n.group not in ctx.state.spec.groups:
             return Stay(reason("stay.behind"))
-        if not any(r.name == n.resource and r.critical for r in ctx.state.spec.groups[n.group].resources):
+        if not any(r.name == n.resource and r.critical for r in self._resources(n.group)):
             return Stay(reason("stay.not_critical", resource=n.resource))
         if n.shared:
             return Stay(reason("stay.shared"), "shared")
@@ -185,7 +189,7 @@ class Repairs:
         doubt = placement.obstacle(ctx.state, facts, n.group, other)
         if not doubt:
             return None
-        needed = essentials(ctx.state.spec.groups[n.group].resources)
+        needed = essentials(self._resources(n.group))
         faults = facts.node(other).spare_faults.get(n.group, ())
         if n.fatal and self._ends_all(n) and needed.isdisjoint(faults):
             return None  # here nobody is served; there only a service may be missing
@@ -195,7 +199,7 @@ class Repairs:
 
     def _ends_all(self, n: a.ResourceFailed) -> bool:
         """Is nobody served without it? Of several addresses, one is enough."""
-        status, resources = self.host.held.get(n.group), self.ctx.state.spec.groups[n.group].resources
+        status, resources = self.host.held.get(n.group), self._resources(n.group)
         addresses = {r.name for r in resources if kind_of(r) is Kind.ADDRESS}
         others = addresses - {n.resource} if n.resource in addresses else set()
         reached = status is not None and any(status.resources.get(name) in ("up", "degraded") for name in others)
@@ -203,7 +207,7 @@ class Repairs:
 
     def _serves(self, n: a.ResourceFailed) -> bool:
         """Do clients still reach another service of the group, which a move would interrupt?"""
-        status, resources = self.host.held.get(n.group), self.ctx.state.spec.groups[n.group].resources
+        status, resources = self.host.held.get(n.group), self._resources(n.group)
         if status is None or self._ends_all(n):
             return False
         return any(status.resources.get(name) in ("up", "degraded") for name in services(resources) - {n.resource})

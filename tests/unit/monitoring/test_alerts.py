@@ -144,6 +144,8 @@ def test_a_healthy_cluster_has_none():
         ({"notify": NotifyView(channels=(ChannelView(name="chat", kind="webhook", nodes={"n3": "no file"}),))},
          "notify-failed", "chat", "notifications through chat fail on n3: no file"),
         ({"group": {"phase": Phase.IDLE, "owner": None, "stopped": LONG}}, "group-stopped-long", "mail", "is STOPPED"),
+        ({"group": {"changes_cause": Reason("change.pending", {**NOT_APPLIED.values, "problem": "", "since_ms": 1})}},
+         "change-pending-long", "mail", "does not run as configured"),
         ({"group": {"changes_cause": NOT_APPLIED}}, "change-failed", "mail", "no such unit"),
         ({"quorum": False}, "no-coordinator", "n1", "nothing is decided: n1 knows of no coordinator"),
         ({"nodes": {"n2": SILENT, "n3": SILENT}}, "no-majority", "n1", "n1 has no majority"),
