@@ -134,7 +134,7 @@ class Store:
         elif job is CopyJob.SEED:
             return self._seed(node, terms)
         elif job is CopyJob.REPLICATE and replica.role is Role.PRIMARY:
-            replica.alone = terms.alone
+            replica.alone = self._not_awaited(terms)
         elif job is CopyJob.REPLICATE and replica.role is Role.COPY:
             replica.follows, replica.superseded = terms.primary, terms.superseded
             if self.flavour == "relay" and not replica.run:
@@ -170,13 +170,16 @@ class Store:
             return "its data is half copied"
         if terms.run is not None and replica.role is Role.COPY and not self.report(node).has_all_of(terms.run):
             return "its server was restarted"
-        apart = set(self.report(node).apart) - set(terms.alone)
+        apart = set(self.report(node).apart) - set(self._not_awaited(terms))
         return f"it would have to wait for {', '.join(sorted(apart))}" if apart else ""
+
+    def _not_awaited(self, terms: CopyTerms) -> tuple[NodeName, ...]:
+        return (*terms.alone, *(node for node in self.replicas if node not in terms.nodes))
 
     def promote(self, node: NodeName, terms: CopyTerms) -> None:
         replica = self.replicas[node]
         self._w.checker.copies.promoted(self, node, forced=terms.forced)
-        replica.role, replica.alone, replica.follows, replica.run = Role.PRIMARY, terms.alone, "", ""
+        replica.role, replica.alone, replica.follows, replica.run = Role.PRIMARY, self._not_awaited(terms), "", ""
         replica.aborted = False
 
     def end(self, node: NodeName, *, orderly: bool) -> None:

@@ -15,7 +15,15 @@ from hamail.cli.app import (
     pass_app,
     yes_option,
 )
-from hamail.cli.config_changes import activate, agrees, catch_up, groups_in, interrupt_option, settle, with_groups_stopped
+from hamail.cli.config_changes import (
+    activate,
+    agrees,
+    catch_up,
+    groups_in,
+    interrupt_option,
+    settle,
+    with_groups_stopped,
+)
 from hamail.cli.words import counted, listed
 from hamail.control.api import GIVEN
 from hamail.model.reason import Reason

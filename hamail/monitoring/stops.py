@@ -61,7 +61,7 @@ def of_group(group: GroupView, status: Status) -> Iterator[Alert]:
         yield alert(line.alert, group.name, line.text)
     if kind := _change_alert(group, status):
         found = alert(kind, group.name, statement(group.changes_cause), group.changes_cause)
-        yield with_step(found, remedy(group.changes_cause))
+        yield with_step(found, remedy(group.changes_cause) or found.next_step)
 
 
 def notes(group: GroupView, status: Status) -> Iterator[Line]:

@@ -39,8 +39,8 @@ class Resource:
 
     @property
     def alone(self) -> bool:
-        """The log has the other copy as old."""
-        return bool(self.terms.peers) and not self.terms.wait_for
+        """The log has the other copy as old, or the other node is no longer in the group."""
+        return bool(self.terms.nodes) and not self.terms.wait_for
 
     def monitor(self) -> Code:
         state = self._look()

@@ -42,8 +42,8 @@ def effects(state: ClusterState, new: ClusterSpec) -> tuple[Reason, ...]:
         found.append(reason("effect.devices_checked", changed=tuple(changed)))
     if any(effect.code in change_effects.INTERRUPTING for effect in found):
         return (*found, reason("effect.only_if_agreed"))
-    moves = any(effect.code == "effect.failback" for effect in found)
-    return tuple(found) if moves else (*found, reason("effect.no_interruption"))
+    acts = any(effect.code in ("effect.failback", "effect.copies_stopped", "effect.copies_left") for effect in found)
+    return tuple(found) if acts else (*found, reason("effect.no_interruption"))
 
 
 def _less_safe(old: ClusterSpec, new: ClusterSpec) -> list[Reason]:

@@ -31,8 +31,15 @@ def changes(state: ClusterState, group: GroupName) -> Reason | None:
     anew = bool(resource_changes.at_next_start(g.changes.running, wanted))
     anew = anew or code_of(g.changes.problem) == "change.old_executor"
     step = reason("remedy.start_anew", group=group) if anew else reason("remedy.activate", group=group)
-    values = {"several": len(names) > 1, "problem": g.changes.problem, "since_ms": g.changes.since_ms}
-    return Reason("change.pending", {"group": group, "resources": names, **values, "remedy": step})
+    return reason(
+        "change.pending",
+        group=group,
+        resources=names,
+        several=len(names) > 1,
+        problem=g.changes.problem,
+        since_ms=g.changes.since_ms,
+        remedy=step,
+    )
 
 
 def lines(state: ClusterState, facts: Facts, group: GroupName) -> Iterator[Reason]:

@@ -5,7 +5,8 @@ from hamail.core.executor.changes import Changes
 from hamail.core.executor.copies import Copies
 from hamail.core.executor.resources import Resources
 from hamail.core.node import change_duty
-from hamail.core.state import changes_stops, failback_records, resource_changes, vetoes, wishes
+from hamail.core.node.primary_duty import Primary
+from hamail.core.state import changes_resources, changes_stops, failback_records, resource_changes, vetoes, wishes
 from hamail.core.state.apply import HANDLERS
 from hamail.model import commands as c
 from tests.simulation.mutants.mutant import Mutant
@@ -62,6 +63,22 @@ def addition_moves_the_group(monkeypatch):
     monkeypatch.setattr(Resources, "weighed", lambda self, failure, name: failure)
 
 
+def pending_removal_is_not_critical(monkeypatch):
+    """A resource that waits for its new name moves nothing when it fails."""
+    monkeypatch.setattr(changes_resources, "watched", lambda spec, name, g: spec.groups[name].resources)
+
+
+def primary_waits_for_a_former_node(monkeypatch):
+    """Writes hang after a node was taken out of the group."""
+    right = Primary.replicating
+
+    def replicating(self, facts):
+        right(self, facts)
+        self._told_of = set()
+
+    monkeypatch.setattr(Primary, "replicating", replicating)
+
+
 def never_with_is_only_a_wish(monkeypatch):
     """Groups that must never meet share a node."""
     monkeypatch.setattr(wishes, "never_with", lambda spec, group: frozenset())
@@ -93,6 +110,8 @@ STORIES = {
     addition_not_in_the_ledger: "resources_changed",
     addition_does_not_wait: "resource_added_waits",
     addition_moves_the_group: "resource_added_fails",
+    pending_removal_is_not_critical: "resource_renamed",
+    primary_waits_for_a_former_node: "group_loses_a_node",
     never_with_is_only_a_wish: "placement_apart",
     failback_overrules_the_administrator: "failback_automatic",
     failback_after_a_break: "failback_automatic",
