@@ -78,8 +78,8 @@ def _of_alert(alert: Alert) -> Line:
 def _no_group(status: Status) -> Line:
     if status.config_revision:
         return Line(level=Level.WARNING, text="no group is configured")
-    text = f"{status.node} has not reached a running cluster yet, and cannot say what runs where"
-    return Line(level=Level.CRITICAL, text=text)
+    why = "takes no part in the cluster" if status.fault else "has not reached a running cluster yet"
+    return Line(level=Level.CRITICAL, text=f"{status.node} {why}, and cannot say what runs where")
 
 
 def headline(group: GroupView, status: Status) -> Line:
