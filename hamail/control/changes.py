@@ -17,8 +17,11 @@ WAITERS_MAX = 8
 
 def mark_of(status: Status) -> str:
     """Covers states only, not the numbers that change all the time."""
-    alerts = [(alert.name, alert.subject, alert.severity) for alert in status.alerts]
-    nodes = [(node.alive, node.ready, node.restarting, node.watchdog) for node in status.nodes]
+    alerts = [(alert.name, alert.subject, alert.severity, alert.next_step) for alert in status.alerts]
+    nodes = [
+        (node.alive, node.ready, node.restarting, node.watchdog, *map(bool, node.fence_devices.values()))
+        for node in status.nodes
+    ]
     groups = [
         (*group.resources.values(), *(c.could for c in group.candidates), *((c.role, c.link) for c in group.copies))
         for group in status.groups

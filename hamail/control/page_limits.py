@@ -1,6 +1,7 @@
 """What the status page may ask of hamaild. Its process faces the network, so it is not trusted (ADR 39)."""
 
 import asyncio
+import contextlib
 import pwd
 from collections.abc import Callable
 from functools import partial
@@ -21,12 +22,16 @@ BURST_S = 2.0
 
 class PageLimits:
     def __init__(self) -> None:
-        try:
-            self.uid: int | None = pwd.getpwnam(USER).pw_uid
-        except KeyError:
-            self.uid = None
+        self._uid: int | None = None
         self._transports: list[asyncio.BaseTransport] = []
         self._next_s = 0.0
+
+    def apply_to(self, uid: int) -> bool:
+        """The user may have been created since hamaild started."""
+        if self._uid is None and uid:
+            with contextlib.suppress(KeyError):
+                self._uid = pwd.getpwnam(USER).pw_uid
+        return uid == self._uid
 
     def admit(self, transport: asyncio.BaseTransport) -> None:
         self._transports = [other for other in self._transports if not other.is_closing()]
@@ -60,6 +65,6 @@ class Connection(web.Connection):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        if self._limits.uid is not None and peer_of(transport.get_extra_info("socket")).uid == self._limits.uid:
+        if self._limits.apply_to(peer_of(transport.get_extra_info("socket")).uid):
             self._handler = partial(self._limits.answer, handler=self._handler)
             self._limits.admit(transport)

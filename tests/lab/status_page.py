@@ -41,6 +41,7 @@ def pictures(lab: Lab, folder: Path, say: Callable[[str], None]) -> None:
     with browser.started(partial(lab.enter, "client")) as tab:
         tab.open(enable(lab, WITNESS))
         tab.until_shown("#headline", "could take over")
+        tab.until_shown("#readings", "Free mail storage")
         tab.run("[...document.querySelectorAll('summary')].find(each => /node lost/.test(each.innerText)).click()")
         (folder / "page-desktop.png").write_bytes(tab.screenshot())
         lab.cut(other(active))

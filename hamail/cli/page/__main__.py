@@ -25,7 +25,7 @@ def main() -> None:
     except ValueError as error:  # if it ended here, systemd would start it again at once for the waiting visitor
         logging.getLogger("hamail.page").error("%s", error)  # noqa: TRY400 - the message says it all
         found = None
-    asyncio.run(Site(found, DEFAULT_SOCKET).serve(passed))
+    asyncio.run(Site(found, found.control_socket if found else DEFAULT_SOCKET).serve(passed))
 
 
 if __name__ == "__main__":

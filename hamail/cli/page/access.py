@@ -4,6 +4,7 @@ import base64
 import hashlib
 import hmac
 import ipaddress
+import logging
 import re
 from collections import Counter
 from collections.abc import Callable
@@ -14,8 +15,9 @@ from hamail.cli.page.settings import Settings, is_loopback
 
 WINDOW_S = 60
 WRONG_MAX = 10  # passwords from one address within the window
-WRONG_IN_ALL_MAX = 60  # after that, only addresses that have logged in before may try
-KNOWN_MAX = 1000
+WRONG_IN_ALL_MAX = 60  # after that, only browsers that have logged in before may try
+
+log = logging.getLogger("hamail.page")
 
 
 class Denied(Exception):
@@ -34,11 +36,16 @@ class Access:
         self._password = settings.password
         self._now_s = now_s
         self._right = b""  # a fast hash of the password, once somebody has given it
-        self._known: set[str] = set()
+        # A browser that has logged in gets this. It does not replace the password, but exempts from the limits on wrong
+        # ones: behind a proxy or a tunnel, all visitors have one address.
+        self.cookie = ""
+        if settings.password is not None:
+            token = hmac.digest(settings.password.scrypt, b"cookie", "sha256").hex()
+            self.cookie = f"hamail-{token[:8]}={token[8:]}"  # browsers do not keep the ports of a host apart
         self._wrong = Counter[str]()
         self._window_s = now_s()
 
-    def check(self, peer: str, host: str, authorization: str) -> None:
+    def check(self, peer: str, host: str, authorization: str, cookies: str = "") -> None:
         """`peer`: the client's address. The others are headers of its request. Raises Denied."""
         if self._password is None and not is_loopback(peer):  # somebody has changed the socket unit
             text = "Without a password this page is only for loopback. To set one: hamailctl page enable --new-password"
@@ -47,7 +54,8 @@ class Access:
             text = "This page is not set up for the host name that you used. To add it: hamailctl page enable --url URL"
             raise Denied(HTTPStatus.MISDIRECTED_REQUEST, text)
         if self._password is not None:
-            self._log_in(source_of(peer), authorization)
+            known = any(hmac.compare_digest(c, self.cookie) for c in re.findall(r"hamail-\w+=\w+", cookies, re.ASCII))
+            self._log_in(source_of(peer), authorization, known=known)
 
     def _is_ours(self, host: str) -> bool:
         """Against DNS rebinding: a foreign site can point its own name at us, but cannot make a browser send ours."""
@@ -61,7 +69,7 @@ class Access:
             return name.rstrip(".") in self._names
         return True
 
-    def _log_in(self, source: str, authorization: str) -> None:
+    def _log_in(self, source: str, authorization: str, *, known: bool) -> None:
         ask = Denied(
             HTTPStatus.UNAUTHORIZED, "Log in with any user name and the password from `hamailctl page enable`."
         )
@@ -70,14 +78,13 @@ class Access:
             raise ask
         if self._now_s() - self._window_s >= WINDOW_S:
             self._window_s, self._wrong = self._now_s(), Counter()
-        crowded = self._wrong.total() >= WRONG_IN_ALL_MAX and source not in self._known
-        if crowded or self._wrong[source] >= WRONG_MAX:
+        if not known and (self._wrong.total() >= WRONG_IN_ALL_MAX or self._wrong[source] >= WRONG_MAX):
             raise Denied(HTTPStatus.TOO_MANY_REQUESTS, "Too many wrong passwords. Try again in a minute.")
         if not self._matches(given):
             self._wrong[source] += 1
+            if self._wrong[source] == 1:
+                log.warning("wrong password from %s (logged once a minute)", source)
             raise ask
-        if len(self._known) < KNOWN_MAX:
-            self._known.add(source)
 
     def _matches(self, given: bytes) -> bool:
         assert self._password is not None

@@ -3,12 +3,16 @@
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from hamail.core.state.move_outcome import ASKED_AWAY
 from hamail.model.drills import DrillRecord
 from hamail.model.outage import SERVED, before_ms, begun_ms, length_ms
 from hamail.model.state import MOVES_KEPT, Evidence, Move, Phase, Trigger
 from hamail.model.status import GroupView
 
+# Not `hamailctl failover`, which is for a node that has failed.
+PLANNED = frozenset(
+    {Trigger.SWITCHOVER, Trigger.STANDBY, Trigger.BAN, Trigger.LEFT, Trigger.FAILBACK, Trigger.STOP, Trigger.START}
+)
+HEARD_MS = 5000  # a group that was last served longer than this before an order was down already
 WENT_WRONG = ("failed", "rolled back")
 DRILL_MS = 60_000  # a move that begins this soon after the start of a drill belongs to it
 
@@ -87,14 +91,21 @@ def _outages(
         if end_ms is None:
             end_ms = begun_ms(moves[place]) if place < len(moves) else still_ms
         end_ms = min(end_ms, now_ms)
-        if end_ms > begin_ms:
-            counted_ms = end_ms
-            yield Outage(begin_ms, end_ms, _is_planned(move, drills))
+        planned_ms = min(max(begin_ms, _planned_from_ms(move, drills, end_ms)), end_ms)
+        for outage in (Outage(begin_ms, planned_ms, planned=False), Outage(planned_ms, end_ms, planned=True)):
+            if begin_ms <= outage.begin_ms < outage.end_ms:
+                counted_ms = end_ms
+                yield outage
 
 
-def _is_planned(move: Move, drills: Sequence[DrillRecord]) -> bool:
+def _planned_from_ms(move: Move, drills: Sequence[DrillRecord], end_ms: int) -> int:
+    """From when on its outage was planned; `end_ms` if it never was."""
+    held = (drill for drill in drills if drill.group == move.group and drill.verdict != "aborted")
     if move.result in WENT_WRONG:
-        return False
-    return move.trigger in {*ASKED_AWAY, Trigger.STOP, Trigger.START} or any(
-        0 <= move.started_at_ms - drill.at_ms <= DRILL_MS for drill in drills
-    )
+        return end_ms
+    if any(0 <= move.started_at_ms - drill.at_ms <= DRILL_MS for drill in held):
+        return 0
+    if move.trigger not in PLANNED or move.failures:
+        return end_ms
+    was_down = before_ms(move) > HEARD_MS and move.trigger is not Trigger.START
+    return begun_ms(move) if was_down else 0

@@ -1,6 +1,7 @@
 """`hamailctl page`: switch the status page for the browser on and off."""
 
 import os
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -10,7 +11,9 @@ from hamail.cli.app import JSON_SCHEMA, App, Exit, examples, json_option, pass_a
 
 if TYPE_CHECKING:
     from hamail.cli.page.settings import Settings
+    from hamail.model.spec import ClusterSpec
 
+NODE_FILE = Path("/etc/hamail/node.toml")
 PASSWORD_CHARS_MIN = 8
 LETTERS = "abcdefghjkmnpqrstuvwxyz23456789"  # without those that are easily confused
 
@@ -63,6 +66,7 @@ def enable(
     _need_root(app)
     before = _settings(app)
     wanted = _place(app, before or settings.Settings(password=None), listen, urls)
+    wanted = replace(wanted, control_socket=_control_socket(app))
     local = settings.is_loopback(wanted.address)
     generated = ""
     if no_password:
@@ -136,6 +140,8 @@ def _place(app: App, before: "Settings", listen: str | None, urls: tuple[str, ..
         app.end(Exit.USAGE, f"--listen: {error}")
     if listen is not None and not install.is_local(address) and address not in _floating(app):
         app.end(Exit.USAGE, f"--listen: {address} is neither an address of this machine nor a floating address")
+    if (spec := _spec(app)) is not None and port in (node.port for node in spec.nodes.values()):
+        app.end(Exit.USAGE, f"--listen: port {port} belongs to hamaild; choose another one")
     try:
         given = tuple(dict.fromkeys(settings.parse_url(url) for url in urls if url)) if urls else before.urls
     except ValueError as error:
@@ -144,18 +150,54 @@ def _place(app: App, before: "Settings", listen: str | None, urls: tuple[str, ..
     return replace(before, address=address, port=port, urls=given, names=names)
 
 
+def _spec(app: App) -> "ClusterSpec | None":
+    """None while hamaild is down, which is no reason not to set the page up."""
+    from hamail.control.client import ControlError
+
+    try:
+        return app.client.situation().state.spec
+    except ControlError:
+        return None
+
+
 def _floating(app: App) -> set[str]:
     import contextlib
     import ipaddress
 
-    from hamail.control.client import ControlError
-    from hamail.model.ports import addresses
+    from hamail.core.why.group_view import addresses
 
-    found = set()
-    with contextlib.suppress(ControlError, ValueError):
-        for group in app.client.situation().state.spec.groups.values():
+    spec, found = _spec(app), set()
+    for group in spec.groups.values() if spec is not None else ():
+        with contextlib.suppress(ValueError):
             found |= {str(ipaddress.ip_address(address)) for address in addresses(group)}
     return found
+
+
+def _control_socket(app: App) -> str:
+    """As node.toml has it, if the page's sandbox can reach it."""
+    from hamail.config import ConfigError, load_node
+    from hamail.control.api import DEFAULT_SOCKET
+
+    try:
+        node = load_node(NODE_FILE)
+    except (ConfigError, OSError):
+        return DEFAULT_SOCKET  # the node is not set up yet
+    folder = Path(DEFAULT_SOCKET).parent
+    if not node.control_socket.is_relative_to(folder) or node.control_group != "hamail":
+        needs = f'it needs control_socket below {folder} and control_group = "hamail" in {NODE_FILE}'
+        app.end(Exit.REFUSED, "the page's sandbox could not reach hamaild", [needs, "or: hamailctl status --html FILE"])
+    return str(node.control_socket)
+
+
+def _doubts(app: App, now: "Settings") -> Iterator[str]:
+    from hamail.cli.page import install, settings
+
+    if not install.is_local(now.address) and now.address not in _floating(app):
+        yield f"{now.address} is not an address of this machine now. Change it: hamailctl page enable --listen ADDRESS"
+    if now.port != settings.DEFAULT_PORT:
+        yield f"Make sure that no service of a group uses port {now.port}: it could not start on this node."
+    if not settings.is_loopback(now.address):
+        yield "The connection is not encrypted. Outside a trusted network, use a reverse proxy with TLS."
 
 
 def _read_password(app: App, file: Path) -> str:
@@ -200,7 +242,7 @@ def _report(app: App, now: "Settings | None", generated: str = "") -> None:
         app.say("It asks for a password (with any user name). For a new one: hamailctl page enable --new-password")
     else:
         app.say("It has no password: every user of this machine can see it, and so can whoever a proxy lets through.")
-    if not is_loopback(now.address):
-        app.say("The connection is not encrypted. Outside a trusted network, use a reverse proxy with TLS.", "yellow")
-    elif not now.urls:
+    if is_loopback(now.address) and not now.urls:
         app.say(f"To reach it from your own computer: ssh -L {now.port}:{now.listen} {host}")
+    for doubt in _doubts(app, now):
+        app.say(doubt, "yellow")

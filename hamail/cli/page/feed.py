@@ -10,7 +10,7 @@ from hamail.cli.page.document import Frame
 from hamail.cli.page.reader import Reader
 
 REFRESH_S = 20.0  # while nothing changes
-RETRY_S = 2.0  # while hamaild does not answer
+RETRY_S = 1.0  # when hamaild does not answer; the pause grows to HEARTBEAT_S
 PAUSE_S = 0.5  # between two frames, however much happens
 WATCHED_S = 15.0  # after a visitor's last request
 HEARTBEAT_S = 5.0  # an open page gets an answer this often, so that it notices soon when this server is gone
@@ -49,7 +49,7 @@ class Feed:
         return self._frame
 
     async def run(self) -> None:
-        wait_ms = 0
+        wait_ms = failures = 0
         while True:
             await self._watched.wait()
             began_s = time.monotonic()
@@ -57,7 +57,8 @@ class Feed:
             self._made_s, self._count = time.monotonic(), self._count + 1
             self._next.set()
             self._next = asyncio.Event()
-            await asyncio.sleep(RETRY_S if frame.failure else max(0, began_s + PAUSE_S - self._made_s))
+            failures = failures + 1 if frame.failure else 0
+            await asyncio.sleep(max(min(failures * RETRY_S, HEARTBEAT_S), began_s + PAUSE_S - self._made_s))
             if time.monotonic() - self._asked_s > WATCHED_S:
                 self._watched.clear()
             wait_ms = round(REFRESH_S * 1000) if self._watched.is_set() and not frame.failure else 0

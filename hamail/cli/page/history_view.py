@@ -54,7 +54,7 @@ def _move(move: Move, local: Callable[[str], str]) -> Html:
     lasted_ms = outage_ms(move)
     outage = f"outage {took(lasted_ms)}" if lasted_ms is not None and (move.source or move.served_ms) else ""
     way = moves_view.path(move).replace("->", "→")
-    if not (move.source and move.target):
+    if not (move.source and move.target) or way == f"{move.source} → {move.source}":
         way = f"on {node}" if (node := move.source or move.target) else ""
     summary = tag(
         "summary",
@@ -63,10 +63,11 @@ def _move(move: Move, local: Callable[[str], str]) -> Html:
         tag("span.dim", outage),
         badge(move.result, RESULT_TONES.get(move.result, "warn")),
     )
+    cause = moves_view.cause(move)
     proof = f"Proof that no other node had it: {move.evidence}. " if move.evidence is not None else ""
     body = tag(
         "div",
-        tag("p", local(moves_view.cause(move))),
+        tag("p", local(cause)) if cause != move.trigger else None,
         tag("p.warn", local(say(move.detail))) if move.detail else None,
         tag("table.steps", tag("tbody", _steps(move))),
         tag("p.note", proof, "More: ", tag("code", f"hamailctl why {move.id}")),
@@ -104,8 +105,9 @@ def availability(status: Status, history: Sequence[Move], drills: Sequence[Drill
     records = {group.name: record_of(group, history, drills, status.at_ms) for group in status.groups}
     if not records:
         return Html()
+    unsure = doubt(status)
     if len(records) <= GROUPS_WITH_DAYS:
-        body = join(_with_days(name, record) for name, record in records.items())
+        body = join(_with_days(name, record, sure=not unsure) for name, record in records.items())
     else:
         titles = ("Group", "Available", "Unplanned", "Planned", "Period")
         body = table(titles, (_row(name, record) for name, record in records.items()))
@@ -116,8 +118,7 @@ def availability(status: Status, history: Sequence[Move], drills: Sequence[Drill
     )
     return section(
         "Availability",
-        tag("div.card", body),
-        tag("p.note.warn", doubt(status)) if doubt(status) else None,
+        tag("div.card.unsure", tag("p.item.warn", unsure), body) if unsure else tag("div.card", body),
         tag("p.note", method, tag("code", "hamailctl probe")),
         note=f"objective {objective} %" if objective else None,
     )
@@ -130,7 +131,7 @@ def _row(name: str, record: Record | None) -> tuple[str, ...]:
     return tag("b", name), whole.percent, _length(whole.unplanned_ms), _length(whole.planned_ms), ago(whole.covered_ms)
 
 
-def _with_days(name: str, record: Record | None) -> Html:
+def _with_days(name: str, record: Record | None, *, sure: bool) -> Html:
     if record is None:
         return tag("div.item", tag("h3", name), tag("p.dim", "The history does not show that it has been served yet."))
     whole = record.account(record.since_ms, record.until_ms)
@@ -146,7 +147,7 @@ def _with_days(name: str, record: Record | None) -> Html:
             "div.figures",
             (tag("div", tag("small", title), tag("b", a.percent), tag("small", _down(a))) for title, a in figures),
         ),
-        tag("div.days", _days(record), role="img", aria_label=f"One bar for each of the last {DAYS} days"),
+        tag("div.days", _days(record, sure=sure), role="img", aria_label=f"One bar for each of the last {DAYS} days"),
         tag(
             "div.line",
             tag("small", f"Last {DAYS} days"),
@@ -155,14 +156,14 @@ def _with_days(name: str, record: Record | None) -> Html:
     )
 
 
-def _days(record: Record) -> Iterator[Html]:
+def _days(record: Record, *, sure: bool) -> Iterator[Html]:
     """Calendar days in the node's time zone."""
     today = datetime.fromtimestamp(record.until_ms / 1000).replace(hour=0, minute=0, second=0, microsecond=0)
     for day, following in pairwise(today + timedelta(days=n) for n in range(1 - DAYS, 2)):
         account = record.account(round(day.timestamp() * 1000), round(following.timestamp() * 1000))
         tone = "warn" if account.unplanned_ms else "plain" if account.planned_ms else "good"
-        said = _down(account) if account.covered_ms else "no data"
-        yield tag(f"i.{tone if account.covered_ms else 'none'}", title=f"{day.date()}: {said}")
+        known = account.covered_ms and (sure or day < today or tone != "good")
+        yield tag(f"i.{tone if known else 'none'}", title=f"{day.date()}: {_down(account) if known else 'no data'}")
 
 
 def _down(account: Account) -> str:

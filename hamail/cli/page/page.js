@@ -74,6 +74,9 @@ function showState() {
     warning = `This saved page is ${age} old. The cluster may have changed since.`;
   }
   const old = late || "failed" in main.dataset;
+  if (live && !old) {
+    for (const each of main.querySelectorAll("[data-ms]")) setText(each, duration(Number(each.dataset.ms) + ageMs));
+  }
   setText(banner, warning);
   banner.hidden = !warning;
   document.body.className = old ? "old" : live ? "live" : "saved";
@@ -101,6 +104,7 @@ async function refresh() {
   }
   const page = new DOMParser().parseFromString(text, "text/html"), frame = page.querySelector("main[data-build]");
   if (answer.status === 401 || (answer.ok && !frame)) return "reload the page to log in again";
+  if (answer.status === 429) return "too many wrong passwords were tried";
   if (!answer.ok) return `the page's server answers with error ${answer.status}`;
   if (frame.dataset.build !== main.dataset.build) location.reload();
   keepingPlace(() => {

@@ -45,6 +45,7 @@ def readings(status: Status) -> Html:
     for reading in sorted(current, key=_worst_first):
         found.setdefault(reading.measure, []).append(reading)
     worst = [each[0] for measure, each in found.items() if each and (measure in MAIN or each[0].level)]
+    worst = worst or found["state_free"][:1]
     rows = ((_title(measure), tag("div.chips", _chips(each))) for measure, each in found.items() if each)
     card = tag(
         "div.card",

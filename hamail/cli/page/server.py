@@ -34,6 +34,9 @@ class Site:
         self.tasks = Supervisor()
         self.clients: list[_Client] = []  # oldest first
         self._access = Access(settings, time.monotonic) if settings is not None else None
+        self._headers: tuple[tuple[str, str], ...] = PAGE_HEADERS
+        if self._access is not None and self._access.cookie:
+            self._headers += (("Set-Cookie", f"{self._access.cookie}; HttpOnly; SameSite=Strict"),)
         self._feed = Feed(control_socket)
         self._visited_s = 0.0
 
@@ -81,7 +84,7 @@ class Site:
     def _check(self, client: "_Client", request: web.Request) -> None:
         if self._access is None:
             raise Denied(HTTPStatus.SERVICE_UNAVAILABLE, "This page is not set up. On its node: hamailctl page enable")
-        self._access.check(client.address, request.headers.get("Host", ""), request.headers.get("Authorization", ""))
+        self._access.check(client.address, *(request.headers.get(n, "") for n in ("Host", "Authorization", "Cookie")))
         if request.method not in ("GET", "HEAD"):
             raise Denied(HTTPStatus.METHOD_NOT_ALLOWED, "This page is read-only.")
         if request.raw_path.rstrip("/") not in self._access.paths:
@@ -99,7 +102,7 @@ class Site:
             text = document.whole(frame, live)
         else:
             text = document.update(frame, live, request.query.get("have", "").split("."))
-        return web.Response(body=text.encode(), content_type="text/html; charset=utf-8", headers=PAGE_HEADERS)
+        return web.Response(body=text.encode(), content_type="text/html; charset=utf-8", headers=self._headers)
 
 
 class _Client(web.Connection):

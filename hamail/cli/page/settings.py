@@ -11,11 +11,20 @@ from urllib.parse import urlsplit
 import msgspec
 from msgspec import Struct
 
+from hamail.control.api import DEFAULT_SOCKET
+
 FILE = Path("/etc/hamail/page.json")
 DEFAULT_ADDRESS, DEFAULT_PORT = "127.0.0.1", 7463
 FIRST_PORT = 1024
 # A page on one of these would keep a service from starting when this node takes over.
-RESERVED_PORTS = {3306: "MariaDB", 4190: "ManageSieve", 5432: "PostgreSQL", 7461: "hamaild", 7462: "hamail's issuer"}
+RESERVED_PORTS = {
+    3306: "MariaDB",
+    4190: "ManageSieve",
+    5432: "PostgreSQL",
+    7461: "hamaild",
+    7462: "hamail's issuer",
+    **dict.fromkeys((8891, 8893, *range(10023, 10029), *range(11332, 11335)), "a common mail filter"),
+}
 
 
 class Password(Struct, frozen=True):
@@ -42,6 +51,7 @@ class Settings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     port: int = DEFAULT_PORT
     urls: tuple[str, ...] = ()  # under which browsers reach it: through a reverse proxy, or by a name in DNS
     names: tuple[str, ...] = ()  # of this machine
+    control_socket: str = DEFAULT_SOCKET
 
     @property
     def listen(self) -> str:

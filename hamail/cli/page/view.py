@@ -83,7 +83,7 @@ def alerts(summary: Summary, status: Status, local: Local) -> Html:
             "div.item.alert",
             badge(line.level.value, TONES[line.level]),
             tag("p", local(line.text)),
-            tag("small", f"for {roughly(max(1000, status.at_ms - line.since_ms))}" if line.since_ms else ""),
+            tag("small", ("for ", _age(status.at_ms - line.since_ms)) if line.since_ms else ""),
             _step(line, local),
         )
         for line in summary.causes[:ALERTS_MAX]
@@ -138,10 +138,20 @@ def nodes(status: Status, local: Local) -> Html:
     for node, row in zip(status.nodes, rows, strict=True):
         cells = {name: _coloured(cell, local) for name, cell in zip(names, row, strict=True)}
         cells["Node"] = tag("b", node.name), " ", tag("small", node.address)
-        if node.alive and node.name != status.node:  # the milliseconds would make the columns jump
+        if not node.alive:
+            for name, cell in zip(names, row, strict=True):
+                if name == "Watchdog" or (name == "Fencing it" and not status.quorum):  # only its last word is known
+                    cells[name] = tag("span.dim", local(cell.plain)) if cells[name] else None
+            cells["Heard"] = tag("span.bad", _age(node.silent_ms), " ago")
+        elif node.name != status.node:  # the milliseconds would make the columns jump
             cells["Heard"] = tag("span.dim", "just now")
         shown.append(cells.values())
-    return section("Nodes", tag("div.card", table(names, shown)))
+    return section("Nodes", tag("div.card", table(names, shown)), note=None if status.quorum else "last known")
+
+
+def _age(ms: int) -> Html:
+    """The script counts it up."""
+    return tag("span", roughly(max(1000, ms)), data_ms=max(1000, ms))
 
 
 def _coloured(cell: Text, local: Local) -> Content:

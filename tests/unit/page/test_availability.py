@@ -54,9 +54,24 @@ def test_the_time_between_stop_and_start_is_planned():
     assert whole(FIRST, stop, start) == Account(DAY, 0, HOUR + 900)
 
 
+@pytest.mark.parametrize("trigger", Trigger)
+def test_only_orders_about_a_healthy_group_are_planned(trigger):
+    planned = trigger in ("switchover", "standby", "ban", "node shut down in order", "failback", "stop", "start")
+    assert whole(FIRST, move(HOUR, 900, trigger, served_ms=T0 + HOUR - 100))[1:] == (
+        (0, 1000) if planned else (1000, 0)
+    )
+
+
+def test_an_order_does_not_make_an_earlier_outage_planned():
+    assert whole(FIRST, move(2 * HOUR, 900, Trigger.SWITCHOVER, served_ms=T0 + HOUR)) == Account(DAY, HOUR, 900)
+    assert whole(FIRST, move(HOUR, 900, Trigger.SWITCHOVER, failures={"n1": "was lost"})) == Account(DAY, 900, 0)
+
+
 def test_a_drill_is_planned():
     drill = DrillRecord(id="d", name="node-loss", group="mail", at_ms=T0 + HOUR, verdict="passed", rto_ms=900, rpo=0)
     assert whole(FIRST, move(HOUR + 5000, 900), move(2 * HOUR, 700), drills=[drill]) == Account(DAY, 700, 900)
+    others = [replace(drill, group="web"), replace(drill, verdict="aborted")]
+    assert whole(FIRST, move(HOUR + 5000, 900), drills=others) == Account(DAY, 900, 0)
 
 
 def test_a_failed_move_lasts_until_mail_is_back_and_counts_once():
@@ -84,4 +99,6 @@ def test_only_covered_periods_and_days_are_shown():
     assert "Last 7 days" not in shown.text
     days = [day["class"] for day in shown.all("i") if "title" in day]
     assert days == ["none"] * 26 + ["good", "warn", "good", "good"]
-    assert "has no majority" in history_view.availability(replace(now, quorum=False), [FIRST], (), "")
+    unsure = Parsed(history_view.availability(replace(now, quorum=False), [FIRST], (), ""))
+    assert unsure.text.index("has no majority") < unsure.text.index("100 %")
+    assert [day["class"] for day in unsure.all("i") if "title" in day][-2:] == ["good", "none"]

@@ -7,10 +7,11 @@ from msgspec.structs import replace
 
 from hamail.cli.page import document, feed
 from hamail.cli.page.reader import Reader
+from hamail.model.status import CopyView
 from tests import browser
 from tests.steady import reserve_port
 from tests.unit.control.fake import ONE_MOVE, SCENES
-from tests.unit.page.site import HOSTILE, LOCKED, PASSWORD
+from tests.unit.page.site import HOSTILE, LOCKED, OPEN, PASSWORD, basic
 
 pytestmark = pytest.mark.skipif(not browser.installed(), reason="Chromium is not installed")
 
@@ -35,10 +36,14 @@ def test_it_follows_the_cluster_and_says_when_it_cannot(tab, site, hamaild, back
     tab.run(f"{OPENED}.firstChild.click(); {OPENED}.scrollIntoView({{block: 'center'}})")
     place = tab.run(f"{OPENED}.getBoundingClientRect().top")
 
+    assert 429 in [server.get(Authorization=basic("guess")).status for _ in range(12)], "the open page must go on"
     SCENES["degraded"](backend)
+    old = CopyView(resource="disk", node="n2", role="copy", current=False, since_ms=0, state="old", lag_bytes=3 << 20)
+    backend.group_changes["copies"] = (old,)
     backend.advance(moves=(*backend.st.moves, replace(ONE_MOVE, id=200, reason=HOSTILE)))
     tab.until("!!document.getElementById('move-200-mail')")
     tab.until_shown("#alerts", "Next: ")
+    assert "3.0 MiB" in tab.text("#copies")
     assert tab.run(f"{OPENED}.getBoundingClientRect().top") == pytest.approx(place, abs=2)
     assert HOSTILE in tab.text("#move-103-mail") and not tab.run("window.broken || document.images.length")
     assert tab.run("document.documentElement.scrollWidth") <= browser.PHONE[0]
@@ -56,6 +61,12 @@ def test_it_follows_the_cluster_and_says_when_it_cannot(tab, site, hamaild, back
     assert tab.run("document.body.className") == "old" and tab.run(f"{OPENED}.open")
     assert not tab.complaints
     assert all(url.startswith("data:") or f"127.0.0.1:{port}/ops/hamail" in url for url in tab.requested)
+
+
+def test_ages_go_on_between_two_updates(tab, site, hamaild, backend):
+    backend.node_changes["n2"] = {"alive": False, "silent_ms": 3000}
+    tab.open(site(OPEN).url)
+    tab.until("/^([4-9]|\\d\\d) s$/.test(document.querySelector('#nodes [data-ms]').textContent)")
 
 
 @pytest.mark.parametrize(("age_ms", "warning"), [(0, ""), (7_300_000, "This saved page is 2 h old.")])

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from hamail.cli.main import cli
 from hamail.cli.outputs import schema
-from hamail.cli.page import install, settings
+from hamail.cli.page import command, install, settings
 from tests.steady import reserve_port
 
 
@@ -33,6 +33,7 @@ def machine(tmp_path, monkeypatch):
     monkeypatch.setattr(install.grp, "getgrnam", lambda _: SimpleNamespace(gr_gid=os.getgid()))
     monkeypatch.setattr(settings, "FILE", tmp_path / "page.json")
     monkeypatch.setattr(settings, "DEFAULT_PORT", reserve_port())
+    monkeypatch.setattr(command, "NODE_FILE", tmp_path / "node.toml")
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(socket, "getfqdn", lambda: "n3.example.org")
     return machine
@@ -88,6 +89,7 @@ def test_a_password_file_from_any_editor(page, tmp_path, data):
         ("--listen 127.0.0.1:25", "the port must be"),
         ("--listen [::1]:70000", "the port must be"),
         ("--listen 4190", "ManageSieve"),
+        ("--listen 10025", "mail filter"),
         ("--listen fe80::1%eth0", "link-local"),
         ("--listen 203.0.113.77", "neither an address of this machine nor a floating address"),
         ("--url admin.example.org", "not a URL"),
@@ -102,6 +104,21 @@ def test_wrong_input_changes_nothing(page, machine, words, said):
     told = page("enable", *words.split())
     assert told["exit_code"] == 2 and said in told["error"]
     assert not machine.on and not settings.FILE.exists()
+
+
+def test_it_uses_the_control_socket_of_the_node_or_says_that_it_cannot(page):
+    command.NODE_FILE.write_text('node = "n3"\ncontrol_socket = "/run/hamail/other.sock"\n')
+    assert page("enable", "--listen", "localhost")["enabled"]
+    assert settings.load(settings.FILE).control_socket == "/run/hamail/other.sock"
+    command.NODE_FILE.write_text('node = "n3"\ncontrol_socket = "/srv/other.sock"\n')
+    assert "could not reach hamaild" in page("enable")["error"]
+
+
+def test_show_warns_of_an_address_that_is_gone(page, path, monkeypatch):
+    page("enable", "--listen", "localhost")
+    monkeypatch.setattr(install, "is_local", lambda _: False)
+    shown = CliRunner().invoke(cli, ["page", "show"], env={"HAMAIL_SOCKET": str(path)}).stdout
+    assert "127.0.0.1 is not an address of this machine now" in shown
 
 
 def test_a_change_that_fails_leaves_the_page_as_it_was(page, machine):

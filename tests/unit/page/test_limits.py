@@ -1,10 +1,11 @@
 """What hamaild allows the page's user, should that process be taken over."""
 
 import asyncio
-import getpass
+import pwd
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from types import SimpleNamespace
 
 import pytest
 
@@ -18,8 +19,12 @@ from tests.unit.control.fake import serving
 
 @pytest.fixture
 def as_page(backend, path, monkeypatch):
-    monkeypatch.setattr(page_limits, "USER", getpass.getuser())
+    """As in a cluster in which the page's user is created only after hamaild has started."""
+    monkeypatch.setattr(page_limits, "USER", "no-such-user")
+    monkeypatch.setattr(page_limits, "peer_of", lambda _: SimpleNamespace(uid=pwd.getpwnam("nobody").pw_uid))
     with serving(backend, path):
+        assert ControlClient(path).config()
+        monkeypatch.setattr(page_limits, "USER", "nobody")
         yield ControlClient(path)
 
 

@@ -61,7 +61,7 @@ def test_a_foreign_host_name_is_refused(site, hamaild):
         assert answer.status == HTTPStatus.MISDIRECTED_REQUEST and "mail-pair" not in answer.text, host
 
 
-def test_guessing_is_limited_and_locks_nobody_else_out():
+def test_guessing_is_limited_and_locks_nobody_else_out(caplog):
     now = [0]
     guard = Access(LOCKED, lambda: now[0])
     assert refusal(guard, "192.0.2.1", password=PASSWORD) is None
@@ -71,7 +71,11 @@ def test_guessing_is_limited_and_locks_nobody_else_out():
     assert refusal(guard, "192.0.2.2", password=PASSWORD) is None
     many = [refusal(guard, f"198.51.100.{n}", password="guess") for n in range(200)]
     assert many.count(401) == access.WRONG_IN_ALL_MAX - access.WRONG_MAX
-    assert refusal(guard, "192.0.2.1", password=PASSWORD) is None
+    assert refusal(guard, "192.0.2.1", password=PASSWORD) == 429
+    guard.check("192.0.2.1", "localhost", basic(PASSWORD), f"other=é; {guard.cookie}")
+    with pytest.raises(Denied, match="Log in"):
+        guard.check("192.0.2.1", "localhost", basic("guess"), guard.cookie)
+    assert "wrong password from 2001:db8::/64" in caplog.text
     now[0] = access.WINDOW_S
     assert refusal(guard, "2001:db8::99", password=PASSWORD) is None
 
