@@ -39,14 +39,18 @@ def readings(app: App) -> None:
     for row in rows:
         style = {"warning": "yellow", "critical": "bold red"}.get(row[-1], "")
         app.say("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip(), style)
+    if missing := [name for name in MEASURES if all(r.measure != name for r in found)]:
+        app.say(f"Not measured, or not yet: {', '.join(missing)}", "dim")
 
 
 def value_of(r: "Reading") -> str:
-    from hamail.model.thresholds import MEASURES, Unit
+    from hamail.model.thresholds import LOSSY, LOST, MEASURES, REACHED, Unit
     from hamail.wording.amounts import duration, size
 
     if r.measure not in MEASURES:
-        return {1: "reached", 0: "lost"}.get(int(r.value), "not known")
+        return {REACHED: "reached", LOSSY: "many pings lost", LOST: "lost"}.get(r.value, "not known")
+    if r.at_least and not r.value:
+        return "not known"
     share = f" ({r.value / r.total:.0%})" if r.total else ""
     return {
         Unit.BYTES: size(r.value) + share,

@@ -76,6 +76,8 @@ def _limit(section: Section, level: str, unit: Unit, default: Limit | None) -> L
 
 def _parsed(text: str, unit: Unit) -> Limit:
     """Raises ValueError."""
+    if unit is Unit.BYTES and (both := re.fullmatch(r"([^,]+%),? at most ([^,%]+)", text)):
+        return Limit(text, _parsed(both[1], unit).amount, relative=True, at_most=_parsed(both[2], unit).amount)
     if unit in (Unit.BYTES, Unit.INODES, Unit.PERCENT) and (percent := _PERCENT.fullmatch(text)):
         if float(percent[1]) >= 100:
             raise ValueError(f"is {text}, but must be less than 100%")
@@ -135,6 +137,8 @@ def in_words(given: Mapping[str, Threshold], check: Gateway | None) -> dict[str,
         threshold = given.get(key, measure.default)
         texts = {level: limit.text if (limit := getattr(threshold, level)) else OFF for level in LEVELS}
         limits[key] = texts | {"for": format_duration(threshold.for_ms) if threshold.for_ms else "0s"}
+    if "backup_age" not in given:
+        limits["backup_age"]["warning"] += " from the first backup on"
     ping = (", ".join(check.addresses) or DEFAULT_GATEWAY) if check else ""
     check = check or Gateway()
     return {"thresholds": limits, "gateway": {"ping": ping, "lost_after_ms": check.lost_after_ms, "move": check.move}}

@@ -3,42 +3,69 @@
 import asyncio
 import contextlib
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import structlog
 
 from hamail.core.engine.engine import Engine
-from hamail.model.thresholds import GATEWAY, Gateway, Level, Reach, Reading
+from hamail.core.node.gateway_duty import ROUND_MS
+from hamail.model.thresholds import (
+    CANNOT_PING,
+    GATEWAY,
+    LOSSY,
+    LOST,
+    NEVER_ANSWERED,
+    REACHED,
+    Gateway,
+    Level,
+    Reach,
+    Reading,
+)
+from hamail.tasks import in_thread
 
 SOCKET_NAME = "ping.sock"  # next to the executor's
 SILENT_S = 4.0  # less than the shortest `lost_after`
 AGAIN_S = 3.0
 TRIES_QUIET = 3  # the socket may come up after hamaild, and the service needs time to start
-UNCHECKED = -1  # the reading's value if nothing can be pinged
+MARK_NAME = "gateway"  # in the state folder: the addresses that have answered
+LOSSY_ROUNDS = 90  # longer than it takes to become steady
 
 log = structlog.get_logger("hamail")
 
 
 class GatewayWatch:
-    def __init__(self, engine: Engine, folder: Path, changed: Callable[[], None]) -> None:
+    """A node can only lose a gateway that it has had: one that never answers may just ignore this node's pings."""
+
+    def __init__(self, engine: Engine, folder: Path, state: Path, changed: Callable[[], None]) -> None:
         self._engine = engine
         self._duty = engine.local.gateway
         self._socket = folder / SOCKET_NAME
+        self._mark = state / MARK_NAME
         self._changed = changed
         self._addresses = ""
         self._failures = 0
+        self._unsteady = 0  # rounds since it was last reached
 
     def reading(self) -> Reading | None:
-        """None while there is nothing to say yet."""
-        reach, me = self._duty.reach, self._engine.me
-        if self._engine.spec.gateway is None:
+        """None while there is nothing new to say."""
+        if (value := self._value()) is None:
+            return None
+        level: Level = "" if value == REACHED else "warning"
+        return Reading(measure=GATEWAY, value=value, node=self._engine.me, where=self._addresses, level=level)
+
+    def _value(self) -> float | None:
+        check, reach = self._engine.spec.gateway, self._duty.reach
+        if check is None:
             return None
         if self._failures >= TRIES_QUIET:
-            return Reading(measure=GATEWAY, value=UNCHECKED, node=me, level="warning")
-        if reach in (Reach.UNKNOWN, Reach.DOUBTFUL):
-            return None  # the last reading stands
-        level: Level = "warning" if reach.missing else ""
-        return Reading(measure=GATEWAY, value=int(not reach.missing), node=me, where=self._addresses, level=level)
+            return CANNOT_PING
+        if reach is Reach.UNKNOWN:  # a witness elsewhere need not have a way there
+            waited = self._unsteady * ROUND_MS >= check.lost_after_ms and not self._engine.local.witness
+            return NEVER_ANSWERED if waited else None
+        if reach is Reach.DOUBTFUL:
+            return LOSSY if self._unsteady >= LOSSY_ROUNDS else None
+        return LOST if reach.missing else REACHED
 
     async def run(self) -> None:
         while True:
@@ -56,16 +83,30 @@ class GatewayWatch:
 
     async def _follow(self, check: Gateway) -> None:
         """Until the configuration names other addresses."""
+        marked = await asyncio.to_thread(self._marked)
         reader, writer = await asyncio.open_unix_connection(self._socket)
         with contextlib.closing(writer):
             writer.write(" ".join(check.addresses).encode() + b"\n")
-            counts = not self._engine.local.witness  # a witness elsewhere may never have had a way there
+            had, self._unsteady = False, 0
             while (now := self._engine.spec.gateway) is not None and now.addresses == check.addresses:
                 async with asyncio.timeout(SILENT_S):
                     answered, *addresses = (await reader.readline()).decode().split()
-                self._failures, self._addresses = 0, ", ".join(addresses)
-                counts = counts or answered == "1"
-                before = self._duty.reach
-                self._duty.pinged(answered == "1" if counts else None)
-                if self._duty.reach is not before:
+                before, self._failures, self._addresses = self._value(), 0, ", ".join(addresses)
+                if answered == "1" and addresses and addresses != marked:
+                    marked = addresses
+                    in_thread("gateway mark", partial(self._write_mark, marked))
+                if not had and marked and addresses in (marked, []):
+                    had, self._unsteady = True, 0
+                self._duty.pinged(answered == "1" if had else None)
+                self._unsteady = 0 if self._duty.reach is Reach.REACHED else self._unsteady + 1
+                if self._value() != before:
                     self._changed()
+
+    def _marked(self) -> list[str]:
+        with contextlib.suppress(OSError, ValueError):
+            return self._mark.read_text().split()
+        return []
+
+    def _write_mark(self, addresses: list[str]) -> None:
+        with contextlib.suppress(OSError):
+            self._mark.write_text(" ".join(addresses))

@@ -30,11 +30,16 @@ class Left(Struct, frozen=True, kw_only=True):
 
 def of_disk(found: os.statvfs_result | None, folder: Path) -> Iterator[Reading]:
     """Some file systems have no fixed size, or no fixed number of inodes."""
-    if found is not None and found.f_blocks:
-        size = found.f_frsize
-        yield Reading(measure="state_free", value=found.f_bavail * size, total=found.f_blocks * size, where=str(folder))
-    if found is not None and found.f_files:
-        yield Reading(measure="state_inodes", value=found.f_favail, total=found.f_files, where=str(folder))
+    if found is None:
+        return
+    size = found.f_frsize
+    parts = (
+        ("state_free", found.f_bavail * size, found.f_blocks * size),
+        ("state_inodes", found.f_favail, found.f_files),
+    )
+    for measure, free, total in parts:
+        if total:
+            yield Reading(measure=measure, value=free, total=total, where=str(folder), disk=f"{found.f_fsid:x}")
 
 
 class Gauges:

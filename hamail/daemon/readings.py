@@ -39,7 +39,7 @@ class Readings:
         self._room = room
         self._gauges = gauges.Gauges(folder)
         self._hurry = asyncio.Event()
-        self._gateway = GatewayWatch(engine, folder, self._hurry.set)
+        self._gateway = GatewayWatch(engine, folder, room.path, self._hurry.set)
         self._levels = levels.Levels()
         self._known: dict[levels.Key, tuple[Reading, float]] = {}  # each with the time when it is forgotten
         self._own: tuple[Reading, ...] = ()

@@ -2,7 +2,7 @@
 
 import calendar
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,6 +15,8 @@ from hamail.ocf.greeting import Dialogue, NoAnswer
 from hamail.ocf.readings import Values
 
 POSTFIX_FILES = ("smtpd_tls_cert_file", "smtpd_tls_eccert_file")
+CHAIN = "smtpd_tls_chain_files"
+USES_TLS = ("smtpd_tls_security_level", "smtpd_tls_wrappermode", "smtpd_use_tls")
 DOVECOT_SETTINGS = ("ssl", "ssl_cert", "ssl_server_cert_file")
 NOT_RELOADED = "the one that Dovecot still serves: reload Dovecot"
 SERVED_S = 1.0
@@ -45,24 +47,34 @@ def not_after(der: bytes) -> int | None:
         return None
 
 
-def _first_to_end(found: Iterable[tuple[bytes, str]]) -> Values:
-    """Of equal ones, the first."""
+def _first_to_end(found: Sequence[tuple[bytes, str]], *, active: bool) -> Values:
+    """Of equal ones, the first. A spare may lack a file that is on the storage; on the active node that is a fault."""
     ends = [(end, where) for der, where in found if (end := not_after(der)) is not None]
+    if active and (unreadable := [where for der, where in found if not_after(der) is None]):
+        return [{"measure": "certificate_left", "value": 0, "at_least": True, "where": unreadable[0]}]
     if not ends:
         return []
     end, where = min(ends, key=lambda pair: pair[0])
     return [{"measure": "certificate_left", "value": end - int(time.time()), "where": where}]
 
 
-def of_postfix(folder: str) -> Values:
-    """Raises Failed."""
-    asked = ("smtpd_tls_chain_files", *POSTFIX_FILES)
-    said = postconf.values(output("postconf", "-c", folder, *postconf.ANY_NETWORK, "-x", *asked))
-    paths = postconf.items(said.get(asked[0], "")) or [said.get(name, "") for name in POSTFIX_FILES]
-    return _first_to_end((certificates.read([Path(path)]).der, path) for path in paths if path.startswith("/"))
+def of_postfix(folder: str, *, active: bool) -> Values:
+    """Of each smtpd in master.cf that uses TLS. Raises Failed."""
+    command = ("postconf", "-c", folder, *postconf.ANY_NETWORK, "-x")
+    main = postconf.values(output(*command, CHAIN, *POSTFIX_FILES, *USES_TLS))
+    services = [main | one.options for one in postconf.services(output(*command, "-M")) if one.command == "smtpd"]
+    found = {}
+    for own in services:
+        if any(own.get(name, "") not in ("", "no", "none") for name in USES_TLS):
+            chain = [Path(path) for path in postconf.items(own.get(CHAIN, ""))]
+            for paths in [chain] if chain else [[Path(own.get(name, ""))] for name in POSTFIX_FILES]:
+                if paths[0].is_absolute():
+                    facts = certificates.read(paths)
+                    found[facts.path] = facts.der
+    return _first_to_end([(der, path) for path, der in found.items()], active=active)
 
 
-def of_dovecot(file: str, running: Sequence[Listener]) -> Values:
+def of_dovecot(file: str, running: Sequence[Listener], *, active: bool) -> Values:
     """Dovecot keeps the old certificate until it is reloaded, so one of its TLS ports is asked too. Raises Failed."""
     told = output("doveconf", "-c", file, *DOVECOT_SETTINGS, programs.CERTIFICATE_SINCE_2_4)
     configured = certificates.configured(None, ProgramFacts(settings=programs.chosen(told, DOVECOT_SETTINGS)))
@@ -70,4 +82,4 @@ def of_dovecot(file: str, running: Sequence[Listener]) -> Values:
     if listener := next((one for one in running if one.tls and one.reachable()), None):
         with suppress(NoAnswer), Dialogue(listener.endpoint, SERVED_S, proxy=listener.proxy, tls=True) as talk:
             found.append((talk.certificate(), NOT_RELOADED))
-    return _first_to_end(found)
+    return _first_to_end(found, active=active)

@@ -94,7 +94,7 @@ KINDS: dict[str, Kind] = {
     "gave-up": _critical(
         "group",
         "a resource has not started for `give_up_after`, and hamail has stopped trying; a warning if it is optional",
-        "on {node}: fix the cause, then: hamailctl clear {subject}",
+        "on {node}: fix the cause; then, even if you have started it by hand: hamailctl clear {subject}",
     ),
     "storage-full": _critical(
         "group",
@@ -210,7 +210,7 @@ KINDS: dict[str, Kind] = {
     ),
     "gateway-unchecked": _warning(
         "node",
-        "it cannot send pings, so no group moves to or from it for the gateway",
+        "it cannot send pings, or has never had an answer, so no group moves to or from it for the gateway",
         "on {subject}: journalctl -u hamail-ping",
     ),
     "storage-low": _threshold(

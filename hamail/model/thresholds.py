@@ -8,7 +8,8 @@ from msgspec import Struct
 from hamail.model.ids import GroupName, NodeName, ResourceName
 
 MINUTE_S, DAY_S, MIB = 60, 86_400, 1 << 20
-GATEWAY = "gateway"  # a reading without a threshold: 1 if the node reaches it, otherwise 0
+GATEWAY = "gateway"  # a reading without a threshold; its value is one of these:
+REACHED, LOSSY, LOST, CANNOT_PING, NEVER_ANSWERED = 1, 0.5, 0, -1, -2
 
 Level: TypeAlias = Literal["", "warning", "critical"]
 
@@ -25,6 +26,7 @@ class Limit(Struct, frozen=True):
     text: str  # as in cluster.toml
     amount: float
     relative: bool = False  # `amount` is a percentage of the reading's total
+    at_most: float = 0  # a cap for that, in bytes: 10% of a large store is room for months
 
 
 class Threshold(Struct, frozen=True):
@@ -60,14 +62,18 @@ def _pressure(percent: int) -> Measure:
 
 
 _ROOM = Threshold(_percent(10), _percent(3))
+_SPACE = Threshold(
+    Limit("10%, at most 100GiB", 10, relative=True, at_most=100 * 1024 * MIB),
+    Limit("3%, at most 20GiB", 3, relative=True, at_most=20 * 1024 * MIB),
+)
 _STATE_ROOM = Threshold(Limit("500MiB", 500 * MIB), Limit("100MiB", 100 * MIB))
 _SETTLE_MS = 120_000
 
 # By their keys in [thresholds].
 MEASURES: dict[str, Measure] = {
-    "storage_free": Measure(Unit.BYTES, "storage-low", _ROOM, low=True, moves=True),
+    "storage_free": Measure(Unit.BYTES, "storage-low", _SPACE, low=True, moves=True),
     "storage_inodes": Measure(Unit.INODES, "storage-low", _ROOM, low=True, moves=True),
-    "database_free": Measure(Unit.BYTES, "database-disk-low", _ROOM, low=True),
+    "database_free": Measure(Unit.BYTES, "database-disk-low", _SPACE, low=True),
     "database_inodes": Measure(Unit.INODES, "database-disk-low", _ROOM, low=True),
     "state_free": Measure(Unit.BYTES, "state-disk-low", _STATE_ROOM, low=True),
     "state_inodes": Measure(Unit.INODES, "state-disk-low", Threshold(_count(5000), _count(1000)), low=True),
@@ -99,6 +105,8 @@ class Reading(Struct, frozen=True, kw_only=True, omit_defaults=True):
     group: GroupName = ""
     resource: ResourceName = ""
     where: str = ""  # a folder, a file, an interface or an address
+    disk: str = ""  # the id of its file system
+    at_least: bool = False  # the measurement was cut short: it may raise an alert, but not end one
     level: Level = ""
     limit: str = ""  # the one that was crossed, as in cluster.toml
 

@@ -9,7 +9,7 @@ from hamail.model.state import ClusterState
 from hamail.model.thresholds import MEASURES, Level, Limit, Measure, Reading, Threshold
 
 MARGIN = 0.2  # an alert ends only when the reading is this far on the good side of the limit
-NEVER = "never"  # `where` of an age that counts from the set-up of the cluster
+NEVER = "never"  # `where` of an age that counts from when one was first expected
 GAP_MS = 60_000  # readings that are further apart do not show that something has lasted
 RANK: dict[Level, int] = {"": 0, "warning": 1, "critical": 2}
 
@@ -30,6 +30,7 @@ def _beyond(reading: Reading, measure: Measure, limit: Limit | None, *, already:
     if limit is None:
         return False
     amount = limit.amount * reading.total / 100 if limit.relative else limit.amount
+    amount = min(amount, limit.at_most or amount)
     if not measure.low:
         return abs(reading.value) >= amount * (1 - MARGIN * already)
     margin = min(amount * MARGIN, max(0, reading.total - amount) / 2) if reading.total else amount * MARGIN
@@ -66,7 +67,7 @@ class Levels:
             return _at(reading, threshold, level_of(reading, threshold))
         wanted = level_of(reading, threshold, level)
         pending, since_ms, seen_ms = self._pending.pop(key, (wanted, now_ms, now_ms))
-        if wanted == level:
+        if wanted == level or (reading.at_least and RANK[wanted] < RANK[level]):
             return _at(reading, threshold, level)
         rising = RANK[wanted] > RANK[level]
         if rising != (RANK[pending] > RANK[level]) or now_ms - seen_ms > GAP_MS or not _may_be(threshold, pending):
@@ -83,21 +84,12 @@ def _may_be(threshold: Threshold, level: Level) -> bool:
 
 
 def ages(state: ClusterState, at_ms: int) -> list[Reading]:
-    """Of the last backup and the last drill. They come from the log, so each node works them out for itself.
-
-    Without a drill, the time counts from the oldest configuration that is still known. So it does without a backup,
-    but only if `backup_age` is set: otherwise nobody has said that backups will be reported.
-    """
-    if not state.config.revision:
-        return []
-    began_ms = (state.revisions[0] if state.revisions else state.config).applied_at_ms
-    last = {"drill_age": state.drills[-1].at_ms if state.drills else 0}
-    if state.backup_ms or "backup_age" in state.spec.thresholds:
-        last["backup_age"] = state.backup_ms
+    """Of the last backup and the last drill. They come from the log, so each node works them out for itself."""
+    drill_ms = next((drill.at_ms for drill in reversed(state.drills) if drill.verdict != "aborted"), 0)
     found = []
-    for measure, last_ms in last.items():
-        age_s = max(0, at_ms - (last_ms or began_ms)) // 1000
-        reading = Reading(measure=measure, value=age_s, where="" if last_ms else NEVER)
-        threshold = threshold_of(state.spec.thresholds, measure)
-        found.append(_at(reading, threshold, level_of(reading, threshold)))
+    for measure, last_ms in (("backup_age", state.backup_ms), ("drill_age", drill_ms)):
+        if since_ms := last_ms or state.expected_since_ms.get(measure, 0):
+            reading = Reading(measure=measure, value=max(0, at_ms - since_ms) // 1000, where="" if last_ms else NEVER)
+            threshold = threshold_of(state.spec.thresholds, measure)
+            found.append(_at(reading, threshold, level_of(reading, threshold)))
     return found

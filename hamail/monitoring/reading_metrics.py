@@ -25,7 +25,10 @@ METRICS = {
     "clock_offset": ("clock_offset_seconds", "How far the node's clock is ahead of the majority's."),
     "backup_age": ("backup_age_seconds", "Time since the last hamailctl backup done."),
     "drill_age": ("drill_age_seconds", "Time since the last drill, or since the cluster was set up."),
-    GATEWAY: ("gateway_reachable", "1 when the node reaches its gateway, 0 when it has lost it."),
+    GATEWAY: (
+        "gateway_reachable",
+        "1 when the node reaches its gateway, 0.5 when many pings are lost, 0 when it has lost it.",
+    ),
 }
 
 

@@ -8,7 +8,7 @@ from hamail.model.alert import Alert, alert
 from hamail.model.reason import code_of
 from hamail.model.state import Severity
 from hamail.model.status import GroupView, Status
-from hamail.model.thresholds import GATEWAY, MEASURES, Reading
+from hamail.model.thresholds import CANNOT_PING, GATEWAY, LOSSY, LOST, MEASURES, NEVER_ANSWERED, Reading
 from hamail.monitoring.levels import NEVER, RANK
 from hamail.wording.amounts import duration, size
 
@@ -59,7 +59,7 @@ def _explained(reading: Reading, beyond: list[Reading], groups: dict[str, GroupV
         case "storage-low":
             return "storage-full" in causes
         case "queue-backlog":
-            lost = any(other.measure == GATEWAY and not other.value for other in here)
+            lost = any(other.measure == GATEWAY and other.value == LOST for other in here)
             return lost or "storage-full" in causes or any(t.down for t in troubles.values())
         case "service-slow":
             overloaded = any(other.measure in PRESSURE for other in here)
@@ -75,9 +75,9 @@ def _explained(reading: Reading, beyond: list[Reading], groups: dict[str, GroupV
 
 
 def _same_disk(reading: Reading, other: Reading) -> bool:
-    """Is `other` the one to tell of it? Folders on one node with the same total size are on one disk."""
+    """Is `other` the one to tell of it?"""
     mine, theirs = ((RANK[r.level], r.group, r.resource) for r in (reading, other))
-    return other.total == reading.total and theirs > mine
+    return (other.disk, other.total) == (reading.disk, reading.total) and theirs > mine
 
 
 def _repeats(other: Alert, full: set[str], groups: dict[str, GroupView]) -> bool:
@@ -130,6 +130,7 @@ def _certificates(readings: Iterable[Reading]) -> str:
     nodes: dict[tuple[str, str], set[str]] = {}
     for r in readings:
         when = f"expires in {duration(r.value)}" if r.value > 0 else f"expired {duration(r.value)} ago"
+        when = "cannot be read" if r.at_least else when
         nodes.setdefault((when, r.where), set()).add(r.node)
     return "; ".join(
         f"the mail certificate on {' and '.join(sorted(each))} {when} ({where})"
@@ -139,21 +140,23 @@ def _certificates(readings: Iterable[Reading]) -> str:
 
 def _gateway(readings: list[Reading], status: Status) -> Iterator[Alert]:
     """One alert for all nodes that have lost it, since that is usually one cause. Critical while mail is on one."""
-    for reading in readings:
-        if reading.value < 0:
-            yield alert("gateway-unchecked", reading.node, f"{reading.node} cannot ping its gateway: hamail-ping fails")
-    lost = sorted((r for r in readings if not r.value), key=lambda r: r.node)
-    if not lost:
-        return
-    nodes = [r.node for r in lost]
-    stranded = [group for group in status.groups if group.owner in nodes]
-    told = [
-        f"{r.node} gets no answer from its gateway {r.where}" if r.where else f"{r.node} has no default gateway"
-        for r in lost
-    ]
-    text = "; ".join([*told, *(f"{g.name} is on {g.owner}, and probably cut off" for g in stranded)])
-    found = alert("gateway-lost", status.cluster, text, node=" and ".join(nodes))
-    if stranded:
-        step = f"{found.next_step}; hamailctl why {stranded[0].name}"
-        found = replace(found, severity=Severity.CRITICAL, next_step=step)
-    yield found
+    for r in (r for r in readings if r.value == CANNOT_PING):
+        yield alert("gateway-unchecked", r.node, f"{r.node} cannot ping its gateway: hamail-ping fails")
+    if never := sorted((r for r in readings if r.value == NEVER_ANSWERED), key=lambda r: r.node):
+        found = alert("gateway-unchecked", status.cluster, "; ".join(map(_no_answer, never)))
+        yield replace(found, next_step="allow pings to it, or name another address in [gateway]: hamailctl config edit")
+    if lost := sorted((r for r in readings if r.value in (LOST, LOSSY)), key=lambda r: r.node):
+        stranded = [g for g in status.groups if any(r.node == g.owner and r.value == LOST for r in lost)]
+        texts = [*map(_no_answer, lost), *(f"{g.name} is on {g.owner}, and probably cut off" for g in stranded)]
+        found = alert("gateway-lost", status.cluster, "; ".join(texts), node=" and ".join(r.node for r in lost))
+        if stranded:
+            step = f"{found.next_step}; hamailctl why {stranded[0].name}"
+            found = replace(found, severity=Severity.CRITICAL, next_step=step)
+        yield found
+
+
+def _no_answer(r: Reading) -> str:
+    if not r.where:
+        return f"{r.node} has no default route with a gateway"
+    what = {LOST: "gets no answer", LOSSY: "misses many answers"}.get(r.value, "has never had an answer")
+    return f"{r.node} {what} from its gateway {r.where}"

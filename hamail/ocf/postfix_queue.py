@@ -8,9 +8,10 @@ from contextlib import suppress
 
 from hamail.ocf.readings import Values
 
-QUEUES = ("maildrop", "incoming", "active", "deferred")  # not "hold": somebody has put that mail there on purpose
+# With the seconds that counting each may take. Not "hold": somebody has put that mail there on purpose.
+QUEUES = {"deferred": 0.8, "active": 0.3, "incoming": 0.3, "maildrop": 0.1}
 EVERY_S = 55.0
-BUDGET_S = 1.5
+OPENING_S = 0.6
 OPENED_MAX = 2000  # in each queue
 HEAD_BYTES = 256
 _ARRIVAL = re.compile(
@@ -19,31 +20,32 @@ _ARRIVAL = re.compile(
 
 
 def measure(queue: str) -> Values:
-    """With a very long queue or a slow disk the figures are lower bounds. May hang with the storage."""
-    end_s, now = time.monotonic() + BUDGET_S, time.time()
-    paths: dict[str, list[str]] = {name: [] for name in QUEUES}
-    counts = dict.fromkeys(QUEUES, 0)
-    for name in QUEUES:
-        for path in _files(f"{queue}/{name}", end_s):
+    """With a very long queue or a slow disk the figures are marked as lower bounds. May hang with the storage."""
+    counts, sample, unfinished = dict.fromkeys(QUEUES, 0), [], set()
+    for name, seconds in QUEUES.items():
+        end_s = time.monotonic() + seconds
+        for path in _files(f"{queue}/{name}"):
             counts[name] += 1
             if counts[name] <= OPENED_MAX:
-                paths[name].append(path)
-    sample = (path for name in reversed(QUEUES) for path in paths[name] if time.monotonic() < end_s)
-    oldest = min(filter(None, map(arrival, sample)), default=now)
+                sample.append(path)
+            if time.monotonic() > end_s:
+                unfinished.add(name)
+                break
+    end_s, length = time.monotonic() + OPENING_S, sum(counts.values())
+    arrivals = [arrival(path) for path in sample if time.monotonic() < end_s]
+    age_s = max((int(time.time()) - at for at in arrivals if at), default=0)
     return [
-        {"measure": "queue_length", "value": sum(counts.values())},
-        {"measure": "queue_deferred", "value": counts["deferred"]},
-        {"measure": "queue_age", "value": max(0, int(now - oldest))},
+        {"measure": "queue_length", "value": length, "at_least": bool(unfinished)},
+        {"measure": "queue_deferred", "value": counts["deferred"], "at_least": "deferred" in unfinished},
+        {"measure": "queue_age", "value": max(0, age_s), "at_least": bool(unfinished) or len(arrivals) < length},
     ]
 
 
-def _files(folder: str, end_s: float) -> Iterator[str]:
+def _files(folder: str) -> Iterator[str]:
     with suppress(FileNotFoundError, NotADirectoryError), os.scandir(folder) as entries:
         for entry in entries:
-            if time.monotonic() > end_s:
-                return
             if entry.is_dir(follow_symlinks=False):
-                yield from _files(entry.path, end_s)
+                yield from _files(entry.path)
             elif entry.is_file(follow_symlinks=False):
                 yield entry.path
 

@@ -119,7 +119,10 @@ def database_disk(call: Call, folders: Callable[[], tuple[Path, ...]]) -> None:
     """The fullest disk under a database's folders, on the primary and on each copy, whether the server runs or not."""
 
     def measure() -> Values:
-        found = [of_space("database", space_of(str(folder)), str(folder)) for folder in folders() if folder.exists()]
+        found = [
+            [value | {"disk": f"{os.statvfs(path).f_fsid:x}"} for value in of_space("database", space_of(path), path)]
+            for path in map(str, filter(Path.exists, folders()))
+        ]
         worst: dict[str | float, dict[str, str | float]] = {}
         for value in sorted(
             (v for values in found for v in values), key=lambda v: float(v["value"]) / float(v["total"])

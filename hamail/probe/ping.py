@@ -11,6 +11,7 @@ import socket
 import struct
 import sys
 import time
+from collections.abc import Iterator
 
 LISTEN_DESCRIPTOR = 3
 ROUND_S = 1.0
@@ -31,15 +32,25 @@ def _usable(flags: str) -> bool:
     return int(flags, 16) & ROUTE_UP_VIA_GATEWAY == ROUTE_UP_VIA_GATEWAY
 
 
+def _preferred(routes: list[tuple[int, str]]) -> list[str]:
+    """The gateways of the routes with the lowest metric: the others carry no mail."""
+    return [gateway for metric, gateway in routes if gateway and metric == min(routes)[0]]
+
+
 def default_ipv4(path: str = "/proc/net/route") -> list[str]:
-    rows = (row for row in _rows(path)[1:] if row[1] == row[7] == "00000000" and _usable(row[3]))
-    return [socket.inet_ntoa(int(row[2], 16).to_bytes(4, sys.byteorder)) for row in rows]
+    rows = (row for row in _rows(path)[1:] if row[1] == row[7] == "00000000")
+    return _preferred(
+        [(int(r[6]), socket.inet_ntoa(int(r[2], 16).to_bytes(4, sys.byteorder)) * _usable(r[3])) for r in rows]
+    )
 
 
 def default_ipv6(path: str = "/proc/net/ipv6_route") -> list[str]:
-    rows = (row for row in _rows(path) if row[1] == "00" and _usable(row[8]))
-    found = ((socket.inet_ntop(socket.AF_INET6, bytes.fromhex(row[4])), row[-1]) for row in rows)
-    return [f"{address}%{interface}" if address.startswith("fe80:") else address for address, interface in found]
+    routes = []
+    for row in (row for row in _rows(path) if row[1] == "00"):
+        address = socket.inet_ntop(socket.AF_INET6, bytes.fromhex(row[4]))
+        scoped = f"{address}%{row[-1]}" if address.startswith("fe80:") else address
+        routes.append((int(row[5], 16), scoped * _usable(row[8])))
+    return _preferred(routes)
 
 
 def request(family: socket.AddressFamily, token: bytes) -> bytes:
@@ -56,46 +67,56 @@ def is_reply(family: socket.AddressFamily, packet: bytes, token: bytes) -> bool:
     return icmp[4:] == token and icmp[0] == ECHO[family][1]
 
 
-def answers(addresses: list[str], seconds: float) -> bool:
-    """Does any of them answer in time? Raises PermissionError without CAP_NET_RAW."""
-    token, end_s = os.urandom(12), time.monotonic() + seconds
-    with contextlib.ExitStack() as stack:
-        wires = []
+class Pinger:
+    """Its sockets and its token stay the same, so a reply that takes longer than a round still counts."""
+
+    def __init__(self) -> None:
+        self._token = os.urandom(12)
+        self._wires: dict[socket.AddressFamily, socket.socket] = {}
+
+    def close(self) -> None:
+        for wire in self._wires.values():
+            wire.close()
+
+    def send(self, addresses: list[str]) -> None:
+        """Raises PermissionError without CAP_NET_RAW."""
         for address in addresses:
             family = socket.AF_INET6 if ":" in address else socket.AF_INET
             try:
-                wire = stack.enter_context(socket.socket(family, socket.SOCK_RAW, PROTOCOL[family]))
+                wire = self._wires.get(family) or socket.socket(family, socket.SOCK_RAW, PROTOCOL[family])
             except PermissionError:
                 raise
             except OSError:
                 continue  # IPv6 is switched off
+            self._wires[family] = wire
             with contextlib.suppress(OSError):  # no route, no interface, or a firewall
-                wire.setblocking(False)
-                wire.connect(socket.getaddrinfo(address.encode(), 0, family, flags=socket.AI_NUMERICHOST)[0][4])
-                wire.send(request(family, token))
-                wires.append(wire)
-        while wires and (left_s := end_s - time.monotonic()) > 0:
-            for wire in select.select(wires, [], [], left_s)[0]:
+                target = socket.getaddrinfo(address.encode(), 0, family, flags=socket.AI_NUMERICHOST)[0][4]
+                wire.sendto(request(family, self._token), socket.MSG_DONTWAIT, target)
+
+    def replies(self, seconds: float) -> Iterator[bool]:
+        """For each packet that arrives in that time: is it a reply to one of ours?"""
+        end_s = time.monotonic() + seconds
+        while (left_s := end_s - time.monotonic()) > 0:
+            for wire in select.select(list(self._wires.values()), [], [], left_s)[0]:
                 with contextlib.suppress(OSError):
-                    if is_reply(wire.family, wire.recv(256), token):
-                        return True
-    return False
+                    yield is_reply(wire.family, wire.recv(256, socket.MSG_DONTWAIT), self._token)
 
 
 def serve(connection: socket.socket) -> None:
+    """Raises ConnectionError when hamaild has hung up."""
     connection.settimeout(ORDER_S)
     with connection.makefile("rb") as stream:
         given = stream.readline(1024).decode(errors="replace").split()[:ADDRESSES_MAX]
-    had_ipv4 = False  # then IPv6 does not make up for a default route that has gone
+    pinger, had_ipv4 = Pinger(), False  # then IPv6 does not make up for a default route that has gone
     while True:
-        end_s, addresses = time.monotonic() + ROUND_S, given
+        addresses = given
         if not given:
             addresses = default_ipv4()
             had_ipv4 = had_ipv4 or bool(addresses)
             addresses = (addresses if had_ipv4 else default_ipv6())[:ADDRESSES_MAX]
-        connection.sendall(f"{answers(addresses, ROUND_S):d} {' '.join(addresses)}\n".encode())
-        if select.select([connection], [], [], max(0.0, end_s - time.monotonic()))[0]:
-            return
+        pinger.send(addresses)
+        answered = sum(pinger.replies(ROUND_S)) > 0
+        connection.sendall(f"{answered:d} {' '.join(addresses)}\n".encode())
 
 
 def main() -> None:

@@ -1,5 +1,7 @@
 """Does this node reach its gateway? If not, it asks for an orderly move of the groups that it runs."""
 
+from collections import deque
+
 from hamail.core.decide import gateway
 from hamail.core.node.context import Context
 from hamail.model import commands as c
@@ -8,6 +10,7 @@ from hamail.model.thresholds import Reach
 ROUND_MS = 1000  # one ping to each address
 DOUBT_ROUNDS = 3  # fewer than the shortest `lost_after`: if all nodes lose it together, none looks better in time
 STEADY_ROUNDS_MAX = 60
+STEADY_SHARE = 0.8  # of the pings
 
 
 class GatewayDuty:
@@ -18,6 +21,7 @@ class GatewayDuty:
         self.reach = Reach.UNKNOWN
         self._missed = 0  # rounds in a row
         self._steady = 0  # answered rounds since it was last in doubt
+        self._answers = deque[bool](maxlen=STEADY_ROUNDS_MAX)
 
     def pinged(self, answered: bool | None) -> None:
         """The result of one round. None: the gateway is not, or cannot be, pinged."""
@@ -25,6 +29,7 @@ class GatewayDuty:
         if answered is None or check is None:
             self.reach, self._missed, self._steady = Reach.UNKNOWN, 0, 0
         else:
+            self._answers.append(answered)
             self._missed = 0 if answered else self._missed + 1
             self._steady = 0 if self._missed >= DOUBT_ROUNDS else self._steady + answered
             self.reach = self._judged(check.lost_after_ms // ROUND_MS)
@@ -34,7 +39,8 @@ class GatewayDuty:
     def _judged(self, rounds: int) -> Reach:
         if self._missed >= rounds:
             return Reach.LOST
-        if self._steady >= min(rounds, STEADY_ROUNDS_MAX):
+        recent = list(self._answers)[-rounds:]
+        if self._steady >= min(rounds, STEADY_ROUNDS_MAX) and sum(recent) >= STEADY_SHARE * len(recent):
             return Reach.REACHED
         return Reach.RETURNING if self.reach.missing else Reach.DOUBTFUL
 

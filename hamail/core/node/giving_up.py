@@ -1,83 +1,105 @@
 """The last step of the chain of remedies: after `give_up_after`, a resource that does not start is left alone."""
 
+from dataclasses import dataclass
+
 from msgspec.structs import replace
 
+from hamail.core.decide import placement
 from hamail.core.node.context import Context
 from hamail.core.node.troubles import Troubles
 from hamail.core.quorum.lease import MS
+from hamail.core.state.failure_policy import gave_up
 from hamail.model import actions as a
-from hamail.model.ids import Epoch, GroupName, NodeName, ResourceName
-from hamail.model.reason import reason
+from hamail.model.ids import Epoch, GroupName, LogIndex, NodeName, ResourceName
+from hamail.model.reason import Reason, reason
 
-AT_ONCE_MS = 300_000  # a resource that fails this soon after a move has not been cured by it
-ONE_CASE_MS = 2 * 3_600_000  # its failures on other nodes count if they are closer together than this
+TRIES_MIN = 2  # on this node, however long it has been down
+
+
+@dataclass
+class Case:
+    """A resource that has not run since `since_ns`, here or on the nodes before."""
+
+    epoch: Epoch
+    since_ns: int
+    tries: int = 0
+    able: set[tuple[NodeName, LogIndex]] | None = None  # once given up: other nodes that pass their test, by life
+    resumed: bool = False
 
 
 class GivingUp:
     def __init__(self, ctx: Context, troubles: Troubles) -> None:
         self.ctx = ctx
         self.troubles = troubles
-        self._since_ns: dict[tuple[GroupName, ResourceName], tuple[Epoch, int]] = {}  # it has not run since then
-        self._resumed: set[tuple[GroupName, ResourceName]] = set()
+        self._cases: dict[tuple[GroupName, ResourceName], Case] = {}
 
-    def failed(self, n: a.ResourceFailed) -> None:
-        """A restart has not helped."""
-        key = (n.group, n.resource)
-        if key not in self._since_ns or self._since_ns[key][0] != n.epoch:
-            self._since_ns[key] = (n.epoch, self.ctx.now_ns - self._elsewhere_ms(n) * MS)
+    def _case(self, n: a.ResourceFailed) -> Case | None:
+        case = self._cases.get((n.group, n.resource))
+        return case if case is not None and case.epoch == n.epoch else None
 
-    def runs(self, group: GroupName, resource: ResourceName) -> None:
-        self._since_ns.pop((group, resource), None)
-        self._resumed.discard((group, resource))
+    def failed(self, n: a.ResourceFailed, *, restarting: bool, ran: bool) -> None:
+        """`restarting`: it is a restart that has failed. Otherwise `ran`: it was up until now."""
+        case = self._case(n)
+        if case is None or (ran and not restarting):
+            before_ms = 0 if ran or not n.fatal else self._down_before_ms(n)
+            case = self._cases[n.group, n.resource] = Case(n.epoch, self.ctx.now_ns - before_ms * MS)
+        case.tries += restarting
+
+    def down_ms(self, n: a.ResourceFailed) -> int:
+        """A move passes it on. Otherwise each move would begin the chain again."""
+        case = self._case(n)
+        return (self.ctx.now_ns - case.since_ns) // MS if case else 0
+
+    def _down_before_ms(self, n: a.ResourceFailed) -> int:
+        """If the group has come here because of this resource."""
+        move = next((m for m in reversed(self.ctx.state.moves) if (m.group, m.epoch) == (n.group, n.epoch)), None)
+        match move and move.reason:
+            case Reason(values={"resource": n.resource, "detail": Reason(values={"down_ms": int(down_ms)})}):
+                return down_ms
+        return 0
 
     def resume(self, group: GroupName) -> None:
         """Somebody may have fixed the cause: the time counts from now."""
-        for key, (epoch, _) in self._since_ns.items():
+        for key, case in self._cases.items():
             if key[0] == group:
-                self._since_ns[key] = (epoch, self.ctx.now_ns)
+                self._cases[key] = Case(case.epoch, self.ctx.now_ns, resumed=case.able is not None)
 
     def due(self, n: a.ResourceFailed) -> bool:
-        spec, known = self.ctx.state.spec.groups.get(n.group), self._since_ns.get((n.group, n.resource))
-        if spec is None or not spec.give_up_ms or known is None or known[0] != n.epoch:
+        spec, case = self.ctx.state.spec.groups.get(n.group), self._case(n)
+        if spec is None or not spec.give_up_ms or case is None or case.tries < TRIES_MIN:
             return False
-        return self.ctx.now_ns - known[1] >= spec.give_up_ms * MS
+        return self.down_ms(n) >= spec.give_up_ms and self.troubles.of(n.group, n.epoch, n.resource) is not None
 
-    def tried(self, n: a.ResourceFailed) -> set[NodeName]:
-        """Once it is due: the nodes that this resource has failed on meanwhile. They get no further chance."""
-        if not self.due(n):
-            return set()
-        lasted_ms = (self.ctx.now_ns - self._since_ns[n.group, n.resource][1]) // MS + AT_ONCE_MS
-        failures = self.ctx.state.group(n.group).failures
-        return {f.node for f in failures if f.resource == n.resource and self.ctx.at_ms - f.at_ms <= lasted_ms}
+    def holds(self, n: a.ResourceFailed) -> bool:
+        """Is nothing more done about it? Not once another node has come back, or has begun to pass its test."""
+        case = self._case(n)
+        if case is not None and self.due(n):
+            before, case.able = case.able, self._able(n.group)
+            if before is not None and case.able - before:
+                self.resume(n.group)
+        elif case is not None and case.able is not None:  # the limit was raised
+            case.able, case.resumed = None, True
+        self._show(n, given_up=self.due(n))
+        return self.due(n)
 
-    def show(self, n: a.ResourceFailed, *, given_up: bool) -> None:
+    def just_resumed(self, n: a.ResourceFailed) -> bool:
+        """True once. Its last failure is old by now, so it gets a restart before the group may move for it."""
+        if (case := self._case(n)) is None:
+            return False
+        resumed, case.resumed = case.resumed, False
+        return resumed
+
+    def _able(self, group: GroupName) -> set[tuple[NodeName, LogIndex]]:
+        state, facts = self.ctx.state, self.ctx.facts()
+        others = (node for node in state.spec.groups[group].nodes if node != self.ctx.me)
+        return {(node, state.node(node).life) for node in others if placement.could(state, facts, group, node)}
+
+    def _show(self, n: a.ResourceFailed, *, given_up: bool) -> None:
         """In the status, and once in the history."""
         trouble = self.troubles.of(n.group, n.epoch, n.resource)
         if trouble is None or trouble.given_up == given_up:
             return
         self.troubles.set(n.group, n.epoch, n.resource, replace(trouble, given_up=given_up))
-        if not given_up:
-            self._resumed.add((n.group, n.resource))
-        else:
-            after_ms = self.ctx.state.spec.groups[n.group].give_up_ms
-            resume = reason("chain.resume", group=n.group)
-            why = reason(
-                "chain.gave_up", resource=n.resource, group=n.group, node=self.ctx.me, after_ms=after_ms, remedy=resume
-            )
+        if given_up:
+            why = gave_up(self.ctx.state.spec.groups[n.group], n.resource, self.ctx.me)
             self.troubles.annotate(n.group, n.resource, reason("chain.gave_up_event", why=why), warning=True)
-
-    def just_resumed(self, n: a.ResourceFailed) -> bool:
-        """True once. Its last failure is old by now, so it gets a restart before the group may move for it."""
-        resumed = (n.group, n.resource) in self._resumed
-        self._resumed.discard((n.group, n.resource))
-        return resumed
-
-    def _elsewhere_ms(self, n: a.ResourceFailed) -> int:
-        """How long it has been failing on other nodes. Otherwise each move would begin the chain again."""
-        g, at_ms = self.ctx.state.group(n.group), self.ctx.at_ms
-        since_ms, gap_ms = at_ms, AT_ONCE_MS
-        for failure in reversed(g.failures):
-            if failure.resource != n.resource or not 0 <= since_ms - failure.at_ms < gap_ms:
-                break
-            since_ms, gap_ms = failure.at_ms, ONE_CASE_MS
-        return at_ms - since_ms

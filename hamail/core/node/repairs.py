@@ -78,20 +78,19 @@ class Repairs:
             return
         if status.state == "up" and status.resources.get(n.resource) == "starting":
             return  # it is being restarted: its end will be told
+        ran = status.resources.get(n.resource) in ("up", "degraded")
+        self.giving_up.failed(n, restarting=isinstance(n, RestartFailed), ran=ran)
         self._broken.setdefault((n.group, n.resource), n)
         self.host.mark(n.group, n.epoch, n.resource, "failed")
         if n.fatal and self._hold_back(n) is not None:
             if self.troubles.of(n.group, n.epoch, n.resource) is None:
                 self._down_ns[n.group, n.resource] = self.ctx.now_ns
-                self.giving_up.runs(n.group, n.resource)  # it has, since any earlier failure
-            self.giving_up.failed(n)
             trouble = Trouble(
                 text=n.detail or say(_why_failed(n)), cause=n.cause, shared=n.shared, down=True, since_ms=self.ctx.at_ms
             )
             self.troubles.set(n.group, n.epoch, n.resource, trouble)
         else:
             self._down_ns.pop((n.group, n.resource), None)
-            self.giving_up.runs(n.group, n.resource)
             self.troubles.over(n.group, n.epoch, n.resource)
 
     def forget(self, group: GroupName, resource: ResourceName) -> a.ResourceFailed | None:
@@ -119,15 +118,9 @@ class Repairs:
             status = self.host.held.get(n.group)
             if status is None or status.epoch != n.epoch:
                 del self._broken[key]
-            elif status.state == "up" and not self._given_up(n) and self._pause_over(key, n):
+            elif status.state == "up" and not self.giving_up.holds(n) and self._pause_over(key, n):
                 del self._broken[key]
                 self._repair(n)
-
-    def _given_up(self, n: a.ResourceFailed) -> bool:
-        """Even then the group still moves if another node becomes able to run all of it."""
-        given_up = self.giving_up.due(n) and self._hold_back(n) is not None
-        self.giving_up.show(n, given_up=given_up)
-        return given_up
 
     def _recent(self, key: tuple[GroupName, ResourceName]) -> list[int]:
         spec = self.ctx.state.spec.groups.get(key[0])
@@ -156,13 +149,12 @@ class Repairs:
         others = [x.node for x in placement.candidates(ctx.state, facts, n.group) if x.eligible and x.node != ctx.me]
         if n.fatal:  # here it cannot run at all: a node that comes and goes is better than that
             others += placement.last_resorts(ctx.state, facts, n.group)
-        others = [node for node in others if node not in self.giving_up.tried(n)]
         if not others:
             return Stay(reason("stay.no_other_node"))
         kept = [self._no_better(n, other) for other in others]
         if any(stay is None for stay in kept):
             return None
-        if self.giving_up.due(n) or not any(stay is not None and stay.patient for stay in kept):
+        if not any(stay is not None and stay.patient for stay in kept):
             return kept[0]
         # It cannot run here at all, and what was wrong elsewhere may have been mended: wait, but not for ever.
         since_ns = self._held_ns.setdefault((n.group, n.resource), ctx.now_ns) if n.fatal else ctx.now_ns
@@ -289,7 +281,8 @@ class Repairs:
         self.host.ask(a.RestartResource(id=self.host.next_id(), group=n.group, epoch=n.epoch, resource=n.resource))
 
     def _move(self, n: a.ResourceFailed, why: Reason) -> None:
-        ctx, detail = self.ctx, reason("repair.given_up", failure=_why_failed(n), why=why)
+        ctx, down_ms = self.ctx, self.giving_up.down_ms(n)
+        detail = reason("repair.given_up", failure=_why_failed(n), why=why, down_ms=down_ms)
         failed = c.Failed(
             at_ms=ctx.at_ms,
             group=n.group,

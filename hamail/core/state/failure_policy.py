@@ -64,6 +64,13 @@ def exhausted(group: GroupName, full: Use) -> Reason:
     return reason("policy.used_up", group=group, limit=full.limit, window_ms=full.window_ms, until_ms=full.free_at_ms)
 
 
+def gave_up(spec: GroupSpec, resource: ResourceName, node: NodeName) -> Reason:
+    resume = reason("chain.resume", group=spec.name)
+    return reason(
+        "chain.gave_up", resource=resource, group=spec.name, node=node, after_ms=spec.give_up_ms, remedy=resume
+    )
+
+
 def memory_ms(spec: GroupSpec) -> int:
     """For how long a node that the group failed on is no better than another one; 0 where failovers have no limit."""
     return min((b.window_ms for b in spec.failovers), default=0)

@@ -3,7 +3,7 @@
 from hamail.core.decide import gateway
 from hamail.core.decide.facts import Facts
 from hamail.core.state import failure_policy, maintenance_scopes
-from hamail.model.ids import GroupName, NodeName, ResourceName
+from hamail.model.ids import GroupName
 from hamail.model.reason import Reason, reason
 from hamail.model.spec import Budget, GroupSpec
 from hamail.model.state import ClusterState, Phase
@@ -16,13 +16,6 @@ def chain(spec: GroupSpec) -> Reason:
 
 def _restarts(spec: GroupSpec) -> str:
     return str(Budget(limit=spec.restarts, window_ms=spec.restarts_window_ms))
-
-
-def gave_up(spec: GroupSpec, resource: ResourceName, node: NodeName) -> Reason:
-    resume = reason("chain.resume", group=spec.name)
-    return reason(
-        "chain.gave_up", resource=resource, group=spec.name, node=node, after_ms=spec.give_up_ms, remedy=resume
-    )
 
 
 def steps(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Reason, ...]:
@@ -39,7 +32,7 @@ def steps(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Reason, 
     troubles = facts.node(g.owner).troubles.get(group, {})
     for name, trouble in sorted(troubles.items()):
         if trouble.given_up:
-            found.append(gave_up(spec, name, g.owner))
+            found.append(failure_policy.gave_up(spec, name, g.owner))
         elif trouble.down:
             found.append(reason("chain.retrying", resource=name, after_ms=spec.give_up_ms))
         elif trouble.cause not in ("starting", "restarting"):

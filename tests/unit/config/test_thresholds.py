@@ -30,7 +30,7 @@ def test_what_is_left_out_keeps_its_default():
         '[thresholds]\nstorage_free = { warning = "1.5 GB" }\nqueue_length.critical = "off"\ndrill_age = "off"'
     )
     assert found.thresholds == {
-        "storage_free": Threshold(Limit("1.5 GB", 1.5e9), Limit("3%", 3, relative=True)),
+        "storage_free": Threshold(Limit("1.5 GB", 1.5e9), MEASURES["storage_free"].default.critical),
         "queue_length": Threshold(Limit("1000", 1000), None, 120_000),
         "drill_age": Threshold(),
     }
@@ -41,10 +41,10 @@ def test_what_is_left_out_keeps_its_default():
     ("text", "words"),
     [
         ('[thresholds]\nstorage_fre = "off"', "did you mean 'storage_free'"),
-        ('[thresholds]\nstorage_free = "10%"', 'write "off", or the limits as in { warning = "10%"'),
+        ('[thresholds]\nstorage_free = "10%"', 'write "off", or the limits as in { warning = "10%'),
         ("[thresholds]\nstorage_free = { warning = 10 }", "write a percentage or a size"),
         ('[thresholds]\nstorage_free = { warning = "100%" }', "less than 100%"),
-        ('[thresholds]\nstorage_free = { warning = "2%" }', "warning (2%) must be above critical (3%, the default)"),
+        ('[thresholds]\nstorage_free = { warning = "2%" }', "warning (2%) must be above critical (3%, at most 20GiB"),
         ("[thresholds]\nqueue_length = { warning = 20000 }", "must be below critical (10000, the default)"),
         ("[thresholds]\nqueue_length = { warning = -1 }", "more than zero"),
         ("[thresholds]\nqueue_length = { warning = true }", "is true or false"),
@@ -70,7 +70,11 @@ def test_mistakes_are_named(text, words):
 @pytest.mark.parametrize(
     ("more", "group", "line"),
     [
-        ('[thresholds]\nstorage_free.warning = "20%"', "", "thresholds.storage_free.warning: '10%' -> '20%'"),
+        (
+            '[thresholds]\nstorage_free.warning = "20%"',
+            "",
+            "thresholds.storage_free.warning: '10%, at most 100GiB' -> '20%'",
+        ),
         ('[gateway]\nping = "default"', "", "gateway.ping: not set -> 'default'"),
         ("", 'give_up_after = "1h"', "groups.mail.give_up_after: 24h -> 1h"),
         ("", 'give_up_after = "off"', "groups.mail.give_up_after: 24h -> off"),

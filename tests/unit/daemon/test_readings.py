@@ -1,18 +1,23 @@
 """From an agent's measurement to every node's status."""
 
 import asyncio
+import io
 import os
 import socket
 import time
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
+from hamail.core.node.gateway_duty import GatewayDuty
+from hamail.core.state.apply import empty_state
+from hamail.daemon.gateway_watch import GatewayWatch
 from hamail.daemon.gauges import Gauges
 from hamail.daemon.readings import Readings
 from hamail.machine import certificates, expiry
-from hamail.model.thresholds import Reading
+from hamail.model.thresholds import LOSSY, LOST, NEVER_ANSWERED, REACHED, Gateway, Reading
 from hamail.ocf import detached, marks, postfix_queue, readings
 from hamail.ocf.agent import Call
 from hamail.ocf.codes import Code, Failure
@@ -65,7 +70,8 @@ def test_the_disk_under_a_database_is_measured_on_a_copy_too(call, tmp_path, mon
     assert found.total == os.statvfs(tmp_path).f_blocks * os.statvfs(tmp_path).f_frsize and found.where == str(tmp_path)
 
 
-def test_the_age_of_a_message_is_that_of_its_arrival(tmp_path):
+def test_the_age_of_a_message_is_that_of_its_arrival(tmp_path, monkeypatch):
+    monkeypatch.setattr(postfix_queue, "OPENING_S", 60)
     now = int(time.time())
     for name, age_s in (("deferred/A/A1", 7200), ("active/B2", 60), ("hold/C3", 99_999)):
         (tmp_path / name).parent.mkdir(parents=True)
@@ -73,6 +79,8 @@ def test_the_age_of_a_message_is_that_of_its_arrival(tmp_path):
     (tmp_path / "active/half-written").touch()
     length, deferred, age = (value["value"] for value in postfix_queue.measure(str(tmp_path)))
     assert (length, deferred) == (3, 1) and 7200 <= age < 99_999
+    monkeypatch.setattr(postfix_queue, "OPENING_S", -1)
+    assert postfix_queue.measure(str(tmp_path))[2]["at_least"]
 
 
 @pytest.mark.parametrize("days", [30, 20_000])  # after 2049 the time has another form
@@ -98,7 +106,7 @@ def node(name: str, nodes: dict[str, Readings], folder: Path, edition: int = 1) 
         at_ms=0,
         caught_up=True,
         spec=cluster(("n1", "n2"), ("n3",)),
-        state=SimpleNamespace(edition=edition, config=SimpleNamespace(revision=0)),
+        state=empty_state(edition),
         local=SimpleNamespace(held={}, gateway=SimpleNamespace(reach="")),
         members=SimpleNamespace(peers=dict.fromkeys({"n1", "n3"} - {name})),
         clocks=SimpleNamespace(sure=True, ahead_ms=lambda _: 0),
@@ -144,9 +152,38 @@ def test_nothing_is_sent_while_a_node_may_run_the_first_release(tmp_path):
     assert Reading(measure="clock_offset", value=0, node="n1") in n1.known() and not witness.known()
 
 
+@pytest.mark.parametrize(
+    ("mark", "answers", "value", "reach"),
+    [
+        ("", "0" * 20, NEVER_ANSWERED, ""),
+        ("198.51.100.1", "0" * 20, NEVER_ANSWERED, ""),
+        ("192.0.2.1", "0" * 10, LOST, "lost"),  # it answered before this hamaild started
+        ("", "1" + "0" * 10, LOST, "lost"),
+        ("", "1111101111" * 3, REACHED, "reached"),
+        ("", "100" * 40, LOSSY, "doubtful"),
+    ],
+)
+def test_a_node_can_only_lose_a_gateway_that_has_answered(tmp_path, monkeypatch, mark, answers, value, reach):
+    engine = SimpleNamespace(me="n1", spec=SimpleNamespace(gateway=Gateway()), stir=lambda: None)
+    engine.local = SimpleNamespace(gateway=GatewayDuty(engine), witness=False)
+    (tmp_path / "gateway").write_text(mark)
+    watch = GatewayWatch(engine, tmp_path, tmp_path, lambda: None)
+
+    async def connect(_path):
+        reader = asyncio.StreamReader()
+        reader.feed_data("".join(f"{one} 192.0.2.1\n" for one in answers).encode())
+        reader.feed_eof()
+        return reader, io.BytesIO()
+
+    monkeypatch.setattr(asyncio, "open_unix_connection", connect)
+    with pytest.raises(ValueError, match="unpack"):  # the end of the answers
+        asyncio.run(watch._follow(Gateway()))
+    assert (watch.reading().value, engine.local.gateway.reach) == (value, reach)
+
+
 def test_default_gateways_are_read_from_the_routing_tables(tmp_path):
     rows = ["head", "eth0 00000000 010200C0 0003 0 0 0 00000000", "eth0 000200C0 00000000 0001 0 0 0 00FFFFFF"]
-    (tmp_path / "4").write_text("\n".join([*rows, "wg0 00000000 00000000 0001 0 0 0 00000000"]))
+    (tmp_path / "4").write_text("\n".join([*rows, "mgmt 00000000 016433C6 0003 0 0 900 00000000"]))
     zero = "0" * 32
     (tmp_path / "6").write_text(
         f"{zero} 00 {zero} 00 fe80{1:028} 400 1 0 450003 eth0\n{zero} 00 {zero} 00 {zero} f 1 0 200200 lo"
@@ -157,7 +194,9 @@ def test_default_gateways_are_read_from_the_routing_tables(tmp_path):
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="pings need a raw socket")
 def test_only_the_reply_to_this_ping_counts():
-    assert ping.answers(["127.0.0.1"], 60) and not ping.answers([], 60)
+    with closing(ping.Pinger()) as pinger:
+        pinger.send(["127.0.0.1"])
+        assert any(pinger.replies(60))
     own = ping.request(socket.AF_INET6, b"t" * 12)
     assert not ping.is_reply(socket.AF_INET6, own, b"t" * 12)
     assert [ping.is_reply(socket.AF_INET6, b"\x81" + own[1:], token * 12) for token in (b"t", b"x")] == [True, False]

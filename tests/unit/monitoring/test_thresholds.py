@@ -36,6 +36,16 @@ def test_a_limit_close_to_the_size_of_the_disk_can_still_be_left():
     assert judged("storage_free", [85, 92, 96], Threshold(Limit("90%", 90, relative=True)), total=100) == "ww."
 
 
+def test_a_large_store_with_room_for_months_is_not_low():
+    assert judged("storage_free", [gib << 30 for gib in (290, 90, 10)], total=10 << 40) == ".wc"
+
+
+def test_a_count_that_was_cut_short_ends_no_alert():
+    before, threshold = Reading(measure="queue_age", value=9, level="warning", limit="5s"), Threshold(Limit("5s", 5))
+    cut = Reading(measure="queue_age", value=0, at_least=True)
+    assert levels.Levels().judge(cut, threshold, before, 0).level == "warning"
+
+
 def test_a_peak_raises_nothing_and_a_dip_ends_nothing():
     assert judged("queue_length", [5000, 5000, 5000, 5000, 10, 5000, 5000]) == "......."
     assert judged("queue_length", [5000] * 5 + [10, 10, 5000] + [10] * 5) == "....wwwwwwww."
@@ -66,6 +76,9 @@ def test_backups_are_expected_once_one_was_reported_or_a_limit_is_set():
 
     assert ages(configured(), 90) == {"drill_age": ""} and ages(configured(), 92) == {"drill_age": "warning"}
     assert ages(configured(thresholds={"backup_age": MEASURES["backup_age"].default}), 4)["backup_age"] == "warning"
+    later = replace(configured().spec, thresholds={"backup_age": MEASURES["backup_age"].default})
+    state, _ = apply(configured(), 2, c.ApplyConfig(at_ms=99 * DAY_MS, spec=later, source="", expected_revision=1))
+    assert ages(state, 100) == {"backup_age": "", "drill_age": "warning"}
     state = configured()
     for index in (2, 3):
         state, _ = apply(state, index, c.RecordBackup(at_ms=5 * DAY_MS + index))
