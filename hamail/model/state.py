@@ -343,6 +343,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     drill: DrillOrder | None = None  # the one that was ordered last, until it is ended
     drills: tuple[DrillRecord, ...] = ()  # newest last, bounded
     backup_ms: int = 0  # when a backup was last reported; 0: never
+    expected_since_ms: dict[str, int] = {}  # drill_age, backup_age: from when they count while there has been none
     incidents: tuple[Incident, ...] = ()  # newest last, bounded
     audit: dict[NodeName, AuditHead] = {}  # how far each node's own trail had grown
     roster: Roster = Roster()  # how the nodes have changed

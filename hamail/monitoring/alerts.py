@@ -186,7 +186,8 @@ def _not_active(group: GroupView, status: Status) -> Alert:
             group.retry if in_s is None else f"{name} is down: it could not be started anywhere; next try in {in_s} s"
         )
         found = alert("group-not-active", name, text, group.retry_cause)
-        return with_step(found, f"fix what has failed, then: hamailctl clear {name}")
+        stopped = "hamail tries no more: " if in_s is None and group.retry_cause else ""  # a new step is notified
+        return with_step(found, f"{stopped}fix what has failed, then: hamailctl clear {name}")
     text = f"{name} is down: {DOWN[group.phase].format(owner=group.owner or 'nobody')}"
     if moves_as_ordered(group, status):
         where = f" to {target}" if (target := group.owner if group.phase is Phase.STARTING else group.target) else ""

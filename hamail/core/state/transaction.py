@@ -5,7 +5,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from hamail.core.state import decision_record, legacy, move_outcome
+from hamail.core.state import ages, decision_record, legacy, move_outcome
 from hamail.core.state.transitions import What, find
 from hamail.model.commands import Command
 from hamail.model.ids import Epoch, GroupName, LogIndex, NodeName, ResourceName
@@ -62,6 +62,9 @@ class Transaction:
         self._events = list(state.events)
 
     def finish(self) -> ClusterState:
+        expected = self._state.expected_since_ms
+        if self.edition and (self.config.revision, self.edition) != (self._state.config.revision, self._state.edition):
+            expected = ages.expected_since(expected, self.spec, self.at_ms)
         return replace(
             self._state,
             edition=self.edition,
@@ -77,6 +80,7 @@ class Transaction:
             drill=self.drill,
             drills=self.drills,
             backup_ms=self.backup_ms,
+            expected_since_ms=expected,
             incidents=self.incidents,
             audit=self.audit,
             roster=self.roster,
