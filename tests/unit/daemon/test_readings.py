@@ -186,7 +186,7 @@ def test_default_gateways_are_read_from_the_routing_tables(tmp_path):
     (tmp_path / "4").write_text("\n".join([*rows, "mgmt 00000000 016433C6 0003 0 0 900 00000000"]))
     zero = "0" * 32
     (tmp_path / "6").write_text(
-        f"{zero} 00 {zero} 00 fe80{1:028} 400 1 0 450003 eth0\n{zero} 00 {zero} 00 {zero} f 1 0 200200 lo"
+        f"{zero} 00 {zero} 00 fe80{1:028} 400 1 0 450003 eth0\n{zero} 00 {zero} 00 {zero} ffffffff 1 0 200200 lo"
     )
     assert ping.default_ipv4(str(tmp_path / "4")) == ["192.0.2.1"]
     assert ping.default_ipv6(str(tmp_path / "6")) == ["fe80::1%eth0"]
