@@ -55,7 +55,7 @@ queue_deferred = { warning = 20, for = "0s" }
             fill(world, 50)
             node.run(f"openssl req -x509 -newkey rsa:2048 -nodes -days 10 -subj /CN=x -keyout {TLS}.key -out {TLS}.pem")
             node.run(f"postconf smtpd_tls_cert_file={TLS}.pem smtpd_tls_key_file={TLS}.key defer_transports=smtp")
-            node.run("postconf default_transport=smtp && postfix reload")
+            node.run("postconf default_transport=smtp smtpd_tls_security_level=may && postfix reload")
             node.run("for n in $(seq 25); do echo x | sendmail -f '' nobody@elsewhere.invalid; done", timeout_s=120)
             world.until(lambda: node.run("postqueue -j").stdout.count('"deferred"') >= 25, 60, "Postfix defers them")
             node.run(DUE)
