@@ -28,7 +28,8 @@ SOCKETS = ("hamail-issuer.socket", "hamail-page.socket")
 ENABLED = ("hamaild.service", EXECUTOR, "hamail-renew.timer", "hamail-metrics.timer", *SOCKETS)
 # Not hamail-system-mail, which works without the cluster.
 STOPPED = tuple(
-    f"hamail-{name}.*" for name in ("executor", "agents", "renew", "metrics", "issuer", "mailtest", "notify*", "page")
+    f"hamail-{name}.*"
+    for name in ("executor", "agents", "renew", "metrics", "issuer", "mailtest", "notify*", "page", "ping")
 )
 FEEDER = "feed-watchdog.service"
 FEEDER_UNIT = """\
