@@ -35,7 +35,7 @@ def test_an_error_changes_nothing(tmp_path, was_full):
 
 def test_a_disk_that_hangs_does_not_hold_up_the_loop(monkeypatch, tmp_path):
     answers = threading.Event()
-    monkeypatch.setattr(room, "is_full", lambda path, was_full: answers.wait(30))
+    monkeypatch.setattr(room, "is_full", lambda path, **_: answers.wait(30))
 
     async def watched():
         told = asyncio.Queue()

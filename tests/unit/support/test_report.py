@@ -185,5 +185,5 @@ def test_what_a_command_says_is_cut_between_lines(monkeypatch) -> None:
 
 
 def test_the_journal_of_every_service_is_collected() -> None:
-    services = {path.stem for path in (ROOT / "systemd").glob("*.service")}
+    services = {path.stem.replace("@", "@*") for path in (ROOT / "systemd").glob("*.service")}
     assert services and services <= set(sources.commands("today")["logs/hamail.txt"])
