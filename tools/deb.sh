@@ -25,8 +25,9 @@ documents=$root/usr/share/doc/hamail
 install -D -m 0644 packaging/deb/copyright "$documents/copyright"
 gzip -9nc packaging/deb/changelog >"$documents/changelog.gz"
 install -D -m 0644 packaging/deb/lintian-overrides "$root/usr/share/lintian/overrides/hamail"
-install -D -m 0644 -t "$documents/docs" docs/*.md
-install -D -m 0644 -t "$documents/docs/reference" docs/reference/*.md
+for folder in docs docs/guides docs/reference; do
+    install -D -m 0644 -t "$documents/$folder" "$folder"/*.md
+done
 ln -s ../../hamail/samples "$documents/examples"
 
 mkdir "$root/DEBIAN"

@@ -26,7 +26,7 @@ JSON_SCHEMA = 1  # of an output that names no other version: see `outputs`
 COLUMNS_UNKNOWN = 120  # width when the output is not a terminal
 GLANCE_TIMEOUT_MS = 2000  # output does not wait longer than this to learn what people have typed
 
-_MANUAL = re.compile(r"(?<![\w/'])docs/[a-z-]+\.md")  # a page, which the package installs
+_MANUAL = re.compile(r"(?<![\w/'])docs/[a-z/-]+\.md")  # a page, which the package installs
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -1,4 +1,4 @@
-"""The list of all checks, in the order in which they are shown. docs/doctor.md is made from it."""
+"""The list of all checks, in the order in which they are shown. docs/reference/doctor.md is made from it."""
 
 from collections.abc import Callable, Iterable
 

@@ -1,5 +1,5 @@
 # ruff: noqa: E501 - lines of Markdown
-"""docs/doctor.md, from the checks themselves: `python -m hamail.doctor.document >docs/doctor.md`."""
+"""docs/reference/doctor.md, from the checks themselves: `python -m hamail.doctor.document >docs/reference/doctor.md`."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""The actions of hamail:drbd. docs/drbd.md explains how they keep the rule for copies."""
+"""The actions of hamail:drbd. docs/guides/drbd.md explains how they keep the rule for copies."""
 
 import os
 import time

@@ -1,4 +1,4 @@
-"""The actions of hamail:postgresql. See docs/postgresql.md."""
+"""The actions of hamail:postgresql. See docs/guides/postgresql.md."""
 
 import os
 import re
@@ -44,7 +44,7 @@ def _cluster(call: Call) -> Cluster:
     if cluster is None:
         raise Failure(Code.INSTALLED, f"this node has no PostgreSQL cluster {call.text('cluster')}".strip())
     if not cluster.prepared:
-        raise Failure(Code.INSTALLED, f"{cluster} is not set up for hamail on this node: see docs/postgresql.md")
+        raise Failure(Code.INSTALLED, f"{cluster} is not set up for hamail on this node: see docs/guides/postgresql.md")
     return cluster
 
 

@@ -10,7 +10,7 @@ from hamail.ocf.postgresql_links import WAITING_MODES
 from hamail.ocf.postgresql_wire import NoAnswer
 from hamail.ocf.replica import Mistake
 
-PREPARE = "Prepare it for hamail, as docs/postgresql.md describes"
+PREPARE = "Prepare it for hamail, as docs/guides/postgresql.md describes"
 OPTED_OUT = """
 SELECT concat_ws(' in ', 'role ' || rolname, 'database ' || datname), split_part(setting, '=', 2)
 FROM pg_db_role_setting LEFT JOIN pg_roles ON pg_roles.oid = setrole

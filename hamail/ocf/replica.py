@@ -1,4 +1,4 @@
-"""For agents of replicated resources: what the log says, and how to report on a copy. See docs/replicated-agents.md."""
+"""For agents of replicated resources: the state of each copy, and their reports (docs/dev/replicated-agents.md)."""
 
 from dataclasses import dataclass
 

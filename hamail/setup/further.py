@@ -201,7 +201,7 @@ class Joining:
             names = ", ".join(resource.parameters["resource"] for resource in new)
             raise SetupError(
                 f"join sets up one DRBD resource, and this machine lacks {names}",
-                "Write their resource files and run drbdadm create-md, as docs/drbd.md says",
+                "Write their resource files and run drbdadm create-md, as docs/guides/drbd.md says",
             )
         return next(iter(new), None)
 

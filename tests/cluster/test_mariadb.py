@@ -16,7 +16,7 @@ pytestmark = pytest.mark.alone
 SCHEMA = """mariadb -e "CREATE DATABASE mail; CREATE TABLE mail.notes (id BIGINT PRIMARY KEY);
 GRANT ALL ON mail.* TO writer@'%' IDENTIFIED BY 'secret'" """
 CLIENT = ["mariadb", "--skip-ssl", "--user=writer", "--password=secret", "--connect-timeout=1", "--skip-reconnect"]
-# As docs/mariadb.md describes it.
+# As docs/guides/mariadb.md describes it.
 SALVAGE = """systemd-run --quiet --unit=kept -p Type=notify mariadbd --no-defaults --user=mysql --datadir={} \
 --socket=/run/mysqld/kept.sock --skip-networking --skip-slave-start --log-bin=binlog --server-id=1
 mariadb --socket=/run/mysqld/kept.sock -N mail -e 'SELECT id FROM notes'; systemctl stop kept"""

@@ -12,7 +12,7 @@ from tests.cluster.world import BUILD, World
 from tests.lab.image import SUITE
 from tests.lab.instruments import other
 
-PAGE = Path(__file__).parents[2] / "docs/system-mail.md"
+PAGE = Path(__file__).parents[2] / "docs/guides/system-mail.md"
 PAIR = ("n1", "n2")
 WAIT_S = 60.0
 OUT, LOCAL = (f"postfix@{'postfix-' if SUITE == 'bookworm' else ''}{name}" for name in ("out", "local"))

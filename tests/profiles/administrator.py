@@ -1,4 +1,4 @@
-"""What the administrator types and reads, as docs/migration.md and docs/one-server.md describe it."""
+"""What the administrator types and reads, as docs/migration.md and docs/guides/one-server.md describe it."""
 
 import json
 import subprocess

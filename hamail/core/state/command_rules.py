@@ -103,7 +103,7 @@ RULES: dict[type[c.AnyCommand], Rule] = {
     ),
     c.SeedEnded: Rule(Permission.SUBJECT, "How a seed ended is told by the node that carried it out."),
     c.GiveVote: Rule(Permission.LEADER, "A new machine counts in a majority only after it has caught up."),
-    c.VotersSeen: Rule(Permission.SUBJECT),
+    c.VotersSeen: Rule(Permission.SUBJECT, "Nodes change again only after enough of them have seen the last change."),
     c.WatchdogTold: Rule(
         Permission.LEADER, "Time proves that a lost node is out only if its watchdog was armed by its own last word."
     ),

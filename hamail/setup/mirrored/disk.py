@@ -43,7 +43,10 @@ def names(machine: Machine, device: str) -> list[str]:
 def name_trouble(machine: Machine, device: str) -> tuple[str, str]:
     """As `Machine.device_trouble`, for a disk under DRBD."""
     if device.startswith("/dev/drbd") or re.fullmatch(r"drbd\d+", machine.path(device).resolve().name):
-        return f"{device} is a DRBD device already", "Name the disk below it. To keep that DRBD: docs/pacemaker.md"
+        return (
+            f"{device} is a DRBD device already",
+            "Name the disk below it. To keep that DRBD: docs/guides/pacemaker.md",
+        )
     reason, hint = machine.device_trouble(device)
     if not reason and device.startswith(BY_CONTENT):
         reason, hint = f"{device} names a file system, which DRBD will hide", "Use a name from /dev/disk/by-id"

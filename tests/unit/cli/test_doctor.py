@@ -198,5 +198,5 @@ def test_too_many_askers_are_sent_away(backend: Backend, tmp_path: Path) -> None
 
 
 def test_the_document_is_current() -> None:
-    told = (ROOT / "docs/doctor.md").read_text()
-    assert told == document.document(), "python -m hamail.doctor.document >docs/doctor.md"
+    told = (ROOT / "docs/reference/doctor.md").read_text()
+    assert told == document.document(), "python -m hamail.doctor.document >docs/reference/doctor.md"

@@ -20,6 +20,7 @@ ALLOWED = {
     "hamail/daemon/prober.py": "stamp of the first answer, for display",
     "hamail/consensus/journal.py": "a number that surely has not been used yet, on a replaced disk",
     "hamail/pki/": "validity of certificates",
+    "hamail/machine/expiry.py": "validity of the mail domain's certificates, for an alert",
     "hamail/cli/": "display",
     "hamail/doctor/": "how far the clocks of nodes are apart, for people",
     "hamail/probe/": "when a mail service was out, for people; the prober is no part of a cluster",

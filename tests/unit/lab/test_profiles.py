@@ -104,4 +104,4 @@ def test_every_profile_has_its_turn() -> None:
 @pytest.mark.parametrize("name", profile.names())
 def test_every_profile_loads_and_is_documented(name: str) -> None:
     assert "setup.sh" in {file.name for file in profile.load(name).files()}
-    assert f"| `{name}` |" in (SOURCE / "docs/profiles.md").read_text()
+    assert f"| `{name}` |" in (SOURCE / "docs/dev/profiles.md").read_text()

@@ -103,7 +103,7 @@ def test_every_row_of_the_failure_catalogue_has_its_test():
 
 
 def test_the_example_of_an_agent_works(tmp_path):
-    code = re.search(r"```python\n(.*?)```", (ROOT / "docs" / "agents.md").read_text(), re.DOTALL)
+    code = re.search(r"```python\n(.*?)```", (ROOT / "docs/dev/agents.md").read_text(), re.DOTALL)
     agent = tmp_path / "spool"
     agent.write_text(code[1])
     folder = tmp_path / "made"

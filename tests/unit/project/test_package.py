@@ -48,6 +48,7 @@ EXPECTED = {
     *(f"usr/share/doc/hamail/{name}" for name in ("copyright", "changelog.gz", "examples")),
     *(f"usr/share/doc/hamail/{p.relative_to(ROOT)}" for p in ROOT.glob("docs/*.md")),
     *(f"usr/share/doc/hamail/{p.relative_to(ROOT)}" for p in ROOT.glob("docs/reference/*.md")),
+    *(f"usr/share/doc/hamail/{p.relative_to(ROOT)}" for p in ROOT.glob("docs/guides/*.md")),
     "usr/share/lintian/overrides/hamail",
 }
 
