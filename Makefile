@@ -7,7 +7,7 @@ export HAMAIL_LAB := $(LAB)
 ON_STORAGE = $(if $(STORAGE),--storage $(STORAGE))
 
 .DEFAULT_GOAL := help
-.PHONY: schemas diagrams help venv packages check test unit-test model cluster-test profiles bench-migration demo bench simulate mutants soak fuzz coverage lab exec lab-down lab-status reference pictures deb wheel install lock audit clean
+.PHONY: manual schemas diagrams help venv packages check test unit-test model cluster-test profiles bench-migration demo bench simulate mutants soak fuzz coverage lab exec lab-down lab-status reference pictures deb wheel install lock audit clean
 
 help: ## this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
@@ -41,6 +41,9 @@ model: venv ## the model of the lease protocol, every variant, as a table; needs
 
 cluster-test: packages venv ## the tests on real nodes only
 	@tools/test.sh cluster
+
+manual: packages venv ## type the manual's commands on real nodes and write their output into it (PAGES='a b'; CHECK=1: only compare)
+	@PAGES="$(PAGES)" HAMAIL_REWRITE_MANUAL=$(if $(CHECK),,1) $(BIN)/python -m pytest -qs --tb=short tests/cluster/test_manual.py
 
 profiles: packages venv ## ordinary mail servers become pairs and go back (PROFILES='a b' SUITES=trixie JOBS=2)
 	@$(BIN)/python -m tests.profiles --jobs $(or $(JOBS),2) $(if $(PROFILES),--profiles $(PROFILES)) $(if $(SUITES),--suites $(SUITES))

@@ -1,0 +1,1 @@
+"""Labs and steps that single pages of the manual bring along (docs/dev/manual.md)."""
