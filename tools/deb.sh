@@ -25,10 +25,6 @@ documents=$root/usr/share/doc/hamail
 install -D -m 0644 packaging/deb/copyright "$documents/copyright"
 gzip -9nc packaging/deb/changelog >"$documents/changelog.gz"
 install -D -m 0644 packaging/deb/lintian-overrides "$root/usr/share/lintian/overrides/hamail"
-for folder in docs docs/guides docs/reference; do
-    install -D -m 0644 -t "$documents/$folder" "$folder"/*.md
-done
-ln -s ../../hamail/samples "$documents/examples"
 
 mkdir "$root/DEBIAN"
 install -m 0755 packaging/deb/postinst packaging/deb/prerm packaging/deb/postrm "$root/DEBIAN"

@@ -21,9 +21,10 @@ trap 'rm -rf "$work"' EXIT
 "$work/tools/bin/pip" install -qq --require-hashes -r requirements/build.txt
 PYTHON="$work/tools/bin/python" CACHE="$work/cache" tools/stage.sh "$work/root"
 
-rm -rf /usr/lib/hamail # what an older version had and this one has not
+rm -rf /usr/lib/hamail /usr/share/doc/hamail/docs # so that no file of an older version is left
 tar -C "$work/root" --owner=0 --group=0 -cf - . | tar -C / --no-overwrite-dir -xf -
 systemd-sysusers hamail.conf
 systemd-tmpfiles --create hamail.conf
 [ ! -d /run/systemd/system ] || systemctl daemon-reload
 echo "hamail $(/usr/lib/hamail/bin/python -c "import hamail; print(hamail.__version__)") is installed in /usr/lib/hamail"
+echo "The manual starts at /usr/share/doc/hamail/README.md"

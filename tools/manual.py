@@ -1,6 +1,6 @@
-"""Man pages and shell completion, written from the commands themselves and from what `reference` knows of settings.
+"""Installs the manual, and generates man pages and shell completion from the code.
 
-manual.py SHARE        writes SHARE/man/man[158]/... and the completion files of bash, zsh and fish below SHARE
+manual.py SHARE        writes SHARE/doc/hamail, SHARE/man/man[158] and the completion files for bash, zsh and fish
 SOURCE_DATE_EPOCH      seconds since 1970: the date on the pages (default: now)
 """
 
@@ -13,17 +13,21 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import click
+import documents
 from click.shell_completion import BashComplete, FishComplete, ZshComplete
-from reference import ROOT, Key, comments, keys_of
+from reference import PURPOSES, Key, sentence, settings, title_of
 
 from hamail import __version__
-from hamail.cli.main import cli
-from hamail.config.cluster import read_cluster
-from hamail.config.node import read_node
+from hamail.cli.main import EXIT_CODES, cli
 from hamail.daemon.options import main as hamaild
 from hamail.executor.options import main as hamail_executor
 
 PAGES = ("hamailctl(1)", "hamaild(8)", "hamail-executor(8)", "cluster.toml(5)", "node.toml(5)")
+# These commands also get a page of their own, such as hamailctl-status(1).
+EVERYDAY = (
+    "status", "why", "history", "events", "plan", "switchover", "failover", "restart", "stop", "start", "standby",
+    "unstandby", "maintenance", "clear", "fence", "doctor", "config", "node", "copies", "init", "join",
+)  # fmt: skip
 COMPLETE_VARIABLE = "_HAMAILCTL_COMPLETE"
 COMPLETIONS = (
     (BashComplete, "bash-completion/completions/hamailctl"),
@@ -32,20 +36,18 @@ COMPLETIONS = (
 )
 FILES = {
     "/etc/hamail/cluster.toml": "the cluster's configuration, the same on every node; see cluster.toml(5)",
-    "/etc/hamail/node.toml": "what only this node knows; see node.toml(5)",
+    "/etc/hamail/node.toml": "the settings of this node; see node.toml(5)",
     "/etc/hamail/pki": "the certificates of this node",
     "/etc/hamail/secrets": "passwords of fence devices, for root only",
-    "/usr/share/hamail/samples": "both configuration files with comments",
+    "/usr/share/doc/hamail/README.md": "the first page of the manual",
+    "/usr/share/hamail/samples": "sample configuration files",
     "/var/lib/hamail": "the replicated log and the promises of this node",
 }
-CLUSTER_TOML = """\
-The cluster's configuration: nodes, fence devices, groups and their resources, in TOML. It is the same on every node.
-Unknown keys, wrong types and settings that do not fit together are refused with file, line and reason: nothing changes.
-
-Durations are texts with a number and a unit: "300ms", "1s", "10min", "1h30m". Names consist of a-z, 0-9 and -, at most
-32 characters. NAME in the headings below stands for a name that you choose.
+SYNTAX = """\
+The format is TOML. A file with an unknown key, a wrong type or conflicting settings is refused as a whole.
+Durations are strings with a unit: "300ms", "1s", "10min", "1h30m". Names have up to 32 characters from a-z, 0-9 and -.
+NAME in a heading stands for a name that you choose.
 """
-NODE_TOML = "What only this node knows, in TOML. It is read by hamaild(8) and hamail-executor(8) when they start."
 
 
 def escaped(text: str) -> str:
@@ -84,8 +86,9 @@ def options(context: click.Context) -> Iterator[str]:
 
 
 def usage(context: click.Context) -> str:
-    pieces = " ".join(context.command.collect_usage_pieces(context))
-    return f"\\fB{escaped(context.command_path)}\\fR {escaped(pieces)}".rstrip()
+    path = context.parent.command_path if context.command.hidden and context.parent else context.command_path
+    pieces = context.get_usage().partition(context.command_path)[2]
+    return f"\\fB{escaped(path)}\\fR {escaped(' '.join(pieces.split()))}".rstrip()
 
 
 def contexts(command: click.Command, name: str, parent: click.Context | None = None) -> Iterator[click.Context]:
@@ -95,7 +98,7 @@ def contexts(command: click.Command, name: str, parent: click.Context | None = N
     if isinstance(command, click.Group):
         for word in command.list_commands(context):
             below = command.get_command(context, word)
-            if below is not None and not below.hidden:
+            if below is not None:
                 yield from contexts(below, word, context)
 
 
@@ -105,11 +108,11 @@ def described(context: click.Context) -> Iterator[str]:
     yield from paragraphs(context.command.epilog or "")
 
 
-def page(title: str, summary: str, body: Iterable[str]) -> str:
+def page(title: str, summary: str, body: Iterable[str], related: Iterable[str] = ()) -> str:
     name, section = title[:-3], title[-2]
     now_s = float(os.environ.get("SOURCE_DATE_EPOCH") or time.time())
     date = datetime.datetime.fromtimestamp(now_s, datetime.UTC)
-    others = sorted((p for p in PAGES if p != title), key=lambda p: (p[-2], p))
+    others = sorted((p for p in (*PAGES, *related) if p != title), key=lambda p: (p[-2], p))
     lines = [
         f'.TH {name.upper()} {section} {date:%Y-%m-%d} "hamail {__version__}"',
         f".SH NAME\n{escaped(name)} \\- {escaped(summary)}",
@@ -120,7 +123,7 @@ def page(title: str, summary: str, body: Iterable[str]) -> str:
         ",\n".join(f"\\fB{escaped(other[:-3])}\\fR{other[-3:]}" for other in others),
     ]
     text = "\n".join(lines) + "\n"
-    return re.sub(r"(?m)^(\.S[HS] .*)\n\.PP\n", r"\1\n", text)  # a heading begins a paragraph by itself
+    return re.sub(r"(?m)^(\.S[HS] .*)\n\.PP\n", r"\1\n", text)  # a heading already begins a paragraph
 
 
 def commands_page() -> str:
@@ -129,11 +132,36 @@ def commands_page() -> str:
     epilog = (cli.epilog or "").split("\n\n")
     body = [f".SH SYNOPSIS\n{usage(top)}", ".SH DESCRIPTION", *paragraphs(help_text), ".SH OPTIONS", *options(top)]
     body.append(".SH COMMANDS")
-    for context in below:
-        words = context.command_path.removeprefix("hamailctl ")
-        body += [f".SS {heading(words)}", usage(context), *described(context)]
+    body += subsections(below)
     body += [".SH EXAMPLES AND EXIT STATUS", *(p for part in epilog for p in paragraphs(part))]
-    return page("hamailctl(1)", "ask and tell a hamail cluster", body)
+    return page("hamailctl(1)", "inspect and control a hamail cluster", body, map(own_title, EVERYDAY))
+
+
+def subsections(commands: Iterable[click.Context]) -> Iterator[str]:
+    for context in commands:
+        words = title_of(tuple(context.command_path.split()[1:]), context.command)
+        yield from (f".SS {heading(words)}", usage(context), *described(context))
+
+
+def own_title(name: str) -> str:
+    return f"hamailctl-{name}(1)"
+
+
+def command_page(name: str) -> str:
+    command = cli.commands[name]
+    top, *below = contexts(command, name, click.Context(cli, info_name="hamailctl"))
+    body = [f".SH SYNOPSIS\n{usage(top)}", ".SH DESCRIPTION", *paragraphs(command.help or command.short_help or "")]
+    sections = {
+        "OPTIONS": options(top),
+        "COMMANDS": subsections(below),
+        "EXAMPLES": paragraphs(re.sub(r"(?m)^Examples?:\n", "", command.epilog or "")),
+        "EXIT STATUS": paragraphs(EXIT_CODES.replace("Exit codes:\n", "")),
+    }
+    for title, parts in sections.items():
+        if lines := list(parts):
+            body += [f".SH {title}", *lines]
+    summary = command.get_short_help_str(200).rstrip(".")
+    return page(own_title(name), summary[0].lower() + summary[1:], body)
 
 
 def daemon_page(command: click.Command, title: str, summary: str) -> str:
@@ -142,20 +170,23 @@ def daemon_page(command: click.Command, title: str, summary: str) -> str:
     return page(title, summary, [*body, ".SH OPTIONS", *options(context)])
 
 
-def settings_page(title: str, summary: str, about: str, keys: list[Key]) -> str:
-    said = comments(ROOT / "etc" / title[:-3])
-    body = [".SH DESCRIPTION", *paragraphs(about), ".SH SETTINGS"]
-    for table in sorted({key.table for key in keys}, key=[key.table for key in keys].index):
-        body.append(f".SS {heading(f'[{table}]' if table else 'At the top')}")
-        for key in (k for k in keys if k.table == table):
-            limits = f" {key.limits}" if key.limits else ""
-            text = (
-                f"{key.kind}{limits}; default: {key.default}."
-                if key.default != "required"
-                else f"{key.kind}; required."
-            )
-            body.append(tagged(key.name, " ".join(f"{text} {said.get((table, key.name), '')}".split())))
-    return page(title, summary, body)
+def plain(markdown: str) -> str:
+    linked = re.sub(r"\[[^]]+\]\((\S+\.md)\)", r"/usr/share/doc/hamail/docs/reference/\1", markdown)
+    return linked.replace("`", "")
+
+
+def setting(key: Key) -> str:
+    default = "Required." if key.default == "required" else f"Default: {key.default}."
+    kind = sentence(f"{key.kind}: {key.limits}" if key.limits else key.kind)
+    return tagged(key.name, plain(f"{key.meaning} {kind} {default}"))
+
+
+def settings_page(file: str, summary: str) -> str:
+    body = [".SH DESCRIPTION", *paragraphs(plain(PURPOSES[file])), *paragraphs(SYNTAX), ".SH SETTINGS"]
+    for table, about, keys in settings(file):
+        body.append(f".SS {heading(f'[{table}]' if table else 'Top of the file')}")
+        body += [*paragraphs(plain(about)), *map(setting, keys)]
+    return page(f"{file}(5)", summary, body)
 
 
 def pages() -> dict[str, str]:
@@ -165,17 +196,10 @@ def pages() -> dict[str, str]:
         "hamail-executor(8)": daemon_page(
             hamail_executor, "hamail-executor(8)", "the root process of hamail: resources and dead-man's switch"
         ),
-        "cluster.toml(5)": settings_page(
-            "cluster.toml(5)", "configuration of a hamail cluster", CLUSTER_TOML, keys_of(read_cluster)
-        ),
-        "node.toml(5)": settings_page(
-            "node.toml(5)", "configuration of one node of hamail", NODE_TOML, sorted(keys_of(read_node), key=_table)
-        ),
+        "cluster.toml(5)": settings_page("cluster.toml", "configuration of a hamail cluster"),
+        "node.toml(5)": settings_page("node.toml", "configuration of one hamail node"),
+        **{own_title(name): command_page(name) for name in EVERYDAY},
     }
-
-
-def _table(key: Key) -> str:
-    return key.table
 
 
 def write(file: Path, text: str) -> None:
@@ -184,6 +208,7 @@ def write(file: Path, text: str) -> None:
 
 
 def main(share: Path) -> None:
+    documents.install(share)
     for title, text in pages().items():
         write(share / f"man/man{title[-2]}/{title[:-3]}.{title[-2]}", text)
     for kind, place in COMPLETIONS:

@@ -11,8 +11,6 @@ import click
 import pytest
 
 from hamail.cli.main import cli
-from hamail.config.cluster import read_cluster
-from hamail.config.node import read_node
 from hamail.config.section import Section
 from tests import ROOT
 from tests.unit.cli.command_lines import wrong_hamailctl
@@ -29,11 +27,32 @@ def test_reference_pages_are_current():
     assert not stale, "make reference"
 
 
-@pytest.mark.parametrize(("sample", "reader"), [("cluster.toml", read_cluster), ("node.toml", read_node)])
-def test_the_sample_file_explains_every_key(sample, reader):
-    said = reference.comments(ROOT / "etc" / sample)
-    keys = [key for key in reference.keys_of(reader) if key.name != "contacts"]  # a table whose keys are free
-    assert [key for key in keys if not said.get((key.table, key.name))] == []
+@pytest.mark.parametrize("file", reference.READERS)
+def test_every_key_is_described_and_in_the_sample(file):
+    sample = (ROOT / "etc" / file).read_text()
+    for _, _, keys in reference.settings(file):
+        for key in keys:
+            assert key.meaning.endswith(".") and key.default, key
+            assert re.search(rf"(?m)^(# )?({key.name} = |\[{key.name}\])", sample), key
+
+
+def test_a_key_without_a_description_is_noticed(monkeypatch):
+    monkeypatch.delitem(reference.DESCRIPTIONS["node.toml"]["allow"], "drills")
+    with pytest.raises(ValueError, match="drills"):
+        reference.settings("node.toml")
+
+
+def test_defaults_that_apply_after_reading_are_shown():
+    page = reference.config_page("node.toml")
+    assert all(f"`{value}`" in page for value in ("/usr/lib/ocf/resource.d", "/var/vmail", "rspamd*", "hamail:*"))
+
+
+def test_the_reference_has_every_option():
+    blocks = dict(re.findall(r"(?ms)^#+ (hamailctl [^\n]*)\n(.*?)\n```\n", reference.cli_page()))
+    assert "--yes" in blocks["hamailctl fence NODE"]
+    for words, command in list(reference.commands(cli, ("hamailctl",)))[1:]:
+        block = blocks[reference.title_of(words, command)]
+        assert [o for p in command.params if isinstance(p, click.Option) for o in p.opts if o not in block] == []
 
 
 @pytest.mark.parametrize(("words", "command"), LEAVES, ids=lambda x: "-".join(x[1:]) if isinstance(x, tuple) else "")

@@ -16,6 +16,7 @@ import pytest
 from tests import ROOT
 from tests.lab.image import source_hash
 from tests.turns import todays
+from tests.unit.project.test_installed_documents import broken_links
 
 TARGET = "3.11"
 LIBRARIES = f"usr/lib/hamail/lib/python{TARGET}/site-packages"
@@ -25,6 +26,13 @@ AGENTS = {agent.name for agent in (ROOT / "agents").iterdir() if agent.is_file()
 PROVIDERS = {sample.name for sample in (ROOT / "etc" / "providers").iterdir()}
 PROGRAMS = {"hamaild", "hamail-executor", "hamailctl"}
 PAGES = {"man1/hamailctl.1", "man5/cluster.toml.5", "man5/node.toml.5", "man8/hamaild.8", "man8/hamail-executor.8"}
+PAGES |= {
+    f"man1/hamailctl-{name}.1"
+    for name in (
+        "status", "why", "history", "events", "plan", "switchover", "failover", "restart", "stop", "start", "standby",
+        "unstandby", "maintenance", "clear", "fence", "doctor", "config", "node", "copies", "init", "join",
+    )
+}  # fmt: skip
 EXPECTED = {
     *(f"usr/bin/{program}" for program in PROGRAMS),
     *(f"usr/lib/hamail/bin/{program}" for program in (*PROGRAMS, "python", "hamail-drbd-fence-peer")),
@@ -46,9 +54,8 @@ EXPECTED = {
     "usr/share/zsh/vendor-completions/_hamailctl",
     "usr/share/fish/vendor_completions.d/hamailctl.fish",
     *(f"usr/share/doc/hamail/{name}" for name in ("copyright", "changelog.gz", "examples")),
-    *(f"usr/share/doc/hamail/{p.relative_to(ROOT)}" for p in ROOT.glob("docs/*.md")),
-    *(f"usr/share/doc/hamail/{p.relative_to(ROOT)}" for p in ROOT.glob("docs/reference/*.md")),
-    *(f"usr/share/doc/hamail/{p.relative_to(ROOT)}" for p in ROOT.glob("docs/guides/*.md")),
+    *(f"usr/share/doc/hamail/{p.name}" for p in ROOT.glob("*.md")),
+    *(f"usr/share/doc/hamail/{p.relative_to(ROOT)}" for p in (ROOT / "docs").rglob("*.*")),
     "usr/share/lintian/overrides/hamail",
 }
 
@@ -101,6 +108,10 @@ def test_what_is_in_it(root: Path) -> None:
     code = {str(p.relative_to(ROOT)) for p in (ROOT / "hamail").rglob("*.py")}
     assert {path.removeprefix(f"{LIBRARIES}/") for path in found if path.endswith(".py")} >= code
     assert {f"{LIBRARIES}/hamail/cli/page/page.{kind}" for kind in ("css", "js")} <= found
+
+
+def test_the_links_of_the_manual_work(root: Path) -> None:
+    assert broken_links(root / "usr/share/doc/hamail") == []
 
 
 def test_whose_it_is_and_who_may_change_it(package: Path) -> None:
@@ -207,11 +218,11 @@ def test_man_pages(root: Path, tmp_path: Path, page: str) -> None:
 
 def test_the_man_page_has_every_command(root: Path) -> None:
     from hamail.cli.main import cli
-    from tools.reference import commands
+    from tools.reference import commands, title_of
 
     text = gzip.decompress((root / "usr/share/man/man1/hamailctl.1.gz").read_bytes()).decode().replace("\\-", "-")
     titles = set(re.findall(r'(?m)^\.SS "(.*)"$', text))
-    assert titles == {" ".join(words[1:]) for words, c in commands(cli, ("hamailctl",)) if words[1:] and not c.hidden}
+    assert titles == {title_of(words, command) for words, command in commands(cli, ()) if words}
 
 
 def test_completion(root: Path) -> None:
