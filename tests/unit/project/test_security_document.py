@@ -1,4 +1,4 @@
-"""docs/security.md names a test for every control: each of them must be there."""
+"""docs/dev/threats.md names a test for every control. Each of them must exist."""
 
 import ast
 import re
@@ -8,7 +8,7 @@ import pytest
 
 from tests import ROOT
 
-DOCUMENT = (ROOT / "docs" / "security.md").read_text()
+DOCUMENT = (ROOT / "docs" / "dev" / "threats.md").read_text()
 NAMED = sorted(set(re.findall(r"`(tests/[\w/]+\.py)(?:::(\w+))?`", DOCUMENT)))
 
 
