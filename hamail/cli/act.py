@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 MOVE_TIMEOUT_MS = 120_000
 FENCE_TIMEOUT_MS = 180_000
 
-no_wait_option = click.option("--no-wait", is_flag=True, help="Return as soon as the order is accepted.")
+no_wait_option = click.option("--no-wait", is_flag=True, help="Return as soon as the command is accepted.")
 
 
 def timeout_option(default_ms: int) -> Callable[[Any], Any]:
@@ -42,7 +42,7 @@ def timeout_option(default_ms: int) -> Callable[[Any], Any]:
         type=DurationMs(),
         default=f"{default_ms // 1000}s",
         show_default=True,
-        help="Stop watching after this long; the order stands.",
+        help="Stop waiting after this long; the command still runs.",
     )
 
 
@@ -55,26 +55,30 @@ def report(app: App, done: "Done", result: str, **more: Any) -> None:
 
 def still_running(app: App, done: "Done", what: str, move: int = 0) -> NoReturn:
     """Whoever watched it has left, or has waited long enough; it goes on."""
-    hint = f"Watch it: hamailctl events -f    or again: {again(app, done.request)}"
+    hint = f"Watch it: hamailctl events -f    or retry: {again(app, done.request)}"
     if move:
         hint += f"\nSteps: hamailctl history {move}    Turn it back: hamailctl cancel {move}"
-    app.end(Exit.UNKNOWN, f"{what} was ordered and is still under way", request=done.request, hint=hint)
+    app.end(Exit.UNKNOWN, f"{what} was accepted and is still in progress", request=done.request, hint=hint)
 
 
 ENDED_BADLY = ("rolled back", "cancelled", "failed")
 
 
 @click.command(
-    short_help="Move everything away from a node.",
+    short_help="Move all groups off a node.",
     epilog=examples('hamailctl standby n1 --for 2h --reason "disk swap"', "hamailctl standby n1 --no-wait"),
 )
 @click.argument("node")
 @click.option(
-    "--for", "for_ms", type=DurationMs(above_zero=True), default=0, help="It ends by itself after this, at most 30d."
+    "--for",
+    "for_ms",
+    type=DurationMs(above_zero=True),
+    default=0,
+    help="End automatically after this long (at most 30d).",
 )
 @order_options
 @click.option("--dry-run", is_flag=True, help="Only show the checks.")
-@click.option("--force", is_flag=True, help="Also when a group has nowhere to go. It is then stopped!")
+@click.option("--force", is_flag=True, help="Even if a group has nowhere to go. It is then stopped!")
 @yes_option
 @no_wait_option
 @timeout_option(MOVE_TIMEOUT_MS)
@@ -92,7 +96,7 @@ def standby(
     no_wait: bool,
     timeout_ms: int,
 ) -> None:
-    """Move everything away from NODE and let it take over nothing, until `unstandby` or the end of --for."""
+    """Move all groups off NODE. It takes no group until you run `unstandby` or the time of --for is up."""
     from hamail.model.order_requests import StandbyRequest
 
     client = app.client
@@ -104,7 +108,7 @@ def standby(
 
         found = client.preflight("standby", node)
         budget = found.budget
-        question = f"{node} owns {listed(owned)}. Move {'it' if len(owned) == 1 else 'them'} away?" if owned else ""
+        question = f"{node} runs {listed(owned)}. Move {'it' if len(owned) == 1 else 'them'} away?" if owned else ""
         error = f"{node} cannot be put into standby now"
         decide(app, found, error, question, yes=yes or not owned, force=force, dry_run=dry_run)
     done = client.order(
@@ -112,7 +116,7 @@ def standby(
     )
     app.say(f"{node} is in standby" + (f" for {took(for_ms)}." if for_ms else "."))
     if state.maintenance.on and owned:
-        app.say("Maintenance is on: nothing moves before it ends.", "yellow")
+        app.say("Maintenance is on: nothing moves until it ends.", "yellow")
     elif owned and not no_wait:
         wait_gone(app, done, node, owned, timeout_ms, budget)
     report(app, done, "done", moved=owned if not no_wait else [])
@@ -151,7 +155,7 @@ def wait_gone(
         still_running(app, done, f"the move of {what} away from {node}")
     state = app.client.state()
     if failed := failures(state):
-        app.end(Exit.FAILED, f"not everything has left {node}", failed, done.request, "Reasons: hamailctl why GROUP")
+        app.end(Exit.FAILED, f"some groups have not left {node}", failed, done.request, "Reasons: hamailctl why GROUP")
     down = stranded()
     places = [f"{group} is active on {state.group(group).owner}" for group in owned if group not in down]
     if places:
@@ -180,21 +184,21 @@ def what_moves_back(app: App, only: str = "") -> str:
     return f"{', '.join(groups)} may move back, as `failback` says" if groups else "nothing moves back automatically"
 
 
-@click.command(short_help="Forget the failures of a group and try again.", epilog=examples("hamailctl clear mail"))
+@click.command(short_help="Reset the failures of a group and try again.", epilog=examples("hamailctl clear mail"))
 @click.argument("group", required=False, callback=only_group)
 @order_options
 @json_option
 @pass_app
 def clear(app: App, group: str, reason: str, request: str) -> None:
-    """Forget the failures of GROUP, its used-up limits and the failed fences of its owner, and try again.
+    """Reset the failures and limits of GROUP and the failed fences of its active node, and try again.
 
-    This is what pcs calls cleanup. Bans stay: lift one with unban.
+    This is what pcs calls cleanup. Bans are kept: lift one with `unban`.
     """
     from hamail.model.order_requests import ClearRequest
 
     done = app.client.order(ClearRequest(group=group, reason=reason, request=request))
     report(app, done, "done")
-    app.say(f"Failures of {group} are forgotten. What follows: hamailctl events -f")
+    app.say(f"The failures of {group} are cleared. Watch: hamailctl events -f")
 
 
 class _FenceGroup(click.Group):
@@ -252,7 +256,7 @@ def fence_node(app: App, node: str, reason: str, request: str, yes: bool, no_wai
         view = client.status()
         _known(app, view, node)
         held = [g.name for g in view.groups if g.owner == node]
-        holds = f"It holds {listed(held)}, which will be interrupted. " if held else ""
+        holds = f"It runs {listed(held)}, which will be interrupted. " if held else ""
         app.confirm(f"{holds}Cut the power of {node}?", yes)
     done = client.order(FenceRequest(node=node, reason=reason, request=request))
     if no_wait:
@@ -280,7 +284,9 @@ def fence_node(app: App, node: str, reason: str, request: str, yes: bool, no_wai
     ),
 )
 @click.argument("node")
-@click.option("--i-know-it-is-off", "typed", metavar="NODE", help="The name again, instead of typing it when asked.")
+@click.option(
+    "--i-know-it-is-off", "typed", metavar="NODE", help="Repeat the node's name here instead of typing it when asked."
+)
 @order_options
 @json_option
 @pass_app
@@ -295,10 +301,10 @@ def fence_confirm(app: App, node: str, typed: str | None, reason: str, request: 
             app.end(Exit.REFUSED, f"{node} is not off", [say(heard)], causes=[heard])
         warn = f"If {node} still runs, two nodes will write to the same mailboxes, and mail will be DESTROYED."
         click.echo(click.style(warn, fg="red", bold=True), err=True)
-        click.echo(f"Go and look: {node} must be without power, or cut off from the storage.", err=True)
+        click.echo(f"Check it yourself: {node} must have no power, or be cut off from the storage.", err=True)
         try:
             typed = click.prompt(
-                "Type the name of the node that is surely off", default="", show_default=False, err=True
+                "Type the node's name to confirm that it is off", default="", show_default=False, err=True
             )
         except click.Abort:
             click.echo(err=True)
@@ -306,7 +312,7 @@ def fence_confirm(app: App, node: str, typed: str | None, reason: str, request: 
         app.end(Exit.USAGE, f"'{typed or ''}' is not '{node}': nothing was confirmed")
     done = app.client.order(FenceConfirmRequest(node=node, typed=node, reason=reason, request=request))
     report(app, done, "done")
-    app.say(f"Noted: {node} is off. What it held may start elsewhere. See: hamailctl events -f")
+    app.say(f"Noted: {node} is off. Its groups may now start elsewhere. Watch: hamailctl events -f")
 
 
 @fence.command(
@@ -319,7 +325,7 @@ def fence_confirm(app: App, node: str, typed: str | None, reason: str, request: 
 @json_option
 @pass_app
 def fence_on(app: App, node: str, reason: str, request: str, no_wait: bool, timeout_ms: int) -> None:
-    """Switch NODE on with its fence devices. It joins the cluster again, as a spare node."""
+    """Switch NODE on with its fence devices. It rejoins the cluster as a spare."""
     from hamail.cli.follow import follow_state
     from hamail.model.order_requests import PowerOnRequest
 
@@ -354,9 +360,9 @@ def fence_on(app: App, node: str, reason: str, request: str, no_wait: bool, time
 @json_option
 @pass_app
 def fence_trust(app: App, node: str, reason: str, request: str) -> None:
-    """Rely on the fence devices of NODE again, once you have corrected what they really switch.
+    """Rely on the fence devices of NODE again, after you have made sure that they really cut its power.
 
-    If it is not correct, two nodes may write to the same mailboxes, and mail is destroyed.
+    If they do not, two nodes may write to the same mailboxes and destroy mail.
     """
     from hamail.model.order_requests import TrustFenceRequest
 

@@ -121,7 +121,7 @@ class App:
         if not self.order:
             raise SystemExit(int(Exit.FAILED))
         try:
-            click.echo("hamailctl: nobody reads the output any more; the order is carried out all the same", err=True)
+            click.echo("hamailctl: the output was closed; the command is carried out anyway", err=True)
         except BrokenPipeError:
             silence(sys.stderr)
 
@@ -161,9 +161,9 @@ class App:
             agreed = click.confirm(self.times.convert(question), err=True)
         except click.Abort:
             click.echo(err=True)
-            self.end(Exit.USAGE, "nobody answered, so nothing was done; add --yes to go ahead without a question")
+            self.end(Exit.USAGE, "nobody answered, so nothing was done; add --yes to go ahead without being asked")
         if not agreed:
-            self.end(Exit.NOT_DONE, "nothing was done, as you wish")
+            self.end(Exit.NOT_DONE, "cancelled; nothing was done")
 
 
 def silence(stream: IO[str]) -> None:
@@ -208,12 +208,12 @@ def order_options(command: F) -> F:
         metavar="ID",
         default="",
         callback=is_order,
-        help="Id of an earlier try; sending it again is safe.",
+        help="Request id of an earlier attempt, to retry it safely.",
     )(command)
-    return click.option("--reason", metavar="TEXT", default="", help="Kept in the history.")(command)
+    return click.option("--reason", metavar="TEXT", default="", help="A reason, to be kept in the history.")(command)
 
 
-yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask.")
+yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 
 
 def examples(*lines: str) -> str:
@@ -227,7 +227,7 @@ def end_with(app: App, error: "ControlError") -> NoReturn:
     if isinstance(error, OutcomeUnknown):
         hint = (
             f"It may or may not take effect (request {error.request}). See what happened: hamailctl status\n"
-            f"Ask again safely: {again(app, error.request)}"
+            f"Retry safely: {again(app, error.request)}"
         )
         app.end(Exit.UNKNOWN, f"outcome unknown: {error.error}", error.reasons, error.request, hint)
     codes = {Refused: Exit.REFUSED, SurelyNotDone: Exit.NOT_DONE, Invalid: Exit.USAGE}
@@ -263,5 +263,5 @@ class DurationMs(click.ParamType):  # type: ignore[type-arg]  # generic in newer
         except ValueError as error:
             raise click.BadParameter(str(error), ctx, param) from error
         if self._above_zero and not found and not isinstance(value, int):
-            raise click.BadParameter(f"{value!r} would be over at once", ctx, param)
+            raise click.BadParameter(f"{value!r} would end immediately", ctx, param)
         return found

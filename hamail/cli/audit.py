@@ -21,23 +21,26 @@ file_option = click.option(
 
 
 @click.group(
-    short_help="Who did what on this node.",
+    short_help="Show who did what on this node.",
     epilog=examples("hamailctl audit show", "hamailctl audit verify", "hamailctl audit export -o audit.jsonl"),
 )
 def audit() -> None:
-    """The audit trail of this node: every order with its actor, reason and result, and every decision applied here.
+    """The audit trail of this node lists every command with its user, reason and result, and every decision applied
+    here.
 
-    Each entry carries the digest of the one before, and the whole cluster knows how long the trail is.
+    Each entry contains the digest of the previous one, and the cluster records the length of the trail.
     """
 
 
 @audit.command(epilog=examples("hamailctl audit show", "hamailctl audit show --last 200 --json"))
-@click.option("--last", type=click.IntRange(1, 100_000), default=LAST, show_default=True, help="So many entries.")
+@click.option(
+    "--last", type=click.IntRange(1, 100_000), default=LAST, show_default=True, help="Number of entries to show."
+)
 @file_option
 @json_option
 @pass_app
 def show(app: App, last: int, file: Path) -> None:
-    """The newest entries, oldest first."""
+    """Show the newest entries, oldest first."""
     kept = deque(_entries(app, file), maxlen=last)
     if app.json:
         app.emit({"schema": JSON_SCHEMA, "entries": list(kept)})
@@ -52,11 +55,11 @@ def show(app: App, last: int, file: Path) -> None:
 
 
 @audit.command(epilog=examples("hamailctl audit export > audit.jsonl", "hamailctl audit export -o /root/audit.jsonl"))
-@click.option("-o", "output", type=click.Path(path_type=Path), help="Where to.  [default: standard output]")
+@click.option("-o", "output", type=click.Path(path_type=Path), help="Output file.  [default: standard output]")
 @file_option
 @pass_app
 def export(app: App, output: Path | None, file: Path) -> None:
-    """The whole trail as JSON lines. `verify --file` can check it on another machine."""
+    """Write the whole trail as JSON lines. `verify --file` can check it on another machine."""
     from hamail.audit.entry import line_of
 
     try:
@@ -69,7 +72,7 @@ def export(app: App, output: Path | None, file: Path) -> None:
 
 
 @audit.command(epilog=examples("hamailctl audit verify", "hamailctl audit verify --file /mnt/backup/audit.jsonl"))
-@click.option("--node", help="Whose trail it is, for one that comes from elsewhere.  [default: this node]")
+@click.option("--node", help="The node that the trail comes from.  [default: this node]")
 @file_option
 @json_option
 @pass_app
@@ -82,7 +85,7 @@ def verify(app: App, file: Path, node: str | None) -> None:
     try:
         last = check(file, sequence, digest, live=file == Path(DEFAULT))
     except Damaged as error:
-        app.end(Exit.FAILED, f"the audit trail is not whole: {error}")
+        app.end(Exit.FAILED, f"the audit trail is not intact: {error}")
     except OSError as error:
         _unreadable(app, file, error)
     if app.json:
@@ -94,7 +97,7 @@ def verify(app: App, file: Path, node: str | None) -> None:
         return
     first = next(entry for _, entry in raw(files(file)[0], alone=True)).sequence
     app.say(
-        f"{file} is whole from entry {first} up to entry {last.sequence}; {known}", "green" if sequence else "yellow"
+        f"{file} is intact from entry {first} up to entry {last.sequence}; {known}", "green" if sequence else "yellow"
     )
 
 
@@ -107,10 +110,10 @@ def _head(app: App, node: str | None) -> tuple[int, str, str]:
         name = node or client.status().node
         head = client.state().audit.get(name)
     except ControlError as error:
-        return 0, "", f"whether its end was cut off is not known: {error.error}"
+        return 0, "", f"cannot check whether its end was cut off: {error.error}"
     if head is None:
-        return 0, "", f"the cluster does not know yet how far the trail of {name} has grown"
-    return head.sequence, head.digest, f"the cluster knows it up to entry {head.sequence}"
+        return 0, "", f"the cluster has not yet recorded the length of the trail of {name}"
+    return head.sequence, head.digest, f"the cluster has recorded it up to entry {head.sequence}"
 
 
 def _entries(app: App, file: Path) -> "list[Entry]":

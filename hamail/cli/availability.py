@@ -29,13 +29,15 @@ DEFAULT_PERCENT = "99.999"
     ),
 )
 @click.argument("files", nargs=-1, required=True, type=click.Path(path_type=Path))
-@click.option("--objective", help="As 99.999%.  [default: objectives.availability of the configuration]")
+@click.option(
+    "--objective", help="The target, such as 99.999%.  [default: objectives.availability of the configuration]"
+)
 @json_option
 @pass_app
 def availability(app: App, files: tuple[Path, ...], objective: str | None) -> None:
     """Count outages in the records of `hamailctl probe --json FILE`.
 
-    Only time with a running probe counts. Where hamaild runs, outages during ordered moves are shown as planned; the
+    Only time with a running probe counts. Where hamaild runs, outages during switchovers are shown as planned; the
     budget counts both.
     """
     from hamail.probe.budget import count
@@ -45,7 +47,7 @@ def availability(app: App, files: tuple[Path, ...], objective: str | None) -> No
         percent = _percent(app, objective)
     account = count(itertools.chain.from_iterable(_lines(app, file) for file in files), planned)
     if not account.observed_ms:
-        app.end(Exit.REFUSED, "no probe has looked at anything in these files", [f"{f}: no tally in it" for f in files])
+        app.end(Exit.REFUSED, "these files contain no probe results", [f"{f}: contains no totals" for f in files])
     forgotten = _forgotten(since_ms) if account.from_ms < since_ms else ""
     if app.json:
         body = as_json(account, percent, known)
@@ -59,9 +61,7 @@ def availability(app: App, files: tuple[Path, ...], objective: str | None) -> No
 def _forgotten(since_ms: int) -> str:
     from hamail.cli.words import moment
 
-    return (
-        f"the cluster remembers moves since {moment(since_ms)} only: what was planned before that counts as unplanned"
-    )
+    return f"the cluster's history only goes back to {moment(since_ms)}: earlier planned outages count as unplanned"
 
 
 def _percent(app: App, text: str) -> str:
@@ -85,7 +85,7 @@ def _lines(app: App, file: Path) -> "Iterator[AnyLine]":
     except OSError as error:
         app.end(Exit.USAGE, f"{file}: {error.strerror}")
     except BadRecords as error:
-        app.end(Exit.USAGE, f"this is no file of hamailctl probe: {error}")
+        app.end(Exit.USAGE, f"not a file from hamailctl probe: {error}")
 
 
 def _from_cluster(app: App) -> "tuple[tuple[Planned, ...], str, str, int]":
@@ -97,7 +97,7 @@ def _from_cluster(app: App) -> "tuple[tuple[Planned, ...], str, str, int]":
     try:
         state = app.client.state()
     except ControlError as error:
-        return (), DEFAULT_PERCENT, f"planned and unplanned cannot be told apart: {error.error}", 0
+        return (), DEFAULT_PERCENT, f"cannot separate planned from unplanned outages: {error.error}", 0
     found = [
         Planned(
             min([m.started_at_ms, *m.stamps.values()]) - MARGIN_MS,
@@ -167,16 +167,16 @@ def _tell(app: App, account: "Account", percent: str, known: str) -> None:
     from hamail.cli.words import moment, took
     from hamail.probe.budget import PERIODS_MS, allowed_ms
 
-    app.say(f"Looked at {took(round(account.observed_ms))} between {moment(round(account.from_ms))} and")
+    app.say(f"Observed {took(round(account.observed_ms))} between {moment(round(account.from_ms))} and")
     app.say(f"{moment(round(account.to_ms))}: {_share(account.availability())} % available", "bold")
     if not known:
         planned, unplanned = account.down_ms(planned=True), account.down_ms(planned=False)
-        app.say(f"out for {took(round(unplanned))} unplanned and {took(round(planned))} planned")
+        app.say(f"down for {took(round(unplanned))} unplanned and {took(round(planned))} planned")
     for name, ms in PERIODS_MS.items():
         allowed = allowed_ms(percent, ms)
         left = allowed - _down_within(account, ms)
         style = "green" if left >= 0 else "bold red"
-        words = f"{took(round(left))} left" if left >= 0 else f"spent, and {took(round(-left))} more"
+        words = f"{took(round(left))} left" if left >= 0 else f"exceeded by {took(round(-left))}"
         app.say(f"budget of {percent} % a {name}: {took(round(allowed))}, {words}", style)
     if known:
         app.say(known, "yellow")

@@ -5,7 +5,7 @@ import click
 from hamail.cli.app import App, examples, json_option, order_options, pass_app
 
 
-@click.group(short_help="Tell hamail about backups.", epilog=examples("hamailctl backup done"))
+@click.group(short_help="Report backups to hamail.", epilog=examples("hamailctl backup done"))
 def backup() -> None:
     """hamail makes no backups, but it raises an alert when the last one is too old."""
 

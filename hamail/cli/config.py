@@ -47,7 +47,7 @@ def config() -> None:
 def check(app: App, file: Path) -> None:
     """Check FILE; nothing is changed. Works without a running hamaild.
 
-    If hamaild runs, every mail node checks whether it could use FILE: its agents, its [allow], its interfaces, and
+    If hamaild runs, every mail server checks whether it could use FILE: its agents, its [allow], its interfaces, and
     whether it could start what FILE changes. Nodes that do not answer in time are listed. Without hamaild, the
     parameters of hamail's own agents are checked, but not whether their devices and files exist.
     """
@@ -95,7 +95,7 @@ def check(app: App, file: Path) -> None:
     witnesses = sum(node.witness for node in spec.nodes.values())
     nodes = f"{counted(len(spec.nodes), 'node')} ({witnesses} of them witness)"
     rest = f"{counted(len(spec.groups), 'group')}, {counted(len(spec.fencing), 'fence device')}"
-    app.say(f"{file} is good: {nodes}, {rest}", "green")
+    app.say(f"{file} is valid: {nodes}, {rest}", "green")
     for warning in warnings(spec):
         app.say(f"! {warning}", "yellow")
     if changes is None:
@@ -139,7 +139,7 @@ def apply_source(app: App, source: str, name: str, reason: str, request: str, ye
             _refuse(app, name, found.problems)
         if not found.changes:
             rest = "" if any(g.changes for g in client.state().groups.values()) else ": nothing to do"
-            app.say(f"{name} is what is applied already (revision {found.revision}){rest}.")
+            app.say(f"{name} is already applied (revision {found.revision}){rest}.")
             _finish(app, catch_up(app, interrupt, reason, strict=True), changes=[], revision=found.revision)
             return
         if found.refusals:
@@ -186,7 +186,7 @@ def _ask_to_interrupt(app: App, name: str, causes: tuple[Reason, ...], yes: bool
 
 
 @config.command(epilog=examples("hamailctl config show > cluster.toml", "hamailctl config show --revision 3"))
-@click.option("--revision", "number", type=click.IntRange(min=1), help="An earlier one.")
+@click.option("--revision", "number", type=click.IntRange(min=1), help="Show this earlier revision.")
 @json_option
 @pass_app
 def show(app: App, number: int | None) -> None:
@@ -196,7 +196,7 @@ def show(app: App, number: int | None) -> None:
         kept = app.client.revisions().revisions
         found = next((r for r in kept if r.revision == number), None)
         if found is None:
-            app.end(Exit.REFUSED, f"revision {number} is not kept", ["hamailctl config history lists what is"])
+            app.end(Exit.REFUSED, f"revision {number} is not kept", ["hamailctl config history lists those that are"])
         revision = found
     if app.json:
         app.emit({"schema": JSON_SCHEMA, "config": revision})
@@ -228,6 +228,6 @@ def _show_unknown(app: App, unknown: tuple[str, ...]) -> None:
 
 def _show_effects(app: App, effects: tuple[str, ...], causes: tuple[Reason, ...]) -> None:
     if effects:
-        app.say("What that does:")
+        app.say("Effects:")
     for effect, cause in zip_longest(effects, causes):  # hamaild 0.1.0 sends no causes
         app.say(f"  {effect}", "yellow" if cause and (cause.values.get("less_safe") or cause.code in RESTARTS) else "")

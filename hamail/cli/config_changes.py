@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 TIMEOUT_MS = 180_000
 interrupt_option = click.option(
-    "--interrupt", is_flag=True, help="Also restart or stop what has changed or is removed, without a further question."
+    "--interrupt", is_flag=True, help="Also restart changed resources and stop removed ones, without asking."
 )
 
 
@@ -145,7 +145,7 @@ def activate(app: App, group: str, reason: str, request: str, yes: bool) -> None
     if changes is not None and not request:
         for effect in of_resources(state, group, state.spec.groups[group]):
             app.say(f"  {say(effect)}")
-        app.confirm("Do that now?", yes)
+        app.confirm("Do this now?", yes)
     revision = None if request else state.config.revision
     done = app.client.order(ActivateRequest(group=group, expected_revision=revision, reason=reason, request=request))
     if pending := _outcome(app, done, [group], f"not all changes to {group} could be applied"):

@@ -27,7 +27,7 @@ LOSS_POLL_S = 0.25
 @json_option
 @pass_app
 def copies(app: App) -> None:
-    """Show the role, state and lag of every copy. Only a copy that is current has all acknowledged writes."""
+    """Show the role, state and lag of every copy. Only a current copy has all acknowledged writes."""
     from hamail.cli import copies_view, layout
 
     if click.get_current_context().invoked_subcommand is not None:
@@ -80,9 +80,9 @@ def suspend(app: App, group: str, node: str, resource: str, reason: str, request
 
     done = _order(app, "suspend", group, node, resource, reason, request)
     if not follow_state(app, done.index, timeout_ms, stopped):
-        still_running(app, done, f"the stop of the copy on {node}")
+        still_running(app, done, f"suspending the copy on {node}")
     report(app, done, "done")
-    app.say(f"It is suspended. To go on: hamailctl copies resume {group} {node} {resource}".strip())
+    app.say(f"The copy is suspended. To resume it: hamailctl copies resume {group} {node} {resource}".strip())
 
 
 @copies.command(epilog=examples("hamailctl copies resume mail n2"))
@@ -90,7 +90,7 @@ def suspend(app: App, group: str, node: str, resource: str, reason: str, request
 def resume(app: App, group: str, node: str, resource: str, reason: str, request: str) -> None:
     """Let the suspended copies of GROUP on NODE catch up again."""
     report(app, _order(app, "resume", group, node, resource, reason, request), "ordered")
-    app.say("It is started and catches up. To see how far it is: hamailctl copies")
+    app.say("The copy is resumed and is catching up. To follow it: hamailctl copies")
 
 
 @copies.command(epilog=examples("hamailctl copies seed mail n2", "hamailctl copies seed mail n2 database --no-wait"))
@@ -111,34 +111,34 @@ def seed(
     chosen = [r for r in spec.resources if r.replication and resource in ("", r.name)] if spec else []
     if chosen:
         disks = [r.name for r in chosen if r.agent == "hamail:drbd"]
-        fate = f"What only {node} has on {listed(disks)} is OVERWRITTEN" if disks else "The former data is kept aside"
+        fate = f"Data that only {node} has on {listed(disks)} is OVERWRITTEN" if disks else "The old data is set aside"
         app.confirm(f"Replace {listed([r.name for r in chosen])} on {node} with the primary's data? {fate}.", yes)
     done = _order(app, "seed", group, node, resource, reason, request)
     if no_wait:
         report(app, done, "ordered")
-        app.say("The seed is ordered. To see how far it is: hamailctl copies")
+        app.say("Seeding was requested. To follow it: hamailctl copies")
         return
 
     def over(state: "ClusterState") -> bool:
         return not any(nodes[node].seed for nodes in state.group(group).copies.values() if node in nodes)
 
     if not follow_state(app, done.index, timeout_ms, over):
-        still_running(app, done, f"the seed on {node}")
+        still_running(app, done, f"seeding the copy on {node}")
     events = app.client.events(done.index).events
     failed = [e for e in events if e.node == node and e.cause is not None and e.cause.code == "event.seed_failed"]
     if failed:
         app.end(Exit.FAILED, str(failed[0].sentence), request=done.request)
     report(app, done, "done")
-    app.say("It is current as soon as it has caught up: hamailctl copies")
+    app.say("The copy is current once it has caught up: hamailctl copies")
 
 
-@copies.command(epilog=examples('hamailctl copies use mail n2 --reason "n1 has burnt"'))
+@copies.command(epilog=examples('hamailctl copies use mail n2 --reason "n1 has burnt down"'))
 @yes_option
 @_one_copy
 def use(app: App, group: str, node: str, resource: str, reason: str, request: str, yes: bool) -> None:
-    """Start GROUP on NODE although its copy is old. WHAT THE COPY LACKS IS LOST.
+    """Start GROUP on NODE although its copy is old. ALL DATA THAT THE COPY LACKS IS LOST.
 
-    Only for when the node with the current data will not be back in time. That node is fenced first. If it returns,
+    Use this only if the node with the current data will not be back in time. That node is fenced first. If it returns,
     its data is left untouched until you seed it, so that you can still save the missing mail from it.
     """
     from hamail.cli.copies_view import lag

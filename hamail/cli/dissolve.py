@@ -55,8 +55,8 @@ def dissolve(app: App, keep: str, gone: tuple[str, ...], dry_run: bool, yes: boo
     for number, sentence in enumerate(plan, 1):
         app.say(f"{number}. {sentence}")
     if plan and not dry_run:
-        app.confirm(f"Take {record.node} out of the cluster {record.cluster} for good?", yes)
-        with _ending(app, Exit.FAILED, "It is not finished. Correct this, then run the same command again."):
+        app.confirm(f"Remove {record.node} from the cluster {record.cluster} permanently?", yes)
+        with _ending(app, Exit.FAILED, "The command did not finish. Fix this, then run it again."):
             left = begun is not None or _withdraw(app, look, machine, record)
             if left:
                 steps.leave(machine, record)
@@ -96,7 +96,7 @@ def _planned(look: Callable[[], "Order"], machine: "Machine") -> "Record":
             click.echo(f"Waiting about 15 s to be sure that hamail has stopped on {keep}.", err=True)
         order = _wait(look, lambda now: now.over, f"{keep} has not finished: run `{order.command}` there again")
     elif not order.gone:  # the node that has just left may have been the coordinator
-        order = _wait(look, lambda now: now.status.quorum or not now.majority_heard, "the nodes find no coordinator")
+        order = _wait(look, lambda now: now.status.quorum or not now.majority_heard, "the nodes have no coordinator")
     order.check()
     if me != keep and not order.over:
         boot.check_spare(spec.groups.values(), machine)
@@ -152,7 +152,7 @@ def _sentences(record: "Record") -> list[str]:
         "Switch maintenance on, so that mail keeps running.",
         off,
         *(f"Disconnect DRBD and rename {one.file}. The next boot mounts {one.disk} without it." for one in mirrors),
-        *(f"Let {one.title} run by itself, also after a boot. It may be restarted once." for one in databases),
+        *(f"Let {one.title} run standalone, and start at boot. It may be restarted once." for one in databases),
         *(f"Add to /etc/fstab: {disk.fstab}" for disk in record.boot.disks),
         *(f"Write {path}" for path in record.boot.files),
         *(f"Mark {disk.device}, so that hamail refuses to mount it anywhere." for disk in record.boot.disks),
@@ -166,7 +166,7 @@ def _outcome(record: "Record", left: bool) -> str:
             f"{record.node} can no longer mount or fence, but mail still needs its vote: leave it running. "
             f"Run the same command on {record.keep}, then here again."
         )
-    now = "serves mail by itself" if record.node == record.keep else "has left the cluster"
+    now = "serves mail without hamail" if record.node == record.keep else "has left the cluster"
     return (
         f"{record.node} {now}; you can remove the package here. "
         "Run the same command on any node that remains, on the witness last."

@@ -28,14 +28,22 @@ WITH_DNS = ("dns", "same")  # areas that look at names or served certificates
     )
     + "\n\nExit code 1 if there is a failure. Warnings and unknown results are not failures.",
 )
-@click.option("--only", "areas", multiple=True, type=click.Choice(AREAS), help="One area; may be given again.")
-@click.option("--before-start", is_flag=True, help="This machine and the configuration file only, without hamaild.")
-@click.option("--quiet", "-q", is_flag=True, help="Only what is not ok.")
-@click.option("--nameserver", metavar="ADDRESS", default="", help="Ask this one, as 192.0.2.53 or 192.0.2.53#5353.")
-@click.option("--hostname", metavar="NAME", default="", help="Of the mail service.  [default: Postfix' myhostname]")
-@click.option("--domain", "domains", metavar="NAME", multiple=True, help="That receives mail here; may be given again.")
-@click.option("--selector", "selectors", metavar="[DOMAIN:]NAME", multiple=True, help="Of a DKIM key.")
-@click.option("--no-dns", is_flag=True, help="Ask no name server.")
+@click.option("--only", "areas", multiple=True, type=click.Choice(AREAS), help="Check only this area; may be repeated.")
+@click.option(
+    "--before-start", is_flag=True, help="Check only this machine and the configuration file, without hamaild."
+)
+@click.option("--quiet", "-q", is_flag=True, help="Hide the checks that are ok.")
+@click.option(
+    "--nameserver", metavar="ADDRESS", default="", help="Name server to ask, such as 192.0.2.53 or 192.0.2.53#5353."
+)
+@click.option(
+    "--hostname", metavar="NAME", default="", help="Host name of the mail service.  [default: Postfix's myhostname]"
+)
+@click.option(
+    "--domain", "domains", metavar="NAME", multiple=True, help="A domain that receives mail here; may be repeated."
+)
+@click.option("--selector", "selectors", metavar="[DOMAIN:]NAME", multiple=True, help="The selector of a DKIM key.")
+@click.option("--no-dns", is_flag=True, help="Make no DNS queries.")
 @click.option(
     "--config", "cluster_file", metavar="FILE", type=click.Path(path_type=Path), default=CLUSTER_FILE,
     show_default=True, help="With --before-start.",
@@ -114,7 +122,7 @@ def _before_start(app: App, cluster_file: Path) -> "Findings":
         app.end(Exit.REFUSED, f"{cluster_file} cannot be used", [str(problem) for problem in error.problems])
     me = whose(spec, local_interfaces())
     report = look(spec) if me is not None else None
-    silent = {name: "before the start each node sees only itself: run this there, too" for name in spec.nodes}
+    silent = {name: "before the start, each node only checks itself: run this on the others too" for name in spec.nodes}
     return Findings(
         spec=spec,
         timings=derive(spec.detection_ms, spec.watchdog_timeout_s),

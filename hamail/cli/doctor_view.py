@@ -52,7 +52,7 @@ def _table(lines: list[Line]) -> Table:
 
 def _summary(counts: Mapping[str, int]) -> Text:
     fails, warns, unknowns = counts["fail"], counts["warn"], counts["unknown"]
-    rest = f"{counts['ok']} ok, {counted(warns, 'warning')}, {unknowns} not known"
+    rest = f"{counts['ok']} ok, {counted(warns, 'warning')}, {unknowns} unknown"
     if fails:
         return Text(f"{counted(fails, 'failure')}: these will not work when they are needed. {rest}.", style="bold red")
     return Text(f"No failure. {rest}.", style="yellow" if warns else "green")

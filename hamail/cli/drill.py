@@ -43,12 +43,12 @@ EXPLAIN = """\b
 
 @click.command(
     short_help="Practise a failure, and measure the outage.",
-    help=f"""Make a failure happen on purpose, watch it from outside, and write a report.
+    help=f"""Cause a failure on purpose, watch it from outside, and write a report.
 
 {EXPLAIN}
 Asks before it does anything. Ctrl-C undoes what can be undone. All but switchover need `drills = true` under
-[allow] in node.toml of the node that is to do it. Give the order on the witness: a probe on a mail node does not
-see what clients see. Ends with 1 when the drill has not passed.
+[allow] in node.toml of the node that carries it out. Run it on the witness: a probe on a mail server does not
+see what clients see. The exit code is 1 if the drill does not pass.
 """,
     epilog=examples(
         "hamailctl drill switchover mail",
@@ -61,21 +61,26 @@ see what clients see. Ends with 1 when the drill has not passed.
 )
 @click.argument("name", required=False, type=click.Choice(NAMES), metavar="[NAME]")
 @click.argument("group", required=False)
-@click.option("--abort", is_flag=True, help="End the drill that is under way, from any terminal.")
-@click.option("--target", metavar="HOST", help="What the probe connects to.  [default: the group's address]")
+@click.option("--abort", is_flag=True, help="End the running drill, from any terminal.")
+@click.option("--target", metavar="HOST", help="Address to probe.  [default: the group's address]")
 @click.option("--to", "recipient", metavar="ADDRESS", help="Mailbox for the probe's mails.  [default: --user]")
-@click.option("--user", default="", help="Login to read that mailbox: without it loss is not measured.")
-@click.option("--password-file", type=click.Path(path_type=Path), help="Its password: the first line of a file.")
-@click.option("--plain", is_flag=True, help="Send the password also where there is no TLS.")
-@click.option("--tls-name", metavar="NAME", default="", help="What the certificate must name.  [default: --target]")
-@click.option("--prober", metavar="COMMAND", help="Have this command probe, on another machine for instance.")
+@click.option("--user", default="", help="Login for reading that mailbox. Without it, mail loss is not measured.")
+@click.option("--password-file", type=click.Path(path_type=Path), help="File whose first line is the password.")
+@click.option("--plain", is_flag=True, help="Send the password even without TLS.")
+@click.option("--tls-name", metavar="NAME", default="", help="Name to expect in the certificate.  [default: --target]")
+@click.option("--prober", metavar="COMMAND", help="Run the probe with this command, for example on another machine.")
 @click.option("--every", "every_ms", type=DurationMs(), default=f"{EVERY_MS}ms", show_default=True)
 @click.option("--mail-every", "mail_every_ms", type=DurationMs(), default=f"{MAIL_EVERY_MS}ms", show_default=True)
 @click.option(
-    "--duration", "duration_ms", type=DurationMs(), default="30s", show_default=True, help="Of a network loss."
+    "--duration",
+    "duration_ms",
+    type=DurationMs(),
+    default="30s",
+    show_default=True,
+    help="How long a network loss lasts.",
 )
-@click.option("--resource", default="", help="What service-kill kills.  [default: the last service]")
-@click.option("-o", "folder", type=click.Path(path_type=Path), default=Path(), help="Where reports go.")
+@click.option("--resource", default="", help="The resource that service-kill kills.  [default: the last service]")
+@click.option("-o", "folder", type=click.Path(path_type=Path), default=Path(), help="Folder for the reports.")
 @yes_option
 @json_option
 @pass_app
@@ -125,7 +130,9 @@ def _plan(
     from hamail.drills import plan
 
     if state.group(group).owner is None:
-        app.end(Exit.REFUSED, f"nobody runs {group}, so there is nothing to practise on", hint=f"hamailctl why {group}")
+        app.end(
+            Exit.REFUSED, f"{group} is not running, so there is nothing to practise on", hint=f"hamailctl why {group}"
+        )
     if not 1000 <= given["duration_ms"] <= LONGEST_MS:
         app.end(Exit.USAGE, f"--duration must be between 1s and {LONGEST_MS // 1000}s")
     if not 10 <= given["every_ms"] <= 1000:
@@ -152,7 +159,7 @@ def _ports(app: App, state: "ClusterState", plan: "Plan", target: str | None) ->
 
     spec, found = state.spec.groups[plan.group], []
     if not target and not addresses(spec):
-        app.end(Exit.USAGE, f"{plan.group} has no floating address: say with --target what to connect to")
+        app.end(Exit.USAGE, f"{plan.group} has no floating address: give the address to probe with --target")
     report = app.client.reports().reports.get(plan.source)
     for choices in offered(spec, [report] if report else []).values():
         port = through(target, choices) if target else usable(choices)
@@ -179,7 +186,7 @@ def _probe(app: App, ports: "list[Port]", folder: Path, given: dict[str, Any]) -
         begin = next((line for line in elsewhere.lines() if isinstance(line, records.Start)), None)
         if begin is None:
             elsewhere.stop()
-            app.end(Exit.FAILED, f"--prober has said nothing: {elsewhere.problem or 'it needs --detail --json -'}")
+            app.end(Exit.FAILED, f"--prober printed nothing: {elsewhere.problem or 'it needs --detail --json -'}")
         return elsewhere, tuple(begin.services), begin.every_ms
     services = tuple(service(port, given["target"]) for port in ports)
     inside = Inside(
@@ -213,8 +220,8 @@ def _ready(app: App, run: "Drill", given: dict[str, Any]) -> "list[Check]":
     _tell_plan(app, plan, checks)
     refused = [f"{c.name}: {c.detail}" if c.detail else c.name for c in checks if c.ok is False]
     if refused:
-        app.end(Exit.REFUSED, f"no-go: drill {plan.name} was not begun; nothing was changed", refused)
-    app.confirm(f"Begin drill {plan.name} of {plan.group} on {plan.source}?", given["yes"])
+        app.end(Exit.REFUSED, f"no-go: drill {plan.name} was not started; nothing was changed", refused)
+    app.confirm(f"Start drill {plan.name} of {plan.group} on {plan.source}?", given["yes"])
     return checks
 
 
@@ -258,7 +265,7 @@ class _Stopped:
     def _hit(self, *_: object) -> None:
         self._times += 1
         if self._times > 1:
-            click.echo("\nleft at once; end the fault with: hamailctl drill --abort", err=True)
+            click.echo("\nexited immediately; end the fault with: hamailctl drill --abort", err=True)
             os._exit(130)
 
 
@@ -267,7 +274,7 @@ def _preflight(app: App, run: "Drill", given: dict[str, Any]) -> "list[Check]":
     from hamail.drills.outside import wait_steady
     from hamail.drills.report import Check
 
-    app.say(f"Looking whether drill {run.plan.name} of {run.plan.group} may begin ...", "dim")
+    app.say(f"Checking whether drill {run.plan.name} of {run.plan.group} can start ...", "dim")
     checks = list(plan.checks(run.state(), run.client.status(), run.plan, here_only=not given["prober"]))
     well = wait_steady(run.probe, run.services, BASELINE_S)
     checks.append(
@@ -364,7 +371,7 @@ def _record(app: App, client: "ControlClient", report: "DrillReport") -> None:
     try:
         client.order(DrillRecordRequest(record=record))
     except ControlError as error:
-        click.echo(f"hamailctl: the cluster has not kept the record: {error.error}", err=True)
+        click.echo(f"hamailctl: the cluster did not record the result: {error.error}", err=True)
 
 
 def _tell(app: App, report: "DrillReport", folder: Path) -> None:
@@ -393,9 +400,13 @@ def _abort(app: App) -> None:
     client = app.client
     order = client.state().drill
     if order is None:
-        app.end(Exit.REFUSED, "no drill is under way", hint="A move, of a drill switchover too: hamailctl cancel")
+        app.end(
+            Exit.REFUSED,
+            "no drill is under way",
+            hint="To cancel a move, even that of a switchover drill: hamailctl cancel",
+        )
     client.order(EndDrillRequest(reason="drill --abort"))
-    app.say(f"Drill {order.fault} of {order.target} is ended: what can be undone is undone.")
+    app.say(f"Drill {order.fault} of {order.target} has ended. Its effects are undone as far as possible.")
     if order.fault is Fault.POWER_OFF and not order.rehearse:
         _give_power_back(app, client, order)
     if app.json:
@@ -408,11 +419,11 @@ def _give_power_back(app: App, client: "ControlClient", order: "DrillOrder") -> 
     from hamail.model.drills import DRILL_MS_MIN, Fault
     from hamail.model.order_requests import DrillRequest, EndDrillRequest
 
-    app.say(f"Waiting until the cluster has settled that {order.target} is out.", "dim")
+    app.say(f"Waiting for the cluster to confirm that {order.target} is off.", "dim")
     until_s = time.monotonic() + SETTLED_S
     while not _settled(client.state(), order.target):
         if time.monotonic() > until_s:
-            app.say(f"{order.target} is not known to be out: look at hamailctl status.", "bold red")
+            app.say(f"{order.target} is not confirmed to be off: see hamailctl status.", "bold red")
             return
         time.sleep(0.2)
     body = DrillRequest(

@@ -124,7 +124,7 @@ class FenceQuestions:
                 question = f"Name or number of the virtual machine {target}"
             plugs[target] = (target,) if board else tuple(ask(question, partial(_plugs, taken=plugs)).split(","))
         usual = " ".join(f"{key}={value}" for key, value in usual_parameters(agent).items())
-        more = ask(f"More parameters for {agent}, as KEY=VALUE KEY=VALUE", _pairs, usual, empty=True)
+        more = ask(f"More parameters for {agent}, in the form KEY=VALUE KEY=VALUE", _pairs, usual, empty=True)
         pairs = dict(word.split("=", 1) for word in more.split())
         given = {"ip": address, "username": user, "password": secret} | pairs
         typed = {key: value for key, value in given.items() if value and looks_secret(key)}
@@ -176,5 +176,5 @@ def _plugs(text: str, taken: dict[str, tuple[str, ...]]) -> str:
 def _pairs(text: str) -> str:
     for word in text.split():
         if not re.fullmatch(r"[A-Za-z_][\w-]*=\S+", word):
-            raise SetupError(f"{word!r} is not of the form KEY=VALUE", "As in: ssl_insecure=1 ipport=8443")
+            raise SetupError(f"{word!r} is not of the form KEY=VALUE", "Example: ssl_insecure=1 ipport=8443")
     return text

@@ -82,7 +82,7 @@ def render(glance: Glance, status: Status) -> Iterator[Block]:
 
 def _risks(found: Sequence[Risk]) -> Iterator[Block]:
     if bad := worst(found):
-        yield Text("one more failure would end in an outage:", style=POOR)
+        yield Text("one more failure would cause an outage:", style=POOR)
         table = Table(wrapped=(1,), gap=1, indent=1)
         for failure in _together(bad):
             table.add_row(Text("-"), Text(failure))
@@ -91,11 +91,11 @@ def _risks(found: Sequence[Risk]) -> Iterator[Block]:
         longest = max(found, key=lambda r: r.outage_ms or 0)
         lasts = "not known yet" if longest.assumed else f"about {took(longest.outage_ms or 0)}"
         tried = f"{counted(len(found), 'failure')} tried; longest time without service: {lasts}"
-        yield Text(f"no single failure ends in an outage ({tried})", style=GOOD)
+        yield Text(f"no single failure causes an outage ({tried})", style=GOOD)
     for risk in (r for r in found if r.kind == "fence-fails" and r.causes):
         device, whys = risk.supposed[0].partition("=")[2], [c.values["why"] for c in risk.causes]
         then = " and ".join(say(why) for why in whys if isinstance(why, Reason))
-        yield Text(f"if {device} ever fails, {then}: a second way to fence would help", style=DIM)
+        yield Text(f"if {device} ever fails, {then}: a second fence device would help", style=DIM)
 
 
 def _together(bad: Sequence[Risk]) -> list[str]:

@@ -39,7 +39,7 @@ def stop(
     no_wait: bool,
     timeout_ms: int,
 ) -> None:
-    """Stop GROUP, and keep it stopped until `hamailctl start`, also after reboots and failures.
+    """Stop GROUP, and keep it stopped until `hamailctl start`, even after reboots and failures.
 
     Exit code 0 means that the stop is verified: its services have ended and its storage is mounted nowhere. If GROUP is
     stopped already, nothing changes.
@@ -50,7 +50,7 @@ def stop(
     term = app.client.state().group(group).stopped
     if term is not None and not request and not dry_run:
         done = no_order(term.since)
-        app.say(f"{group} was stopped already, by {term.actor}.")
+        app.say(f"{group} was already stopped by {term.actor}.")
     else:
         if not request or dry_run:
             found = app.client.preflight("stop", group)
@@ -110,7 +110,7 @@ def wait(app: App, done: "Done", what: str, timeout_ms: int, over: "Callable[[Cl
     epilog=examples("hamailctl start mail", "hamailctl start mail --to n2"),
 )
 @click.argument("group", required=False, callback=only_group)
-@click.option("--to", metavar="NODE", help="Where to start it; without it, where it last ran if possible.")
+@click.option("--to", metavar="NODE", help="Node to start it on. Default: where it last ran, if possible.")
 @preflight_options
 @order_options
 @yes_option
@@ -132,7 +132,7 @@ def start(
 ) -> None:
     """Start GROUP after `hamailctl stop`. If it is running already, nothing changes.
 
-    Whatever you have mounted or started by hand for GROUP is stopped first, on all its nodes.
+    Anything that you have mounted or started by hand for GROUP is stopped first, on all its nodes.
     """
     from hamail.cli.preflight_view import decide
     from hamail.model.order_requests import StartRequest
@@ -140,7 +140,7 @@ def start(
     g = app.client.state().group(group)
     if g.phase == "active" and to in (None, g.owner) and not request and not dry_run:
         report(app, no_order(g.epoch), "done")
-        app.say(f"{group} is running already, on {g.owner}.")
+        app.say(f"{group} is already running on {g.owner}.")
         return
     if not request or dry_run:
         found = app.client.preflight("start", group, to)

@@ -25,27 +25,33 @@ REMARKS = ("trouble", "note")  # events that tell what agents had to do, and wha
 
 
 @click.command(
-    short_help="What has happened, oldest first.",
+    short_help="Show what has happened, oldest first.",
     epilog=examples(
         "hamailctl events -n 20 -f",
         "hamailctl events --since 2h --severity warning",
         "hamailctl events --group mail --json | jq .sentence",
     ),
 )
-@click.option("--follow", "-f", is_flag=True, help="Wait for more; Ctrl-C ends.")
-@click.option("--group", metavar="GROUP", help="Only what concerns this group.")
-@click.option("--node", metavar="NODE", help="Only what concerns this node.")
+@click.option("--follow", "-f", is_flag=True, help="Keep printing new events until Ctrl-C.")
+@click.option("--group", metavar="GROUP", help="Only events of this group.")
+@click.option("--node", metavar="NODE", help="Only events of this node.")
 @click.option(
-    "--severity", type=click.Choice(SEVERITIES), default="info", show_default=True, help="This bad, or worse."
+    "--severity",
+    type=click.Choice(SEVERITIES),
+    default="info",
+    show_default=True,
+    help="Only events of at least this severity.",
 )
-@click.option("--since", type=Moment(future=False), help="2h, 30min, 'yesterday 22:00', '2026-11-18 11:00 UTC'.")
+@click.option(
+    "--since", type=Moment(future=False), help="Start time: 2h, 30min, 'yesterday 22:00', '2026-11-18 11:00 UTC'."
+)
 @click.option("--lines", "-n", "last", metavar="N", type=click.IntRange(0), help="Only the newest N, as with tail.")
 @json_option
 @pass_app
 def events(
     app: App, follow: bool, group: str | None, node: str | None, severity: str, since: int | None, last: int | None
 ) -> None:
-    """Events, oldest first, each with its number for `why`. With --json: one object per line."""
+    """Show events, oldest first, each with its number for `why`. With --json: one object per line."""
     from hamail.control.client import Failed, SurelyNotDone
 
     client = app.client
@@ -119,14 +125,14 @@ def _print_event(app: App, event: "Event") -> None:
 
 
 @click.command(
-    short_help="Every move, or one with its timeline.",
+    short_help="List all moves, or show the timeline of one.",
     epilog=examples("hamailctl history", "hamailctl history 1742", "hamailctl history --json"),
 )
 @click.argument("move", metavar="[ID]", type=int, required=False)
 @json_option
 @pass_app
 def history(app: App, move: int | None) -> None:
-    """Every move of a group; with an ID, one move, how long each step took, and the outage."""
+    """List all moves of groups. With an ID, show one move, how long each step took, and the outage."""
     from hamail.cli import moves_view
 
     if move is None:
@@ -149,14 +155,14 @@ def history(app: App, move: int | None) -> None:
 
 
 @click.command(
-    short_help="Why a group is where it is, or why an event happened.",
+    short_help="Explain where a group runs, or why an event happened.",
     epilog=examples("hamailctl why mail", "hamailctl why 1742"),
 )
 @click.argument("what", metavar="[GROUP|ID]", required=False, callback=only_group)
 @json_option
 @pass_app
 def why(app: App, what: str) -> None:
-    """Why GROUP is where it is; or the reason for an event or a move, by its number.
+    """Explain why GROUP runs where it does. With a number, explain that event or move.
 
     Shows the trigger, the facts, the rule and the rejected alternatives. It comes from the log, so every node can
     answer.

@@ -15,31 +15,35 @@ if TYPE_CHECKING:
     from hamail.pacemaker.draft import Draft
 
 EXPORT = "On a Pacemaker node, export the CIB with `pcs cluster cib >cib.xml` or `cibadmin --query >cib.xml`."
-NOTHING = "no configuration that hamail could use can be made of this; nothing was written"
+NOTHING = "this cannot be converted into a configuration for hamail; nothing was written"
 
 
 @click.group(
     "import",
-    short_help="Take over the configuration of another cluster manager.",
+    short_help="Import the configuration of another cluster manager.",
     epilog=examples("hamailctl import pacemaker cib.xml --out cluster.toml"),
 )
 def importer() -> None:
-    """Make a configuration for hamail from that of another cluster manager."""
+    """Convert the configuration of another cluster manager into one for hamail."""
 
 
 @importer.command(
-    short_help="From a CIB: `pcs cluster cib` or `cibadmin --query`.",
+    short_help="Import a CIB from `pcs cluster cib` or `cibadmin --query`.",
     epilog=examples(
         "pcs cluster cib >cib.xml",
         "hamailctl import pacemaker cib.xml --corosync /etc/corosync/corosync.conf --out cluster.toml",
         "hamailctl import pacemaker cib.xml --address n1=10.0.0.11 --witness n3=10.0.0.13",
     )
-    + "\n\nExit code 1 when something could not be carried over, 3 when nothing can be made of it.",
+    + "\n\nExit code 1 if something could not be carried over, 3 if the conversion is not possible.",
 )
 @click.argument("files", metavar="FILE...", nargs=-1, required=True, type=click.Path(path_type=Path))
-@click.option("--out", metavar="FILE", type=click.Path(path_type=Path), help="Write it there; never over an old file.")
+@click.option(
+    "--out", metavar="FILE", type=click.Path(path_type=Path), help="Write to this file, which must not exist yet."
+)
 @click.option("--corosync", metavar="FILE", type=click.Path(path_type=Path), help="corosync.conf, for the addresses.")
-@click.option("--address", "given", metavar="NODE=ADDRESS", multiple=True, help="Of a node; may be given again.")
+@click.option(
+    "--address", "given", metavar="NODE=ADDRESS", multiple=True, help="The address of a node; may be repeated."
+)
 @click.option(
     "--witness", metavar="NAME=ADDRESS", default="", help="The third voter: a new machine, or one of three nodes."
 )
@@ -67,7 +71,7 @@ def pacemaker(
     lost = [note for note in draft.notes if note.kind == "not carried over"]
     if not draft.groups:
         reasons = [str(note) for note in lost]
-        app.end(Exit.REFUSED, NOTHING, ["there is no group in it that hamail could keep running", *reasons])
+        app.end(Exit.REFUSED, NOTHING, ["it contains no group that hamail could run", *reasons])
     source = write(draft)
     if problems := _check(draft, source):
         app.end(Exit.REFUSED, NOTHING, problems, hint="Change that in a copy of the CIB, and import the copy.")

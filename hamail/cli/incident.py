@@ -28,7 +28,7 @@ TEXT_CHARS_MAX = 500
     ),
 )
 def incident() -> None:
-    """An incident has a title, notes, and a timeline: the cluster's events from five minutes before it was opened on.
+    """An incident has a title, notes, and a timeline: the cluster's events, starting five minutes before it was opened.
 
     Every node can show it. The cluster keeps the newest twenty; export those that you need for longer.
     """
@@ -50,7 +50,7 @@ def open_(app: App, title: str) -> None:
     state = client.state()
     if running := _running(state):
         number = running[-1].id
-        app.end(Exit.REFUSED, f"incident {number} is open already", hint=f"hamailctl incident close {number}")
+        app.end(Exit.REFUSED, f"incident {number} is already open", hint=f"hamailctl incident close {number}")
     since = _since(state, client.status().at_ms)
     done = client.order(IncidentRequest(what="open", text=text, since=since))
     if app.json:
@@ -65,7 +65,7 @@ def _since(state: "ClusterState", now_ms: int) -> int:
 
 @incident.command(epilog=examples('hamailctl incident note "called the data centre"'))
 @click.argument("text")
-@click.option("--incident", "number", type=int, help="Which one.  [default: the open one]")
+@click.option("--incident", "number", type=int, help="The incident.  [default: the open one]")
 @json_option
 @pass_app
 def note(app: App, text: str, number: int | None) -> None:
@@ -81,7 +81,7 @@ def note(app: App, text: str, number: int | None) -> None:
 
 @incident.command(epilog=examples("hamailctl incident close", 'hamailctl incident close --text "a broken cable"'))
 @click.argument("number", metavar="[ID]", type=int, required=False)
-@click.option("--text", default="", help="Last words: the cause, for instance.")
+@click.option("--text", default="", help="A closing note, such as the cause.")
 @json_option
 @pass_app
 def close(app: App, number: int | None, text: str) -> None:
@@ -100,7 +100,7 @@ def close(app: App, number: int | None, text: str) -> None:
 @json_option
 @pass_app
 def list_(app: App) -> None:
-    """Incidents that the cluster still has."""
+    """List the incidents that the cluster still keeps."""
     from hamail.cli.words import counted, moment
 
     state = app.client.state()
@@ -111,7 +111,7 @@ def list_(app: App) -> None:
         end = f"until {moment(i.closed_ms)}" if i.closed_ms else "OPEN"
         app.say(f"{i.id:>6}  {moment(i.opened_ms)} {end}  {i.title} ({counted(len(i.notes), 'note')})")
     if not state.incidents:
-        app.say("no incident is known")
+        app.say("there are no incidents")
 
 
 @incident.command(epilog=examples("hamailctl incident show", "hamailctl incident show 1742"))
@@ -119,7 +119,7 @@ def list_(app: App) -> None:
 @json_option
 @pass_app
 def show(app: App, number: int | None) -> None:
-    """An incident with its timeline; without an ID the newest."""
+    """Show an incident with its timeline. Without an ID, show the newest."""
     state = app.client.state()
     found = _chosen(app, state, number)
     if app.json:
@@ -133,7 +133,7 @@ def show(app: App, number: int | None) -> None:
 )
 @click.argument("number", metavar="[ID]", type=int, required=False)
 @click.option("--format", "form", type=click.Choice(["md", "json"]), default="md", show_default=True)
-@click.option("-o", "output", type=click.Path(path_type=Path), help="Where to.  [default: standard output]")
+@click.option("-o", "output", type=click.Path(path_type=Path), help="Output file.  [default: standard output]")
 @pass_app
 def export(app: App, number: int | None, form: str, output: Path | None) -> None:
     """Write an incident to a file. The cluster only keeps the newest ones."""
@@ -198,7 +198,7 @@ def markdown(app: App, state: "ClusterState", i: "Incident", *, escape: bool = T
     lines.append(f"- closed {moment(i.closed_ms)}" if i.closed_ms else "- still open")
     lines.append(f"- cluster {state.spec.name}, configuration {state.config.revision}")
     if not as_json(state, i)["complete"]:
-        lines.append("- the beginning of the timeline is gone: the cluster keeps a bounded number of events")
+        lines.append("- the beginning of the timeline is gone: the cluster keeps a limited number of events")
     lines += ["", "| time | what | who |", "|---|---|---|"]
     for at_ms, who, text in timeline(state, i):
         lines.append(f"| {moment(at_ms, precise=True)} | {shown(app.times.convert(text))} | {shown(who)} |")

@@ -21,7 +21,7 @@ WATCHDOG_MS = 5000
 @json_option
 @pass_app
 def timing(app: App, detection: int | None, watchdog: int | None) -> None:
-    """All durations that follow from `detection`."""
+    """Show all durations that are derived from `detection`."""
     if detection is None and watchdog is None:
         table, source = _applied(app)
     else:
@@ -54,11 +54,11 @@ def _derived(app: App, detection_ms: int, watchdog_ms: int) -> "Timings":
     return derive(detection_ms, watchdog_ms // 1000)
 
 
-@click.command(short_help="Versions of hamailctl and hamaild.", epilog=examples("hamailctl version"))
+@click.command(short_help="Show the versions of hamailctl and hamaild.", epilog=examples("hamailctl version"))
 @json_option
 @pass_app
 def version(app: App) -> None:
-    """Versions of hamailctl and of the hamaild that runs here."""
+    """Show the versions of hamailctl and of the hamaild on this node."""
     from hamail.control.client import ControlError
 
     running: str | None = None

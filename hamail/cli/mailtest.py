@@ -27,9 +27,9 @@ def recipient(_context: click.Context, _option: click.Parameter, value: str) -> 
     return value
 
 
-@click.group("test", short_help="Try out whether mail is delivered.", epilog=examples("hamailctl test mail"))
+@click.group("test", short_help="Test whether mail is delivered.", epilog=examples("hamailctl test mail"))
 def tests() -> None:
-    """Try out the service that the cluster provides."""
+    """Test the service that the cluster provides."""
 
 
 @tests.command(

@@ -68,7 +68,7 @@ COMMANDS = {
 COLLECT_AFTER = 100_000  # new objects; imports alone make tens of thousands, and no garbage
 EXIT_CODES = """\b
 Exit codes:
-  0 done, 1 failed, 2 wrong usage, 3 refused (with reasons), 4 surely not done,
+  0 done, 1 failed, 2 wrong usage, 3 refused (with reasons), 4 certainly not done,
   5 outcome unknown (the printed request id makes a retry safe),
   6 the answer is no (plan: service would stop)
 """
@@ -140,9 +140,10 @@ class _Main(click.Group):
 @click.version_option(__version__, message="hamailctl %(version)s", help="Show the version of hamailctl and exit.")
 @click.pass_context
 def cli(ctx: click.Context, socket: str) -> None:
-    """Failover for pairs of mail servers: look at the cluster and move its groups.
+    """Failover for pairs of mail servers: inspect the cluster and move its groups.
 
-    Members of the group hamail may look, root may act. The manual is in /usr/share/doc/hamail/docs.
+    Members of the group hamail can view the cluster; only root can change it. The manual is in
+    /usr/share/doc/hamail/docs.
     """
     ctx.obj = App(socket, ctx.obj)
 

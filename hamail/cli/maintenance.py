@@ -14,15 +14,15 @@ if TYPE_CHECKING:
 
 TIMEOUT_MS = 20_000
 ON = {
-    "group": "{name} is in maintenance: its resources are watched, and nothing is done about them. If its node fails, "
-    "NOBODY takes over. Its dead-man's switch stays in force.",
-    "node": "{name} is in maintenance: it is given nothing and it is not fenced. What it runs is left alone: if it "
-    "fails, NOBODY takes that over. Its dead-man's switch stays in force.",
+    "group": "{} is in maintenance: hamail watches its resources, but does not act. If its node fails, NOBODY takes "
+    "over. Its dead-man's switch stays armed.",
+    "node": "{} is in maintenance: it gets no groups and is not fenced. If it fails, NOBODY takes over the groups "
+    "that it runs. Its dead-man's switch stays armed.",
 }
 
 
 @click.command(
-    short_help="Start, stop and move nothing for a while.",
+    short_help="Keep hamail from starting, stopping or moving anything.",
     epilog=examples(
         'hamailctl maintenance on --for 2h --reason "switch firmware"',
         "hamailctl maintenance on --group mail --for 30m",
@@ -34,9 +34,13 @@ ON = {
 @click.option("--group", metavar="GROUP", default="", help="Only this group: it is monitored, but not touched.")
 @click.option("--node", metavar="NODE", default="", help="Only this node: it gets no group and is not fenced.")
 @click.option(
-    "--for", "for_ms", type=DurationMs(above_zero=True), default=0, help="It ends by itself after this, at most 30d."
+    "--for",
+    "for_ms",
+    type=DurationMs(above_zero=True),
+    default=0,
+    help="End automatically after this long (at most 30d).",
 )
-@click.option("--dry-run", is_flag=True, help="off: show what would follow, and do nothing.")
+@click.option("--dry-run", is_flag=True, help="With off: only show what would happen.")
 @order_options
 @yes_option
 @timeout_option(TIMEOUT_MS)
@@ -56,8 +60,8 @@ def maintenance(
 ) -> None:
     """While maintenance is on, hamail starts, stops, fences and moves nothing, whatever happens.
 
-    Maintenance of the whole cluster also suspends the dead-man's switches. With --group or --node they stay in force: a
-    node that loses the majority still stops what it runs.
+    Maintenance of the whole cluster also suspends the dead-man's switches. With --group or --node they stay armed: a
+    node that loses the majority still stops its groups.
     """
     from hamail.model.order_requests import HandsOffRequest, MaintenanceRequest
 
@@ -65,9 +69,9 @@ def maintenance(
     if group and node:
         app.end(Exit.USAGE, "--group and --node cannot be given together; give one, then the other")
     if not on and for_ms:
-        app.end(Exit.USAGE, "--for says when maintenance ends by itself; it goes with `on`")
+        app.end(Exit.USAGE, "--for sets when maintenance ends; use it with `on`")
     if on and dry_run:
-        app.end(Exit.USAGE, "--dry-run shows what follows when maintenance ends; it goes with `off`")
+        app.end(Exit.USAGE, "--dry-run shows what happens when maintenance ends; use it with `off`")
     client = app.client
     if not on and not request and _is_on(app, group, node):
         _show_leaving(app, client.leaving(group, node), yes, dry_run)
@@ -127,7 +131,7 @@ def _told(app: App, on: bool, group: str, node: str) -> None:
     if not on:
         what = group or node or "the cluster"
         over = f"Maintenance of {what} is over." if group or node else "Maintenance is off."
-        app.say(f"{over} The cluster watches over {'it' if group or node else 'its groups'} again.")
+        app.say(f"{over} The cluster manages {'it' if group or node else 'its groups'} again.")
         return
     state = app.client.state()
     if group or node:
@@ -138,4 +142,4 @@ def _told(app: App, on: bool, group: str, node: str) -> None:
         told = "Maintenance is on, and every reachable node has acknowledged it."
         app.say(f"{told} NOBODY takes over until it is off.", "yellow")
         until_ms = state.maintenance.until_ms
-    app.say(f"It ends by itself at {moment(until_ms)}." if until_ms else "It lasts until somebody ends it.")
+    app.say(f"It ends automatically at {moment(until_ms)}." if until_ms else "It lasts until somebody ends it.")

@@ -8,10 +8,10 @@ from hamail.cli.app import App, Exit, examples, pass_app
 
 
 @click.command(
-    short_help="The state of the cluster, for Prometheus.",
+    short_help="Print the state of the cluster for Prometheus.",
     epilog=examples("hamailctl metrics | grep hamail_alert", "hamailctl metrics --file /run/hamail.prom"),
 )
-@click.option("--file", type=click.Path(path_type=Path), help="Replace this file, in one step.")
+@click.option("--file", type=click.Path(path_type=Path), help="Write to this file, replacing it atomically.")
 @pass_app
 def metrics(app: App, file: Path | None) -> None:
     """Print the state of the cluster as this node sees it, in the text format of Prometheus.

@@ -37,7 +37,9 @@ ENDED = ("restart done", "restart failed", "restart void")
 
 def preflight_options(command: Callable[..., Any]) -> Callable[..., Any]:
     command = click.option("--dry-run", is_flag=True, help="Only show the checks.")(command)
-    return click.option("--force", is_flag=True, help="In spite of warnings; what is refused stays refused.")(command)
+    return click.option("--force", is_flag=True, help="Go ahead despite warnings. This does not override a refusal.")(
+        command
+    )
 
 
 @click.command(
@@ -50,9 +52,14 @@ def preflight_options(command: Callable[..., Any]) -> Callable[..., Any]:
     ),
 )
 @click.argument("group", required=False, callback=only_group)
-@click.option("--to", metavar="NODE", help="Where to; without it the best node is taken.")
-@click.option("--at", "at_ms", type=Moment(future=True), help='Later: 03:00, "tomorrow 03:00", "2026-11-24 03:00 UTC".')
-@click.option("--in", "in_ms", type=DurationMs(), help="Later, so long from now: 2h.")
+@click.option("--to", metavar="NODE", help="Node to move it to. Default: the best one.")
+@click.option(
+    "--at",
+    "at_ms",
+    type=Moment(future=True),
+    help='Move at this time: 03:00, "tomorrow 03:00", "2026-11-24 03:00 UTC".',
+)
+@click.option("--in", "in_ms", type=DurationMs(), help="Move after this long, such as 2h.")
 @preflight_options
 @order_options
 @yes_option
@@ -74,16 +81,16 @@ def switchover(
     no_wait: bool,
     timeout_ms: int,
 ) -> None:
-    """Move GROUP to another node, in order. If it cannot start there it goes back.
+    """Stop GROUP cleanly and start it on another node. If it cannot start there, it moves back.
 
-    With --at or --in the cluster does it later. It repeats the checks then, and does nothing if they fail.
+    With --at or --in the cluster moves it later. It repeats the checks at that time, and does nothing if they fail.
     """
     from hamail.cli.preflight_view import decide
     from hamail.model.order_requests import MoveRequest
 
     if at_ms is not None or in_ms is not None:
         if at_ms is not None and in_ms is not None:
-            app.end(Exit.USAGE, "--at and --in exclude each other")
+            app.end(Exit.USAGE, "--at and --in cannot be combined")
         later = Later(at_ms=at_ms or 0, in_ms=in_ms or 0, force=force, dry_run=dry_run, yes=yes)
         _schedule(app, group, to, later, reason, request)
         return
@@ -99,11 +106,11 @@ def switchover(
 
 
 @click.command(
-    short_help="Take a group from a node that cannot give it up in order.",
+    short_help="Force a group off a node that cannot stop it cleanly.",
     epilog=examples("hamailctl failover mail", 'hamailctl failover mail --to n2 --reason "n1 hangs"'),
 )
 @click.argument("group", required=False, callback=only_group)
-@click.option("--to", metavar="NODE", help="Where to; without it the best node is taken.")
+@click.option("--to", metavar="NODE", help="Node to move it to. Default: the best one.")
 @preflight_options
 @order_options
 @yes_option
@@ -123,10 +130,10 @@ def failover(
     no_wait: bool,
     timeout_ms: int,
 ) -> None:
-    """Start GROUP elsewhere when its owner cannot stop it in order.
+    """Start GROUP elsewhere when the active node cannot stop it cleanly.
 
-    GROUP only starts elsewhere after proof that the owner has stopped: it is fenced, or its lease has surely ended.
-    For a healthy owner use switchover.
+    GROUP only starts after proof that the active node has stopped: it is fenced, or its lease has certainly expired. If
+    the active node is healthy, use switchover.
     """
     from hamail.cli.preflight_view import decide
     from hamail.model.order_requests import FailoverRequest
@@ -138,7 +145,7 @@ def failover(
         question = f"Take {group} from {found.source} by force and start it on {found.target}?"
         error = f"{group} cannot be taken from {found.source or 'nobody'} now"
         decide(app, found, error, question, yes=yes, force=force, dry_run=dry_run)
-        app.say(f"{group}: {found.source} -> {found.target}, once it is proven that {found.source} is out")
+        app.say(f"{group}: {found.source} -> {found.target}, once it is proven that {found.source} has stopped")
     done = app.client.order(FailoverRequest(group=group, to=to, reason=reason, request=request, force=force))
     _follow(app, done, group, budget, timeout_ms, no_wait=no_wait)
 
@@ -189,7 +196,7 @@ def restart(
         return
     ended = _follow_restart(app, done, group, what, budget, timeout_ms)
     if ended.kind != "restart done":
-        hint = f"How it is now: hamailctl why {group}"
+        hint = f"Current state: hamailctl why {group}"
         app.end(Exit.FAILED, say(ended.sentence), (), done.request, hint, [ended.cause] if ended.cause else [])
     report(app, done, "done", sentence=ended.sentence)
     app.say(f"{what} was restarted on {ended.node}", "bold green")
@@ -240,11 +247,11 @@ def _schedule(app: App, group: str, to: str | None, later: Later, reason: str, r
     if not request or later.dry_run:
         found = app.client.preflight("switchover", group, to)
         if later.dry_run:
-            error = f"{group} could not be moved as things are today; it is looked at again when its time has come"
+            error = f"{group} could not be moved right now; the checks are repeated at the scheduled time"
             decide(app, found, error, "", yes=True, force=later.force, dry_run=True)
         if not app.json and (not later.yes or found.refusals or found.warnings):
             app.console.print(render(found))
-        doubts = "As things are now it would be refused. " if found.refusals else ""
+        doubts = "Right now the move would be refused. " if found.refusals else ""
         app.confirm(f"{doubts}Move {group} to {to or 'the best node'} {when}?", later.yes)
     body = ScheduleRequest(
         group=group,
@@ -259,17 +266,17 @@ def _schedule(app: App, group: str, to: str | None, later: Later, reason: str, r
     known = next((s for s in app.client.scheduled().scheduled if s.id == done.index), None)
     report(app, done, "scheduled", scheduled=known)
     app.say(f"Scheduled: {group} moves to {to or 'the best node'} {when} (number {done.index}).")
-    app.say(f"See: hamailctl scheduled    Call it off: hamailctl cancel {done.index}")
+    app.say(f"See: hamailctl scheduled    Cancel: hamailctl cancel {done.index}")
 
 
 @click.command(
-    short_help="Moves that were ordered for later.",
+    short_help="List the scheduled moves.",
     epilog=examples("hamailctl scheduled", "hamailctl scheduled --json"),
 )
 @json_option
 @pass_app
 def scheduled(app: App) -> None:
-    """Moves that were ordered for later. Each is checked again at its time, and dropped if the checks fail."""
+    """List the scheduled moves. Each is checked again when it is due, and dropped if the checks fail."""
     known = app.client.scheduled()
     if app.json:
         app.emit(known)
@@ -306,7 +313,7 @@ def _left(left_ms: int) -> str:
 def cancel(app: App, number: int, reason: str, request: str, timeout_ms: int) -> None:
     """Cancel the scheduled move NUMBER, or turn back the move NUMBER that is under way.
 
-    A failover cannot be turned back, because the old owner is being fenced.
+    A failover cannot be turned back, because the previously active node is being fenced.
     """
     from hamail.model.order_requests import CancelRequest
 
@@ -329,7 +336,7 @@ def cancel(app: App, number: int, reason: str, request: str, timeout_ms: int) ->
 
 def _called_off(app: App, done: "Done", waiting: "ScheduledMove") -> None:
     report(app, done, "done")
-    app.say(f"Called off: the move of {waiting.group} at {moment(waiting.due_ms)} will not be made.")
+    app.say(f"Cancelled: the move of {waiting.group} at {moment(waiting.due_ms)} will not be made.")
 
 
 # ---- how it goes, and how it ended -----------------------------------------------------------------------------------

@@ -29,7 +29,7 @@ WORDS = {
     Stamp.DETECTED: "detected",
     Stamp.DECIDED: "decided",
     Stamp.STOPPED: "stopped on {source}, verified",
-    Stamp.FENCED: "{source} fenced: surely off",
+    Stamp.FENCED: "{source} fenced: confirmed off",
     Stamp.GRANTED: "granted to {target}",
     Stamp.STORAGE: "storage mounted",
     Stamp.SERVICES: "services running",
@@ -75,11 +75,11 @@ def words(move: Move, point: Point) -> str:
         template = WORDS[Stamp(stamp)] if stamp in ORDER else f"{{source}} {stamp}"
         return template.format(source=point.node, target=point.node)
     if stamp == Stamp.DECIDED and move.trigger is Trigger.LEFT:
-        return f"{move.source or 'the owner'} began to shut down"
+        return f"{move.source or 'the active node'} began to shut down"
     if stamp == Stamp.DECIDED and move.trigger in ORDERED:
-        return f"ordered by {move.actor}" if move.actor else "ordered"
+        return f"requested by {move.actor}" if move.actor else "ordered"
     if stamp == Stamp.FENCED and move.evidence is Evidence.CONFIRMED:
-        return f"{move.source or 'the owner'} is off: confirmed by hand"
+        return f"{move.source or 'the active node'} is off: confirmed by hand"
     template = WORDS.get(Stamp(stamp), stamp) if stamp in ORDER else stamp
     return template.format(source=move.source or "nobody", target=move.target or "nobody")
 
@@ -124,7 +124,7 @@ def table(moves: Sequence[Move], columns: int = NARROW) -> RenderableType:
     grid.add_column("result", no_wrap=True)
     grid.add_column("took", justify="right", no_wrap=True)
     if wide:
-        grid.add_column("set off by", overflow="fold", ratio=1)
+        grid.add_column("triggered by", overflow="fold", ratio=1)
         for move in moves:
             grid.add_row(*_cells(move), Text(cause(move)))
         return grid
@@ -132,7 +132,7 @@ def table(moves: Sequence[Move], columns: int = NARROW) -> RenderableType:
         grid.add_row(*_cells(move))
     why = Table(box=None, padding=(0, 2, 0, 0), header_style=DIM)
     why.add_column("id", justify="right", no_wrap=True)
-    why.add_column("set off by", overflow="fold")
+    why.add_column("triggered by", overflow="fold")
     for move in moves:
         why.add_row(str(move.id), Text(cause(move)))
     return Group(grid, Text(), why)
@@ -159,9 +159,9 @@ def timeline(move: Move) -> RenderableType:
     )
     about = [Text(cause(move)), Text(moment(move.started_at_ms), style=DIM)]
     if move.evidence is not None:
-        about.append(Text(f"nobody held it any more: {move.evidence}", style=DIM))
+        about.append(Text(f"proof that no other node had it: {move.evidence}", style=DIM))
     if outage is not None:
-        why = "silent before it was detected" if move.silent_ms else "before anybody could act"
+        why = "silent before it was detected" if move.silent_ms else "before hamail could act"
         before = f", of which {took(before_ms(move))} {why}" if before_ms(move) else ""
         about.append(Text(f"outage about {took(outage)}{before}", style="bold"))
     if move.detail:
@@ -203,7 +203,7 @@ class Steps:
             grid.add_column("", no_wrap=True, ratio=1, min_width=BAR_COLUMNS_MIN)
         if move.silent_ms:
             silence = Bar(spans[0], whole_ms)
-            what = f"{move.source or 'the owner'} was silent"
+            what = f"{move.source or 'the active node'} was silent"
             grid.add_row("", "", f"+{move.silent_ms} ms", what, *([silence] if drawn else []))
         seen = [span for span in spans if span.name != SILENT]
         for point, span in zip(points(move), seen, strict=True):

@@ -48,7 +48,7 @@ def _plugs(_context: click.Context, _option: click.Parameter, given: tuple[str, 
 
 
 addresses = _options(
-    click.option("--address", metavar="IP", help="Where the other nodes reach it."),
+    click.option("--address", metavar="IP", help="The address at which the other nodes reach it."),
     click.option("--port", type=click.IntRange(1, 65_535), help="The port of its hamaild."),
     click.option("--second-address", metavar="IP", help='Its address in a second network; "" for none.'),
 )
@@ -61,8 +61,14 @@ machine = _options(
         callback=_plugs,
         help="Its plug on a fence device. Repeat it for each device and each power supply.",
     ),
-    click.option("--watchdog-device", metavar="PATH", help='Default: as on the present servers; "" for none.'),
-    click.option("--virtual/--physical", default=None, help="Default: as the present servers."),
+    click.option(
+        "--watchdog-device",
+        metavar="PATH",
+        help='Its watchdog device. Default: as on the existing servers; "" for none.',
+    ),
+    click.option(
+        "--virtual/--physical", default=None, help="Whether it is a virtual machine. Default: as the existing servers."
+    ),
 )
 common = _options(
     click.option(
@@ -71,7 +77,7 @@ common = _options(
         help="The whole configuration after the change, if the options cannot express it.",
     ),
     click.option("--dry-run", is_flag=True, help="Only show what would change."),
-    click.option("--force", is_flag=True, help="Also when there are warnings."),
+    click.option("--force", is_flag=True, help="Go ahead despite warnings."),
     order_options,
     yes_option,
     json_option,
@@ -97,7 +103,7 @@ def node() -> None:
 )
 @click.argument("name")
 @addresses
-@click.option("--witness", is_flag=True, help="It only votes.")
+@click.option("--witness", is_flag=True, help="Add a witness, which only votes.")
 @click.option("--group", "groups", metavar="GROUP", multiple=True, help="A group that it may run. Default: all.")
 @click.option("--no-group", is_flag=True, help="Do not put it into any group yet.")
 @machine
@@ -115,7 +121,7 @@ def add(app: App, groups: tuple[str, ...], no_group: bool, **given: Any) -> None
 @click.argument("name")
 @common
 def remove(app: App, **given: Any) -> None:
-    """Remove the node NAME. It must not run a group. Its certificate stops counting."""
+    """Remove the node NAME. It must not run a group. Its certificate is no longer accepted."""
     _change(app, "remove", **given)
 
 
@@ -123,10 +129,16 @@ def remove(app: App, **given: Any) -> None:
 @click.argument("name")
 @addresses
 @machine
-@click.option("--i-know-it-is-off", "typed", metavar="NAME", default="", help="The name again, if it was not fenced.")
+@click.option(
+    "--i-know-it-is-off",
+    "typed",
+    metavar="NAME",
+    default="",
+    help="Repeat its name here to confirm that it is off, if it was not fenced.",
+)
 @common
 def replace(app: App, **given: Any) -> None:
-    """Put a new machine in the place of NAME, which must be off. The old machine's certificate stops counting."""
+    """Put a new machine in the place of NAME, which must be off. The old machine's certificate is no longer accepted."""
     _change(app, "replace", **given)
 
 
@@ -147,7 +159,7 @@ def renumber(app: App, **given: Any) -> None:
 @json_option
 @pass_app
 def list_command(app: App) -> None:
-    """The nodes with their addresses, and which of them vote."""
+    """List the nodes with their addresses, and show which of them vote."""
     spec, heard = app.client.state().spec, {view.name: view.alive for view in app.client.status().nodes}
     rows: list[dict[str, Any]] = [
         {
@@ -169,7 +181,7 @@ def list_command(app: App) -> None:
             "witness" if row["witness"] else "mail server",
             " and ".join(filter(None, (row["address"], row["second_address"]))),
             f"port {row['port']}",
-            ("votes" if row["votes"] else "joining") + ("" if row["heard"] else ", not heard"),
+            ("votes" if row["votes"] else "joining") + ("" if row["heard"] else ", unreachable"),
         )
         for row in rows
     ]
@@ -198,7 +210,7 @@ def _change(app: App, what: Any, *, name: str, file: Path | None, dry_run: bool,
         order = changed(order, expected_revision=found.revision)
     done = _order(app, order)
     revision = app.client.config().config.revision
-    app.say(f"Done: revision {revision} of the configuration is in force.", "bold green")
+    app.say(f"Done: revision {revision} of the configuration is in effect.", "bold green")
     body["next"] = _afterwards(app, order, done.index)
     if app.json:
         app.emit({**body, "result": "done", "request": done.request, "revision": revision})
@@ -310,7 +322,7 @@ def _afterwards(app: App, order: "NodeRequest", index: int) -> list[str]:
         app.say(f"{name} votes as soon as it has joined. Install hamail on it, and run there within 30 minutes:")
     else:
         command = f"hamailctl token create --node {name}"
-        app.say(f"{name} votes as soon as it has joined. To let it join, run on the node with the authority:")
+        app.say(f"{name} votes as soon as it has joined. To let it join, run on the node with the CA:")
     app.say(f"  {command}")
     return [command]
 
@@ -321,7 +333,7 @@ def _wait_for_link(app: App, name: str, index: int) -> None:
     while True:
         heard = {view.name: view.applied for view in app.client.status().nodes if view.alive}
         if name not in heard:
-            app.say(f"{name} cannot be heard. When it is back, check its links with hamailctl doctor.", "yellow")
+            app.say(f"{name} is unreachable. When it is back, check its links with hamailctl doctor.", "yellow")
             return
         if min(heard.values()) >= index and _links_are_new(app, set(heard)):
             app.say(f"{name} is connected with its new settings. An old address can be removed now.")

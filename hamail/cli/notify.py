@@ -13,7 +13,7 @@ from hamail.text.names import meant
     epilog=examples("hamailctl notify test", "hamailctl notify status"),
 )
 def notify() -> None:
-    """hamail reports takeovers and alerts by mail, to a webhook or through a program.
+    """hamail reports failovers and alerts by mail, to a webhook or through a program.
 
     Add channels with `hamailctl config edit`. Put their secret files on every node, the witness too (owner root, mode
     0600).

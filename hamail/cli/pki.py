@@ -21,18 +21,21 @@ WARN_DAYS = 60
 
 
 @click.group(
-    short_help="Certificates: look, renew, change the authority.",
+    short_help="Show and renew certificates, or replace the CA.",
     epilog=examples("hamailctl pki status", "hamailctl pki rotate --ca"),
 )
 def pki() -> None:
-    """The certificates with which nodes identify each other. They renew themselves. Root only."""
+    """Manage the certificates with which nodes identify each other. They are renewed automatically. Root only."""
 
 
 @pki.command(epilog=examples("hamailctl pki status", "hamailctl pki status --json | jq .certificates"))
 @json_option
 @pass_app
 def status(app: App) -> None:
-    """Each certificate on this node, with its end and a verdict; on the node with the authority those of all nodes."""
+    """Show each certificate on this node with its expiry date and state.
+
+    The node with the certificate authority (CA) shows those of all nodes.
+    """
     from hamail.pki.files import PkiError
 
     _require_root(app)
@@ -62,31 +65,36 @@ def status(app: App) -> None:
 
 
 @pki.command(epilog=examples("hamailctl pki renew", "hamailctl pki renew --force", "hamailctl pki renew --token -"))
-@click.option("--force", is_flag=True, help="Renew the key and certificate, even if the old one is valid for long.")
-@click.option("--token", metavar="TOKEN", help="By a token, when the old one is revoked or expired; - reads it.")
-@click.option("--quiet", is_flag=True, help="Say only what has changed.")
+@click.option("--force", is_flag=True, help="Renew the key and certificate, even if the old one is not due yet.")
+@click.option(
+    "--token", metavar="TOKEN", help="Use a token, if the old certificate is revoked or expired; - for standard input."
+)
+@click.option("--quiet", is_flag=True, help="Print only changes.")
 @json_option
 @pass_app
 def renew(app: App, force: bool, token: str | None, quiet: bool) -> None:
-    """Ask the node with the authority for certificates that are due. hamail-renew.timer does this automatically.
+    """Ask the node with the CA for certificates that are due. hamail-renew.timer does this automatically.
 
     hamaild uses the new ones without dropping a connection or a lease.
     """
     from hamail.cli.authority_sync import cut_off
 
     if quiet and not (force or token or app.json) and cut_off(app):  # a replaced machine must not certify itself
-        app.say("Nothing was renewed, because this node is not with a majority. To do it anyway: hamailctl pki renew")
+        app.say("Nothing was renewed, because this node has no majority. To do it anyway: hamailctl pki renew")
         return
     _renew(app, force, quiet, token)
 
 
 @pki.command(epilog=examples("hamailctl pki rotate", "hamailctl pki rotate --ca"))
-@click.option("--ca", is_flag=True, help="Change the authority of the whole cluster, in steps without a gap.")
+@click.option("--ca", is_flag=True, help="Replace the cluster's certificate authority (CA), without an interruption.")
 @yes_option
 @json_option
 @pass_app
 def rotate(app: App, ca: bool, yes: bool) -> None:
-    """A new key and certificate for this node; with --ca a new authority for all, where the old one is kept."""
+    """Create a new key and certificate for this node.
+
+    With --ca, create a new certificate authority (CA) for all nodes. Run that on the node that has the old one.
+    """
     if not ca:
         _renew(app, force=True, quiet=False)
         return
@@ -98,23 +106,25 @@ def rotate(app: App, ca: bool, yes: bool) -> None:
     _require_root(app)
     keep = Keep(KEEP)
     if not keep.exists:
-        app.end(Exit.REFUSED, "this node does not keep the authority", hint="Run it where hamailctl init was run")
+        app.end(
+            Exit.REFUSED,
+            "this node does not have the certificate authority",
+            hint="Run it where hamailctl init was run",
+        )
     here(app, "so it cannot be changed here")  # a node that was removed must not be waited for
-    app.confirm("Make a new authority, and bring every node over to it?", yes)
+    app.confirm("Create a new certificate authority, and move every node to it?", yes)
     try:
         keep.begin_change()
         Audit(KEEP).note("authority", step="a new one is introduced", by=os.environ.get("SUDO_USER", "root"))
     except PkiError as error:
         app.end(Exit.REFUSED, str(error))
     except OSError as error:
-        app.end(Exit.FAILED, f"the change began, but could not be noted: {error}")
+        app.end(Exit.FAILED, f"the change has started, but could not be recorded: {error}")
     if app.json:
         app.emit({"schema": JSON_SCHEMA, "result": "begun"})
+    app.say("The new CA is being introduced. Each step starts when all nodes have completed the previous one.", "bold")
     app.say(
-        "The new authority is being introduced. Each step is taken when all nodes have followed the last one;", "bold"
-    )
-    app.say(
-        "nodes ask every three hours, or at once: hamailctl pki renew (on each). How far it is: hamailctl pki status"
+        "Nodes check every three hours, or at once with hamailctl pki renew (on each). Progress: hamailctl pki status"
     )
 
 
@@ -149,11 +159,11 @@ def _renew(app: App, force: bool, quiet: bool, text: str | None = None) -> None:
         )
         return
     if done.trust_changed:
-        app.say("What this node trusts, or does not trust any more, has changed.")
+        app.say("This node's list of trusted or revoked certificates has changed.")
     if done.renewed:
-        app.say(f"{node.node} has a new certificate, good until {done.expires[:10]}.", "bold green")
+        app.say(f"{node.node} has a new certificate, valid until {done.expires[:10]}.", "bold green")
     elif not quiet:
-        app.say(f"Nothing is due; the certificate of {node.node} is good until {done.expires[:10]}.")
+        app.say(f"Nothing is due; the certificate of {node.node} is valid until {done.expires[:10]}.")
 
 
 def _certificates(folder: Path, state_dir: Path) -> list[dict[str, Any]]:
@@ -177,7 +187,7 @@ def _certificates(folder: Path, state_dir: Path) -> list[dict[str, Any]]:
             about = describe(certificate)
             verdict, sentence = _verdict(about.days_left, about.authority)
             if not about.authority and _revoked(about.name, certificate.serial_number, said, trust):
-                verdict, sentence = "revoked", "REVOKED: no other node believes it; hamailctl pki renew --token TOKEN"
+                verdict, sentence = "revoked", "REVOKED: no other node accepts it; hamailctl pki renew --token TOKEN"
             rows.append(
                 {
                     "file": str(path),
@@ -207,10 +217,10 @@ def _verdict(days: int, authority: bool) -> tuple[str, str]:
         return "expired", f"EXPIRED {-days} days ago"
     if authority:
         soon = days < 2 * RENEW_DAYS
-        return ("ends soon", f"ends in {days} days: hamailctl pki rotate --ca") if soon else ("authority", "trusted")
+        return ("ends soon", f"expires in {days} days: hamailctl pki rotate --ca") if soon else ("authority", "trusted")
     if days < WARN_DAYS:
-        return "ends soon", f"ends in {days} days, and has not renewed itself: hamailctl pki renew"
-    return "good", f"good; renews itself in {max(0, days - RENEW_DAYS)} days"
+        return "ends soon", f"expires in {days} days, and was not renewed automatically: hamailctl pki renew"
+    return "good", f"valid; renewal in {max(0, days - RENEW_DAYS)} days"
 
 
 def _authority(app: App) -> dict[str, Any] | None:
@@ -224,11 +234,11 @@ def _authority(app: App) -> dict[str, Any] | None:
     spec = _load_cluster(app)
     nodes = tuple(sorted(spec.nodes))
     if state.phase is Phase.SETTLED:
-        sentence = "The authority is kept on this node; no change of it is under way."
+        sentence = "This node has the CA. It is not being replaced."
     else:
         step = "to be trusted by" if state.phase is Phase.INTRODUCING else "to certify"
         waiting = listed(list(keep.waiting_for(nodes))) or "nobody"
-        sentence = f"A new authority is {step} every node; waiting for {waiting}."
+        sentence = f"A new CA is {step} every node; waiting for {waiting}."
     held = {}
     for name in nodes:
         holding = state.holdings.get(name)
@@ -237,7 +247,7 @@ def _authority(app: App) -> dict[str, Any] | None:
         else:
             asked = holding.at if app.json else _local(holding.at)
             days = (datetime.fromisoformat(holding.expires) - datetime.now(UTC)).days
-            held[name] = f"certificate good for {days} days; last asked {asked}"
+            held[name] = f"certificate valid for {days} days; last asked {asked}"
             if name in state.revoked and name not in state.lines:
                 held[name] = f"revoked; last asked {asked}"
     return {"phase": state.phase.value, "sentence": sentence, "nodes": held, "lines": _lines(state, nodes)}
@@ -265,12 +275,14 @@ def _lines(state: "State", nodes: tuple[str, ...]) -> dict[str, dict[str, str]]:
 
 def _line_words(name: str, line: dict[str, str]) -> str:
     if line["misused_at"]:
-        what = f"Someone at {line['misused_from']} used an old certificate of it at {_local(line['misused_at'])}"
+        what = f"Someone at {line['misused_from']} used one of its old certificates at {_local(line['misused_at'])}"
         return f"{what}: was its key copied? hamailctl pki revoke {name}"
     if line["revoked_at"]:
-        then = f"it has a new one since {_local(line['issued_at'])}" if line["serial"] else "it has no other one yet"
+        then = (
+            f"it has had a new one since {_local(line['issued_at'])}" if line["serial"] else "it has no other one yet"
+        )
         before = _local(line["revoked_at"])
-        return f"Its certificates of before {before} are revoked ({line['revoked_reason']}); {then}"
+        return f"Its certificates from before {before} are revoked ({line['revoked_reason']}); {then}"
     return ""
 
 
@@ -285,7 +297,7 @@ def _load_node(app: App) -> Any:
     except ConfigError as error:
         app.end(
             Exit.REFUSED,
-            "this machine is no node",
+            "this machine is not a node",
             [str(problem) for problem in error.problems],
             hint="hamailctl init, or hamailctl join TOKEN",
         )
@@ -310,4 +322,4 @@ def _load_cluster(app: App) -> "ClusterSpec":
 
 def _require_root(app: App) -> None:
     if os.geteuid() != 0:
-        app.end(Exit.REFUSED, "keys and certificates are root's", hint="Run it as root")
+        app.end(Exit.REFUSED, "only root can access keys and certificates", hint="Run it as root")

@@ -16,16 +16,16 @@ FILE_BYTES_MAX = 16 * 1024 * 1024
 SUPPOSED_MAX = 16
 
 SUPPOSITIONS = """\b
-What can be supposed:
+Values for --if:
   node-down=NODE                  it loses its power
-  node-cut-off=NODE               it runs on, but nobody hears it
-  link-down=NODE-NODE             the two do not hear each other
-  resource-failed=GROUP/RES[@N]   it fails for good: where it runs, on N, or
+  node-cut-off=NODE               it keeps running, but is unreachable
+  link-down=NODE-NODE             the two cannot reach each other
+  resource-failed=GROUP/RES[@N]   it keeps failing: where it runs, on N, or
                                   everywhere (@*)
   stop-fails=GROUP[@N]            it cannot be stopped: where it runs, or on N
   fence-fails=DEVICE              the fence device cuts nothing
-  switchover=GROUP@NODE           you order it
-  standby=NODE                    you order it
+  switchover=GROUP@NODE           you run that command
+  standby=NODE                    you run that command
 """
 
 
@@ -41,21 +41,21 @@ What can be supposed:
         "hamailctl plan --state before.json --if link-down=n1-n2",
     ),
 )
-@click.option("--if", "suppose", multiple=True, metavar="THIS", help="Suppose this; may be given again.")
+@click.option("--if", "suppose", multiple=True, metavar="THIS", help="Assume that this happens; may be repeated.")
 @click.option("--state", "file", type=click.Path(path_type=Path), help="Start from a saved state.")
 @click.option("--save-state", "save", type=click.Path(path_type=Path), help="Save the state, for later plans.")
 @click.option("--facts", is_flag=True, help="Show the facts of each step, too.")
 @json_option
 @pass_app
 def plan(app: App, suppose: tuple[str, ...], file: Path | None, save: Path | None, facts: bool) -> None:
-    """What would hamail do, step by step, with reasons for every node? Nothing is done.
+    """Show what hamail would do, step by step, with reasons for every node. Nothing is changed.
 
-    Without --if: what it is about to do now. Exit code 0 if mail would still be served, 6 if not.
+    Without --if, show what it is about to do now. Exit code 0 if mail would still be served, 6 if not.
     """
     situation = read_situation(app, file) if file is not None else app.client.situation()
     if not situation.state.config.revision:
         app.end(
-            Exit.NOT_DONE, f"{situation.node} has heard nothing of a running cluster: there is nothing to plan from"
+            Exit.NOT_DONE, f"{situation.node} has had no contact with a running cluster: there is nothing to plan from"
         )
     if save is not None:
         save_situation(app, situation, save)
@@ -80,14 +80,14 @@ def _supposed(app: App, situation: "Situation", texts: tuple[str, ...]) -> "list
     from hamail.core.forecast.hypotheses import UnknownName, parse
 
     if len(texts) > SUPPOSED_MAX:
-        app.end(Exit.USAGE, f"--if: {len(texts)} suppositions at a time are more than {SUPPOSED_MAX}")
+        app.end(Exit.USAGE, f"--if was given {len(texts)} times; the limit is {SUPPOSED_MAX}")
     found = []
     for text in texts:
         try:
             found.append(parse(text, situation.state.spec))
         except ValueError as error:
             near = meant(error.name, error.known) if isinstance(error, UnknownName) else ""
-            app.end(Exit.USAGE, f"--if {error}{near}", hint="What can be supposed: hamailctl plan --help")
+            app.end(Exit.USAGE, f"--if {error}{near}", hint="Values for --if: hamailctl plan --help")
     return found
 
 
@@ -100,9 +100,9 @@ def read_situation(app: App, file: Path) -> "Situation":
     try:
         situation = msgspec.json.decode(raw, type=Situation)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        app.end(Exit.USAGE, f"{file} is no saved state: {error}", hint="Save one: hamailctl plan --save-state FILE")
+        app.end(Exit.USAGE, f"{file} is not a saved state: {error}", hint="Save one: hamailctl plan --save-state FILE")
     if situation.schema != SITUATION_SCHEMA:
-        app.end(Exit.USAGE, f"{file} says that it is {situation.schema}; this hamailctl reads {SITUATION_SCHEMA}")
+        app.end(Exit.USAGE, f"{file} has the format {situation.schema}; this hamailctl reads {SITUATION_SCHEMA}")
     app.times.learn(situation.state)
     return situation
 

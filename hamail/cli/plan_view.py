@@ -21,7 +21,7 @@ def render(plan: Plan, facts: bool = False) -> RenderableType:
 
 
 def _parts(plan: Plan, facts: bool) -> Iterator[RenderableType]:
-    supposed = ", ".join(plan.supposed) or "nothing: what comes next by itself"
+    supposed = ", ".join(plan.supposed) or "nothing: what hamail does next anyway"
     yield from (Text(_headline(f), style=_style(f)) for f in plan.groups)
     yield Text.assemble(("supposed: ", DIM), supposed)
     yield Text(f"as {plan.node} saw the cluster at {moment(plan.at_ms)}; nothing is done", style=DIM)
@@ -31,7 +31,7 @@ def _parts(plan: Plan, facts: bool) -> Iterator[RenderableType]:
     else:
         yield Text("nothing would be done", style=DIM)
     if not plan.at_rest:
-        yield Text("this would go on without an end; only the first steps are shown", style="bold red")
+        yield Text("this would go on forever; only the first steps are shown", style="bold red")
     for forecast in plan.groups:
         yield Text()
         yield _forecast(forecast)
@@ -69,11 +69,11 @@ def _forecast(f: Forecast) -> RenderableType:
     grid.add_column(overflow="fold")
     for node, why in f.nodes.items():
         grid.add_row(f"  {node}", Text(why))
-    lines_after = [Text(f"what then: {f.then}", style="bold")] if f.then else []
+    lines_after = [Text(f"afterwards: {f.then}", style="bold")] if f.then else []
     lines_after += [Text(f"later: {f.failback}")] if f.failback else []
     if f.trigger:
-        evidence = f"; nobody holds it any more: {f.evidence}" if f.evidence else ""
-        lines.append(Text(f"  set off by {f.trigger}{evidence}", style=DIM))
+        evidence = f"; proof that no other node has it: {f.evidence}" if f.evidence else ""
+        lines.append(Text(f"  triggered by {f.trigger}{evidence}", style=DIM))
     return Group(*lines, grid, *lines_after, *_time(f))
 
 
@@ -94,7 +94,7 @@ def _times(f: Forecast) -> Table:
     for p in f.phases:
         grid.add_row(f"  {p.phase} {p.node}", _usually(p), _at_most(p.limit_ms))
     usual = "not known yet" if f.usual_ms is None else f"usually {took(f.usual_ms)} (their sum)"
-    grid.add_row("  in all", Text(usual, style="bold"), _at_most(f.limit_ms))
+    grid.add_row("  in total", Text(usual, style="bold"), _at_most(f.limit_ms))
     return grid
 
 
@@ -114,7 +114,7 @@ def _headline(f: Forecast) -> str:
     if f.service is Service.INTERRUPTED:
         where = f"on {f.after} again" if f.after == f.before else f"on {f.after}"
         return f"{f.group} would come back {where}{_how_soon(f)}"
-    return f"{f.group} stays stopped, as ordered" if _rests(f) else f"{f.group} would be DOWN, and stay so"
+    return f"{f.group} stays stopped, as requested" if _rests(f) else f"{f.group} would be DOWN, and stay down"
 
 
 def _rests(f: Forecast) -> bool:

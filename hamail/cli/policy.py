@@ -26,7 +26,7 @@ FOR_MAX_MS = 30 * 86_400_000
     "--for", "for_ms", type=DurationMs(above_zero=True), default=0, help="How long, at most 30d. A ban always ends."
 )
 @click.option("--dry-run", is_flag=True, help="Only show the checks.")
-@click.option("--force", is_flag=True, help="Also when no other node may have the group. It is then stopped!")
+@click.option("--force", is_flag=True, help="Even if no other node may run the group. It is then stopped!")
 @order_options
 @yes_option
 @no_wait_option
@@ -46,14 +46,17 @@ def ban(
     no_wait: bool,
     timeout_ms: int,
 ) -> None:
-    """Keep GROUP away from NODE for a while. If NODE runs it, it moves away in order, and does not come back."""
+    """Keep GROUP away from NODE for a while.
+
+    If NODE runs it, it is switched over to another node, and does not move back.
+    """
     from hamail.cli.preflight_view import decide
     from hamail.model.order_requests import BanRequest
 
     if not for_ms:
-        app.end(Exit.USAGE, "a ban always ends: say for how long with --for, as in --for 2h")
+        app.end(Exit.USAGE, "a ban needs a duration, such as --for 2h")
     if for_ms > FOR_MAX_MS:
-        words = "take the node out of the group's `nodes` in cluster.toml if it is for longer"
+        words = "for longer, remove the node from the group's `nodes` in cluster.toml"
         app.end(Exit.USAGE, f"a ban lasts 30 days at most, not {took(for_ms)}; {words}")
     client = app.client
     owner = client.state().group(group).owner
@@ -67,30 +70,30 @@ def ban(
     done = client.order(BanRequest(group=group, node=node, for_ms=for_ms, reason=reason, request=request, force=force))
     term = client.state().group(group).bans.get(node)
     until = f" until {moment(term.until_ms)}" if term is not None else ""
-    app.say(f"{group} is banned from {node}{until}. Earlier: hamailctl unban {group} {node}")
+    app.say(f"{group} is banned from {node}{until}. To lift the ban: hamailctl unban {group} {node}")
     if owner == node and not no_wait:
         wait_gone(app, done, node, [group], timeout_ms, budget)
     report(app, done, "done", moved=[group] if owner == node and not no_wait else [])
 
 
-@click.command(short_help="Lift a ban before its end.", epilog=examples("hamailctl unban mail n1"))
+@click.command(short_help="Lift a ban early.", epilog=examples("hamailctl unban mail n1"))
 @click.argument("group")
 @click.argument("node")
 @order_options
 @json_option
 @pass_app
 def unban(app: App, group: str, node: str, reason: str, request: str) -> None:
-    """Let NODE have GROUP again. It moves back automatically only with `failback`."""
+    """Let NODE run GROUP again. It moves back automatically only with `failback`."""
 
     from hamail.model.order_requests import UnbanRequest
 
     done = app.client.order(UnbanRequest(group=group, node=node, reason=reason, request=request))
     report(app, done, "done")
-    app.say(f"{node} may have {group} again; {what_moves_back(app, group)}.")
+    app.say(f"{node} may run {group} again; {what_moves_back(app, group)}.")
 
 
 @click.command(
-    short_help="Nodes that come and go, and are used only if no other can.",
+    short_help="Show unstable nodes, or take one out of quarantine.",
     epilog=examples("hamailctl quarantine", 'hamailctl quarantine --clear n2 --reason "new cable"'),
 )
 @click.option("--clear", "node", metavar="NODE", default="", help="Take NODE out of quarantine.")
@@ -98,10 +101,10 @@ def unban(app: App, group: str, node: str, reason: str, request: str) -> None:
 @json_option
 @pass_app
 def quarantine(app: App, node: str, reason: str, request: str) -> None:
-    """Show who is in quarantine, or take a node out of it.
+    """Show which nodes are in quarantine, or take a node out of it.
 
     A node that is lost and comes back too often (`quarantine` in cluster.toml, "3 in 10m" by default) is in quarantine
-    for an hour: nothing moves to it, unless a group is down and no other node can have it.
+    for an hour: nothing moves to it, unless a group is down and no other node can run it.
     """
 
     from hamail.model.order_requests import QuarantineRequest
@@ -110,7 +113,7 @@ def quarantine(app: App, node: str, reason: str, request: str) -> None:
     if node:
         done = client.order(QuarantineRequest(node=node, reason=reason, request=request))
         report(app, done, "done")
-        app.say(f"{node} is out of quarantine, and its returns are forgotten.")
+        app.say(f"{node} is out of quarantine, and its count of returns is reset.")
         return
     if reason or request:
         app.end(Exit.USAGE, "--reason and --request go with --clear NODE")
@@ -131,5 +134,5 @@ def _words(view: "NodeView", now_ms: int) -> str:
     left = roughly(max(0, view.quarantine.until_ms - now_ms))
     return (
         f"{view.name}: IN QUARANTINE for another {left}, until {moment(view.quarantine.until_ms)}: "
-        f"{view.quarantine.reason}. Earlier: hamailctl quarantine --clear {view.name}"
+        f"{view.quarantine.reason}. To end it now: hamailctl quarantine --clear {view.name}"
     )

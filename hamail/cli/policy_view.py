@@ -28,7 +28,7 @@ def kept_away(group: GroupView, now_ms: int) -> Text:
     if group.policy is None:
         return text
     if group.policy.hands_off:
-        text.append(f"nothing is done about it: {group.policy.hands_off}", style=POOR)
+        text.append(f"hamail does not act: {group.policy.hands_off}", style=POOR)
     for node, term in sorted(group.policy.bans.items()):
         text.append("\n" if text else "")
         text.append(f"banned from {node} {until(term, now_ms)}", style=POOR)

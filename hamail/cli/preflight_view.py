@@ -16,7 +16,7 @@ MARK = {
     Verdict.WARNING: ("WARNING", "bold yellow"),
     Verdict.BAD: ("NO", "bold red"),
 }
-FORCE_HINT = "These are warnings: --force goes on in spite of them."
+FORCE_HINT = "These are warnings: --force overrides them."
 
 
 def decide(app: App, found: Preflight, error: str, question: str, *, yes: bool, force: bool, dry_run: bool) -> None:
@@ -32,7 +32,7 @@ def decide(app: App, found: Preflight, error: str, question: str, *, yes: bool, 
     if refused:
         app.end(Exit.REFUSED, error, found.warnings, hint=FORCE_HINT, causes=found.causes())
     if dry_run:
-        app.say("Nothing was done (--dry-run): it would be carried out.", "green")
+        app.say("Nothing was done (--dry-run): the command would be accepted.", "green")
         raise SystemExit(int(Exit.DONE))
     app.confirm(question, yes)
 
@@ -87,7 +87,7 @@ def time_words(budget: tuple[PhaseBudget, ...]) -> str:
         if phase.usual_ms is not None:
             words.append(f"usually {took(phase.usual_ms)}")
         if phase.limit_ms is not None and phase.limit_ms != phase.usual_ms:
-            words.append(f"given up after {took(phase.limit_ms)}")
+            words.append(f"times out after {took(phase.limit_ms)}")
         parts.append(f"{phase.phase}: {', '.join(words) or 'as long as the agents may take'}")
     return "; ".join(parts)
 

@@ -48,15 +48,20 @@ def _flags(command: F) -> F:
 @click.argument("target")
 @_flags
 @click.option("--lmtp-through", metavar="PLACE", help="LMTP as well: HOST:PORT, or the path of a socket.")
-@click.option("--port", "ports", metavar="NAME=PORT", multiple=True, help="Another port, as smtp=2525.")
+@click.option("--port", "ports", metavar="NAME=PORT", multiple=True, help="Use another port, such as smtp=2525.")
 @click.option("--to", "recipient", metavar="ADDRESS", help="Send mail to this mailbox.  [default: --user]")
 @click.option("--from", "sender", metavar="ADDRESS", default="", help="Sender of that mail.  [default: <>]")
 @click.option("--user", default="", help="Login for submission and for reading the mailbox.")
-@click.option("--password-file", type=click.Path(path_type=Path), help="Its password: the first line of a file.")
-@click.option("--plain", is_flag=True, help="Send the password also where there is no TLS.")
-@click.option("--tls-name", metavar="NAME", default="", help="What the certificate must name.  [default: TARGET]")
+@click.option("--password-file", type=click.Path(path_type=Path), help="File whose first line is the password.")
+@click.option("--plain", is_flag=True, help="Send the password even without TLS.")
+@click.option("--tls-name", metavar="NAME", default="", help="Name to expect in the certificate.  [default: TARGET]")
 @click.option(
-    "--for", "for_ms", type=DurationMs(), default="5m", show_default=True, help="How long; 0ms: until Ctrl-C."
+    "--for",
+    "for_ms",
+    type=DurationMs(),
+    default="5m",
+    show_default=True,
+    help="How long to probe; 0ms means until Ctrl-C.",
 )
 @click.option("--every", "every_ms", type=DurationMs(), default="200ms", show_default=True, help="Between connections.")
 @click.option(
@@ -65,7 +70,9 @@ def _flags(command: F) -> F:
 @click.option("--detail", is_flag=True, help="Record every connection, not only those that failed.")
 @click.option("--keep-mail", is_flag=True, help="Leave the probe's mails in the mailbox.")
 @click.option("--until-eof", is_flag=True, help="Also end when standard input ends: for use through ssh.")
-@click.option("--json", "file", metavar="FILE", help="Records, one JSON object a line; - is standard output.")
+@click.option(
+    "--json", "file", metavar="FILE", help="Write records to this file, one JSON object per line; - is standard output."
+)
 @pass_app
 def probe(
     app: App,
@@ -78,7 +85,7 @@ def probe(
     until_eof: bool,
     **given: object,
 ) -> None:
-    """Connect to the mail service at TARGET again and again, send mail through it and read it back.
+    """Connect to the mail service at TARGET repeatedly, send mail through it and read it back.
 
     Shows each outage, and whether acknowledged mail was lost. Exit code 1 if mail was lost, no mail was accepted, the
     mailbox could not be read, or a service did not answer at the end.
@@ -183,7 +190,7 @@ def account(app: App, given: dict[str, object]) -> "Account | None":
         except BadPassword as error:
             app.end(Exit.USAGE, str(error))
     if (given["submission"] or given["submissions"]) and recipient and not user:
-        app.end(Exit.USAGE, "submission takes mail of known users only: give --user and --password-file")
+        app.end(Exit.USAGE, "submission only accepts mail from known users: give --user and --password-file")
     for address in (recipient, str(given["sender"])):
         if address and ("@" not in address or not address.isprintable() or any(c in address for c in " <>")):
             app.end(Exit.USAGE, f"'{address}' is not a mail address")
@@ -237,24 +244,24 @@ def _tell(app: App, plan: "Plan", prober: "Prober") -> None:
     for outage in prober.outages:
         length = took(round(outage.ms))
         since = moment(round(outage.from_ms), precise=True)
-        app.say(f"{outage.service} out for {length} from {since}: {outage.why}", "yellow")
+        app.say(f"{outage.service} down for {length} from {since}: {outage.why}", "yellow")
     for service in plan.services:
         tracker = prober.trackers[service.name]
         if tracker.last_ok_ms is None:
             app.say(f"{service.name} never answered: {tracker.why}", "bold red")
         elif tracker.down_since_ms is not None:
             since = moment(round(tracker.down_since_ms), precise=True)
-            app.say(f"{service.name} is out since {since}: {tracker.why}", "bold red")
+            app.say(f"{service.name} has been down since {since}: {tracker.why}", "bold red")
         elif service.name not in prober.worst_ms:
-            app.say(f"{service.name} was never out", "green")
+            app.say(f"{service.name} was never down", "green")
     v = prober.verdict
     if v is None:
         return
     app.say(f"{counted(v.acknowledged, 'mail')} acknowledged of {v.sent} sent")
     if prober.not_taken:
-        app.say(f"The last that was not taken: {prober.not_taken}", "yellow")
+        app.say(f"The last mail that was not accepted: {prober.not_taken}", "yellow")
     if not prober.read:
-        app.say("The mailbox was not read back, so whether any is lost is not known. " + prober.problem, "yellow")
+        app.say("The mailbox was not read back, so it is unknown whether mail was lost. " + prober.problem, "yellow")
         return
     app.say(f"{v.found} found, {len(v.lost)} lost, {len(v.duplicated)} duplicated, {len(v.corrupt)} damaged; outcome")
     app.say(f"unknown: {v.unknown} not there, {v.recovered} there", "dim")

@@ -24,7 +24,7 @@ class Progress:
         self._now_ms = now_ms
         self._budget = {phase.phase: phase for phase in budget}
         self._begun_ms = self._phase_ms = now_ms()
-        self._name, self._words = "", "the order is accepted"
+        self._name, self._words = "", "the command is accepted"
 
     def phase(self, name: str, words: str) -> None:
         if (name, words) != (self._name, self._words):
@@ -64,7 +64,7 @@ class Progress:
         if budget.limit_ms is not None and budget.limit_ms != budget.usual_ms:
             words.append(f"at most {took(budget.limit_ms)}")
         whole_ms = self._now_ms() - self._begun_ms
-        return ", ".join(words) + (f"; {took(whole_ms)} in all" if whole_ms > took_ms + 100 else "")
+        return ", ".join(words) + (f"; {took(whole_ms)} in total" if whole_ms > took_ms + 100 else "")
 
 
 def phase_of(move: Move) -> tuple[str, str]:
@@ -78,9 +78,9 @@ def phase_of(move: Move) -> tuple[str, str]:
             return "start", f"{target} stops it or starts it again: {'; '.join(_troubles(move))}"
         return "start", f"{target} starts it"
     if Stamp.STOPPED in stamps or Stamp.FENCED in stamps:
-        return "start", f"{source} is out; the next node is chosen"
+        return "start", f"{source} has stopped; choosing the next node"
     if move.trigger is Trigger.FAILOVER:
-        return "fence", f"it must be proven that {source} is out"
+        return "fence", f"waiting for proof that {source} has stopped"
     return "stop", f"{source} stops it" + (": the move is turned back" if move.cancelled else "")
 
 

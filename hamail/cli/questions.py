@@ -22,7 +22,7 @@ from hamail.setup.problem import SetupError
 MOUNT = "/srv/mail"
 STORAGE, OWN_DISK, FENCING = "Shared storage", "Disk for mail", "Fence device"
 KIND = "Kind of storage"
-NO_FENCE = "Without one, mail stays down after a crash until you have switched the server off. Why is that all right"
+NO_FENCE = "Without one, mail stays down after a crash until you have switched the server off. Why is that acceptable"
 T = TypeVar("T")
 
 

@@ -20,10 +20,12 @@ JOURNAL_ONLY = re.compile(
 
 
 @click.command(
-    short_help="Collect everything that an expert needs in one archive.",
+    short_help="Collect an archive for troubleshooting.",
     epilog=examples("sudo hamailctl report", "sudo hamailctl report -o /tmp/report.tar.gz --since 2h"),
 )
-@click.option("-o", "output", type=click.Path(path_type=Path), help="Where to.  [default: hamail-report-TIME.tar.gz]")
+@click.option(
+    "-o", "output", type=click.Path(path_type=Path), help="Output file.  [default: hamail-report-TIME.tar.gz]"
+)
 @click.option(
     "--since", metavar="TIME", default=SINCE, show_default=True, help="How far back the logs go: 2h, yesterday."
 )
@@ -33,7 +35,7 @@ JOURNAL_ONLY = re.compile(
 def report(app: App, output: Path | None, since: str, with_addresses: bool) -> None:
     """Collect status, configuration, history, logs and facts about this machine into one file.
 
-    Passwords, keys and tokens are removed, and mail addresses are replaced by codes. Check the archive all the same
+    Passwords, keys and tokens are removed, and mail addresses are replaced by codes. Check the archive anyway
     before you send it. Works without hamaild; CONTENTS.txt lists what is missing. Run it as root, on each node.
     """
     from hamail.support.archive import write
@@ -55,8 +57,8 @@ def report(app: App, output: Path | None, since: str, with_addresses: bool) -> N
     for one in missing:
         app.say(f"  {one.name} {one.note}", "yellow")
     if os.geteuid() != 0:
-        app.say("Not run as root: secrets that only root can read could not be looked for by value.", "yellow")
-    app.say(f"{file}: {file.stat().st_size} bytes, {len(taken) - len(missing)} parts. Look into it before you send it.")
+        app.say("Not run as root: the archive could not be searched for secrets that only root can read.", "yellow")
+    app.say(f"{file}: {file.stat().st_size} bytes, {len(taken) - len(missing)} parts. Check it before you send it.")
 
 
 def _for_journalctl(app: App, since: str) -> str:

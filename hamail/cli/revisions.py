@@ -31,15 +31,15 @@ EDITS_MAX = 20
 @json_option
 @pass_app
 def diff(app: App, old: str | None, new: str | None) -> None:
-    """Compare two revisions, or a file with what is applied.
+    """Compare two revisions, or a file with the applied configuration.
 
-    OLD and NEW are numbers of revisions or files. Without any: the revision in force and the one before it. One number:
-    that revision and the one in force. One file: what is applied and the file.
+    OLD and NEW are revision numbers or files. Without arguments, it compares the current revision with the previous
+    one. A single number or file is compared with the current revision.
     """
     kept = app.client.revisions().revisions
     if old is None:
         if len(kept) < 2:
-            app.end(Exit.REFUSED, "there is no earlier revision", ["nothing was changed since the cluster was made"])
+            app.end(Exit.REFUSED, "there is no earlier revision", ["nothing has changed since the cluster was created"])
         before, after = kept[-2], kept[-1]
         sides = (_titled(before), _titled(after))
     elif new is None and not old.isdigit():
@@ -66,7 +66,7 @@ def diff(app: App, old: str | None, new: str | None) -> None:
 @json_option
 @pass_app
 def history(app: App) -> None:
-    """Every revision that is kept: when, who, why."""
+    """List the kept revisions: when, by whom and why each was applied."""
     from rich.table import Table
 
     kept = app.client.revisions().revisions
@@ -77,11 +77,11 @@ def history(app: App) -> None:
     for column in ("revision", "applied", "by", "reason"):
         table.add_column(column, overflow="fold")
     for revision in kept:
-        here = " (in force)" if revision is kept[-1] else ""
+        here = " (in effect)" if revision is kept[-1] else ""
         words = (f"{revision.revision}{here}", moment(revision.applied_at_ms), revision.actor, say(revision.reason))
         table.add_row(*words)
     app.console.print(table)
-    app.say("One of them: hamailctl config show --revision N. Back to it: hamailctl config rollback N", "dim")
+    app.say("To show one: hamailctl config show --revision N. To go back to it: hamailctl config rollback N", "dim")
 
 
 @click.command(epilog=examples("hamailctl config rollback", 'hamailctl config rollback 3 --reason "wrong address"'))
@@ -108,7 +108,7 @@ def rollback(app: App, revision: int | None, reason: str, request: str, yes: boo
 @json_option
 @pass_app
 def edit(app: App, reason: str, request: str, yes: bool, interrupt: bool) -> None:
-    """Edit what is applied in your editor ($EDITOR), check it, and apply it after showing what changes.
+    """Open the applied configuration in $EDITOR, check it, show the changes and apply them.
 
     If there are problems, you can edit the file again. It is applied completely or not at all.
     """
@@ -126,9 +126,9 @@ def edit(app: App, reason: str, request: str, yes: bool, interrupt: bool) -> Non
             text = decode(saved)
             problems = app.client.check_config(text).problems
         except TextError as error:
-            problems = (f"what you wrote {error}",)
+            problems = (f"your version {error}",)
         if not problems:
-            apply_source(app, text, "what you wrote", reason, request, yes, interrupt)
+            apply_source(app, text, "your version", reason, request, yes, interrupt)
             return
         for problem in problems:
             click.echo(f"  - {problem}", err=True)
@@ -136,9 +136,9 @@ def edit(app: App, reason: str, request: str, yes: bool, interrupt: bool) -> Non
             break
     reasons = []
     try:
-        reasons.append(f"what you wrote is in {_keep(saved)}")
+        reasons.append(f"your version is saved in {_keep(saved)}")
     except OSError as error:
-        reasons.append(f"what you wrote could not be kept: {error.strerror}")
+        reasons.append(f"your version could not be saved: {error.strerror}")
     app.end(Exit.REFUSED, "the configuration has problems; nothing was changed", reasons)
 
 
@@ -175,7 +175,9 @@ def _find(app: App, kept: "tuple[ConfigRevision, ...]", number: int) -> "ConfigR
     found = next((revision for revision in kept if revision.revision == number), None)
     if found is None:
         numbers = f"{kept[0].revision} to {kept[-1].revision}"
-        app.end(Exit.REFUSED, f"revision {number} is not kept", [f"kept are {numbers}: hamailctl config history"])
+        app.end(
+            Exit.REFUSED, f"revision {number} is not kept", [f"revisions {numbers} are kept: hamailctl config history"]
+        )
     return found
 
 

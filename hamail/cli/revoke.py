@@ -27,15 +27,18 @@ LOOK_S = 0.5
     )
 )
 @click.argument("node")
-@click.option("--reason", metavar="TEXT", required=True, help="Kept in the issuer's audit, and in pki status.")
+@click.option(
+    "--reason", metavar="TEXT", required=True, help="A reason, to be kept in the issuer's audit log and in pki status."
+)
 @preflight_options
 @yes_option
 @json_option
 @pass_app
 def revoke(app: App, node: str, reason: str, force: bool, dry_run: bool, yes: bool) -> None:
-    """Revoke all certificates of NODE: it can renew none, and no other node talks to it.
+    """Revoke all certificates of NODE. It cannot renew them, and no other node talks to it.
 
-    NODE is cut off, and fenced if a group may still run on it. A new certificate, by a token, is valid at once.
+    NODE is cut off, and fenced if a group may still run on it. A new certificate, obtained with a token, is valid at
+    once.
     """
     from hamail.cli.preflight_view import decide
 
@@ -53,13 +56,13 @@ def revoke(app: App, node: str, reason: str, force: bool, dry_run: bool, yes: bo
         app.end(
             Exit.FAILED,
             f"the certificates of {node} are revoked, but no node knows it yet: {trouble}",
-            hint="hamailctl pki renew, here; then on each other node",
+            hint="Run hamailctl pki renew here, then on each other node",
         )
     app.say(f"The certificates of {node} are revoked.", "bold green")
     if cut_off:
-        app.say(f"It is cut off: a majority of the nodes does not hear {node}.")
+        app.say(f"It is cut off: a majority of the nodes has no contact with {node}.")
     else:
-        app.say(f"Whether {node} is cut off could not be seen here. On each other node: hamailctl pki renew", "yellow")
+        app.say(f"This node cannot check whether {node} is cut off. On each other node: hamailctl pki renew", "yellow")
     app.say(
         f"To bring it back: hamailctl token create --node {node}, here; then on {node}: hamailctl pki renew --token -"
     )
@@ -128,7 +131,7 @@ def _revoke(app: App, node: str, reason: str) -> "Revocation":
     try:
         Audit(KEEP).note("revoked", node=node, reason=reason, by=os.environ.get("SUDO_USER", "root"))
     except OSError as error:
-        app.say(f"The issuer's audit could not be written: {error.strerror}", "yellow")
+        app.say(f"The issuer's audit log could not be written: {error.strerror}", "yellow")
     return revocation
 
 
@@ -169,7 +172,7 @@ def _here(app: App, node: str) -> str:
     """Who we are; ends where no authority is kept, and for a node that cannot be revoked."""
     from hamail.cli.token import here
 
-    spec, me = here(app, "so nobody can be revoked here")
+    spec, me = here(app, "so no node can be revoked here")
     if node not in spec.nodes:
         app.end(
             Exit.REFUSED,
@@ -179,8 +182,9 @@ def _here(app: App, node: str) -> str:
     if node == me:
         app.end(
             Exit.REFUSED,
-            f"{me} keeps the authority, and cannot revoke itself",
-            hint="Was its key copied? hamailctl pki rotate, then hamailctl pki rotate --ca: the copy ends with the\n"
-            "old authority. Was the machine stolen? Then so was the authority: see docs/install.md",
+            f"{me} has the certificate authority, and cannot revoke itself",
+            hint="If its key was copied: hamailctl pki rotate, then hamailctl pki rotate --ca. The copy stops "
+            "working with\n"
+            "the old CA. If the machine was stolen, so was the CA: see docs/nodes.md",
         )
     return me

@@ -11,15 +11,15 @@ from hamail.text.times import format_time
 
 
 @click.command(
-    short_help="A document to print, for when nothing works.",
+    short_help="Write an emergency runbook to print.",
     epilog=examples("hamailctl runbook --format html -o runbook.html", "hamailctl runbook > runbook.md"),
 )
 @click.option("--format", "form", type=click.Choice(["md", "html"]), default="md", show_default=True)
-@click.option("-o", "output", type=click.Path(path_type=Path), help="Where to.  [default: standard output]")
+@click.option("-o", "output", type=click.Path(path_type=Path), help="Output file.  [default: standard output]")
 @json_option
 @pass_app
 def runbook(app: App, form: str, output: Path | None) -> None:
-    """Topology, contacts, start order, scenarios with their commands, manual takeover without hamail, last drills.
+    """Write a runbook: topology, contacts, start order, scenarios, manual failover without hamail, and recent drills.
 
     It is made from the applied configuration and contains its checksum, which shows whether a printed copy is still
     valid. It names the files with secrets, but not their contents.
@@ -29,7 +29,7 @@ def runbook(app: App, form: str, output: Path | None) -> None:
     client = app.client
     state = client.state()
     if not state.config.revision:
-        app.end(Exit.REFUSED, "no configuration is in force yet, so there is nothing to write down")
+        app.end(Exit.REFUSED, "no configuration is in effect yet, so there is no runbook")
     made_at = format_time(datetime.now(UTC).timestamp() * 1000, UTC)
     book = content.make(state, client.timings().timings, made_at)
     on_screen = form != "html" and output is None and not app.json and sys.stdout.isatty()  # which shows no SVG
@@ -46,5 +46,6 @@ def runbook(app: App, form: str, output: Path | None) -> None:
         click.echo(text, nl=False)
     else:
         app.say(
-            f"{output}: configuration revision {state.config.revision}. Print it, and keep it where there is no power."
+            f"{output}: configuration revision {state.config.revision}. Print it, so that you have it during a power "
+            "cut."
         )

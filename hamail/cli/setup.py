@@ -42,7 +42,7 @@ answers_option = click.option(
     metavar="FILE",
     help="Take all answers from this file and ask nothing. Running it again changes nothing.",
 )
-start_option = click.option("--no-start", is_flag=True, help="Write everything, start nothing.")
+start_option = click.option("--no-start", is_flag=True, help="Write all files, but start nothing.")
 
 
 @click.command(
@@ -61,19 +61,28 @@ start_option = click.option("--no-start", is_flag=True, help="Write everything, 
 )
 @click.option("--cluster", metavar="NAME", default="", help="Name of the cluster.")
 @click.option(
-    "--node", "nodes", metavar="NAME=ADDRESS", multiple=True, help="A mail server; twice. One is this machine."
+    "--node", "nodes", metavar="NAME=ADDRESS", multiple=True, help="A mail server. Give two; one must be this machine."
 )
 @click.option("--witness", metavar="NAME=ADDRESS", default="", help="The third machine, which only votes.")
-@click.option("--vip", "vips", metavar="ADDRESS/PREFIX", multiple=True, help="Floating address; several with IPv6.")
 @click.option(
-    "--interface", metavar="NAME", default="", help="Where the floating address goes.  [default: by its network]"
+    "--vip",
+    "vips",
+    metavar="ADDRESS/PREFIX",
+    multiple=True,
+    help="Floating address; may be repeated, for example for IPv6.",
+)
+@click.option(
+    "--interface",
+    metavar="NAME",
+    default="",
+    help="Interface for the floating address.  [default: the one in its network]",
 )
 @click.option("--device", metavar="PATH", default="", help="The disk for mail, by a name that never changes.")
 @click.option("--drbd", is_flag=True, help="That disk is this server's own: mirror it to the other one with DRBD.")
 @meta_option
 @click.option("--shrink", is_flag=True, help="Shrink its file system a little if DRBD's meta-data needs the room.")
 @click.option("--mount", metavar="PATH", default="", help="Where it is mounted.  [default: /srv/mail]")
-@click.option("--fstype", metavar="TYPE", default="", help="Its file system.  [default: what is there]")
+@click.option("--fstype", metavar="TYPE", default="", help="Its file system.  [default: the existing one]")
 @click.option(
     "--database",
     "databases",
@@ -88,9 +97,17 @@ start_option = click.option("--no-start", is_flag=True, help="Write everything, 
     multiple=True,
     help='"NAME AGENT NODE=PLUG,PLUG... KEY=VALUE... password=@FILE"',
 )
-@click.option("--no-fencing", metavar="REASON", default="", help="Without a fence device, and why that is acceptable.")
 @click.option(
-    "--watchdog", metavar="PATH", default=None, help="Of both mail servers; '' for none.  [default: what is here]"
+    "--no-fencing",
+    metavar="REASON",
+    default="",
+    help="Set up without a fence device; give the reason why that is acceptable.",
+)
+@click.option(
+    "--watchdog",
+    metavar="PATH",
+    default=None,
+    help="Watchdog device of both mail servers; '' for none.  [default: this machine's]",
 )
 @click.option(
     "--prepare-storage",
@@ -104,7 +121,7 @@ start_option = click.option("--no-start", is_flag=True, help="Write everything, 
     default=None,
     help="Keep mail running until the witness has joined.  [default: at a terminal]",
 )
-@click.option("--cancel", is_flag=True, help="Give up an unfinished init, and remove what it has written and copied.")
+@click.option("--cancel", is_flag=True, help="Cancel an unfinished init, and remove what it has written and copied.")
 @answers_option
 @click.option("--check", is_flag=True, help="Only check the answer file; this works on any machine.")
 @click.option("--print-answers", is_flag=True, help="Print an answer file with comments, to start from.")
@@ -119,9 +136,9 @@ def init(
 ) -> None:
     """Set up the first node, and bring its mail onto a shared disk, or one that DRBD mirrors.
 
-    It shows the plan and asks. Then it copies and verifies the mail while the server keeps running, stops mail for
-    the last changes, starts hamail, and sends a test mail. It prints the commands for the other machines when they are
-    due. After an interruption the server works as before, and the same command continues.
+    It shows the plan and asks. Then it copies and verifies the mail while the server keeps running, stops mail for the
+    last changes, starts hamail, and sends a test mail. It prints the commands for the other machines when it is their
+    turn. After an interruption the server works as before, and the same command continues.
     """
     if print_answers:
         from hamail.setup.unattended.template import TEMPLATE
@@ -162,17 +179,19 @@ def init(
 @click.option("--witness", is_flag=True, help="This machine only votes.")
 @click.option("--node", metavar="NAME", default="", help="Which node this is.  [default: by its addresses]")
 @click.option("--address", "addresses", metavar="ADDRESS", multiple=True, help="Find the node by this address only.")
-@click.option("--device", metavar="PATH", default="", help="With DRBD: this server's own disk, which gets the copy.")
-@meta_option
-@click.option("--overwrite-device", "overwrite", is_flag=True, help="Use that disk although something is on it.")
 @click.option(
-    "--set-mail-aside", "aside", is_flag=True, help="Join although this server has mail of its own. It is kept, unused."
+    "--device", metavar="PATH", default="", help="With DRBD: this server's own disk, which receives the copy."
+)
+@meta_option
+@click.option("--overwrite-device", "overwrite", is_flag=True, help="Use that disk even if it has data on it.")
+@click.option(
+    "--set-mail-aside", "aside", is_flag=True, help="Join even if this server has mail of its own. It is kept, unused."
 )
 @click.option(
     "--set-databases-aside",
     "databases_aside",
     is_flag=True,
-    help="Join although this server's PostgreSQL or MariaDB has databases of its own. They are kept, unused.",
+    help="Join even if this server's PostgreSQL or MariaDB has databases of its own. They are kept, unused.",
 )
 @answers_option
 @mail_option
@@ -185,7 +204,7 @@ def join(app: App, /, token: str | None, witness: bool, node: str, addresses: tu
     """Make this machine a node, with a TOKEN that the first node has printed ("-": read it from standard input).
 
     The machine gets configuration, certificate and fence passwords over a connection that the token's fingerprint
-    secures. A mail server gets the same links to the storage as the first one. It ends with a test mail.
+    secures. A mail server gets the same links to the storage as the first one. The command ends with a test mail.
     """
     from hamail.cli.setup_flow import Choices, as_root
     from hamail.cli.setup_join import Join
@@ -195,7 +214,7 @@ def join(app: App, /, token: str | None, witness: bool, node: str, addresses: tu
 
         _refuse_others(app, "--answers", ("answers", "token", "node", "json", "yes"))
         if token not in (None, "-"):
-            why = "every user of this machine can see arguments, so --answers takes no token as one"
+            why = "every user of this machine can see arguments, so with --answers the token must not be one"
             app.end(Exit.USAGE, why, hint="Give it on standard input, with - in its place, or set token_file")
         Answered(app, "join", answers).join(node, from_input=token == "-")  # noqa: S105
         return

@@ -43,9 +43,9 @@ class Answered:
         if self._app.json:
             empty = {"join": {}, "troubles": [], "configuration": ""}
             self._app.emit({"result": "checked", "changed": False, "node": file.first, **empty})
-        self._app.say(f"{self._path} can be used. Disks and secret files were not looked at.", "bold green")
+        self._app.say(f"{self._path} can be used. Disks and secret files were not checked.", "bold green")
         if len(file.addresses(witness=True)) > 1:
-            self._app.say("It only fits a cluster that exists: init sets up exactly one witness.", "yellow")
+            self._app.say("It only fits an existing cluster: init sets up exactly one witness.", "yellow")
         self._app.say(f"Cluster {file.cluster}, floating address {' and '.join(file.vip)}")
         for name, node in file.nodes.items():
             role = "witness" if node.witness else f"mail on {file.disks_of(name)[0]}"
@@ -148,8 +148,8 @@ class Answered:
         for name, node in file.nodes.items():
             if name != self._me and listens(NodeSpec(name=name, address=node.address)):
                 raise SetupError(
-                    f"hamail runs on {name} already, and init would found a second cluster; nothing was changed",
-                    "To replace a lost first server, see docs/install.md",
+                    f"hamail already runs on {name}, and init would create a second cluster; nothing was changed",
+                    "To replace a lost first server, see docs/nodes.md",
                 )
 
     def _is_set_up(self, flow: Flow) -> bool:
@@ -188,7 +188,7 @@ class Answered:
             body = {"result": "unchanged", "changed": False, "node": me, "troubles": troubles, "test_mail": None}
             app.emit(body | more)
             raise SystemExit(int(Exit.FAILED if troubles else Exit.DONE))
-        app.say(f"{me} is already set up as {self._path} says. Nothing was changed.", "bold green")
+        app.say(f"{me} is already set up as described in {self._path}. Nothing was changed.", "bold green")
         for name in waiting:
             app.say(f"{name} has not joined yet. For its token: hamailctl token create --node {name}")
         if troubles:
@@ -199,7 +199,7 @@ class Answered:
             self._problems.add(path, why)
         if self._problems:
             raise SetupError(
-                f"{self._path} disagrees with the cluster that exists; nothing was changed",
+                f"{self._path} does not match the existing cluster; nothing was changed",
                 "Correct the file, or change the cluster with hamailctl config edit",
                 tuple(map(str, self._problems.found())),
             )

@@ -38,7 +38,7 @@ class DiskForCopy:
         if setup.mirror is None or setup.storage is None:
             if self._device or self._meta:
                 raise SetupError(
-                    "this machine needs no disk: the cluster has no DRBD for it, or its resource is set up already",
+                    "this machine needs no disk: the cluster has no DRBD for it, or its resource is already set up",
                     "Leave --device and --meta-device out",
                 )
             return None
@@ -79,7 +79,7 @@ class DiskForCopy:
         if not disk.erase or self._overwrite:
             return disk
         found = " and ".join(f"{device} has a signature of {what}" for device, what in disk.erase.items())
-        question = f"{found}. To lose all that is on it, type {CONSENT}"
+        question = f"{found}. To erase everything on it, type {CONSENT}"
         if self._asking and click.prompt(question, default="", show_default=False, err=True).strip() == CONSENT:
             return disk
         raise SetupError(

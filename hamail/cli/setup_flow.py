@@ -49,7 +49,7 @@ class Choices(Struct, frozen=True, kw_only=True):
 def as_root(app: App, command: str) -> Iterator[None]:
     """A lost terminal or a plain `kill` counts as Ctrl-C, and errors become refusals."""
     if not Machine.is_root():
-        app.end(Exit.REFUSED, f"{command} writes what only root may write; nothing was changed", hint="Run it as root")
+        app.end(Exit.REFUSED, f"{command} must run as root; nothing was changed", hint="Run it as root")
     heeded = [number for number in (signal.SIGHUP, signal.SIGTERM) if signal.getsignal(number) != signal.SIG_IGN]
     before = {number: signal.signal(number, signal.default_int_handler) for number in heeded}
     mask = os.umask(0o022)
@@ -96,7 +96,7 @@ class Flow:
         with self.records.locked() if self.records.path.exists() else contextlib.nullcontext():
             runs = self.machine.has_systemd() and self.machine.active("hamaild")
             for path in () if runs else Placement(self.layout.etc).recover():
-                self.app.say(f"Removed {path}, left by a set-up that was cut off.", "yellow")
+                self.app.say(f"Removed {path}, left by an interrupted set-up.", "yellow")
             record = self.records.load()
             if record is not None and not (self.layout.etc / "cluster.toml").exists():
                 self.records.forget()
@@ -164,12 +164,12 @@ class Flow:
     def _standing(self, migration: Migration) -> str:
         again = "hamailctl init" if migration.record.first else "the same join command"
         stopped = f"MAIL IS STOPPED on this server. Correct this, then run {again} again."
-        other = " For other answers, first: hamailctl init --cancel" if migration.record.first else ""
+        other = " To use other answers, first run: hamailctl init --cancel" if migration.record.first else ""
         return {
             Phase.COPYING: f"{as_before(migration.record)}\nTo continue, run {again} again.{other}",
             Phase.SWITCHING: stopped,
             Phase.RETURNING: stopped,
-            Phase.HANDED_OVER: "hamail is in charge of mail now. Look: hamailctl status",
+            Phase.HANDED_OVER: "hamail is in charge of mail now. See: hamailctl status",
         }[migration.record.phase]
 
     def switch(
@@ -184,13 +184,13 @@ class Flow:
 
     def show_changed(self, migration: Migration) -> None:
         for path, copy in migration.settings.copies:
-            self.app.say(f"Changed {path}; as it was: {copy}")
+            self.app.say(f"Changed {path}; the original is {copy}")
 
     def remind(self, mail: MailPlan) -> None:
         if not self.applying and not mail.empty:
             click.echo(
                 "hamailctl: the mail settings are NOT changed (--apply-mail-settings does that). Until you have changed"
-                " them, a takeover leaves mail behind. hamailctl doctor lists what is missing",
+                " them, a failover leaves mail behind. hamailctl doctor lists what is missing",
                 err=True,
             )
 
@@ -201,15 +201,15 @@ class Flow:
             app.emit({**done, **body, "troubles": self.troubles, "test_mail": test})
             raise SystemExit(int(Exit.FAILED) if self.troubles else 0)
         if self.troubles:
-            hint = "Look: hamailctl status. Then: " + (
+            hint = "See: hamailctl status. Then: " + (
                 "hamailctl test mail" if self.machine.active("hamaild") else later
             )
             app.end(Exit.FAILED, "it is set up, but does not work yet", self.troubles, hint=hint)
         if "join" in body:  # the end of init
-            app.say("\nTo be told about failures by mail or chat, set up notifications: hamailctl notify --help")
+            app.say("\nTo be notified of failures by mail or chat, set up notifications: hamailctl notify --help")
         if "hamail-executor.service" in units:
             app.say("\nSo that mail from cron leaves this server while it is the spare: hamailctl system-mail enable")
-        app.say(f"\nTo start it: {later}" if self.choices.no_start else "\nLook: hamailctl status", "bold")
+        app.say(f"\nTo start it: {later}" if self.choices.no_start else "\nSee: hamailctl status", "bold")
 
     def judge(self, test: MailTest) -> MailTest:
         """A script that has not asked for the test must not stop halfway to a pair because of it."""

@@ -36,7 +36,7 @@ UNITS = (ISSUER_SOCKET, node.RENEWAL, *node.services(witness=False))
 POLL_S = 0.25
 CONNECT_S = 2.0
 CONNECT_TRIES = 3
-NO_AUTHORITY = "so init cannot go on"
+NO_AUTHORITY = "so init cannot continue"
 
 
 class Init(Flow):
@@ -64,7 +64,7 @@ class Init(Flow):
                 migration.format()
                 if self.choices.prepare and not self.applying:
                     made = storage.prepare(self.machine, answers.device, answers.mount, answers.fstype)
-                    self.app.say(f"Made on the shared storage: {listed(made)}")
+                    self.app.say(f"Created on the shared storage: {listed(made)}")
                 self._work(migration, plan)
             self._conclude(migration)
 
@@ -84,7 +84,7 @@ class Init(Flow):
             if self.asking and not click.confirm(f"{question} (no: change an answer)", err=True):
                 if questions.reconsider():
                     continue
-                self.app.end(Exit.NOT_DONE, "nothing was done, as you wish")
+                self.app.end(Exit.NOT_DONE, "cancelled; nothing was done")
             self.app.confirm(question, self.choices.yes or self.asking)
             return answers, setup, plan
 
@@ -94,7 +94,7 @@ class Init(Flow):
                 "an init with other answers is unfinished here",
                 "To continue it: hamailctl init. To start over: hamailctl init --cancel",
             )
-        self.app.say("Continuing the unfinished init with its answers. To give it up: hamailctl init --cancel", "bold")
+        self.app.say("Continuing the unfinished init with its answers. To cancel it: hamailctl init --cancel", "bold")
         if migration.record.phase is Phase.COPYING:
             with self.working(migration):
                 plan = self._plan_again(migration, {})
@@ -107,7 +107,9 @@ class Init(Flow):
     def cancel(self) -> None:
         with self.unfinished() as migration:
             if migration is None or migration.record.phase is not Phase.COPYING:
-                raise SetupError("no init is unfinished here", "From a pair back to one server: hamailctl dissolve")
+                raise SetupError(
+                    "there is no unfinished init here", "From a pair back to one server: hamailctl dissolve"
+                )
             spec, me = here(self.app, NO_AUTHORITY)
             self.app.confirm(
                 "Remove hamail's configuration, and the unused copies on the shared storage?", self.choices.yes
@@ -172,7 +174,9 @@ class Init(Flow):
 
     def _require_fit_for_copies(self, record: Record) -> None:
         if self.choices.no_start and record.databases:
-            raise SetupError("a replicated database needs hamail to run, so --no-start cannot go with --database")
+            raise SetupError(
+                "a replicated database needs hamail to run, so --no-start cannot be combined with --database"
+            )
         if record.drbd is None:
             return
         if self.choices.no_start and record.was_mounted:
@@ -197,8 +201,8 @@ class Init(Flow):
         empty = record.blank or (not record.was_mounted and storage.empty(self.machine, device, record.storage.fstype))
         if self.choices.prepare and not empty:
             raise SetupError(
-                f"--prepare-storage is for an empty disk; on {device} there is something, or it cannot be read",
-                f"What is there is not touched. Leave {self.choices.named('--prepare-storage')} out",
+                f"--prepare-storage is for an empty disk; {device} is not empty, or cannot be read",
+                f"Its contents are not touched. Leave {self.choices.named('--prepare-storage')} out",
             )
         expected = len(outside) < len(setup.mail.folders)  # the settings say that mail is there: the wrong disk?
         implied = self.applying and outside and not expected and not (self.choices.filed and record.blank)
@@ -317,7 +321,7 @@ class Init(Flow):
             self._invite(spec, me, other)
         if migration.record.drbd and not self.choices.filed:
             self.app.say("The second server asks which of its disks gets the copy. In a script, add --device PATH.")
-        self.app.say("\nA token is good for one machine, once. Another one: hamailctl token create --node NAME", "dim")
+        self.app.say("\nA token is valid for one machine, once. Another one: hamailctl token create --node NAME", "dim")
         self.end(body, test, UNITS)
 
     def _test(self, spec: ClusterSpec, stopped_s: float | None) -> MailTest | None:

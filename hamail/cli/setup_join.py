@@ -136,15 +136,15 @@ class Join(Flow):
         outside = [folder.path for folder in mail.folders if folder.path != folder.target]
         if outside and replace(told, disk_bytes=0) != MailFolders() and not (self.applying or self.choices.no_start):
             raise SetupError(
-                f"after a takeover this server would look for mail in {outside[0]}, and find none; nothing was changed",
+                f"after a failover this server would look for mail in {outside[0]}, and find none; nothing was changed",
                 f"Add {self.choices.named('--apply-mail-settings')}, as on the first server",
             )
         plan = examine(self.machine, replace(record, aside=True), self.agreed(mail))
         personal = tuple(f"in {path}, for example {s.personal}" for path, s in plan.surveys.items() if s.personal)
         if personal and not (self.asking or self.choices.aside):
             raise SetupError(
-                "this server holds mail of its own, which would go out of sight; nothing was changed",
-                f"To join all the same, add {self.choices.named('--set-mail-aside')}. "
+                "this server holds mail of its own, which would be hidden; nothing was changed",
+                f"To join anyway, add {self.choices.named('--set-mail-aside')}. "
                 "Nothing is deleted: see docs/migration.md",
                 personal,
             )

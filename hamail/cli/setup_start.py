@@ -22,7 +22,7 @@ def failure(client: ControlClient, detection_ms: int) -> str:
     while time.monotonic() < min(moved_s + patience_s, began_s + LONGEST_S):
         with contextlib.suppress(ControlError):
             status = client.status()
-            why = "the witness is not heard"
+            why = "the witness is unreachable"
             for view in status.groups[:1] if status.quorum else ():
                 if view.phase is Phase.ACTIVE and view.held:
                     return ""

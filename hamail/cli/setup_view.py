@@ -57,7 +57,7 @@ def show_disk(app: App, record: Record) -> None:
     elif disk.meta:
         app.say(f"  DRBD's meta-data goes to {disk.meta}.")
     for device, what in disk.erase.items():
-        app.say(f"  WHAT IS ON {device} ({what}) WILL BE LOST.", "yellow")
+        app.say(f"  EVERYTHING ON {device} ({what}) WILL BE LOST.", "yellow")
     app.say(f"  {mirrored.file} will be written. TCP port {mirrored.port} must be open between the mail servers.")
 
 

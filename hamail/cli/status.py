@@ -25,14 +25,19 @@ PROMPT_ROWS = 2  # below the output; many prompts take two
 
 
 @click.command(
-    short_help="Is mail served? What is wrong, why, and what to do.",
+    short_help="Show whether mail is served, and what to do if not.",
     epilog=examples(
         "hamailctl status", "hamailctl status -v", "hamailctl status --watch", "hamailctl status --json | jq .alerts"
     ),
 )
 @click.argument("groups", metavar="[GROUP]...", nargs=-1)
-@click.option("--verbose", "-v", is_flag=True, help="Also resources, fence devices, policy, and single failures.")
-@click.option("--watch", "-w", is_flag=True, help="Keep showing it as it changes; q or Ctrl-C ends.")
+@click.option(
+    "--verbose",
+    "-v",
+    is_flag=True,
+    help="Also show resources, fence devices, policy and the effect of single failures.",
+)
+@click.option("--watch", "-w", is_flag=True, help="Keep the display up to date until q or Ctrl-C.")
 @click.option("--strict", is_flag=True, help="Exit with 1 for warnings, too.")
 @click.option("--save", type=click.Path(path_type=Path), help="Save the state, for hamailctl plan --state.")
 @click.option("--html", metavar="FILE", type=click.Path(path_type=Path), help="Write it as a web page; - for stdout.")
@@ -41,9 +46,9 @@ PROMPT_ROWS = 2  # below the output; many prompts take two
 def status(
     app: App, groups: tuple[str, ...], verbose: bool, watch: bool, strict: bool, save: Path | None, html: Path | None
 ) -> None:
-    """Show where each group runs and who could take over, then one line for each cause of trouble with its next step.
+    """Show where each group runs and which node could take over, then one line for each problem with its next step.
 
-    !! marks what is critical, ! a warning, and - a note, such as a standby that somebody has ordered. With GROUP,
+    !! marks what is critical, ! a warning, and - a note, such as a standby that somebody has set. With GROUP,
     other groups and their alerts are left out.
 
     Exit code 1 while a critical alert is pending, for example because mail is not served; with --strict, also

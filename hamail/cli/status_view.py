@@ -39,12 +39,12 @@ def _group(group: GroupView, status: Status) -> Table:
         lasts = f" for {ago(max(0, status.at_ms - group.since_ms))}," if known else ""
         phase.append(f"{lasts} since {moment(group.since_ms)}")
     grid.add_row(Text("state", DIM), phase)
-    asked = f", asked by {group.actor}" if group.actor not in ("", "hamail") else ""
+    asked = f", requested by {group.actor}" if group.actor not in ("", "hamail") else ""
     because = f" ({group.reason.rstrip('.')})" if group.reason and group.reason not in group.sentence else ""
     grid.add_row(Text("why", DIM), Text(f"{group.trigger}{asked}{because}. {group.sentence}".strip()))
     owner = next((node for node in status.nodes if node.name == group.owner), None)
     grid.add_row(Text("spare", DIM), _candidates(group, status))
-    guard = Text(f"kept away by {group.protection} (requires = {group.requires})")
+    guard = Text(f"protected by {group.protection} (requires = {group.requires})")
     if group.unsafe_reason is not None:
         guard.append(f"\nLESS THAN FENCING on shared storage, accepted because: {group.unsafe_reason}", style=POOR)
     grid.add_row(Text("split brain", DIM), guard)
@@ -74,11 +74,11 @@ def _candidates(group: GroupView, status: Status) -> Text:
         style = POOR if then else GOOD if able else BAD
         lines.append(f"{candidate.node} could {'' if able else 'NOT '}take over{then}", style=style)
         lines.append(f": {candidate.reason}" if candidate.reason else "")
-    return lines or Text("no other node may own it", style=POOR)
+    return lines or Text("no other node may run it", style=POOR)
 
 
 def _resources(group: GroupView, heard: bool) -> Text:
-    line = Text() if heard else Text(f"unknown, {group.owner} is not heard; last known:", style=BAD)
+    line = Text() if heard else Text(f"unknown, {group.owner} is unreachable; last known:", style=BAD)
     for name, state in group.resources.items():
         line.append("  " if line else "")
         line.append(f"{name} ").append(state, style=RESOURCE_STYLE.get(state, DIM) if heard else DIM)
@@ -102,7 +102,7 @@ def _state_in_short(node: NodeView, now_ms: int) -> Text:
     if node.joining:
         return Text("joining" if node.alive else "has not joined yet", POOR)
     if not node.alive and node.left is None and not node.restarting:
-        return Text(f"not heard for {roughly(node.silent_ms)}", BAD)
+        return Text(f"no heartbeat for {roughly(node.silent_ms)}", BAD)
     if node.left is None and (held := policy_view.node_states(node)):
         return Text(held, POOR)
     return _state(node, now_ms)
@@ -146,7 +146,7 @@ def _state(node: NodeView, now_ms: int) -> Text:
     if node.left is not None:
         return Text(node.detail, style=POOR)
     if not node.alive:
-        return Text("not heard" + (", called lost by a majority" if node.suspected else ""), style=BAD)
+        return Text("not heard" + (", declared lost by a majority" if node.suspected else ""), style=BAD)
     if node.restarting:
         return Text("hamaild restarts", style=POOR)
     if node.witness:
@@ -174,5 +174,5 @@ def _fencing(node: NodeView) -> Text:
         cell.append("\n" if cell else "").append(f"{device}: " if failure else f"{device} ")
         cell.append(failure or "ready", style=BAD if failure else GOOD)
     if node.fence_failure:
-        cell.append("\n" if cell else "").append("last try failed", style=BAD)
+        cell.append("\n" if cell else "").append("last attempt failed", style=BAD)
     return cell or Text("no device", style=POOR)

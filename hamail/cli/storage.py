@@ -23,11 +23,11 @@ REASON = "hamailctl storage adopt"
 
 @click.group(short_help="Bring mail folders onto the shared storage.", epilog=examples("hamailctl storage adopt"))
 def storage() -> None:
-    """The shared storage and the mail folders on it."""
+    """Manage the mail folders on the shared storage."""
 
 
 @storage.command(short_help="Move the mail folders of new users.", epilog=examples("hamailctl storage adopt"))
-@click.option("--force", is_flag=True, help="Also for system users whom the other server lacks.")
+@click.option("--force", is_flag=True, help="Even for system users that the other server does not have.")
 @yes_option
 @json_option
 @pass_app
@@ -72,7 +72,7 @@ def adopt(app: App, force: bool, yes: bool) -> None:
         app.emit({"result": "done", "folders": [folder.path for folder in plan.record.moved]})
     app.say("All mail folders of this server lead to the shared storage.", "bold green")
     if plan.record.moved:
-        app.say("The other mail server needs the same command, if it has not had it yet.")
+        app.say("Run the same command on the other mail server, if you have not yet.")
         _refresh_status(app, group)
 
 
@@ -116,7 +116,7 @@ def _storage(app: App, machine: "Machine") -> "tuple[str, Storage]":
         if status.node in group.nodes and any(r.agent == "hamail:dovecot" for r in group.resources):
             for disk in storages(group):
                 if view.phase is not Phase.ACTIVE or is_mounted(machine, disk) != (view.owner == status.node):
-                    app.end(Exit.REFUSED, f"{view.name} is not running normally", hint="Look: hamailctl status")
+                    app.end(Exit.REFUSED, f"{view.name} is not running normally", hint="See: hamailctl status")
                 return view.name, disk
     raise SetupError(f"{status.node} has no mailboxes on shared storage", "Run it on the mail servers")
 

@@ -9,23 +9,23 @@ from hamail.cli.words import took
 from hamail.model.timings import Timings
 
 MEANING = {
-    "detection_ms": "a node that is silent for this long counts as lost; everything else follows from it",
+    "detection_ms": "a node that is silent for this long counts as lost; all other values are derived from it",
     "heartbeat_ms": "every node sends a heartbeat to every other this often",
     "tick_ms": "decisions are checked this often, unless idle",
-    "lease_ms": "how long the active node may go on without hearing a majority",
-    "renew_ms": "how often it asks for that again",
-    "stop_budget_ms": "before a lease ends, this much is kept for stopping; with requires = lease a stop must fit",
-    "wait_ms": "after this a promise to the active node has surely run out",
+    "lease_ms": "how long the active node may keep running without contact with a majority",
+    "renew_ms": "how often it renews that lease",
+    "stop_budget_ms": "time reserved for stopping before a lease ends; with requires = lease, a stop must fit into it",
+    "wait_ms": "after this the active node's lease has certainly expired",
     "watchdog_ms": "a machine that hangs is reset after this",
-    "watchdog_wait_ms": "after this a promise and a watchdog have both surely run out",
+    "watchdog_wait_ms": "after this both the lease and the watchdog have certainly expired",
     "restart_grace_ms": "hamaild may restart for this long before it counts as lost",
-    "settle_ms": "a new coordinator listens this long before it calls a node lost",
-    "raft_append_ms": "how often the coordinator speaks to the other voters",
+    "settle_ms": "a new coordinator waits this long before it declares a node lost",
+    "raft_append_ms": "how often the coordinator contacts the other voters",
     "election_min_ms": "a new coordinator is elected after this much silence, at the soonest",
     "election_max_ms": "... and at the latest",
-    "leader_fallback_ms": "a coordinator without a majority gives up after this",
-    "fence_check_ms": "how often each fence device is asked whether it would work",
-    "propose_ms": "an order without an answer after this has an unknown outcome",
+    "leader_fallback_ms": "a coordinator without a majority steps down after this",
+    "fence_check_ms": "how often each fence device is checked",
+    "propose_ms": "a command without an answer after this has an unknown outcome",
 }
 
 

@@ -25,21 +25,21 @@ WAIT_POLL_S = 0.5
 
 @click.group(short_help="Let another machine join.", epilog=examples("hamailctl token create", "hamailctl token list"))
 def token() -> None:
-    """Tokens with which machines join: each is valid for one machine, once, for a short time. Root only."""
+    """Manage the tokens with which machines join. Each is valid for one machine, once, for a short time. Root only."""
 
 
 @token.command(epilog=examples("hamailctl token create", "hamailctl token create --node n2 --for 10m --wait"))
-@click.option("--witness", is_flag=True, help="For the machine that only votes.")
+@click.option("--witness", is_flag=True, help="For a witness.")
 @click.option("--node", metavar="NAME", default="", help="For this node only.")
 @click.option("--for", "for_ms", type=DurationMs(), default="30m", show_default=True, help="How long it is valid.")
 @click.option("--wait", is_flag=True, help="Wait until it is used, or expires.")
 @json_option
 @pass_app
 def create(app: App, witness: bool, node: str, for_ms: int, wait: bool) -> None:
-    """Print a new token, and the command to use it with."""
+    """Print a new token, and the command that uses it."""
     if not SHORTEST_MS <= for_ms <= LONGEST_MS:
-        app.end(Exit.USAGE, "--for: a token is good for at least 1m and at most 24h")
-    spec, me = here(app, "so nobody can join through it")
+        app.end(Exit.USAGE, "--for: a token is valid for at least 1m and at most 24h")
+    spec, me = here(app, "so no machine can join through it")
     if node and node not in spec.nodes:
         app.end(
             Exit.REFUSED,
@@ -47,7 +47,7 @@ def create(app: App, witness: bool, node: str, for_ms: int, wait: bool) -> None:
             [f"nodes: {', '.join(sorted(spec.nodes))}"],
         )
     if node == me:
-        app.end(Exit.REFUSED, f"{me} is this machine, which is a node already")
+        app.end(Exit.REFUSED, f"{me} is this machine, which is already a node")
     witness = spec.nodes[node].witness if node else witness
     if witness and not any(n.witness for n in spec.nodes.values()):
         app.end(Exit.REFUSED, "the configuration has no witness")
@@ -66,7 +66,7 @@ def create(app: App, witness: bool, node: str, for_ms: int, wait: bool) -> None:
 @json_option
 @pass_app
 def list_command(app: App) -> None:
-    """The valid tokens. Their secrets are not stored."""
+    """List the valid tokens. Their secrets are not stored."""
     from hamail.enrol.tokens import Tokens
 
     _require_root(app)
@@ -81,7 +81,7 @@ def list_command(app: App) -> None:
         return
     for one in found:
         who = one.node or ("the witness" if one.witness else "a mail server")
-        state = f"used by {one.used_by}" if one.used_by else f"good for {ago(one.left_s(now_ns) * 1000)} more"
+        state = f"used by {one.used_by}" if one.used_by else f"valid for {ago(one.left_s(now_ns) * 1000)} more"
         app.say(f"{one.id}  for {who}: {state}")
     if not found:
         app.say("No token is open.")
@@ -89,7 +89,7 @@ def list_command(app: App) -> None:
 
 @token.command(epilog=examples("hamailctl token close 1f2e3d4c5b6a", "hamailctl token close --all"))
 @click.argument("ids", metavar="[ID]...", nargs=-1)
-@click.option("--all", "every", is_flag=True, help="All of them.")
+@click.option("--all", "every", is_flag=True, help="Close all tokens.")
 @json_option
 @pass_app
 def close(app: App, ids: tuple[str, ...], every: bool) -> None:
@@ -143,7 +143,7 @@ def open_token(app: App, spec: "ClusterSpec", me: str, *, node: str, witness: bo
         name, secret = Tokens().open(node=node, witness=witness, expires_ns=expires_ns, now_ns=now_ns)
         Audit(KEEP).note("token opened", token=name.hex(), node=node, witness=witness, minutes=for_ms // 60_000)
     except (PkiError, OSError) as error:
-        app.end(Exit.FAILED, f"no token could be made: {error}")
+        app.end(Exit.FAILED, f"no token could be created: {error}")
     except TokenRefused as error:
         app.end(Exit.REFUSED, str(error))
     return write_token(
@@ -169,7 +169,7 @@ def here(app: App, so: str) -> "tuple[ClusterSpec, str]":
     if not Keep(KEEP).exists:
         app.end(
             Exit.REFUSED,
-            f"this node does not keep the cluster's authority, {so}",
+            f"this node does not have the cluster's certificate authority, {so}",
             hint="Run it on the node where hamailctl init was run",
         )
     try:
@@ -177,7 +177,7 @@ def here(app: App, so: str) -> "tuple[ClusterSpec, str]":
         spec, _ = load_cluster(CLUSTER_FILE)
         return spec, load_node(NODE_FILE).node
     except (PkiError, OSError) as error:
-        app.end(Exit.FAILED, f"the authority could not be told about the changed nodes: {error}")
+        app.end(Exit.FAILED, f"the certificate authority could not be updated with the changed nodes: {error}")
     except ConfigError as error:
         app.end(Exit.REFUSED, "the configuration cannot be used", [str(problem) for problem in error.problems])
 
@@ -186,7 +186,7 @@ def _require_root(app: App) -> None:
     import os
 
     if os.geteuid() != 0:
-        app.end(Exit.REFUSED, "tokens are root's", hint="Run it as root")
+        app.end(Exit.REFUSED, "only root can manage tokens", hint="Run it as root")
 
 
 def _wait(app: App, text: str) -> None:
@@ -198,7 +198,7 @@ def _wait(app: App, text: str) -> None:
         now_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
         one = next((t for t in Tokens().all(now_ns) if t.id == name), None)
         if one is None:
-            app.end(Exit.FAILED, "the token has run out or was closed, and nobody has used it")
+            app.end(Exit.FAILED, "the token expired or was closed before it was used")
         if one.used_by:
             app.say(f"{one.used_by} has used it.", "bold green")
             return

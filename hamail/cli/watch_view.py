@@ -25,10 +25,10 @@ MOVES_SHOWN = 2
 PHASE_WORDS = {
     Phase.STOPPING: "stopping on {source}",
     Phase.FENCING: "fencing {source}",
-    Phase.WAITING: "waiting until promises to {source} run out",
+    Phase.WAITING: "waiting for the lease of {} to expire",
     Phase.BLOCKED: "waiting for you",
     Phase.STARTING: "starting on {target}",
-    Phase.IDLE: "waiting for a node that may have it",
+    Phase.IDLE: "waiting for a node that may run it",
     Phase.ACTIVE: "done",
 }
 Line = list[Segment]

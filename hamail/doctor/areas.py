@@ -9,7 +9,7 @@ TITLES = {
     "postfix": "Postfix",
     "dovecot": "Dovecot",
     "same": "The same on both nodes",
-    "boot": "Boot, and who else is there",
+    "boot": "Boot, and competing programs",
     "notify": "Notifications",
     "dns": "DNS",
 }

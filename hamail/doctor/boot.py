@@ -14,16 +14,16 @@ def services(f: Findings) -> Opinions:
     def one(node: str, machine: MachineFacts) -> Opinions:
         wrong = [unit for unit, state in machine.units.items() if unit not in HAMAIL and state in STARTS]
         for unit in wrong:
-            text = f"{unit} is started at boot, also where the group does not run"
+            text = f"{unit} is started at boot, even where the group does not run"
             yield fail(f"{unit} on {node}", text, f"on {node}: systemctl disable {unit}")
         for unit, state in machine.units.items():
             if unit not in HAMAIL and state.startswith("unknown"):
                 yield unknown(f"{unit} on {node}", state)
         known = [unit for unit in machine.units if unit not in HAMAIL and unit not in wrong]
         if not wrong and known:
-            yield ok(node, f"the boot does not start {', '.join(known)}")
+            yield ok(node, f"not started at boot: {', '.join(known)}")
         elif not machine.units:
-            yield unknown(node, "systemd says nothing of any unit there")
+            yield unknown(node, "systemd reported no units there")
 
     yield from f.each_machine(one)
 
@@ -33,9 +33,9 @@ def hamail(f: Findings) -> Opinions:
         for unit in HAMAIL:
             state = machine.units.get(unit, "")
             if not state:
-                yield unknown(f"{unit} on {node}", "is not a unit of systemd there")
+                yield unknown(f"{unit} on {node}", "is not a systemd unit there")
             elif state not in STARTS:
-                text = f"is {state}: after a boot {node} takes no part until somebody starts it"
+                text = f"is {state}: after a boot {node} stays out of the cluster until somebody starts it"
                 yield warn(f"{unit} on {node}", text, f"on {node}: systemctl enable {unit}")
             else:
                 yield ok(f"{unit} on {node}", "is started at boot")
@@ -49,12 +49,12 @@ def rivals(f: Findings) -> Opinions:
     def one(node: str, machine: MachineFacts) -> Opinions:
         for rival in machine.rivals:
             remedy = (
-                "on every node: end the program for good (systemctl disable --now), "
-                "or remove the address from that file: only hamail sets it"
+                "on every node: stop the program permanently (systemctl disable --now), "
+                "or remove the address from that file: only hamail may set it"
             )
             yield fail(node, rival, remedy)
         if not machine.rivals:
-            yield ok(node, "nobody else manages what belongs to a group")
+            yield ok(node, "no other program manages the resources of a group")
 
     yield from f.each_machine(one)
 
@@ -66,6 +66,6 @@ def looked_at(f: Findings) -> Opinions:
         for problem in machine.problems:
             yield unknown(node, problem)
         if not machine.problems:
-            yield ok(node, "has been looked at")
+            yield ok(node, "has been checked")
 
     yield from f.each_machine(one)

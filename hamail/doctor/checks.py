@@ -33,38 +33,40 @@ def _check(name: str, judge: Callable[[Findings], Opinions], looks_at: str, impa
 CHECKS: tuple[Check, ...] = (
     _check(
         "nodes-looked-at", boot.looked_at,
-        "whether each mail node's executor has reported its facts, and which it could not collect",
-        "what is not checked shows up at the failover",
+        "whether each mail server's executor has reported its facts, and which it could not collect",
+        "an unchecked problem only shows at a failover",
     ),
     _check(
         "nodes-links", links.reach,
-        "who hears whose heartbeats; before the start: whether the other nodes' port can be connected to",
-        "a node that one other node does not hear cannot be elected, and may seem lost",
+        "which nodes receive each other's heartbeats; before the start, whether the other nodes' ports are reachable",
+        "a node that another node cannot reach cannot be elected, and may seem lost",
     ),
     _check(
         "nodes-round-trip", links.round_trip,
-        "time there and back through hamail's own links, each two nodes",
+        "round-trip time between each pair of nodes, over hamail's own links",
         "slow links make healthy nodes seem lost",
     ),
     _check(
         "nodes-clocks", links.clocks,
         "difference of the wall clocks (leases do not depend on it; the ends of maintenance and bans do)",
-        "Dovecot stops when time moves backwards at a move; logs do not line up",
+        "Dovecot stops when time moves backwards at a move; log times do not match",
     ),
     _check(
         "nodes-versions", drift.versions,
         "versions of hamail, Postfix and Dovecot on the nodes",
-        "a newer Postfix or Dovecot may change what the older one then cannot read",
+        "a newer Postfix or Dovecot may write files that the older one cannot read",
     ),
     _check(
         "nodes-hoster", network.passed_on,
-        "whether a node is in the network of a hoster that ignores announced addresses, according to its firmware",
-        "the floating address is up, and nobody reaches it",
+        "whether a node is in the network of a hosting provider that ignores announced addresses, according to its "
+"firmware",
+        "the floating address is up, but unreachable",
     ),
     _check(
         "nodes-takeover", takeover.tested,
-        "whether each node could start what it may have to take over: its services' configuration, storage, disk space",
-        "the takeover fails when the active server dies",
+        "whether each node could start the groups that it may have to take over: its services' configuration, "
+"storage, disk space",
+        "the failover fails when the active server dies",
     ),
     _check(
         "nodes-pauses", guests.pauses,
@@ -73,18 +75,18 @@ CHECKS: tuple[Check, ...] = (
     ),
     _check(
         "nodes-sleep", guests.sleep,
-        "whether systemd would suspend or hibernate a mail node",
+        "whether systemd would suspend or hibernate a mail server",
         "it counts as off; when it wakes up, two servers write to the same storage",
     ),
     _check(
         "fence-device", fences.present,
-        "whether each node that may own a group can be fenced at all",
-        "nothing proves that a lost node is out: the group stays down until a person confirms it",
+        "whether each node that may run a group can be fenced at all",
+        "nothing proves that a lost node is off: the group stays down until a person confirms it",
     ),
     _check(
         "fence-ready", fences.ready,
         "whether each device answers the node that would use it, and reports the state of the plug",
-        "a wrong password shows when the fence is needed",
+        "a wrong password only shows when the fence is needed",
     ),
     _check(
         "fence-fate", fences.common_cause,
@@ -93,18 +95,19 @@ CHECKS: tuple[Check, ...] = (
     ),
     _check(
         "watchdog-armed", watchdogs.armed,
-        "watchdog configured, armed, with the timeout that the others count with; hardware or softdog",
+        "whether a watchdog is configured and armed, has the timeout that the other nodes expect, and is hardware or "
+"softdog",
         "a machine on which a stop hangs is not reset",
     ),
     _check(
         "watchdog-guest", watchdogs.guests,
-        "whether a node is a virtual machine, and cluster.toml says so",
-        "a paused guest stops its clock and its watchdog together, and wakes up as a second owner",
+        "whether a node is a virtual machine, and is marked as one in cluster.toml",
+        "a paused guest stops its clock and its watchdog together, and wakes up as a second active node",
     ),
     _check(
         "storage-device", storage.device,
         "whether each node sees the device, under a name that stays the same",
-        "the start on the other node fails, or takes another disk",
+        "the start on the other node fails, or uses the wrong disk",
     ),
     _check(
         "storage-same", storage.same,
@@ -123,7 +126,7 @@ CHECKS: tuple[Check, ...] = (
     ),
     _check(
         "storage-drbd", copies.managed,
-        "a file system on DRBD, also by a link or through LVM, has a resource hamail:drbd beneath it",
+        "a file system on DRBD, directly, by a link or through LVM, has a resource hamail:drbd beneath it",
         "a failover mounts an old copy, and acknowledged mail is lost",
     ),
     _check(
@@ -140,7 +143,7 @@ CHECKS: tuple[Check, ...] = (
     _check(
         "copies-link", copies.link,
         "DRBD is connected, its writes are not frozen, and no copy stays marked as old",
-        "there is only one current copy, and no takeover",
+        "there is only one current copy, and no failover",
     ),
     _check(
         "copies-state", copies.own_state,
@@ -155,7 +158,7 @@ CHECKS: tuple[Check, ...] = (
     _check(
         "postfix-interfaces", postfix.interfaces,
         "no instance or listener is bound to the address of one node or to the floating address",
-        "without the address every command of Postfix is fatal, also the stop",
+        "without the address every Postfix command fails, even the stop",
     ),
     _check(
         "postfix-source", postfix.source,
@@ -194,7 +197,7 @@ CHECKS: tuple[Check, ...] = (
     ),
     _check(
         "dovecot-listen", dovecot.listen,
-        "`listen` takes in the floating address, without depending on it",
+        "`listen` includes the floating address, without depending on it",
         "Dovecot does not start while the address is not there yet",
     ),
     _check(
@@ -229,13 +232,13 @@ CHECKS: tuple[Check, ...] = (
     ),
     _check(
         "same-certificates", drift.certificates,
-        "fingerprint and end of the certificates that Postfix and Dovecot are configured with",
+        "fingerprint and expiry date of the certificates that Postfix and Dovecot are configured with",
         "after a move clients have to accept another certificate, or cannot connect",
     ),
     _check(
         "same-served", served.shown,
-        "the certificate that the floating address shows, its names and its end",
-        "what is configured is not what is served",
+        "the certificate served on the floating address, its names and its expiry date",
+        "clients do not get the configured certificate",
     ),
     _check(
         "same-configuration", drift.drift,
@@ -265,7 +268,7 @@ CHECKS: tuple[Check, ...] = (
     _check(
         "boot-upgrades", guests.upgrades,
         "whether nodes upgrade or restart themselves at the same time (unattended-upgrades and its timer)",
-        "both servers restart in the same minute, and nobody can take mail over",
+        "both servers restart in the same minute, and neither can take over",
     ),
     _check(
         "notify-channels", notify.channels,
@@ -279,22 +282,22 @@ CHECKS: tuple[Check, ...] = (
     ),
     _check(
         "dns-address", names.address,
-        "the service's name leads to the floating addresses only (A, AAAA)",
+        "the service's name resolves to the floating addresses only (A, AAAA)",
         "clients go to a node instead of the service",
     ),
     _check(
         "dns-mx", names.mx,
-        "MX of each domain: there, no alias, leads to a floating address",
+        "the MX of each domain exists, is not an alias, and resolves to a floating address",
         "mail from outside goes to one node, or nowhere",
     ),
     _check(
         "dns-ptr", names.pointer,
         "PTR of each floating address, confirmed forward, and the same as myhostname",
-        "others refuse the mail",
+        "other servers refuse the mail",
     ),
     _check(
         "dns-ttl", names.ttl,
-        "how long the addresses may be remembered",
+        "how long the addresses may be cached (TTL)",
         "a move to another site is seen late",
     ),
     _check(
@@ -319,7 +322,7 @@ CHECKS: tuple[Check, ...] = (
     ),
     _check(
         "dns-tlsa", policies.tlsa,
-        "TLSA, where it is published: fits the served certificate and the one of every node; DNSSEC",
+        "TLSA, where it is published: matches the served certificate and that of every node; DNSSEC",
         "senders that use DANE deliver nothing after a move or a renewal",
     ),
 )  # fmt: skip

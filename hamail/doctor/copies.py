@@ -35,14 +35,14 @@ def versions(f: Findings) -> Opinions:
     for group, name, seen in _each(f):
         subject, known = f"{group}/{name}", {node: facts.version for node, facts in seen.items() if facts.version}
         if len(known) < 2:
-            yield unknown(subject, "fewer than two nodes have told their version")
+            yield unknown(subject, "fewer than two nodes have reported their version")
         elif not differing(known):
             yield ok(subject, f"version {min(known.values())} on {' and '.join(sorted(known))}")
         elif differing({node: version.partition(".")[0] for node, version in known.items()}):
-            text = f"has another major version on each node ({told(known)}): a copy may be unable to follow"
+            text = f"has a different major version on each node ({told(known)}): a copy may be unable to follow"
             yield fail(subject, text, "install the same version on all nodes")
         else:
-            yield warn(subject, f"has another version on each node ({told(known)})", "upgrade the older one")
+            yield warn(subject, f"has a different version on each node ({told(known)})", "upgrade the older one")
 
 
 def link(f: Findings) -> Opinions:
@@ -60,7 +60,7 @@ def _link_of(f: Findings, group: str, name: str, node: str, facts: DrbdFacts) ->
     subject = f"{group}/{name} on {node}"
     if facts.frozen:
         text = "DRBD holds back all writes until the other copy is back, or is recorded as old"
-        yield fail(subject, text, "see whether the cluster has a majority: hamailctl status")
+        yield fail(subject, text, "check whether the cluster has a majority: hamailctl status")
     elif not facts.connection:
         yield unknown(subject, "DRBD is not up there", "see why: hamailctl copies")
     elif facts.connection == "StandAlone":
@@ -71,13 +71,13 @@ def _link_of(f: Findings, group: str, name: str, node: str, facts: DrbdFacts) ->
         yield warn(subject, "DRBD does not reach the other node, so there is only one current copy", remedy)
     elif facts.disk == "Outdated":
         text = "its copy is still marked Outdated although DRBD is connected, so it cannot take over"
-        yield warn(subject, text, f"if that stays: hamailctl copies seed {group} {node} {name}")
+        yield warn(subject, text, f"if this persists: hamailctl copies seed {group} {node} {name}")
     elif (facts.disk, facts.peer_disk) != ("UpToDate", "UpToDate"):
         text = f"its disk is {facts.disk} and the other one {facts.peer_disk}, so there is only one current copy"
-        yield warn(subject, text, "see how far it has come: hamailctl copies")
+        yield warn(subject, text, "to follow its progress: hamailctl copies")
     elif _recorded_as_old(f, group, name, node):
-        text = "DRBD says that its copy is up to date, but hamail still has it marked as old, so it cannot take over"
-        yield warn(subject, text, f"if that stays, see why: hamailctl copies; hamailctl why {group}")
+        text = "DRBD reports that its copy is up to date, but hamail still has it marked as old, so it cannot take over"
+        yield warn(subject, text, f"if this persists, see why: hamailctl copies; hamailctl why {group}")
     else:
         yield ok(subject, "DRBD is connected, and both disks are up to date")
 
@@ -96,7 +96,7 @@ def managed(f: Findings) -> Opinions:
         if not found and not ours and path.startswith("/dev/drbd"):
             found = {path}
         for device in sorted(found - ours):
-            what = f"{path} is" if path.startswith("/dev/drbd") else f"{path} lies on {device},"
+            what = f"{path} is" if path.startswith("/dev/drbd") else f"{path} is on {device},"
             text = f"{what} a DRBD device that hamail does not manage: an old copy could be mounted, and mail be lost"
             yield fail(key, text, f"add a resource with the agent {DRBD} for {device}, and name it in `after`")
         if found and found <= ours:
@@ -106,7 +106,7 @@ def managed(f: Findings) -> Opinions:
 def own_state(f: Findings) -> Opinions:
     for node, machine in f.machines().items():
         if devices := machine.on_drbd.get(STATE_FOLDER):
-            text = f"{STATE_FOLDER} lies on {devices[0]}: DRBD would wait for hamail's log, and the log for DRBD"
+            text = f"{STATE_FOLDER} is on {devices[0]}: DRBD would wait for hamail's log, and the log for DRBD"
             yield fail(node, text, f"on {node}: move {STATE_FOLDER} to a disk that is not mirrored")
         elif f.resources(DRBD):
             yield ok(node, f"{STATE_FOLDER} is not on DRBD")

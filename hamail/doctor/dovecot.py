@@ -62,7 +62,7 @@ def listen(f: Findings) -> Opinions:
         if named := [host for host in hosts if f.is_vip(host)]:
             yield warn(
                 node,
-                f"listens on the floating address by name ({', '.join(named)}): it cannot start before that is up",
+                f"listens explicitly on the floating address ({', '.join(named)}): it cannot start before that is up",
                 f"on {node}: listen = *, ::   (or put the address before Dovecot with `after`)",
             )
         elif not set(hosts) & EVERYWHERE and not survey.proxied:
@@ -120,7 +120,7 @@ def _by_settings(f: Findings, node: str, values: dict[str, str]) -> Opinions:
         yield fail(node, text, f"on {node}: upgrade hamail, then hamailctl storage adopt")
     elif stays:
         text = "the place of the mailboxes depends on each user's home, which cannot be seen here"
-        yield unknown(node, text, "doveadm user -f home USER must lie on the group's storage")
+        yield unknown(node, text, "doveadm user -f home USER must be on the group's storage")
     else:
         below = " and ".join(place.path for place in found)
         yield ok(node, f"the mailboxes are below {below}, which moves with the group")
@@ -131,7 +131,7 @@ def system_users(f: Findings) -> Opinions:
     surveys = _surveys(f)
     people = _different([survey.people for survey in surveys.values()])
     if people:
-        text = f"{_some(people)}: missing on one node, or with other ids; their mail is unreachable after a move"
+        text = f"{_some(people)}: missing on one node, or with different ids; their mail is unreachable after a move"
         yield fail("system users", text, "create them on both nodes with the same ids (useradd -m -u, usermod -u)")
     if rules := _different([survey.rules for survey in surveys.values()]):
         text = f"{_some(rules)}: not the same on both nodes, so mail is forwarded or sorted differently after a move"
@@ -161,14 +161,14 @@ def _mbox(f: Findings) -> Opinions:
             yield ok(node, "mail_nfs_storage = yes: mbox files are synced after a rewrite")
         elif survey.syncs_mbox is not None:
             text = "mbox files are not synced after a rewrite: a power cut or a fence damages those that were just read"
-            yield warn(node, text, f"on {node}: set mail_nfs_storage = yes in dovecot.conf, also without NFS")
+            yield warn(node, text, f"on {node}: set mail_nfs_storage = yes in dovecot.conf, even without NFS")
 
 
 def locks(f: Findings) -> Opinions:
     names = {node: survey.lock_name for node, survey in _surveys(f).items()}
     if differing(names) or not all(names.values()):
         shown = told({node: name or "not set" for node, name in names.items()})
-        text = f"is not one name on all nodes ({shown}): a lock that is left after a move can block a mailbox"
+        text = f"is not the same on all nodes ({shown}): a lock that is left after a move can block a mailbox"
         yield warn("DOVECOT_HOSTNAME", text, "set it in import_environment on both nodes; docs/mail-settings.md")
     elif names:
         yield ok("DOVECOT_HOSTNAME", f"is {min(names.values())} on {' and '.join(names)}")

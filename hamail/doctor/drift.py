@@ -29,7 +29,9 @@ def users(f: Findings) -> Opinions:
         if len(set(ids.values())) > 1:
             wrong = True
             remedy = f"give {name} the same ids everywhere (usermod -u, groupmod -g), and chown its files"
-            yield fail(f"user {name}", f"has other ids on each node ({told(ids)}): it cannot read its files", remedy)
+            yield fail(
+                f"user {name}", f"has different ids on each node ({told(ids)}): it cannot read its files", remedy
+            )
         elif missing:
             wrong = True
             text = f"exists on {' and '.join(ids)}, not on {' and '.join(missing)}"
@@ -40,7 +42,7 @@ def users(f: Findings) -> Opinions:
         if len(set(numbers.values())) > 1:
             wrong = True
             remedy = f"groupmod -g NUMBER {name} on one of them, and chgrp its files"
-            yield fail(f"group {name}", f"has another id on each node ({told(numbers)})", remedy)
+            yield fail(f"group {name}", f"has a different id on each node ({told(numbers)})", remedy)
     if not wrong:
         yield ok("users", f"{len(machines[min(machines)].users) - len(local)} users have the same ids")
 
@@ -80,11 +82,11 @@ def _validity(f: Findings, use: str, der: bytes) -> Opinions:
     days = (certificate.not_valid_after_utc - datetime.fromtimestamp(f.at_ms / 1000, UTC)).days
     until = certificate.not_valid_after_utc.strftime("%Y-%m-%d")
     if days < EXPIRY_FAIL_DAYS:
-        yield fail(use, f"the certificate ends on {until}", "renew it, on both nodes")
+        yield fail(use, f"the certificate expires on {until}", "renew it, on both nodes")
     elif days < EXPIRY_WARN_DAYS:
-        yield warn(use, f"the certificate ends on {until}, in {days} days", "renew it, on both nodes")
+        yield warn(use, f"the certificate expires on {until}, in {days} days", "renew it, on both nodes")
     else:
-        yield ok(use, f"the same certificate on all nodes, good until {until}")
+        yield ok(use, f"the same certificate on all nodes, valid until {until}")
 
 
 def drift(f: Findings) -> Opinions:
@@ -114,7 +116,7 @@ def drift(f: Findings) -> Opinions:
 def versions(f: Findings) -> Opinions:
     hamail = {node: report.version for node, report in f.reports.items() if report.version}
     if len(set(hamail.values())) > 1:
-        yield warn("hamail", f"runs in different versions ({told(hamail)})", "bring all nodes to the newest one")
+        yield warn("hamail", f"has different versions ({told(hamail)})", "upgrade all nodes to the newest version")
     for program, key in (("postfix", "mail_version"), ("dovecot", "dovecot_version")):
         found = {
             node: p.settings[key]
@@ -122,7 +124,7 @@ def versions(f: Findings) -> Opinions:
             if (p := f.program(node, program)) is not None and p.settings.get(key)
         }
         if len(set(found.values())) > 1:
-            text = f"runs in different versions ({told(found)})"
-            yield warn(program.capitalize(), text, "bring both nodes to the same one, the spare node first")
+            text = f"has different versions ({told(found)})"
+            yield warn(program.capitalize(), text, "install the same version on both nodes, on the spare first")
         elif len(found) > 1:
             yield ok(program.capitalize(), f"{next(iter(found.values()))} on {' and '.join(sorted(found))}")

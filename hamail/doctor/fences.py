@@ -43,11 +43,13 @@ def present(f: Findings) -> Opinions:
         elif strict:
             yield fail(
                 node,
-                f"no device can fence it: when it is lost, {', '.join(strict)} waits for an operator",
+                f"no device can fence it: when it is lost, {', '.join(strict)} waits for an administrator",
                 "add a fence device for it, as [fencing.NAME] in cluster.toml",
             )
         elif groups:
-            yield warn(node, "no device can fence it; its groups rely on less", "see `requires` in cluster.toml")
+            yield warn(
+                node, "no device can fence it; its groups rely on weaker protection", "see `requires` in cluster.toml"
+            )
 
 
 def _way(spec: ClusterSpec, device: FenceDeviceSpec, node: NodeName) -> str:
@@ -73,8 +75,8 @@ def _supplies(spec: ClusterSpec, node: NodeName) -> Opinions:
         if device.together and others and node in device.targets and len(spec.cutting(device, node)) == 1:
             yield warn(
                 node,
-                f"is on {device.name} only, which cuts others together with {' and '.join(others)}: has it really only "
-                "one power supply?",
+                f"is on {device.name} only, which switches other nodes together with {' and '.join(others)}: does it "
+                "really have only one power supply?",
                 f"if it has two, add the plug of the second one to `targets` of {' or '.join(others)}",
             )
 
@@ -96,10 +98,14 @@ def ready(f: Findings) -> Opinions:
                 what = f"plug {plugs[0]}" if len(plugs) == 1 else f"plugs {' and '.join(plugs)}"
                 yield ok(subject, f"answers {by}, and reports the state of {what}")
             elif said is None:
-                when = "asked once hamaild runs" if f.before_start else f"{by or 'no node'} has not asked it yet"
+                when = (
+                    "will be checked once hamaild runs"
+                    if f.before_start
+                    else f"{by or 'no node'} has not checked it yet"
+                )
                 yield unknown(subject, when, "hamailctl doctor again in a few minutes")
             else:
-                remedy = f"on {by}: check address, user and plug in cluster.toml, and the file of the password"
+                remedy = f"on {by}: check address, user and plug in cluster.toml, and the password file"
                 yield fail(
                     subject, f"does not work from {by}: {said}", f"{remedy}; the check is repeated automatically"
                 )
@@ -149,25 +155,26 @@ def _of_device(f: Findings, device: FenceDeviceSpec, node: NodeName) -> Opinions
     elif f.is_vip(address):
         yield fail(subject, f"its address {address} is a floating address of a group", "give the device's own address")
     elif not address:
-        yield unknown(subject, "no address is configured, so what it shares with its target is not known")
+        yield unknown(subject, "no address is configured, so it is unknown what it shares with its target")
     for parameter in sorted(device.parameters):
         if why := less_than_off(name, parameter):
-            yield warn(subject, f"{parameter} is not passed on: {why}", "leave it out in cluster.toml")
+            yield warn(subject, f"{parameter} is not passed on: {why}", "remove it from cluster.toml")
     only_fences = all(g.requires is Requirement.FENCING for g in f.spec.groups.values() if node in g.nodes)
     vouch = f"if nobody ever suspends, hibernates or saves it: never_suspended = true under [fencing.{device.name}]"
     if maybe := unsettled(name, vouched=device.never_suspended, only_fences=only_fences):
         look = f"then make sure that it is off and runs on no other host, and: hamailctl fence confirm {node}"
         yield warn(
             subject,
-            f"what {name} calls off may be {maybe}: if {node} is already off when it stops answering, a takeover waits "
-            "until you confirm it",
+            f"a machine that {name} reports as off may be {maybe}: if {node} is already off when it stops answering, "
+            "a failover waits until you confirm it",
             vouch if finds_it_everywhere(name) else look,
         )
     elif not notices_refusal(name) and not device.never_suspended:
         yield warn(
             subject,
-            f"{name} cannot tell whether it has cut {node} or {node} was just being suspended: each fence switches it "
-            "off, on and off again, which takes some seconds more, and fails where it cannot be switched on",
+            f"{name} cannot distinguish whether it has cut {node} or {node} was just being suspended: each fence "
+            "switches it off, on and off again, which takes some seconds more, and fails where it cannot be switched "
+            "on",
             vouch,
         )
 
@@ -178,23 +185,26 @@ def _of_all(f: Findings, node: NodeName, devices: tuple[FenceDeviceSpec, ...]) -
     both = [d for d in devices if set(targets(f.spec)) <= set(d.targets) and len(d.targets) > 1]
     shared = _networks_shared(f, devices)
     if all(BOARDS.match(kind) or CHASSIS.match(kind) for kind in kinds):
-        text = f"only its own management board ({names}) can fence it: without power the board is silent as well"
-        yield warn(node, f"{text}, and {node} counts as perhaps alive", f"{SECOND_WAY} (a switched power strip)")
+        text = f"only its own management board ({names}) can fence it: without power the board does not answer either"
+        yield warn(node, f"{text}, and {node} cannot be confirmed as off", f"{SECOND_WAY} (a switched power strip)")
     elif all(HYPERVISORS.match(kind) for kind in kinds) and len({address_of(d) for d in devices}) == 1:
-        text = f"only the hypervisor {address_of(devices[0])} can fence it: if that dies with {node} in it, nobody can"
+        text = (
+            f"only the hypervisor {address_of(devices[0])} can fence it: if that dies with {node} in it, nothing can "
+            "fence it"
+        )
         yield warn(node, text, "place the nodes on two hypervisors, each fenced by its own; or add a second level")
     elif len(devices) == 1 and both:
-        text = f"{names} holds the plugs of all mail nodes, and is the only way to fence any of them"
+        text = f"{names} holds the plugs of all mail servers, and is the only way to fence any of them"
         yield warn(node, f"{text}: if it fails, no failover is possible", SECOND_WAY)
     elif shared:
         text = f"{names} is reached through the network of the heartbeats ({shared})"
         yield warn(
             node,
             f"{text}: when that is cut, so is fencing",
-            "give fence devices a network of their own, or a 2nd level",
+            "give fence devices a network of their own, or a second level",
         )
     else:
-        yield ok(node, f"{names}: no common cause with {node} is seen")
+        yield ok(node, f"{names}: no shared point of failure with {node} was found")
 
 
 def _networks_shared(f: Findings, devices: tuple[FenceDeviceSpec, ...]) -> str:

@@ -52,7 +52,7 @@ class Findings(Struct, frozen=True, kw_only=True):
         report = self.reports.get(node)
         if report is None:
             return self.silent.get(node, "it was not asked")
-        return report.machine_problem or "it was not looked at"
+        return report.machine_problem or "it was not checked"
 
     def machines(self) -> dict[NodeName, MachineFacts]:
         return {node: facts for node in self.mail_nodes() if (facts := self.machine(node)) is not None}

@@ -46,7 +46,10 @@ def sleep(f: Findings) -> Opinions:
         if machine.sleeps is None:
             yield unknown(node, "it is not known whether systemd would suspend or hibernate it")
         elif machine.sleeps:
-            text = f"systemctl {machine.sleeps[0]} would work: when it wakes up, it writes on beside the new owner"
+            text = (
+                f"systemctl {machine.sleeps[0]} would work: when it wakes up, it keeps writing alongside the new "
+                "active node"
+            )
             yield fail(node, text, f"on {node}: remove what allows it (systemd-analyze cat-config systemd/sleep.conf)")
         else:
             yield ok(node, "systemd neither suspends nor hibernates it")
@@ -78,7 +81,7 @@ def upgrades(f: Findings) -> Opinions:
         when = "right after an automatic upgrade" if at == "now" else f"at {at} after an automatic upgrade"
         remedy = (
             f'on {last}: Unattended-Upgrade::Automatic-Reboot-Time "{_other(at)}"; in /etc/apt/apt.conf.d/52hamail, '
-            "and another time than now on the others"
+            "and a different time on the others"
         )
         yield warn(who, f"restart {when}: for minutes no server could run mail", remedy)
     for timer, nodes in installs.items():

@@ -8,7 +8,7 @@ from hamail.model.node_report import LinkFacts
 RTT_WARN_US, RTT_FAIL_US = 50_000, 200_000
 CLOCK_WARN_US, CLOCK_FAIL_US = 100_000, 1_000_000
 NO_WAY = "open TCP port {port} of {to} ({address}) for {of}, in both directions; then: hamailctl status on both"
-LOST = "is {node} on, and does hamaild run there? Look at the machine and its cable; then: hamailctl status"
+LOST = "is {node} on, and does hamaild run there? Check the machine and its cable; then: hamailctl status"
 NTP = "let chrony or systemd-timesyncd run on both, with the same servers: timedatectl"
 
 
@@ -20,11 +20,11 @@ def reach(f: Findings) -> Opinions:
     for node in sorted(f.spec.nodes):
         report = f.reports.get(node)
         if node in lost:
-            yield fail(node, f"no other node hears it ({lost[node] / 1000:.1f} s)", LOST.format(node=node))
+            yield fail(node, f"no other node can reach it ({lost[node] / 1000:.1f} s)", LOST.format(node=node))
             continue
         if report is None:
             why = f.silent.get(node, "it was not asked")
-            yield unknown(node, f"what it hears is not known: {why}", "hamailctl status shows who hears it")
+            yield unknown(node, f"its links are unknown: {why}", "hamailctl status shows which nodes reach it")
             continue
         others = [name for name in sorted(f.spec.nodes) if name != node]
         deaf = [n for n in others if n not in report.links or report.links[n].silent_ms >= f.timings.detection_ms]
@@ -35,7 +35,7 @@ def reach(f: Findings) -> Opinions:
             spec = f.spec.nodes[node]
             since = f"for {seconds:.1f} s" if seconds else "at all"
             remedy = NO_WAY.format(port=spec.port, to=node, address=spec.address, of=name)
-            yield fail(f"{name} to {node}", f"{node} has not heard {name} {since}", remedy)
+            yield fail(f"{name} to {node}", f"{node} has had no heartbeat from {name} {since}", remedy)
         outdated = [n for n in others if n not in deaf and report.links[n].outdated is True]
         for name in outdated:
             spec = f.spec.nodes[name]
@@ -61,7 +61,7 @@ def _reach_before_start(f: Findings) -> Opinions:
         spec = f.spec.nodes[node]
         place = f"{spec.address}, TCP port {spec.port}"
         if answer == "":
-            yield ok(f"to {node}", f"{place} can be connected to")
+            yield ok(f"to {node}", f"{place} is reachable")
         elif answer == "refused":
             yield ok(f"to {node}", f"{place}: the machine answers; hamaild does not run there yet")
         else:
@@ -90,12 +90,12 @@ def round_trip(f: Findings) -> Opinions:
     for (one, other), link in pairs(f).items():
         subject = f"{one} - {other}"
         if link is None or link.rtt_us is None:
-            yield unknown(subject, "not measured: neither of them could ask the other")
+            yield unknown(subject, "not measured: neither of them could reach the other")
             continue
         limit_us = min(RTT_FAIL_US, f.timings.detection_ms * 1000 // 4)
-        text = f"{link.rtt_us / 1000:.2f} ms there and back"
+        text = f"{link.rtt_us / 1000:.2f} ms round trip"
         if link.rtt_us >= limit_us:
-            remedy = "give the nodes a quicker link, or raise `detection` (hamailctl timing shows what follows)"
+            remedy = "give the nodes a faster link, or raise `detection` (hamailctl timing shows the derived values)"
             yield fail(subject, f"{text}: with detection = {f.timings.detection_ms} ms nodes will seem lost", remedy)
         elif link.rtt_us >= RTT_WARN_US:
             yield warn(subject, f"{text} is slow for a pair", "look for a loaded or a distant link between them")
@@ -105,18 +105,20 @@ def round_trip(f: Findings) -> Opinions:
 
 def clocks(f: Findings) -> Opinions:
     if f.before_start:
-        yield unknown("all nodes", "clocks are compared once hamaild runs", "meanwhile: timedatectl on each node")
+        yield unknown("all nodes", "clocks are compared once hamaild runs", "until then: timedatectl on each node")
         return
     for (one, other), link in pairs(f).items():
         subject = f"{one} - {other}"
         if link is None or link.offset_us is None or link.rtt_us is None:
-            yield unknown(subject, "not measured: neither of them could ask the other")
+            yield unknown(subject, "not measured: neither of them could reach the other")
             continue
         surely_us = max(0, abs(link.offset_us) - link.rtt_us // 2)  # what the way there and back cannot explain
         ahead, behind = (other, one) if link.offset_us > 0 else (one, other)
         if surely_us < CLOCK_WARN_US:
-            yield ok(subject, f"the clocks agree to {max(1, (abs(link.offset_us) + link.rtt_us // 2) // 1000)} ms")
+            yield ok(
+                subject, f"the clocks agree to within {max(1, (abs(link.offset_us) + link.rtt_us // 2) // 1000)} ms"
+            )
             continue
         text = f"the clock of {ahead} is {abs(link.offset_us) / 1e6:.2f} s ahead of that of {behind}"
         say = fail if surely_us >= CLOCK_FAIL_US else warn
-        yield say(subject, f"{text}; after a move Dovecot sees time jump, and logs do not line up", NTP)
+        yield say(subject, f"{text}; after a move Dovecot sees time jump, and log times do not match", NTP)

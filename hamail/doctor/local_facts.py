@@ -30,7 +30,7 @@ def look(spec: ClusterSpec) -> NodeReport:
         )
         facts = msgspec.msgpack.decode(done.stdout[:FACTS_BYTES_MAX], type=MachineFacts)
     except (OSError, subprocess.SubprocessError, msgspec.MsgspecError) as error:
-        problem = f"this machine cannot be looked at: {error}"
+        problem = f"this machine cannot be inspected: {error}"
     return NodeReport(at_ms=time.time_ns() // 1_000_000, machine=facts, machine_problem=problem)
 
 

@@ -70,14 +70,14 @@ def address(f: Findings) -> Opinions:
     elif not found:
         yield fail(name, "has no address", f"publish A (and AAAA) records of {name}: {', '.join(sorted(vips))}")
     elif not vips:
-        yield unknown(name, f"leads to {', '.join(sorted(found))}; no group has a floating address")
+        yield unknown(name, f"resolves to {', '.join(sorted(found))}; no group has a floating address")
     elif behind_nat(strays, vips):
-        yield unknown(name, f"leads to {', '.join(sorted(strays))}; {NAT}")
+        yield unknown(name, f"resolves to {', '.join(sorted(strays))}; {NAT}")
     elif strays:
-        text = f"leads to {', '.join(sorted(strays))}, which does not move with the group"
-        yield fail(name, text, f"let {name} lead to the floating addresses only: {', '.join(sorted(vips))}")
+        text = f"resolves to {', '.join(sorted(strays))}, which does not move with the group"
+        yield fail(name, text, f"point {name} to the floating addresses only: {', '.join(sorted(vips))}")
     else:
-        yield ok(name, f"leads to {', '.join(sorted(found))}")
+        yield ok(name, f"resolves to {', '.join(sorted(found))}")
 
 
 def mx(f: Findings) -> Opinions:
@@ -91,7 +91,7 @@ def mx(f: Findings) -> Opinions:
         hosts = mx_hosts(answer)
         wish = f"publish: {domain} MX 10 {dns.hostname or 'the mail service'}"
         if "" in hosts:
-            yield fail(domain, "has a null MX, which says that it takes no mail", f"remove it, and {wish}")
+            yield fail(domain, "has a null MX, which means that it accepts no mail", f"remove it, and {wish}")
         elif hosts:
             yield from _mx_targets(f, dns, domain, hosts)
         else:
@@ -133,8 +133,8 @@ def _mx_targets(f: Findings, dns: DnsFacts, domain: str, hosts: list[str]) -> Op
         elif found & vips:
             here.append(host)
             if found - vips:
-                text = f"its MX {host} also leads to {', '.join(sorted(found - vips))}, which does not move"
-                yield warn(domain, text, f"let {host} lead to floating addresses only")
+                text = f"its MX {host} also resolves to {', '.join(sorted(found - vips))}, which does not move"
+                yield warn(domain, text, f"point {host} to floating addresses only")
     if here:
         if direct := [host for host in here if not _alias(dns, host)]:
             yield ok(domain, f"its mail goes to {', '.join(direct)}")
@@ -143,7 +143,7 @@ def _mx_targets(f: Findings, dns: DnsFacts, domain: str, hosts: list[str]) -> Op
     elif any(addresses(dns, host)[1] for host in hosts):
         yield unknown(domain, "not all addresses of its MX are known")
     elif vips:
-        text = f"none of its MX ({', '.join(hosts)}) leads to a floating address"
+        text = f"none of its MX ({', '.join(hosts)}) resolves to a floating address"
         yield warn(domain, text, f"publish: {domain} MX 10 {dns.hostname or 'the mail service'}")
 
 
@@ -157,7 +157,9 @@ def pointer(f: Findings) -> Opinions:
             yield unknown(vip, f"its PTR is not known: {answer.why}")
         elif ipaddress.ip_address(vip).is_private and not names:
             yield unknown(
-                vip, "is a private address without PTR; behind NAT the public address counts, unseen from here"
+                vip,
+                "is a private address without PTR; behind NAT the public address counts, which cannot be checked "
+                "from here",
             )
         elif not names:
             yield fail(
@@ -167,13 +169,13 @@ def pointer(f: Findings) -> Opinions:
             if why := max(dns.get(name, "AAAA" if ":" in vip else "A").why for name in names):
                 yield unknown(vip, f"the addresses of its PTR {', '.join(names)} are not known: {why}")
                 continue
-            text = f"its PTR {', '.join(names)} does not lead back to it"
+            text = f"its PTR {', '.join(names)} does not resolve back to it"
             yield fail(vip, text, f"publish {names[0]} with address {vip}")
         elif dns.hostname and dns.hostname.lower() not in names:
-            text = f"its PTR is {', '.join(names)}, but Postfix says {dns.hostname}"
+            text = f"its PTR is {', '.join(names)}, but Postfix calls itself {dns.hostname}"
             yield warn(vip, text, f"make them the same: the PTR, or myhostname = {names[0]} on both nodes")
         else:
-            yield ok(vip, f"its PTR {', '.join(names)} leads back to it")
+            yield ok(vip, f"its PTR {', '.join(names)} resolves back to it")
 
 
 def own_hosts(f: Findings, dns: DnsFacts) -> list[str]:
@@ -193,7 +195,7 @@ def ttl(f: Findings) -> Opinions:
             continue
         longest = max(a.ttl_s for a in found)
         if longest > TTL_WARN_S:
-            text = f"its addresses may be remembered for {longest} s: a move to another site would be seen that late"
+            text = f"its addresses may be cached for {longest} s: a move to another site would be seen that late"
             yield warn(name, text, f"lower the TTL of {name} to 300 s; within the pair it does not matter")
         else:
             yield ok(name, f"TTL {longest} s")

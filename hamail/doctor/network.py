@@ -49,7 +49,7 @@ def passed_on(f: Findings) -> Opinions:
             )
             yield warn(node, text, f"{VIP} needs {instead}")
         else:
-            yield ok(node, "is not at a hoster that is known to ignore announced addresses")
+            yield ok(node, "is not at a hosting provider that is known to ignore announced addresses")
 
     addresses = [resource for _, resource in f.resources(VIP, "heartbeat:IPaddr2")]
     announced = any(not resource.parameters.get("provider") for resource in addresses)

@@ -41,14 +41,16 @@ def _spf_of(dns: DnsFacts, domain: str, vip: str) -> Opinion:
     if result.verdict == "none":
         return warn(domain, "has no SPF", wish)
     if result.verdict != "pass":
-        text = f"its SPF says {result.verdict} of {vip}: mail sent from the floating address is refused or suspected"
+        text = (
+            f"its SPF result is {result.verdict} for {vip}: mail sent from the floating address is refused or suspected"
+        )
         private = ipaddress.ip_address(vip).is_private
         if private:
             return unknown(domain, f"{text}; it is a private address, so a public one may stand for it")
         return fail(domain, text, f"add ip{6 if ':' in vip else 4}:{vip} to its SPF")
     if result.ends not in ("-all", "~all", "redirect"):
-        text = f"its SPF allows {vip}, but ends with {result.ends or 'nothing'}: it refuses nobody"
-        return warn(domain, text, "let it end with -all, or ~all")
+        text = f"its SPF allows {vip}, but ends with {result.ends or 'nothing'}: no sender is refused"
+        return warn(domain, text, "end it with -all, or ~all")
     return ok(domain, f"its SPF allows {vip} ({result.lookups} look-ups)")
 
 
@@ -138,7 +140,7 @@ def _dmarc_policy(domain: str, place: str, tags: dict[str, str]) -> Opinion:
     reports = "mailto:" in tags.get("rua", "")  # with it, receivers take a missing or invalid policy for p=none
     for key in ("p", "sp", "np"):
         if tags.get(key, "none") not in DMARC_POLICIES:
-            say, effect = (warn, "take it for p=none") if reports else (fail, "ignore it")
+            say, effect = (warn, "treat it as p=none") if reports else (fail, "ignore it")
             text = f"its DMARC has no valid {key}= ({tags[key]!r}): receivers {effect}"
             return say(domain, text, f"{key}=none, quarantine or reject")
     if "p" not in tags and not reports:
@@ -163,12 +165,12 @@ def mta_sts(f: Findings) -> Opinions:
             text = "senders ignore its MTA-STS: they need exactly one record, with an id of 1 to 32 letters and digits"
             yield warn(domain, text, f'publish only: _mta-sts.{domain} TXT "v=STSv1; id=1"')
         elif domain in dns.policy_problems:
-            text = f"announces MTA-STS, but its policy cannot be had: {dns.policy_problems[domain]}"
+            text = f"announces MTA-STS, but its policy cannot be fetched: {dns.policy_problems[domain]}"
             yield fail(
                 domain, text, f"serve it at https://mta-sts.{domain}/.well-known/mta-sts.txt, not on this pair only"
             )
         elif domain not in dns.policies:
-            yield unknown(domain, "its MTA-STS policy was not asked for")
+            yield unknown(domain, "its MTA-STS policy was not fetched")
         else:
             yield _policy(dns, domain, dns.policies[domain])
 
@@ -206,7 +208,11 @@ def tlsa(f: Findings) -> Opinions:
     for node, machine in f.machines().items():
         if "SMTP" in machine.certificates and machine.certificates["SMTP"].der:
             shown[f"the certificate of {node}"] = machine.certificates["SMTP"].der
-    shown |= {f"what {place} shows": s.der for place, s in f.served.items() if place.startswith("SMTP") and s.der}
+    shown |= {
+        f"the certificate served by {place}": s.der
+        for place, s in f.served.items()
+        if place.startswith("SMTP") and s.der
+    }
     for host in own_hosts(f, dns):
         name = f"_25._tcp.{host}"
         answer = dns.get(name, "TLSA")
@@ -233,9 +239,9 @@ def _tlsa_of(name: str, records: tuple[str, ...], authentic: bool, shown: dict[s
         if any(results):
             yield ok(name, f"fits {what}")
         elif any(usage == DANE_TA for usage, *_ in wanted):
-            yield unknown(name, f"names an authority; whether it signed {what} is not looked at")
+            yield unknown(name, f"names a CA; whether it signed {what} is not checked")
         else:
-            text = f"does not fit {what}: senders that use DANE will deliver nothing"
+            text = f"does not match {what}: senders that use DANE will deliver nothing"
             yield fail(
                 name, text, "publish TLSA 3 1 1 of that key first, wait for the TTL, then change the certificate"
             )

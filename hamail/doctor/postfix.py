@@ -68,7 +68,7 @@ def interfaces(f: Findings) -> Opinions:
             text = f"inet_interfaces names the floating address {', '.join(named)}: without it every command of Postfix"
             yield fail(subject, f"{text} fails, also `postfix stop`", remedy)
         elif any(map(is_particular, words(value))):
-            yield fail(subject, f"inet_interfaces = {value} does not take in the floating address", remedy)
+            yield fail(subject, f"inet_interfaces = {value} does not include the floating address", remedy)
         elif not any(other.reachable for where, _, other in instances if where == node):
             text = f"it only listens on loopback (inet_interfaces = {value}): nobody outside can deliver mail"
             yield fail(subject, text, remedy if value != "all" else f"on {node}: add an smtp listener to master.cf")
@@ -112,7 +112,7 @@ def _source_faults(sender: Sender, f: Findings) -> Iterator[tuple[str, str]]:
             continue
         elif not address:
             text = f"outgoing mail over IPv{family} leaves from the node's own address"
-            yield f"{text}: after a move SPF and PTR may not fit", "" if sender.local else wish
+            yield f"{text}: after a move SPF and PTR may not match", "" if sender.local else wish
         elif not f.is_vip(address):
             yield f"outgoing mail leaves from {address}, which does not move with the group", wish
         elif not sender.enforced:
@@ -181,7 +181,7 @@ def identity(f: Findings) -> Opinions:
 def bounces(f: Findings) -> Opinions:
     for node, values in _readable(f).items():
         if values.get("soft_bounce") == "yes":
-            text = "soft_bounce = yes: mail that should be refused is asked for again and again"
+            text = "soft_bounce = yes: mail that should be refused is retried again and again"
             yield warn(node, text, _set(node, "soft_bounce = no"))
         else:
             yield ok(node, "soft_bounce = no")

@@ -38,7 +38,7 @@ class Resolver:
         try:
             self._resolver = dns.resolver.Resolver(configure=not nameserver)
         except dns.resolver.NoResolverConfiguration as error:
-            raise NoNameServer("this machine names no name server in /etc/resolv.conf") from error
+            raise NoNameServer("this machine has no name server in /etc/resolv.conf") from error
         if nameserver:
             self._resolver.nameservers = [str(ipaddress.ip_address(nameserver))]
             self._resolver.port = port
@@ -58,7 +58,7 @@ class Resolver:
         key = f"{name.rstrip('.').lower()} {kind}"
         if key not in self.answers:
             if self.down or len(self.answers) >= QUESTIONS_MAX:
-                return Answer(why=self.down or f"more than {QUESTIONS_MAX} questions")
+                return Answer(why=self.down or f"more than {QUESTIONS_MAX} queries")
             self.answers[key] = self._ask(name, kind)
         return self.answers[key]
 

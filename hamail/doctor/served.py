@@ -82,21 +82,21 @@ def shown(f: Findings) -> Opinions:
         try:
             certificate = x509.load_der_x509_certificate(served.der)
         except ValueError as error:
-            yield fail(place, f"shows a certificate that cannot be read: {error}", "put a valid one there")
+            yield fail(place, f"serves a certificate that cannot be read: {error}", "put a valid one there")
             continue
         names = dns_names(certificate)
         until = certificate.not_valid_after_utc
         hostname = f.dns.hostname if f.dns else ""
         use = "SMTP" if place.startswith("SMTP") else "IMAP"
         if until <= datetime.fromtimestamp(f.at_ms / 1000, UTC):
-            yield fail(place, f"its certificate has ended on {until:%Y-%m-%d}", "renew it, on both nodes, and reload")
+            yield fail(place, f"its certificate expired on {until:%Y-%m-%d}", "renew it, on both nodes, and reload")
         elif hostname and not any(_covers(name, hostname) for name in names):
             text = f"its certificate is for {', '.join(names) or 'no name'}, not for {hostname}"
             yield warn(place, text, f"get one that names {hostname}")
         elif use in configured and configured[use] != served.der:
-            yield warn(place, "shows another certificate than is configured", "reload the service; see what renewed it")
+            yield warn(place, "does not serve the configured certificate", "reload the service; see what renewed it")
         else:
-            yield ok(place, f"shows the certificate for {', '.join(names[:3]) or 'no name'}")
+            yield ok(place, f"serves the certificate for {', '.join(names[:3]) or 'no name'}")
 
 
 def dns_names(certificate: x509.Certificate) -> list[str]:

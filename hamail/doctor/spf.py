@@ -104,7 +104,7 @@ def _term(word: str) -> _Term:
     elif name == "all":
         valid = not target + four + six
     else:
-        raise Permanent(f"'{word}' is no mechanism of SPF")
+        raise Permanent(f"'{word}' is not an SPF mechanism")
     if not valid:
         raise Permanent(f"'{word}' is not a valid form of {name}")
     return _Term(qualifier or "+", name, target, prefix)
@@ -125,7 +125,7 @@ class _Receiver:
             raise Permanent(f"{domain} includes itself")
         found = records(domain, self.lookup)
         if len(found) > 1:
-            raise Permanent(f"{domain} has {len(found)} SPF records; receivers take none of them")
+            raise Permanent(f"{domain} has {len(found)} SPF records; receivers use none of them")
         if not found and above:
             raise Permanent(f"{above[-1]} refers to {domain}, which has no SPF record")
         if not found:

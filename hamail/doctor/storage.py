@@ -45,7 +45,7 @@ def device(f: Findings) -> Opinions:
         for node in nodes:
             facts = _seen(f, name, (node,)).get(node)
             if facts is None:
-                why = f.why_unknown(node) if f.machine(node) is None else "it was not looked at"
+                why = f.why_unknown(node) if f.machine(node) is None else "it was not checked"
                 yield unknown(f"{name} on {node}", why)
             elif not facts.present:
                 yield fail(
@@ -63,8 +63,8 @@ def same(f: Findings) -> Opinions:
         known = {node: facts.uuid for node, facts in seen.items() if facts.uuid}
         sizes = {node: facts.size_bytes for node, facts in seen.items() if facts.size_bytes}
         if len(seen) < 2 or len(known) < len(seen):
-            why = next((s.problem for s in seen.values() if s.problem), "not both nodes could read its UUID")
-            yield unknown(name, f"whether both see the same disk is not known: {why}")
+            why = next((s.problem for s in seen.values() if s.problem), "its UUID could not be read on both nodes")
+            yield unknown(name, f"it is unknown whether both see the same disk: {why}")
         elif len(set(known.values())) > 1:
             yield fail(
                 name,
@@ -72,8 +72,10 @@ def same(f: Findings) -> Opinions:
                 "name the disk by its UUID, or correct the path to it on the node that sees the wrong one",
             )
         elif len(set(sizes.values())) > 1:
-            sentence = f"{path} has another size on each node ({told(sizes)} bytes)"
-            yield warn(name, sentence, "let the node with the old size look again: blockdev --rereadpt, iscsiadm -R")
+            sentence = f"{path} has a different size on each node ({told(sizes)} bytes)"
+            yield warn(
+                name, sentence, "rescan the disk on the node with the old size: blockdev --rereadpt, iscsiadm -R"
+            )
         else:
             yield ok(name, f"the same file system on {' and '.join(sorted(known))} (UUID {next(iter(known.values()))})")
 
@@ -83,7 +85,7 @@ def mount_point(f: Findings) -> Opinions:
         for node in nodes:
             facts = _seen(f, name, (node,)).get(node)
             if facts is None:
-                why = f.why_unknown(node) if f.machine(node) is None else "it was not looked at"
+                why = f.why_unknown(node) if f.machine(node) is None else "it was not checked"
                 yield unknown(f"{name} on {node}", why)
             else:
                 yield _protected(f"{name} on {node}", node, facts)
@@ -100,10 +102,10 @@ def _protected(subject: str, node: str, facts: StorageFacts) -> Opinion:
         case "unwritable":
             return ok(subject, f"{where} cannot be written to by services while it is not mounted")
         case "missing":
-            return ok(subject, f"{where} does not exist yet; hamail makes and locks it before the first mount")
+            return ok(subject, f"{where} does not exist yet; hamail creates and locks it before the first mount")
         case "filled":
             text = f"there are files under the mount point {where}: something has written there without the storage"
-            return fail(subject, text, f"look at them, move them away, then: {lock}")
+            return fail(subject, text, f"check them, move them away, then: {lock}")
         case _:
             text = f"{where} can be written to while nothing is mounted: Postfix would build a queue on the root disk"
             return fail(subject, text, lock)
@@ -117,6 +119,6 @@ def fstab(f: Findings) -> Opinions:
             text = f"/etc/fstab has '{line}': the boot, or `mount -a`, would mount it on both nodes"
             yield fail(node, text, f"remove that line on {node}; only hamail mounts it")
         if not facts.fstab:
-            yield ok(node, "/etc/fstab names nothing of a group")
+            yield ok(node, "/etc/fstab has no entry for the storage of a group")
 
     yield from f.each_machine(one)

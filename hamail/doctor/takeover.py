@@ -12,7 +12,7 @@ def tested(f: Findings) -> Opinions:
             continue
         faults = {group: why for group, why in sorted(report.spare.items()) if why}
         for group, folders in sorted(report.unlinked.items()):
-            yield fail(node, f"could start {group}, but some mail would be out of sight", folders)
+            yield fail(node, f"could start {group}, but some mail would be hidden", folders)
         for group, why in faults.items():
             yield fail(node, f"could not start {group}: {why}", f"correct that on {node}; until then it is not a spare")
         if not faults and not report.unlinked:

@@ -23,26 +23,26 @@ def armed(f: Findings) -> Opinions:
             continue
         report = f.reports.get(node)
         if f.before_start:
-            yield unknown(node, f"{device} is armed once hamail-executor runs", "meanwhile: wdctl")
+            yield unknown(node, f"{device} will be armed once hamail-executor runs", "meanwhile: wdctl")
         elif report is None:
             yield unknown(node, f.why_unknown(node))
         elif report.watchdog is None:
             yield unknown(node, "its hamaild has no connection to its executor", "systemctl status hamail-executor")
         elif not report.watchdog.armed:
-            why = report.watchdog.detail or "nobody feeds it"
+            why = report.watchdog.detail or "nothing feeds it"
             remedy = f"on {node}: wdctl {device}; another program may hold it (systemd's RuntimeWatchdogSec, watchdog)"
             yield fail(node, f"{device} is not armed: {why}", f"{remedy}; then restart hamail-executor")
         elif report.watchdog.timeout_s and report.watchdog.timeout_s != f.spec.watchdog_timeout_s:
             said, wanted = report.watchdog.timeout_s, f.spec.watchdog_timeout_s
             yield fail(
                 node,
-                f"{device} resets after {said} s, but the other nodes count with {wanted} s",
-                f"set watchdog_timeout = {said}s in cluster.toml and node.toml: the driver does not take {wanted} s",
+                f"{device} resets after {said} s, but the other nodes expect {wanted} s",
+                f"set watchdog_timeout = {said}s in cluster.toml and node.toml: the driver does not support {wanted} s",
             )
         elif SOFTWARE in report.watchdog.identity.lower():
             yield from _softdog(node, device, report.machine)
         elif report.watchdog.identity == BOARD and _relied_on(f, node):
-            text = f"{device} is that of the management board, which may answer seconds late, and then resets late"
+            text = f"{device} belongs to the management board, which may answer seconds late, and then resets late"
             yield warn(node, text, 'use the chipset\'s watchdog (iTCO_wdt, sp5100_tco), or requires = "fencing"')
         else:
             what = report.watchdog.identity or "a watchdog"
@@ -75,10 +75,14 @@ def guests(f: Findings) -> Opinions:
         if not facts.virtual:
             yield unknown(node, "it is unknown whether this is a virtual machine")
         elif facts.virtual != "none" and not believed:
-            text = f"is a virtual machine ({facts.virtual}), and cluster.toml does not say so"
-            yield warn(node, text, f"set virtual = true in [nodes.{node}]: a lease alone is then not believed")
+            text = f"is a virtual machine ({facts.virtual}), but is not marked as one in cluster.toml"
+            yield warn(node, text, f"set virtual = true in [nodes.{node}]: hamail then does not rely on a lease alone")
         elif facts.virtual == "none" and believed:
-            yield warn(node, "is called virtual in cluster.toml and is none", f"remove `virtual` from [nodes.{node}]")
+            yield warn(
+                node,
+                "is marked as virtual in cluster.toml, but is not a virtual machine",
+                f"remove `virtual` from [nodes.{node}]",
+            )
         else:
             yield ok(node, "real hardware" if facts.virtual == "none" else f"a virtual machine ({facts.virtual})")
 

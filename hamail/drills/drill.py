@@ -93,7 +93,7 @@ class Drill:
     def _go_on(self) -> None:
         """Raises Stopped when the operator has had enough, here or by `drill --abort` elsewhere."""
         if self._stop():
-            self.aborted = "the operator stopped it"
+            self.aborted = "the administrator stopped it"
         elif self._ended_elsewhere():
             self.aborted = ENDED_ELSEWHERE
         if self.aborted:
@@ -171,7 +171,9 @@ class Drill:
             if self.fault_ms is not None:
                 self._watch()
         except Stopped:
-            self._say(f"Stopping, since {self.aborted}: undoing what can be undone. Ctrl-C again leaves at once.")
+            self._say(
+                f"Stopping, since {self.aborted}: undoing as much as possible. Press Ctrl-C again to exit at once."
+            )
         except ControlError as error:
             self.notes.append(f"hamaild: {error.error}" + "".join(f"; {r}" for r in error.reasons))
             if self.fault_ms is None:
@@ -185,13 +187,13 @@ class Drill:
             done = self.client.order(
                 MoveRequest(group=self.plan.group, to=self.plan.target or None, reason="drill switchover")
             )
-            self.fault_ms, self.fault = at_ms, f"move {done.move} was ordered"
+            self.fault_ms, self.fault = at_ms, f"move {done.move} was requested"
             return
         self.fault_ms = at_ms  # also if the answer never comes: then something may have happened
         try:
             order = self._order(FAULTS[self.plan.name])
         except OutcomeUnknown as error:
-            self.notes.append(f"whether the fault was made is not known: {error.error}")
+            self.notes.append(f"it is unknown whether the fault was injected: {error.error}")
             return
         except ControlError:
             self.fault_ms = None
@@ -207,7 +209,7 @@ class Drill:
         limit_s = max(BACK_MIN_S, 3 * self.plan.expected.limit_ms / 1000)
         assert self.fault_ms is not None
         if not self._until(lambda: self._reacted() and self._steady(), limit_s):
-            self.notes.append(f"service was not steady again within {limit_s:.0f} s")
+            self.notes.append(f"service was not stable again within {limit_s:.0f} s")
             return
         self._say("Service is back for clients.")
 
@@ -244,7 +246,7 @@ class Drill:
             if self.plan.name != SWITCHOVER and running is not None:
                 self.client.order(EndDrillRequest(reason="the drill is over"))
         except ControlError as error:
-            self.notes.append(f"the drill's order was not ended: {error.error}")
+            self.notes.append(f"the drill was not ended in the cluster: {error.error}")
         if self.fault_ms is None:
             return
         try:
@@ -254,7 +256,7 @@ class Drill:
                 self.redundant_ms = self.probe.now_ms() - self.fault_ms
                 self._say("The cluster is redundant again.")
             else:
-                self.notes.append("not every node is able again; hamailctl status tells why")
+                self.notes.append("not every node is ready again; hamailctl status shows why")
         except ControlError as error:
             self.notes.append(f"hamaild: {error.error}")
 
@@ -282,7 +284,7 @@ class Drill:
 
     def _switch_on(self) -> None:
         if not self.plan.power_by:
-            self.notes.append(f"{self.plan.source} is off and nobody can switch it on: do it by hand")
+            self.notes.append(f"{self.plan.source} is off and no node can switch it on: do it by hand")
             return
         self._say(f"Switching {self.plan.source} on again.")
         why = ""
@@ -368,7 +370,7 @@ def failed(lines: Sequence[records.AnyLine], fault_ms: float | None) -> dict[str
 def mails(lines: Sequence[records.AnyLine]) -> Mails:
     end = ends(lines)
     if end is None:
-        return Mails(problem="the prober did not end in order")
+        return Mails(problem="the prober did not end cleanly")
     return Mails(
         sent=end.sent,
         acknowledged=end.acknowledged,

@@ -86,7 +86,7 @@ def _markdown(report: DrillReport) -> Iterator[str]:
     yield from (f"- {name}: {markdown_text(value)}" for name, value in _facts(report))
     if report.aborted:
         yield f"- aborted: {markdown_text(report.aborted)}"
-    yield from _section("What was to happen", (f"- {markdown_text(step)}" for step in report.expected.steps))
+    yield from _section("What was planned", (f"- {markdown_text(step)}" for step in report.expected.steps))
     yield from _section(
         "Go or no-go", (f"- {word}: {name}{': ' if d else ''}{markdown_text(d)}" for word, name, d in _checked(report))
     )
@@ -98,14 +98,14 @@ def _markdown(report: DrillReport) -> Iterator[str]:
         for p in report.phases
     ]
     yield from _section("What the cluster did", rows)
-    rows = ["| service | out from | out for | failed attempts |", "|---|---|---|---|"]
+    rows = ["| service | down from | down for | failed attempts |", "|---|---|---|---|"]
     rows += [
         f"| {g.service} | {g.from_ms - zero:+.0f} ms | {_ms(g.ms)} | {report.failed_checks.get(g.service, 0)} |"
         for g in report.gaps
     ]
     yield from _section("What clients saw", [*rows, "", f"Mail: {_mails(report)}."])
     yield from _section(
-        "Told by the cluster", (f"- {t.at_ms - zero:+.0f} ms: {markdown_text(t.sentence)}" for t in report.told)
+        "Reported by the cluster", (f"- {t.at_ms - zero:+.0f} ms: {markdown_text(t.sentence)}" for t in report.told)
     )
 
 
@@ -145,7 +145,7 @@ def html(report: DrillReport, picture: str) -> str:
         "<h2>What the cluster did</h2>",
         _table(("phase", "from", "to", "took"), phases) if phases else "<p>Nothing was moved.</p>",
         _table(("", ""), told),
-        "<h2>What was to happen</h2>",
+        "<h2>What was planned</h2>",
         _items(report.expected.steps),
         "<h2>Go or no-go</h2>",
         _table(("", "", ""), list(_checked(report))),

@@ -101,7 +101,7 @@ def _expected(
     }[name]
     total = sum(parts.values())
     basis = " + ".join(f"{word} {ms} ms" for word, ms in parts.items())
-    seen = f"as in the last {e.seen} moves" if e.seen else "assumed, since no move has shown it yet"
+    seen = f"as in the last {e.seen} moves" if e.seen else "assumed, since no move has measured it yet"
     return Expectation(
         rto_ms=total,
         limit_ms=limit_ms(total, objective),
@@ -117,7 +117,7 @@ def _proof(spec: GroupSpec, t: Timings, fence_ms: int) -> dict[str, int]:
     if spec.requires is Requirement.FENCING:
         return {"fencing": fence_ms}
     wait = t.wait_ms if spec.requires is Requirement.LEASE else t.watchdog_wait_ms
-    return {"promises that run out": max(0, wait - t.detection_ms)}
+    return {"waiting for the lease": max(0, wait - t.detection_ms)}
 
 
 def _noticing_ms(spec: GroupSpec) -> int:
@@ -130,24 +130,24 @@ def _steps(spec: GroupSpec, name: str, source: str, target: str) -> Iterator[str
     if name == SWITCHOVER:
         yield f"{group} is stopped on {source} and started on {target}; it stays there"
     elif name == SERVICE_KILL:
-        yield f"a service of {group} is killed on {source} (SIGKILL), as a crash would"
+        yield f"a service of {group} is killed on {source} (SIGKILL), as in a crash"
         yield f"it should be restarted on {source}; if it cannot be, {group} moves"
     elif name == NODE_LOSS:
-        yield f"the power of {source} is cut through its fence device, without a word to the cluster"
+        yield f"the power of {source} is cut through its fence device, without warning the cluster"
         yield f"the others must notice, fence {source}, and start {group} on {target}"
         yield f"then {source} is switched on again and joins as a spare"
     elif name == NETWORK_LOSS:
-        yield f"{source} loses its network; its own kernel gives it back after the time of the drill"
+        yield f"{source} loses its network; its own kernel restores it when the drill's time is up"
         if spec.requires is Requirement.FENCING:
             yield f"the others must notice and CUT THE POWER of {source}, then start {group} on {target}"
             yield f"then {source} is switched on again and joins as a spare"
         else:
-            yield f"the others must wait until {source} has surely stopped, then start {group} on {target}"
+            yield f"the others must wait until {source} has certainly stopped, then start {group} on {target}"
     else:
-        yield f"the file system of {group} on {source} is shut down as if its device were gone"
-        yield "what was not synced is lost, as in a power cut; a mount brings it back"
-        yield f"hamail must notice, and mount it anew on {source} or start {group} on {target}"
-    yield "clients are cut off meanwhile; mail that was acknowledged must all be there afterwards"
+        yield f"the file system of {group} on {source} is shut down as if its device had disappeared"
+        yield "unsynced data is lost, as in a power cut; a mount brings it back"
+        yield f"hamail must notice, and mount it again on {source} or start {group} on {target}"
+    yield "clients are cut off during that time; no acknowledged mail may be missing afterwards"
 
 
 def checks(state: ClusterState, status: Status, plan: Plan, here_only: bool) -> Iterator[Check]:
@@ -188,10 +188,10 @@ def checks(state: ClusterState, status: Status, plan: Plan, here_only: bool) -> 
         needs = plan.name == NODE_LOSS or state.spec.groups[plan.group].requires is Requirement.FENCING
         yield Check(name=f"a fence device of {plan.source} answers", ok=working or not needs, detail=words)
     lost = [n.name for n in status.nodes if not n.alive]
-    yield Check(name="every node is heard", ok=not lost, detail=f"{', '.join(lost)} not heard")
+    yield Check(name="every node is heard", ok=not lost, detail=f"{', '.join(lost)} unreachable")
     if plan.name != SERVICE_KILL and here_only:
         inside = status.node in state.spec.groups[plan.group].nodes
-        detail = f"{status.node} may own {plan.group}: give the order on the witness, or name another --prober"
+        detail = f"{status.node} may run {plan.group}: run the drill on the witness, or name another --prober"
         yield Check(name="the probe looks from outside", ok=not inside, detail=detail if inside else "")
     busy = state.drill is not None and not state.drill.rehearse
     yield Check(name="no other drill", ok=not busy, detail="hamailctl drill --abort ends it")

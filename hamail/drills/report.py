@@ -111,7 +111,7 @@ class DrillReport(Struct, frozen=True, kw_only=True):
         """Why it has not passed."""
         found = []
         if self.fault_ms is None:
-            found.append("nothing was done: " + (self.fault or "the fault could not be made"))
+            found.append("nothing was done: " + (self.fault or "the fault could not be injected"))
             return tuple(found)
         rto, limit = self.rto_ms, self.expected.limit_ms
         if rto is None:
@@ -124,7 +124,7 @@ class DrillReport(Struct, frozen=True, kw_only=True):
         if self.mails.corrupt:
             found.append(f"{self.mails.corrupt} mails are damaged")
         if self._blind:
-            found.append(f"whether mail was lost could not be found out: {self.mails.problem}")
+            found.append(f"could not check whether mail was lost: {self.mails.problem}")
         if self.redundant_ms is None:
             found.append("the cluster is not redundant again")
         return tuple(found)
@@ -142,9 +142,9 @@ class DrillReport(Struct, frozen=True, kw_only=True):
         if rto is not None and rto <= self.expected.limit_ms and rto > 1.5 * expected:
             found.append(f"the outage took {rto} ms, about {expected} ms were expected")
         if self.mails.sent and not self.mails.read and not self._blind:
-            found.append("whether mail was lost is not known: the mailbox was not read (--user, --password-file)")
+            found.append("it is unknown whether mail was lost: the mailbox was not read (--user, --password-file)")
         if not self.mails.sent:
-            found.append("no mail was sent, so nothing is known of loss (--to, --user, --password-file)")
+            found.append("no mail was sent, so mail loss was not measured (--to, --user, --password-file)")
         if self.mails.duplicated:
             found.append(f"{self.mails.duplicated} mails were delivered twice, as SMTP allows after a lost answer")
         return tuple([*found, *self.notes])

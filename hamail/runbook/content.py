@@ -56,7 +56,7 @@ def make(state: ClusterState, t: Timings, made_at: str) -> Runbook:
     facts = (
         ("made", made_at),
         ("configuration", f"revision {state.config.revision}, SHA-256 {checksum(state)}"),
-        ("still valid if", "`hamailctl config show | sha256sum` says the same"),
+        ("still valid if", "`hamailctl config show | sha256sum` prints the same checksum"),
         ("a node counts as lost after", f"{t.detection_ms} ms"),
     )
     sections = [
@@ -116,12 +116,16 @@ def _parameters(resource: ResourceSpec) -> str:
 
 def _look() -> Section:
     return Section(
-        "First of all: look",
+        "First, check the state",
         steps=(
-            Step("Who is active, who could take over, what is wrong", "hamailctl status", "mail is active on …"),
-            Step("Why it is so", "hamailctl why GROUP", "sentences, newest first"),
+            Step(
+                "Which node is active, which could take over, and what is wrong",
+                "hamailctl status",
+                "mail is active on …",
+            ),
+            Step("Why a group is where it is", "hamailctl why GROUP", "sentences, newest first"),
             Step("What has happened", "hamailctl events | tail -30", "one line each"),
-            Step("What bites later", "hamailctl doctor", "every line with a verdict and a remedy"),
+            Step("What could go wrong later", "hamailctl doctor", "every line with a verdict and a remedy"),
         ),
     )
 
@@ -135,14 +139,15 @@ def _scenarios(spec: ClusterSpec, t: Timings) -> Iterator[Section]:
         steps=(
             Step("Empty it", f'hamailctl standby {node} --reason "…"', f"{node} is in standby"),
             Step("Work; reboot as often as needed. Then", f"hamailctl unstandby {node}", "it may take over again"),
-            Step("Is the pair whole again?", "hamailctl status", f"{node} could take over"),
+            Step("Is the pair redundant again?", "hamailctl status", f"{node} could take over"),
         ),
     )
     yield Section(
         "Scenario: the active server has died",
-        intro=f"The cluster does it by itself: noticed after {t.detection_ms} ms, fenced, started on the other one.",
+        intro=f"The cluster handles this automatically: it notices after {t.detection_ms} ms, fences the server and "
+        "starts mail on the other one.",
         steps=(
-            Step("See that it is done", "hamailctl history", "a move with the result done"),
+            Step("Check that the failover is complete", "hamailctl history", "a move with the result done"),
             Step(
                 "Fix the dead server and switch it on. It joins as a spare automatically", "hamailctl status", "ready"
             ),
@@ -156,7 +161,7 @@ def _scenarios(spec: ClusterSpec, t: Timings) -> Iterator[Section]:
             Step("Why?", f"hamailctl why {group}", "must be fenced before another node may start it"),
             Step("Switch the dead server off: pull its power cords, or cut it off from the storage"),
             Step(
-                "Only then confirm it, on a mail node",
+                "Only then confirm it, on a mail server",
                 f"hamailctl fence confirm {node}",
                 "asks you to type the name; the group then starts elsewhere",
             ),
@@ -165,28 +170,29 @@ def _scenarios(spec: ClusterSpec, t: Timings) -> Iterator[Section]:
     yield Section(
         "Scenario: a service does not start anywhere",
         steps=(
-            Step("What failed, where", f"hamailctl why {group}", "the resource and the words of its agent"),
-            Step("Mend the cause, then", f"hamailctl clear {group}", "it is tried again at once"),
+            Step("What failed, where", f"hamailctl why {group}", "the resource and its agent's message"),
+            Step("Fix the cause, then", f"hamailctl clear {group}", "it is tried again at once"),
         ),
     )
     yield Section(
         "Scenario: no majority",
-        intro=f"At least {spec.majority()} of {len(spec.nodes)} machines must hear each other, or nothing is decided.",
+        intro=f"At least {spec.majority()} of {len(spec.nodes)} machines must reach each other, or the cluster cannot "
+        "act.",
         steps=(
-            Step("Which are heard?", "hamailctl status", "which machine to switch on"),
-            Step("Bring one more up, the witness for instance", "systemctl start hamaild", "a majority again"),
+            Step("Which nodes are reachable?", "hamailctl status", "which machine to switch on"),
+            Step("Start one more, for example the witness", "systemctl start hamaild", "a majority again"),
         ),
     )
     yield Section(
-        "Hands off, and stopping everything",
+        "Maintenance, and stopping everything",
         steps=(
             Step("Nobody takes over while this is on", 'hamailctl maintenance on --reason "…"', "acknowledged by all"),
-            Step("In force again", "hamailctl maintenance off"),
+            Step("End maintenance", "hamailctl maintenance off"),
             Step(
                 "Outside maintenance, stop hamail and its groups on every machine: the spare first (or it takes the "
                 "groups over), then the active one, the witness last",
                 STOP_ALL,
-                "returns when the groups have stopped in order; nobody is fenced",
+                "returns when the groups have stopped cleanly; no node is fenced",
             ),
             Step("Start everything again, on every machine", START_ALL, "hamailctl status: active on one"),
         ),
@@ -196,7 +202,7 @@ def _scenarios(spec: ClusterSpec, t: Timings) -> Iterator[Section]:
 def _back(group: GroupSpec) -> Section:
     steps = [_stop(resource) for resource in reversed([r for wave in waves(group) for r in wave])]
     return Section(
-        f"Back to hamail after a manual takeover of {group.name}",
+        f"Back to hamail after a manual failover of {group.name}",
         intro="Later, when hamail can be used again. Stop everything on the machine where you started it.",
         steps=(*steps, Step("Then on every machine", START_ALL, "hamailctl status: active on one")),
     )
@@ -205,14 +211,14 @@ def _back(group: GroupSpec) -> Section:
 def _by_hand(spec: ClusterSpec, group: GroupSpec) -> Section:
     """Exact commands for this cluster's resources, in the order of the start."""
     steps = [
-        Step("On EVERY mail node, the spare first: stop hamail, so that it does not interfere", STOP_ALL),
+        Step("On EVERY mail server, the spare first: stop hamail, so that it does not interfere", STOP_ALL),
         *_make_sure(spec, group),
     ]
     for wave in waves(group):
         for resource in wave:
             steps += _start(resource)
     return Section(
-        f"Manual takeover of {group.name} without hamail",
+        f"Manual failover of {group.name} without hamail",
         intro=f"When hamail itself cannot be used. Choose ONE of {', '.join(group.nodes)}; all commands as root there.",
         danger="First make sure that the other server is OFF. If both mount the storage, all mail is lost.",
         steps=tuple(steps),
@@ -266,7 +272,7 @@ def _start(resource: ResourceSpec) -> Iterator[Step]:
             yield Step(f"{name}: address", add, f"ip address show {interface}")
             if ":" not in address:
                 bare = address.partition("/")[0]
-                yield Step("tell the neighbours", f"arping -U -c 3 -I {interface} {bare}")
+                yield Step("announce it to the network", f"arping -U -c 3 -I {interface} {bare}")
         if p.get("provider"):
             what = f"{name}: move the address to this server in the provider's web console ({p.get('servers', '')})"
             yield Step(what, "", "clients reach it")
@@ -329,7 +335,7 @@ def _drills(state: ClusterState) -> Section:
         rto = "did not come back" if d.rto_ms is None else f"{d.rto_ms} ms"
         rpo = "not measured" if d.rpo is None else str(d.rpo)
         rows.append((format_time(d.at_ms, UTC), d.name, d.group, d.verdict, rto, rpo))
-    intro = "" if rows else "No drill has been held: `hamailctl drill switchover` is a good first one."
+    intro = "" if rows else "No drill has been run: `hamailctl drill switchover` is a good first one."
     head = ("when", "drill", "group", "verdict", "outage", "mails lost") if rows else ()
     return Section("Last drills", intro=intro, head=head, rows=tuple(rows))
 
@@ -343,5 +349,5 @@ def _promises(spec: ClusterSpec) -> Section:
     ]
     for group in spec.groups.values():
         proof = "a confirmed fence" if group.requires is Requirement.FENCING else f"{group.requires} (no fence needed)"
-        rows.append((f"{group.name} starts elsewhere only on", proof))
-    return Section("What was promised", head=("what", "value"), rows=tuple(rows))
+        rows.append((f"{group.name} starts elsewhere only after", proof))
+    return Section("Objectives and guarantees", head=("what", "value"), rows=tuple(rows))

@@ -63,7 +63,7 @@ def read_named(text: str, option: str) -> tuple[str, str]:
     """ "n1=10.0.0.11". Raises SetupError."""
     name, equals, value = text.partition("=")
     if not equals or not name.strip() or not value.strip():
-        raise SetupError(f"{option} {text!r} is not of the form NAME=ADDRESS", f"As in: {option} n1=10.0.0.11")
+        raise SetupError(f"{option} {text!r} is not of the form NAME=ADDRESS", f"Example: {option} n1=10.0.0.11")
     return name.strip(), value.strip()
 
 
@@ -71,14 +71,14 @@ def read_fence(text: str, nodes: dict[NodeName, str]) -> Fence:
     """ "NAME AGENT node=plug,plug ... parameter=value ... password=@FILE [together=NAME]". Raises SetupError."""
     words = text.split()
     if len(words) < 2 or any("=" in word for word in words[:2]):
-        raise SetupError("--fence begins with a name for the device and its fence agent", f"As in: {FENCE_EXAMPLE}")
+        raise SetupError("--fence begins with a name for the device and its fence agent", f"Example: {FENCE_EXAMPLE}")
     targets: dict[NodeName, tuple[str, ...]] = {}
     parameters: dict[str, str] = {}
     secrets: dict[str, str] = {}
     for word in words[2:]:
         key, equals, value = word.partition("=")
         if not equals or not value:
-            raise SetupError(f"--fence {words[0]}: {key!r} has no value", f"As in: {FENCE_EXAMPLE}")
+            raise SetupError(f"--fence {words[0]}: {key!r} has no value", f"Example: {FENCE_EXAMPLE}")
         if key in nodes:
             targets[key] = (*targets.get(key, ()), *(plug for plug in value.split(",") if plug))
         elif suggest(key) in nodes:
@@ -88,13 +88,14 @@ def read_fence(text: str, nodes: dict[NodeName, str]) -> Fence:
         elif looks_secret(key):
             raise SetupError(
                 f"--fence {words[0]}: {key} is a secret, and all users of this machine see command lines",
-                f"Put it into a file that only root reads, and say {key}=@FILE",
+                f"Put it into a file that only root can read, and write {key}=@FILE",
             )
         else:
             parameters[key] = value
     if not targets:
         raise SetupError(
-            f"--fence {words[0]} names no node that it switches", f"Say which plug is whose, as in: {FENCE_EXAMPLE}"
+            f"--fence {words[0]} names no node that it switches",
+            f"Give the plug of each node. Example: {FENCE_EXAMPLE}",
         )
     if why := wrong_name(words[0]):
         raise SetupError(f"--fence: {why}")

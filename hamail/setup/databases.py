@@ -109,8 +109,12 @@ def chosen(options: Iterable[str]) -> tuple[Database, ...]:
         here = running(kind)
         fitting = [one for one in here if option in (kind, one.option)]
         if len(fitting) != 1:
-            hint = "Say which: " + " or ".join(f"--database {one.option}" for one in here) if here else "Start it first"
-            raise SetupError(f"--database {option}: {'several run' if fitting else 'none such runs'} here", hint)
+            hint = (
+                "Choose one: " + " or ".join(f"--database {one.option}" for one in here) if here else "Start it first"
+            )
+            raise SetupError(
+                f"--database {option}: {'several are running' if fitting else 'no such database is running'} here", hint
+            )
         found[fitting[0].name] = fitting[0]
     return tuple(found.values())
 

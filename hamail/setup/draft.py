@@ -15,18 +15,18 @@ from hamail.setup.answers import Answers, Fence
 CLUSTER = """\
 # {title}: a pair of mail servers and a witness. Written by `hamailctl init`; the same on every node.
 #
-# A change:   hamailctl config check FILE, then hamailctl config apply FILE
-# Durations are texts with a unit: "300ms", "1s", "10m". Every key: man 5 cluster.toml
+# To change it:hamailctl config check FILE, then hamailctl config apply FILE
+# Durations are strings with a unit: "300ms", "1s", "10m". Every key: man 5 cluster.toml
 
 [cluster]
 name = {cluster}
 """
 DETECTION = """\
-# detection = "1s"          # a node unheard for this long is missed. All other times follow: hamailctl timing
+# detection = "1s"          # a node silent for this long counts as lost. Derived timings: hamailctl timing
 """
 GUEST_DETECTION = """\
-# Guests stand still for seconds, for a snapshot or a migration: with less, a healthy one is fenced.
-{detection} # a node unheard for this long is missed. All other times follow: hamailctl timing
+# A snapshot or a migration pauses a virtual machine for seconds. With a lower value, a healthy one is fenced.
+{detection} # a node silent for this long counts as lost. Derived timings: hamailctl timing
 watchdog_timeout = "{watchdog_s}s"
 """
 MAIL_NODE = """
@@ -41,12 +41,12 @@ witness = true              # votes, and never runs anything
 FENCE = """
 [fencing.{name}]
 agent = {agent}
-targets = {{ {targets} }}   # node = plug on this device; several: all of them feed it
+targets = {{ {targets} }}   # node = plug on this device; list all plugs that feed the node
 """
 NO_FENCE = """
-# No fence device. The loss of a node waits for an operator, who makes sure that it is off, then:
+# No fence device. When a node is lost, hamail waits until you have made sure that it is off and run:
 #   hamailctl fence confirm NODE
-# One makes a takeover automatic:
+# A fence device makes failover automatic:
 # [fencing.pdu]
 # agent = "fence_apc_snmp"
 # targets = {{ {targets} }}
@@ -54,7 +54,7 @@ NO_FENCE = """
 # secret_files = {{ password = "/etc/hamail/secrets/pdu" }}
 """
 GROUP = """
-# What lives together on one node and moves together. Resources start as soon as what they name in `after` is up.
+# A group runs on one node and moves as a whole. A resource starts as soon as those in its `after` are up.
 
 [groups.mail]
 nodes = [{nodes}]           # in order of preference; a group moves back only if you set failback
@@ -94,7 +94,7 @@ parameters = {{ config_dir = {folder} }}
 after = [{needs}]
 """
 NODE = """\
-# What only this node knows. Written by `hamailctl {command}`. Every key: man 5 node.toml
+# Settings of this node only. Written by `hamailctl {command}`. Every key: man 5 node.toml
 
 node = {node}
 """

@@ -51,14 +51,14 @@ def ask(fence: Fence) -> Trial:
     except subprocess.TimeoutExpired:
         return Trial(why=f"no answer within {TIMEOUT_S + SLACK_S} s")
     except ValueError:
-        return Trial(why=f"it could not be asked: {(done.stderr.strip().splitlines() or ['no reason given'])[-1]}")
+        return Trial(why=f"it could not be queried: {(done.stderr.strip().splitlines() or ['no reason given'])[-1]}")
     return Trial(why=answer["why"], off={node: tuple(plugs) for node, plugs in answer["off"].items()})
 
 
 def wrong_for(node: NodeName, trial: Trial) -> str:
     """Why the answer cannot be right, given that `node` is running; "" when it can."""
     off = trial.off.get(node, ())
-    return f"it says that plug {' and '.join(off)} is off, but {node} is running" if off else ""
+    return f"it reports that plug {' and '.join(off)} is off, but {node} is running" if off else ""
 
 
 def remarks(answers: Answers, me: NodeName) -> tuple[str, ...]:

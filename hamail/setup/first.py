@@ -56,7 +56,8 @@ def plan(answers: Answers, machine: Machine, layout: Layout) -> FirstPlan:
     node = whose(spec, machine.interfaces)
     if node is None:
         raise SetupError(
-            "no address of these nodes is one of this machine, which has " + (", ".join(machine.addresses()) or "none"),
+            "none of these nodes has an address of this machine, which has "
+            + (", ".join(machine.addresses()) or "none"),
             "Give this machine's own address to one of the mail servers: --node NAME=ADDRESS",
         )
     if spec.nodes[node].witness:
@@ -64,7 +65,9 @@ def plan(answers: Answers, machine: Machine, layout: Layout) -> FirstPlan:
             f"this machine would be {node}, the witness", "Run hamailctl init on one of the mail servers instead"
         )
     if misfits := check_local(spec, machine.interfaces, node):
-        raise SetupError("this machine does not fit", reasons=tuple(problem.reason for problem in misfits))
+        raise SetupError(
+            "this machine does not match the configuration", reasons=tuple(problem.reason for problem in misfits)
+        )
     secrets, mirrored = _secrets(answers), _mirrored(answers, machine)
     blank = mirrored is not None and bool(mirrored.disk.new_uuid)
     remarks = [*warnings(spec), *storage_remarks(machine, answers.device, answers.mount, answers.fstype, blank)]
@@ -111,7 +114,9 @@ def _configuration(answers: Answers) -> tuple[str, ClusterSpec]:
     try:
         return source, parse_cluster(source, "the configuration")
     except ConfigError as error:
-        raise SetupError("these answers make no configuration", reasons=tuple(map(str, error.problems))) from error
+        raise SetupError(
+            "these answers do not give a valid configuration", reasons=tuple(map(str, error.problems))
+        ) from error
 
 
 def storage_remarks(machine: Machine, device: str, mount: str, fstype: str, blank: bool = False) -> list[str]:
@@ -132,7 +137,7 @@ def storage_remarks(machine: Machine, device: str, mount: str, fstype: str, blan
             f"If nothing on it is needed, once and on one node only: mkfs.{fstype} {device}",
         )
     if found != fstype:
-        raise SetupError(f"{device} has a file system of type {found}, not {fstype}", f"Say --fstype {found}")
+        raise SetupError(f"{device} has a file system of type {found}, not {fstype}", f"Use --fstype {found}")
     remarks = []
     if line := machine.fstab_line(device, mount):
         remarks.append(f"/etc/fstab line {line} mounts the shared storage at boot; it will be commented out")
@@ -147,8 +152,8 @@ def settle(plan: FirstPlan, layout: Layout, *, keep: Path = KEEP) -> None:
     holder = Keep(keep)
     if holder.exists:
         raise SetupError(
-            "an authority is kept on this machine already; nothing was changed",
-            f"Is this another cluster? Then remove {keep} first: its nodes could never be renewed again",
+            "this machine already has a certificate authority; nothing was changed",
+            f"For a new cluster, remove {keep} first. The old cluster's nodes can then never renew their certificates",
         )
     with contextlib.suppress(OSError):
         keep.rmdir()  # empty: what systemd makes for the service
@@ -184,7 +189,7 @@ def settle(plan: FirstPlan, layout: Layout, *, keep: Path = KEEP) -> None:
         settling.take_back()
         reason = error.reason if isinstance(error, SetupError) else str(error)
         hint = error.hint if isinstance(error, SetupError) else ""
-        raise SetupError(f"{reason}; everything was taken back", hint) from error
+        raise SetupError(f"{reason}; all changes were undone", hint) from error
     except BaseException:
         settling.take_back()
         raise

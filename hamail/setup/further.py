@@ -84,12 +84,12 @@ class Joining:
             remarks, disk = self._look(spec, offer.node)
             mirror = self._mirror(spec, offer.node)
             if mirror is None and any(r.agent == drbd.AGENT for g in spec.groups.values() for r in g.resources):
-                remarks.append("DRBD is set up on this machine already, and is used as it is")
+                remarks.append("DRBD is already set up on this machine, and is used as it is")
             told = self._mail_folders()
             owners.require_same(self._machine, told)
             if watchdog and not self._machine.path(watchdog).exists():
                 remarks.append(
-                    f"{watchdog} is missing: without it a stop that hangs is not ended. modprobe softdog; "
+                    f"{watchdog} is missing: without it nothing resets this machine if a stop hangs. modprobe softdog; "
                     "echo softdog >/etc/modules-load.d/softdog.conf"
                 )
         return FurtherPlan(
@@ -134,7 +134,7 @@ class Joining:
             settling.take_back()
             reason = str(error) if isinstance(error, PkiError) else error.reason
             raise SetupError(
-                f"{reason}; everything was taken back", "On the first node: hamailctl token create"
+                f"{reason}; all changes were undone", "On the first node: hamailctl token create"
             ) from error
         except BaseException:
             settling.take_back()
@@ -176,7 +176,9 @@ class Joining:
 
     def _look(self, spec: ClusterSpec, node: NodeName) -> tuple[list[str], Storage | None]:
         if misfits := check_local(spec, self._machine.interfaces, node):
-            raise SetupError("this machine does not fit", reasons=tuple(problem.reason for problem in misfits))
+            raise SetupError(
+                "this machine does not match the configuration", reasons=tuple(problem.reason for problem in misfits)
+            )
         disks, remarks = [], []
         for group in (group for group in spec.groups.values() if node in group.nodes):
             for disk in storages(group):
@@ -201,7 +203,7 @@ class Joining:
             names = ", ".join(resource.parameters["resource"] for resource in new)
             raise SetupError(
                 f"join sets up one DRBD resource, and this machine lacks {names}",
-                "Write their resource files and run drbdadm create-md, as docs/guides/drbd.md says",
+                "Write their resource files and run drbdadm create-md, as described in docs/guides/drbd.md",
             )
         return next(iter(new), None)
 

@@ -125,7 +125,7 @@ class Mail:
     def _ask(self, *words: str, codes: Container[int] = (0,)) -> str:
         done = self._machine.run(words)
         if done.returncode not in codes:
-            raise Failed(" ".join(done.stderr.split())[-300:] or f"{words[0]} ended with {done.returncode}")
+            raise Failed(" ".join(done.stderr.split())[-300:] or f"{words[0]} exited with {done.returncode}")
         return done.stdout
 
     def _instances(self, proposal: Proposal) -> list[Instance]:
@@ -243,7 +243,9 @@ class Applied:
         stamp = now.strftime("%Y%m%d-%H%M%S")
         for change in plan.changes:
             if content(change.path) != change.old:
-                raise SetupError(f"{change.path} was changed by somebody else meanwhile", "Do it again")
+                raise SetupError(
+                    f"{change.path} was changed by something else in the meantime", "Run the command again"
+                )
         try:
             for change in plan.changes:
                 copy = self._machine.path(COPIES) / stamp / change.path.relative_to(self._machine.root)

@@ -69,9 +69,9 @@ def require_bare(layout: Layout, machine: Machine) -> None:
         there.append(layout.state / "log" / "journal")
     if there:
         raise SetupError(
-            "this machine is set up already; nothing was changed",
-            "What it is part of: hamailctl status. To let another machine join: hamailctl token create --node NAME."
-            " To begin again, remove these files first",
+            "this machine is already set up; nothing was changed",
+            "To see its cluster: hamailctl status. To let another machine join: hamailctl token create --node NAME."
+            " To start over, remove these files first",
             tuple(f"{path} exists" for path in there),
         )
     if machine.has_systemd() and machine.active("hamaild"):
@@ -85,9 +85,9 @@ def initialise_journal(layout: Layout, rejoining: bool) -> None:
     try:
         done = subprocess.run(words, check=False, capture_output=True, text=True, timeout=JOURNAL_TIMEOUT_S)
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise SetupError(f"the journal could not be made: {error}") from error
+        raise SetupError(f"the journal could not be created: {error}") from error
     if done.returncode:
-        raise SetupError(f"the journal could not be made: {done.stderr.strip()[-500:]}")
+        raise SetupError(f"the journal could not be created: {done.stderr.strip()[-500:]}")
 
 
 class Settling:

@@ -53,7 +53,7 @@ class Placement:
         paths = [*(file.path for file in files), *trees]
         there = [str(path) for path in paths if path.exists()]
         if there:
-            raise SetupError("this machine is set up already", reasons=tuple(f"{path} exists" for path in there))
+            raise SetupError("this machine is already set up", reasons=tuple(f"{path} exists" for path in there))
         try:
             self._folder.mkdir(mode=0o755, parents=True, exist_ok=True)
             write_whole(RealDisk(), self._record, json.dumps([str(path) for path in paths]).encode())

@@ -32,7 +32,7 @@ def plan(proposal: Proposal, instances: Sequence[Instance]) -> None:
         _source(proposal, instance)
     if instances and not any(instance.reachable() for instance in instances):
         proposal.remarks.append(
-            "Postfix only listens on loopback, and that stays so. "
+            "Postfix only listens on loopback, and hamail does not change that. "
             "To receive mail from outside: postconf -e 'inet_interfaces = all'"
         )
 

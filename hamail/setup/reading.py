@@ -55,7 +55,7 @@ def typed_node(text: str, known: dict[str, str], machine: Machine) -> tuple[str,
         called, address = f"n{number}", text
     ip = numeric(address)
     if ip is None:
-        raise SetupError(f"{address!r} is not an IP address", f"As in: n{number}=10.0.0.1{number}")
+        raise SetupError(f"{address!r} is not an IP address", f"Example: n{number}=10.0.0.1{number}")
     if ip.is_loopback or ip.is_multicast or ip.is_unspecified:
         raise SetupError(f"the other nodes cannot reach a machine at {ip}")
     found = node(called, address, known)
@@ -98,7 +98,7 @@ def _address(word: str) -> Interface:
     try:
         return ipaddress.ip_interface(word)
     except ValueError as error:
-        raise SetupError(f"{word!r} is no address", "As in: 10.0.0.100/24") from error
+        raise SetupError(f"{word!r} is not an IP address", "Example: 10.0.0.100/24") from error
 
 
 def device(text: str, listed: Sequence[Disk], machine: Machine, own: bool = False) -> str:

@@ -79,7 +79,7 @@ def begin_anew(own: Own, spec: ClusterSpec, node: NodeName, token: Token) -> Ren
         credential = Credential(id=token.id.hex(), secret=token.secret.hex())
         join = Join(credential=credential, node=node, request=request, witness=spec.nodes[node].witness)
         if token.cluster != spec.name:
-            raise SetupError(f"this token is of cluster {token.cluster}, this node of {spec.name}")
+            raise SetupError(f"this token is for cluster {token.cluster}, but this node belongs to {spec.name}")
         try:
             welcome = by_token(token)(join, Welcome)
         except AskError as error:
@@ -120,7 +120,7 @@ def _alone(own: Own) -> Iterator[None]:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         yield
     except BlockingIOError as error:
-        raise SetupError("another renewal is under way on this node", "Wait a moment, then ask again") from error
+        raise SetupError("another renewal is under way on this node", "Wait a moment, then try again") from error
     except FileNotFoundError as error:
         raise SetupError(f"{own.folder}: cannot be read: {error.strerror}") from error
     finally:
@@ -155,14 +155,14 @@ def _require_trusted(certificate: x509.Certificate, authorities: str) -> None:
         except (ValueError, TypeError, InvalidSignature):
             continue
         return
-    raise SetupError("the issuer no longer trusts the authority that certified this node; nothing was changed")
+    raise SetupError("the issuer no longer trusts the CA that certified this node; nothing was changed")
 
 
 def _authorities(pem: str) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(pem.encode())
     except ValueError as error:
-        raise SetupError("the authority's certificates cannot be read") from error
+        raise SetupError("the CA's certificates cannot be read") from error
 
 
 def _fingerprints(pem: str) -> tuple[str, ...]:

@@ -99,7 +99,7 @@ def require_unused(top: Path, known: str) -> None:
     if (found := claim(top)) and found != known:
         raise SetupError(
             f"{found} has served mail from this storage, so nothing is copied onto it",
-            f"Is it the right disk? If that cluster is gone for good, save its mail and remove {claims.NAME} there",
+            f"Is it the right disk? If that cluster no longer exists, save its mail and remove {claims.NAME} there",
         )
 
 
@@ -160,7 +160,7 @@ def mail_user(machine: Machine) -> str:
             return pwd.getpwuid(int(name)).pw_name if name.isdigit() else pwd.getpwnam(name).pw_name
         except KeyError:
             continue
-    raise SetupError("it cannot be told who owns the mailboxes", "Set mail_uid in Dovecot, or make a user vmail")
+    raise SetupError("cannot determine who owns the mailboxes", "Set mail_uid in Dovecot, or create a user vmail")
 
 
 def prepare(machine: Machine, device: str, mount: str, fstype: str) -> list[str]:
@@ -170,8 +170,8 @@ def prepare(machine: Machine, device: str, mount: str, fstype: str) -> list[str]
     """
     if not empty(machine, device, fstype):
         raise SetupError(
-            f"{device} is not empty: what is on it stays as it is",
-            f"Make {mount}/queue and {mount}/box on it yourself, as docs/install.md says",
+            f"{device} is not empty: its contents are not touched",
+            f"Create {mount}/queue and {mount}/box on it yourself, as described in docs/storage.md",
         )
     if at := machine.mounted_at(device):
         raise SetupError(f"{device} is mounted at {at}", f"umount {at}")

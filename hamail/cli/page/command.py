@@ -52,7 +52,7 @@ def enable(
     new_password: bool,
     no_password: bool,
 ) -> None:
-    """Switch the page on, also for later boots. The first time, it generates a password and prints it.
+    """Switch the page on, now and at every boot. The first time, it generates a password and prints it.
 
     Settings that you leave out stay as they are. The page speaks plain HTTP: outside a trusted network, use an SSH
     tunnel or a reverse proxy with TLS.
@@ -101,11 +101,11 @@ def disable(app: App) -> None:
     _report(app, None)
 
 
-@page.command(short_help="Say whether the page is on, and where.", epilog=examples("hamailctl page show"))
+@page.command(short_help="Show whether the page is on, and where.", epilog=examples("hamailctl page show"))
 @json_option
 @pass_app
 def show(app: App) -> None:
-    """Say whether the page is on, and under which URLs. The password cannot be shown again."""
+    """Show whether the page is on, and under which URLs. The password cannot be shown again."""
     from hamail.cli.page import install
 
     _need_root(app)
@@ -241,7 +241,9 @@ def _report(app: App, now: "Settings | None", generated: str = "") -> None:
     elif now.password is not None:
         app.say("It asks for a password (with any user name). For a new one: hamailctl page enable --new-password")
     else:
-        app.say("It has no password: every user of this machine can see it, and so can whoever a proxy lets through.")
+        app.say(
+            "It has no password: every user of this machine can see it, and so can anyone that a proxy lets through."
+        )
     if is_loopback(now.address) and not now.urls:
         app.say(f"To reach it from your own computer: ssh -L {now.port}:{now.listen} {host}")
     for doubt in _doubts(app, now):

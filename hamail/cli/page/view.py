@@ -45,7 +45,7 @@ def top(status: Status | None) -> Html:
 def failure(why: str, last: Status | None) -> Html:
     """hamaild gives no answer. That says nothing about mail: another node may have taken over."""
     where = f" on {last.node}" if last else ""
-    below = f" Below is what it last said, at {moment(last.at_ms)}." if last else ""
+    below = f" Below is its last report, from {moment(last.at_ms)}." if last else ""
     return tag(
         "div.hero.bad",
         tag("p.lead", f"hamaild{where} does not answer, so the current state is unknown"),

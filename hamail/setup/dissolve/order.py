@@ -91,7 +91,9 @@ class Order:
     def _check_serving(self) -> None:
         if not self.status.quorum:
             left = "" if self.heard(self.keep) else f". If {self.keep} has left already, add --gone {self.keep}"
-            raise SetupError("this node has no majority, so it cannot tell who has the disk", f"Start the others{left}")
+            raise SetupError(
+                "this node has no majority, so it does not know which node has the disk", f"Start the others{left}"
+            )
         for group in self.status.groups:
             if group.owner != self.keep or group.phase is not Phase.ACTIVE or not self.heard(self.keep):
                 raise SetupError(

@@ -42,7 +42,7 @@ def _refuse_other_link(machine: Machine, path: str) -> None:
     link = machine.path(path)
     if link.is_symlink() and link.is_dir() and tree.filled(link.resolve()):
         raise SetupError(
-            f"{path} now leads to {link.readlink()}, and any mail there would go out of sight",
+            f"{path} now leads to {link.readlink()}, and any mail there would be hidden",
             "Move that folder to the place of the link, or remove the link. Then run this command again",
         )
 

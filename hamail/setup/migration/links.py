@@ -36,7 +36,7 @@ def is_linked(machine: Machine, folder: Folder) -> bool:
 def require_no_mail(machine: Machine, folder: Folder) -> None:
     """For a folder that is replaced without being copied. Raises SetupError."""
     if mail := survey(machine.path(folder.path), queue=not folder.link).mail:
-        raise SetupError(f"mail has just arrived in {mail}, and would go out of sight")
+        raise SetupError(f"mail has just arrived in {mail}, and would be hidden")
 
 
 def link(machine: Machine, folder: Folder, suffix: str) -> None:

@@ -61,8 +61,8 @@ def _with_own_mail(plan: Plan) -> Plan:
     found = {folder: plan.surveys[folder.path].mail for folder in record.moved if plan.surveys[folder.path].mail}
     if found and not record.aside:
         raise SetupError(
-            "this server holds mail of its own, which would go out of sight",
-            "Move it to another place; `doveadm import` on the active server brings in what you need",
+            "this server holds mail of its own, which would be hidden",
+            "Move it to another place; `doveadm import` on the active server can import what you need",
             tuple(f"in {folder.path}, for example {mail}" for folder, mail in found.items()),
         )
     remarks = (
@@ -86,7 +86,8 @@ def _partitions(machine: Machine, record: Record) -> tuple[str, ...]:
         if folder.path in points:
             if not machine.fstab_line(folder.path, folder.path):
                 raise SetupError(
-                    f"{folder.path} is mounted, but not by /etc/fstab, so hamail cannot keep it from coming back",
+                    f"{folder.path} is mounted, but not by /etc/fstab, so hamail cannot keep it from being mounted "
+                    "again",
                     "Mount it by a line in /etc/fstab instead",
                 )
             found.append(folder.path)

@@ -98,6 +98,6 @@ class Records:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
             except BlockingIOError:
                 raise SetupError(
-                    "another init, join or storage adopt is at work on this machine", "Wait for it, or end it"
+                    "another init, join or storage adopt is running on this machine", "Wait for it, or end it"
                 ) from None
             yield

@@ -217,7 +217,7 @@ class Migration:
     def _go_back(self) -> None:
         machine, record = self._machine, self.record
         if machine.active("hamail-executor"):
-            raise SetupError("hamail was started in the middle of its set-up, so nothing is taken back")
+            raise SetupError("hamail was started in the middle of its set-up, so nothing is undone")
         failures: list[SetupError] = []
         if record.drbd and record.was_mounted:  # the mail is on that disk, which must not be mounted past DRBD
             drbd.take_back(machine, record.drbd)
@@ -246,7 +246,7 @@ class Migration:
         self._sync_units()
         if failures:
             raise SetupError(
-                "mail is started again without hamail, but not everything could be taken back",
+                "mail is started again without hamail, but not everything could be undone",
                 "Correct that, and run the command again",
                 tuple(failure.reason for failure in failures),
             )

@@ -44,7 +44,7 @@ def name_trouble(machine: Machine, device: str) -> tuple[str, str]:
     """As `Machine.device_trouble`, for a disk under DRBD."""
     if device.startswith("/dev/drbd") or re.fullmatch(r"drbd\d+", machine.path(device).resolve().name):
         return (
-            f"{device} is a DRBD device already",
+            f"{device} is already a DRBD device",
             "Name the disk below it. To keep that DRBD: docs/guides/pacemaker.md",
         )
     reason, hint = machine.device_trouble(device)
@@ -70,7 +70,7 @@ def require_idle(machine: Machine, device: str) -> None:
     except OSError as error:
         if error.errno != errno.EBUSY:
             raise
-        raise SetupError(f"{device} is in use", f"See by what: lsblk {device}") from None
+        raise SetupError(f"{device} is in use", f"To see what uses it: lsblk {device}") from None
 
 
 def for_first(machine: Machine, device: str, meta: str, fstype: str, mount: str) -> OwnDisk:
@@ -83,14 +83,14 @@ def for_first(machine: Machine, device: str, meta: str, fstype: str, mount: str)
     found = signatures(machine, device)
     if "drbd" in found:
         raise SetupError(
-            f"{device} has DRBD's meta-data on it already",
+            f"{device} already has DRBD's meta-data on it",
             f"If no DRBD uses it any more, this removes only that: wipefs --all --force --types drbd {device}",
         )
     if found not in ([], [fstype]):
         raise _not_empty(device, found)
     if (at := machine.mounted_at(device)) not in ("", mount):
         raise SetupError(
-            f"{device} is mounted at {at}", f"If the mail is there, say --mount {at}. Otherwise unmount it"
+            f"{device} is mounted at {at}", f"If the mail is there, use --mount {at}. Otherwise unmount it"
         )
     if not at:
         require_idle(machine, device)
@@ -118,13 +118,13 @@ def for_further(machine: Machine, device: str, meta: str, needed: int) -> OwnDis
         fits = not meta and room.device_bytes(machine, device) >= needed
         raise SetupError(
             f"{device} is too small: it has room for {disk.size:,} bytes, and the first server's disk has {needed:,}",
-            "Take a larger disk" + (", or put DRBD's meta-data on another one: --meta-device PATH" if fits else ""),
+            "Use a larger disk" + (", or put DRBD's meta-data on another one: --meta-device PATH" if fits else ""),
         )
     found = {each: signatures(machine, each) for each in filter(None, (device, meta))}
     for each in (each for each in found if "drbd" in found[each]):
         raise SetupError(
             f"{each} has DRBD's meta-data on it, so it may be the one with the mail",
-            "To keep it, see 'A server is replaced' in docs/install.md. Only if mail runs on the other server, and "
+            "To keep it, see docs/nodes.md on replacing a server. Only if mail runs on the other server, and "
             f"that server does not see this disk: wipefs --all --force {each}",
         )
     return replace(disk, erase={each: ", ".join(what) for each, what in found.items() if what})

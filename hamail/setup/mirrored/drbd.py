@@ -87,7 +87,7 @@ def require_fitting(machine: Machine, name: str, device: str) -> None:
     found = drbd_config.mistakes(_dump(machine), name, device, major_version(machine))
     if unsafe := tuple(f"{mistake.text}: {mistake.remedy}" for mistake in found if mistake.unsafe):
         raise SetupError(
-            f"this machine has a DRBD resource {name} that does not fit the cluster's",
+            f"this machine has a DRBD resource {name} that does not match the cluster's",
             "If it serves something else, give it another name",
             unsafe,
         )
@@ -108,7 +108,7 @@ def require_free(machine: Machine, mirrored: Mirrored) -> None:
         if both := used & {mirrored.device, str(mirrored.port)}:
             raise SetupError(f"the DRBD resource {name} already uses {' and '.join(sorted(both))} on this machine")
     if machine.path(mirrored.file).exists():
-        raise SetupError(f"{mirrored.file} exists already", "Move it away")
+        raise SetupError(f"{mirrored.file} already exists", "Move it away")
     text(mirrored, 8, "")
 
 

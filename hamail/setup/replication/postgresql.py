@@ -196,7 +196,7 @@ def _explained(cluster: Cluster) -> Iterator[None]:
         raise SetupError(failure.reason) from failure
     except NoAnswer as error:
         hint = "Its owner must be able to log in to the database postgres by the unix socket, without a password"
-        raise SetupError(f"{cluster} cannot be asked: {error}", hint) from error
+        raise SetupError(f"{cluster} cannot be queried: {error}", hint) from error
     except OSError as error:
         raise SetupError(f"{error.filename or cluster}: {error.strerror}") from error
 
@@ -351,7 +351,7 @@ def _drop_roles(server: Server) -> None:
         while session.ask(f"SELECT pg_terminate_backend(active_pid) {slots}"):
             session.ask(DROP_SLOTS + OUR_SLOTS)
             if time.monotonic() > end_s:
-                raise SetupError(f"a copy does not let go of {server.cluster}", "Stop PostgreSQL on the other nodes")
+                raise SetupError(f"a copy is still connected to {server.cluster}", "Stop PostgreSQL on the other nodes")
             time.sleep(0.05)
         known = {row[0] for row in session.ask("SELECT rolname FROM pg_roles")}
         for name in known & {AGENT_ROLE, COPY_ROLE}:

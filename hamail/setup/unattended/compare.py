@@ -50,7 +50,7 @@ def with_machine(answers: AnswerFile, spec: ClusterSpec, me: str, machine: Machi
         for key, kept in spec.fencing[fence.name].secret_files.items():
             given = _secret(fence.secrets.get(key, ""))  # its file may be removed after init
             if given and _secret(kept) not in (given, ""):
-                yield ("fencing", fence.name, "secret_files"), f"{fence.secrets[key]} has another {key} than {kept}"
+                yield ("fencing", fence.name, "secret_files"), f"{fence.secrets[key]} has a different {key} from {kept}"
     mirrors = [r for group in spec.groups.values() for r in group.resources if r.agent == drbd.AGENT]
     files = [machine.path(f"{drbd_config.FOLDER}/{r.parameters['resource']}.res") for r in mirrors]
     words = {word.strip('";') for file in files if file.exists() for word in file.read_text(errors="replace").split()}

@@ -183,7 +183,7 @@ def _provider(section: Section) -> dict[str, str]:
 def _node(section: Section) -> Node:
     address = section.text("address")
     if address and numeric(address) is None:
-        section.problem("address", f"{address!r} is not an IP address; write it as in 10.0.0.11")
+        section.problem("address", f"{address!r} is not an IP address; example: 10.0.0.11")
     node = Node(
         address=str(numeric(address) or ""),
         witness=section.boolean("witness", False),

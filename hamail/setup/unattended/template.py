@@ -39,9 +39,9 @@ address = "10.0.0.11"
 
 [nodes.n2]
 address = "10.0.0.12"
-# overwrite_device = false          # join: give the disk to DRBD although something is on it, which is lost
-# set_mail_aside = false            # join: although this server has mail of its own; it is kept, unused
-# set_databases_aside = false       # join: although this server has databases of its own; they are kept, unused
+# overwrite_device = false          # join: give the disk to DRBD even if it has data, which is lost
+# set_mail_aside = false            # join: even if this server has mail of its own; it is kept, unused
+# set_databases_aside = false       # join: even if this server has databases of its own; they are kept, unused
 
 [nodes.n3]
 address = "10.0.0.13"
