@@ -138,7 +138,7 @@ def remove(app: App, **given: Any) -> None:
 )
 @common
 def replace(app: App, **given: Any) -> None:
-    """Put a new machine in the place of NAME, which must be off. The old machine's certificate is no longer accepted."""
+    """Replace NAME, which must be off, with a new machine. The old certificate is no longer accepted."""
     _change(app, "replace", **given)
 
 

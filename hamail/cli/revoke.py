@@ -185,6 +185,6 @@ def _here(app: App, node: str) -> str:
             f"{me} has the certificate authority, and cannot revoke itself",
             hint="If its key was copied: hamailctl pki rotate, then hamailctl pki rotate --ca. The copy stops "
             "working with\n"
-            "the old CA. If the machine was stolen, so was the CA: see docs/nodes.md",
+            "the old CA. If the machine was stolen, so was the CA: see /usr/share/doc/hamail/docs/nodes.md",
         )
     return me

@@ -149,7 +149,7 @@ class Answered:
             if name != self._me and listens(NodeSpec(name=name, address=node.address)):
                 raise SetupError(
                     f"hamail already runs on {name}, and init would create a second cluster; nothing was changed",
-                    "To replace a lost first server, see docs/nodes.md",
+                    "To replace a lost first server, see /usr/share/doc/hamail/docs/nodes.md",
                 )
 
     def _is_set_up(self, flow: Flow) -> bool:

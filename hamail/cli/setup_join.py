@@ -145,7 +145,7 @@ class Join(Flow):
             raise SetupError(
                 "this server holds mail of its own, which would be hidden; nothing was changed",
                 f"To join anyway, add {self.choices.named('--set-mail-aside')}. "
-                "Nothing is deleted: see docs/migration.md",
+                "Nothing is deleted: see /usr/share/doc/hamail/docs/migration.md",
                 personal,
             )
         plan = replace(plan, record=replace(plan.record, aside=self.choices.aside or bool(personal)))

@@ -44,7 +44,7 @@ def _group(group: GroupView, status: Status) -> Table:
     grid.add_row(Text("why", DIM), Text(f"{group.trigger}{asked}{because}. {group.sentence}".strip()))
     owner = next((node for node in status.nodes if node.name == group.owner), None)
     grid.add_row(Text("spare", DIM), _candidates(group, status))
-    guard = Text(f"protected by {group.protection} (requires = {group.requires})")
+    guard = Text(f"prevented by {group.protection} (requires = {group.requires})")
     if group.unsafe_reason is not None:
         guard.append(f"\nLESS THAN FENCING on shared storage, accepted because: {group.unsafe_reason}", style=POOR)
     grid.add_row(Text("split brain", DIM), guard)
@@ -110,7 +110,7 @@ def _state_in_short(node: NodeView, now_ms: int) -> Text:
 
 def nodes(status: Status) -> Table:
     table = Table(wrapped=(2, 4))
-    table.add_row(*(Text(title, DIM) for title in ("node", "role", "state", "watchdog", "fencing it", "heard")))
+    table.add_row(*(Text(title, DIM) for title in ("node", "role", "state", "watchdog", "fencing it", "heartbeat")))
     for node in status.nodes:
         name, role = Text(node.name, "bold"), Text(_role(node, status))
         heard = Text("here", style=DIM) if node.name == status.node else _heard(node)
@@ -146,7 +146,7 @@ def _state(node: NodeView, now_ms: int) -> Text:
     if node.left is not None:
         return Text(node.detail, style=POOR)
     if not node.alive:
-        return Text("not heard" + (", declared lost by a majority" if node.suspected else ""), style=BAD)
+        return Text("unreachable" + (", declared lost by a majority" if node.suspected else ""), style=BAD)
     if node.restarting:
         return Text("hamaild restarts", style=POOR)
     if node.witness:

@@ -169,7 +169,11 @@ def locks(f: Findings) -> Opinions:
     if differing(names) or not all(names.values()):
         shown = told({node: name or "not set" for node, name in names.items()})
         text = f"is not the same on all nodes ({shown}): a lock that is left after a move can block a mailbox"
-        yield warn("DOVECOT_HOSTNAME", text, "set it in import_environment on both nodes; docs/mail-settings.md")
+        yield warn(
+            "DOVECOT_HOSTNAME",
+            text,
+            "set it in import_environment on both nodes; /usr/share/doc/hamail/docs/mail-settings.md",
+        )
     elif names:
         yield ok("DOVECOT_HOSTNAME", f"is {min(names.values())} on {' and '.join(names)}")
 

@@ -8,7 +8,7 @@ from hamail.doctor.findings import Findings
 from hamail.model.machine import MachineFacts
 from hamail.wording.times import span
 
-PAGE = "docs/guides/virtual-machines.md"
+PAGE = "/usr/share/doc/hamail/docs/guides/virtual-machines.md"
 DROP_IN = "systemctl edit apt-daily-upgrade.timer"
 
 

@@ -5,7 +5,7 @@ from hamail.doctor.findings import Findings
 from hamail.model.machine import MachineFacts
 
 VIP = "hamail:vip"
-OWN_COMMAND = 'provider = "command" in its parameters (docs/guides/hosting-providers.md)'
+OWN_COMMAND = 'provider = "command" in its parameters (/usr/share/doc/hamail/docs/guides/hosting-providers.md)'
 # Networks in which the hoster decides where an address is, whatever machines announce.
 HOSTERS = {
     "azure": ("Microsoft Azure", "a load balancer with a health probe and the agent heartbeat:azure-lb"),
@@ -15,7 +15,10 @@ HOSTERS = {
         "a load balancer with the agent heartbeat:gcp-ilb, or heartbeat:gcp-vpc-move-vip",
     ),
     "alibaba": ("Alibaba Cloud", "the agent heartbeat:aliyun-vpc-move-ip"),
-    "hetzner": ("Hetzner Cloud", 'provider = "hetzner-cloud" in its parameters (docs/guides/hosting-providers.md)'),
+    "hetzner": (
+        "Hetzner Cloud",
+        'provider = "hetzner-cloud" in its parameters (/usr/share/doc/hamail/docs/guides/hosting-providers.md)',
+    ),
     "oracle": ("Oracle Cloud", f"{OWN_COMMAND}, or their load balancer"),
     "digitalocean": ("DigitalOcean", f"{OWN_COMMAND}, or their load balancer"),
 }

@@ -135,7 +135,11 @@ def queue(f: Findings) -> Opinions:
             yield ok(subject, f"the queue {instance.queue} moves with the group")
         else:
             text = f"the queue {instance.queue} is on {node}'s own disk: accepted mail stays behind when {node} dies"
-            yield fail(subject, text, f"set queue_directory to a folder in {f.directories()[0]}; docs/mail-settings.md")
+            yield fail(
+                subject,
+                text,
+                f"set queue_directory to a folder in {f.directories()[0]}; /usr/share/doc/hamail/docs/mail-settings.md",
+            )
     for folder, found in paths.items():
         if differing(found):
             text = f"the nodes use different queues ({told(found)}): waiting mail is not sent after a move"

@@ -203,7 +203,8 @@ class Joining:
             names = ", ".join(resource.parameters["resource"] for resource in new)
             raise SetupError(
                 f"join sets up one DRBD resource, and this machine lacks {names}",
-                "Write their resource files and run drbdadm create-md, as described in docs/guides/drbd.md",
+                "Write their resource files and run drbdadm create-md, as described in "
+                "/usr/share/doc/hamail/docs/guides/drbd.md",
             )
         return next(iter(new), None)
 

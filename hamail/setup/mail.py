@@ -157,7 +157,7 @@ class Mail:
         except Failed as error:
             raise SetupError(
                 f"the changed mail settings would not be accepted: {error}",
-                "Change them by hand; see docs/mail-settings.md",
+                "Change them by hand; see /usr/share/doc/hamail/docs/mail-settings.md",
             ) from error
         further = (unit for instance in instances[1:] for unit in postfix.units(instance.folder))
         disable = tuple(unit for unit in (*UNITS, *further) if self._starts_at_boot(unit))

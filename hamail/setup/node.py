@@ -32,7 +32,8 @@ class Layout:
             return grp.getgrnam(self.group).gr_gid
         except KeyError:
             raise SetupError(
-                f"there is no group {self.group}: hamail is not installed on this machine", "See docs/install.md"
+                f"there is no group {self.group}: hamail is not installed on this machine",
+                "See /usr/share/doc/hamail/docs/install.md",
             ) from None
 
     @property

@@ -171,7 +171,8 @@ def prepare(machine: Machine, device: str, mount: str, fstype: str) -> list[str]
     if not empty(machine, device, fstype):
         raise SetupError(
             f"{device} is not empty: its contents are not touched",
-            f"Create {mount}/queue and {mount}/box on it yourself, as described in docs/storage.md",
+            f"Create {mount}/queue and {mount}/box on it yourself, as described in "
+            "/usr/share/doc/hamail/docs/storage.md",
         )
     if at := machine.mounted_at(device):
         raise SetupError(f"{device} is mounted at {at}", f"umount {at}")

@@ -79,7 +79,7 @@ def test_a_stopped_group_stays_stopped_until_it_is_started(world: World) -> None
     world.nodes[other(active)].run("e2fsck -fp /dev/lun; mount /dev/lun /srv/mail")  # and forgotten
     print(world.ctl(WITNESS, "start mail --yes").stdout)
     assert [node for node in MAIL_NODES if world.holds(node)] == [active]
-    assert "running already" in world.ctl(WITNESS, "start mail --yes").stdout
+    assert "already running" in world.ctl(WITNESS, "start mail --yes").stdout
 
 
 def test_changes_that_interrupt_nothing_apply_at_once_and_others_wait(changing: World) -> None:

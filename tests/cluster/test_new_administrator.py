@@ -82,7 +82,7 @@ def test_from_three_bare_machines_to_a_takeover(machines: Lab) -> None:
     assert "No failure" in doctor.stdout, doctor.stdout
 
     used = nodes["n3"].run(f"{commands['n2']} --yes", check=False)
-    assert used.returncode == CODE_REFUSED and "set up already" in used.stderr
+    assert used.returncode == CODE_REFUSED and "already set up" in used.stderr
     assert not nodes["n3"].run("ls -A /etc/hamail/secrets", check=False).stdout, "a witness fences nobody"
     secret = lab.pdu_password_file.read_text().strip()
     assert nodes["n2"].run("cat /etc/hamail/secrets/pdu").stdout.strip() == secret

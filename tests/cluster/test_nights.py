@@ -138,7 +138,7 @@ def test_the_witness_is_off_and_then_the_spare_dies(world: World) -> None:
     screen = Screen(world, active).says(headline, "last known", step)
     why = world.ctl(active, "why").stdout
     assert why.startswith(headline) and step in why and "runs on" not in why
-    assert "Manual takeover" in world.nodes[active].run(screen.command("runbook")).stdout
+    assert "Manual failover" in world.nodes[active].run(screen.command("runbook")).stdout
 
     world.lab.on(WITNESS)
     world.until(lambda: world.holds(active), PATIENCE_S, "one is enough")

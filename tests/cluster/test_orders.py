@@ -36,7 +36,7 @@ def test_failover_is_for_an_owner_that_cannot_give_mail_up(world: World) -> None
     assert world.group()["phase"] == "fencing" and not world.holds(standby), "nothing starts without proof"
     world.lab.pdu_mode = Mode.OK
     done = world.ctl(WITNESS, "failover mail --yes --force --reason 'the switch works again'")
-    assert f"{active} fenced: surely off" in done.stdout and f"mail is active on {standby}" in done.stdout
+    assert f"{active} fenced: confirmed off" in done.stdout and f"mail is active on {standby}" in done.stdout
     assert world.moves()[-1]["trigger"] == "failover"
     assert constraints(world) == {}
 
@@ -83,7 +83,7 @@ def test_a_move_for_later_and_one_that_is_called_off(world: World) -> None:
     shown = world.ctl(WITNESS, "scheduled").stdout
     number = shown.splitlines()[1].split()[0]
     assert "the best node" in shown
-    assert "Called off" in world.ctl(WITNESS, f"cancel {number}").stdout
+    assert "Cancelled: the move" in world.ctl(WITNESS, f"cancel {number}").stdout
     world.ctl(standby, f"switchover mail --to {standby} --in 2s --yes")
     began = time.monotonic()
     world.until_active(standby, 30)

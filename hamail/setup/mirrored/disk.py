@@ -45,7 +45,7 @@ def name_trouble(machine: Machine, device: str) -> tuple[str, str]:
     if device.startswith("/dev/drbd") or re.fullmatch(r"drbd\d+", machine.path(device).resolve().name):
         return (
             f"{device} is already a DRBD device",
-            "Name the disk below it. To keep that DRBD: docs/guides/pacemaker.md",
+            "Name the disk below it. To keep that DRBD: /usr/share/doc/hamail/docs/guides/pacemaker.md",
         )
     reason, hint = machine.device_trouble(device)
     if not reason and device.startswith(BY_CONTENT):
@@ -124,8 +124,8 @@ def for_further(machine: Machine, device: str, meta: str, needed: int) -> OwnDis
     for each in (each for each in found if "drbd" in found[each]):
         raise SetupError(
             f"{each} has DRBD's meta-data on it, so it may be the one with the mail",
-            "To keep it, see docs/nodes.md on replacing a server. Only if mail runs on the other server, and "
-            f"that server does not see this disk: wipefs --all --force {each}",
+            "To keep it, see /usr/share/doc/hamail/docs/nodes.md on replacing a server. Only if mail runs on the "
+            f"other server, and that server does not see this disk: wipefs --all --force {each}",
         )
     return replace(disk, erase={each: ", ".join(what) for each, what in found.items() if what})
 

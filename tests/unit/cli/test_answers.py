@@ -158,7 +158,7 @@ def test_the_same_file_never_founds_a_second_cluster(server: Server) -> None:
     assert "only n1 may run init" in server.run("init").output
     server.has("10.0.0.11")
     server.patch.setattr(setup_answers, "listens", lambda other: other.name == "n2")
-    assert "hamail runs on n2 already" in server.run("init").output
+    assert "hamail already runs on n2" in server.run("init").output
     assert not server.planned
 
 
@@ -209,7 +209,7 @@ def test_a_second_run_changes_nothing(server: Server, command: str) -> None:
         ("# watchdog", "watchdog", "but the cluster has 'none'"),
         ('n2 = "2"', 'n2 = "5"', "targets.n2: is '5', but the cluster has '2'"),
         ("10.0.0.250", "10.0.0.251", "parameters.ip: is '10.0.0.251'"),
-        ("pdu.password", "etc/node.toml", "has another password than"),
+        ("pdu.password", "etc/node.toml", "has a different password from"),
     ],
 )
 def test_a_file_that_disagrees_is_reported(server: Server, old: str, new: str, said: str) -> None:

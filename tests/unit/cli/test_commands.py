@@ -48,7 +48,7 @@ mail is active on n1; n2 could take over
   address  192.0.2.10
   since    2026-11-18 11:06:39 UTC (1 h): node lost
 no alert is pending
-no single failure ends in an outage (14 failures tried; longest time without service: not known yet)
+no single failure causes an outage (14 failures tried; longest time without service: not known yet)
 if ipmi ever fails, nothing else could fence n1: a second way to fence would help
 last drill: none yet
 
@@ -56,10 +56,10 @@ mail
   state        ACTIVE on n1 for 1 h, since 2026-11-18 11:06:39 UTC
   why          node lost. n1 has started mail: every resource is up
   spare        n2 could take over: ready
-  split brain  kept away by a confirmed fence of the former owner, or its verified stop (requires = fencing)
+  split brain  prevented by a confirmed fence of the former owner, or its verified stop (requires = fencing)
   resources    vip up  storage up  postfix up  dovecot up
 
-node  role     state      watchdog  fencing it  heard
+node  role     state      watchdog  fencing it  heartbeat
 n1    active   ready      armed     ipmi ready  here
 n2    spare    ready      armed     ipmi ready  37 ms ago
 n3    witness  votes      -         -           37 ms ago
@@ -89,7 +89,7 @@ def test_status_puts_what_needs_attention_before_the_details(run, backend):
     ]
     out = run("status", "-v")[1]
     assert "n2 could NOT take over: not heard for 12 min" in out
-    assert "not heard, called lost by a majority" in out
+    assert "unreachable, declared lost by a majority" in out
     assert "ipmi: connection timed out" in out
 
 
@@ -147,13 +147,13 @@ def test_status_of_a_fence_that_fails_names_the_next_step(run, backend):
     assert lines[0] == "mail is down: n2 could not be fenced, and is tried again (ipmi: timed out after 60 s)"
     assert lines[1] == "  next: make sure that n2 is off, then: hamailctl fence confirm n2"
     assert lines[-1].startswith("1 alert, 1 CRITICAL; ") and out.count("could not be fenced") == 1
-    assert "resources    unknown, n2 is not heard; last known:" in run("status", "-v")[1]
+    assert "resources    unknown, n2 is unreachable; last known:" in run("status", "-v")[1]
 
 
 def test_status_does_not_vouch_for_the_resources_of_an_owner_whose_hamaild_restarts(run, backend):
     backend.group_changes = {"owner": "n2"}
     backend.node_changes = {"n2": {"restarting": True}}
-    assert "unknown, n2 is not heard; last known:" in run("status", "-v", columns=160)[1]
+    assert "unknown, n2 is unreachable; last known:" in run("status", "-v", columns=160)[1]
 
 
 def test_the_first_line_of_status_tells_of_a_failed_service_and_of_hands_that_are_off(run, backend):
@@ -255,7 +255,7 @@ def test_switchover_shows_each_step_and_the_end(run, backend):
     assert code == 0
     assert [line.strip() for line in out.splitlines()] == [
         "mail: n1 -> n2",
-        f"+0 ms  ordered by {backend.submitted[0].actor}",
+        f"+0 ms  requested by {backend.submitted[0].actor}",
         "+310 ms  stopped on n1, verified",
         "+322 ms  granted to n2",
         "+402 ms  storage mounted",
@@ -298,7 +298,7 @@ def test_switchover_rolled_back_is_a_failure_with_the_reason(run, backend):
 def test_switchover_that_takes_too_long_is_unknown_and_can_be_followed_again(run, backend):
     backend.hold_steps = True
     code, _, err = run("switchover", "mail", "--yes", "--timeout", "300ms")
-    assert code == 5 and "was ordered and is still under way" in err
+    assert code == 5 and "was accepted and is still in progress" in err
     request = backend.submitted[0].request
     retry = f"hamailctl switchover mail --yes --timeout 300ms --request {request}"
     assert retry in err
@@ -359,7 +359,7 @@ def test_standby_no_wait_returns_at_once(run, backend):
 def test_standby_that_fails_or_takes_too_long(run, backend):
     backend.hold_steps = True
     code, _, err = run("standby", "n1", "--yes", "--timeout", "200ms")
-    assert code == 5 and "the move of mail away from n1 was ordered and is still under way" in err
+    assert code == 5 and "the move of mail away from n1 was accepted and is still in progress" in err
 
 
 def test_standby_of_a_node_that_must_not_lose_its_groups(run, backend):
@@ -368,7 +368,7 @@ def test_standby_of_a_node_that_must_not_lose_its_groups(run, backend):
     assert code == 3 and "  - mail: n2 is not ready: disk full" in err
     run("maintenance", "on")
     code, out, _ = run("standby", "n1", "--yes")  # nothing moves now, so nothing is lost
-    assert code == 0 and "Maintenance is on: nothing moves before it ends." in out
+    assert code == 0 and "Maintenance is on: nothing moves until it ends." in out
 
 
 def test_standby_by_force_ends_when_nobody_may_have_the_group(run, backend):
@@ -414,7 +414,7 @@ def test_fence_that_fails_says_what_the_operator_can_do(run, backend):
 
 def test_fence_asks_and_names_what_it_interrupts(run, backend):
     code, _, err = run("fence", "n1", typed="n\n")
-    assert code == 4 and "It holds mail, which will be interrupted. Cut the power of n1?" in err
+    assert code == 4 and "It runs mail, which will be interrupted. Cut the power of n1?" in err
     assert backend.submitted == []
 
 
@@ -453,13 +453,13 @@ def config_file(tmp_path):
 def test_config_check_with_a_daemon_shows_changes(run, config_file):
     code, out, _ = run("config", "check", str(config_file), columns=200)
     assert code == 0
-    assert "is good: 3 nodes (1 of them witness), 1 group, 1 fence device" in out
+    assert "is valid: 3 nodes (1 of them witness), 1 group, 1 fence device" in out
     assert "Changes against revision 3:\n  detection: 1000 ms -> 300 ms" in out
 
 
 def test_config_check_without_a_daemon(config_file, tmp_path):
     result = CliRunner().invoke(cli, ["--socket", str(tmp_path / "none"), "config", "check", str(config_file)])
-    assert result.exit_code == 0 and "is good" in result.stdout and "Not compared" in result.stdout
+    assert result.exit_code == 0 and "is valid" in result.stdout and "Not compared" in result.stdout
     config_file.write_text(config_file.read_text().replace("witness =", "witnes ="))
     result = CliRunner().invoke(cli, ["--socket", str(tmp_path / "none"), "config", "check", str(config_file)])
     assert result.exit_code == 3 and "did you mean 'witness'?" in result.stderr

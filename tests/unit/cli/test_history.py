@@ -38,7 +38,7 @@ outage about 905 ms
 clock        since start    step
 11:06:39.000       +0 ms   +0 ms detected                   ▏
 11:06:39.012      +12 ms  +12 ms decided                    ▎
-11:06:39.360     +360 ms +348 ms n2 fenced: surely off      ███████▎
+11:06:39.360     +360 ms +348 ms n2 fenced: confirmed off   ███████▎
 11:06:39.378     +378 ms  +18 ms granted to n1                     ▍
 11:06:39.499     +499 ms +121 ms storage mounted                   ██▌
 11:06:39.508     +508 ms   +9 ms address taken over                   ▎
@@ -77,7 +77,7 @@ def test_history_draws_with_plain_characters_where_there_are_no_others(run, monk
     monkeypatch.setenv("HAMAIL_ASCII", "1")
     out = run("history", "17", columns=80)[1]
     assert out.isascii()
-    assert "n2 fenced: surely off      #######" in out
+    assert "n2 fenced: confirmed off   #######" in out
 
 
 def test_history_fits_into_80_columns_with_whole_cells(run):
@@ -91,7 +91,7 @@ def test_outage_counts_the_silence_before_the_detection(run, backend):
     backend.st = msgspec.structs.replace(backend.st, moves=(lost,))
     out = run("history", "17", columns=80)[1]
     assert "outage about 2.00 s, of which 1.10 s silent before it was detected" in out
-    assert "nobody held it any more: fenced" in out
+    assert "proof that no other node had it: fenced" in out
     assert "n2 was silent" in out
     assert read(run("history", "17", "--json")[1])["move"]["outage_ms"] == 2005
 
@@ -170,7 +170,7 @@ def test_why_of_an_event_tells_what_it_stood_on(run, backend):
 
 
 def test_a_node_that_a_person_vouched_for_was_not_fenced():
-    assert moves_view.words(ONE_MOVE, Point("fenced", 0)) == "n2 fenced: surely off"
+    assert moves_view.words(ONE_MOVE, Point("fenced", 0)) == "n2 fenced: confirmed off"
     confirmed = msgspec.structs.replace(ONE_MOVE, evidence=Evidence.CONFIRMED)
     assert moves_view.words(confirmed, Point("fenced", 0)) == "n2 is off: confirmed by hand"
 

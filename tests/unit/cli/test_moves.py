@@ -40,7 +40,7 @@ switchover of mail: n1 -> n2
 ok  checks  1 passed; --dry-run lists them
     costs   open client sessions end, and clients connect again; nothing that
             was acknowledged is lost
-    time    stop: usually 310 ms; start: usually 490 ms, given up after 1 min
+    time    stop: usually 310 ms; start: usually 490 ms, times out after 1 min
 """
 
 
@@ -77,7 +77,7 @@ def test_dry_run_shows_and_does_nothing(run, backend, words):
 def test_force_goes_on_in_spite_of_warnings_and_never_of_more(run, backend, words):
     backend.checks = (WARNING,)
     code, out, err = run(*words, "--yes")
-    assert code == 3 and "WARNING" in out and "--force goes on" in err and "postfix of mail failed on n2" in err
+    assert code == 3 and "WARNING" in out and "--force overrides them" in err and "postfix of mail failed on n2" in err
     assert backend.submitted == []
     assert run(*words, "--yes", "--force")[0] == 0
     assert len(backend.submitted) == 1
@@ -111,7 +111,7 @@ def test_restart_waits_for_its_end(run, backend):
     assert json.loads(run("restart", "mail", "--yes", "--json")[1])["exit_code"] == 1
     backend.hold_steps = True
     code, _, err = run("restart", "mail", "--yes", "--timeout", "200ms")
-    assert code == 5 and "the restart of every resource of mail was ordered and is still under way" in err
+    assert code == 5 and "the restart of every resource of mail was accepted and is still in progress" in err
 
 
 # --- later, and back --------------------------------------------------------------------------------------------------
@@ -127,25 +127,25 @@ def test_a_move_for_later_is_listed_and_called_off(run, backend):
     shown = run("status", columns=120)[1]
     assert "scheduled" in shown and "2026-11-18 13:06:40 UTC" in shown
     code, out, _ = run("cancel", "21")
-    assert code == 0 and "Called off: the move of mail" in out
+    assert code == 0 and "Cancelled: the move of mail" in out
     assert run("scheduled")[1] == "no move is scheduled\n"
 
 
 def test_a_refusal_of_today_does_not_keep_a_move_from_being_scheduled(run, backend):
     backend.checks = (BAD,)
     code, out, err = run("switchover", "mail", "--in", "2h", typed="y\n")
-    assert code == 0 and "As things are now it would be refused." in err and "n1 is healthy" in out
+    assert code == 0 and "Right now the move would be refused." in err and "n1 is healthy" in out
     assert len(backend.submitted) == 1
 
 
 @pytest.mark.parametrize(
     ("checks", "more", "code", "says"),
     [
-        ((), (), 0, "it would be carried out"),
-        ((BAD,), (), 3, "could not be moved as things are today"),
-        ((WARNING,), (), 3, "--force goes on"),
-        ((WARNING,), ("--force",), 0, "it would be carried out"),
-        ((), ("--request", "r-1"), 0, "it would be carried out"),
+        ((), (), 0, "the command would be accepted"),
+        ((BAD,), (), 3, "could not be moved right now"),
+        ((WARNING,), (), 3, "--force overrides them"),
+        ((WARNING,), ("--force",), 0, "the command would be accepted"),
+        ((), ("--request", "r-1"), 0, "the command would be accepted"),
     ],
 )
 def test_a_dry_run_for_later_ends_as_it_would_today_and_schedules_nothing(run, backend, checks, more, code, says):
@@ -158,7 +158,7 @@ def test_a_dry_run_for_later_ends_as_it_would_today_and_schedules_nothing(run, b
 
 def test_at_and_in_exclude_each_other(run, backend):
     code, _, err = run("switchover", "mail", "--in", "2h", "--at", "03:00", "--yes")
-    assert code == 2 and "exclude each other" in err
+    assert code == 2 and "cannot be combined" in err
     code, _, err = run("switchover", "mail", "--at", "tomorrow", "--yes")
     assert code == 2 and 'write it as "2026-11-24 03:00"' in err
     assert backend.submitted == []
@@ -199,7 +199,7 @@ def test_ctrl_c_leaves_the_move_running(run, backend, monkeypatch):
 
     monkeypatch.setattr(follow, "changes", interrupt)
     code, _, err = run("switchover", "mail", "--yes")
-    assert code == 5 and "move 21 of mail was ordered and is still under way" in err
+    assert code == 5 and "move 21 of mail was accepted and is still in progress" in err
     assert "hamailctl history 21" in err and "hamailctl cancel 21" in err
 
 
@@ -218,8 +218,8 @@ def move(**changes):
     ("changes", "phase", "words"),
     [
         ({}, "stop", "n1 stops it"),
-        ({"trigger": Trigger.FAILOVER}, "fence", "it must be proven that n1 is out"),
-        ({"stamps": {"stopped": 1}}, "start", "n1 is out; the next node is chosen"),
+        ({"trigger": Trigger.FAILOVER}, "fence", "waiting for proof that n1 has stopped"),
+        ({"stamps": {"stopped": 1}}, "start", "n1 has stopped; choosing the next node"),
         ({"stamps": {"granted": 1}}, "start", "n2 starts it"),
         ({"stamps": {"granted": 1}, "failures": {"n2": "could not start it"}}, "start", "n2 could not start it"),
         ({"cancelled": "anna cancelled the move."}, "stop", "the move is turned back"),
@@ -245,7 +245,7 @@ def test_the_line_shows_phase_elapsed_and_budget():
     clock[0] = 2000
     with console.capture() as shown:
         console.print(progress.line())
-    assert "n2 starts it 500 ms; 2.00 s in all" in shown.get()
+    assert "n2 starts it 500 ms; 2.00 s in total" in shown.get()
 
 
 def test_on_a_terminal_the_line_lives_at_the_bottom():

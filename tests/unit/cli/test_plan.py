@@ -59,7 +59,7 @@ def test_plan_says_what_would_be_done_and_why(run, backend):
 def test_plan_ends_with_6_when_service_would_not_go_on(run):
     code, out, _ = run("plan", "--if", "node-down=n1", "--if", "fence-fails=ipmi")
     assert code == 6
-    assert "mail would be DOWN, and stay so" in out
+    assert "mail would be DOWN, and stay down" in out
     assert "hamailctl fence confirm n1" in " ".join(out.split())
     body = json.loads(run("plan", "--if", "node-down=n1", "--if", "fence-fails=ipmi", "--json")[1])
     assert (body["schema"], body["continues"]) == ("hamail/plan/1", False)
@@ -89,10 +89,10 @@ def test_a_saved_state_gives_the_same_plan(run, tmp_path, saver):
     ("content", "says"),
     [
         (None, "No such file or directory"),
-        (b"", "is no saved state"),
-        (b"{}", "is no saved state: Object missing required field"),
-        (b"[" * 100_000, "is no saved state"),
-        (b"\xff\xfe", "is no saved state"),
+        (b"", "is not a saved state"),
+        (b"{}", "is not a saved state: Object missing required field"),
+        (b"[" * 100_000, "is not a saved state"),
+        (b"\xff\xfe", "is not a saved state"),
     ],
 )
 def test_what_is_no_saved_state_is_said(run, tmp_path, content, says):
@@ -108,7 +108,7 @@ def test_a_saved_state_of_another_kind(run, tmp_path):
     run("plan", "--save-state", str(file))
     file.write_text(file.read_text().replace("hamail/situation/1", "hamail/situation/9"))
     code, _, err = run("plan", "--state", str(file))
-    assert code == 2 and "says that it is hamail/situation/9" in err
+    assert code == 2 and "has the format hamail/situation/9" in err
 
 
 def test_suppositions_are_checked(run):
@@ -123,7 +123,7 @@ def test_suppositions_are_checked(run):
 def test_status_tells_which_single_failure_ends_in_an_outage(run, backend):
     backend.node_changes["n2"] = {"alive": False, "suspected": True, "silent_ms": 9000, "ready": False}
     out = run("status", "-v")[1]
-    assert "one more failure would end in an outage:\n - n1 loses its power\n" in out
+    assert "one more failure would cause an outage:\n - n1 loses its power\n" in out
     assert out.count("fails permanently") == 1, "one line for all resources"
     assert "n1 runs on, but nobody hears it" not in out, "its loss was told"
     body = json.loads(run("status", "--json")[1])

@@ -41,8 +41,8 @@ def test_a_ban_of_the_owner_asks(run, backend):
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [
-        (["ban", "mail", "n2"], 2, "a ban always ends: say for how long with --for"),
-        (["ban", "mail", "n2", "--for", "0s"], 2, "would be over at once"),
+        (["ban", "mail", "n2"], 2, "a ban needs a duration, such as --for"),
+        (["ban", "mail", "n2", "--for", "0s"], 2, "would end immediately"),
         (["ban", "mail", "n2", "--for", "31d"], 2, "30 days at most"),
         (["ban", "mail", "n2", "--for", "soon"], 2, "is not a duration"),
         (["ban", "mail", "n9", "--for", "1h"], 3, "no node 'n9' in this cluster; nodes: n1, n2, n3"),
@@ -52,8 +52,8 @@ def test_a_ban_of_the_owner_asks(run, backend):
         (["quarantine", "--clear", "n9"], 3, "no node 'n9'"),
         (["quarantine", "--reason", "x"], 2, "go with --clear"),
         (["maintenance", "on", "--group", "mail", "--node", "n1"], 2, "cannot be given together"),
-        (["maintenance", "off", "--for", "1h"], 2, "goes with `on`"),
-        (["maintenance", "on", "--dry-run"], 2, "goes with `off`"),
+        (["maintenance", "off", "--for", "1h"], 2, "use it with `on`"),
+        (["maintenance", "on", "--dry-run"], 2, "use it with `off`"),
         (["maintenance", "on", "--node", "n3"], 3, "n3 is a witness"),
         (["maintenance", "off", "--group", "mail"], 3, "mail is not in maintenance; hamailctl status tells what is"),
         (["maintenance", "on", "--for", "31d"], 2, "30 days"),
@@ -79,7 +79,7 @@ def test_a_ban_that_leaves_nobody_needs_force(run, backend):
 
 def test_unban(run, backend):
     run("ban", "mail", "n2", "--for", "2h")
-    assert "may have mail again" in run("unban", "mail", "n2")[1]
+    assert "may run mail again" in run("unban", "mail", "n2")[1]
     assert not backend.st.group("mail").bans
 
 
@@ -118,7 +118,7 @@ def test_quarantine_is_listed_and_lifted(run, backend):
 
 def test_maintenance_of_a_group(run, backend):
     code, out, _ = run("maintenance", "on", "--group", "mail", "--for", "30m")
-    assert code == 0 and "mail is in maintenance" in out and "It ends by itself at 2026-11-18 11:36:40 UTC" in out
+    assert code == 0 and "mail is in maintenance" in out and "It ends automatically at 2026-11-18 11:36:40 UTC" in out
     assert run("maintenance", "off", "--group", "mail")[0] == 0
     assert [x.on for x in sent(backend, c.HandsOff)] == [True, False]
 
@@ -187,5 +187,5 @@ def test_status_shows_counts_and_who_is_kept_away(run, backend):
     out = run("status", "-v")[1]
     assert "failovers 1 of 1 in 15m; restarts at most 3 in 10m (so far postfix 2)" in out
     assert "banned from n2 for another 1 h, until 2026-11-18 13:06:40 UTC by root@pts/0: bad memory" in out
-    assert "nothing is done about it: mail is in maintenance" in out
+    assert "hamail does not act: mail is in maintenance" in out
     assert "in quarantine for another" in " ".join(out.split())

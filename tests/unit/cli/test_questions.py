@@ -105,7 +105,7 @@ def test_a_device_that_does_not_work_is_asked_about_again(bench: Bench, trials: 
     strip = ["apc_snmp", "10.0.0.250", "hamail", "wrong", "7", "2", ""]
     again = ["y", "", "", "right", "", "", "", "y", "", "", "", "1", "", "", "n"]
     answers, said = asked(bench, *SERVERS, *strip, *again)
-    assert "login denied" in said and "it says that plug 7 is off, but n1 is running" in said
+    assert "login denied" in said and "it reports that plug 7 is off, but n1 is running" in said
     (fence,) = answers.fences
     assert fence.targets == {"n1": ("1",), "n2": ("2",)} and fence.typed == {"password": "right"}
     assert fence.parameters["ip"] == "10.0.0.250", "kept from the first round"

@@ -54,7 +54,7 @@ def test_diff_of_two_revisions_and_of_a_file(run, tmp_path):
 
 def test_history(run):
     code, out, _ = run("history")
-    assert code == 0 and "3 (in force)" in out and "slower" in out and "anna" in out
+    assert code == 0 and "3 (in effect)" in out and "slower" in out and "anna" in out
 
 
 def test_show_of_an_earlier_one(run):
@@ -76,7 +76,7 @@ def test_rollback_asks_and_takes_no_for_an_answer(run, backend):
 
 def test_rollback_to_what_is_not_kept(run, backend):
     code, _, err = run("rollback", "7", "--yes")
-    assert code == 3 and "kept are 1 to 3" in err and not applied(backend)
+    assert code == 3 and "revisions 1 to 3 are kept" in err and not applied(backend)
 
 
 def test_what_the_cluster_would_refuse_now_is_not_sent(run, backend):

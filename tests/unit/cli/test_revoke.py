@@ -121,7 +121,7 @@ def test_revoked_and_back_again(room: Room, tmp_path: Path, monkeypatch: pytest.
     assert run("pki", "renew").exit_code == 0 == run("pki", "renew", "--force").exit_code
     on(monkeypatch, tmp_path, "n1")
     status = json.loads(run("pki", "status", "--json").output)["authority"]
-    assert status["lines"]["n2"]["serial"] and "it has a new one since" in run("pki", "status").output
+    assert status["lines"]["n2"]["serial"] and "it has had a new one since" in run("pki", "status").output
 
 
 def test_the_status_tells_of_an_old_certificate(room: Room, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -133,11 +133,12 @@ def test_the_status_tells_of_an_old_certificate(room: Room, tmp_path: Path, monk
     assert "this is an old certificate of n2" in run("pki", "renew").output
     on(monkeypatch, tmp_path, "n1")
     status = run("pki", "status")
-    assert status.exit_code == 1 and "Someone at 127.0.0.1 used an old certificate" in status.output
+    assert status.exit_code == 1 and "Someone at 127.0.0.1 used one of its old certificates" in status.output
 
 
 @pytest.mark.parametrize(
-    ("node", "said"), [("n9", "no node is called 'n9'"), ("n1", "n1 keeps the authority, and cannot revoke itself")]
+    ("node", "said"),
+    [("n9", "no node is called 'n9'"), ("n1", "n1 has the certificate authority, and cannot revoke itself")],
 )
 def test_nobody_to_revoke(room: Room, node: str, said: str) -> None:
     done = run("pki", "revoke", node, *OPTIONS, "--yes", "--force")

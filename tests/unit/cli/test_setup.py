@@ -64,24 +64,32 @@ def run(*words: str, text: str = "") -> Result:
         ([*WORDS], 2, "missing: --fence TEXT, or --no-fencing REASON"),
         ([*WORDS, "--fence", "pdu"], 3, "--fence begins with a name"),
         ([*WORDS, "--fence", "pdu a n1=1 password=x"], 3, "all users of this machine see command lines"),
-        ([*WORDS, "--fence", "pdu a n1=1 n2=2", "--vip", "x"], 3, "'x' is no address"),
+        ([*WORDS, "--fence", "pdu a n1=1 n2=2", "--vip", "x"], 3, "'x' is not an IP address"),
         ([*WORDS[:4], "n1", *WORDS[5:], "--no-fencing", "test"], 3, "is not of the form NAME=ADDRESS"),
         ([*WORDS, "--no-fencing", "test", "--vip", "10.0.0.100"], 3, "no interface of this machine is in the network"),
-        ([*WORDS, "--no-fencing", "test", "--interface", "lo"], 3, "no address of these nodes is one of this machine"),
+        (
+            [*WORDS, "--no-fencing", "test", "--interface", "lo"],
+            3,
+            "none of these nodes has an address of this machine",
+        ),
         (["join"], 2, "Missing argument 'TOKEN'"),
         (["join", "nonsense"], 2, "this is no join token"),
         (["join", GOOD[:-3]], 2, "not whole: copy it again"),
         (["join", GOOD, "--yes"], 3, "cannot be reached"),
         (["token"], 2, "Usage"),
-        (["token", "create"], 3, "this node does not keep the cluster's authority"),
+        (["token", "create"], 3, "this node does not have the cluster's certificate authority"),
         (["token", "create", "--for", "5s"], 2, "at least 1m and at most 24h"),
         (["token", "create", "--for", "soon"], 2, "soon"),
         (["token", "close"], 2, "which one?"),
         (["token", "close", "xyz"], 3, "no token is called 'xyz'; nothing was closed"),
-        (["pki", "status"], 3, "this machine is no node"),
-        (["pki", "renew"], 3, "this machine is no node"),
-        (["pki", "rotate", "--ca", "--yes"], 3, "does not keep the authority"),
-        (["pki", "revoke", "n2", "--reason", "stolen"], 3, "does not keep the cluster's authority, so nobody can be"),
+        (["pki", "status"], 3, "this machine is not a node"),
+        (["pki", "renew"], 3, "this machine is not a node"),
+        (["pki", "rotate", "--ca", "--yes"], 3, "does not have the certificate authority"),
+        (
+            ["pki", "revoke", "n2", "--reason", "stolen"],
+            3,
+            "does not have the cluster's certificate authority, so no node",
+        ),
     ],
 )
 def test_refused(root: Path, words: list[str], code: int, said: str) -> None:
@@ -149,7 +157,7 @@ def test_waiting_ends_when_the_token_is_used_or_gone(first: Path) -> None:
     thread = when_open(lambda one: tokens.close(one.id))
     done = run("token", "create", "--wait")
     thread.join(PATIENCE_S)
-    assert done.exit_code == 1 and "nobody has used it" in done.output
+    assert done.exit_code == 1 and "before it was used" in done.output
 
 
 @pytest.mark.parametrize(("node", "said"), [("n9", "no node is called 'n9'"), ("n1", "n1 is this machine")])
@@ -161,9 +169,9 @@ def test_no_token_for_nobody(first: Path, node: str, said: str) -> None:
 @pytest.mark.parametrize(
     ("days", "code", "said"),
     [
-        (700, 0, "renews itself in 459 days"),
-        (100, 0, "renews itself in 0 days"),
-        (30, 1, "has not renewed itself"),
+        (700, 0, "renewal in 459 days"),
+        (100, 0, "renewal in 0 days"),
+        (30, 1, "was not renewed automatically"),
         (-3, 1, "EXPIRED"),
     ],
 )

@@ -42,7 +42,7 @@ def test_an_order_is_carried_out(tmp_path, words, deaf):
     with serving(backend, tmp_path / "c"):
         done = unread(tmp_path / "c", *words, deaf=deaf)
     assert done.returncode == 0 and len(backend.submitted) == 1
-    assert deaf or "nobody reads the output any more; the order is carried out all the same" in done.stderr
+    assert deaf or "the output was closed; the command is carried out anyway" in done.stderr
 
 
 def test_what_only_looks_ends_without_a_word(tmp_path):

@@ -86,7 +86,7 @@ def test_the_command(tmp_path: Path) -> None:
     told = json.loads(result.output)
     assert told["down_ms"] == 60_000 and told["objective_percent"] == "99.99"
     assert told["budget"]["month"]["left_ms"] == round(0.0001 * 30 * DAY_MS) - 60_000
-    assert "cannot be told apart" in told["note"] and told["planned_ms"] is None
+    assert "cannot separate planned from unplanned" in told["note"] and told["planned_ms"] is None
     shown = run(tmp_path, [start(), tally(0, DAY_MS), out(1000, 601_000)])
     assert "spent" in shown.output and "99.999 %" in shown.output
 
@@ -104,13 +104,13 @@ def test_what_was_planned_and_is_forgotten_is_said(tmp_path: Path) -> None:
             backend.st = msgspec.structs.replace(backend.st, moves=(oldest,) * kept)
             words = ["--socket", str(path), "availability", str(file), "--json"]
             said.append(json.loads(CliRunner().invoke(cli, words).output)["note"])
-    assert "remembers moves since 1970-01-06" in said[0] and said[1] == ""
+    assert "only goes back to 1970-01-06" in said[0] and said[1] == ""
 
 
 @pytest.mark.parametrize(
     ("lines", "words", "code", "says"),
     [
-        ([start()], (), 3, "no probe has looked"),
+        ([start()], (), 3, "no probe results"),
         ([start(), tally(0, 1)], ("--objective", "most"), 2, "99.999%"),
         ([start(), tally(0, 1)], ("--objective", "100%"), 2, "below 100 %"),
         ([start(), tally(0, 1)], ("--objective", "NaN"), 2, "99.999%|above 0"),

@@ -375,4 +375,4 @@ def test_a_probe_whose_mails_nobody_takes_says_why_and_ends_with_1(steady_comman
     words = ["probe", "127.0.0.1", "--smtp", "--port", "smtp=1", "--to", "a@b.c", "--for", "300ms"]
     result = CliRunner().invoke(cli, [*words, "--mail-every", "100ms"])
     assert result.exit_code == 1
-    assert "The last that was not taken: ConnectionRefusedError" in result.output
+    assert "The last mail that was not accepted: ConnectionRefusedError" in result.output

@@ -54,7 +54,7 @@ def test_a_good_drill_passes_with_the_longest_outage_as_its_figure() -> None:
         ({"gaps": ()}, "failed", "did not come back: no service"),
         ({"mails": Mails(sent=2, acknowledged=2, found=1, lost=("x",), read=True)}, "failed", "1 acknowledged mails"),
         ({"mails": Mails(sent=2, acknowledged=2, corrupt=1, read=True)}, "failed", "damaged"),
-        ({"mails": Mails(sent=2, acknowledged=2, problem="timed out")}, "failed", "not be found out: timed out"),
+        ({"mails": Mails(sent=2, acknowledged=2, problem="timed out")}, "failed", "mail was lost: timed out"),
         ({"mails": Mails(sent=2, acknowledged=2)}, "passed", "the mailbox was not read (--user"),
         ({"mails": Mails()}, "passed", "no mail was sent"),
         ({"redundant_ms": None}, "failed", "not redundant"),

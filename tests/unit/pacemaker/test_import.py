@@ -306,7 +306,7 @@ OUTSIDE = f'{HEAD}<!ENTITY a SYSTEM "file:///etc/shadow">]>{TAIL}'
         ('{"primitives": [{"id": "x"}]}', 3, "is not what pcs writes"),
         ('{"target_node": [{"target": "n1", "index": null}]}', 3, "is not what pcs writes"),
         ("plain words", 3, "is neither a CIB"),
-        (json.dumps({"primitives": [primitive("x", "lsb:y")]}), 3, "no configuration that hamail could use"),
+        (json.dumps({"primitives": [primitive("x", "lsb:y")]}), 3, "cannot be converted"),
         ("\udcff".encode("utf-8", "surrogateescape"), 2, "not UTF-8"),
     ],
     ids=range(12),

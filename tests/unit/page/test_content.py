@@ -40,7 +40,7 @@ def test_it_says_what_status_says(hamaild, backend, path, scene):
     summary, shown = summarize(backend.status()), Parsed(page(path)).text
     for line in (*summary.headlines, *summary.causes):
         assert line.text in shown and line.step in shown
-    for words in ("192.0.2.13", "n2 → n1", "outage 905 ms", "n2 fenced: surely off", "348 ms", "hamailctl why 17"):
+    for words in ("192.0.2.13", "n2 → n1", "outage 905 ms", "n2 fenced: confirmed off", "348 ms", "hamailctl why 17"):
         assert words in shown
 
 

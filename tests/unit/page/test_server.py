@@ -144,7 +144,7 @@ def test_it_says_when_hamaild_is_gone_and_when_it_is_back(site, hamaild, backend
     hamaild.close()
     shown = Parsed(page.get(f"/?after={tick}").text)
     assert "hamaild on n1 does not answer" in shown.text
-    assert "data-failed" in shown.all("main")[0] and "what it last said, at 20" in shown.text
+    assert "data-failed" in shown.all("main")[0] and "its last report, from 20" in shown.text
     with serving(backend, path):
         wait_until(lambda: "data-failed" not in Parsed(page.get().text).all("main")[0])
 

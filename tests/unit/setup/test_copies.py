@@ -179,7 +179,7 @@ def test_the_configuration_has_this_server_first_and_mail_on_top(ready: Bench) -
     ("command", "answer", "refusal"),
     [
         (("systemctl", "is-enabled", "--quiet", "drbd.service"), "", "starts DRBD at boot"),
-        (("wipefs",), "drbd\next4\n", "meta-data on it already"),
+        (("wipefs",), "drbd\next4\n", "already has DRBD's meta-data"),
         (("wipefs",), "gpt\nPMBR\n", "not empty"),
     ],
 )
@@ -230,7 +230,7 @@ def test_no_word_gives_join_a_disk_that_it_would_ruin(ready: Bench, signatures, 
 
 
 def test_a_resource_that_only_has_the_same_name_is_not_adopted(ready: Bench) -> None:
-    with pytest.raises(SetupError, match="does not fit"):
+    with pytest.raises(SetupError, match="does not match"):
         drbd.require_fitting(ready, "mail", "/dev/drbd0")
     ours = Mirrored(disk=OwnDisk(device=DEVICE, size=MIB), resource="mail", device="/dev/drbd0", nodes=NODES)
     ready.said[("drbdadm", "dump")] = (0, drbd.text(ours, 8, ""))

@@ -41,7 +41,7 @@ def device(agent: str, *plugs: str, password: str = "canary") -> Fence:
 def test_it_tells_what_is_off(agent: str) -> None:
     trial = fence_trial.ask(device(agent, "1", "7"))
     assert trial == Trial(off={"n1": ("7",)})
-    assert fence_trial.wrong_for("n1", trial) == "it says that plug 7 is off, but n1 is running"
+    assert fence_trial.wrong_for("n1", trial) == "it reports that plug 7 is off, but n1 is running"
     assert fence_trial.wrong_for("n2", trial) == ""
 
 
@@ -57,7 +57,7 @@ def test_an_agent_that_is_not_there(tmp_path: Path) -> None:
 
 def test_what_is_wrong_is_said_before_anything_is_written(tmp_path: Path, agent: str) -> None:
     (remark,) = fence_trial.remarks(answers(tmp_path, fences=(device(agent, "7"),)), "n1")
-    assert remark == "pdu: a fence would fail: it says that plug 7 is off, but n1 is running"
+    assert remark == "pdu: a fence would fail: it reports that plug 7 is off, but n1 is running"
 
 
 def test_a_secret_that_cannot_be_read(agent: str) -> None:

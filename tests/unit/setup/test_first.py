@@ -132,7 +132,7 @@ def test_whatever_fails_nothing_is_left(
     assert tree(bench.root) == before
     assert not (bench.root / "keep").exists()
     if step != "interrupt":
-        assert "everything was taken back" in caught.value.reason
+        assert "all changes were undone" in caught.value.reason
 
 
 def refuse_node_toml(disk: object, path: Path, data: bytes, **named: object) -> None:
@@ -163,10 +163,10 @@ def test_what_is_there_is_not_overwritten(
     inside(monkeypatch, bench)
     first.settle(made, place, keep=bench.root / "keep")
     before = tree(bench.root)
-    with pytest.raises(SetupError, match="set up already; nothing was changed") as caught:
+    with pytest.raises(SetupError, match="already set up; nothing was changed") as caught:
         plan(bench)
     assert len(caught.value.reasons) == 4 and all("exists" in reason for reason in caught.value.reasons)
-    with pytest.raises(SetupError, match="authority is kept on this machine already"):
+    with pytest.raises(SetupError, match="already has a certificate authority"):
         first.settle(made, place, keep=bench.root / "keep")
     assert tree(bench.root) == before
 
@@ -183,7 +183,7 @@ def test_what_is_there_is_not_overwritten(
         ({"fstype": "xfs"}, "has a file system of type ext4, not xfs", "--fstype ext4"),
         (
             {"nodes": {"n1": "10.0.0.21", "n2": "10.0.0.12"}},
-            "no address of these nodes is one of this machine",
+            "none of these nodes has an address of this machine",
             "--node",
         ),
         (
@@ -191,13 +191,13 @@ def test_what_is_there_is_not_overwritten(
             "the witness",
             "mail servers",
         ),
-        ({"interface": "eth9"}, "does not fit", ""),
-        ({"vips": ("10.9.0.100/24",)}, "make no configuration", ""),
-        ({"vips": ("10.0.0.100",)}, "make no configuration", ""),
-        ({"nodes": {"n1": "10.0.0.11"}}, "make no configuration", ""),
-        ({"fences": ()}, "make no configuration", ""),
-        ({"cluster": "Mail"}, "make no configuration", ""),
-        ({"mount": "srv"}, "make no configuration", ""),
+        ({"interface": "eth9"}, "does not match", ""),
+        ({"vips": ("10.9.0.100/24",)}, "not give a valid configuration", ""),
+        ({"vips": ("10.0.0.100",)}, "not give a valid configuration", ""),
+        ({"nodes": {"n1": "10.0.0.11"}}, "not give a valid configuration", ""),
+        ({"fences": ()}, "not give a valid configuration", ""),
+        ({"cluster": "Mail"}, "not give a valid configuration", ""),
+        ({"mount": "srv"}, "not give a valid configuration", ""),
     ],
 )
 def test_refused_with_a_reason_and_nothing_written(bench: Bench, changes: dict, said: str, hint: str) -> None:

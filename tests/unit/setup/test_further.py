@@ -169,7 +169,7 @@ def test_an_answer_that_is_wrong_changes_nothing(
 def test_a_machine_that_does_not_fit_keeps_its_token(room: Room, bench: Bench) -> None:
     bench.here["eth0"] = (next(iter(bench.here["eth0"])),)
     bench.here["eth7"] = bench.here.pop("eth0")
-    with pytest.raises(SetupError, match="does not fit") as caught:
+    with pytest.raises(SetupError, match="does not match") as caught:
         plan(room, bench)
     assert "no network interface 'eth0'" in caught.value.reasons[0]
     assert not room.tokens.all(room.now_ns)[0].used_by

@@ -168,7 +168,7 @@ def test_a_configuration_that_cannot_be_read_is_told(server: Server) -> None:
 def test_somebody_else_has_changed_it_meanwhile(server: Server) -> None:
     plan = server.mail().plan()
     server.add(DOVECOT_CONF, "# mine\n")
-    with pytest.raises(SetupError, match="changed by somebody else"):
+    with pytest.raises(SetupError, match="changed by something else"):
         Applied(server).apply(plan, NOW)
     assert server.text(MAIN_CF) == MAIN
 

@@ -63,7 +63,7 @@ def test_new_mail_survives_a_return_that_is_cut_off_anywhere(server: Server) -> 
         (["starting"] * 100 + ["active"], "", 0),
         (["idle", "active"], "", 1),
         (["idle", "starting", "idle"], "postfix failed", 1),
-        ([None] * 100, "the witness is not heard", 0),
+        ([None] * 100, "the witness is unreachable", 0),
     ],
 )
 def test_waiting_for_the_start(monkeypatch: pytest.MonkeyPatch, course: list, why: str, cleared: int) -> None:

@@ -76,7 +76,7 @@ def commands(state) -> list[str]:
 
 
 def test_manual_takeover_has_this_cluster_s_commands_in_the_order_of_the_start(state) -> None:
-    by_hand, back = (s for s in book(state).sections if "manual takeover of mail" in s.title.lower())
+    by_hand, back = (s for s in book(state).sections if "manual failover of mail" in s.title.lower())
     said = [step.command for step in (*by_hand.steps, *back.steps)]
     assert not any("umount" in step.command for step in by_hand.steps), "the way back is a list of its own"
 
@@ -163,7 +163,7 @@ def test_a_bare_cluster_has_a_runbook_too() -> None:
     state, _ = apply(empty_state(), 1, c.ApplyConfig(at_ms=0, spec=spec, source=source, expected_revision=0))
     text = paper.markdown(book(state), topology.draw(state))
     assert "pull its power cords; no device can switch it" in text
-    assert "None is configured" in text and "No drill has been held" in text
+    assert "None is configured" in text and "No drill has been run" in text
 
 
 def test_contacts_stay_text_in_markdown(state) -> None:
