@@ -271,7 +271,7 @@ def test_the_command(tmp_path: Path) -> None:
     assert run.invoke(cli, [*away, "export", "-o", str(out), "--file", str(tmp_path / NAME)]).exit_code == 0
     assert out.read_bytes() == (tmp_path / NAME).read_bytes()
     good = run.invoke(cli, [*away, "verify", "--file", str(out)])
-    assert good.exit_code == 0 and "is whole from entry 1 up to entry 5" in good.output
+    assert good.exit_code == 0 and "is intact from entry 1 up to entry 5" in good.output
     edit(tmp_path, 1)
     bad = run.invoke(cli, [*away, "verify", "--file", str(tmp_path / NAME)])
     assert bad.exit_code == 1 and "entry 2 was changed" in bad.output
