@@ -1,11 +1,11 @@
-# Alert rules for hamail: copy to where prometheus.yml's rule_files looks, then `promtool check rules` and reload.
+# Prometheus alert rules for hamail. Add this file to rule_files in prometheus.yml, run `promtool check rules`, and reload.
 #
-# What the metrics come from: on every node, prometheus-node-exporter and
+# To export the metrics, install prometheus-node-exporter on every node, and run
 #   systemctl enable --now hamail-metrics.timer
-# A look is up to 30 s old when it is scraped; no `for` below is shorter than two looks and two scrapes of 15 s.
+# A sample is up to 30 s old when it is scraped, so each `for` covers at least two samples and two scrapes of 15 s.
 #
-# hamaild itself decides what is an alert, and `hamailctl status` shows the same ones: the first two rules pass them on. The
-# others are what no node can say of itself, or what only time shows. severity: page | ticket.
+# The first two rules forward the alerts that `hamailctl status` shows. The others detect problems that a single node
+# cannot report, or that only show over time. `severity` is "page" or "ticket".
 groups:
   - name: hamail
     rules:
@@ -16,7 +16,7 @@ groups:
           severity: page
         annotations:
           summary: "{{ $labels.cluster }}: {{ $labels.name }} {{ $labels.subject }}"
-          description: "hamailctl status on any node says why, and what to do next."
+          description: "On any node, run hamailctl status. It shows the cause and what to do."
 
       - alert: HamailWarning
         expr: max by (cluster, name, subject) (hamail_alert{severity="warning", name!~"no-standby|storage-low|database-disk-low|state-disk-low|queue-backlog|service-slow|mail-certificate-expires|node-overloaded|network-errors|clock-wrong|backup-overdue|drill-overdue|gateway-lost"}) == 1
@@ -25,9 +25,9 @@ groups:
           severity: ticket
         annotations:
           summary: "{{ $labels.cluster }}: {{ $labels.name }} {{ $labels.subject }}"
-          description: "hamailctl status on any node says why, and what to do next."
+          description: "On any node, run hamailctl status. It shows the cause and what to do."
 
-      # Mail is served, but the next failure is an outage. Sooner than other warnings.
+      # Mail is served, but the next failure would be an outage. This fires sooner than other warnings.
       - alert: HamailNoStandby
         expr: max by (cluster, subject) (hamail_alert{name="no-standby"}) == 1
         for: 3m
@@ -35,10 +35,10 @@ groups:
           severity: ticket
         annotations:
           summary: "{{ $labels.cluster }}: nobody could take {{ $labels.subject }} over"
-          description: "hamailctl why {{ $labels.subject }} says of each node why it could not."
+          description: "hamailctl why {{ $labels.subject }} shows the reason for each node."
 
-      # This must never be. Each node tells what runs on itself; during a move two looks may be of different moments, and
-      # what a node last said before it died says nothing of now.
+      # This must never happen. Each node reports what it runs. During a move, two samples can be from different moments,
+      # and the last sample of a dead node is stale, so only fresh ones count.
       - alert: HamailTwoActive
         expr: sum by (cluster, group) (hamail_group_held and on (cluster, instance) (time() - hamail_seen_seconds < 180)) > 1
         for: 2m
@@ -46,7 +46,7 @@ groups:
           severity: page
         annotations:
           summary: "{{ $labels.cluster }}: {{ $labels.group }} runs on {{ $value }} nodes"
-          description: "Look at both nodes at once: hamailctl status on each. Switch off the one that hamailctl history does not name."
+          description: "Act now. On both nodes, run hamailctl status, then hamailctl history. Switch off the node that the history does not name as active."
 
       - alert: HamailDoesNotAnswer
         expr: hamail_up == 0
@@ -55,7 +55,7 @@ groups:
           severity: page
         annotations:
           summary: "{{ $labels.instance }}: hamaild does not answer"
-          description: "There: systemctl status hamaild; journalctl -u hamaild --since -1h."
+          description: "On that node: systemctl status hamaild; journalctl -u hamaild --since -1h."
 
       - alert: HamailMetricsOld
         expr: time() - hamail_seen_seconds > 180
@@ -63,18 +63,18 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }}: nothing new from hamail for {{ $value | humanizeDuration }}"
-          description: "There: systemctl status hamail-metrics.timer hamail-metrics.service; or the clock is wrong."
+          summary: "{{ $labels.instance }}: no new metrics from hamail for {{ $value | humanizeDuration }}"
+          description: "On that node: systemctl status hamail-metrics.timer hamail-metrics.service. Check its clock, too."
 
-      # A node that the others know, and that tells nothing itself: switched off, or its timer was never enabled.
+      # A node of the cluster exports no metrics: it is off, or its timer was never enabled.
       - alert: HamailNodeNotWatched
         expr: max by (cluster) (count by (cluster, instance) (hamail_node_silent_seconds)) > count by (cluster) (hamail_info)
         for: 15m
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.cluster }}: some nodes tell nothing themselves"
-          description: "count by (instance) (hamail_info) shows who does. On the others: systemctl enable --now hamail-metrics.timer."
+          summary: "{{ $labels.cluster }}: some nodes export no metrics"
+          description: "count by (instance) (hamail_info) lists the nodes that do. On the others: systemctl enable --now hamail-metrics.timer."
 
       - alert: HamailAbsent
         expr: absent(hamail_up)
@@ -82,10 +82,10 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "No node tells anything of hamail"
-          description: "All nodes are gone, or nobody asks them: the node exporters, their targets in prometheus.yml."
+          summary: "No node exports hamail's metrics"
+          description: "All nodes are down, or they are not scraped. Check the node exporters and their targets in prometheus.yml."
 
-      # A certificate renews itself eight months before its end; a warning came long ago.
+      # Certificates are renewed eight months before they expire, so renewal has been failing for a long time.
       - alert: HamailCertificateExpires
         expr: min by (cluster, node) (hamail_certificate_expires_seconds) - time() < 30 * 86400
         for: 1h
@@ -95,7 +95,7 @@ groups:
           summary: "{{ $labels.cluster }}: the certificate of {{ $labels.node }} ends in {{ $value | humanizeDuration }}"
           description: "On {{ $labels.node }}: hamailctl pki renew."
 
-      # Each may have gone well; together they are an illness. The window is the longest of the group's policy that counts it.
+      # Repeated failovers point to a deeper problem, even if each one worked. The window comes from the group's `failovers`.
       - alert: HamailFailovers
         expr: max by (cluster, group, window) (hamail_group_failovers) > 1
         for: 2m
@@ -105,7 +105,7 @@ groups:
           summary: "{{ $labels.cluster }}: failures moved {{ $labels.group }} {{ $value }} times within {{ $labels.window }}"
           description: "hamailctl history, then hamailctl why {{ $labels.group }}."
 
-      # hamail restarts what fails. Failed for long: it is in maintenance, or nothing helps.
+      # hamail restarts failed resources. If one stays failed, it is in maintenance, or restarts do not help.
       - alert: HamailResourceFailed
         expr: max by (cluster, group, resource) (hamail_resources{status="failed"}) == 1
         for: 5m
@@ -135,7 +135,7 @@ groups:
           severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
         annotations:
           summary: "{{ $labels.cluster }}: the storage of {{ $labels.subject }} is filling up"
-          description: "hamailctl readings shows the values; hamailctl status says what to do."
+          description: "hamailctl readings shows the values; hamailctl status shows what to do."
 
       - alert: HamailDatabaseDiskLow
         expr: max by (cluster, subject, severity) (hamail_alert{name="database-disk-low"}) == 1
@@ -144,7 +144,7 @@ groups:
           severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
         annotations:
           summary: "{{ $labels.cluster }}: the disk under {{ $labels.subject }} is filling up"
-          description: "hamailctl readings shows the values; hamailctl status says what to do."
+          description: "hamailctl readings shows the values; hamailctl status shows what to do."
 
       - alert: HamailStateDiskLow
         expr: max by (cluster, subject, severity) (hamail_alert{name="state-disk-low"}) == 1
@@ -153,7 +153,7 @@ groups:
           severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
         annotations:
           summary: "{{ $labels.cluster }}: the state disk of {{ $labels.subject }} is filling up"
-          description: "hamailctl readings shows the values; hamailctl status says what to do."
+          description: "hamailctl readings shows the values; hamailctl status shows what to do."
 
       - alert: HamailQueueBacklog
         expr: max by (cluster, subject, severity) (hamail_alert{name="queue-backlog"}) == 1
@@ -162,7 +162,7 @@ groups:
           severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
         annotations:
           summary: "{{ $labels.cluster }}: mail is piling up in the queue of {{ $labels.subject }}"
-          description: "hamailctl readings shows the values; hamailctl status says what to do."
+          description: "hamailctl readings shows the values; hamailctl status shows what to do."
 
       - alert: HamailServiceSlow
         expr: max by (cluster, subject, severity) (hamail_alert{name="service-slow"}) == 1
@@ -171,7 +171,7 @@ groups:
           severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
         annotations:
           summary: "{{ $labels.cluster }}: greetings or logins of {{ $labels.subject }} are slow"
-          description: "hamailctl readings shows the values; hamailctl status says what to do."
+          description: "hamailctl readings shows the values; hamailctl status shows what to do."
 
       - alert: HamailMailCertificateExpires
         expr: max by (cluster, subject, severity) (hamail_alert{name="mail-certificate-expires"}) == 1
@@ -180,7 +180,7 @@ groups:
           severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
         annotations:
           summary: "{{ $labels.cluster }}: a certificate of {{ $labels.subject }} expires soon, or has expired"
-          description: "hamailctl readings shows the values; hamailctl status says what to do."
+          description: "hamailctl readings shows the values; hamailctl status shows what to do."
 
       - alert: HamailNodeOverloaded
         expr: max by (cluster, subject, severity) (hamail_alert{name="node-overloaded"}) == 1
@@ -189,7 +189,7 @@ groups:
           severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
         annotations:
           summary: "{{ $labels.cluster }}: {{ $labels.subject }} is short of CPU, memory or disk time"
-          description: "hamailctl readings shows the values; hamailctl status says what to do."
+          description: "hamailctl readings shows the values; hamailctl status shows what to do."
 
       - alert: HamailNetworkErrors
         expr: max by (cluster, subject, severity) (hamail_alert{name="network-errors"}) == 1
@@ -198,7 +198,7 @@ groups:
           severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
         annotations:
           summary: "{{ $labels.cluster }}: a network interface of {{ $labels.subject }} counts errors"
-          description: "hamailctl readings shows the values; hamailctl status says what to do."
+          description: "hamailctl readings shows the values; hamailctl status shows what to do."
 
       - alert: HamailClockWrong
         expr: max by (cluster, subject, severity) (hamail_alert{name="clock-wrong"}) == 1
@@ -207,7 +207,7 @@ groups:
           severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
         annotations:
           summary: "{{ $labels.cluster }}: the clock of {{ $labels.subject }} is wrong"
-          description: "hamailctl readings shows the values; hamailctl status says what to do."
+          description: "hamailctl readings shows the values; hamailctl status shows what to do."
 
       - alert: HamailBackupOverdue
         expr: max by (cluster, subject, severity) (hamail_alert{name="backup-overdue"}) == 1
@@ -216,7 +216,7 @@ groups:
           severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
         annotations:
           summary: "{{ $labels.cluster }}: a backup is overdue"
-          description: "hamailctl readings shows the values; hamailctl status says what to do."
+          description: "hamailctl readings shows the values; hamailctl status shows what to do."
 
       - alert: HamailDrillOverdue
         expr: max by (cluster, subject, severity) (hamail_alert{name="drill-overdue"}) == 1
@@ -225,7 +225,7 @@ groups:
           severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
         annotations:
           summary: "{{ $labels.cluster }}: a drill is overdue"
-          description: "hamailctl readings shows the values; hamailctl status says what to do."
+          description: "hamailctl readings shows the values; hamailctl status shows what to do."
 
       - alert: HamailGatewayLost
         expr: max by (cluster, subject, severity) (hamail_alert{name="gateway-lost"}) == 1
@@ -234,9 +234,9 @@ groups:
           severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
         annotations:
           summary: "{{ $labels.cluster }}: a node has lost its gateway"
-          description: "hamailctl readings shows the values; hamailctl status says what to do."
+          description: "hamailctl readings shows the values; hamailctl status shows what to do."
 
-      # What only a history shows: at the rate of the last six hours it is full within a day.
+      # At the rate of the last six hours, the storage will be full within a day.
       - alert: HamailStorageFullSoon
         expr: max by (cluster, group, resource) (predict_linear(hamail_storage_free_bytes[6h], 86400)) < 0
         for: 2h
@@ -244,4 +244,4 @@ groups:
           severity: ticket
         annotations:
           summary: "{{ $labels.cluster }}: the storage of {{ $labels.group }} will be full within a day"
-          description: "hamailctl readings shows the values; hamailctl status says what to do."
+          description: "hamailctl readings shows the values; hamailctl status shows what to do."
