@@ -55,7 +55,7 @@ tests:
           - exp_labels: {severity: page, cluster: c, group: mail}
             exp_annotations:
               summary: "c: mail runs on 2 nodes"
-              description: "Look at both nodes at once: hamailctl status on each. Switch off the one that hamailctl history does not name."
+              description: "Act now. On both nodes, run hamailctl status, then hamailctl history. Switch off the node that the history does not name as active."
 
   - name: one that died has left its last words behind
     interval: 30s
@@ -83,14 +83,14 @@ tests:
           - exp_labels: {severity: page, cluster: c, name: group-blocked, subject: mail}
             exp_annotations:
               summary: "c: group-blocked mail"
-              description: "hamailctl status on any node says why, and what to do next."
+              description: "On any node, run hamailctl status. It shows the cause and what to do."
       - eval_time: 4m
         alertname: HamailNoStandby
         exp_alerts:
           - exp_labels: {severity: ticket, cluster: c, subject: mail}
             exp_annotations:
               summary: "c: nobody could take mail over"
-              description: "hamailctl why mail says of each node why it could not."
+              description: "hamailctl why mail shows the reason for each node."
       - {eval_time: 9m, alertname: HamailWarning}
       - eval_time: 11m
         alertname: HamailWarning
@@ -98,7 +98,7 @@ tests:
           - exp_labels: {severity: ticket, cluster: c, name: witness-lost, subject: n3}
             exp_annotations:
               summary: "c: witness-lost n3"
-              description: "hamailctl status on any node says why, and what to do next."
+              description: "On any node, run hamailctl status. It shows the cause and what to do."
 
   - name: hamaild does not answer on n1, and n2 tells nothing any more
     interval: 30s
@@ -115,21 +115,21 @@ tests:
           - exp_labels: {severity: page, instance: n1}
             exp_annotations:
               summary: "n1: hamaild does not answer"
-              description: "There: systemctl status hamaild; journalctl -u hamaild --since -1h."
+              description: "On that node: systemctl status hamaild; journalctl -u hamaild --since -1h."
       - eval_time: 6m
         alertname: HamailMetricsOld
         exp_alerts:
           - exp_labels: {severity: ticket, cluster: c, instance: n2}
             exp_annotations:
-              summary: "n2: nothing new from hamail for 6m 0s"
-              description: "There: systemctl status hamail-metrics.timer hamail-metrics.service; or the clock is wrong."
+              summary: "n2: no new metrics from hamail for 6m 0s"
+              description: "On that node: systemctl status hamail-metrics.timer hamail-metrics.service. Check its clock, too."
       - eval_time: 16m
         alertname: HamailNodeNotWatched
         exp_alerts:
           - exp_labels: {severity: ticket, cluster: c}
             exp_annotations:
-              summary: "c: some nodes tell nothing themselves"
-              description: "count by (instance) (hamail_info) shows who does. On the others: systemctl enable --now hamail-metrics.timer."
+              summary: "c: some nodes export no metrics"
+              description: "count by (instance) (hamail_info) lists the nodes that do. On the others: systemctl enable --now hamail-metrics.timer."
 
   - name: nobody tells anything
     interval: 30s
@@ -140,8 +140,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page}
             exp_annotations:
-              summary: "No node tells anything of hamail"
-              description: "All nodes are gone, or nobody asks them: the node exporters, their targets in prometheus.yml."
+              summary: "No node exports hamail's metrics"
+              description: "All nodes are down, or they are not scraped. Check the node exporters and their targets in prometheus.yml."
 
   - name: what takes time
     interval: 4m
@@ -209,64 +209,64 @@ tests:
         alertname: HamailStorageLow
         exp_alerts:
           - exp_labels: {severity: page, cluster: c, subject: x}
-            exp_annotations: {summary: "c: the storage of x is filling up", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+            exp_annotations: {summary: "c: the storage of x is filling up", description: "hamailctl readings shows the values; hamailctl status shows what to do."}
       - eval_time: 3m
         alertname: HamailDatabaseDiskLow
         exp_alerts:
           - exp_labels: {severity: ticket, cluster: c, subject: x}
-            exp_annotations: {summary: "c: the disk under x is filling up", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+            exp_annotations: {summary: "c: the disk under x is filling up", description: "hamailctl readings shows the values; hamailctl status shows what to do."}
       - eval_time: 3m
         alertname: HamailStateDiskLow
         exp_alerts:
           - exp_labels: {severity: page, cluster: c, subject: x}
-            exp_annotations: {summary: "c: the state disk of x is filling up", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+            exp_annotations: {summary: "c: the state disk of x is filling up", description: "hamailctl readings shows the values; hamailctl status shows what to do."}
       - eval_time: 3m
         alertname: HamailQueueBacklog
         exp_alerts:
           - exp_labels: {severity: ticket, cluster: c, subject: x}
-            exp_annotations: {summary: "c: mail is piling up in the queue of x", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+            exp_annotations: {summary: "c: mail is piling up in the queue of x", description: "hamailctl readings shows the values; hamailctl status shows what to do."}
       - eval_time: 3m
         alertname: HamailServiceSlow
         exp_alerts:
           - exp_labels: {severity: page, cluster: c, subject: x}
-            exp_annotations: {summary: "c: greetings or logins of x are slow", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+            exp_annotations: {summary: "c: greetings or logins of x are slow", description: "hamailctl readings shows the values; hamailctl status shows what to do."}
       - eval_time: 3m
         alertname: HamailMailCertificateExpires
         exp_alerts:
           - exp_labels: {severity: ticket, cluster: c, subject: x}
-            exp_annotations: {summary: "c: a certificate of x expires soon, or has expired", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+            exp_annotations: {summary: "c: a certificate of x expires soon, or has expired", description: "hamailctl readings shows the values; hamailctl status shows what to do."}
       - eval_time: 3m
         alertname: HamailNodeOverloaded
         exp_alerts:
           - exp_labels: {severity: page, cluster: c, subject: x}
-            exp_annotations: {summary: "c: x is short of CPU, memory or disk time", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+            exp_annotations: {summary: "c: x is short of CPU, memory or disk time", description: "hamailctl readings shows the values; hamailctl status shows what to do."}
       - eval_time: 3m
         alertname: HamailNetworkErrors
         exp_alerts:
           - exp_labels: {severity: ticket, cluster: c, subject: x}
-            exp_annotations: {summary: "c: a network interface of x counts errors", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+            exp_annotations: {summary: "c: a network interface of x counts errors", description: "hamailctl readings shows the values; hamailctl status shows what to do."}
       - eval_time: 3m
         alertname: HamailClockWrong
         exp_alerts:
           - exp_labels: {severity: page, cluster: c, subject: x}
-            exp_annotations: {summary: "c: the clock of x is wrong", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+            exp_annotations: {summary: "c: the clock of x is wrong", description: "hamailctl readings shows the values; hamailctl status shows what to do."}
       - eval_time: 3m
         alertname: HamailBackupOverdue
         exp_alerts:
           - exp_labels: {severity: ticket, cluster: c, subject: x}
-            exp_annotations: {summary: "c: a backup is overdue", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+            exp_annotations: {summary: "c: a backup is overdue", description: "hamailctl readings shows the values; hamailctl status shows what to do."}
       - eval_time: 3m
         alertname: HamailDrillOverdue
         exp_alerts:
           - exp_labels: {severity: page, cluster: c, subject: x}
-            exp_annotations: {summary: "c: a drill is overdue", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+            exp_annotations: {summary: "c: a drill is overdue", description: "hamailctl readings shows the values; hamailctl status shows what to do."}
       - eval_time: 3m
         alertname: HamailGatewayLost
         exp_alerts:
           - exp_labels: {severity: ticket, cluster: c, subject: x}
-            exp_annotations: {summary: "c: a node has lost its gateway", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+            exp_annotations: {summary: "c: a node has lost its gateway", description: "hamailctl readings shows the values; hamailctl status shows what to do."}
       - eval_time: 2h10m
         alertname: HamailStorageFullSoon
         exp_alerts:
           - exp_labels: {severity: ticket, cluster: c, group: mail, resource: storage}
-            exp_annotations: {summary: "c: the storage of mail will be full within a day", description: "hamailctl readings shows the values; hamailctl status says what to do."}
+            exp_annotations: {summary: "c: the storage of mail will be full within a day", description: "hamailctl readings shows the values; hamailctl status shows what to do."}
