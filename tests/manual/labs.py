@@ -40,6 +40,7 @@ def pair(lab: Lab, *packages: str, newcomer: bool = False) -> None:
     machines(lab, *packages, newcomer=newcomer)
     hosts = {host: lab.addresses.v4(host) for host in ("n1", "n2", "n3", "pdu")}
     init = shlex.split(INIT.format(**hosts, vip=lab.addresses.vip))
+    lab.nodes["n1"].run("mkfs.ext4 -q -F /dev/lun")
     joins = json.loads(lab.nodes["n1"].run(init, timeout_s=PATIENCE_S).stdout)["join"]
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda name: lab.nodes[name].run(f"{joins[name]} --yes", timeout_s=PATIENCE_S), joins))

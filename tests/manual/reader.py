@@ -121,6 +121,8 @@ class Reader:
             return hidden.pop(0)
         if YES_OR_NO.search(question):
             return next((match[1] for line in shown if (match := YES_OR_NO.search(line))), "y")
+        if question.endswith("]:"):  # it has a default
+            return ""
         raise Stuck(f"the page has no answer to: {question}")
 
     def _record(self, command: Command, terminal: Terminal, note: str) -> list[str]:
