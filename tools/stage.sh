@@ -111,7 +111,7 @@ done
 install -D -m 0644 "$data/systemd/sysusers.conf" "$dest/usr/lib/sysusers.d/hamail.conf"
 install -D -m 0644 "$data/systemd/tmpfiles.conf" "$dest/usr/lib/tmpfiles.d/hamail.conf"
 install -D -m 0644 "$data/systemd/sleep.conf" "$dest/usr/lib/systemd/sleep.conf.d/hamail.conf"
-for folder in . prometheus grafana providers; do
+for folder in . examples prometheus grafana providers; do
     find "$data/samples/$folder" -maxdepth 1 -type f -exec install -D -m 0644 -t "$dest/usr/share/hamail/samples/$folder" {} +
 done
 install -D -m 0644 packaging/needrestart.conf "$dest/etc/needrestart/conf.d/hamail.conf"
