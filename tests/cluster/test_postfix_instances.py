@@ -102,7 +102,7 @@ def test_instances_move_with_the_group_and_a_local_one_stays(world: World) -> No
 
 
 def test_system_mail_as_the_manual_describes_it(world: World) -> None:
-    enable, send, disable = re.findall(r"```sh\n(.*?)\n```", PAGE.read_text(), re.DOTALL)
+    enable, send, *_, disable = re.findall(r"^n2# (.*)", PAGE.read_text(), re.MULTILINE)
 
     def arrives(node: str, user: str, total: int) -> None:
         world.nodes[node].run(["runuser", "-u", user, "--", "sh", "-c", send])

@@ -1,0 +1,43 @@
+"""Labs and hidden steps for docs/storage.md and the guides."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from tests.cluster.databases import Pair
+from tests.cluster.test_postgresql import POSTGRESQL
+from tests.lab.lab import Lab
+from tests.lab.switch import ip_batch
+from tests.manual import labs
+from tests.manual.reader import Reader
+
+
+@contextmanager
+def up(lab: Lab, kind: str) -> Iterator[None]:
+    """`machines`: hamail is installed but not set up. `postgresql`: group mail has a replicated database."""
+    if kind == "machines":
+        labs.machines(lab)
+    else:
+        assert kind == "postgresql", kind
+        Pair(lab, POSTGRESQL).start()
+        labs.settle(lab, "n1")
+    yield
+
+
+def until_copy(reader: Reader, node: str, state: str) -> None:
+    """`state` is current, old or diverged."""
+    pair = Pair(reader.lab, POSTGRESQL)
+    pair.nodes = reader.lab.nodes
+
+    def reached() -> bool:
+        copy = pair.copy(node)
+        return state in str(copy) if state == "diverged" else copy.get("current") is (state == "current")
+
+    pair.until(reached, labs.PATIENCE_S, f"the copy on {node} is {state}")
+
+
+def cable(reader: Reader) -> None:
+    """Connects the mail servers directly, as 10.1.0.11 and 10.1.0.12."""
+    inside = reader.lab.switch.namespace_of
+    ip_batch(inside("n1"), f"link add eth1 type veth peer name eth1 netns {inside('n2')}")
+    for node, address in (("n1", "10.1.0.11"), ("n2", "10.1.0.12")):
+        ip_batch(inside(node), f"addr add {address}/24 dev eth1", "link set eth1 up")
