@@ -1,0 +1,85 @@
+"""The sample configurations pass the configuration check, and the TOML in the manual uses only keys that exist."""
+
+import re
+import textwrap
+import tomllib
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from hamail.config import parse_cluster, warnings
+from hamail.config.cluster import read_cluster
+from hamail.config.lines import Lines
+from hamail.config.node import read_node
+from hamail.config.own_agents import check_own_agents
+from hamail.config.problem import Problems
+from hamail.config.section import Section
+from hamail.setup.unattended.file import _read as read_answers
+from tests import ROOT
+
+EXAMPLES = sorted((ROOT / "etc/examples").iterdir())
+EXPECTED_WARNINGS = {
+    "no-fence-device.toml": ("no fence device for n1, n2", "no fence device yet"),
+    "virtual-machines.toml": ("never_suspended",),
+}
+PAGES = sorted((ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("docs/guides/*.md")))
+BLOCKS = [
+    pytest.param(textwrap.dedent(block), id=f"{page.stem}-{number}")
+    for page in PAGES
+    for number, block in enumerate(re.findall(r"```toml\n(.*?)^ *```", page.read_text(), re.DOTALL | re.MULTILINE), 1)
+]
+
+
+@pytest.mark.parametrize("file", EXAMPLES, ids=lambda file: file.name)
+def test_an_example_passes_the_check(file: Path) -> None:
+    text = file.read_text()
+    spec = parse_cluster(text, file.name)
+    assert not check_own_agents(spec, text, file.name)
+    found, expected = warnings(spec), EXPECTED_WARNINGS.get(file.name, ())
+    assert len(found) == len(expected), found
+    assert all(words in warning for words, warning in zip(expected, found, strict=True)), found
+
+
+def test_the_guide_lists_every_example() -> None:
+    listed = re.findall(r"^\| `(\S+\.toml)`", (ROOT / "docs/guides/examples.md").read_text(), re.MULTILINE)
+    assert sorted(listed) == [file.name for file in EXAMPLES]
+
+
+def rejected_keys(text: str, read: Callable[[Section], object]) -> list[str]:
+    """An excerpt may lack required keys, so only keys that it has and that the reader rejects count."""
+    data, problems = tomllib.loads(text), Problems("block", Lines(text))
+    result = read(Section(data, (), problems))
+    found = [*problems.found(), *(check_own_agents(result, text, "block") if read is read_cluster else ())]
+    return [str(problem) for problem in found if has_value(data, problem.place.rpartition(": ")[2])]
+
+
+def has_value(data: object, dotted: str) -> bool:
+    for key in dotted.split("."):
+        if not isinstance(data, dict) or key not in data:
+            return False
+        data = data[key]
+    return True
+
+
+def mistakes(text: str) -> list[str]:
+    """For the kind of file that the text fits best: cluster.toml, node.toml or an answer file."""
+    return min((rejected_keys(text, read) for read in (read_cluster, read_node, read_answers)), key=len)
+
+
+@pytest.mark.parametrize("block", BLOCKS)
+def test_a_block_in_the_manual_has_only_known_keys(block: str) -> None:
+    assert not mistakes(block)
+
+
+@pytest.mark.parametrize(
+    "block",
+    [
+        '[cluster]\ndetecton = "5s"',
+        '[cluster]\ndetection = "soon"',
+        "[alow]\ndrills = true",
+        '[groups.mail.resources.smtp]\nagent = "hamail:postfix"\nparameters = { config = "/etc/postfix" }',
+    ],
+)
+def test_a_mistake_in_a_block_is_found(block: str) -> None:
+    assert mistakes(block)
