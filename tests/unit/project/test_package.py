@@ -24,6 +24,7 @@ KINDS = (".service", ".socket", ".timer", ".path")
 UNITS = sorted(unit.name for unit in (ROOT / "systemd").iterdir() if unit.suffix in KINDS)
 AGENTS = {agent.name for agent in (ROOT / "agents").iterdir() if agent.is_file()}
 PROVIDERS = {sample.name for sample in (ROOT / "etc" / "providers").iterdir()}
+EXAMPLES = {sample.name for sample in (ROOT / "etc" / "examples").iterdir()}
 PROGRAMS = {"hamaild", "hamail-executor", "hamailctl"}
 PAGES = {"man1/hamailctl.1", "man5/cluster.toml.5", "man5/node.toml.5", "man8/hamaild.8", "man8/hamail-executor.8"}
 PAGES |= {
@@ -46,6 +47,7 @@ EXPECTED = {
     "usr/share/hamail/samples/cluster.toml",
     "usr/share/hamail/samples/node.toml",
     *(f"usr/share/hamail/samples/providers/{sample}" for sample in PROVIDERS),
+    *(f"usr/share/hamail/samples/examples/{sample}" for sample in EXAMPLES),
     "usr/share/hamail/samples/prometheus/hamail.rules.yml",
     "usr/share/hamail/samples/grafana/hamail.json",
     "etc/needrestart/conf.d/hamail.conf",
@@ -255,6 +257,6 @@ def test_wheel(tmp_path: Path) -> None:
     assert {a.name for a in (data / "agents").iterdir()} == AGENTS
     assert {u.name for u in (data / "systemd").iterdir()} == {u.name for u in (ROOT / "systemd").iterdir()}
     samples = {s.name for s in (data / "samples").rglob("*") if s.is_file()}
-    assert samples == {"cluster.toml", "node.toml", "hamail.rules.yml", "hamail.json", *PROVIDERS}
+    assert samples == {"cluster.toml", "node.toml", "hamail.rules.yml", "hamail.json", *PROVIDERS, *EXAMPLES}
     told = run(python, data / "agents" / "postfix", "meta-data", PYTHONPATH=str(libraries)).stdout
     assert '<resource-agent name="postfix"' in told
