@@ -1,4 +1,4 @@
-"""Commands that change something. Each tells what it did, or why not, and ends with the matching exit code."""
+"""Commands that change something. Each reports what it did, or why not, and ends with the matching exit code."""
 
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -47,14 +47,14 @@ def timeout_option(default_ms: int) -> Callable[[Any], Any]:
 
 
 def report(app: App, done: "Done", result: str, **more: Any) -> None:
-    """The last word with --json."""
+    """Print the final result with --json."""
     if app.json:
         body = {"result": result, "request": done.request, "index": done.index, "repeated": done.repeated}
         app.emit({"schema": JSON_SCHEMA, **body, **more})
 
 
 def still_running(app: App, done: "Done", what: str, move: int = 0) -> NoReturn:
-    """Whoever watched it has left, or has waited long enough; it goes on."""
+    """The user has stopped waiting, or the wait has timed out. The command continues in the cluster."""
     hint = f"Watch it: hamailctl events -f    or retry: {again(app, done.request)}"
     if move:
         hint += f"\nSteps: hamailctl history {move}    Turn it back: hamailctl cancel {move}"
@@ -133,7 +133,7 @@ def wait_gone(
         return [say(m.detail) or f"{m.group}: {m.result}" for m in ended if m.result in ENDED_BADLY]
 
     def stranded() -> list[str]:
-        """Groups that stay down: nobody has them, and nobody may."""
+        """Groups that stay down: no node runs them, and none may."""
         views = (g for g in app.client.status().groups if g.name in owned and g.phase == "idle")
         return [g.name for g in views if not any(c.eligible for c in g.candidates)]
 
@@ -202,7 +202,7 @@ def clear(app: App, group: str, reason: str, request: str) -> None:
 
 
 class _FenceGroup(click.Group):
-    """`fence NODE`, `fence on NODE` and so on: what is no subcommand is a node."""
+    """`fence NODE`, `fence on NODE` and so on: a word that is not a subcommand is a node."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if args and args[0] not in self.commands and args[0] not in ctx.help_option_names:
@@ -214,7 +214,7 @@ class _FenceGroup(click.Group):
 
 
 def _known(app: App, status: "Status", node: str) -> "NodeView":
-    """The node, before a question about it is asked."""
+    """Look the node up before asking a question about it."""
     views = {view.name: view for view in status.nodes}
     if node not in views:
         near = meant(node, views)

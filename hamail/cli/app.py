@@ -38,7 +38,7 @@ class Exit(IntEnum):
     REFUSED = 3
     NOT_DONE = 4
     UNKNOWN = 5
-    NO = 6  # it was a question, and the answer is no: service would not go on
+    NO = 6  # it was a question, and the answer is no: service would stop
 
 
 class App:
@@ -49,7 +49,7 @@ class App:
         self.socket = socket
         self.words = words
         self.json = False
-        self.order = False  # it changes something, whether or not anybody reads what it says
+        self.order = False  # it changes something, even if its output is closed
         self._console: Console | None = None
         self.times = LocalTime(self._state)
 
@@ -100,7 +100,7 @@ class App:
             self.console.print(text, style=style or None, soft_wrap=True)
 
     def emit(self, value: Any, name: str = "") -> None:
-        """One JSON document. `name`: of its schema, when it is not that of the command."""
+        """One JSON document. `name`: the name of its schema, if it differs from the command's."""
         self.write(msgspec.json.format(msgspec.json.encode(_named(value, name)), indent=2).decode())
 
     def write(self, text: str) -> None:
@@ -111,12 +111,12 @@ class App:
             self.unread()
 
     def emit_line(self, value: Any, name: str = "") -> None:
-        """One JSON document in one line, at once: for streams."""
+        """Print one JSON document on one line and flush it, for streams."""
         click.echo(msgspec.json.encode(_named(value, name)).decode())
         sys.stdout.flush()
 
     def unread(self) -> None:
-        """The reader of our output has left. An order goes on all the same; anything else ends without a word."""
+        """The reader of our output has gone. A command that changes something continues; any other exits silently."""
         silence(sys.stdout)
         if not self.order:
             raise SystemExit(int(Exit.FAILED))
@@ -134,7 +134,7 @@ class App:
         hint: str = "",
         causes: "Sequence[Reason]" = (),
     ) -> NoReturn:
-        """Say what went wrong, why and what to do, and leave."""
+        """Print what went wrong, why and what to do, and exit."""
         if self.json:
             body = {
                 "error": error,
@@ -167,12 +167,12 @@ class App:
 
 
 def silence(stream: IO[str]) -> None:
-    """Whose reader has left. Not even the interpreter may write to the old pipe at its end."""
+    """For a stream whose reader has gone. Not even the interpreter may write to the old pipe at exit."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
 def _named(value: Any, name: str) -> dict[str, Any]:
-    """Every document says first what it is: "hamail/config-show/1"."""
+    """Every document starts with its type, such as "hamail/config-show/1"."""
     context = click.get_current_context(silent=True)
     words = context.command_path.split()[1:] if context is not None else []
     body = {**msgspec.to_builtins(value)}
@@ -197,7 +197,7 @@ def json_option(command: F) -> F:
 
 
 def order_options(command: F) -> F:
-    """What every command that changes something takes."""
+    """The options shared by all commands that change something."""
 
     def is_order(context: click.Context, _: click.Parameter, value: str) -> str:
         context.ensure_object(App).order = True
@@ -221,7 +221,7 @@ def examples(*lines: str) -> str:
 
 
 def end_with(app: App, error: "ControlError") -> NoReturn:
-    """Turn an error of the client into words and an exit code."""
+    """Turn an error of the client into a message and an exit code."""
     from hamail.control.client import Invalid, OutcomeUnknown, Refused, SurelyNotDone
 
     if isinstance(error, OutcomeUnknown):
@@ -236,7 +236,7 @@ def end_with(app: App, error: "ControlError") -> NoReturn:
 
 
 def again(app: App, request: str) -> str:
-    """This very command line, as a retry of `request`."""
+    """The same command line, as a retry of `request`."""
     words: list[str] = []
     skip = False
     for word in app.words:

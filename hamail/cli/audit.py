@@ -102,7 +102,7 @@ def verify(app: App, file: Path, node: str | None) -> None:
 
 
 def _head(app: App, node: str | None) -> tuple[int, str, str]:
-    """What the cluster knows of this trail."""
+    """The cluster's record of this trail."""
     from hamail.control.client import ControlError
 
     try:

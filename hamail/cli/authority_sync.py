@@ -12,7 +12,7 @@ ASK_TIMEOUT_MS = 5000
 
 
 def changed_state(app: "App") -> "ClusterState | None":
-    """The state, if hamaild answers and the nodes were ever changed. Otherwise cluster.toml is as good."""
+    """The state, if hamaild answers and the nodes were ever changed. Otherwise cluster.toml is up to date."""
     from hamail.control.client import ControlClient, ControlError
 
     try:
@@ -23,7 +23,7 @@ def changed_state(app: "App") -> "ClusterState | None":
 
 
 def cut_off(app: "App") -> bool:
-    """hamaild runs, but is not with a majority. This machine may have been replaced without knowing it."""
+    """hamaild runs, but has no majority. This machine may have been replaced without knowing it."""
     from hamail.control.client import ControlClient, ControlError
 
     try:
@@ -33,7 +33,7 @@ def cut_off(app: "App") -> bool:
 
 
 def update(app: "App", cluster_file: Path, folder: Path) -> None:
-    """On the node with the authority, as root. Raises OSError, PkiError, ControlError."""
+    """On the node with the CA, as root. Raises OSError, PkiError, ControlError."""
     from hamail.config import ConfigError, load_cluster
     from hamail.disk import RealDisk, write_whole
     from hamail.enrol.audit import Audit

@@ -1,4 +1,4 @@
-"""`hamailctl availability`: counted from outside probes; planned and unplanned apart, and what is left."""
+"""`hamailctl availability`: planned and unplanned outages as seen by outside probes, and the remaining budget."""
 
 import itertools
 import math
@@ -89,7 +89,7 @@ def _lines(app: App, file: Path) -> "Iterator[AnyLine]":
 
 
 def _from_cluster(app: App) -> "tuple[tuple[Planned, ...], str, str, int]":
-    """Moves on purpose, the objective, why they are not known, and since when they are (0: always)."""
+    """The planned moves, the objective, why they are unknown, and since when they are known (0: always)."""
     from hamail.control.client import ControlError
     from hamail.model.state import MOVES_KEPT
     from hamail.probe.budget import Planned
@@ -154,7 +154,7 @@ def as_json(account: "Account", percent: str, known: str) -> dict[str, object]:
 
 
 def _down_within(account: "Account", period_ms: int) -> float:
-    """In the period that ends with the last look."""
+    """In the period that ends with the last probe."""
     begin = account.to_ms - period_ms
     return sum(max(0.0, i.to_ms - max(i.from_ms, begin)) for i in account.interruptions)
 

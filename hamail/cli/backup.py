@@ -1,4 +1,4 @@
-"""`hamailctl backup done`: tells hamail that a backup has succeeded."""
+"""`hamailctl backup done`: reports to hamail that a backup has succeeded."""
 
 import click
 

@@ -16,18 +16,18 @@ class Span(Struct, frozen=True, kw_only=True):
     begin_ms: int
     end_ms: int
     style: str = ""
-    open: bool = False  # it still goes on
+    open: bool = False  # still in progress
 
 
 def unicode_works(encoding: str | None) -> bool:
-    """`HAMAIL_ASCII=1` says no."""
+    """`HAMAIL_ASCII=1` turns it off."""
     if os.environ.get("HAMAIL_ASCII") or os.environ.get("TERM", "") in LIMITED_TERMINALS:
         return False
     return "utf" in (encoding or "").lower()
 
 
 def bar(span: Span, whole_ms: int, columns: int, fancy: bool) -> str:
-    """One row, `columns` wide; something that happened is always seen, however short it was."""
+    """One row, `columns` wide. Every step is visible, however short it was."""
     scale = columns / max(whole_ms, 1)
     begin = min(int(span.begin_ms * scale), columns - 1)
     if not fancy:

@@ -1,6 +1,6 @@
 """Names of groups, nodes and resources in shell completion, for every command.
 
-A parameter gets them by what it is called: its metavar (GROUP, NODE, RESOURCE, "GROUP|ID") or else its name.
+A parameter gets them according to its metavar (GROUP, NODE, RESOURCE, "GROUP|ID") or else its name.
 """
 
 import re
@@ -65,7 +65,7 @@ def _kind(param: click.Parameter, parent: str) -> str:
 
 
 def _names(kind: str, status: Status, group: object, of_group: bool) -> Iterator[str]:
-    """`group`: the one that has been typed, if any. `of_group`: the command is about a group."""
+    """`group`: the group already typed, if any. `of_group`: the command is about a group."""
     groups = [g for g in status.groups if g.name == group] or status.groups
     if kind == "group":
         yield from (g.name for g in status.groups)
@@ -107,7 +107,7 @@ class Bash(BashComplete):
                 words.append(word)
         if words[-1] != incomplete:
             self._typed = words[-1][: words[-1].rindex("=") + 1]
-            if self._typed.startswith("-"):  # click takes `--to=` off by itself
+            if self._typed.startswith("-"):  # click strips `--to=` automatically
                 self._typed = self._typed.partition("=")[2]
         return words[:-1], words[-1]
 

@@ -126,7 +126,7 @@ config.add_command(activate)
 
 
 def apply_source(app: App, source: str, name: str, reason: str, request: str, yes: bool, interrupt: bool) -> None:
-    """`name`: of the text, for people. All nodes take it, or none. Of apply, rollback and edit."""
+    """Shared by apply, rollback and edit. All nodes accept the text, or none does. `name`: what messages call it."""
     from hamail.model.order_requests import ConfigRequest
 
     client = app.client

@@ -63,7 +63,7 @@ def with_groups_stopped(app: App, groups: Sequence[str], apply: "Callable[[], Do
 
 
 def catch_up(app: App, interrupt: bool, reason: str, *, skip: Sequence[str] = (), strict: bool = False) -> list[str]:
-    """Deal with what earlier revisions have left pending. `strict`: a change that has failed ends the command."""
+    """Handle the changes that earlier revisions left pending. `strict`: a failed change ends the command."""
     from hamail.core.state.maintenance_scopes import from_group
     from hamail.core.why.order_view import changes
     from hamail.model.order_requests import ActivateRequest
@@ -84,7 +84,7 @@ def catch_up(app: App, interrupt: bool, reason: str, *, skip: Sequence[str] = ()
 
 
 def settle(app: App, done: "Done", groups: Sequence[str], restart: Sequence[str], reason: str) -> list[str]:
-    """Wait until the owners have applied the changes. Returns what is still pending; ends the command on a failure."""
+    """Wait until the active nodes have applied the changes. Returns what is still pending; exits on a failure."""
     from hamail.model.order_requests import ActivateRequest
 
     for group in restart:
@@ -114,7 +114,7 @@ def _outcome(app: App, done: "Done", groups: Sequence[str], error: str) -> list[
 
 
 def _by_old_executor(cause: Reason | None) -> bool:
-    """That is no failure: it leaves changes for the next start, as it always has."""
+    """This is not a failure: the changes are left for the next start, as they always were."""
     problem = cause.values.get("problem") if cause is not None else None
     return isinstance(problem, Reason) and problem.code == "change.old_executor"
 

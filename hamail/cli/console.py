@@ -1,4 +1,4 @@
-"""The console of hamailctl: it shows every time in the local zone, and notices when its reader has left."""
+"""The console of hamailctl: it shows every time in the local zone, and notices when its output is closed."""
 
 from collections.abc import Callable, Iterable
 from typing import Any

@@ -1,4 +1,4 @@
-"""hamailctl copies: the copies of replicated disks and databases, and what a person can do with them."""
+"""hamailctl copies: the copies of replicated disks and databases, and the commands for them."""
 
 import time
 from collections.abc import Callable
@@ -157,7 +157,7 @@ def use(app: App, group: str, node: str, resource: str, reason: str, request: st
 
 
 def _await_loss(app: App, group: str) -> None:
-    """Until a silent owner counts as lost or is heard again. If neither happens in time, hamaild refuses the order."""
+    """Wait until a silent active node counts as lost or answers again. Otherwise hamaild refuses the command."""
     from hamail.monitoring.copies import not_lost_yet
 
     client = app.client

@@ -23,7 +23,7 @@ def table(copies: Iterable[CopyView], indent: int = 0) -> Table:
 
 
 def lag(copy: CopyView) -> str:
-    """What it has not received, and how old the last thing that it has applied is."""
+    """How much it has not received, and the age of the last write that it has applied."""
     behind_ms = [ms for ms in (copy.lag_ms, copy.replay_ms) if ms is not None]
     known = [] if copy.lag_bytes is None else [size(copy.lag_bytes)]
     known += [took(max(behind_ms)) if any(behind_ms) else "0 s"] if behind_ms else []

@@ -108,7 +108,7 @@ def _planned(look: Callable[[], "Order"], machine: "Machine") -> "Record":
 
 
 def _withdraw(app: App, look: Callable[[], "Order"], machine: "Machine", record: "Record") -> bool:
-    """Tell the cluster. Returns whether hamaild may be stopped now."""
+    """Notify the cluster. Returns whether hamaild may be stopped now."""
     from hamail.model.order_requests import HandsOffRequest, MaintenanceRequest, StandbyRequest
     from hamail.setup.dissolve import steps
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from hamail.doctor.findings import Findings
 
 CLUSTER_FILE, NODE_FILE = Path("/etc/hamail/cluster.toml"), Path("/etc/hamail/node.toml")
-WITH_DNS = ("dns", "same")  # areas that look at names or served certificates
+WITH_DNS = ("dns", "same")  # areas that check names or served certificates
 
 
 @click.command(
@@ -136,7 +136,7 @@ def _before_start(app: App, cluster_file: Path) -> "Findings":
 
 
 def _configured(app: App, node_file: Path) -> "DoctorConfig":
-    """`[doctor]` of node.toml; a machine that is no node has none."""
+    """`[doctor]` of node.toml; a machine that is not a node has none."""
     from hamail.config import ConfigError, Problem, load_node
     from hamail.config.doctor import DoctorConfig
 

@@ -1,4 +1,4 @@
-"""`hamailctl doctor` for people: area by area, and what is wrong with its remedy below it."""
+"""The text output of `hamailctl doctor`: area by area, each problem with its remedy below it."""
 
 from collections.abc import Mapping
 from itertools import groupby
@@ -26,7 +26,7 @@ def render(lines: tuple[Line, ...], counts: Mapping[str, int], quiet: bool) -> R
 
 
 def _merged(lines: list[Line]) -> list[Line]:
-    """What is said in the same words of several subjects is said once."""
+    """Subjects with the same message share one line."""
     found: dict[tuple[Verdict, str, str], list[Line]] = {}
     for line in lines:
         found.setdefault((line.verdict, line.reason, line.remedy), []).append(line)

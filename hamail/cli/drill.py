@@ -1,4 +1,4 @@
-"""`hamailctl drill`: a fault on purpose, measured from outside, with a report."""
+"""`hamailctl drill`: inject a fault, measure it from outside, and write a report."""
 
 import json
 import os
@@ -214,7 +214,7 @@ def _account(app: App, given: dict[str, Any], ports: "list[Port]") -> "Account |
 
 
 def _ready(app: App, run: "Drill", given: dict[str, Any]) -> "list[Check]":
-    """Looks, tells, asks. Until this returns nothing was done to the cluster, and then no folder stays behind."""
+    """Check, show the plan and ask. Nothing is done to the cluster yet, and a refusal leaves no folder behind."""
     plan = run.plan
     checks = _preflight(app, run, given)
     _tell_plan(app, plan, checks)
@@ -247,7 +247,7 @@ def _drop(folder: Path) -> None:
 
 
 class _Stopped:
-    """Ctrl-C ends the drill in order; a second one leaves at once."""
+    """Ctrl-C ends the drill cleanly; a second one exits at once."""
 
     def __init__(self) -> None:
         self._times = 0
@@ -352,7 +352,7 @@ def as_json(report: "DrillReport") -> dict[str, Any]:
 
 
 def _record(app: App, client: "ControlClient", report: "DrillReport") -> None:
-    """Kept by the cluster, so that status can tell of the last drill. Its loss does not make the drill undone."""
+    """The cluster keeps the result so that status can show the last drill. The drill counts even if this fails."""
     from hamail.control.client import ControlError
     from hamail.model.drills import TEXT_CHARS_MAX, DrillRecord
     from hamail.model.order_requests import DrillRecordRequest
@@ -393,7 +393,7 @@ def _tell(app: App, report: "DrillReport", folder: Path) -> None:
 
 
 def _abort(app: App) -> None:
-    """End the fault, and give a node its power back that a drill has taken."""
+    """End the fault, and switch a node back on if the drill has switched it off."""
     from hamail.model.drills import Fault
     from hamail.model.order_requests import EndDrillRequest
 
@@ -414,7 +414,7 @@ def _abort(app: App) -> None:
 
 
 def _give_power_back(app: App, client: "ControlClient", order: "DrillOrder") -> None:
-    """Only when the cluster has settled that the node is out: before that it must not come back."""
+    """Only after the cluster has recorded that the node is fenced. It must not come back before that."""
     from hamail.control.client import ControlError
     from hamail.model.drills import DRILL_MS_MIN, Fault
     from hamail.model.order_requests import DrillRequest, EndDrillRequest

@@ -1,4 +1,4 @@
-"""What `hamailctl init` asks about fence devices: in parts, with all power supplies, and tried before it goes on."""
+"""The questions of `hamailctl init` about fence devices: step by step, with all power supplies and a test."""
 
 import difflib
 import re
@@ -58,7 +58,7 @@ class FenceQuestions:
         return ()
 
     def confirmed(self, given: tuple[Fence, ...]) -> tuple[Fence, ...]:
-        """Tests devices that came as options; returns none if they are to be asked for. Raises SetupError."""
+        """Tests devices that came as options; returns none if the user must be asked. Raises SetupError."""
         if all(self._works(fence) for fence in given):
             return given
         return () if click.confirm("Enter the device step by step (no: keep it)", default=True, err=True) else given
@@ -79,7 +79,7 @@ class FenceQuestions:
         return bool(click.confirm(f"Do these servers have {which}", default=False, err=True))
 
     def _tried(self, name: str, agent: str, targets: tuple[str, ...]) -> Fence:
-        """Asked again, with the same answers as proposals, until the device answers or the administrator goes on."""
+        """Ask again, with the previous answers as defaults, until the device answers or the administrator keeps it."""
         before: dict[str, str] = {}
         while not self._works(fence := self._one(name, agent, targets, before)):
             if click.confirm("Correct the answers and test again", default=True, err=True):

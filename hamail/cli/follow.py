@@ -1,4 +1,4 @@
-"""Watch an order take its course, until it is over or the time is up."""
+"""Follow a command until it has finished or the time is up."""
 
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -26,9 +26,9 @@ def now_ms() -> int:
 def changes(
     client: ControlClient, after: LogIndex, timeout_ms: int, poll_ms: Callable[[], int] = lambda: POLL_MS
 ) -> Iterator[tuple[Event, ...]]:
-    """New events, again and again; empty tuples are a chance to look. Bears a hamaild that restarts meanwhile."""
+    """Yield new events. An empty tuple lets the caller check the state. Tolerates a restart of hamaild."""
     deadline_ms = now_ms() + timeout_ms
-    wait_ms = 0  # the first look is at what is there already
+    wait_ms = 0  # first check what is already there
     while (left_ms := deadline_ms - now_ms()) > 0:
         try:
             page = client.events(after, min(wait_ms, left_ms))
@@ -40,7 +40,7 @@ def changes(
 
 
 def follow_move(app: App, move_id: LogIndex, timeout_ms: int, budget: Sequence[PhaseBudget] = ()) -> Move | None:
-    """Print the points of a move as they are passed. The move as it ended; None when it runs longer."""
+    """Print the steps of a move as they happen. Returns the finished move, or None if it takes longer."""
     progress = Progress(now_ms, budget)
     with progress.shown(app):
         return _until_over(app, move_id, timeout_ms, progress)
@@ -89,7 +89,7 @@ def _show(app: App, move: Move, shown: set[str]) -> None:
 def follow_state(
     app: App, index: LogIndex, timeout_ms: int, over: Callable[[ClusterState], bool], skip: LogIndex = 0
 ) -> bool:
-    """Print what happens from log index `index` on until `over` says so. False when the time is up first."""
+    """Print what happens from log index `index` on until `over` returns true. False when the time is up first."""
     client = app.client
     for events in changes(client, index - 1, timeout_ms):
         for event in events:

@@ -1,4 +1,4 @@
-"""What `status -v` and `status --json` add to the plain state: single failures tried, and what holds for a time."""
+"""What `status -v` and `status --json` add to the plain state: simulated single failures, and restrictions."""
 
 from collections.abc import Iterator, Sequence
 
@@ -21,7 +21,7 @@ GOOD, POOR, DIM = "green", "yellow", "dim"
 
 
 class Limit(Struct, frozen=True, kw_only=True):
-    """Something that keeps a node or a group from what it could do, for a time or until somebody ends it."""
+    """A restriction on a node or a group, for a time or until somebody ends it."""
 
     what: str  # ban | quarantine | standby | maintenance
     group: GroupName = ""
@@ -30,7 +30,7 @@ class Limit(Struct, frozen=True, kw_only=True):
     until_ms: int = 0  # 0: until somebody ends it
     actor: str = ""
     reason: str = ""
-    reason_cause: Reason | None = None  # None if an operator wrote it
+    reason_cause: Reason | None = None  # None if an administrator wrote it
 
 
 class Glance(Struct, frozen=True, kw_only=True):
@@ -109,7 +109,7 @@ def _together(bad: Sequence[Risk]) -> list[str]:
 
 
 def worst(found: Sequence[Risk]) -> list[Risk]:
-    """Those that end in an outage; a node that is cut off is not told beside its loss."""
+    """Those that cause an outage. A cut-off node is not listed in addition to the loss of that node."""
     bad = [r for r in found if not r.continues]
     lost = {r.node for r in bad if r.kind == "node-down"}
     return [r for r in bad if not (r.kind == "node-cut-off" and r.node in lost)]

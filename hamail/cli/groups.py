@@ -67,7 +67,7 @@ def stop(
 
 
 def no_order(index: int) -> "Done":
-    """Stands in for an order that was not needed, because an earlier one has had the same effect."""
+    """Stands in for a command that was not needed, because an earlier one has had the same effect."""
     from hamail.control.api import Done
 
     return Done(request="", index=index, repeated=True)
@@ -91,7 +91,7 @@ def wait_stopped(app: App, done: "Done", group: str, timeout_ms: int) -> None:
 
 
 def wait(app: App, done: "Done", what: str, timeout_ms: int, over: "Callable[[ClusterState], bool]") -> "ClusterState":
-    """Prints what happens until `over` says so. Ends the command if that takes too long."""
+    """Prints what happens until `over` returns true. Ends the command if that takes too long."""
     from hamail.cli.follow import follow_state
 
     try:

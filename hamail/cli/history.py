@@ -18,10 +18,10 @@ if TYPE_CHECKING:
 
 FOLLOW_MS = 10_000
 RETRY_S = 0.5
-NAME_COLUMNS = 4  # so that lines printed one by one stay in line
+NAME_COLUMNS = 4  # so that lines printed one by one stay aligned
 SEVERITIES = ("info", "warning", "critical")
 MARKS = {"warning": ("!", "yellow"), "critical": ("!!", "bold red")}
-REMARKS = ("trouble", "note")  # events that tell what agents had to do, and what ailed a service
+REMARKS = ("trouble", "note")  # events about repairs by agents and problems of services
 
 
 @click.command(
@@ -84,7 +84,7 @@ def events(
 
 
 def _check_names(app: App, group: str | None, node: str | None) -> None:
-    """A name that is not there would show nothing, which looks like good news."""
+    """An unknown name would show nothing, which looks like good news."""
     if group is None and node is None:
         return
     spec = app.client.state().spec

@@ -1,4 +1,4 @@
-"""`hamailctl incident`: opened, annotated and closed; its timeline fills itself from what the cluster tells."""
+"""`hamailctl incident`: open, annotate and close incidents. The timeline comes from the cluster's events."""
 
 import sys
 from pathlib import Path
@@ -169,7 +169,7 @@ def _chosen(app: App, state: "ClusterState", number: int | None, still_open: boo
 
 
 def timeline(state: "ClusterState", i: "Incident") -> list[tuple[int, str, str]]:
-    """(when, who, what): events of the cluster and notes of people, in the order of time."""
+    """(when, who, what): events of the cluster and notes of people, in chronological order."""
     until = i.until or state.applied
     told = [
         (e.at_ms, e.actor if e.actor != "hamail" else "", say(e.sentence))

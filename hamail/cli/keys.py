@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 
 @contextmanager
 def quit_key() -> Iterator[Callable[[], bool]]:
-    """Gives a function that says, without waiting, whether q has been pressed."""
+    """Yields a function that returns, without waiting, whether q has been pressed."""
     terminal = sys.stdin.fileno() if sys.stdin.isatty() else None
     if terminal is None or _in_background(terminal):
         yield lambda: False

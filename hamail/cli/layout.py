@@ -1,6 +1,6 @@
 """Coloured text and tables for `hamailctl status`, which cannot afford to import rich (ADR 34).
 
-A style is a row of words, as in rich: "bold red".
+A style is a list of words, as in rich: "bold red".
 """
 
 import os
@@ -16,7 +16,7 @@ from hamail.cli.app import COLUMNS_UNKNOWN
 
 ATTRIBUTES = ("bold", "dim")  # any other word of a style is a colour
 CELLS_MIN = 9  # of a column that wraps
-COLUMNS_SERIAL, ROWS_SERIAL = 80, 24  # of a terminal that does not tell its size
+COLUMNS_SERIAL, ROWS_SERIAL = 80, 24  # of a terminal that does not report its size
 _CONTROL = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f]")
 _WORD = re.compile(r"\S+\s*|\s+")
 _COMMAND_OR_WORD = re.compile(r"(?:hamailctl|systemctl|journalctl)(?: [^\s;,.(]+)+\S*\s*|" + _WORD.pattern)
@@ -96,7 +96,7 @@ def printable(blocks: Iterable[Block], convert: Callable[[str], str]) -> str:
 
 
 def joined(finished: Iterable[Text]) -> str:
-    """Lines that fit already; coloured if standard output is a terminal."""
+    """Lines that already fit; coloured if standard output is a terminal."""
     coloured = sys.stdout.isatty() or os.environ.get("FORCE_COLOR")
     return "\n".join(map(_ansi if coloured and os.environ.get("TERM") not in ("dumb", "unknown") else str, finished))
 

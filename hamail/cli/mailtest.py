@@ -15,7 +15,7 @@ from hamail.text.names import meant
 if TYPE_CHECKING:
     from hamail.model.status import Status
 
-CONTACT_S = 5.0  # a node that has just started needs a moment to hear the others
+CONTACT_S = 5.0  # a node that has just started needs a moment to reach the others
 PAUSE_S = 0.25
 EXITS = {"passed": Exit.DONE, "failed": Exit.FAILED, "skipped": Exit.NOT_DONE}
 

@@ -1,4 +1,4 @@
-"""hamailctl: ask and tell the hamaild of this machine."""
+"""hamailctl: queries and commands for this machine's hamaild."""
 
 import gc
 import os

@@ -1,4 +1,4 @@
-"""hamailctl maintenance: hands off, of the cluster, a group or a node; what would follow is shown before it ends."""
+"""hamailctl maintenance, for the cluster, a group or a node. The consequences are shown before it ends."""
 
 from typing import TYPE_CHECKING
 
@@ -87,7 +87,7 @@ def maintenance(
 
 
 def _is_on(app: App, group: str, node: str) -> bool:
-    """If it is not, the order is refused with the reason."""
+    """If it is not, the command is refused with the reason."""
     state = app.client.state()
     if group:
         return state.group(group).maintenance is not None
@@ -109,7 +109,7 @@ def _show_leaving(app: App, found: "Leaving", yes: bool, dry_run: bool) -> None:
 
 
 def _acknowledged(app: App, done: "Done", on: bool, timeout_ms: int) -> None:
-    """Wait until every node that is heard has switched."""
+    """Wait until every reachable node has switched."""
     from hamail.cli.follow import follow_state
 
     client = app.client

@@ -1,4 +1,4 @@
-"""`hamailctl metrics`: what Prometheus is to know, printed, or as the file that its node exporter reads."""
+"""`hamailctl metrics`: print the metrics for Prometheus, or write the file that its node exporter reads."""
 
 from pathlib import Path
 

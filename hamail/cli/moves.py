@@ -1,4 +1,4 @@
-"""Orders that move or restart a group: a preflight first, then the order, then its progress until it is over."""
+"""Commands that move or restart a group: first the preflight, then the request, then its progress."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 FAILOVER_TIMEOUT_MS = 300_000  # fence devices are slow
 RESTART_TIMEOUT_MS = 180_000
-STORY_MAX = 10  # sentences that tell how a move failed
+STORY_MAX = 10  # sentences that explain how a move failed
 ENDED = ("restart done", "restart failed", "restart void")
 
 
@@ -229,7 +229,7 @@ def _follow_restart(
 
 
 class Later(NamedTuple):
-    """How a move for later was asked for; exactly one of the times is above 0."""
+    """When a move is scheduled for; exactly one of the times is above 0."""
 
     at_ms: int
     in_ms: int
@@ -239,7 +239,7 @@ class Later(NamedTuple):
 
 
 def _schedule(app: App, group: str, to: str | None, later: Later, reason: str, request: str) -> None:
-    """The preflight of today is shown, but only that of its own time decides."""
+    """The current preflight is shown, but only the one at the scheduled time decides."""
     from hamail.cli.preflight_view import decide, render
     from hamail.model.order_requests import ScheduleRequest
 
@@ -326,7 +326,7 @@ def cancel(app: App, number: int, reason: str, request: str, timeout_ms: int) ->
 
     try:
         group = app.client.move(number).move.group
-    except Refused:  # a retry, of a scheduled move that is gone since
+    except Refused:  # a retry for a scheduled move that no longer exists
         report(app, done, "done")
         app.say(f"{number} is cancelled")
         return
@@ -379,7 +379,7 @@ def _follow(
 
 
 def finish(app: App, done: "Done", move: "Move | None", wanted: str = "done") -> None:
-    """The last word. Exit code 0 only when what was asked for has happened."""
+    """Print the result. Exit code 0 only when what was asked for has happened."""
     from hamail.cli import moves_view
     from hamail.model.outage import length_ms
 

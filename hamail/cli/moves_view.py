@@ -45,8 +45,8 @@ BAR_STYLE: dict[str, str] = {
 }
 ORDERED = (Trigger.SWITCHOVER, Trigger.STANDBY, Trigger.LEFT, Trigger.STOP, Trigger.START, Trigger.FAILBACK)
 ORDER = [stamp.value for stamp in Stamp]
-NARROW = 100  # columns; below, what set a move off has a line of its own
-BARS_FROM = 76  # columns; below there is no room for them
+NARROW = 100  # columns; below this, a move's trigger gets its own line
+BARS_FROM = 76  # columns; below this there is no room for them
 BAR_COLUMNS_MIN = 12
 SILENT = "silent"
 
@@ -58,14 +58,14 @@ class Point(NamedTuple):
 
 
 def points(move: Move) -> list[Point]:
-    """In the order of time, with earlier attempts; at equal times in the order in which they must have happened."""
+    """In chronological order, with earlier attempts. Points with equal times keep their logical order."""
     rank: dict[str, int] = {name: place for place, name in enumerate(ORDER)}
     stamps = dict(move.stamps)
     if move.trigger in ORDERED:
-        stamps.pop(Stamp.DETECTED, None)  # nothing had to be noticed: the order is the beginning
+        stamps.pop(Stamp.DETECTED, None)  # nothing had to be detected: the move starts with the command
     earlier = [Point(say(past.point), past.at_ms, past.node) for past in move.earlier]
     found = [*earlier, *(Point(stamp, at_ms) for stamp, at_ms in stamps.items())]
-    # After the source was out, and before the last grant.
+    # After the source had stopped, and before the last grant.
     return sorted(found, key=lambda p: (p.at_ms, rank[Stamp.GRANTED] - 0.5 if p.node else rank.get(p.name, len(ORDER))))
 
 
@@ -85,12 +85,12 @@ def words(move: Move, point: Point) -> str:
 
 
 def within(move: Move, at_ms: int) -> bool:
-    """Was it while the move went on?"""
+    """Did it happen during the move?"""
     return begun_ms(move) - before_ms(move) <= at_ms <= max([begun_ms(move), *move.stamps.values()])
 
 
 def phases(move: Move) -> list[Span]:
-    """What the time went into: the silence before, then from each point to the next."""
+    """Where the time went: the silence before the move, then from each point to the next."""
     unserved_ms = before_ms(move)
     first = begun_ms(move) - unserved_ms
     spans = []
@@ -105,7 +105,7 @@ def phases(move: Move) -> list[Span]:
 
 
 def path(move: Move) -> str:
-    """Where it was tried belongs to a move that came back."""
+    """For a move that came back, this includes the nodes that were tried."""
     tried = [node for node in dict.fromkeys((move.asked, *move.failures)) if node not in (None, move.source)]
     by_way = "".join(f" -> {node}" for node in tried) if move.source and move.source == move.target else ""
     return f"{move.source or '-'}{by_way} -> {move.target or '-'}"

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from hamail.model.status import NodeView
 
 POLL_S = 0.5
-LINK_S = 15.0  # for a renumbered node to be heard again
+LINK_S = 15.0  # for a renumbered node to be reachable again
 ISSUER_TIMEOUT_S = 2.0
 QUESTIONS = {
     "add": "Add {} to the cluster?",
@@ -301,7 +301,7 @@ def _keeps_authority(view: "NodeView") -> bool:
 
 
 def _afterwards(app: App, order: "NodeRequest", index: int) -> list[str]:
-    """Says what is left to do. Returns the commands for it."""
+    """Prints what is left to do. Returns the commands for it."""
     from hamail.cli import token
 
     name, spec = order.node, app.client.state().spec
@@ -328,7 +328,7 @@ def _afterwards(app: App, order: "NodeRequest", index: int) -> list[str]:
 
 
 def _wait_for_link(app: App, name: str, index: int) -> None:
-    """A link of the old address goes on until a new one works, so being heard proves nothing."""
+    """A link to the old address stays up until a new one works, so a heartbeat proves nothing."""
     deadline_s = time.monotonic() + LINK_S
     while True:
         heard = {view.name: view.applied for view in app.client.status().nodes if view.alive}

@@ -1,4 +1,4 @@
-"""`hamailctl notify`: try the channels for notifications, and see whether they work."""
+"""`hamailctl notify`: test the notification channels, and see whether they work."""
 
 import click
 

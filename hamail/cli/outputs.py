@@ -1,6 +1,6 @@
 """What every command prints with --json: one type per document, from which docs/schemas is made.
 
-A document says first what it is: `"schema": "hamail/NAME/1"`. Fields may be added at any time; the number grows when
+A document starts with its type: `"schema": "hamail/NAME/1"`. Fields may be added at any time; the number increases when
 one changes its meaning or goes away. A new command: add its document here, then `make schemas`.
 """
 
@@ -30,12 +30,12 @@ from hamail.model.thresholds import ReadingsDocument
 from hamail.model.timings import Timings
 
 VERSION = 1
-VERSIONS = {"status": STATUS_SCHEMA}  # of those that have grown
+VERSIONS = {"status": STATUS_SCHEMA}  # of those whose version has increased
 DIALECT = "https://json-schema.org/draft/2020-12/schema"
 
 
 class StatusDocument(Status, frozen=True, kw_only=True):
-    """Of `status`, and one a line of `status --watch`."""
+    """Of `status`; `status --watch` prints one per line."""
 
     risks: tuple[Risk, ...] = ()
     scheduled: tuple[ScheduledMove, ...] = ()
@@ -79,7 +79,7 @@ class MoveTold(Struct, frozen=True, kw_only=True):
     length_ms: int | None
     outage_ms: int | None  # an estimate
     timeline: tuple[Point, ...]
-    detail: str = ""  # why it did not end as was asked
+    detail: str = ""  # why it did not end as requested
     reason_cause: Reason | None = None
     detail_cause: Reason | None = None
 
@@ -95,7 +95,7 @@ class MoveDocument(Struct, frozen=True, kw_only=True):
 
 
 class OrderDocument(Struct, frozen=True, kw_only=True):
-    """Of every command that gives an order to the cluster."""
+    """Of every command that changes the cluster."""
 
     result: str  # done | accepted | scheduled | how the move ended
     request: RequestId
@@ -108,7 +108,7 @@ class OrderDocument(Struct, frozen=True, kw_only=True):
 
 
 class PreflightDocument(Struct, frozen=True, kw_only=True):
-    """Of an order with --dry-run."""
+    """Of a command with --dry-run."""
 
     preflight: Preflight
     would_be_refused: bool = False
@@ -126,7 +126,7 @@ class ErrorDocument(Struct, frozen=True, kw_only=True):
 
 class QuarantineLine(Struct, frozen=True, kw_only=True):
     node: NodeName
-    returns: int  # how often it was lost and came back within the time that counts
+    returns: int  # how often it was lost and came back within the counting window
     quarantine: Term | None
 
 
@@ -158,7 +158,7 @@ class ConfigCheckDocument(Struct, frozen=True, kw_only=True):
     problems: tuple[str, ...]
     warnings: tuple[str, ...]
     changes: tuple[str, ...] | None  # None: not compared with a running cluster
-    effects: tuple[str, ...] = ()  # what it would do to what runs
+    effects: tuple[str, ...] = ()  # the effects on running resources
     effect_causes: tuple[Reason, ...] = ()  # the same as codes
     unknown: tuple[str, ...] = ()  # which nodes could not be asked whether they can use it, and why
     running: str
@@ -175,12 +175,12 @@ class ConfigApplyDocument(Struct, frozen=True, kw_only=True):
 class ConfigDiffDocument(Struct, frozen=True, kw_only=True):
     old: str
     new: str
-    text: tuple[str, ...]  # a unified difference
+    text: tuple[str, ...]  # a unified diff
     changes: tuple[str, ...] | None = None  # what it means; null: one of them cannot be read by this version
 
 
 class ConfigHistoryDocument(Struct, frozen=True, kw_only=True):
-    revisions: tuple[ConfigRevision, ...]  # oldest first; the last one is in force
+    revisions: tuple[ConfigRevision, ...]  # oldest first; the last one is in effect
 
 
 class ConfigShowDocument(Struct, frozen=True, kw_only=True):
@@ -267,7 +267,7 @@ class RevocationDocument(Struct, frozen=True, kw_only=True):
     node: NodeName
     reason: str
     at: str
-    cut_off: bool  # a majority of the nodes does not hear it any more; false: that could not be seen in time
+    cut_off: bool  # a majority of the nodes has lost contact with it; false: not confirmed in time
 
 
 class DrillDocument(DrillReport, frozen=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""What the commands of practice and proof print with --json; see `outputs`."""
+"""The --json output of the commands for drills and records; see `outputs`."""
 
 from msgspec import Struct
 
@@ -14,7 +14,7 @@ class AuditShowDocument(Struct, frozen=True, kw_only=True):
 class AuditVerifyDocument(Struct, frozen=True, kw_only=True):
     result: str
     entries_to: int  # the last entry of the file
-    known_to: int  # how far the cluster knows it; 0: it knows nothing
+    known_to: int  # how far the cluster has recorded it; 0: not at all
 
 
 class ReportDocument(Struct, frozen=True, kw_only=True):
@@ -50,7 +50,7 @@ class AvailabilityDocument(Struct, frozen=True, kw_only=True):
     availability_percent: float | None
     unplanned_only_percent: float | None
     down_ms: int
-    planned_ms: int | None  # null: no hamaild could tell
+    planned_ms: int | None  # null: no hamaild answered
     unplanned_ms: int | None
     budget: dict[str, Budget]
     interruptions: tuple[InterruptionTold, ...]

@@ -1,4 +1,4 @@
-"""`hamailctl pki`: this node's certificates, and the cluster's authority."""
+"""`hamailctl pki`: this node's certificates, and the cluster's certificate authority (CA)."""
 
 import os
 from datetime import UTC, datetime
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from hamail.model.spec import ClusterSpec
     from hamail.pki.keep import State
 
-RENEW_DAYS = 240  # a certificate renews itself when this much is left
+RENEW_DAYS = 240  # a certificate is renewed when this much is left
 WARN_DAYS = 60
 
 
@@ -50,7 +50,7 @@ def status(app: App) -> None:
     if app.json:
         app.emit({"schema": JSON_SCHEMA, "certificates": rows, "authority": authority})
         raise SystemExit(int(Exit.FAILED) if poor else 0)
-    for row in rows:  # in lines that only the terminal breaks: what is copied from them is whole
+    for row in rows:  # only the terminal wraps these lines, so they can be copied whole
         app.say(row["file"])
         good = row["verdict"] in ("good", "authority")
         about = f"  {row['subject']}, until {row['expires'][:10]}: {row['sentence']}"
@@ -203,7 +203,7 @@ def _certificates(folder: Path, state_dir: Path) -> list[dict[str, Any]]:
 
 
 def _revoked(name: str, serial: int, said: str, trust: str) -> bool:
-    """By what this node has been told: in its own `ca.pem`, or by another node. `trust`: the authorities."""
+    """According to this node's own `ca.pem`, or another node's report. `trust`: the CAs."""
     from hamail.model.serials import number_of
     from hamail.pki.revocations import statements
     from hamail.pki.verifier import merged
@@ -224,7 +224,7 @@ def _verdict(days: int, authority: bool) -> tuple[str, str]:
 
 
 def _authority(app: App) -> dict[str, Any] | None:
-    """What is known where the authority is kept; None elsewhere. Raises PkiError."""
+    """The records on the node with the CA; None elsewhere. Raises PkiError."""
     from hamail.pki.keep import Keep, Phase
 
     keep = Keep(KEEP)
@@ -304,7 +304,7 @@ def _load_node(app: App) -> Any:
 
 
 def _local(stored: str) -> str:
-    """A time from the files of the authority, for the screen."""
+    """A time from the CA's files, for the screen."""
     try:
         return moment(round(datetime.fromisoformat(stored).timestamp() * 1000))
     except ValueError:

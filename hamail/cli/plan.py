@@ -1,4 +1,4 @@
-"""What would hamail do, if? Computed here from the core's own decisions; the cluster is only asked how it is."""
+"""`hamailctl plan`: computed locally with the core's own decision code. The cluster only supplies its state."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -108,7 +108,7 @@ def read_situation(app: App, file: Path) -> "Situation":
 
 
 def save_situation(app: App, situation: "Situation", file: Path) -> None:
-    """Readable for its owner only: it tells all about the cluster."""
+    """Readable only by its owner, because it describes the whole cluster."""
     import os
 
     import msgspec

@@ -1,4 +1,4 @@
-"""A plan for people: what is supposed, the steps with their reasons, and how it ends."""
+"""The text output of a plan: the assumptions, the steps with their reasons, and the outcome."""
 
 from collections.abc import Iterator
 
@@ -87,7 +87,7 @@ def _time(f: Forecast) -> Iterator[RenderableType]:
 
 
 def _times(f: Forecast) -> Table:
-    """Each phase: what it usually took here, and when it is over or given up."""
+    """Each phase with its usual duration in this cluster, and its time limit."""
     grid = Table.grid(padding=(0, 2))
     for _ in range(3):
         grid.add_column(no_wrap=True)

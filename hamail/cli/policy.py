@@ -1,4 +1,4 @@
-"""hamailctl ban, unban, quarantine: what keeps groups away from nodes for a while. Nothing of it is hidden."""
+"""hamailctl ban, unban, quarantine: temporary restrictions that keep groups off nodes. All of them are visible."""
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

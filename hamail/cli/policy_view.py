@@ -50,7 +50,7 @@ def node_states(node: NodeView) -> str:
 
 
 def node_words(node: NodeView, now_ms: int) -> str:
-    """What people or the cluster have said of a node; "" when nothing."""
+    """The restrictions on a node, set by an administrator or the cluster; "" if there are none."""
     found = []
     if node.standby:
         found.append(f"in standby {until(node.standby_term, now_ms)}" if node.standby_term else "in standby")

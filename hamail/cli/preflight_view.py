@@ -1,4 +1,4 @@
-"""What was found before an order, and the question that follows. The same words for every order."""
+"""The preflight result and the question that follows it, in the same words for every command."""
 
 from typing import TYPE_CHECKING
 
@@ -20,7 +20,7 @@ FORCE_HINT = "These are warnings: --force overrides them."
 
 
 def decide(app: App, found: Preflight, error: str, question: str, *, yes: bool, force: bool, dry_run: bool) -> None:
-    """Show what was found; end the command where it refuses, or is only asked about; else ask."""
+    """Show the result. Exit if the command is refused or is a dry run; otherwise ask for confirmation."""
     refused = bool(found.refusals) or (bool(found.warnings) and not force)
     if dry_run and app.json:
         app.emit({"schema": JSON_SCHEMA, "preflight": found, "would_be_refused": refused}, "preflight")
@@ -80,7 +80,7 @@ def title(found: Preflight) -> str:
 
 
 def time_words(budget: tuple[PhaseBudget, ...]) -> str:
-    """ "stop: usually 0.31 s; start: usually 0.49 s, given up after 1 min"."""
+    """ "stop: usually 0.31 s; start: usually 0.49 s, times out after 1 min"."""
     parts = []
     for phase in budget:
         words = []

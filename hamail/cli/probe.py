@@ -138,7 +138,7 @@ def _wait_for_eof(loop: "asyncio.AbstractEventLoop", prober: "Prober") -> None:
     """In a thread: standard input may be anything, a file too."""
     while os.read(0, 4096):
         pass
-    with contextlib.suppress(RuntimeError):  # the probe has ended before
+    with contextlib.suppress(RuntimeError):  # the probe has already ended
         loop.call_soon_threadsafe(prober.stop)
 
 

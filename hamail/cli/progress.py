@@ -1,4 +1,4 @@
-"""A move as it goes: the phase, how long it has taken, and how long it may take; line by line without a terminal."""
+"""The progress of a move: the phase, its duration so far and its limit. Printed line by line without a terminal."""
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -31,7 +31,7 @@ class Progress:
             self._name, self._words, self._phase_ms = name, words, self._now_ms()
 
     def shown(self, app: App) -> AbstractContextManager[object]:
-        """On a terminal the line stays at the bottom, and goes at the end."""
+        """On a terminal the line stays at the bottom, and is removed at the end."""
         if app.json or not app.console.is_terminal:
             return nullcontext()
         from rich.live import Live
@@ -68,7 +68,7 @@ class Progress:
 
 
 def phase_of(move: Move) -> tuple[str, str]:
-    """(name in the budget, words) of what goes on now."""
+    """(name in the budget, words) of the current phase."""
     source, target = move.source or "nobody", move.target or "nobody"
     stamps = move.stamps
     if move.result != "running":

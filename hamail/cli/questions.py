@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 
 class Questions:
-    """Options first; what is missing is asked for, or named all at once when nobody can be asked."""
+    """Options come first. Missing answers are asked for, or all listed at once if there is nobody to ask."""
 
     def __init__(self, app: App, machine: Machine, yes: bool, offer: Callable[[], list[Database]] = list) -> None:
         self._offer = offer
@@ -78,7 +78,7 @@ class Questions:
             self._app.end(Exit.USAGE, why, missing, hint="All options, with an example: hamailctl init --help")
 
     def _round(self) -> Answers:
-        """Goes through all topics, and asks about those that have no good answer yet."""
+        """Goes through all topics, and asks about those that have no valid answer yet."""
         given, machine = self._given, self._machine
         cluster = self._answer("Name of the cluster", "", given["cluster"], "mail", reading.name)
         nodes: dict[str, str] = {}

@@ -1,4 +1,4 @@
-"""`hamailctl report`: one archive for an expert who helps."""
+"""`hamailctl report`: one archive for troubleshooting."""
 
 import os
 import re

@@ -143,7 +143,7 @@ def edit(app: App, reason: str, request: str, yes: bool, interrupt: bool) -> Non
 
 
 def _keep(saved: bytes) -> str:
-    """In a new file: root may stand where somebody has put a link of that name. Raises OSError."""
+    """Writes a new file, in case somebody has put a link of that name into the current folder. Raises OSError."""
     import os
     import tempfile
 

@@ -1,4 +1,4 @@
-"""`hamailctl pki revoke`: a node's certificates up to now count no more. Where the authority is kept, as root."""
+"""`hamailctl pki revoke`: invalidate all existing certificates of a node. Runs as root on the node with the CA."""
 
 import os
 import time
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from hamail.pki.keep import Revocation
 
 REASON_CHARS_MAX = 200
-CUT_OFF_S = 20.0  # hamaild looks at the file every two seconds, and tells the others over the links
+CUT_OFF_S = 20.0  # hamaild checks the file every two seconds, and notifies the others over the links
 LOOK_S = 0.5
 
 
@@ -85,7 +85,7 @@ def _look(app: App, node: str) -> "Preflight":
 
 
 def _checks(status: "Status", node: str) -> "list[Check]":
-    """What it would do to what runs now."""
+    """The effects on the groups that run now."""
     from hamail.core.orders.checks import check
     from hamail.model.preflight import Verdict
     from hamail.model.reason import reason
@@ -123,7 +123,7 @@ def _revoke(app: App, node: str, reason: str) -> "Revocation":
     from hamail.pki.keep import Keep
 
     try:
-        # Also those that were used: the same request would be answered again, with a certificate that counts.
+        # Including used ones: the same request would be answered again, with a valid certificate.
         Tokens().close_of(node, time.clock_gettime_ns(time.CLOCK_BOOTTIME))
         revocation = Keep(KEEP).revoke(node, reason)
     except (PkiError, OSError) as error:
@@ -136,7 +136,7 @@ def _revoke(app: App, node: str, reason: str) -> "Revocation":
 
 
 def _tell(app: App, me: str) -> str:
-    """Bring it into this node's `ca.pem`: hamaild has it from there, and tells the others. Why not; empty when done."""
+    """Write it to this node's `ca.pem`, from where hamaild passes it on. Returns why that failed, or ""."""
     from hamail.cli.token import CLUSTER_FILE, NODE_FILE
     from hamail.config import ConfigError, load_cluster, load_node
     from hamail.setup.node import Layout
@@ -154,7 +154,7 @@ def _tell(app: App, me: str) -> str:
 
 
 def _wait(app: App, node: str) -> bool:
-    """Until a majority of the nodes misses it: then it is no longer this node alone that does not talk to it."""
+    """Wait until a majority of the nodes has lost contact with it, and not just this node."""
     from hamail.control.client import ControlError
 
     deadline_s = time.monotonic() + CUT_OFF_S
@@ -169,7 +169,7 @@ def _wait(app: App, node: str) -> bool:
 
 
 def _here(app: App, node: str) -> str:
-    """Who we are; ends where no authority is kept, and for a node that cannot be revoked."""
+    """This node's name. Exits if this node does not have the CA, or if the node cannot be revoked."""
     from hamail.cli.token import here
 
     spec, me = here(app, "so no node can be revoked here")

@@ -1,4 +1,4 @@
-"""`hamailctl runbook`: what an operator needs on paper, from the configuration that is in force."""
+"""`hamailctl runbook`: what an administrator needs on paper, from the current configuration."""
 
 import sys
 from datetime import UTC, datetime

@@ -18,7 +18,7 @@ SECTIONS = {
     "About hamailctl": ("help", "version"),
 }  # fmt: skip
 OTHER = "Other commands"
-CALLED_HERE = {  # what the hands of people who know pcs, crm or systemctl type
+CALLED_HERE = {  # what people who know pcs, crm or systemctl type out of habit
     "cleanup": "clear",
     "move": "switchover",
     "migrate": "switchover",

@@ -153,11 +153,11 @@ class Answered:
                 )
 
     def _is_set_up(self, flow: Flow) -> bool:
-        """If it is, says that nothing was changed, or raises SetupError for a file that disagrees."""
+        """If it is, prints that nothing was changed, or raises SetupError for a file that does not match."""
         etc, me = flow.layout.etc, self._me
         if flow.records.path.exists():
             return False
-        with flow.unfinished():  # takes back the files of a set-up that was cut off
+        with flow.unfinished():  # undoes the files of an interrupted set-up
             if not ((etc / "cluster.toml").exists() and (etc / "node.toml").exists()):
                 return False
         try:
@@ -178,7 +178,7 @@ class Answered:
         return True
 
     def _report_unchanged(self, flow: Flow, spec: ClusterSpec, source: str, units: tuple[str, ...]) -> None:
-        """What does not run is not started: somebody may have stopped it on purpose."""
+        """Stopped services are not started: somebody may have stopped them on purpose."""
         app, me = self._app, self._me
         stopped = " ".join(unit for unit in units if self._file.start and not flow.machine.active(unit))
         troubles = [f"hamail does not run here. To start it: systemctl enable --now {stopped}"] if stopped else []

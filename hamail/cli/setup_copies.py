@@ -1,4 +1,4 @@
-"""After a join: has the new server's databases seeded, and says that its copies are on their way."""
+"""After a join: seed the new server's databases, and report that its copies are being made."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""What `init` and `join` have in common: consent, interruptions, the switch, and the last words."""
+"""What `init` and `join` have in common: consent, interruptions, the switch, and the closing messages."""
 
 import contextlib
 import os
@@ -92,7 +92,7 @@ class Flow:
 
     @contextlib.contextmanager
     def unfinished(self) -> Iterator[Migration | None]:
-        """What an earlier run has left, locked and with mail served again."""
+        """Lock the record of an earlier run, and make sure that mail is served again."""
         with self.records.locked() if self.records.path.exists() else contextlib.nullcontext():
             runs = self.machine.has_systemd() and self.machine.active("hamaild")
             for path in () if runs else Placement(self.layout.etc).recover():
@@ -139,7 +139,7 @@ class Flow:
 
     @contextlib.contextmanager
     def working(self, migration: Migration) -> Iterator[None]:
-        """However the work ends, mail is served afterwards, or the message says that it is not."""
+        """However the work ends, mail is served afterwards, or the message reports that it is not."""
         try:
             try:
                 yield

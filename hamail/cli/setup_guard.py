@@ -1,4 +1,4 @@
-"""The program of the guard's unit: waits until hamailctl has ended, and deals with what it has left half done."""
+"""The program of the guard's unit: waits until hamailctl has ended, and handles any unfinished work."""
 
 import sys
 from functools import partial

@@ -1,4 +1,4 @@
-"""The course of `hamailctl init`: plan, copy, wait for the witness, switch, test."""
+"""The steps of `hamailctl init`: plan, copy, wait for the witness, switch, test."""
 
 import shlex
 import socket
@@ -139,7 +139,7 @@ class Init(Flow):
     # The plan
 
     def _plan(self, answers: Answers) -> tuple[first.FirstPlan, Plan]:
-        """Every refusal, before anything is changed."""
+        """All checks that can refuse, before anything is changed."""
         if self._planned is None or self._planned[0] != answers:
             try:
                 setup = first.plan(answers, self.machine, self.layout)
@@ -204,7 +204,7 @@ class Init(Flow):
                 f"--prepare-storage is for an empty disk; {device} is not empty, or cannot be read",
                 f"Its contents are not touched. Leave {self.choices.named('--prepare-storage')} out",
             )
-        expected = len(outside) < len(setup.mail.folders)  # the settings say that mail is there: the wrong disk?
+        expected = len(outside) < len(setup.mail.folders)  # the settings point to mail there: is it the wrong disk?
         implied = self.applying and outside and not expected and not (self.choices.filed and record.blank)
         if empty and not (self.choices.prepare or self.asking or implied):
             raise SetupError(
@@ -315,7 +315,7 @@ class Init(Flow):
         served = any(map(_joined, others)) and migration.record.start and not self.troubles
         test = self._test(spec, migration.stopped_s) if served else None
         for instance in ("/etc/postfix", *migration.record.mail.instances) if test else ():
-            self.machine.run(["postqueue", "-c", instance, "-f"])  # what the stop has interrupted need not wait
+            self.machine.run(["postqueue", "-c", instance, "-f"])  # deliveries that the stop interrupted need not wait
         self.app.say(f"{me} is set up.", "bold green")
         for other in others:
             self._invite(spec, me, other)
@@ -343,7 +343,7 @@ def _require_answers(witnesses: list[NodeSpec]) -> None:
 
 
 def not_joined(spec: ClusterSpec, me: str) -> list[str]:
-    """The witness first: with it, the first server has a majority. Empty where no authority is kept."""
+    """The witness first: with it, the first server has a majority. Empty on a node without the CA."""
     others = sorted((n for n in spec.nodes.values() if n.name != me), key=lambda n: not n.witness)
     return [other.name for other in others if Keep(first.KEEP).exists and not _joined(other)]
 

@@ -1,4 +1,4 @@
-"""The course of `hamailctl join`. A second server never touches the storage that mail runs on."""
+"""The steps of `hamailctl join`. A second server never touches the storage that mail runs on."""
 
 from collections.abc import Callable
 
@@ -85,7 +85,7 @@ class Join(Flow):
         self._conclude(setup.node, setup.spec.name, setup.witness)
 
     def _agree_on_databases(self, setup: FurtherPlan) -> None:
-        """The first server's data replaces all that a database server has, also what other programs keep there."""
+        """The first server's data replaces everything on a database server, even the data of other programs."""
         for database in (replicated.database for replicated in setup.databases):
             if self.choices.databases_aside or not (names := database.contents()):
                 continue

@@ -141,7 +141,7 @@ def copy(app: App, plan: Plan, mirrors: list[Mirror]) -> None:
 
 
 def catch_up(mirrors: list[Mirror]) -> None:
-    """Copies what has changed meanwhile, until little is left for the time when mail is stopped."""
+    """Copies what has changed in the meantime, until little is left for the time when mail is stopped."""
     for _ in range(CATCH_UP_PASSES):
         began_s = time.monotonic()
         if not sum(mirror.run() for mirror in mirrors) or time.monotonic() - began_s < CAUGHT_UP_S:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from hamail.model.status import Status
 
 WATCH_MS = 1000
-MOVING_MS = 250  # while a group is on the move
+MOVING_MS = 250  # while a group is moving
 FOLLOW_MS = 10_000
 RETRY_S = 0.5
 PROMPT_ROWS = 2  # below the output; many prompts take two
@@ -141,14 +141,14 @@ def _group_of(alert: "Alert") -> str:
 
 
 class Glances:
-    """Looks again only when something has changed that the picture depends on."""
+    """Recomputes only when something that the result depends on has changed."""
 
     def __init__(self) -> None:
         self._known: tuple[object, ...] = ()
         self._seen: Glance | None = None
 
     def look(self, app: App) -> "Glance | None":
-        """None where hamaild is older, or cannot tell."""
+        """None where hamaild is older, or does not know."""
         from hamail.cli import glance
         from hamail.control.client import ControlError
 
@@ -214,7 +214,7 @@ def _moving(situation: "Situation") -> bool:
 
 
 def _next_status(app: App, view: View, applied: int) -> "Status":
-    """The next status after something was applied; bears a hamaild that restarts."""
+    """The next status after something was applied; tolerates a restart of hamaild."""
     from hamail.control.client import Failed, SurelyNotDone
 
     while True:

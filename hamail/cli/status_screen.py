@@ -1,4 +1,4 @@
-"""The screen of `hamailctl status`: headlines, causes, nodes. On a small terminal the least important gives way."""
+"""The screen of `hamailctl status`: headlines, causes, nodes. On a small terminal the least important lines go."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
@@ -13,12 +13,12 @@ DIM = "dim"
 STYLES = {Level.CRITICAL: "bold red", Level.WARNING: "yellow", Level.NOTE: "cyan", Level.GOOD: "green"}
 MARKS = {Level.CRITICAL: "!!", Level.WARNING: "! ", Level.NOTE: "- ", Level.GOOD: "- "}
 DETAILS, NODES = len(Level), len(Level) + 1  # their ranks, after those of all headlines and causes
-HEADLINES_FIRST = 6  # so many groups are shown before any warning is
+HEADLINES_FIRST = 6  # this many groups are shown before any warning is
 Convert = Callable[[str], str]
 
 
 class Part(NamedTuple):
-    rank: tuple[int, int]  # the lowest is the last to give way
+    rank: tuple[int, int]  # the lowest is dropped last
     lines: list[Text]
     of: Line | None = None
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 MAINTENANCE_MS = 5 * 60_000
 GUARD = "hamail-adopt-guard.service"
-NOTICED_S = 45.0  # the agent looks every 30 s
+NOTICED_S = 45.0  # the agent checks every 30 s
 REASON = "hamailctl storage adopt"
 
 

@@ -1,4 +1,4 @@
-"""`hamailctl token`: what another machine needs to join. On the node that keeps the authority, as root."""
+"""`hamailctl token`: what another machine needs to join. On the node that has the CA, as root."""
 
 import time
 from pathlib import Path
@@ -121,7 +121,7 @@ def join_command(text: str, witness: bool) -> str:
 
 
 def open_token(app: App, spec: "ClusterSpec", me: str, *, node: str, witness: bool, for_ms: int = DEFAULT_MS) -> str:
-    """The text of a new token that points here."""
+    """The text of a new token that points to this node."""
     from hamail.enrol.audit import Audit
     from hamail.enrol.messages import DEFAULT_PORT
     from hamail.enrol.token import Token, write_token
@@ -159,7 +159,7 @@ def open_token(app: App, spec: "ClusterSpec", me: str, *, node: str, witness: bo
 
 
 def here(app: App, so: str) -> "tuple[ClusterSpec, str]":
-    """The configuration, and who we are in it; ends where no authority is kept."""
+    """The configuration and this node's name. Exits if this node does not have the CA."""
     from hamail.cli import authority_sync
     from hamail.config import ConfigError, load_cluster, load_node
     from hamail.pki.files import PkiError

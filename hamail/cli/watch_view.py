@@ -87,7 +87,7 @@ class Screen:
 
 
 def progress(move: Move, situation: Situation, fancy: bool) -> layout.Text:
-    """What is being done, for how long already, and how long it usually takes."""
+    """What is being done, how long it has taken so far, and how long it usually takes."""
     g = situation.state.group(move.group)
     now_ms = max(situation.at_ms, *move.stamps.values(), move.started_at_ms)
     spans = [s for s in phases(move) if s.name != SILENT or s.end_ms]
@@ -105,7 +105,7 @@ def progress(move: Move, situation: Situation, fancy: bool) -> layout.Text:
 
 
 def budget_ms(situation: Situation, move: Move, phase: Phase) -> int | None:
-    """How long this phase usually takes; None for what has no measure."""
+    """How long this phase usually takes; None if there is no figure for it."""
     spec = situation.state.spec
     usual = estimates.of(situation.state, move.group)
     return {

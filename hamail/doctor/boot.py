@@ -1,4 +1,4 @@
-"""What starts by itself, and who else thinks that this is his business."""
+"""What starts at boot, and which other programs manage the same resources."""
 
 from hamail.doctor.check import Opinions, fail, ok, unknown, warn
 from hamail.doctor.findings import Findings
@@ -9,7 +9,7 @@ HAMAIL = ("hamaild.service", "hamail-executor.service")
 
 
 def services(f: Findings) -> Opinions:
-    """A service that the boot starts runs beside the owner's, on an empty disk, before hamail has been asked."""
+    """A service that starts at boot runs alongside the active node's, on an empty disk, outside hamail's control."""
 
     def one(node: str, machine: MachineFacts) -> Opinions:
         wrong = [unit for unit, state in machine.units.items() if unit not in HAMAIL and state in STARTS]
@@ -60,7 +60,7 @@ def rivals(f: Findings) -> Opinions:
 
 
 def looked_at(f: Findings) -> Opinions:
-    """Which nodes have told of themselves at all, and what they could not look at."""
+    """Which nodes have reported their facts, and which facts they could not collect."""
 
     def one(node: str, machine: MachineFacts) -> Opinions:
         for problem in machine.problems:

@@ -1,4 +1,4 @@
-"""A check and what it says."""
+"""A check and its results."""
 
 from collections.abc import Callable, Iterator
 from enum import StrEnum
@@ -12,13 +12,13 @@ if TYPE_CHECKING:
 
 class Verdict(StrEnum):
     OK = "ok"
-    WARN = "warn"  # works today, and leaves less than it could
+    WARN = "warn"  # works today, but with less margin than it could have
     FAIL = "fail"  # a failover, or the protection against two active nodes, will not work
-    UNKNOWN = "unknown"  # nobody could tell: not a failure
+    UNKNOWN = "unknown"  # could not be determined: not a failure
 
 
 class Opinion(Struct, frozen=True):
-    """What a judge says of one subject (a node, a device, a name). `remedy`: what to do; never empty with a FAIL."""
+    """A judge's verdict on one subject (a node, a device, a name). `remedy`: what to do; never empty with a FAIL."""
 
     subject: str
     verdict: Verdict
@@ -39,7 +39,7 @@ Opinions: TypeAlias = Iterator[Opinion]
 
 
 class Check(Struct, frozen=True, kw_only=True):
-    """`looks_at` and `impact` are for people: what is compared, and what happens later where it is wrong."""
+    """`looks_at` and `impact` are for people: what is compared, and what happens later if it is wrong."""
 
     name: str
     area: str

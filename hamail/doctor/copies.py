@@ -10,7 +10,7 @@ DRBD = "hamail:drbd"
 
 
 def _each(f: Findings, *agents: str) -> Iterator[tuple[str, str, dict[str, CopyFacts]]]:
-    """Group, resource, and what its nodes have told of it."""
+    """Group, resource, and what its nodes have reported about it."""
     for group, resource in f.resources(*(agents or REPLICATING)):
         machines = {node: f.machine(node) for node in f.spec.groups[group].nodes}
         key = f"{group}/{resource.name}"

@@ -1,4 +1,4 @@
-"""What has to be the same on both nodes, since a group finds it wherever it starts."""
+"""What must be the same on both nodes, because a group depends on it wherever it starts."""
 
 import hashlib
 from datetime import UTC, datetime
@@ -15,7 +15,7 @@ MAIL_AGENTS = (":filesystem", ":vip", ":postfix", ":dovecot")
 
 
 def users(f: Findings) -> Opinions:
-    """Files carry numbers, not names: another number on the other node is another user."""
+    """Files carry numbers, not names: a different number on the other node is a different user."""
     yield from f.without_machine()
     machines = f.machines()
     if len(machines) < 2:
@@ -48,7 +48,7 @@ def users(f: Findings) -> Opinions:
 
 
 def certificates(f: Findings) -> Opinions:
-    """Clients that have seen the one certificate must not meet another after a move."""
+    """Clients that have seen one certificate must not get a different one after a move."""
     yield from f.without_machine()
     machines = f.machines()
     uses = sorted({use for m in machines.values() for use in m.certificates})

@@ -24,7 +24,7 @@ SECOND_WAY = "add a device of another kind with level = 2, as [fencing.NAME] in 
 
 
 def targets(spec: ClusterSpec) -> tuple[NodeName, ...]:
-    """Nodes that hamail may have to fence: those that may own a group."""
+    """Nodes that hamail may have to fence: those that may run a group."""
     return tuple(sorted({node for group in spec.groups.values() for node in group.nodes}))
 
 
@@ -57,7 +57,7 @@ def _way(spec: ClusterSpec, device: FenceDeviceSpec, node: NodeName) -> str:
 
 
 def _supplies(spec: ClusterSpec, node: NodeName) -> Opinions:
-    """A server is off when all of its power supplies are: nobody but its owner can tell whether all were named."""
+    """A server is only off when all its power supplies are. Only its administrator knows whether all are listed."""
     for way in spec.devices_for(node):
         cut = [(d, plug) for d in spec.cutting(way, node) for plug in d.plugs(node)]
         if len(cut) > 1:
@@ -112,13 +112,13 @@ def ready(f: Findings) -> Opinions:
 
 
 def _wrong(f: Findings, device: FenceDeviceSpec, node: NodeName) -> str:
-    """What the device said of a running node that was not so; "" when nothing is known against it."""
+    """The device's false report about a running node; "" if there is none."""
     view = next((v for v in f.status.nodes if v.name == node), None) if f.status else None
     return view.wrong_devices.get(device.name, "") if view else ""
 
 
 def _said(f: Findings, device: FenceDeviceSpec, way: FenceDeviceSpec, node: NodeName) -> str | None:
-    """The newest result of the device's check: "" if it works from some node, None if nobody has asked it."""
+    """The newest result of the device's check: "" if it works from some node, None if it was never checked."""
     fresh = [f.reports[by].fence_ready for by in f.spec.fence_executors(device, node) if by in f.reports]
     answers = [known[device.name] for known in fresh if device.name in known]
     if answers:
@@ -208,7 +208,7 @@ def _of_all(f: Findings, node: NodeName, devices: tuple[FenceDeviceSpec, ...]) -
 
 
 def _networks_shared(f: Findings, devices: tuple[FenceDeviceSpec, ...]) -> str:
-    """The network in which the nodes and all of their devices are, "" when there is none or nobody knows."""
+    """The network in which the nodes and all of their devices are, "" when there is none or it is unknown."""
     found = {network for machine in f.machines().values() for a in machine.networks.values() for network in a}
     for text in sorted(found):
         try:

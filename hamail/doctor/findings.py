@@ -1,4 +1,4 @@
-"""Everything that the judges look at, gathered before any of them is asked."""
+"""All facts that the judges use, gathered before any of them runs."""
 
 from collections.abc import Callable, Iterator
 from typing import TypeVar
@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 
 class Served(Struct, frozen=True, kw_only=True):
-    """The certificate that a port of a floating address shows. `der` None: none was shown, `why` says why."""
+    """The certificate served on a port of a floating address. If `der` is None, `why` explains why there is none."""
 
     der: bytes | None = None
     why: str = ""
@@ -29,7 +29,7 @@ class Served(Struct, frozen=True, kw_only=True):
 class Findings(Struct, frozen=True, kw_only=True):
     spec: ClusterSpec
     timings: Timings
-    me: NodeName | None  # None: this machine is no node
+    me: NodeName | None  # None: this machine is not a node
     at_ms: int  # wall clock, for the age of certificates
     before_start: bool = False
     status: Status | None = None
@@ -40,7 +40,7 @@ class Findings(Struct, frozen=True, kw_only=True):
     dns: DnsFacts | None = None  # None: not asked for
 
     def mail_nodes(self) -> tuple[NodeName, ...]:
-        """Nodes that may own a group."""
+        """Nodes that may run a group."""
         return tuple(name for name, node in sorted(self.spec.nodes.items()) if not node.witness)
 
     def machine(self, node: NodeName) -> MachineFacts | None:
@@ -63,7 +63,7 @@ class Findings(Struct, frozen=True, kw_only=True):
                 yield unknown(node, self.why_unknown(node))
 
     def each_machine(self, judge: Callable[[NodeName, MachineFacts], Iterator[Opinion]]) -> Iterator[Opinion]:
-        """`judge` for every mail node whose facts are here, "unknown" for the others."""
+        """`judge` for every mail server whose facts are here, "unknown" for the others."""
         for node in self.mail_nodes():
             facts = self.machine(node)
             if facts is None:
@@ -103,7 +103,7 @@ class Findings(Struct, frozen=True, kw_only=True):
         return tuple(r.parameters.get("directory", "").rstrip("/") for _, r in found if r.parameters.get("directory"))
 
     def moves_along(self, path: str) -> bool:
-        """Does the path lie on storage that a group mounts?"""
+        """Is the path on storage that a group mounts?"""
         plain = path.rstrip("/")
         return any(plain == d or plain.startswith(d + "/") for d in self.directories())
 

@@ -1,4 +1,4 @@
-"""Machines that stand still or restart without being asked: guests of a hypervisor, and automatic upgrades."""
+"""Machines that pause or restart unexpectedly: guests of a hypervisor, and automatic upgrades."""
 
 from collections import defaultdict
 
@@ -13,7 +13,7 @@ DROP_IN = "systemctl edit apt-daily-upgrade.timer"
 
 
 def pauses(f: Findings) -> Opinions:
-    """Snapshots, backups and migrations stand a guest still for seconds."""
+    """Snapshots, backups and migrations pause a guest for seconds."""
 
     def one(node: str, machine: MachineFacts) -> Opinions:
         if machine.virtual in ("", "none"):
@@ -40,7 +40,7 @@ def pauses(f: Findings) -> Opinions:
 
 
 def sleep(f: Findings) -> Opinions:
-    """Whoever wakes up goes on with the storage as it was, also after a fence."""
+    """A machine that wakes up keeps using the storage as before, even after a fence."""
 
     def one(node: str, machine: MachineFacts) -> Opinions:
         if machine.sleeps is None:
@@ -58,7 +58,7 @@ def sleep(f: Findings) -> Opinions:
 
 
 def upgrades(f: Findings) -> Opinions:
-    """A restart hands mail over in order, but somebody must be there to take it."""
+    """A restart switches mail over cleanly, but another node must be there to take it."""
     restarts: dict[str, list[str]] = defaultdict(list)
     installs: dict[str, list[str]] = defaultdict(list)
     seen = list[str]()

@@ -1,4 +1,4 @@
-"""Do the nodes hear each other, how fast, and do their clocks agree?"""
+"""Do the nodes reach each other, how fast, and do their clocks agree?"""
 
 from hamail.doctor.check import Opinions, fail, ok, unknown, warn
 from hamail.doctor.findings import Findings
@@ -42,11 +42,11 @@ def reach(f: Findings) -> Opinions:
             remedy = NO_WAY.format(port=spec.port, to=name, address=spec.address, of=node)
             yield fail(f"{node} to {name}", "only the old address works; keep it for now", remedy)
         if not deaf and not outdated:
-            yield ok(node, f"hears {' and '.join(others)}")
+            yield ok(node, f"receives heartbeats from {' and '.join(others)}")
 
 
 def _heard_by_nobody(f: Findings) -> dict[NodeName, int]:
-    """Nodes that have told nothing and that each other one misses, with the time in ms: off, or cut off."""
+    """Nodes that sent no report and that no other node can reach, with the time in ms. They are off, or cut off."""
     silent: dict[NodeName, int] = {}
     for node in f.spec.nodes:
         links = [report.links.get(node) for name, report in f.reports.items() if name != node]
@@ -70,7 +70,7 @@ def _reach_before_start(f: Findings) -> Opinions:
 
 
 def pairs(f: Findings) -> dict[tuple[NodeName, NodeName], LinkFacts | None]:
-    """Each two nodes once, with the quicker of their two measurements (as seen by the first of the two)."""
+    """Each pair of nodes once, with the faster of their two measurements (as seen by the first of the two)."""
     found: dict[tuple[NodeName, NodeName], LinkFacts | None] = {}
     names = sorted(f.spec.nodes)
     for i, one in enumerate(names):
@@ -112,7 +112,7 @@ def clocks(f: Findings) -> Opinions:
         if link is None or link.offset_us is None or link.rtt_us is None:
             yield unknown(subject, "not measured: neither of them could reach the other")
             continue
-        surely_us = max(0, abs(link.offset_us) - link.rtt_us // 2)  # what the way there and back cannot explain
+        surely_us = max(0, abs(link.offset_us) - link.rtt_us // 2)  # what the round trip cannot explain
         ahead, behind = (other, one) if link.offset_us > 0 else (one, other)
         if surely_us < CLOCK_WARN_US:
             yield ok(

@@ -1,4 +1,4 @@
-"""What one machine can find out by itself, before hamaild runs."""
+"""What one machine can find out on its own, before hamaild runs."""
 
 import errno
 import socket
@@ -17,7 +17,7 @@ CONNECT_TIMEOUT_S = 2.0
 
 
 def look(spec: ClusterSpec) -> NodeReport:
-    """The same look that the executor takes; as another user than root it sees less, and says so."""
+    """The same inspection as the executor's. A user other than root sees less, and the result notes that."""
     question = msgspec.msgpack.encode(tuple(spec.groups.values()))
     facts, problem = None, ""
     try:
@@ -35,7 +35,7 @@ def look(spec: ClusterSpec) -> NodeReport:
 
 
 def connect(address: str, port: int) -> str:
-    """ "" when it can be connected to, "refused" when the machine says no, else why not."""
+    """ "" when it can be connected to, "refused" when the machine refuses, else why not."""
     try:
         with socket.create_connection((address, port), CONNECT_TIMEOUT_S):
             return ""

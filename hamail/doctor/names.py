@@ -24,7 +24,7 @@ def resolver(f: Findings) -> Opinions:
 
 
 def usable(f: Findings) -> DnsFacts | None:
-    """None when DNS was not asked, or nothing answers: `resolver` has said so once."""
+    """None when DNS was not asked, or nothing answers: `resolver` has already reported that."""
     return f.dns if f.dns is not None and not f.dns.down else None
 
 

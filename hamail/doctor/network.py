@@ -6,7 +6,7 @@ from hamail.model.machine import MachineFacts
 
 VIP = "hamail:vip"
 OWN_COMMAND = 'provider = "command" in its parameters (/usr/share/doc/hamail/docs/guides/hosting-providers.md)'
-# Networks in which the hoster decides where an address is, whatever machines announce.
+# Networks in which the hosting provider decides where an address is, whatever machines announce.
 HOSTERS = {
     "azure": ("Microsoft Azure", "a load balancer with a health probe and the agent heartbeat:azure-lb"),
     "aws": ("Amazon EC2", f"{OWN_COMMAND}, or the agent heartbeat:aws-vpc-move-ip or heartbeat:awseip"),
@@ -25,7 +25,7 @@ HOSTERS = {
 
 
 def kept(f: Findings) -> Opinions:
-    """systemd-networkd takes foreign addresses off when it configures an interface anew, e.g. after an upgrade."""
+    """systemd-networkd removes foreign addresses when it reconfigures an interface, e.g. after an upgrade."""
 
     def one(node: str, machine: MachineFacts) -> Opinions:
         for name in machine.dropping:

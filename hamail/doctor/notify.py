@@ -1,4 +1,4 @@
-"""Would anybody be told about a failure, whichever node is left?"""
+"""Would anybody be notified of a failure, whichever node is left?"""
 
 from hamail.doctor.check import Opinions, ok, unknown, warn
 from hamail.doctor.findings import Findings

@@ -84,7 +84,7 @@ def dkim(f: Findings) -> Opinions:
 
 
 def _key(text: str) -> bytes:
-    """RSA keys are published in two encodings: bare, as RFC 6376 says, and wrapped, as its example shows."""
+    """RSA keys are published in two encodings: bare, as RFC 6376 specifies, and wrapped, as its example shows."""
     try:
         key = load_der_public_key(base64.b64decode(text))
     except (ValueError, UnsupportedAlgorithm):
@@ -93,7 +93,7 @@ def _key(text: str) -> bytes:
 
 
 def _tags(record: str) -> dict[str, str]:
-    """ "v=DMARC1; p=none" -> {...}; keys in small letters."""
+    """ "v=DMARC1; p=none" -> {...}; keys in lower case."""
     pairs = (part.partition("=") for part in record.split(";"))
     return {key.strip().lower(): value.strip() for key, separator, value in pairs if separator}
 
@@ -137,7 +137,7 @@ def dmarc_records(domain: str, lookup: Lookup) -> tuple[str, list[str], str]:
 
 
 def _dmarc_policy(domain: str, place: str, tags: dict[str, str]) -> Opinion:
-    reports = "mailto:" in tags.get("rua", "")  # with it, receivers take a missing or invalid policy for p=none
+    reports = "mailto:" in tags.get("rua", "")  # with it, receivers treat a missing or invalid policy as p=none
     for key in ("p", "sp", "np"):
         if tags.get(key, "none") not in DMARC_POLICIES:
             say, effect = (warn, "treat it as p=none") if reports else (fail, "ignore it")
@@ -200,7 +200,7 @@ def _covers(pattern: str, host: str) -> bool:
 
 
 def tlsa(f: Findings) -> Opinions:
-    """Published fingerprints must fit the certificate of every node: after a move the other one's is seen."""
+    """Published fingerprints must match the certificate of every node: after a move the other one's is seen."""
     dns = usable(f)
     if dns is None:
         return

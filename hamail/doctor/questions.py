@@ -1,4 +1,4 @@
-"""What to ask the name servers, from what the mail programs say of themselves. Pure."""
+"""Which DNS queries to make, based on the settings of the mail programs. Pure."""
 
 from hamail.doctor.dns_facts import DkimSelector
 from hamail.doctor.findings import Findings
@@ -9,7 +9,7 @@ LOCAL = (".localdomain", ".localhost", ".local")  # never in the DNS
 
 
 def hostname(f: Findings) -> str:
-    """Postfix' myhostname, of the first node that tells it; a name without a dot is nothing to ask for."""
+    """Postfix's myhostname, from the first node that reports it. A name without a dot is not looked up."""
     for node in f.mail_nodes():
         program = f.program(node, "postfix")
         name = program.settings.get("myhostname", "") if program else ""
@@ -19,7 +19,7 @@ def hostname(f: Findings) -> str:
 
 
 def domains(f: Findings) -> tuple[str, ...]:
-    """Names that Postfix takes mail for; tables cannot be looked into."""
+    """Names that Postfix accepts mail for. Lookup tables cannot be listed."""
     found: list[str] = []
     own = hostname(f)
     for node in f.mail_nodes():

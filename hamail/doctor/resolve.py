@@ -1,4 +1,4 @@
-"""Asks the name servers for all that the judges will look at. The only part of the doctor that speaks DNS."""
+"""Queries the name servers for everything that the judges need. The only part of the doctor that speaks DNS."""
 
 import http.client
 import ipaddress
@@ -19,7 +19,7 @@ from hamail.doctor.policies import dmarc_records
 
 LIFETIME_S = 4.0
 QUESTIONS_MAX = 300
-SILENCES_MAX = 2  # so many questions without any answer, and nobody is asked any more
+SILENCES_MAX = 2  # after this many queries without any answer, no more are sent
 POLICY_BYTES_MAX = 64 << 10  # RFC 8461
 POLICY_TIMEOUT_S = 5.0
 EDNS_BYTES = 1232
@@ -27,7 +27,7 @@ HTTPS_PORT = 443
 
 
 class NoNameServer(Exception):
-    """This machine does not say whom to ask."""
+    """This machine has no name server configured."""
 
 
 class Resolver:

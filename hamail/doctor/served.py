@@ -1,4 +1,4 @@
-"""The certificates that the floating addresses show: how they are fetched, and the judge."""
+"""The certificates that the floating addresses serve: how they are fetched, and the judge."""
 
 import ssl
 from datetime import UTC, datetime
@@ -73,7 +73,7 @@ def _certificate(wire: object) -> Served:
 
 
 def shown(f: Findings) -> Opinions:
-    """Is what clients see what is configured, and does it carry the service's name?"""
+    """Do clients get the configured certificate, and does it carry the service's name?"""
     configured = {use: c.der for machine in f.machines().values() for use, c in machine.certificates.items() if c.der}
     for place, served in f.served.items():
         if served.der is None:

@@ -20,11 +20,11 @@ _DOMAIN_END = re.compile(r"(\.(?!\d+\.?$)[a-z0-9]([a-z0-9-]*[a-z0-9])?\.?|\0)$",
 
 
 class Unknown(Exception):
-    """A name server did not answer, or the result differs from mail to mail; the message says which."""
+    """A name server did not answer, or the result differs from mail to mail; the message explains which."""
 
 
 class Permanent(Exception):
-    """A receiver would give up on this record for good; the message says why."""
+    """A receiver would treat this record as a permanent error; the message explains why."""
 
 
 @dataclass(frozen=True)

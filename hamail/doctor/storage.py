@@ -28,7 +28,7 @@ def _names(f: Findings) -> tuple[tuple[str, str, tuple[str, ...]], ...]:
 
 
 def _shared(f: Findings) -> tuple[tuple[str, str, tuple[str, ...]], ...]:
-    """Without those above hamail:drbd, whose disks the checks of copies look at."""
+    """Without those above hamail:drbd, whose disks the checks of copies cover."""
     groups = f.spec.groups.items()
     mirrored = {f"{name}/{r.name}" for name, g in groups for r in g.resources if mirrors_beneath(g, r.name)}
     return tuple(found for found in _names(f) if found[0] not in mirrored)

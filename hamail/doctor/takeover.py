@@ -1,4 +1,4 @@
-"""Could each node start what it may have to take over, by the test that it makes of itself?"""
+"""Could each node start the groups that it may have to take over, according to its self-test?"""
 
 from hamail.doctor.check import Opinions, fail, ok, unknown
 from hamail.doctor.findings import Findings

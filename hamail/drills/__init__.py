@@ -1,1 +1,1 @@
-"""Drills: a fault on purpose, watched from outside, with a report of what it cost. Runs in hamailctl."""
+"""Drills: a deliberate fault, watched from outside, with a report of what it cost. Runs in hamailctl."""

@@ -1,4 +1,4 @@
-"""The course of a drill: probe, fault, watch, back to redundancy. What can be undone is undone, however it ends."""
+"""The steps of a drill: probe, fault, watch, restore redundancy. However it ends, it undoes what it can."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -19,11 +19,11 @@ from hamail.probe.outages import answers, gap_at
 from hamail.wording import say
 
 POLL_S = 0.1
-ANSWER_S = 90.0  # until the node that is to make the fault has said how that went
+ANSWER_S = 90.0  # until the node that injects the fault has reported the result
 BACK_MIN_S = 60.0
 REDUNDANT_S = 180.0
 POWER_TRIES_MAX = 3
-NOTICED_MS = 1500.0  # a killed service that nobody missed until then was not missed
+NOTICED_MS = 1500.0  # if a killed service causes no outage within this time, there was none
 TOLD_MAX = 100
 ENDED_ELSEWHERE = "somebody ended it (hamailctl drill --abort)"
 WORDS = {
@@ -42,11 +42,11 @@ WORDS = {
 
 
 class Stopped(Exception):
-    """The operator does not want to go on."""
+    """The administrator has stopped the drill."""
 
 
 class Drill:
-    """`say` gets a line for people; `stop` tells whether the operator wants to end it."""
+    """`say` gets a line for people; `stop` returns whether the administrator wants to end it."""
 
     def __init__(
         self,
@@ -72,7 +72,7 @@ class Drill:
     # -- looking ---------------------------------------------------------------------------------------------------
 
     def state(self) -> ClusterState:
-        """The newest that this hamaild has told; it may be away for a moment in the middle of a drill."""
+        """The latest state from this hamaild, which may be unavailable for a moment during a drill."""
         try:
             self._state = self.client.state()
         except (Failed, SurelyNotDone):
@@ -91,7 +91,7 @@ class Drill:
         return True
 
     def _go_on(self) -> None:
-        """Raises Stopped when the operator has had enough, here or by `drill --abort` elsewhere."""
+        """Raises Stopped when the administrator stops the drill, here or by `drill --abort` elsewhere."""
         if self._stop():
             self.aborted = "the administrator stopped it"
         elif self._ended_elsewhere():
@@ -108,7 +108,7 @@ class Drill:
     # -- before ----------------------------------------------------------------------------------------------------
 
     def rehearse(self) -> Check:
-        """Ask the node that is to make the fault whether it could."""
+        """Ask the node that is to inject the fault whether it could."""
         if self.plan.name == SWITCHOVER:
             found = self.client.preflight("switchover", self.plan.group, self.plan.target or None, examine=False)
             reasons = (*found.refusals, *found.warnings)
@@ -125,7 +125,7 @@ class Drill:
         return Check(name=name, ok=order.result == "done", detail=say(order.detail))
 
     def _order(self, fault: Fault, *, rehearse: bool = False, node: str = "") -> DrillOrder:
-        """Order it and wait for the answer; one without a result means that none came."""
+        """Request it and wait for the answer. One without a result means that no answer came."""
         plan = self.plan
         power = fault in (Fault.POWER_ON, Fault.POWER_OFF)
         body = DrillRequest(
@@ -153,7 +153,7 @@ class Drill:
             gone = state.applied >= done.index and (order is None or order.id != done.index)
             return gone or bool(found and found[0].result)
 
-        cut_off = fault is Fault.NETWORK_LOSS and not rehearse  # it can only tell afterwards
+        cut_off = fault is Fault.NETWORK_LOSS and not rehearse  # it can only report afterwards
         self._until(answered, 1.0 if cut_off else ANSWER_S, even_if_stopped=True)
         if found:
             return found[0]
@@ -189,7 +189,7 @@ class Drill:
             )
             self.fault_ms, self.fault = at_ms, f"move {done.move} was requested"
             return
-        self.fault_ms = at_ms  # also if the answer never comes: then something may have happened
+        self.fault_ms = at_ms  # even if the answer never comes: then something may have happened
         try:
             order = self._order(FAULTS[self.plan.name])
         except OutcomeUnknown as error:
@@ -205,7 +205,7 @@ class Drill:
         self.fault = f"{order.fault} by {order.node}" + (f": {order.detail}" if order.detail else "")
 
     def _watch(self) -> None:
-        """Until service is back for clients, or far too long."""
+        """Wait until service is back for clients, or a generous limit has passed."""
         limit_s = max(BACK_MIN_S, 3 * self.plan.expected.limit_ms / 1000)
         assert self.fault_ms is not None
         if not self._until(lambda: self._reacted() and self._steady(), limit_s):
@@ -214,7 +214,7 @@ class Drill:
         self._say("Service is back for clients.")
 
     def _reacted(self) -> bool:
-        """Has the cluster done what it should about the fault? Before that, answers are those of before."""
+        """Has the cluster reacted to the fault as it should? Until then, answers reflect the state before the fault."""
         state = self.state()
         g = state.group(self.plan.group)
         if g.phase is not Phase.ACTIVE:
@@ -238,7 +238,7 @@ class Drill:
     # -- afterwards ------------------------------------------------------------------------------------------------
 
     def _return(self) -> None:
-        """End the fault, give a node its power back, and wait until every node is able again."""
+        """End the fault, give a node its power back, and wait until every node is ready again."""
         try:
             running = self.state().drill
             if not self.aborted and self._ended_elsewhere():
@@ -270,13 +270,13 @@ class Drill:
         return groups and able and not self._power_cut_pending()
 
     def _power_cut_pending(self) -> bool:
-        """Just after its power was cut a node may still count as heard."""
+        """Just after its power was cut a node may still count as alive."""
         if self.plan.name != NODE_LOSS:
             return False
         return self.state().group(self.plan.group).epoch == self.plan.epoch
 
     def _off(self) -> bool:
-        """Has the cluster settled that the source is out, so that it may be switched on again?"""
+        """Has the cluster recorded that the source is fenced, so that it may be switched on again?"""
         state = self.state()
         node = state.node(self.plan.source)
         held = any(g.owner == self.plan.source for g in state.groups.values())
@@ -290,7 +290,7 @@ class Drill:
         why = ""
         for _ in range(POWER_TRIES_MAX):
             if not self._off():
-                return  # whoever aborted the drill was faster
+                return  # `drill --abort` was faster
             try:
                 order = self._order(Fault.POWER_ON, node=self.plan.power_by)
                 self.client.order(EndDrillRequest(reason="the drill is over"))
@@ -312,7 +312,7 @@ class Drill:
         if len(moves) > 1:
             self.notes.append(f"{self.plan.group} moved {len(moves)} times")
         g = state.group(self.plan.group)
-        either = (self.plan.source,) if self.plan.name == STORAGE_LOSS else ()  # a mount mends it in place as well
+        either = (self.plan.source,) if self.plan.name == STORAGE_LOSS else ()  # a remount also fixes it in place
         if self.fault_ms is not None and self.plan.target and g.owner not in (self.plan.target, *either):
             self.notes.append(f"{self.plan.group} is on {g.owner or 'no node'}, not on {self.plan.target}")
         told = [e for e in state.events if e.index > self.first_event][:TOLD_MAX]

@@ -18,7 +18,7 @@ from hamail.probe.records import AnyLine, Check, End, Start
 from hamail.probe.services import SHOWS_MAIL
 from hamail.probe.sessions import Sessions
 
-STEADY_MS = 1000.0  # so long every answer must come before service counts as back
+STEADY_MS = 1000.0  # every probe must succeed for this long before service counts as back
 REMOTE_END_S = 90.0
 
 
@@ -75,7 +75,7 @@ class Inside:
         return self._clock.now_ms()
 
     def mailbox(self) -> str | None:
-        """Why it cannot be read, "" when it can; None when it is not to be. Blocks."""
+        """Why it cannot be read; "" if it can; None if reading was not requested. Blocks."""
         prober, account = self._prober, self._plan.account
         if prober is None or account is None or not (prober.sends and prober.reads):
             return None
@@ -102,8 +102,9 @@ class Inside:
 class Elsewhere:
     """A command that runs `hamailctl probe … --detail --until-eof --json -` on another machine, by ssh for instance.
 
-    Its clock may differ: its times are shifted to ours by what the first record shows. It is told to end by the end of
-    its standard input, which ssh passes on; a signal would reach ssh alone, and the verdict on the mails never us.
+    Its clock may differ: its times are shifted to ours by what the first record shows. It is stopped by closing its
+    standard input, which ssh passes on; a signal would reach ssh alone, and we would never get the verdict on the
+    mails.
     """
 
     def __init__(self, command: str, file: Path) -> None:
@@ -151,17 +152,17 @@ class Elsewhere:
         return self._clock.now_ms()
 
     def mailbox(self) -> str | None:
-        """A prober elsewhere does not tell before its end."""
+        """A remote prober only reports this when it ends."""
         return None
 
     def end_sessions(self) -> None:
-        """A prober elsewhere holds none."""
+        """A remote prober holds none."""
 
     def stop(self) -> None:
         if self._process is None:
             return
         assert self._process.stdin is not None
-        with contextlib.suppress(BrokenPipeError):  # it has ended by itself
+        with contextlib.suppress(BrokenPipeError):  # it has already ended
             self._process.stdin.close()
         begin = next((line for line in self._lines if isinstance(line, Start)), None)
         if begin is None or not begin.until_eof:
@@ -176,7 +177,7 @@ def ends(lines: Sequence[AnyLine]) -> End | None:
 
 
 def steady(lines: Sequence[AnyLine], services: Sequence[str], now_ms: float, since_ms: float) -> bool:
-    """Has every service answered, and nothing but answered, for a while, beginning after `since_ms`?"""
+    """Has every service answered without a failure for a while, beginning after `since_ms`?"""
     begin = max(since_ms, now_ms - STEADY_MS)
     if now_ms - since_ms < STEADY_MS:
         return False

@@ -29,7 +29,7 @@ def _ms(value: float | None) -> str:
 
 
 def figures(report: DrillReport) -> list[tuple[str, str]]:
-    """The four that people look for."""
+    """The four main figures."""
     rpo = "not measured" if report.rpo is None else f"{report.rpo} mails"
     rto = "none: did not come back" if report.rto_ms is None else _ms(report.rto_ms)
     if report.fault_ms is None:

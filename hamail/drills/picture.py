@@ -59,7 +59,7 @@ class _Scale:
 
 
 def _span(report: DrillReport) -> tuple[float, float]:
-    """The fault, the outage and the move; what came much later, as a node that boots, would squeeze them."""
+    """The fault, the outage and the move; much later events, such as a node that boots, would squeeze them."""
     assert report.fault_ms is not None
     ends = [g.to_ms for g in report.gaps if g.to_ms is not None] or [report.ended_ms]
     ends += [p.to_ms for p in report.phases]
@@ -93,7 +93,7 @@ def _service(report: DrillReport, lines: Sequence[AnyLine], service: str, x: _Sc
     parts = [_label(service, y)]
     times = [c.at_ms for c in checks if c.ok]
     for a, b in pairwise(times):
-        if b - a < 4 * report.every_ms:  # answers follow each other: one bar says it better than a thousand dots
+        if b - a < 4 * report.every_ms:  # answers follow each other: one bar is clearer than a thousand dots
             parts.append(
                 f'<rect x="{x(a)}" y="{y + 8}" width="{max(0.6, x(b) - x(a)):.1f}" height="8" fill="{GREEN}"/>'
             )

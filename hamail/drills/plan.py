@@ -48,7 +48,7 @@ class Plan(Struct, frozen=True, kw_only=True):
 def make(
     state: ClusterState, t: Timings, name: str, group: str, duration_ms: int, resource: str, objective: int | None
 ) -> Plan:
-    """The group is configured and somebody owns it."""
+    """The group is configured and has an active node."""
     spec, g = state.spec, state.group(group)
     source = g.owner or ""
     others = [n for n in spec.groups[group].nodes if n != source and not vetoes.veto(state, group, n)]
@@ -80,7 +80,7 @@ def screened(plan: Plan, delay_ms: int) -> Plan:
 
 
 def _switch(state: ClusterState, target: str) -> tuple[str, str]:
-    """Who can switch the target's power, with what: a node that lives, the first device."""
+    """Which node can switch the target's power, and with which device: a live node, and the first device."""
     for device in state.spec.devices_for(target):
         for node in state.spec.fence_executors(device, target):
             if state.node(node).incarnation is not None:
@@ -113,7 +113,7 @@ def _expected(
 
 
 def _proof(spec: GroupSpec, t: Timings, fence_ms: int) -> dict[str, int]:
-    """What it takes until the former owner is surely out, beyond detection."""
+    """The time after detection until the previously active node has certainly stopped."""
     if spec.requires is Requirement.FENCING:
         return {"fencing": fence_ms}
     wait = t.wait_ms if spec.requires is Requirement.LEASE else t.watchdog_wait_ms
@@ -151,7 +151,7 @@ def _steps(spec: GroupSpec, name: str, source: str, target: str) -> Iterator[str
 
 
 def checks(state: ClusterState, status: Status, plan: Plan, here_only: bool) -> Iterator[Check]:
-    """Go or no-go, as far as the state of the cluster tells. `here_only`: the probe runs on this machine."""
+    """Go or no-go, based on the state of the cluster. `here_only`: the probe runs on this machine."""
     group = next((g for g in status.groups if g.name == plan.group), None)
     yield Check(
         name="this node hears a majority",

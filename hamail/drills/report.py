@@ -1,15 +1,15 @@
-"""What a drill has shown: the facts of it, the figures, and the verdict. Pure. `schema` grows as everywhere."""
+"""The result of a drill: its facts, figures and verdict. Pure. `schema` is versioned as everywhere else."""
 
 from msgspec import Struct
 
 DRILL_SCHEMA = 1
 PASSED, FAILED, ABORTED = "passed", "failed", "aborted"
-TOLERANCE = 2.0  # without an objective: so many times what was expected still passes
-TOLERANCE_MS = 2000  # and so much more at least
+TOLERANCE = 2.0  # without an objective, this multiple of the expected time still passes
+TOLERANCE_MS = 2000  # and at least this much more
 
 
 class Check(Struct, frozen=True, kw_only=True):
-    """One question before the start. `ok` None: it could not be found out, which is no no."""
+    """One check before the start. `ok` is None if it could not be determined, which is not a failure."""
 
     name: str
     ok: bool | None
@@ -85,7 +85,7 @@ class DrillReport(Struct, frozen=True, kw_only=True):
     mails: Mails = Mails()
     sessions_held: dict[str, int] = {}
     sessions_dropped: dict[str, int] = {}
-    redundant_ms: float | None = None  # from the fault until every node was able again; None: it was not reached
+    redundant_ms: float | None = None  # from the fault until every node was ready again; None: it was not reached
     aborted: str = ""
     notes: tuple[str, ...] = ()
 
@@ -104,7 +104,7 @@ class DrillReport(Struct, frozen=True, kw_only=True):
 
     @property
     def _blind(self) -> bool:
-        """Mail was sent to be read back, and the mailbox could not be read even in the end: a user could not either."""
+        """Mail was sent to be read back, but the mailbox was still unreadable at the end, as it would be for a user."""
         return bool(self.mails.sent and not self.mails.read and self.mails.problem)
 
     def failures(self) -> tuple[str, ...]:
@@ -136,7 +136,7 @@ class DrillReport(Struct, frozen=True, kw_only=True):
         return FAILED if self.failures() else PASSED
 
     def deviations(self) -> tuple[str, ...]:
-        """What was otherwise than expected, also where it has passed."""
+        """What differed from the expectation, even if the drill passed."""
         found = list(self.failures())
         rto, expected = self.rto_ms, self.expected.rto_ms
         if rto is not None and rto <= self.expected.limit_ms and rto > 1.5 * expected:

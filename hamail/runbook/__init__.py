@@ -1,1 +1,1 @@
-"""The runbook: what an operator needs on paper, made from the configuration that is in force."""
+"""The runbook: what an administrator needs on paper, made from the current configuration."""

@@ -1,4 +1,4 @@
-"""What the runbook says, as plain data: the same for Markdown and HTML. Pure."""
+"""The content of the runbook, as plain data: the same for Markdown and HTML. Pure."""
 
 import hashlib
 import ipaddress
@@ -16,13 +16,13 @@ from hamail.text.times import format_time
 DRILLS_SHOWN = 5
 STOP_ALL, START_ALL = "systemctl stop hamaild hamail-executor", "systemctl start hamail-executor hamaild"
 UNITS = {"postfix": "postfix@-.service", "dovecot": "dovecot.service"}
-ROOF = "postfix.service"  # up to Debian 12 above the unit that runs Postfix; from 13 on it runs it, and no other may
+ROOF = "postfix.service"  # up to Debian 12 it wraps Postfix's unit; from 13 on it alone runs Postfix
 ALONE = "--job-mode=ignore-dependencies"  # leaves further Postfix instances as they are
 
 
 @dataclass(frozen=True)
 class Step:
-    """One thing to do, or to look at; `expect`: what is seen then."""
+    """One thing to do or to check. `expect`: the expected result."""
 
     text: str
     command: str = ""
@@ -226,7 +226,7 @@ def _by_hand(spec: ClusterSpec, group: GroupSpec) -> Section:
 
 
 def _way(spec: ClusterSpec, device: FenceDeviceSpec, node: str) -> str:
-    """All that has to be cut when `device` is the way."""
+    """All plugs that must be cut when fencing with `device`."""
     cut = ((d, d.plugs(node)) for d in spec.cutting(device, node))
     return " and ".join(f"{d.name} (plug {' and '.join(plugs)}, {d.agent})" for d, plugs in cut)
 
@@ -267,7 +267,7 @@ def _start(resource: ResourceSpec) -> Iterator[Step]:
             yield Step(f"{name}: find the interface", f"CARD=$({_card(addresses[0])}); echo $CARD", "its name")
         for address in addresses:
             add = f"ip address add {address} dev {interface}"
-            if ":" in address:  # the kernel itself then tells the neighbours of it
+            if ":" in address:  # the kernel itself then announces it to the neighbours
                 add = f"sysctl -w net.ipv6.conf.{interface}.ndisc_notify=1; {add}"
             yield Step(f"{name}: address", add, f"ip address show {interface}")
             if ":" not in address:

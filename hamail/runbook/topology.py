@@ -94,7 +94,7 @@ def _storage(spec: ClusterSpec, x: dict[str, float], top: float, y: float, width
 
 
 def _devices(spec: ClusterSpec, x: dict[str, float], top: float, y: float) -> list[str]:
-    """Beside each other; who switches whom is said in words, since lines would cross everything."""
+    """Side by side. Text shows which device switches which node, because lines would cross everything."""
     found = []
     left = min(x.values(), default=0.0)
     for number, device in enumerate(sorted(spec.fencing.values(), key=lambda d: (d.level, d.name))):

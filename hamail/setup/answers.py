@@ -1,4 +1,4 @@
-"""What an administrator was asked, or has said on the command line, before anything is made of it."""
+"""The administrator's raw answers, from questions or from the command line."""
 
 from msgspec import Struct
 

@@ -13,7 +13,7 @@ from hamail.setup.machine import Machine
 from hamail.setup.problem import SetupError
 
 TITLES = {"postgresql": "PostgreSQL", "mariadb": "MariaDB"}
-NEED_A_SEED = ("mariadb",)  # PostgreSQL's agent fetches a missing copy by itself
+NEED_A_SEED = ("mariadb",)  # PostgreSQL's agent fetches a missing copy automatically
 
 
 class Preparation(Protocol):
@@ -53,7 +53,7 @@ class Database(Struct, frozen=True, kw_only=True):
         return preparation(self.kind).unit(self.parameters)
 
     def contents(self) -> list[str]:
-        """The databases that somebody has made in it."""
+        """The databases that users have created in it."""
         return preparation(self.kind).contents(self.parameters)
 
     def undo(self) -> None:

@@ -1,4 +1,4 @@
-"""What has to change in Dovecot. The places of the mailboxes are never among it."""
+"""What has to change in Dovecot. The locations of the mailboxes never change."""
 
 import contextlib
 import os

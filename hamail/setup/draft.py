@@ -1,4 +1,4 @@
-"""The two configuration files of a mail pair, with comments for whoever reads them next."""
+"""The two configuration files of a mail pair, with comments for their next reader."""
 
 import json
 import re

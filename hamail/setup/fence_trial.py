@@ -1,4 +1,4 @@
-"""A fence device is asked about its plugs before it is relied on: a wrong password or plug shows at once."""
+"""Query a fence device about its plugs before relying on it, so that a wrong password or plug shows at once."""
 
 import json
 import subprocess
@@ -67,7 +67,7 @@ def remarks(answers: Answers, me: NodeName) -> tuple[str, ...]:
 
 
 def remarks_here(spec: ClusterSpec, me: NodeName) -> tuple[str, ...]:
-    """The same for a node that has just joined and received the passwords: of the devices that it would use."""
+    """The same for a node that has just joined and received the passwords, for the devices that it would use."""
     found = []
     for device in spec.fencing.values():
         if not any(me in spec.fence_executors(device, target) for target in device.targets):

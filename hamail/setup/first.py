@@ -1,4 +1,4 @@
-"""The first node: from answers to a configuration, an authority, and a node that runs."""
+"""The first node: from answers to a configuration, a CA, and a running node."""
 
 import contextlib
 import secrets as randomness
@@ -49,7 +49,7 @@ class FirstPlan(Struct, frozen=True, kw_only=True):
 
 
 def plan(answers: Answers, machine: Machine, layout: Layout) -> FirstPlan:
-    """Looks, asks, computes; changes nothing. Raises SetupError."""
+    """Inspects and plans, but changes nothing. Raises SetupError."""
     require_bare(layout, machine)
     _ = layout.group_id
     source, spec = _configuration(answers)
@@ -75,7 +75,7 @@ def plan(answers: Answers, machine: Machine, layout: Layout) -> FirstPlan:
     if mirrored:
         answers = replace(answers, drbd_resource=mirrored.resource, drbd_device=mirrored.device)
         secrets[drbd_secret_file(mirrored.resource)] = f"{randomness.token_hex(24)}\n"
-    if mirrored or answers.databases:  # a new cluster takes the first node's copy for the current one
+    if mirrored or answers.databases:  # a new cluster treats the first node's copy as the current one
         answers = replace(answers, nodes={node: answers.nodes[node]} | answers.nodes)
     source, spec = _configuration(replace(answers, instances=mail.instances))
     return FirstPlan(
@@ -147,7 +147,7 @@ def storage_remarks(machine: Machine, device: str, mount: str, fstype: str, blan
 
 
 def settle(plan: FirstPlan, layout: Layout, *, keep: Path = KEEP) -> None:
-    """All of it or nothing. Raises SetupError. What remains is to start it."""
+    """All or nothing. Raises SetupError. The node still has to be started afterwards."""
     settling = Settling(layout)
     holder = Keep(keep)
     if holder.exists:

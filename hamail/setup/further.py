@@ -1,4 +1,4 @@
-"""Every further node: from a token to a node that runs. Nothing is copied by hand."""
+"""Every further node: from a token to a running node. Nothing is copied by hand."""
 
 from pathlib import Path
 
@@ -33,7 +33,7 @@ SECRETS_FOLDER = "/etc/hamail/secrets"
 
 
 class FurtherPlan(Struct, frozen=True, kw_only=True):
-    """What this machine would become. Nothing was changed here, and nothing used up there."""
+    """What this machine would become. Nothing was changed here, and the token is not used up."""
 
     node: NodeName
     witness: bool
@@ -56,7 +56,7 @@ def storages(group: GroupSpec) -> list[Storage]:
 
 
 class Joining:
-    """One conversation with the issuer, and what is made of it here. Methods raise SetupError."""
+    """One exchange with the issuer, and the resulting set-up on this machine. Methods raise SetupError."""
 
     def __init__(self, token: Token, machine: Machine, layout: Layout) -> None:
         self._token = token
@@ -66,7 +66,7 @@ class Joining:
         self._ask: Ask | None = None
 
     def plan(self, *, node: NodeName, addresses: tuple[str, ...], witness: bool) -> FurtherPlan:
-        """Ask who this machine would be, and see whether it can be that."""
+        """Ask which node this machine would be, and check that it fits."""
         require_bare(self._layout, self._machine)
         _ = self._layout.group_id
         try:
@@ -109,7 +109,7 @@ class Joining:
         )
 
     def settle(self, plan: FurtherPlan) -> None:
-        """Uses the token up. All of it or nothing."""
+        """Uses up the token. All or nothing."""
         assert self._ask is not None
         key, request = new_request(self._token.cluster, plan.node)
         join = Join(credential=self._credential, node=plan.node, request=request, witness=plan.witness)
@@ -190,7 +190,7 @@ class Joining:
         return remarks, next(iter(disks), None)
 
     def _mirror(self, spec: ClusterSpec, node: NodeName) -> ResourceSpec | None:
-        """A resource that DRBD knows here already stays as it is."""
+        """A resource that DRBD already knows here stays as it is."""
         wanted = [r for g in spec.groups.values() if node in g.nodes for r in g.resources if r.agent == drbd.AGENT]
         if not wanted:
             return None
@@ -227,7 +227,7 @@ class Joining:
             raise SetupError(error.reason, error.hint) from error
 
     def _check(self, welcome: Welcome, key: str, node: NodeName) -> None:
-        """The issuer is trusted, and yet: what is wrong is noticed here, not when hamaild will not start."""
+        """The issuer is trusted, but an error should show here, and not when hamaild fails to start."""
         try:
             certificate = x509.load_pem_x509_certificate(welcome.certificate.encode())
             public = serialization.load_pem_private_key(key.encode(), None).public_key()

@@ -1,4 +1,4 @@
-"""What this machine is and has: looked at, never changed."""
+"""Facts about this machine. It is inspected, never changed."""
 
 import os
 import re
@@ -22,7 +22,7 @@ Run = Callable[[Sequence[str]], "subprocess.CompletedProcess[str]"]
 
 
 def run(words: Sequence[str]) -> "subprocess.CompletedProcess[str]":
-    """Never raises for what the program does: a missing one counts as one that failed."""
+    """Never raises because of the program: a missing program counts as a failed one."""
     environment = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C"}
     try:
         return subprocess.run(
@@ -50,7 +50,7 @@ class Machine:
         return local_interfaces()
 
     def addresses(self) -> tuple[str, ...]:
-        """All that others could reach it by."""
+        """All addresses at which others could reach it."""
         found = {str(i.ip) for entries in self.interfaces.values() for i in entries if not _local(i)}
         return tuple(sorted(found))
 
@@ -91,7 +91,7 @@ class Machine:
         return self.tag(device, "TYPE")
 
     def tag(self, device: str, name: str) -> str:
-        """What blkid says of the device, such as its LABEL; empty if nothing."""
+        """What blkid reports for the device, such as its LABEL; empty if nothing."""
         done = self.run(["blkid", "-o", "value", "-s", name, device])
         return done.stdout.strip() if done.returncode == 0 else ""
 
@@ -150,11 +150,11 @@ class Machine:
         return WATCHDOG if self.path(WATCHDOG).exists() else ""
 
     def virtual(self) -> bool:
-        """A guest or a container: it may stand still, and its clocks and its watchdog with it."""
+        """A guest or a container: it can be paused, together with its clocks and its watchdog."""
         return self.run(["systemd-detect-virt", "--quiet"]).returncode == 0
 
     def hoster(self) -> str:
-        """Whose hypervisor it is, where its firmware says so."""
+        """Whose hypervisor it runs on, according to its firmware."""
         return network.hoster(self.root)
 
     def has_systemd(self) -> bool:

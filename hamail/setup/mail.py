@@ -1,7 +1,7 @@
-"""What Postfix and Dovecot must say differently to be one half of a pair, as a difference that can be read first.
+"""The changes that Postfix and Dovecot need to work in a pair, as a diff that can be reviewed first.
 
-The programs themselves are asked what they have understood (`postconf`, `doveconf`), and try the changed files, before
-anything is proposed.
+The programs themselves are asked for their effective settings (`postconf`, `doveconf`), and try the changed files,
+before anything is proposed.
 """
 
 import difflib
@@ -31,7 +31,7 @@ from hamail.wording import remedy, statement
 POSTFIX = "/etc/postfix"
 DOVECOT = "/etc/dovecot"
 UNITS = ("postfix.service", "postfix@-.service", "dovecot.service", "dovecot.socket")
-COPIES = "/var/backups/hamail"  # not beside the files: what lies there is read, and compared between the nodes
+COPIES = "/var/backups/hamail"  # not next to the files: that folder is read, and compared between the nodes
 FILTER_START_S = 10.0
 SETTLED_S = 2  # every Postfix program waits until main.cf is this old
 
@@ -70,7 +70,7 @@ class Folder(Struct, frozen=True, kw_only=True):
 
 
 class MailPlan(Struct, frozen=True, kw_only=True):
-    """`reasons`: a sentence for each setting; `by_hand`: what nobody can do for the administrator."""
+    """`reasons`: a sentence for each setting; `by_hand`: what the administrator must do."""
 
     changes: tuple[Change, ...] = ()
     disable: tuple[str, ...] = ()
@@ -239,7 +239,7 @@ class Applied:
         self.copies: list[tuple[Path, Path]] = []  # file, copy
 
     def apply(self, plan: MailPlan, now: datetime) -> None:
-        """Raises SetupError: then all is as before."""
+        """Raises SetupError, in which case nothing has changed."""
         stamp = now.strftime("%Y%m%d-%H%M%S")
         for change in plan.changes:
             if content(change.path) != change.old:

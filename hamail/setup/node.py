@@ -21,7 +21,7 @@ RENEWAL = "hamail-renew.timer"
 
 
 class Layout:
-    """Where things lie; other folders in tests."""
+    """Where the files are; tests use other folders."""
 
     def __init__(self, etc: Path = ETC, state: Path = STATE, group: str = "hamail") -> None:
         self.etc, self.state, self.group = etc, state, group
@@ -64,7 +64,7 @@ def files_of(
 
 
 def require_bare(layout: Layout, machine: Machine) -> None:
-    """Raises SetupError when this machine is a node already, with what says so."""
+    """Raises SetupError, with the evidence, if this machine is already a node."""
     there = [p for p in (layout.etc / "cluster.toml", layout.etc / "node.toml", layout.certificate) if p.exists()]
     if (layout.state / "log" / "journal").exists():
         there.append(layout.state / "log" / "journal")
@@ -80,7 +80,7 @@ def require_bare(layout: Layout, machine: Machine) -> None:
 
 
 def initialise_journal(layout: Layout, rejoining: bool) -> None:
-    """Raises SetupError. `rejoining`: this node was a member before, and what it knew is lost."""
+    """Raises SetupError. `rejoining`: this node was in the cluster before, and has lost its state."""
     words = [str(Path(sys.executable).with_name("hamaild")), "--config", str(layout.etc / "node.toml"), "--initialise"]
     words += ["--replaced-disk"] if rejoining else []
     try:
@@ -97,7 +97,7 @@ class Settling:
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
         self._placement = Placement(layout.etc)
-        self._journal: Path | None = None  # made by us; whoever takes it back knows that hamaild has never run on it
+        self._journal: Path | None = None  # created by us; the caller of take_back knows that hamaild never ran on it
 
     def recover(self) -> tuple[str, ...]:
         return self._placement.recover()

@@ -1,6 +1,6 @@
 """Puts the files of a new node where they belong: all of them, or none.
 
-What is about to be made is written down first. A set-up that was cut off (by a power cut, say) is taken back by the
+The files to be created are recorded first. A set-up that was interrupted (by a power cut, say) is undone by the
 next one before it begins.
 """
 
@@ -25,7 +25,7 @@ class File(Struct, frozen=True, kw_only=True):
 
 
 class Placement:
-    """`folder`: where the record of an unfinished set-up lies, /etc/hamail."""
+    """`folder`: where the record of an unfinished set-up is kept, /etc/hamail."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -33,7 +33,7 @@ class Placement:
         self._made: list[Path] = []
 
     def recover(self) -> tuple[str, ...]:
-        """Take back what a set-up that was cut off has left; returns its paths. Raises SetupError."""
+        """Remove what an interrupted set-up has left, and return those paths. Raises SetupError."""
         try:
             text = self._record.read_text()
         except FileNotFoundError:
@@ -49,7 +49,7 @@ class Placement:
         return removed
 
     def begin(self, files: list[File], trees: list[Path]) -> None:
-        """Write down what will be made: `files` by `place`, `trees` by the caller. Raises SetupError."""
+        """Record what will be created: `files` by `place`, `trees` by the caller. Raises SetupError."""
         paths = [*(file.path for file in files), *trees]
         there = [str(path) for path in paths if path.exists()]
         if there:
@@ -62,7 +62,7 @@ class Placement:
         self._made = paths
 
     def place(self, files: list[File]) -> None:
-        """Raises SetupError; the caller then takes everything back."""
+        """Raises SetupError; the caller then undoes everything."""
         for file in files:
             try:
                 if not file.path.parent.is_dir():
@@ -80,7 +80,7 @@ class Placement:
         self._made = []
 
     def finish(self) -> None:
-        """From here on it is a node. Before anything of it runs."""
+        """From here on it is a node. Call this before any of its services runs."""
         self._record.unlink()
         RealDisk().sync_directory(self._folder)
         self._made = []
@@ -95,7 +95,7 @@ def remove(path: Path) -> None:
 
 
 def rewrite(path: Path, content: bytes) -> None:
-    """Replaces what a file says, and keeps its owner and mode. Raises OSError."""
+    """Replaces the contents of a file, and keeps its owner and mode. Raises OSError."""
     path = path.resolve()
     was = path.stat()
     write_whole(RealDisk(), path, content, mode=was.st_mode & 0o777)

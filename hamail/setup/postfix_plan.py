@@ -38,7 +38,7 @@ def plan(proposal: Proposal, instances: Sequence[Instance]) -> None:
 
 
 def edited(proposal: Proposal, instance: Instance) -> Instance:
-    """What Postfix makes of the proposed files. Raises Failed."""
+    """How Postfix interprets the proposed files. Raises Failed."""
     with tempfile.TemporaryDirectory() as scratch:
         for name in ("main.cf", "master.cf"):
             Path(scratch, name).write_bytes(proposal.text(f"{instance.folder}/{name}").encode("latin-1"))

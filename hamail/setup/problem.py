@@ -2,7 +2,7 @@
 
 
 class SetupError(Exception):
-    """Nothing was changed, or all of it was taken back. `hint` is the next step."""
+    """Nothing was changed, or all of it was undone. `hint` is the next step."""
 
     def __init__(self, reason: str, hint: str = "", reasons: tuple[str, ...] = ()) -> None:
         super().__init__(reason)

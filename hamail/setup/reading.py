@@ -1,4 +1,4 @@
-"""Checks each answer to `hamailctl init` by itself. Every function raises SetupError for one that cannot be right."""
+"""Checks each answer to `hamailctl init` separately. Every function raises SetupError for one that cannot be right."""
 
 import ipaddress
 import os

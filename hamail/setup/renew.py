@@ -1,4 +1,4 @@
-"""A node asks whoever keeps the authority: what am I to trust, and is it time for a new certificate?"""
+"""Ask the node with the CA which certificates to trust, and whether a new certificate is due."""
 
 import contextlib
 import fcntl
@@ -43,7 +43,7 @@ class Renewal(Struct, frozen=True, kw_only=True):
 
 
 class Own(Struct, frozen=True):
-    """Where a node's certificates lie, and the group that reads them: hamaild's."""
+    """Where a node's certificates are, and the group that reads them: hamaild's."""
 
     folder: Path
     group_id: int
@@ -63,17 +63,19 @@ class Own(Struct, frozen=True):
 
 
 def renew(own: Own, spec: ClusterSpec, node: NodeName, *, force: bool, port: int = DEFAULT_PORT) -> Renewal:
-    """hamaild notices by itself what was renewed. Raises SetupError; what was there goes on to count then.
+    """hamaild notices the renewal automatically. Raises SetupError, in which case the old certificate stays valid.
 
-    One at a time: of two certificates that were issued at once the issuer takes the later one only.
+    One renewal at a time: of two certificates that were issued at once, the issuer only accepts the later one.
     """
     with _alone(own):
         return _renew(own, spec, node, force=force, port=port)
 
 
 def begin_anew(own: Own, spec: ClusterSpec, node: NodeName, token: Token) -> Renewal:
-    """A certificate by a token, for a node that is set up but whose own certificate is believed no more: revoked,
-    expired, or of a backup. Its journal and its configuration stay. Raises SetupError."""
+    """Get a certificate with a token, for a node whose own is revoked, expired, or from a backup.
+
+    The node's journal and configuration are kept. Raises SetupError.
+    """
     with _alone(own):
         key, request = new_request(spec.name, node)
         credential = Credential(id=token.id.hex(), secret=token.secret.hex())
@@ -86,7 +88,7 @@ def begin_anew(own: Own, spec: ClusterSpec, node: NodeName, token: Token) -> Ren
             raise SetupError(error.reason, error.hint) from error
         certificate = _take(own, key, welcome.certificate, welcome.authorities, spec.name, node)
         pair = Pair(pem=key + welcome.certificate)
-        with contextlib.suppress(AskError):  # the next question says it as well: that this certificate has arrived
+        with contextlib.suppress(AskError):  # the next request also confirms that this certificate has arrived
             Ask((token.host, token.port), spec.name, welcome.authorities, pair)(Joined(), Noted)
         expires = certificate.not_valid_after_utc.isoformat()
         return Renewal(trust_changed=True, renewed=True, phase="", expires=expires)
@@ -140,15 +142,15 @@ def _take(own: Own, key: str, pem: str, authorities: str, cluster: str, node: No
     if node_of(certificate, cluster) != node or certificate.public_key() != public:
         raise SetupError(f"the issuer sent a certificate that is not for {node}; the old one stays")
     _require_trusted(certificate, authorities)
-    # Trust first: whoever shows a certificate of a new authority must be believed by this node as well.
+    # Update the trust first: this node must also accept peers with certificates from a new CA.
     _write(own, own.authorities, authorities)
     _write(own, own.certificate, key + pem)
-    own.old_key.unlink(missing_ok=True)  # it is of no use any more, and lies about which key counts
+    own.old_key.unlink(missing_ok=True)  # it is no longer useful, and misleads about which key is valid
     return certificate
 
 
 def _require_trusted(certificate: x509.Certificate, authorities: str) -> None:
-    """A node that did not believe itself would not start again."""
+    """A node that did not trust its own certificate would not start again."""
     for authority in _authorities(authorities):
         try:
             certificate.verify_directly_issued_by(authority)
@@ -184,7 +186,7 @@ def _read(path: Path) -> str:
 
 
 def _write(own: Own, path: Path, text: str) -> None:
-    """The group is set before the name is there: hamaild may look at any moment."""
+    """The group is set before the file gets its name, because hamaild may read it at any moment."""
     new = path.with_name(path.name + ".next")
     try:
         write_whole(RealDisk(), new, text.encode(), mode=GROUP_READS)

@@ -74,7 +74,7 @@ def unanswered(proposal: Proposal, instances: Sequence[Instance]) -> list[Filter
 
 
 def _to_loopback(proposal: Proposal, instance: Instance, peer: Peer) -> str:
-    """Change the filter's end, and return what Postfix has to say. Empty if it is no known filter."""
+    """Change the filter's end, and return the value for Postfix. Empty if it is not a known filter."""
     if 4 not in families(instance.value("inet_protocols")):
         return ""
     pattern = rf"(?:local:|unix:|--unix[= ])?{re.escape(peer.socket)}(?![\w/.-])(?: (?:mode|owner|group)=[\w-]+)*"

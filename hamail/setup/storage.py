@@ -1,4 +1,4 @@
-"""The shared storage before hamail is in charge of it: looked at, mounted by hand, taken out of /etc/fstab."""
+"""The shared storage before hamail is in charge of it: inspected, mounted by hand, taken out of /etc/fstab."""
 
 import contextlib
 import os
@@ -87,7 +87,7 @@ def content(top: Path) -> list[str]:
 
 
 def claim(top: Path) -> str:
-    """Who has served mail from it last; empty if no cluster ever has."""
+    """Which node last served mail from it; empty if no cluster ever has."""
     try:
         found = claims.load(str(top))
     except claims.ClaimError as error:
@@ -142,7 +142,7 @@ def restore_fstab(machine: Machine, before: bytes, points: tuple[str, ...]) -> N
 
 
 def empty(machine: Machine, device: str, fstype: str) -> bool:
-    """Nothing but what mkfs has left. Read without mounting; what cannot be read so counts as not empty."""
+    """Nothing but what mkfs has left. Read without mounting; anything unreadable that way counts as not empty."""
     if fstype not in EXT:
         return False
     done = machine.run(["debugfs", "-R", "ls -p /", device])

@@ -1,4 +1,4 @@
-"""hamail-page.service: serves the status page on the socket that systemd hands over, until nobody watches."""
+"""hamail-page.service: serves the status page on the socket that systemd passes in, while it has visitors."""
 
 import asyncio
 import logging

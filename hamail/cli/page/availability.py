@@ -1,4 +1,4 @@
-"""For how long each group was not served, worked out from the moves in the cluster's history."""
+"""How long each group was not served, worked out from the moves in the cluster's history."""
 
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
@@ -12,7 +12,7 @@ from hamail.model.status import GroupView
 PLANNED = frozenset(
     {Trigger.SWITCHOVER, Trigger.STANDBY, Trigger.BAN, Trigger.LEFT, Trigger.FAILBACK, Trigger.STOP, Trigger.START}
 )
-HEARD_MS = 5000  # a group that was last served longer than this before an order was down already
+HEARD_MS = 5000  # a group that was last served longer than this before a command was already down
 WENT_WRONG = ("failed", "rolled back")
 DRILL_MS = 60_000  # a move that begins this soon after the start of a drill belongs to it
 
@@ -32,7 +32,7 @@ class Account(NamedTuple):
 
     @property
     def percent(self) -> str:
-        """Rounded down, so that it says 100 only if there was no outage."""
+        """Rounded down, so that it shows 100 only if there was no outage."""
         served_ms = self.covered_ms - self.unplanned_ms - self.planned_ms
         if served_ms >= self.covered_ms:
             return "100 %"
@@ -99,7 +99,7 @@ def _outages(
 
 
 def _planned_from_ms(move: Move, drills: Sequence[DrillRecord], end_ms: int) -> int:
-    """From when on its outage was planned; `end_ms` if it never was."""
+    """When the planned part of its outage began; `end_ms` if there was none."""
     held = (drill for drill in drills if drill.group == move.group and drill.verdict != "aborted")
     if move.result in WENT_WRONG:
         return end_ms

@@ -174,7 +174,7 @@ def _floating(app: App) -> set[str]:
 
 
 def _control_socket(app: App) -> str:
-    """As node.toml has it, if the page's sandbox can reach it."""
+    """As set in node.toml, if the page's sandbox can reach it."""
     from hamail.config import ConfigError, load_node
     from hamail.control.api import DEFAULT_SOCKET
 

@@ -57,7 +57,7 @@ class Frame(NamedTuple):
     title: str
     tone: str  # good | plain | warn | bad
     at_ms: int  # when it was made
-    failure: str  # why hamaild gave no answer; the parts then show what it said last
+    failure: str  # why hamaild gave no answer; the parts then show its last answer
     parts: tuple[Part, ...]
 
 

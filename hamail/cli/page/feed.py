@@ -37,7 +37,7 @@ class Feed:
         return round((time.monotonic() - self._made_s) * 1000)
 
     async def frame(self, after: str | None) -> Frame | None:
-        """The current frame. Waits for the next one if the visitor has this one already, or if it is left over."""
+        """The current frame. Waits for the next one if the visitor already has this one, or if it is stale."""
         self._asked_s = time.monotonic()
         resting = not self._watched.is_set()
         self._watched.set()

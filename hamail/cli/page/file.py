@@ -13,7 +13,7 @@ from hamail.model.status import Status
 
 
 def save(app: App, file: Path) -> Status:
-    """If hamaild gives no answer, the file says so, and the error is raised afterwards."""
+    """If hamaild gives no answer, the file shows that, and the error is raised afterwards."""
     reader = Reader(app.socket)
     data = document.whole(reader.frame()).encode()
     if str(file) == "-":

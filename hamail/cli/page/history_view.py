@@ -26,7 +26,7 @@ BAR_TONES: dict[str, str] = {
     Stamp.STOPPED: "warn",
     Stamp.ANSWERED: "good",
 }
-BAR_PERCENT_MIN = 0.6  # a short step is still seen
+BAR_PERCENT_MIN = 0.6  # a short step is still visible
 
 
 def listed(history: Sequence[Move], local: Callable[[str], str]) -> list[Html]:

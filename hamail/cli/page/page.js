@@ -8,7 +8,7 @@ const live = "tick" in main.dataset;
 let title = document.title, madeAt = timeOf(main), heardAt = Date.now();
 let failure = "", failures = 0, wokeAt = 0, wake = () => {};
 
-// The live page goes by this browser's clock alone. A saved file can only compare it with the node's.
+// The live page uses only this browser's clock. A saved file can only compare it with the node's.
 function timeOf(frame) {
   return live ? Date.now() - Number(frame.dataset.age) : Number(frame.dataset.at);
 }
@@ -69,7 +69,7 @@ function showState() {
   const late = live ? failures > 1 || silentMs > ANSWER_MS || ageMs > OLD_MS : ageMs > FILE_OLD_MS;
   let warning = "";
   if (late && live && !paused) {
-    warning = `Not live: ${failure || "no news from the page's server"}. Last update ${age} ago. Still trying.`;
+    warning = `Not live: ${failure || "no answer from the page's server"}. Last update ${age} ago. Still trying.`;
   } else if (late && !live) {
     warning = `This saved page is ${age} old. The cluster may have changed since.`;
   }

@@ -94,7 +94,7 @@ class Reader:
         return self._counted[1]
 
     def _failed(self, why: str) -> Frame:
-        """With what hamaild said last, if it has ever answered."""
+        """With hamaild's last answer, if there ever was one."""
         notice = part("failure", view.failure(why, self.status))
         others = self._last.parts if self._last is not None else tuple(part(name, Html()) for name in view.PARTS)
         top = others[0] if self._last is not None else part("top", view.top(None))
@@ -102,7 +102,7 @@ class Reader:
 
 
 def merged(known: Sequence[Move], newest: Sequence[Move]) -> tuple[Move, ...] | None:
-    """The whole history from an earlier one and the newest moves. None if the two are not enough to tell."""
+    """The whole history from an earlier one and the newest moves. None if the two are not enough."""
     if len(newest) < MOVES_TOLD:
         return tuple(newest)
     keys = [(move.id, move.group, move.started_at_ms) for move in known]

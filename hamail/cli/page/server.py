@@ -41,7 +41,7 @@ class Site:
         self._visited_s = 0.0
 
     async def serve(self, listeners: Sequence[socket.socket]) -> None:
-        """Returns when nobody has come for `IDLE_S`."""
+        """Returns when there has been no visitor for `IDLE_S`."""
         loop = asyncio.get_running_loop()
         servers = [await loop.create_server(partial(_Client, self), sock=s, backlog=BACKLOG) for s in listeners]
         self.tasks.restart_on_failure("making the page", self._feed.run)

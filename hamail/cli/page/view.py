@@ -23,7 +23,7 @@ RESOURCE_TONES = {"up": "good", "degraded": "warn", "starting": "warn", "stoppin
 
 
 def _worst(summary: Summary) -> Level:
-    """A note counts only in a headline, where it says that a group is stopped, moving or in maintenance."""
+    """A note counts only in a headline, where it shows that a group is stopped, moving or in maintenance."""
     lines = (*summary.headlines, *(line for line in summary.causes if line.level is not Level.NOTE))
     return min((line.level for line in lines), key=lambda level: level.rank)
 
@@ -43,7 +43,7 @@ def top(status: Status | None) -> Html:
 
 
 def failure(why: str, last: Status | None) -> Html:
-    """hamaild gives no answer. That says nothing about mail: another node may have taken over."""
+    """hamaild gives no answer. Mail may still be served: another node may have taken over."""
     where = f" on {last.node}" if last else ""
     below = f" Below is its last report, from {moment(last.at_ms)}." if last else ""
     return tag(
@@ -140,7 +140,7 @@ def nodes(status: Status, local: Local) -> Html:
         cells["Node"] = tag("b", node.name), " ", tag("small", node.address)
         if not node.alive:
             for name, cell in zip(names, row, strict=True):
-                if name == "Watchdog" or (name == "Fencing it" and not status.quorum):  # only its last word is known
+                if name == "Watchdog" or (name == "Fencing it" and not status.quorum):  # only its last report is known
                     cells[name] = tag("span.dim", local(cell.plain)) if cells[name] else None
             cells["Heard"] = tag("span.bad", _age(node.silent_ms), " ago")
         elif node.name != status.node:  # the milliseconds would make the columns jump

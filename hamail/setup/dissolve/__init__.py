@@ -1,1 +1,1 @@
-"""From a cluster back to one server: in which order, what takes the place of hamail, and the steps on a machine."""
+"""From a cluster back to one server: in which order, what replaces hamail, and the steps on a machine."""

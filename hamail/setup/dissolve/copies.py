@@ -87,7 +87,7 @@ def stop(machine: Machine, copies: Copies) -> None:
 
 
 def _retire(machine: Machine, mirror: Mirror) -> None:
-    """Writes will bypass DRBD, so its meta-data must never be believed again."""
+    """Writes will bypass DRBD, so its meta-data must never be trusted again."""
     path = machine.path(mirror.file)
     path.replace(f"{path}{RETIRED}")
     RealDisk().sync_directory(path.parent)

@@ -1,7 +1,7 @@
 """When a node may leave: first the other mail servers, then the one that stays, then the witnesses.
 
 A mail server records in the cluster that it has left, as maintenance of that node with a fixed reason. The others do so
-only after their executor, which alone can mount and fence, has been stopped for good.
+only after their executor, which alone can mount and fence, has been stopped permanently.
 """
 
 from dataclasses import dataclass
@@ -15,7 +15,7 @@ from hamail.text.names import meant
 
 @dataclass(frozen=True)
 class Order:
-    """`gone`: nodes on which, by the administrator's word, hamail will never run again."""
+    """`gone`: nodes on which, according to the administrator, hamail will never run again."""
 
     status: Status
     state: ClusterState
@@ -38,7 +38,7 @@ class Order:
         return sum(map(self.heard, self.state.spec.nodes)) >= self.state.spec.majority()
 
     def has_left(self, name: str) -> bool:
-        """A node that has joined again since has not."""
+        """A node that has since rejoined does not count as having left."""
         node = self.state.node(name)
         term = node.maintenance
         return term is not None and term.reason == self.command and term.since > node.joined_at

@@ -86,7 +86,7 @@ def recorded(machine: Machine) -> Record | None:
 
 
 def disarm(machine: Machine, record: Record) -> None:
-    """From now on this server can neither mount nor fence, also after a power cut. It still votes."""
+    """From now on this server can neither mount nor fence, even after a power cut. It still votes."""
     _systemctl(machine, "mask", EXECUTOR)
     RealDisk().sync_directory(machine.path("/etc/systemd/system"))
     _feed_watchdog(machine, record)

@@ -27,7 +27,7 @@ DRAFT = ".hamail-copy"
 
 
 def outside(machine: Machine, mount: str, told: MailFolders) -> tuple[Folder, ...]:
-    """What the settings name, and the links that this server once had."""
+    """The folders that the settings name, and the links that this server once had."""
     found = [folder for folder in Mail(machine, mount, ()).plan().folders if folder.link]
     for path in lost_links(Host(machine.root), mount, {path: link.target for path, link in told.links.items()}):
         if not any(below(path, folder.path) for folder in found):
@@ -106,7 +106,7 @@ class Adoption:
         for folder, mirror in self.mirrors.items():
             mirror.finish()
             self._require_stopped()
-            with tree.opened(mirror.target.parent) as parent:  # fails if something lies there by now
+            with tree.opened(mirror.target.parent) as parent:  # fails if something is there by now
                 os.rename(mirror.target.name, mirror.source.name, src_dir_fd=parent, dst_dir_fd=parent)
                 os.fsync(parent)
             links.link(self._machine, folder, self._record.suffix)

@@ -1,4 +1,4 @@
-"""Puts links in the place of mail folders, and takes them back. All of it can be repeated. Raises OSError."""
+"""Puts links in the place of mail folders, and undoes that. All of it can be repeated. Raises OSError."""
 
 import os
 import stat

@@ -47,7 +47,7 @@ def merge(source: Path, target: Path) -> None:
 
 
 def _new_mails(source: Path, target: Path, names: list[str]) -> Iterator[tuple[str, str]]:
-    """With their new names. Small letters in the flags stand for keywords, which each Maildir numbers by itself."""
+    """With their new names. Small letters in the flags stand for keywords, which each Maildir numbers independently."""
     known = {path.name.partition(":")[0] for part in tree.MAILDIR_FOLDERS for path in (target / part).glob("*")}
     dropped = "" if _keywords(source) == _keywords(target) else string.ascii_lowercase
     for name in names:
@@ -103,7 +103,7 @@ def _mails(mbox: BinaryIO) -> Iterator[bytes]:
 
 
 def _without_uids(mail: bytes) -> bytes:
-    """They are those of another mailbox. A client does not fetch a mail whose UID it has seen before."""
+    """They belong to another mailbox. A client does not fetch a mail whose UID it has seen before."""
     head, gap, body = mail.partition(b"\n\n")
     return _UIDS.sub(b"", head) + gap + body
 

@@ -2,7 +2,7 @@
 
 Each pass compares, byte by byte and past the page cache, all that is not yet known to be equal, and corrects what
 differs. So the first pass copies, the second reads back, and a pass that corrects nothing is the proof. What was found
-equal is remembered (8 bytes per file). Maildir and sdbox never change a mail's file, so later passes do not look at the
+equal is remembered (8 bytes per file). Maildir and sdbox never change a mail's file, so later passes skip the
 mails of a folder whose entries have not changed.
 """
 
@@ -33,7 +33,7 @@ class _Known(NamedTuple):
 
 
 class _Entry(NamedTuple):
-    source: int  # the folders that it lies in
+    source: int  # the folders that contain it
     target: int
     name: str
     new_name: str
@@ -88,7 +88,7 @@ class Mirror:
                 self._folder(entry)
             elif stat.S_ISLNK(found.st_mode):
                 self._symlink(entry, found)
-            else:  # sockets and pipes are made by whoever listens on them
+            else:  # sockets and pipes are created by the program that listens on them
                 tree.remove(entry.target, entry.new_name)
         except OSError as error:
             if error.errno not in tree.GONE:
@@ -165,7 +165,7 @@ class Mirror:
         self._differed(entry.path)
 
     def _file(self, entry: _Entry) -> bool:
-        """Whether the copy was equal already."""
+        """Whether the copy was already equal."""
         self._advance(FILE_WORK)
         with tree.closing(os.open(entry.name, tree.FILE, dir_fd=entry.source)) as source:
             found = os.fstat(source)
@@ -228,7 +228,10 @@ class Mirror:
 
 
 def _mark(name: str, found: os.stat_result) -> int | None:
-    """Changes with every write, even one that restores the modification time. None while it is too young to tell."""
+    """Changes with every write, even one that restores the modification time.
+
+    None while it is too recent to be reliable.
+    """
     if abs(time.time_ns() - found.st_ctime_ns) < SETTLED_NS:
         return None
     return hash((name, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns))

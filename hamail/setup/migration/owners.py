@@ -53,7 +53,7 @@ def require_same(machine: Machine, told: MailFolders) -> None:
 
 
 def renumbering(kind: str, wanted: dict[str, int], here: dict[str, int]) -> Iterator[Step]:
-    """Whoever has a wanted number makes room first, so that no two owners ever share one."""
+    """An account that has a wanted number is renumbered first, so that no two owners ever share one."""
     now = dict(here)
     for name, number in sorted(wanted.items()):
         if now.get(name) == number:

@@ -35,7 +35,7 @@ def save(etc: Path, told: MailFolders) -> None:
 
 
 def publish(machine: Machine, etc: Path, plan: Plan) -> None:
-    """Adds this plan to what the issuer tells a server that joins."""
+    """Adds this plan to what the issuer sends to a server that joins."""
     known, folders = load(etc), plan.record.mail.folders
     paths, users, groups = dict(known.links), dict(known.users), dict(known.groups)
     for name, target in (plan.record.mail.linked | {f.path: f.target for f in folders if f.link}).items():

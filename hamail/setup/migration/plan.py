@@ -34,7 +34,7 @@ class Plan(Struct, frozen=True, kw_only=True):
 
     @property
     def outage_s(self) -> int:
-        """An estimate, which supposes that the largest mbox or index changes at the last moment."""
+        """An estimate, which assumes that the largest mbox or index changes at the last moment."""
         looks = sum(found.changing for found in self.surveys.values())
         largest = max((found.largest for found in self.surveys.values()), default=0)
         return round(RESTART_S + looks / LOOKS_PER_S + largest / BYTES_PER_S)

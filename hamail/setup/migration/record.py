@@ -1,4 +1,4 @@
-"""How far an unfinished `init` or `join` has come. Each step is written down before it is taken."""
+"""How far an unfinished `init` or `join` has come. Each step is recorded before it is taken."""
 
 import contextlib
 import fcntl
@@ -23,7 +23,7 @@ NAME = ".migration"
 
 class Phase(StrEnum):
     COPYING = "copying"  # the server works as it always has
-    SWITCHING = "switching"  # mail is stopped and the originals count: an interruption leads back
+    SWITCHING = "switching"  # mail is stopped and the originals count: an interruption is rolled back
     HANDED_OVER = "handed over"  # the storage counts
     RETURNING = "returning"  # hamail could not start mail, and is being taken out of service again
 
@@ -46,9 +46,9 @@ class Record(Struct, frozen=True, kw_only=True):
     running: tuple[str, ...] = ()  # units to stop, and to start again on the way back
     filters: tuple[str, ...] = ()  # running units whose settings change
     start: tuple[str, ...] = ()  # hamail's units
-    detection_ms: int = 0  # of the cluster, if the start is watched and a failed one is taken back
+    detection_ms: int = 0  # of the cluster, if the start is watched and a failed one is undone
     addresses: dict[str, str] = {}  # floating addresses that were the server's own -> interface
-    served: bool = False  # hamail had mounted the storage before it was taken back: the mailboxes stay there
+    served: bool = False  # hamail had mounted the storage before the rollback: the mailboxes stay there
     aside: bool = False  # the administrator has agreed that a second server's own mail is set aside
     drbd: Mirrored | None = None  # the storage is this server's own disk, which DRBD gets at the switch
     databases: tuple[Replicated, ...] = ()

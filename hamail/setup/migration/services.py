@@ -52,7 +52,7 @@ def systemctl(machine: Machine, verb: str, units: tuple[str, ...]) -> None:
 
 
 def require_no_writer(machine: Machine, folders: list[str]) -> None:
-    """Whoever has an original open would go on writing to it after the switch."""
+    """A process that has an original open would keep writing to it after the switch."""
     inside = tuple(f"{machine.path(folder).resolve()}/" for folder in folders)
     for process in machine.path("/proc").glob("[0-9]*"):
         for file in _written_by(process):
@@ -63,7 +63,7 @@ def require_no_writer(machine: Machine, folders: list[str]) -> None:
 
 def _written_by(process: Path) -> list[Path]:
     found = []
-    with contextlib.suppress(OSError):  # processes end and files are closed while we look
+    with contextlib.suppress(OSError):  # processes end and files are closed during the scan
         for link in (process / "fd").iterdir():
             with contextlib.suppress(OSError):
                 if os.lstat(link).st_mode & stat.S_IWUSR:

@@ -37,7 +37,7 @@ class Migration:
         self._mirrors: dict[str, Mirror] = {}
         self.mail = Mail(machine, record.storage.mount, record.vips, record.users_to_come)
         self.stopped_s: float | None = None
-        self.failure = ""  # why the hand-over was taken back
+        self.failure = ""  # why the switch was undone
         self.settings = Applied(machine)
 
     def note(self, record: Record) -> None:
@@ -158,7 +158,7 @@ class Migration:
             services.systemctl(self._machine, "restart", self.record.filters)
 
     def recover(self, watch: Watch) -> str:
-        """Has mail served again, by hamail or else without it. Returns why hamail, left in charge, did not start."""
+        """Bring mail back, with hamail or else without it. Returns why hamail, left in charge, did not start."""
         with undisturbed():
             self.record = self._records.load() or self.record  # an interruption may have come in the middle of `note`
             trouble = self._start(watch) if self.record.phase is Phase.HANDED_OVER else ""
@@ -286,7 +286,7 @@ def _noted_in(failures: list[SetupError]) -> Iterator[None]:
 
 @contextlib.contextmanager
 def undisturbed() -> Iterator[None]:
-    """A second Ctrl-C must not cut off what brings mail back."""
+    """A second Ctrl-C must not interrupt the steps that bring mail back."""
     before = {number: signal.signal(number, signal.SIG_IGN) for number in INTERRUPTIONS}
     try:
         yield

@@ -1,4 +1,4 @@
-"""What lies in a folder: how much, whose, and whether any of it is mail. Changes nothing."""
+"""The contents of a folder: how much, whose, and whether any of it is mail. Changes nothing."""
 
 import os
 import pwd
@@ -22,7 +22,7 @@ class Survey(Struct, kw_only=True):
     size: int = 0
     space: int = 0  # what a copy needs
     inodes: int = 0
-    changing: int = 0  # folders and files that must be looked at again while mail is stopped
+    changing: int = 0  # folders and files that must be checked again while mail is stopped
     largest: int = 0  # of these files
     mail: str = ""  # one file that holds mail
     personal: str = ""  # one that is not the inbox of a system account, where cron's reports end up

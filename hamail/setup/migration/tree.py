@@ -1,4 +1,4 @@
-"""Root's way through folders that belong to users: by descriptors, and never along a link that a user has made."""
+"""Lets root walk through users' folders safely: by descriptors, and never along a link that a user has made."""
 
 import contextlib
 import ctypes
@@ -28,7 +28,7 @@ def closing(descriptor: int) -> Iterator[int]:
 
 
 def resolve(path: Path, links_left: int = LINKS_MAX) -> Path:
-    """Follows the administrator's links. Raises OSError at one of anybody else's."""
+    """Follows the administrator's links. Raises OSError for anybody else's."""
     found = Path("/")
     for part in path.parts[1:]:
         found = found.parent if part == ".." else found / part

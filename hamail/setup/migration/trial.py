@@ -12,7 +12,7 @@ LEDGER = "/run/hamail-executor/executor.held"
 
 
 def stop_hamail(machine: Machine) -> None:
-    """The executor first, so that the cluster hears that it has stopped mail. Raises SetupError, OSError."""
+    """The executor first, so that the cluster learns that it has stopped mail. Raises SetupError, OSError."""
     systemctl(machine, "disable", dissolve.ENABLED)
     if device := dissolve.unstoppable_watchdog(machine):
         machine.path(f"/run/systemd/system/{dissolve.FEEDER}").write_text(dissolve.FEEDER_UNIT.format(device=device))
@@ -22,7 +22,7 @@ def stop_hamail(machine: Machine) -> None:
 
 
 def forget_epochs(machine: Machine, state: Path) -> None:
-    """For a cluster that is given up. The next one counts from 1 again, and its starts would be refused as outdated."""
+    """For an abandoned cluster. The next one counts from 1 again, and its starts would be refused as outdated."""
     for path in (machine.path(LEDGER), state / "barred", state / "served"):
         path.unlink(missing_ok=True)
 

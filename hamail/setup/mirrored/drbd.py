@@ -83,7 +83,7 @@ def configured(machine: Machine) -> dict[str, set[str]]:
 
 
 def require_fitting(machine: Machine, name: str, device: str) -> None:
-    """hamail will demote and stop a resource that it is given, so a stranger with the same name is refused."""
+    """hamail will demote and stop a resource that it is given, so an unrelated one with the same name is refused."""
     found = drbd_config.mistakes(_dump(machine), name, device, major_version(machine))
     if unsafe := tuple(f"{mistake.text}: {mistake.remedy}" for mistake in found if mistake.unsafe):
         raise SetupError(

@@ -1,4 +1,4 @@
-"""Prepares Debian's MariaDB for `hamail:mariadb`, and takes that back. No secret is needed: nodes use certificates."""
+"""Prepares Debian's MariaDB for `hamail:mariadb`, and undoes that. No secret is needed: nodes use certificates."""
 
 import argparse
 import shutil
@@ -108,7 +108,7 @@ def prepare(parameters: Mapping[str, str], node: str, nodes: Mapping[str, str], 
 
 
 def undo(parameters: Mapping[str, str]) -> None:
-    """The server runs by itself again: writable, waiting for nobody, and started at boot. Raises SetupError."""
+    """The server runs standalone again: writable, waiting for nobody, and started at boot. Raises SetupError."""
     place = place_of(parameters)
     with _explained():
         if not any(path.exists() for path in (OPTIONS, DROP_IN, CERTIFICATES)):
@@ -266,7 +266,7 @@ def _explained() -> Iterator[None]:
 
 
 def main() -> int:
-    """By hand, for a cluster that runs already."""
+    """By hand, for a cluster that is already running."""
     parser = argparse.ArgumentParser(prog="python -m hamail.setup.replication.mariadb", description=__doc__)
     parser.add_argument("what", choices=("first", "further", "undo"), help="first: this node has the data")
     parser.add_argument("node", nargs="?", default="", metavar="NAME=ADDRESS", help="this node, as in cluster.toml")

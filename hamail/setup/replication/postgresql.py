@@ -117,7 +117,7 @@ def steps(parameters: Mapping[str, str], node: str, nodes: Mapping[str, str], *,
 
 
 def prepare(parameters: Mapping[str, str], node: str, nodes: Mapping[str, str], *, first: bool) -> None:
-    """On the first node the server goes on running; on a further one it is stopped and has no data. Repeatable."""
+    """On the first node the server keeps running; on a further one it is stopped and has no data. Repeatable."""
     cluster = _cluster(parameters)
     with _explained(cluster):
         _check(cluster, node, nodes, first=first)
@@ -299,7 +299,7 @@ def _configure(cluster: Cluster, node: str, nodes: Mapping[str, str]) -> None:
 
 
 def _fixed_settings(cluster: Cluster, address: str) -> dict[str, str]:
-    """What the administrator has chosen stays, as far as it is enough."""
+    """The administrator's settings are kept if they are sufficient."""
     now, before = cluster.settings(), read_settings(cluster.fixed_settings)
     values = {
         "hot_standby": "on",
@@ -391,7 +391,7 @@ def _remove_files(cluster: Cluster) -> None:
 
 def _stop(cluster: Cluster) -> None:
     units.stop(cluster.unit, UNIT_S, alone=True)
-    if servers.find(cluster) is not None:  # it was started past systemd
+    if servers.find(cluster) is not None:  # it was started without systemd
         servers.run(cluster, ["pg_ctl", "stop", "-m", "fast", "-D", str(cluster.data)], lambda: UNIT_S)
     if servers.processes(cluster):
         raise SetupError(f"{cluster} does not stop")

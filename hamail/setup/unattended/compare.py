@@ -1,4 +1,4 @@
-"""Is all that an answer file says true of a cluster? What was added to the cluster since is no difference."""
+"""Compare an answer file with a cluster. Later additions to the cluster do not count as differences."""
 
 from collections.abc import Iterator
 
@@ -43,7 +43,7 @@ def with_cluster(answers: AnswerFile, spec: ClusterSpec) -> Differences:
 
 
 def with_machine(answers: AnswerFile, spec: ClusterSpec, me: str, machine: Machine, layout: Layout) -> Differences:
-    """What only a mail server that is set up can tell."""
+    """The differences that only a mail server that is set up can find."""
     if answers.apply_mail_settings and not (layout.etc / MAIL_FOLDERS_FILE).exists():
         yield ("apply_mail_settings",), "this server was set up without it; hamailctl doctor lists what is missing"
     for fence in (fence for fence in answers.fencing if fence.name in spec.fencing):

@@ -1,4 +1,4 @@
-"""Reads an answer file. It looks at nothing else on the machine, so a file can be checked anywhere."""
+"""Reads an answer file. It reads nothing else on the machine, so a file can be checked anywhere."""
 
 import re
 import tomllib

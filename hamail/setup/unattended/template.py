@@ -55,7 +55,8 @@ secret_files = { password = "/root/pdu.password" }  # on the first server; join 
 # together = "power-supplies"       # a node is off when all devices with this name have cut it
 # never_suspended = false           # true: nobody suspends, hibernates or saves these virtual machines
 
-# At a hosting provider, with one address in `vip` and with `interface` (/usr/share/doc/hamail/docs/guides/hosting-providers.md):
+# At a hosting provider, with one address in `vip` and with `interface`
+# (/usr/share/doc/hamail/docs/guides/hosting-providers.md):
 # [provider]
 # name = "hetzner-cloud"            # or "hetzner-robot", "ovh", or "command" with move_command and the like
 # servers = "n1=4711 n2=4712"       # what the provider calls each mail server
