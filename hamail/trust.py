@@ -74,5 +74,5 @@ def _owned_by_root(here: Path) -> os.stat_result:
         raise Untrusted(f"{here} belongs to user {found.st_uid}, not to root")
     # the mode of a symbolic link means nothing; its folder was checked already
     if not stat.S_ISLNK(found.st_mode) and found.st_mode & 0o022:
-        raise Untrusted(f"{here} can be written by others than root (mode {found.st_mode & 0o7777:04o})")
+        raise Untrusted(f"{here} can be written by users other than root (mode {found.st_mode & 0o7777:04o})")
     return found

@@ -33,11 +33,11 @@ def raw(path: Path, *, alone: bool = False) -> Iterator[tuple[str, Entry]]:
             for number, line in enumerate(lines, start=1):
                 place = f"{file}:{number}"
                 if len(line) > LINE_BYTES_MAX or not line.endswith(b"\n"):
-                    raise Damaged(f"{place}: the line is cut off, or no line of a trail")
+                    raise Damaged(f"{place}: the line is cut off, or is not from an audit trail")
                 try:
                     yield place, _DECODER.decode(line)
                 except (msgspec.DecodeError, UnicodeDecodeError) as error:
-                    raise Damaged(f"{place}: this is no entry of a trail ({error})") from error
+                    raise Damaged(f"{place}: this is not an audit trail entry ({error})") from error
 
 
 def entries(path: Path) -> Iterator[Entry]:
@@ -54,12 +54,12 @@ def _follows(place: str, before: Entry | None, entry: Entry) -> None:
         raise Damaged(f"{place}: entry {entry.sequence} was changed after it was written")
     if before is None:
         if entry.sequence == 1 and entry.previous != GENESIS:
-            raise Damaged(f"{place}: the first entry follows another that is not there")
+            raise Damaged(f"{place}: the first entry follows an entry that is missing")
         return  # older files are dropped in time: a trail may begin later
     if entry.sequence != before.sequence + 1:
         raise Damaged(f"{place}: entry {entry.sequence} follows entry {before.sequence}: some are missing")
     if entry.previous != before.digest:
-        raise Damaged(f"{place}: entry {entry.sequence} is not behind the entry {before.sequence} that it followed")
+        raise Damaged(f"{place}: entry {entry.sequence} does not match the preceding entry {before.sequence}")
 
 
 def goes_on_from(path: Path, sequence: int, digest: str) -> bool:
@@ -86,7 +86,7 @@ def verify(path: Path, sequence: int = 0, digest: str = "", *, live: bool = Fals
             raise Damaged(f"{path}: entry {sequence} is not the one that the cluster knows: the trail was rewritten")
         last = entry
     if live and first > 1 and len(files(path)) <= FILES_KEPT:
-        raise Damaged(f"{path}: it begins with entry {first}: what was before was cut off")
+        raise Damaged(f"{path}: it begins with entry {first}: earlier entries were cut off")
     reached = last.sequence if last is not None else 0
     if sequence > reached:
         raise Damaged(f"{path}: it ends with entry {reached}, but the cluster knows of {sequence}: its end was cut off")

@@ -40,11 +40,11 @@ class Trail:
         try:
             self._take_up()
         except (OSError, Damaged) as error:
-            self._warn(f"the audit trail cannot be taken up, so a new one is begun: {error}")
+            self._warn(f"the audit trail cannot be continued, so a new one is started: {error}")
             try:
                 self._begin_anew()
             except OSError as failure:
-                self._warn(f"the damaged audit trail cannot be put aside: {failure}")
+                self._warn(f"the damaged audit trail cannot be moved aside: {failure}")
 
     def start(self) -> None:
         self._worker = Worker("audit trail")
@@ -85,7 +85,7 @@ class Trail:
             whole = data.rfind(b"\n") + 1
             if whole != len(data):
                 file.truncate(whole)
-                self.note(_about(f"{len(data) - whole} bytes of a line that was not finished were cut off"))
+                self.note(_about(f"{len(data) - whole} bytes of an incomplete line were cut off"))
 
     def _begin_anew(self) -> None:
         """What is there stays, under another name, for whoever wants to know what happened to it."""
@@ -149,7 +149,7 @@ class Trail:
                 raise
             if written != len(data):
                 file.truncate(size)
-                raise OSError(0, "the disk took a part only")
+                raise OSError(0, "only part of the data was written")
 
     def _rotate(self) -> None:
         if not self.path.exists() or self.path.stat().st_size < FILE_BYTES_MAX:

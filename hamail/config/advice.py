@@ -13,7 +13,7 @@ from hamail.model.spec import ClusterSpec, GroupSpec, Requirement
 def warnings(spec: ClusterSpec) -> tuple[str, ...]:
     found = typography.doubts(spec)
     if not any(node.witness for node in spec.nodes.values()):
-        found.append("no node is a witness: fine with three or more mail nodes, a pair needs one")
+        found.append("no node is a witness: that is fine with three or more mail servers, but a pair needs one")
     if len(spec.nodes) % 2 == 0:
         found.append(
             f"{len(spec.nodes)} nodes: an even number can split into halves with no majority; add or remove one"
@@ -24,11 +24,13 @@ def warnings(spec: ClusterSpec) -> tuple[str, ...]:
         if len(group.nodes) == 1:
             found.append(f"group {name} may run on {group.nodes[0]} only: it cannot fail over")
         if not group.shared_storage and any(r.agent == FILESYSTEM for r in group.resources):
-            found.append(f"group {name} mounts a file system but says shared_storage = false: is that device local?")
+            found.append(f"group {name} mounts a file system but has shared_storage = false: is that device local?")
         if group.shared_storage and group.requires == Requirement.FENCING:
             bare = [node for node in owners(spec, group) if not spec.devices_for(node)]
             if bare and len(group.nodes) > 1:
-                found.append(f"group {name}: no fence device for {', '.join(bare)}; its loss waits for an operator")
+                found.append(
+                    f"group {name}: no fence device for {', '.join(bare)}; a failover waits for an administrator"
+                )
         if group.unsafe_reason is not None:
             found.append(f"group {name} accepts a risk: {group.unsafe_reason}")
     found += _same_service(spec)
@@ -48,7 +50,11 @@ def warnings(spec: ClusterSpec) -> tuple[str, ...]:
 
 def _second_addresses(spec: ClusterSpec) -> list[str]:
     seconds = {name: ipaddress.ip_address(n.second) for name, n in sorted(spec.nodes.items()) if n.second}
-    found = [f"only {name} has a second address: it takes two to use one" for name in seconds if len(seconds) == 1]
+    found = [
+        f"only {name} has a second address: it is only used if another node has one too"
+        for name in seconds
+        if len(seconds) == 1
+    ]
     for name, second in seconds.items():
         usual = ipaddress.ip_network((second, 24 if second.version == 4 else 64), strict=False)
         if second.is_loopback or (second.version == 6 and second.is_link_local):
@@ -69,6 +75,6 @@ def _same_service(spec: ClusterSpec) -> list[str]:
             if other is not group and set(other.nodes) & set(group.nodes):
                 found.append(
                     f"{resource.name} of group {name} is the same service as {same} of group {other.name}: where both "
-                    "groups run, one would stop the other's. Give it to one group, or each its own parameters"
+                    "groups run, one would stop the other's. Give it to one group, or give each different parameters"
                 )
     return found

@@ -103,7 +103,7 @@ def _restarts(section: Section) -> tuple[int, int]:
         section.problem("restarts", str(error))
         return default
     if restarts > RESTARTS_MAX or not window_ms:
-        section.problem("restarts", f"is {text!r}; at most {RESTARTS_MAX} restarts, in more than no time")
+        section.problem("restarts", f"is {text!r}; at most {RESTARTS_MAX} restarts, in a time above zero")
         return default
     return restarts, window_ms
 

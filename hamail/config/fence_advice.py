@@ -22,19 +22,19 @@ def fencing(spec: ClusterSpec) -> Iterator[str]:
             if not finds_it_everywhere(device.agent):
                 vouch = ", and never_suspended = true does not change that" if device.never_suspended else ""
             yield (
-                f"fencing.{name}: a machine that {short(device.agent)} calls off may be {maybe}, so a server that is "
-                f"off already when it is missed waits for a person{vouch}"
+                f"fencing.{name}: a machine that {short(device.agent)} reports as off may be {maybe}, so if a "
+                f"lost server is already off, the failover waits for an administrator{vouch}"
             )
         elif not notices_refusal(device.agent) and not device.never_suspended:
             yield (
-                f"fencing.{name}: {short(device.agent)} cannot tell whether it has cut a server or the server was just "
-                "being suspended, so each fence switches it off, on and off again, which takes some seconds more. If "
-                "nobody ever suspends, hibernates or saves these machines: never_suspended = true"
+                f"fencing.{name}: {short(device.agent)} cannot tell a server that it switched off from one that is "
+                "being suspended, so each fence switches it off, on and off again, which takes a few seconds longer. "
+                "If nobody ever suspends, hibernates or saves these machines: never_suspended = true"
             )
         if _ignores_user(device):
             yield (
                 f"fencing.{name}: {device.agent} uses a user and a password only with SNMP version 3: "
-                'add snmp_version = "3" and what else the device wants (snmp_sec_level, snmp_auth_prot)'
+                'add snmp_version = "3" and whatever else the device needs (snmp_sec_level, snmp_auth_prot)'
             )
 
 

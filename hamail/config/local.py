@@ -78,7 +78,7 @@ def check_node(spec: ClusterSpec, node: NodeConfig) -> tuple[Problem, ...]:
         why = f"is {node.watchdog_device or 'not set'}, but the cluster relies on {believed} of {node.node}"
         return (Problem("watchdog_device", why),)
     if node.watchdog_timeout_s != spec.watchdog_timeout_s:
-        why = f"is {node.watchdog_timeout_s}s, but the others wait for one of {spec.watchdog_timeout_s}s"
+        why = f"is {node.watchdog_timeout_s}s, but the other nodes expect {spec.watchdog_timeout_s}s"
         return (Problem("watchdog_timeout", why),)
     return ()
 
@@ -108,5 +108,5 @@ def _outside(floating: Interface, name: str, present: tuple[Interface, ...], me:
     networks = ", ".join(sorted({str(i.network) for i in same})) or f"no IPv{floating.version} network"
     return (
         f"{floating} is not in the network of {name} on {me}, which has {networks}; "
-        'if that is meant, say network_check = "off" in this resource'
+        'if that is intended, set network_check = "off" in this resource'
     )

@@ -67,7 +67,7 @@ def _with_plugs(source: str, spec: ClusterSpec, order: NodeRequest) -> str:
     for given in (spec.fencing[name] for name in order.plugs if spec.fencing[name].together):
         for other in spec.fencing.values():
             if other.together == given.together and other.name not in order.plugs and order.node not in other.targets:
-                raise _problem("--plug", f"{given.name} cuts only together with {other.name}: give that plug too")
+                raise _problem("--plug", f"{given.name} only works together with {other.name}: give that plug too")
     return source
 
 

@@ -143,7 +143,7 @@ def advice(spec: ClusterSpec) -> list[str]:
         own |= {word.partition("/")[0] for word in resource.parameters.get("address", "").split()}
     found = []
     if all(channel.severity == "critical" for channel in spec.notify.channels.values()):
-        found.append('every channel has severity = "critical": nobody is told about a takeover or a lost spare')
+        found.append('every channel has severity = "critical": nobody is notified of a failover or a lost spare')
     return found + [
         f"channel {name} uses the relay {channel.relay}, which is this cluster: it cannot report that mail is down"
         for name, channel in spec.notify.channels.items()

@@ -21,14 +21,14 @@ def count_in_time(section: Section, key: str, text: str) -> tuple[int, int]:
     """ "3 in 10m" -> 3 and 600000 ms. Raises ValueError with what is expected."""
     found = _BUDGET.fullmatch(text.strip())
     if found is None:
-        raise ValueError(f'{text.strip()!r} is not a number in a time; write it as in "3 in 10m"')
+        raise ValueError(f'{text.strip()!r} is not a count and a period; write it as in "3 in 10m"')
     return int(found[1]), section.read_duration(key, found[2])
 
 
 def _budget(section: Section, key: str, text: str) -> Budget:
     limit, window_ms = count_in_time(section, key, text)
     if limit > COUNT_MAX:
-        raise ValueError(f"{text.strip()!r}: more than {COUNT_MAX} are not counted")
+        raise ValueError(f"{text.strip()!r}: the count must be at most {COUNT_MAX}")
     if not WINDOW_MS[0] <= window_ms <= WINDOW_MS[1]:
         raise ValueError(f"{text.strip()!r}: the time must be between 1s and 30d")
     return Budget(limit=limit, window_ms=window_ms)
@@ -64,7 +64,7 @@ def quarantine(section: Section) -> Budget | None:
         section.problem("quarantine", f'{error}; or "{OFF}"')
         return DEFAULT_QUARANTINE
     if found.limit < 2:  # to come back once is what nodes are for
-        section.problem("quarantine", f"is {text!r}; a node that comes back once does not flap: at least 2")
+        section.problem("quarantine", f"is {text!r}; the count must be at least 2, since one return is not flapping")
     return found
 
 

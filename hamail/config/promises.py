@@ -41,7 +41,7 @@ def _availability(section: Section) -> str:
     except InvalidOperation:
         share = None
     if share is None or not 0 < share < 100:
-        section.problem("availability", f'is {text!r}; write a share below 100 %, as in "99.999%"')
+        section.problem("availability", f'is {text!r}; write a percentage below 100 %, as in "99.999%"')
         return ""
     return str(share)
 

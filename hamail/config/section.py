@@ -19,7 +19,7 @@ TEXT_CHARACTERS_MAX = 4096
 _PARAMETER = re.compile(r"[A-Za-z_][A-Za-z0-9_-]{0,63}")
 _OLD_DURATION = re.compile(r"[0-9]{1,9}(\.[0-9]{1,6})? *(ms|s|m|h|d)")  # all that hamail 0.1.0 reads
 _INNER_TABLES = ("resources", "parameters", "targets", "secret_files")
-_TYPES = {bool: "true or false", int: "a number", float: "a number with a fraction", str: "a text", list: "a list"}
+_TYPES = {bool: "true or false", int: "a number", float: "a number with a fraction", str: "a string", list: "a list"}
 
 
 class Section:
@@ -134,7 +134,7 @@ class Section:
         if value is None:
             return ()
         if not all(isinstance(entry, str) and entry for entry in value):
-            self.problem(key, "must be a list of texts")
+            self.problem(key, "must be a list of strings")
             return ()
         value = [entry for entry in value if self._checked((*self.path, key), entry)]
         for entry in {entry for entry in value if value.count(entry) > 1}:
@@ -243,7 +243,7 @@ class Section:
 
     def _checked(self, path: Path, value: Any, *, free: bool = False) -> str | None:
         if not isinstance(value, str):
-            self._problems.add(path, f"is {described(value)}; expected a text")
+            self._problems.add(path, f"is {described(value)}; expected a string")
             return None
         try:
             return exact(value, TEXT_CHARACTERS_MAX)
@@ -298,7 +298,7 @@ def nearest(word: str, known: tuple[str, ...]) -> str:
 def wrong_path(text: str) -> str:
     path = PurePosixPath(text)
     if not path.is_absolute():
-        return f"{text!r} is a relative path; write it in full, from /"
+        return f"{text!r} is a relative path; use an absolute path"
     if ".." in path.parts:
-        return f"{text!r} goes back with '..'; write the path without"
+        return f"{text!r} contains '..'; write the path without it"
     return ""

@@ -48,7 +48,7 @@ def _cause(line: str, column: int, said: str) -> str:
         return f"{said}; write a table in {{ }} on one line, without a comma after its last entry"
     if value := _UNQUOTED.search(bare):
         if value[1].strip().lower() in ("true", "false", "yes", "no"):
-            return f"{said}; write true or false, in small letters"
+            return f"{said}; write true or false, in lowercase"
         return f'{said}; put the value in quotes ("...")'
     return said
 

@@ -75,10 +75,10 @@ def initialise(
     disk = disk or RealDisk()
     try:
         if disk.exists(path / FILE):
-            raise JournalError(f"{path / FILE} exists already; nothing was changed")
+            raise JournalError(f"{path / FILE} already exists; nothing was changed")
         if disk.exists(path / IDENTITY_FILE) and not replaced_disk:
             raise JournalError(
-                f"{path} belonged to a member of a cluster before and its journal is gone; nothing was changed. "
+                f"{path} belonged to a cluster node before, and its journal is gone; nothing was changed. "
                 "If the disk was lost or wiped, initialise it as a replaced disk"
             )
         disk.make_directory(path)
@@ -171,10 +171,10 @@ class Journal:
             return self._disk.read(self.path / FILE)
         except FileNotFoundError:
             known = self._disk.exists(self.path / IDENTITY_FILE)
-            state = "was lost, although this node is a member of a cluster" if known else "does not exist"
+            state = "was lost, although this node belongs to a cluster" if known else "does not exist"
             raise JournalMissing(
-                f"the journal {self.path / FILE} {state}. This node takes no part until an operator "
-                "initialises it (as a replaced disk, if it was a member before)"
+                f"the journal {self.path / FILE} {state}. This node takes no part until an administrator "
+                "initialises it (as a replaced disk, if it was in the cluster before)"
             ) from None
 
     def _replay_all(self, records: list[Record]) -> None:

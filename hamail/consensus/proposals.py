@@ -44,7 +44,7 @@ class Proposals:
 
     def add(self, number: int, command: bytes, done: Done, now_ns: int) -> None:
         if len(self._waiting) >= MAX_WAITING:
-            self.refuse(done, f"{MAX_WAITING} commands are waiting for the log already")
+            self.refuse(done, f"{MAX_WAITING} commands are already waiting for the log")
             return
         proposed = Proposed(number=number, command=command, done=done, deadline_ns=now_ns + self._timeout_ns)
         self._waiting[number] = proposed

@@ -142,7 +142,7 @@ def install() -> None:
         return
     if VERSION != KNOWN_VERSION:
         raise UnsupportedLibrary(
-            f"PySyncObj {VERSION} is installed, but hamail reaches into {KNOWN_VERSION} and was proven only with it"
+            f"PySyncObj {VERSION} is installed, but hamail patches {KNOWN_VERSION} and was tested only with it"
         )
     for module, name, replacement in _replacements():
         _originals.append((module, name, getattr(module, name)))  # AttributeError: its internals have moved

@@ -124,11 +124,11 @@ def scan(data: bytes) -> tuple[list[Record], int, int, bool]:
             break
         its_number, payload, end = found
         if its_number != number:
-            raise BadJournal(f"batch {its_number} stands at byte {offset} where batch {number} belongs")
+            raise BadJournal(f"batch {its_number} is at byte {offset} where batch {number} belongs")
         try:
             records.extend(_decoder.decode(payload))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise BadJournal(f"batch {number} at byte {offset} holds a record of no known kind ({error})") from None
+            raise BadJournal(f"batch {number} at byte {offset} holds a record of an unknown kind ({error})") from None
         offset, number = end, number + 1
     torn = any_nonzero(data, offset)
     if torn:

@@ -67,7 +67,7 @@ class Recovery:
             case _ if strange:
                 self._strange.add(peer)
             case _ if envelope.sequence <= self._seen.get(peer, 0):
-                log.warning("late or doubled consensus payload dropped", peer=peer, sequence=envelope.sequence)
+                log.warning("late or duplicate consensus payload dropped", peer=peer, sequence=envelope.sequence)
                 return False
             case _:
                 self._seen[peer] = envelope.sequence
@@ -89,7 +89,7 @@ class Recovery:
         if not self._journal.holds(told):
             lives = self._journal.incarnation >> NONCE_BITS
             if told[0] >> NONCE_BITS > max(lives, self._journal.overruled) + LIVES_LEAP_MAX:
-                log.warning("a peer tells of an impossible life of this node", peer=peer, told=told)
+                log.warning("a peer reports an impossible life number for this node", peer=peer, told=told)
                 return
             self._doubt(peer, told)
         self._asked_by.add(peer)
@@ -100,8 +100,8 @@ class Recovery:
     def _doubt(self, peer: NodeName, told: Mark) -> None:
         if not self._journal.rejoining.pending:
             log.critical(
-                "the journal on this disk is older than what a peer has heard of this node: it was put back to an "
-                "old copy. As after the loss of a disk, this node does not vote before it has caught up",
+                "the journal on this disk is older than what a peer has received from this node: it was restored from "
+                "an old copy. As after the loss of a disk, this node does not vote until it has caught up",
                 peer=peer,
                 told=told,
                 position=self._journal.position,
@@ -168,7 +168,7 @@ class Recovery:
         if rejoining.above_term and caught_up == term > rejoining.above_term:
             self._journal.end_rejoining()
             self._settle()
-            log.info("this node has caught up after the loss of its memory and votes again")
+            log.info("this node has caught up after losing its journal and votes again")
             return
         ready = leader is None or (rejoining.above_term and caught_up == term)
         if ready and now_ns - self._step_down_asked_ns >= STEP_DOWN_REPEAT_MS * MS:

@@ -66,7 +66,7 @@ class SyncObjConsensus:
         members: Members | None = None,
     ) -> None:
         """`path`: the directory of the journal. `wake`: called when there is work for a tick before the next is due."""
-        assert node in voters, "a node that is no voter has no log"
+        assert node in voters, "a node that is not a voter has no log"
         self._node = node
         self._members = members or Fixed()
         self._voters = Voters(node, voters, self._members)
@@ -354,7 +354,7 @@ class SyncObjConsensus:
         try:
             proposal = codec.decode_command(logged)
         except CodecError as error:
-            raise BrokenInvariant(f"the log holds something that is no command at index {index}: {error}") from None
+            raise BrokenInvariant(f"the log holds something that is not a command at index {index}: {error}") from None
         voters = self._members.voters()
         try:
             outcome = self._machine.apply(index, proposal.command)

@@ -28,7 +28,7 @@ def hindrance(journal: Journal, stalled_ms: int) -> str:
         return f"the disk under {journal.path} has not answered a write of the journal for {stalled_ms} ms"
     if journal.rejoining.pending:
         return (
-            "this node's disk was replaced, or put back to an older copy: "
-            "it does not vote before it has caught up and a new leader is elected"
+            "this node's disk was replaced, or restored from an older copy: "
+            "it does not vote until it has caught up and a new leader is elected"
         )
     return ""

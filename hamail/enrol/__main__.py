@@ -34,7 +34,7 @@ def main(folder: Path, tokens: Path, cluster_file: Path) -> None:
     forbid_core_dumps()  # the authority's key will be in its memory
     keep = Keep(folder)
     if os.environ.get("LISTEN_FDS") != "1" or os.environ.get("LISTEN_PID") != str(os.getpid()):
-        raise SystemExit("systemd starts this, through hamail-issuer.socket")
+        raise SystemExit("this program is started by hamail-issuer.socket")
     try:
         cluster = keep.state.cluster
         issuer = Issuer(keep, Tokens(tokens), Audit(folder), cluster_file, boottime_ns)

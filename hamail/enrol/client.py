@@ -76,13 +76,13 @@ def by_token(token: Token) -> Ask:
     try:
         certificates = x509.load_pem_x509_certificates(told.certificates.encode())
     except ValueError as error:
-        raise AskError(f"{token.host} port {token.port} gave no certificates") from error
+        raise AskError(f"{token.host} port {token.port} sent no certificates") from error
     for certificate in certificates:
         if fingerprint(certificate) == token.fingerprint.hex():
             return Ask(address, token.cluster, public_pem(certificate).decode())
     raise AskError(
-        f"{token.host} port {token.port} is not the machine that made this token: its authority is another one",
-        "The secret was not sent. Is the token of this cluster, and is nobody in between? On the first node:"
+        f"{token.host} port {token.port} is not the machine that made this token: it has a different CA",
+        "The secret was not sent. Is the token from this cluster? Is the connection intercepted? On the first node:"
         " hamailctl token create",
     )
 
@@ -98,7 +98,7 @@ def anyone(addresses: Iterable[tuple[str, int]], cluster: str, authorities: str,
             said.append(f"{address[0]}: {error.reason}")
             continue
         return ask
-    raise AskError(f"no node keeps the authority where it can be asked ({'; '.join(said)})")
+    raise AskError(f"the certificate authority cannot be reached on any node ({'; '.join(said)})")
 
 
 def _context(verify: ssl.VerifyMode) -> ssl.SSLContext:
@@ -118,7 +118,7 @@ def _talk(address: tuple[str, int], context: ssl.SSLContext, request: Request, k
             if cluster:
                 shown = x509.load_der_x509_certificate(tls.getpeercert(binary_form=True) or b"")
                 if not is_issuer(shown, cluster):
-                    raise AskError(f"{where} does not keep the authority of cluster {cluster}")
+                    raise AskError(f"{where} does not have the CA of cluster {cluster}")
             tls.settimeout(ANSWER_S)
             tls.sendall(msgspec.json.encode(request) + b"\n")
             line = _line(tls)
@@ -130,16 +130,16 @@ def _talk(address: tuple[str, int], context: ssl.SSLContext, request: Request, k
         why = error.strerror if isinstance(error, OSError) and error.strerror else str(error) or "no answer"
         raise AskError(
             f"{where} cannot be reached: {why}",
-            "Is hamail-issuer.socket running there, and does its packet filter let this port in?",
+            "Is hamail-issuer.socket running there, and does its packet filter allow this port?",
         ) from error
     try:
         answer = _ANSWER.decode(line)
     except msgspec.MsgspecError as error:
-        raise AskError(f"{where} gave an answer that is none; is hamail of the same version there?") from error
+        raise AskError(f"{where} sent an invalid answer; does it run the same version of hamail?") from error
     if isinstance(answer, Refused):
         raise AskError(answer.reason, answer.hint, refused=True)
     if not isinstance(answer, kind):
-        raise AskError(f"{where} answered something else than what it was asked")
+        raise AskError(f"{where} sent an answer that does not match the request")
     return answer
 
 
@@ -149,7 +149,7 @@ def _line(tls: ssl.SSLSocket) -> bytes:
     while b"\n" not in data:
         more = tls.recv(65_536)
         if not more:
-            raise ValueError("it hung up without an answer")
+            raise ValueError("it closed the connection without an answer")
         data += more
         if len(data) > LINE_BYTES_MAX:
             raise ValueError("its answer is too long")

@@ -116,7 +116,7 @@ class Issuer:
         if self._refusals[what] <= REFUSALS_PER_MINUTE:
             self._audit.note(what, **details)
         elif self._refusals[what] == REFUSALS_PER_MINUTE + 1:
-            self._audit.note(what, reason="so many that the rest of this minute is not taken down")
+            self._audit.note(what, reason="too many; the rest of this minute is not recorded")
 
     def _answer(self, request: Request, peer: Peer) -> Answer:
         match request:
@@ -173,7 +173,7 @@ class Issuer:
         try:
             key = requested_key(request.request, spec.name, request.node)
         except PkiError as error:
-            raise NotNow(str(error), "Nothing was issued. Try again: the token is still good.", slow=True) from error
+            raise NotNow(str(error), "Nothing was issued. Try again: the token is still valid.", slow=True) from error
         secrets = self._secrets(spec, request.node)
         self._tokens.use(token, request.node, request.request)
         certificate = self._keep.certify(request.node, key, days=NODE_DAYS)
@@ -205,10 +205,10 @@ class Issuer:
         role = [f"{n.name} {n.address}" for n in spec.nodes.values() if n.witness == token.witness]
         had = ", ".join(sorted(str(address) for address in given)) or "none"
         raise NotNow(
-            f"none of the addresses of this machine ({had}) is that of a node in the configuration"
+            f"none of the addresses of this machine ({had}) belongs to a node in the configuration"
             if not found
-            else f"the addresses of this machine are those of several nodes: {', '.join(found)}",
-            f"The configuration has {', '.join(role)}. Say which: hamailctl join TOKEN --node NAME",
+            else f"the addresses of this machine belong to several nodes: {', '.join(found)}",
+            f"The configuration has {', '.join(role)}. Choose one: hamailctl join TOKEN --node NAME",
         )
 
     def _require_fit(self, spec: ClusterSpec, token: OpenToken, node: NodeName, witness: bool) -> None:
@@ -221,7 +221,7 @@ class Issuer:
             raise NotNow(f"this token is for {token.node}, not for {node}", "On the first node: hamailctl token create")
         if not token.node and node in self._keep.state.joined:
             raise NotNow(
-                f"{node} is a node already: to set it up again takes a token that names it",
+                f"{node} is already a node: to set it up again, you need a token for it",
                 f"On the first node: hamailctl token create --node {node}",
             )
         if spec.nodes[node].witness != token.witness:
@@ -233,7 +233,7 @@ class Issuer:
         if witness != token.witness:
             word = "is" if token.witness else "is not"
             hint = f"hamailctl join TOKEN{' --witness' if token.witness else ''}"
-            raise NotNow(f"{node} {word} a witness", f"Say what this machine shall be: {hint}")
+            raise NotNow(f"{node} {word} a witness", f"Choose this machine's role: {hint}")
 
     @staticmethod
     def _secrets(spec: ClusterSpec, node: NodeName) -> dict[str, str]:
@@ -303,13 +303,13 @@ class Issuer:
 
     def _member(self, peer: Peer) -> NodeName:
         if not peer.node:
-            raise NotNow("this is answered to nodes only, by their certificate", slow=True)
+            raise NotNow("this request needs a node certificate", slow=True)
         # TLS has looked as well, with what was trusted when the connection began.
         if not any(_signed_by(peer.certificate, ca) for ca in self._keep.trusted()):
-            raise NotNow(f"the authority that has certified {peer.node} is no longer trusted", slow=True)
+            raise NotNow(f"the CA that issued the certificate of {peer.node} is no longer trusted", slow=True)
         spec, _ = self._spec()
         if peer.node not in spec.nodes:
-            hint = "If it is one, update the authority's list of nodes. On its node: hamailctl pki renew"
+            hint = "If it is one, update the CA's list of nodes. On the node with the CA: hamailctl pki renew"
             raise NotNow(f"{peer.node} is not a node of cluster {spec.name} any more", hint)
         self._require_newest(peer)
         return peer.node
@@ -322,14 +322,14 @@ class Issuer:
         if standing is Standing.REVOKED:
             raise NotNow(
                 f"this certificate of {node} ({serial:x}) was revoked",
-                f"A new one, where the authority is kept: hamailctl token create --node {node}",
+                f"For a new one, run on the node with the CA: hamailctl token create --node {node}",
                 slow=True,
                 alarm=f"someone uses a revoked certificate of {node}",
             )
         if standing is Standing.OLD:
             raise NotNow(
-                f"this is an old certificate of {node} ({serial:x}): another one has taken its place",
-                f"Was {node} brought back from a backup? Then give it a new one, where the authority is kept:"
+                f"this is an old certificate of {node} ({serial:x}): it has been replaced",
+                f"Was {node} restored from a backup? Then it needs a new one. On the node with the CA:"
                 f" hamailctl token create --node {node}. If not, its key was copied: hamailctl pki revoke {node}",
                 slow=True,
                 alarm=f"someone uses an old certificate of {node}",

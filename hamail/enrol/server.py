@@ -37,7 +37,7 @@ _REQUEST = msgspec.json.Decoder(Request)
 class Server:
     """`node_of` reads the name in a certificate that TLS has verified; empty when it names no node of this cluster.
 
-    Raises PkiError when the authority cannot be read.
+    Raises PkiError when the CA cannot be read.
     """
 
     def __init__(
@@ -148,7 +148,7 @@ class Server:
         except PkiError as error:
             if not self._loaded:
                 raise
-            self._log.error("the authority cannot be read", reason=str(error))
+            self._log.error("the CA cannot be read", reason=str(error))
             return
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)  # a new one: the old one cannot forget an authority
         context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -163,12 +163,12 @@ class Server:
         try:
             request = _REQUEST.decode(line)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            return Refused(reason="this is no request that the issuer knows; is hamail of the same version?"), True
+            return Refused(reason="unknown request; do both nodes run the same version of hamail?"), True
         try:
             return self._issuer.answer(request, self._peer(host, writer))
         except (OSError, PkiError) as error:
             self._log.error("cannot answer", host=host, reason=str(error))
-            return Refused(reason="the issuer cannot do its work; see: journalctl -u hamail-issuer"), False
+            return Refused(reason="the issuer has failed; see: journalctl -u hamail-issuer"), False
 
     def _peer(self, host: str, writer: asyncio.StreamWriter) -> Peer:
         tls = writer.get_extra_info("ssl_object")

@@ -46,27 +46,27 @@ def read_token(text: str) -> Token:
     """Raises TokenError."""
     text = "".join(text.split())  # terminals and mail programs break long lines
     if not text.startswith(PREFIX):
-        raise TokenError(f"this is no join token: it does not begin with {PREFIX}")
+        raise TokenError(f"this is not a join token: it does not begin with {PREFIX}")
     if len(text) > TOKEN_CHARACTERS_MAX:
-        raise TokenError("this is no join token: it is too long")
+        raise TokenError("this is not a join token: it is too long")
     raw = text[len(PREFIX) :]
     if not re.fullmatch(r"[A-Za-z0-9_-]*", raw):
-        raise TokenError("the join token has a character in it that none has: copy it again, all of it")
+        raise TokenError("the join token contains an invalid character: copy the whole token again")
     try:
         data = base64.urlsafe_b64decode(raw + "=" * (-len(raw) % 4))
     except (ValueError, binascii.Error) as error:
-        raise TokenError("the join token is not whole: copy it again, all of it") from error
+        raise TokenError("the join token is incomplete: copy the whole token again") from error
     body, check = data[:-CHECK_BYTES], data[-CHECK_BYTES:]
     if _check(body) != check:
-        raise TokenError("the join token is not whole: copy it again, all of it")
+        raise TokenError("the join token is incomplete: copy the whole token again")
     try:
         token = msgspec.msgpack.decode(body, type=Token)
     except msgspec.MsgspecError as error:
-        raise TokenError("the join token is of another version of hamail") from error
+        raise TokenError("the join token is from another version of hamail") from error
     sizes = (len(token.fingerprint), len(token.id), len(token.secret))
     sound = re.fullmatch(NAME_PATTERN, token.cluster) and 0 < token.port < 65_536 and token.host
     if sizes != (FINGERPRINT_BYTES, ID_BYTES, SECRET_BYTES) or not sound:
-        raise TokenError("the join token is of another version of hamail")
+        raise TokenError("the join token is from another version of hamail")
     return token
 
 

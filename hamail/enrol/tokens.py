@@ -51,7 +51,7 @@ class Tokens:
     def open(self, *, node: NodeName, witness: bool, expires_ns: int, now_ns: int) -> tuple[bytes, bytes]:
         """A new token: its id and its secret, which is kept nowhere else. Raises TokenRefused: too many are open."""
         if sum(not token.used_by for token in self.all(now_ns)) >= OPEN_MAX:
-            raise TokenRefused(f"{OPEN_MAX} tokens are open already; close them first: hamailctl token close --all")
+            raise TokenRefused(f"{OPEN_MAX} tokens are already open; close them first: hamailctl token close --all")
         self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         name, secret = secrets.token_bytes(ID_BYTES), secrets.token_bytes(SECRET_BYTES)
         self._save(
@@ -87,7 +87,7 @@ class Tokens:
         """The open token that this is the secret of. Raises TokenRefused."""
         token = self._load(name)
         if token is None or now_ns >= token.expires_ns:
-            raise TokenRefused("this token is not open: it has run out, was closed, or is of before a restart")
+            raise TokenRefused("this token is not open: it has expired, was closed, or was made before a restart")
         if not hmac.compare_digest(_hash(secret), token.secret_hash):
             if token.wrong + 1 >= WRONG_MAX:
                 self.close(name)
@@ -99,7 +99,7 @@ class Tokens:
     def use(self, token: OpenToken, node: NodeName, request: str) -> None:
         """From now on it answers this one request only, in case that our answer is lost. Raises TokenRefused."""
         if token.used_for and token.used_for != _hash(request):
-            raise TokenRefused(f"this token was used already, by {token.used_by}")
+            raise TokenRefused(f"this token was already used by {token.used_by}")
         self._save(msgspec.structs.replace(token, used_by=node, used_for=_hash(request)))
 
     def _path(self, name: str) -> Path | None:

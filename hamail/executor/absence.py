@@ -15,7 +15,7 @@ PAUSE_S_MAX = 1.0
 
 BEING_RESTARTED = "it is being stopped or restarted through systemd, not by hamail"
 STOPPED = "it was stopped through systemd, not by hamail, which starts it if nobody else does within {seconds:.0f} s"
-UPGRADED = "it was stopped while packages are being upgraded; if the upgrade leaves it so, hamail starts it"
+UPGRADED = "it was stopped while packages are being upgraded; if the upgrade leaves it stopped, hamail starts it"
 
 
 async def end(names: tuple[str, ...], tell: Callable[[str], None]) -> str:
@@ -34,15 +34,13 @@ async def end(names: tuple[str, ...], tell: Callable[[str], None]) -> str:
         if working or upgrading:
             idle_s, patience_s = now_s, UPGRADED_S if upgrading else patience_s
         if now_s - began_s >= WORK_S:
-            return (
-                f"{_named(names)} was stopped or restarted by others, and that has not ended in {WORK_S / 60:.0f} min"
-            )
+            return f"{_named(names)} was stopped or restarted outside hamail, unfinished after {WORK_S / 60:.0f} min"
         if now_s == idle_s:
             words = UPGRADED if upgrading and not working else BEING_RESTARTED
         elif any(unit.active == "failed" for unit in found):
-            return f"others had {_named(names)} restarted, and that has failed"
+            return f"{_named(names)} was restarted outside hamail, and the restart failed"
         elif now_s - idle_s >= patience_s:
-            return f"{_named(names)} was stopped by others, and nobody has started it again"
+            return f"{_named(names)} was stopped outside hamail, and nobody has started it again"
         else:
             words = STOPPED.format(seconds=STOPPED_S)
         if words != told and now_s - began_s >= TOLD_AFTER_S:

@@ -79,7 +79,7 @@ def serve_activated(agent_dirs: tuple[Path, ...]) -> NoReturn:
     before the call comes: an executor that has crashed may have little time left until the watchdog bites.
     """
     if os.environ.get("LISTEN_FDS") != "1" or os.environ.get("LISTEN_PID") != str(os.getpid()):
-        raise RuntimeError("systemd hands over no socket: it is started by hamail-agents.socket")
+        raise RuntimeError("systemd passed no socket: this must be started by hamail-agents.socket")
     _become_server(_LISTEN_DESCRIPTOR, agent_dirs)  # without what the executor's command line has imported
 
 

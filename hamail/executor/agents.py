@@ -20,7 +20,7 @@ from hamail.ocf.trouble import CAUSES
 from hamail.trust import Untrusted, trusted_executable
 
 SUCCESS, GENERIC, UNIMPLEMENTED, INSTALLED, NOT_RUNNING = 0, 1, 3, 5, 7
-UNKNOWN = 126  # it could not be run, or not find out
+UNKNOWN = 126  # could not be run, or state unknown
 DEGRADED = 190
 METADATA_TIMEOUT_MS = 10_000
 REASON_CHARS_MAX = 500
@@ -48,8 +48,8 @@ _EXIT_NAMES = {
     7: "not running",
     8: "running as promoted",
     9: "promoted but failed",
-    UNKNOWN: "it could not be run, or not find out",
-    DEGRADED: "it runs, but not as it should",
+    UNKNOWN: "could not be run, or state unknown",
+    DEGRADED: "running, but degraded",
 }
 
 
@@ -141,7 +141,7 @@ class Agents:
         """The executable of "provider:type". Raises AgentError: unknown, or could be changed by others than root."""
         provider, _, kind = short_name(name).partition(":")
         if not _AGENT_PART.fullmatch(provider) or not _AGENT_PART.fullmatch(kind):
-            raise AgentError(f"{name!r} is no agent name of the form provider:type")
+            raise AgentError(f"{name!r} is not an agent name of the form provider:type")
         if refused := self._policy.refuse_agent(name):
             raise AgentError(refused)
         for folder in self._folders:
@@ -185,7 +185,7 @@ class Agents:
         )
         processes.remove()
         if finished.exit_code != 0:
-            raise AgentError(f"agent {name} gives no meta-data: {explain('meta-data', finished)}")
+            raise AgentError(f"agent {name} prints no meta-data: {explain('meta-data', finished)}")
         try:
             return parse(finished.stdout)
         except BadMetadata as error:
@@ -194,7 +194,7 @@ class Agents:
     async def check(self, spec: ResourceSpec) -> Metadata:
         """Is this resource usable as configured? Raises AgentError with the reason before anything is run."""
         if not NAME.fullmatch(spec.name):
-            raise AgentError(f"{spec.name!r} is no resource name")
+            raise AgentError(f"{spec.name!r} is not a resource name")
         for key, value in spec.parameters.items():
             if not _PARAMETER.fullmatch(key) or "\0" in value:
                 raise AgentError(f"parameter {key!r} of {spec.name} cannot be passed on")

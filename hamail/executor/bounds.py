@@ -34,7 +34,7 @@ def refuse(order: Spawn, agent_dirs: tuple[Path, ...]) -> str:
         return f"{path} is not run with a PATH of its own"
     for join in order.join_files:
         if not join.endswith("/cgroup.procs") or ".." in Path(join).parts:
-            return f"{join} is no control group to join"
+            return f"{join} is not a control group that can be joined"
     try:
         trusted_executable(path)
     except Untrusted as error:

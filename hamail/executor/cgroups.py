@@ -142,7 +142,7 @@ def detect(run_dir: Path) -> ProcessSets:
             continue
         if usable:
             return ProcessSets(root, f"processes are tracked in {label} cgroups below {root}", salt)
-        refused.append(f"{label}: {root} is no cgroup")
+        refused.append(f"{label}: {root} is not a cgroup")
     why = "; ".join(refused) or "no cgroup hierarchy is mounted"
     return ProcessSets(None, f"no cgroup can be made ({why}): processes are tracked by an environment mark only", salt)
 
@@ -241,7 +241,7 @@ def _signal_each(processes: ProcessSet, number: int) -> None:
         try:
             pids = processes.pids()
         except OSError as error:
-            log.warning("processes of %s cannot be seen, so not signalled: %s", processes.name, error)
+            log.warning("processes of %s cannot be listed, so they were not signalled: %s", processes.name, error)
             return
         for pid in pids:
             _send(pid, number)

@@ -21,7 +21,7 @@ from hamail.model.spec import ResourceSpec
 from hamail.tasks import Supervisor
 
 ACTION_TIMEOUT_MS = 10_000
-FORBIDDEN = "drills are not allowed on this node: [allow] drills = true in its node.toml"
+FORBIDDEN = "drills are not allowed on this node: set [allow] drills = true in its node.toml"
 
 log = logging.getLogger("hamail.executor.practice")
 
@@ -76,10 +76,12 @@ class DrillFaults:
             case Fault.STORAGE_LOSS:
                 mounts = [m for r in group.spec.resources if (m := mount_of(r)) is not None]
                 if len(mounts) != 1:
-                    return f"group {request.group} has {len(mounts)} storages: which one is to be lost cannot be told"
+                    return (
+                        f"group {request.group} has {len(mounts)} file systems: it is not clear which one to shut down"
+                    )
                 self._run(request, self._lose_storage(request, mounts[0].directory))
             case _:
-                return f"{request.fault} is nothing that a node does to itself"
+                return f"{request.fault} is not a fault that a node can cause itself"
         return ""
 
     def switch(self, request: SwitchPower) -> str:
@@ -105,7 +107,7 @@ class DrillFaults:
         if not self._policy.drills:
             return FORBIDDEN
         if order <= self._last and not rehearse:
-            return f"drill order {order} was carried out already; how it ended was told then"
+            return f"drill request {order} was already carried out, and its result was reported"
         return "another drill is under way here" if self._undo is not None or self._tasks else ""
 
     def _kill(self, request: Practise, group: GroupDriver) -> str:
@@ -135,7 +137,7 @@ class DrillFaults:
 
         async def undo() -> None:
             why = await self._agent("stop", parameters)
-            detail = why or "the network is open again"
+            detail = why or "the network is no longer blocked"
             self._tell(Practised(order=request.order, result="undone", detail=detail))
 
         self._undo = undo

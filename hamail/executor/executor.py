@@ -320,7 +320,7 @@ class Executor:
         try:
             present = verify.local_addresses()
         except OSError as error:
-            log.warning("this node cannot be looked at: %s", error)
+            log.warning("this node cannot be checked: %s", error)
             return
         for group in self._core.held.values():
             self._drivers[group.resources.handle].check_addresses(present)

@@ -88,7 +88,7 @@ class Fences:
     def switch(self, request: SwitchPower | SwitchOn) -> str:
         """Begin to switch a power on, or for practice. Returns why not, "" when begun. A fence goes before it."""
         if any(isinstance(r, RunFence) and _same(r, request) for r in self._tasks.values()):
-            return f"{request.target} is being fenced, or {' and '.join(sorted(_devices(request)))} is at work"
+            return f"{request.target} is being fenced, or {' and '.join(sorted(_devices(request)))} is busy"
         return self._begin(request, self._switch if isinstance(request, SwitchPower) else self._switch_on)
 
     def check(self, request: CheckFence) -> str:
@@ -99,7 +99,7 @@ class Fences:
         fences = sum(isinstance(r, RunFence) for r in self._tasks.values())
         # checks that hang must not keep a fence out
         if (fences if isinstance(request, RunFence) else len(self._tasks)) >= AT_ONCE_MAX:
-            return f"{AT_ONCE_MAX} fence agents are running already"
+            return f"{AT_ONCE_MAX} fence agents are already running"
         if not 0 < request.timeout_ms <= TIMEOUT_MAX_MS:
             return f"a time limit of {request.timeout_ms} ms is outside 1..{TIMEOUT_MAX_MS}"
         if _count(request) > PLUGS_MAX:
@@ -131,7 +131,7 @@ class Fences:
                 self._tell(FenceChecked(device=request.device, ok=False, detail=why))
 
     def _overtaken(self, request: AnyFence) -> None:
-        why = "a fence came before its end"
+        why = "it was interrupted by a fence"
         if isinstance(request, SwitchPower):
             result = "refused" if request.on else "done"  # a power that was cut is what the fence is for
             self._tell(Practised(order=request.order, result=result, detail=why))
@@ -160,7 +160,7 @@ class Fences:
                 life=request.joined,
             )
         except Untrusted as error:
-            fenced = Fenced(why=f"{error}; surely not done")
+            fenced = Fenced(why=f"{error}; definitely not done")
         finally:
             for name in devices:
                 self._fencing[name] -= 1
@@ -209,7 +209,9 @@ class Fences:
         supplies = [feed for feed in half.feeds if not await self._agents.no_power(feed.device)]
         for pause_s in (*MEND_PAUSES_S, None) if supplies else ():
             why = await self._agents.switch_on(supplies, target, half.fence.timeout_ms)
-            log.warning("half-cut %s %s", target, f"is still so: {why}" if why else "has all its power again")
+            log.warning(
+                "partly switched off: %s %s", target, f"still lacks power: {why}" if why else "has all its power again"
+            )
             if not why or pause_s is None:
                 break
             await asyncio.sleep(pause_s)

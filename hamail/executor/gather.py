@@ -50,27 +50,27 @@ class Gatherer:
         if self._task is not None and not self._task.done():
             return ""  # its answer is this one's as well
         if self._stuck is not None and self._stuck.returncode is None:
-            return "an earlier look at this machine still hangs; is a disk of it dead?"
+            return "an earlier check of this machine still hangs; has one of its disks failed?"
         if self._last is not None and time.monotonic() - self._last_s < FRESH_S:
             asyncio.get_running_loop().call_soon(self._tell, self._last)
             return ""
         allowed, refused = allowed_resources(groups, self._policy)
-        self._task = self._tasks.report_on_failure("look at this machine", self._look(allowed, refused))
+        self._task = self._tasks.report_on_failure("check of this machine", self._look(allowed, refused))
         return ""
 
     def close(self) -> None:
         self._tasks.cancel()
 
     async def _look(self, groups: tuple[GroupSpec, ...], refused: tuple[str, ...]) -> None:
-        told = FactsGathered(facts=None, problem="this machine cannot be looked at: see the log of hamail-executor")
+        told = FactsGathered(facts=None, problem="this machine cannot be checked: see the log of hamail-executor")
         try:
             raw = await self._run(msgspec.msgpack.encode(groups))
             facts = msgspec.msgpack.decode(raw, type=MachineFacts)
             told = FactsGathered(facts=msgspec.structs.replace(facts, problems=facts.problems + refused))
         except TimeoutError:
-            told = FactsGathered(facts=None, problem=f"looking at this machine took more than {TIMEOUT_S:g} s")
+            told = FactsGathered(facts=None, problem=f"checking this machine took more than {TIMEOUT_S:g} s")
         except (OSError, msgspec.MsgspecError, ValueError) as error:
-            log.warning("looking at this machine failed: %r", error)
+            log.warning("checking this machine failed: %r", error)
         finally:
             self._last, self._last_s = told, time.monotonic()
             self._tell(told)

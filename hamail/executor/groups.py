@@ -70,7 +70,7 @@ class GroupDriver:
     async def _replicated(self, action: fx.Tend | fx.Abort) -> fx.Tended | None:
         resource = self.resources.get(action.resource)
         if not isinstance(resource, Promotable):
-            return fx.Tended(None, "its group is only beginning to start")
+            return fx.Tended(None, "its group has only just begun to start")
         if isinstance(action, fx.Tend):
             return await resource.tend(action.job, action.terms)
         await resource.abort(action.budget_ms)

@@ -14,5 +14,5 @@ def owner() -> str:
     """The process below /proc that has the mounts which count: "self", or a process id. Raises ValueError."""
     given = os.environ.get(VARIABLE, OWN)
     if given != OWN and not (given.isascii() and given.isdigit()):
-        raise ValueError(f"{VARIABLE} is {given!r}, which is no process id")
+        raise ValueError(f"{VARIABLE} is {given!r}, which is not a process id")
     return given

@@ -129,14 +129,14 @@ async def _serve(place: Place, processes: Processes, notifier: notify.Notifier) 
     notifier.send("READY=1")
     log.info("ready: %s", place.socket)
     await stopped.wait()
-    notifier.send("STOPPING=1", "STATUS=stopping what is held")
+    notifier.send("STOPPING=1", "STATUS=stopping all groups")
     broken = pulse.done()
     clean = await executor.shutdown() and not broken
     tasks.cancel()
     if clean:
         watchdog.disarm()
     else:
-        log.critical("not everything is verified stopped: the watchdog stays armed and will reset this machine")
+        log.critical("not everything is confirmed as stopped: the watchdog stays armed and will reset this machine")
         if not broken and await asyncio.to_thread(_machine_ends):
             await _keep_from_systemd(watchdog)
     await server.close()
@@ -194,7 +194,7 @@ def _only_one(run_dir: Path) -> int:
             time.sleep(0.02)
             continue
         os.close(descriptor)
-        raise SystemExit(f"Error: another hamail-executor runs already ({run_dir}/executor.lock is locked)")
+        raise SystemExit(f"Error: another hamail-executor is already running ({run_dir}/executor.lock is locked)")
     return descriptor
 
 

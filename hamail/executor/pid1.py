@@ -34,10 +34,10 @@ async def properties(unit: str, names: Iterable[str]) -> dict[str, str | int]:
             calls = b"".join(_call(serial, unit, name) for serial, name in enumerate(wanted, start=1))
             writer.write(b"\0AUTH EXTERNAL 30\r\nBEGIN\r\n" + calls)  # 30: "0", the user id of root
             if not (await reader.readuntil(b"\r\n")).startswith(b"OK "):
-                raise NoAnswer("systemd does not talk to this process")
+                raise NoAnswer("systemd does not accept this process's connection")
             return {name: await _answer(reader) for name in wanted}
     except (OSError, EOFError, TimeoutError, asyncio.LimitOverrunError, struct.error, ValueError) as error:
-        raise NoAnswer(f"systemd has not told about {unit}: {error!r}") from error
+        raise NoAnswer(f"systemd did not report the state of {unit}: {error!r}") from error
     finally:
         if writer is not None:
             writer.close()

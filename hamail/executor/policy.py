@@ -48,7 +48,7 @@ class Policy:
     def refuse_agent(self, agent: str) -> str:
         """May this agent be run at all?"""
         if short_name(agent) == DRILL_AGENT and not self.drills:
-            return "drills are not allowed on this node: [allow] drills = true in its node.toml"
+            return "drills are not allowed on this node: set [allow] drills = true in its node.toml"
         if _matches(short_name(agent), self.agents):
             return ""
         return f"agent {agent} is not allowed on this node: name it in allow.agents of node.toml"
@@ -56,7 +56,7 @@ class Policy:
     def refuse_resource(self, spec: ResourceSpec) -> str:
         """May the agent be run with these parameters? Looks at folders on the way to a mount point."""
         if short_name(spec.agent) == DRILL_AGENT:
-            return f"{DRILL_AGENT} is a fault for practice and no resource of a group: see hamailctl drill"
+            return f"{DRILL_AGENT} is only for drills and cannot be a resource: see hamailctl drill"
         given, mount = spec.parameters, mount_of(spec)
         refused = self._refuse_names(spec)
         if not refused and mount is not None and EVERYTHING not in self.mounts:
@@ -82,7 +82,7 @@ class Policy:
     ) -> str:
         """May the fence agent be run with these? `plugs`: target -> its plug or plugs."""
         if not _FENCE_NAME.fullmatch(agent.rpartition("/")[2]):
-            return f"{agent} is no fence agent: their names begin with fence_"
+            return f"{agent} is not a fence agent: their names begin with fence_"
         for key, value in parameters.items():
             if key in self.fence_parameters or EVERYTHING in self.fence_parameters:
                 continue
@@ -92,16 +92,16 @@ class Policy:
                 continue
             if key in _USERS and _FENCE_USER.fullmatch(value):
                 continue
-            where = f"name {key} in allow.fence_parameters of node.toml if it is meant"
+            where = f"name {key} in allow.fence_parameters of node.toml if this is intended"
             if _FENCE_DANGEROUS.fullmatch(key):
                 return f"the parameter {key} of {agent} can make root run or write anything: {where}"
             if not _FENCE_VALUE.fullmatch(value):
-                return f"the value of {key} has signs in it that {agent} may take for more than a value: {where}"
+                return f"the value of {key} contains characters that {agent} may treat as special: {where}"
         free = {"plug", "port", EVERYTHING} & set(self.fence_parameters)
         given = [plug for found in plugs.values() for plug in ((found,) if isinstance(found, str) else found)]
         for name in () if free else (*plugs, *given):
             if not _FENCE_PLUG.fullmatch(name):
-                return f"plug {name!r} has unusual signs in it: name plug in allow.fence_parameters of node.toml"
+                return f"plug {name!r} contains unusual characters: name plug in allow.fence_parameters of node.toml"
         return next((why for name in secret_files.values() if (why := self._refuse_secret(name))), "")
 
     def _refuse_names(self, spec: ResourceSpec) -> str:
@@ -116,11 +116,11 @@ class Policy:
             return ""
         plain = os.path.normpath(directory)
         if plain != directory.rstrip("/") or not plain.startswith("/") or plain.startswith("//"):
-            return f"the mount point {directory!r} is no plain absolute path"
+            return f"the mount point {directory!r} is not a plain absolute path"
         if not _below(plain, self.mounts):
             return f"nothing may be mounted at {plain} on this node: name its folder in allow.mounts of node.toml"
         if device and ("/../" in device or not device.startswith("/dev/")) and not re.fullmatch(r"[A-Z]+=\S+", device):
-            return f'{device!r} is no device below /dev: for NFS and the like, set allow.mounts = ["*"] in node.toml'
+            return f'{device!r} is not a device below /dev: for NFS and the like, set allow.mounts = ["*"] in node.toml'
         return ""
 
     def _refuse_unit(self, unit: str) -> str:
@@ -142,7 +142,7 @@ class Policy:
         except Untrusted as error:
             if not os.path.lexists(path) and _below(os.path.normpath(path), self.mounts):
                 return ""
-            return f"configuration that others than root can change is not used: {error}"
+            return f"configuration that users other than root can change is not used: {error}"
         return ""
 
     def _refuse_secret(self, path: str) -> str:

@@ -42,7 +42,7 @@ def mount_wrong(mount: MountPoint) -> str:
         return f"nothing is mounted at {wanted}"
     number = verify.number_of(mount.device)
     if number is None:
-        return f"{mount.device} is no block device any more"
+        return f"{mount.device} is no longer a block device"
     if "{}:{}".format(*seen.device) != number:
         return f"{wanted} carries {seen.source}, not {mount.device}"
     return "" if seen.writable else f"{wanted} is mounted read-only"

@@ -351,7 +351,7 @@ def members(processes: ProcessSet) -> list[int] | None:
     try:
         return processes.pids()
     except OSError as error:
-        log.warning("processes of %s cannot be seen: %s", processes.name, error)
+        log.warning("processes of %s cannot be listed: %s", processes.name, error)
         return None
 
 
@@ -364,7 +364,7 @@ async def kill_set(processes: ProcessSet, wait_ms: int = KILL_WAIT_MS) -> tuple[
         if left == []:
             return ()
         if time.monotonic() >= until:
-            return tuple(describe(pid) for pid in left) if left else ("unknown: they cannot be seen",)
+            return tuple(describe(pid) for pid in left) if left else ("unknown: they cannot be listed",)
         await asyncio.sleep(_SETTLE_S)
 
 

@@ -76,7 +76,7 @@ class Promotable(Resource):
         try:
             return await super().left_over() + await self._writable()
         except OSError as error:
-            return [f"whether it is still the primary cannot be seen: {error.strerror or error}"]
+            return [f"cannot check whether it is still the primary: {error.strerror or error}"]
 
     async def _writable(self) -> list[str]:
         """Raises OSError."""
@@ -146,7 +146,7 @@ class Promotable(Resource):
             seen = await self._job("monitor", self.timeout_ms("monitor"), self._action)
         run, report = self._context.copy.run if self._context.copy else None, report_of(seen)
         if run is not None and (report is None or (report.role is Role.COPY and not report.has_all_of(run))):
-            detail = "its server was restarted since the copy was last in step, and may have dropped writes"
+            detail = "its server was restarted since the copy was last in sync, and may have dropped writes"
             return replace(_unwatched(seen), exit_code=GENERIC, detail=detail if report else seen.detail)
         done = await self._job("promote", timeout_ms, self._action, grace_ms=GRACE_MS)
         return done if done.severity is Severity.OK else _unwatched(done)

@@ -57,7 +57,7 @@ _POLL_S = 0.01
 _ADOPT_PAUSE_S = 0.2
 _RESTARTING = -1  # no depth of a monitor: it ails until it is back
 _UNWATCHED = -2  # until its monitor gives a verdict
-_DURING = {"start": "at its start", "stop": "at its stop", "monitor": "when it was looked at"}
+_DURING = {"start": "at its start", "stop": "at its stop", "monitor": "during a check"}
 
 log = logging.getLogger("hamail.executor.resource")
 
@@ -130,7 +130,7 @@ class Resource:
             with self._tools.in_use.starting(self.spec.agent):
                 result = await self._run("start", self.timeout_ms("start"), keep_children=True)
             if result.severity is Severity.OK and (missing := await self._missing(result)):
-                detail = f"its start said that it worked, but {missing}"
+                detail = f"its start reported success, but {missing}"
                 result = replace(result, exit_code=GENERIC, detail=detail)
             if result.severity is Severity.OK:
                 self.state = State.UP
@@ -206,7 +206,7 @@ class Resource:
             left += await verify.mounts_left(self._mount)
             return left + verify.addresses_left(self._addresses)
         except OSError as error:
-            return [f"what is left cannot be seen: {error.strerror or error}"]
+            return [f"cannot check what is left: {error.strerror or error}"]
 
     def traces(self) -> list[str]:
         """Like `left_over`, but cheap and without what only an agent can know: enough to see a stray."""
@@ -215,7 +215,7 @@ class Resource:
             left += verify.visible_mounts(self._mount) if self._mount else []
             return left + verify.addresses_left(self._addresses)
         except OSError as error:
-            return [f"whether it is here cannot be seen: {error.strerror or error}"]
+            return [f"cannot check whether it is here: {error.strerror or error}"]
 
     def _processes_left(self) -> list[str]:
         """Raises OSError."""
@@ -297,7 +297,7 @@ class Resource:
             failure = structs.replace(failure, detail=detail, cause="" if crashed else "restarting")
         elif not gone and await units.stopped(known):  # while nobody watched, as in maintenance
             failure = structs.replace(
-                failure, detail=f"{' and '.join(known)} was stopped by others", cause="restarting"
+                failure, detail=f"{' and '.join(known)} was stopped outside hamail", cause="restarting"
             )
         self._ails.pop(_RESTARTING, None)
         self._absence = None
@@ -327,7 +327,7 @@ class Resource:
                     self._heed(result, 0)
                     return ""
             if time.monotonic() >= until_s:  # systemd says that it runs: without a verdict that counts
-                return f"others had it restarted, and it does not work since: {result.detail}" if result.verdict else ""
+                return f"it has not worked since a restart outside hamail: {result.detail}" if result.verdict else ""
             await asyncio.sleep(_ADOPT_PAUSE_S)
 
     @property
@@ -370,7 +370,7 @@ class Resource:
         if result.exit_code == UNIMPLEMENTED:
             return  # a recurring monitor that the agent does not have is no failure
         if not result.verdict and not self._silence.fails(result):
-            log.warning("%s of group %s: %s; it is asked again", self.spec.name, self._context.group, result.detail)
+            log.warning("%s of group %s: %s; checking again", self.spec.name, self._context.group, result.detail)
             if self.state is State.UP and (trouble := self._silence.trouble(result)):
                 self._ails[_UNWATCHED] = trouble
                 self._tell_trouble()
@@ -389,7 +389,7 @@ class Resource:
     def _heed(self, result: ActionResult, level: int) -> None:
         """What ails it although it runs. A look that finds nothing says nothing about what only a deeper one sees."""
         if result.exit_code == DEGRADED:
-            text = result.said or "its agent says so, and not why"
+            text = result.said or "its agent gives no reason"
             self._ails[level] = Trouble(text=text, cause=result.cause, shared=result.shared, since_ms=wall_ms())
         else:
             self._ails = {depth: t for depth, t in self._ails.items() if depth > level or depth == _RESTARTING}
@@ -493,7 +493,7 @@ class Resource:
             left = [f"unknown processes ({error.strerror or error})"]
         if not left:
             return
-        words = f"{self.spec.name}, at its stop: it left {', '.join(left)} running, which is killed"
+        words = f"{self.spec.name}, at its stop: it left {', '.join(left)} running, which hamail kills"
         self._report(ev.Remarked(words, warning=True))
         if grace_ms:
             self._service.signal(signal.SIGTERM)
@@ -523,9 +523,9 @@ class Resource:
             if not is_own(self.spec.agent):
                 return await self._asked(silence_is_consent=True)
             # Of a unit that is not made of processes there is a control group at most.
-            return "" if start.cgroups else "nothing of it runs"
+            return "" if start.cgroups else "none of its processes is running"
         except OSError as error:
-            return f"what is there cannot be seen: {error.strerror or error}"
+            return f"cannot check its state: {error.strerror or error}"
 
     async def _claim_wrong(self, mount: MountPoint) -> str:
         if "claim" not in self._metadata.parameters or self.spec.parameters.get("claim", "").lower() in FALSE_WORDS:
@@ -569,11 +569,11 @@ class Resource:
         if stop.exit_code == SUCCESS:
             if absent or (self._visible() and probe.exit_code not in (SUCCESS, 8)):
                 return []
-            return [f"stop says done, but {probe.detail}"]
+            return [f"the stop reported success, but {probe.detail}"]
         if self._visible() and absent:
             log.warning("%s: %s. Yet the kernel and its monitor show that it is gone", self.spec.name, stop.detail)
             return []
-        return [f"whether it runs cannot be verified ({probe.detail})"]
+        return [f"cannot verify whether it is running ({probe.detail})"]
 
     def _visible(self) -> bool:
         """Would the kernel show this resource if it were active?"""

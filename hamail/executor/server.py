@@ -139,7 +139,7 @@ class Server:
         except WireError as error:
             log.error("hamaild is disconnected: %s", error)  # noqa: TRY400 - the sentence says it all
         except ConnectionError as error:
-            log.info("hamaild has gone: %s", error)
+            log.info("lost the connection to hamaild: %s", error)
         finally:
             if self._writer is writer:
                 self._writer = None
@@ -150,7 +150,7 @@ class Server:
     def _adopt(self, writer: asyncio.StreamWriter, hello: Hello) -> None:
         """The newest connection is the one that counts."""
         if self._writer is not None:
-            log.info("a newer connection replaces the one before")
+            log.info("a newer connection replaces the previous one")
             self._writer.close()
         self._writer = writer
         log.info("hamaild %s is connected", hello.version)

@@ -31,7 +31,7 @@ class Silence:
 
     def trouble(self, result: ActionResult) -> Trouble | None:
         """What people should hear of it, once it goes on."""
-        text = f"whether it works cannot be found out: {result.detail}"
+        text = f"cannot check whether it works: {result.detail}"
         return Trouble(text=text, cause="unwatched", since_ms=wall_ms()) if self._count >= TOLD_FROM else None
 
     def over(self) -> None:

@@ -79,7 +79,7 @@ class SpareChecks:
         elif self._request is not None and not request.proposed:  # hamaild waits for one trial at a time
             self._unfinished(request, "another check is under way")
         else:
-            self._end("somebody waits for another check")
+            self._end("another check was requested")
             self._request = request
             self._task = self._tasks.report_on_failure("spare check", self._check(request, frozenset(groups)))
             self._task.add_done_callback(self._ended)
@@ -88,10 +88,10 @@ class SpareChecks:
     def give_way(self, request: AnyRequest) -> None:
         """A check that is under way must not be in the way of this: it may hold files open."""
         if isinstance(request, GOES_FIRST):
-            self._end("something is to start or to stop here")
+            self._end("a group is about to start or stop here")
 
     def close(self) -> None:
-        self._end("the executor ends")
+        self._end("the executor is stopping")
 
     def _end(self, why: str) -> None:
         """What runs is killed at once, and not waited for."""

@@ -151,7 +151,7 @@ class StrayCleanup:
                 try:
                     seen.update((group.name, what) for what in verify.visible_mounts(mount))
                 except OSError as error:
-                    log.warning("mounts of group %s cannot be looked at: %s", group.name, error)
+                    log.warning("mounts of group %s cannot be checked: %s", group.name, error)
                     complete = False
         for group_name, what in sorted(seen - self._reported):
             log.warning("group %s is not held here, yet %s", group_name, what)

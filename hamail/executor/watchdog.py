@@ -96,7 +96,7 @@ class Watchdog:
         try:
             objection = self._configure(descriptor)
         except OSError as error:
-            self._detail = f"watchdog {self._device} does not take the watchdog ioctls: {error.strerror}"
+            self._detail = f"watchdog {self._device} does not support the watchdog ioctls: {error.strerror}"
             self._fd = descriptor
             log.error("%s; it is fed, but does not count as armed", self._detail)  # noqa: TRY400
             return
@@ -116,7 +116,7 @@ class Watchdog:
         # drivers round to what they can; only what is read back is true
         (self._timeout_s,) = _INT.unpack(self._ioctl(descriptor, WDIOC_GETTIMEOUT, _INT.pack(0)))
         if self._timeout_s != wanted:
-            log.warning("watchdog %s took %d s instead of %d s", self._device, self._timeout_s, wanted)
+            log.warning("watchdog %s accepted %d s instead of %d s", self._device, self._timeout_s, wanted)
         return toothless(self._device or "", self._identity, options)
 
     @property
@@ -227,7 +227,7 @@ def toothless(device: str, identity: str, options: int, root: Path = Path("/")) 
         return ""
     if no_way_out(device, root):
         return ""
-    return "stops by itself when hamail-executor dies: load its driver with nowayout=1, or use another one"
+    return "stops automatically when hamail-executor dies: load its driver with nowayout=1, or use another one"
 
 
 def _loaded_with(module: str, option: str, root: Path) -> str:

@@ -92,7 +92,7 @@ def locate(agent: str) -> Path:
     if agent.startswith("/"):
         return Path(agent)
     if not _AGENT.fullmatch(agent):
-        raise FenceError(f"{agent!r} is no fence agent: give a name that begins with fence_, or an absolute path")
+        raise FenceError(f"{agent!r} is not a fence agent: give a name that begins with fence_, or an absolute path")
     for folder in SEARCHED:
         if (folder / agent).exists():
             return folder / agent
@@ -113,9 +113,9 @@ def compose(action: str, device: Device, target: str, host_argument: str, plug: 
             pairs[host_argument] = plug
     for key, value in pairs.items():
         if key == "action":
-            raise FenceError(f"device {device.name}: `action` cannot be configured: it is given by what has to be done")
+            raise FenceError(f"device {device.name}: `action` cannot be configured: hamail sets it in each call")
         if not _KEY.fullmatch(key):
-            raise FenceError(f"device {device.name}: {key!r} is no parameter name")
+            raise FenceError(f"device {device.name}: {key!r} is not a parameter name")
         if any(c in value for c in "\n\r\0"):
             raise FenceError(f"device {device.name}: the value of {key} has a line break or a zero byte in it")
         lines.append(f"{key}={value}")

@@ -109,7 +109,7 @@ class FenceAgents:
             for feed in feeds:  # nothing is cut unless everything can be
                 await self._prepare(feed.device, "off", "status")
         except FenceError as error:
-            return Fenced(why=f"{error}; surely not done")
+            return Fenced(why=f"{error}; definitely not done")
         doubtful = [p for p in plugs if not seen_on or p.doubt]
         fenced, was_on = await self._off(plugs, doubtful, target, clock, life, sure=not revive)
         was_off = [p for p in doubtful if p.key not in self._cut]
@@ -134,7 +134,7 @@ class FenceAgents:
         clock = Budget(timeout_ms)
         why = await self.switch_on([Feed(device=p.device, plugs=(p.plug,)) for p in plugs], target, timeout_ms)
         self._revivals[target] = (life, times + (not why or clock.left_ms() <= 0))
-        return why and f"Nor could it be switched on, to be cut off for certain: {why}"
+        return why and f"It could not be switched on for a confirmed power-off either: {why}"
 
     async def _off(
         self, plugs: Sequence[_Plug], doubtful: Sequence[_Plug], target: str, clock: Budget, life: int, *, sure: bool
@@ -150,7 +150,7 @@ class FenceAgents:
             self._cut.pop(p.key, None)
         mute = [f"{p.subject}status {explain(p.device, x)}" for p, x in before.items() if x.exit_code not in (ON, OFF)]
         if several and mute:  # that device may have lost its own power, and the target runs on the others alone
-            return Fenced(why=f"{'; '.join(mute)}; surely not done"), was_on
+            return Fenced(why=f"{'; '.join(mute)}; definitely not done"), was_on
         # What was off already is ordered off all the same: it does no harm.
         orders = await _each(plugs, lambda p: self._answer("off", p, clock))
         self._remember((p for p in was_on if _has_cut(p, orders[p], sure=sure)), life)
@@ -188,7 +188,7 @@ class FenceAgents:
         except (FenceError, OSError) as error:
             return str(error)
         if "reboot" not in metadata.actions:
-            return f"{device.agent} has no action reboot: it cuts nodes off, but switches no power"
+            return f"{device.agent} has no action reboot: it isolates nodes, but does not switch power"
         return ""
 
     async def check(self, device: Device, plugs: Mapping[str, tuple[str, ...]], timeout_ms: int) -> Checked:
@@ -230,9 +230,7 @@ class FenceAgents:
         missing = [plug for plug in off if _listable(plug) and not any(plug in line for line in lines)]
         if not missing:
             return ""
-        return (
-            f"{device.name} knows no plug {' and '.join(map(repr, missing))}, and calls off whatever it does not know"
-        )
+        return f"{device.name} knows no plug {' and '.join(map(repr, missing))}, and reports unknown plugs as off"
 
     async def _prepare(self, device: Device, *actions: str) -> None:
         """Raises FenceError when the agent cannot be called as configured, or cuts nothing."""
@@ -310,7 +308,7 @@ def _not_off(p: _Plug, ended: Ended) -> str:
     if ended.exit_code == OFF:
         return ""
     if ended.exit_code == ON:
-        return f"{p.device.agent} reported {p.target} off, yet its status says that it is still on"
+        return f"{p.device.agent} reported {p.target} off, but its status shows that it is still on"
     return f"off was reported, but the status {explain(p.device, ended)}"
 
 
@@ -321,7 +319,7 @@ def _half_cut(target: str, failed: Mapping[_Plug, str]) -> Fenced:
     if not cut:
         return Fenced(why=why)
     verb = "is" if len(cut) == 1 else "are"
-    words = f"{why}. {' and '.join(p.name for p in cut)} {verb} cut, but {target} may run on with the rest"
+    words = f"{why}. {' and '.join(p.name for p in cut)} {verb} cut, but {target} may still be running on the others"
     return Fenced(why=words, half=tuple(Feed(device=p.device, plugs=(p.plug,)) for p in cut))
 
 
@@ -332,10 +330,10 @@ def _not_cut(p: _Plug) -> str:
     if p.doubt and not (p.vouched and everywhere):
         vouch = f". If nobody ever suspends these machines: never_suspended = true for {p.device.name}"
         return (
-            f"{what} calls {p.target} off, but it was not cut off for certain: it may be {p.doubt}, and write on later"
+            f"{what} reports {p.target} as off, but that is not certain: it may be {p.doubt}, and write again later"
             f"{vouch if everywhere else ''}"
         )
-    return f"{what} called {p.target} off already before, and was never seen to call it on: that may be an unused plug"
+    return f"{what} reported {p.target} as off before the fence, and never as on: the plug may be unused"
 
 
 def _listable(plug: str) -> bool:

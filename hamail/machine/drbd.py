@@ -146,7 +146,7 @@ def _of_options(name: str, resource: Section, common: Section) -> Iterator[Mista
     if value("quorum", "off") != "off":
         yield Mistake(
             "quorum",
-            f"DRBD resource {name} has a quorum of its own: with two votes, the loss of one node stops the other",
+            f"DRBD resource {name} has its own quorum: with two votes, the loss of one node stops the other",
             f"set quorum to off on both nodes and run drbdadm adjust {name}; hamail's witness decides",
             True,
         )

@@ -36,7 +36,7 @@ def output(program: str, *arguments: str, codes: Container[int] = (0,)) -> str:
         raise Failed(f"{program}: {error.strerror}") from error
     if done.returncode not in codes:
         said = done.stderr.decode(errors="replace").strip().splitlines()
-        raise Failed(f"{program} ended with {done.returncode}: {said[-1][:200] if said else 'no word'}")
+        raise Failed(f"{program} ended with {done.returncode}: {said[-1][:200] if said else 'no output'}")
     return done.stdout.decode(errors="replace")
 
 

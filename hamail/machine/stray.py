@@ -20,13 +20,13 @@ def stray_mail(config_file: str, mount: str, host: Host | None = None) -> str:
     links = _recorded(here)
     paths = _unlinked(here, config_file, mount, links or {}, running=True)
     if hidden := [path for path in paths if filled(here, mount + here.real(path))]:
-        return f"the mail of {_some(hidden)} is out of sight, for lack of a link to the storage: run {ADOPT} there"
+        return f"the mail of {_some(hidden)} is not visible, because no link leads to the storage: run {ADOPT} there"
     if local := [path for path in paths if filled(here, path)]:
         return f"mail in {_some(local)} is not on the shared storage: run {ADOPT} on both servers"
     if paths and links is not None:
         return (
             f"no link leads from {_some(paths)} to the storage, so any mail that the other server has for it "
-            f"is out of sight: run {ADOPT} on both servers"
+            f"is not visible: run {ADOPT} on both servers"
         )
     return ""
 
@@ -37,7 +37,7 @@ def missing_links(config_file: str, mount: str, host: Host | None = None) -> str
     links = _recorded(here)
     paths = [] if links is None else _unlinked(here, config_file, mount, links, running=False)
     if local := [path for path in paths if filled(here, path)]:
-        return f"any mail in {_some(local)} on its own disk is out of sight now: run {ADOPT} there"
+        return f"any mail in {_some(local)} on its own disk is not visible now: run {ADOPT} there"
     return f"no link leads from {_some(paths)} to the storage: run {ADOPT} there" if paths else ""
 
 

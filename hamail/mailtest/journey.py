@@ -114,4 +114,4 @@ class Journey:
 
 def _stuck(postfix: Postfix, mail: Queued) -> str:
     where = f"the mail was stuck in the {mail.queue} queue of {postfix.folder} as {mail.id}, and was removed from it"
-    return f"{where}. Postfix says: {mail.reason}" if mail.reason else where
+    return f"{where}. Postfix reports: {mail.reason}" if mail.reason else where

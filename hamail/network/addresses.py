@@ -100,7 +100,7 @@ def parse_addresses(text: str) -> tuple[Address, ...]:
         except ValueError as error:
             raise ValueError(f"{word!r} is not an address: {error}") from None
         if address.ip.is_multicast or address.ip.is_unspecified:
-            raise ValueError(f"{word!r} cannot be owned by one machine")
+            raise ValueError(f"{word!r} cannot be assigned to a single machine")
         if any(address.ip == other.ip for other in found):
             raise ValueError(f"{word!r} is given twice")
         found.append(address)
@@ -191,7 +191,7 @@ class Netlink:
         refused += [
             self._again("route", _same_route(r), f"route {r.get_attr('RTA_DST') or 'default'}") for r in missing
         ]
-        outcome = "; ".join(filter(None, refused)) or "all of that is back"
+        outcome = "; ".join(filter(None, refused)) or "everything was restored"
         return f"the kernel took {', '.join(str(p.address) for p in lost)} off {link.name} with {gone}; {outcome}"
 
     def step_back(self, address: Address, link: Link, here: Sequence[Present]) -> bool:

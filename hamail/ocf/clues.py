@@ -51,7 +51,7 @@ def cause_of(line: str) -> str:
 
 def explained(lines: list[str]) -> tuple[str, str]:
     """The latest line that points to a cause: (cause, sentence), or ("", "")."""
-    found = ((cause_of(line), f"its log says: {line}") for line in reversed(lines))
+    found = ((cause_of(line), f"its log shows: {line}") for line in reversed(lines))
     return next((pair for pair in found if pair[0]), ("", ""))
 
 

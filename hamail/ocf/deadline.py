@@ -50,7 +50,7 @@ def run_with_deadline(probe: Callable[[], str], seconds: float) -> str:
     text = answer[1:].decode(errors="replace")
     if answer[:1] == OK:
         return text
-    raise ProbeFailed(text or "the probe died without a word")
+    raise ProbeFailed(text or "the probe died without a message")
 
 
 def _child(probe: Callable[[], str], write_end: int) -> None:

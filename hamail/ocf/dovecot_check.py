@@ -24,7 +24,7 @@ def refused(doveconf: str, config: str, libexec: str, seconds: float, unmounted:
         if done.code and unread[1] in done.complaint:
             return ""  # it cannot be read at all without the storage
     if done.code:
-        return done.complaint.splitlines()[-1] if done.complaint else "doveconf failed without a word"
+        return done.complaint.splitlines()[-1] if done.complaint else "doveconf failed without a message"
     protocols = run([doveconf, "-c", config, "protocols"], seconds).answer
     return (
         _missing_program(protocols, libexec)
@@ -48,7 +48,7 @@ def _missing_file(said: str, unmounted: Sequence[str] = ()) -> str:
     for blocks, name, path in parse(said).settings():
         in_full = {name, "_".join((*blocks[-1:], name))}
         if in_full & FILES and path.startswith("/") and away.missing(path, unmounted):
-            return f"there is no {path} on this node, which is to be its certificate or key"
+            return f"there is no {path} on this node, but it is configured as a certificate or key"
     return ""
 
 
@@ -77,5 +77,5 @@ def _missing_account(said: str) -> str:
                 grp.getgrnam(account)
         except KeyError:
             who = f"as user {account}, who" if name == "user" else f"with group {account}, which"
-            return f"a service is to run {who} does not exist on this node"
+            return f"a service is set to run {who} does not exist on this node"
     return ""

@@ -64,7 +64,7 @@ def remove_stale_locks(call: Call, location: str) -> dotlocks.Search | None:
     for root in roots:
         unclean.clear(root)
     if search.removed:
-        call.warn(f"removed {search.removed} lock files that the former owner left below {', '.join(roots)}")
+        call.warn(f"removed {search.removed} lock files that the previously active node left below {', '.join(roots)}")
     return None if complete or remote else search
 
 

@@ -169,7 +169,7 @@ class Resource:
             raise Failure(
                 Code.GENERIC,
                 f"DRBD resource {self.name} is not in sync with the other node ({state.connection}, its disk "
-                f"{state.peer_disk}), whose copy hamail has not recorded as old",
+                f"{state.peer_disk}), whose copy hamail has not recorded as outdated",
             )
         self._check_kernel()
         self.notes.promoted.put()
@@ -265,7 +265,7 @@ class Resource:
         if not major():
             units.systemctl(["start", "modprobe@drbd.service"], self.call.remaining_s())
         if not major():
-            raise Failure(Code.INSTALLED, "the kernel module drbd cannot be loaded: see what `modprobe drbd` says")
+            raise Failure(Code.INSTALLED, "the kernel module drbd cannot be loaded: run `modprobe drbd` to see why")
 
     def _look(self) -> State:
         state = State()

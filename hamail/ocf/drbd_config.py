@@ -153,7 +153,7 @@ class _Rule:
 _DISCARDS = "DRBD may throw away the current data after a split brain"
 _RULES = (
     _Rule("protocol", "C", "C", "a write is acknowledged before the other node has it"),
-    _Rule("fencing", "dont-care", "resource-and-stonith", "the primary goes on alone before hamail knows of it"),
+    _Rule("fencing", "dont-care", "resource-and-stonith", "the primary continues alone before hamail knows it"),
     _Rule("allow-two-primaries", "no", "no", "both nodes can write at the same time"),
     _Rule("on-congestion", "block", "block", "the primary leaves a slow copy behind"),
     _Rule("after-sb-0pri", "disconnect", "disconnect", _DISCARDS),
@@ -161,7 +161,7 @@ _RULES = (
     _Rule("after-sb-2pri", "disconnect", "disconnect", _DISCARDS),
 )
 _AUTO_PROMOTE = _Rule("auto-promote", "yes", "no", "any program that opens the device promotes an old copy")
-_HANDLER = _Rule("fence-peer", "not set", HANDLER, "hamail does not decide when the primary may go on alone")
+_HANDLER = _Rule("fence-peer", "not set", HANDLER, "hamail does not decide when the primary may continue alone")
 
 
 def mistakes(dump: str, name: str, device: str, major: int) -> list[Mistake]:
@@ -182,10 +182,10 @@ def mistakes(dump: str, name: str, device: str, major: int) -> list[Mistake]:
         found.append(Mistake("device", text, "correct the parameter `device`, or the resource file", True))
     for event, loss in (("split-brain", "a split brain"), ("local-io-error", "a failed disk")):
         if not any(HANDLER in value for value in resource.values(event) or common.values(event)):
-            text = f"DRBD does not tell hamail about {loss} of {name}"
+            text = f"DRBD does not notify hamail of {loss} of {name}"
             found.append(Mistake(event, text, f'add {event} "{HANDLER} {event}"; to its handlers'))
     if "0" in (resource.values("ko-count") or common.values("ko-count")):
-        text = f"ko-count of DRBD resource {name} is 0, so a hanging disk of the copy stalls the primary without end"
+        text = f"ko-count of DRBD resource {name} is 0, so a hanging disk of the copy stalls the primary indefinitely"
         found.append(Mistake("ko-count", text, f"set ko-count to 2 on both nodes and run drbdadm adjust {name}"))
     return found
 

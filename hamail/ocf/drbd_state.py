@@ -106,17 +106,17 @@ def _data(state: State, terms: Terms, notes: Notes) -> tuple[Data, str]:
         return Data.DIVERGED, f"DRBD has found a split brain: this disk has writes that {terms.primary} lacks"
     disk = state.disk if running(state, notes) else state.stored
     if disk == UNREADABLE:
-        return Data.PARTIAL, "DRBD's metadata cannot be read: `drbdadm dstate all` says why"
+        return Data.PARTIAL, "DRBD's metadata cannot be read: `drbdadm dstate all` shows why"
     if disk in LOST_DISKS:
         return Data.PARTIAL, "the disk under DRBD has failed or was detached: see the kernel log"
     if disk == "Outdated":
         return Data.STALE, "DRBD has marked this disk as outdated"
     if disk not in WHOLE_DISKS:
-        return Data.PARTIAL, f"the disk is not completely copied (DRBD says {disk})"
+        return Data.PARTIAL, f"the disk is not completely copied (DRBD reports {disk})"
     if notes.failed:
         return Data.STALE, "the disk has failed or was detached, and has not been in sync since"
     if running(state, notes) and state.connection == "StandAlone":
-        return Data.WHOLE, "DRBD does not try to connect (StandAlone); if it stays so, the kernel log says why"
+        return Data.WHOLE, "DRBD does not try to connect (StandAlone); if this lasts, see the kernel log"
     return Data.WHOLE, ""
 
 

@@ -28,7 +28,7 @@ PROGRESS = re.compile(r"^([1-5]) (\d+) ([1-9]\d*) .*\n", re.MULTILINE)  # pass, 
 
 def repair(call: Call, device: str, environment: Mapping[str, str]) -> None:
     """Raises Failure unless the file system is sound afterwards."""
-    call.warn(f"the superblock of {device} says that the file system has errors: running e2fsck -p")
+    call.warn(f"the superblock of {device} shows that the file system has errors: running e2fsck -p")
     began_s = boottime_s()
     check = subprocess.Popen(
         ["e2fsck", "-p", "-C", "1", device],
@@ -54,7 +54,7 @@ def repair(call: Call, device: str, environment: Mapping[str, str]) -> None:
         last = " ".join(PROGRESS.sub("", said).split())[-250:] or "no output"
         raise Failure(
             Code.GENERIC,
-            f"{device} is damaged and e2fsck -p cannot repair it by itself (rc {check.returncode}: {last}). "
+            f"{device} is damaged and e2fsck -p cannot repair it automatically (rc {check.returncode}: {last}). "
             "Nothing was mounted; run e2fsck by hand",
         )
     forget(_name(device))
@@ -103,7 +103,7 @@ def end(call: Call, device: str) -> None:
         with suppress(ProbeFailed):  # the kernel drops what it has failed to write
             run_with_deadline(lambda: _flush(device), call.remaining_s())
     except ProbeHung:
-        raise Failure(Code.GENERIC, f"what e2fsck has written is still on its way to {device}") from None
+        raise Failure(Code.GENERIC, f"e2fsck's writes have not yet reached {device}") from None
     forget(_name(device))
 
 

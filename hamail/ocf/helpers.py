@@ -70,7 +70,7 @@ def milter(places: Sequence[str], seconds: float) -> Helper:
             return f"the milter {endpoint} accepts connections, but does not answer"
         except OSError as error:
             return f"the milter {endpoint} cannot be reached: {error.strerror or error}"
-        return "" if answer else f"the milter {endpoint} hangs up without an answer"
+        return "" if answer else f"the milter {endpoint} closes the connection without an answer"
 
     return Helper("milter", f"the milter {places[-1]}", lambda: _any(places, silence))
 
@@ -110,7 +110,7 @@ def table(postmap: str, folder: str, name: str, seconds: float) -> Helper:
             return f"the table {name} has not answered within {seconds:g} s"
         # It also ends with 1 for "not found", and warns about anything odd in main.cf.
         failed = done.code and any(word in done.complaint for word in ("fatal:", "panic:"))
-        return f"the table {name} cannot be asked: {done.last_line}" if failed else ""
+        return f"the table {name} cannot be queried: {done.last_line}" if failed else ""
 
     return Helper("database", f"the table {name}", silence)
 

@@ -28,7 +28,7 @@ class MailServer:
     data: str  # what it keeps on the storage: "its queue"
     works: str  # "SMTP works"
     fails: str  # "SMTP does not work"
-    degraded: str  # "serves late or not at all"
+    degraded: str  # "is slow or refuses clients"
 
     def note_name(self, call: Call) -> str:
         return f"{self.name.lower()}-{call.text(self.instance)}"
@@ -40,7 +40,9 @@ class MailServer:
     def need_mount(self, call: Call) -> None:
         """Before a start."""
         if point := _unmounted(call):
-            raise Failure(Code.GENERIC, f"{point} is not mounted: {self.name} was not started ({self.data} lies there)")
+            raise Failure(
+                Code.GENERIC, f"{point} is not mounted: {self.name} was not started ({self.data} is stored there)"
+            )
 
     def check_mount(self, call: Call) -> None:
         """While it runs."""
@@ -51,7 +53,7 @@ class MailServer:
         """Does it run, but not under this grant? Then it must be stopped before it is started."""
         if not masters or tenure.began_here(call, self.note_name(call)):
             return False
-        call.warn(f"{self.name} ran here already ({names(masters)}), though not for this group: it is started afresh")
+        call.warn(f"{self.name} was already running here ({names(masters)}), but not for this group: restarting it")
         return True
 
     def kill_leftovers(self, call: Call, left: Sequence[Process]) -> None:
@@ -103,7 +105,7 @@ class MailServer:
         if error.kind is Silence.SAID:
             return self.explained(call, refusal, str(error))
         if error.kind is Silence.UNASKED:
-            return Failure(Code.UNKNOWN, f"{runs}; whether {self.works} cannot be found out: {error}")
+            return Failure(Code.UNKNOWN, f"{runs}; cannot check whether {self.works}: {error}")
         return patience.judged(self.note_name(call), f"{runs}, but {error}", processes)
 
     def explained(self, call: Call, cause: str, words: str) -> Trouble:

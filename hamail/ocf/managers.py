@@ -8,8 +8,8 @@ IFUPDOWN = "ifupdown"
 KEEPING = {"yes", "static", "true", "1"}  # of KeepConfiguration=; "dhcp" and "dynamic" keep what came from a server
 WHAT_TO_DO = {
     NETWORKD: "set KeepConfiguration=static in the [Network] section of its .network file",
-    NETWORK_MANAGER: "look who brings its connection up again and again (journalctl -u NetworkManager)",
-    IFUPDOWN: "look who calls ifdown or ifup (journalctl -u networking)",
+    NETWORK_MANAGER: "find out what keeps bringing its connection up (journalctl -u NetworkManager)",
+    IFUPDOWN: "find out what calls ifdown or ifup (journalctl -u networking)",
 }
 
 

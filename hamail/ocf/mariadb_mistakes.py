@@ -63,7 +63,7 @@ def option_mistakes() -> Iterator[Mistake]:
     for path in sorted({path.resolve() for path in (*CONFIGURATION.rglob("*.cnf"), Path("/etc/my.cnf"))}):
         if path.is_file():
             for line, result in forbidden_options(path.read_text(errors="replace")):
-                yield Mistake("options", f"{path} says '{line}': {result}.", "Remove that line.", unsafe=True)
+                yield Mistake("options", f"{path} contains '{line}': {result}.", "Remove that line.", unsafe=True)
 
 
 def own_start_options() -> bool:
@@ -96,11 +96,13 @@ def _of_unit() -> Iterator[Mistake]:
     except Failure:
         return
     if state.enabled == "enabled":
-        yield Mistake("enabled", f"{UNIT} starts at boot, before hamail can say how.", f"Run: systemctl disable {UNIT}")
+        yield Mistake(
+            "enabled", f"{UNIT} starts at boot, before hamail can set its role.", f"Run: systemctl disable {UNIT}"
+        )
     for name in listeners:
         yield Mistake("listener", f"{name} starts MariaDB for any client.", f"Run: systemctl mask --now {name}")
     if state.restart != "no":
-        yield Mistake("restart", f"systemd restarts {UNIT} by itself.", "Set Restart=no in its drop-ins.")
+        yield Mistake("restart", f"systemd restarts {UNIT} automatically.", "Set Restart=no in its drop-ins.")
     if overridden:
         text = f"{UNIT} sets MYSQLD_OPTS, which is ignored when hamail starts it."
         yield Mistake("start-options", text, f"Move those options into a file in {OPTIONS.parent}.")

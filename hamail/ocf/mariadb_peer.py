@@ -30,7 +30,7 @@ WITH_HOSTS = ("unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts &&
 
 class Unreachable(Failure):
     def __init__(self, node: str, why: str) -> None:
-        super().__init__(Code.GENERIC, f"MariaDB on {node} cannot be asked: {why}")
+        super().__init__(Code.GENERIC, f"MariaDB on {node} cannot be queried: {why}")
 
 
 def outdated_certificates() -> dict[Path, bytes]:

@@ -72,7 +72,7 @@ def seed(call: Call, place: Place, terms: Terms) -> None:
     with Session(place.socket, ASK_S) as session:
         position = session.variable("gtid_slave_pos")
         if not position:
-            raise Failure(Code.GENERIC, f"the dump of {terms.primary} does not say up to which transaction it goes")
+            raise Failure(Code.GENERIC, f"the dump of {terms.primary} does not name its last transaction")
         session.ask("RESET SLAVE ALL")
         session.ask("RESET MASTER")
         session.ask(f"SET GLOBAL gtid_binlog_state = {quoted(position)}")
@@ -187,7 +187,7 @@ def _load(call: Call, dump: list[str], place: Place) -> None:
             sink.stdin.close()
             codes = [process.wait(call.remaining_s()) for process in (source, sink)]
         except subprocess.TimeoutExpired:
-            raise Failure(Code.GENERIC, "the dump of the primary does not come to an end") from None
+            raise Failure(Code.GENERIC, "the dump of the primary does not finish") from None
         finally:
             source.kill()
             sink.kill()
@@ -209,4 +209,4 @@ def _pump(call: Call, source: IO[bytes], sink: IO[bytes]) -> None:
         if boottime_s() > told_s + 1:
             told_s = boottime_s()
             call.progress(f"{copied // MIB} MiB copied")
-    raise Failure(Code.GENERIC, f"the primary sends no more, after {copied // MIB} MiB")
+    raise Failure(Code.GENERIC, f"the primary stopped sending after {copied // MIB} MiB")

@@ -18,8 +18,8 @@ def judged(name: str, words: str, processes: Sequence[Process]) -> Failure:
         heard(name)
         return Trouble(cause, f"{words}: {why}")
     if silent_for_s(name) > SILENCE_MAX_S:
-        return Failure(Code.GENERIC, f"{words}, and that for {SILENCE_MAX_S / 60:.0f} minutes")
-    return Trouble("slow", f"{words}, and nothing was found that explains it")
+        return Failure(Code.GENERIC, f"{words}, and this has lasted {SILENCE_MAX_S / 60:.0f} minutes")
+    return Trouble("slow", f"{words}, and no cause was found")
 
 
 def silent_for_s(name: str) -> float:

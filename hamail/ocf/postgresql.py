@@ -44,7 +44,8 @@ def _cluster(call: Call) -> Cluster:
     if cluster is None:
         raise Failure(Code.INSTALLED, f"this node has no PostgreSQL cluster {call.text('cluster')}".strip())
     if not cluster.prepared:
-        raise Failure(Code.INSTALLED, f"{cluster} is not set up for hamail on this node: see docs/guides/postgresql.md")
+        guide = "/usr/share/doc/hamail/docs/guides/postgresql.md"
+        raise Failure(Code.INSTALLED, f"{cluster} is not set up for hamail on this node: see {guide}")
     return cluster
 
 
@@ -52,7 +53,7 @@ def terms_of(call: Call) -> Terms:
     """Names and addresses go into queries and configuration files."""
     terms = replica.terms(call)
     if terms.node not in terms.nodes:
-        raise Failure(Code.CONFIGURED, "it has not been told the nodes of its group: only hamail can run this agent")
+        raise Failure(Code.CONFIGURED, "the nodes of its group were not passed to it: only hamail can run this agent")
     for name, address in terms.nodes.items():
         if not NODE.fullmatch(f"{name} {address}"):
             raise Failure(Code.CONFIGURED, f"{name}={address} is not a node's name and IP address")
@@ -88,7 +89,7 @@ def start(call: Call, cluster: Cluster) -> None:
 
     terms, server = _refresh(call, cluster)
     if server is not None and (links.was_promoted(cluster) or servers.control_state(cluster) == servers.IN_PRODUCTION):
-        call.warn(f"{cluster} ran as a primary here: it is started afresh, as a copy")
+        call.warn(f"{cluster} ran as a primary here: restarting it as a copy")
         stop(call, cluster)
     elif links.look(cluster, server, terms).role is Role.FAILED:
         stop(call, cluster)

@@ -53,7 +53,7 @@ OUR_SLOTS = "starts_with(slot_name, 'hamail_') AND slot_type = 'physical'"
 
 class Unreachable(Failure):
     def __init__(self, primary: str, said: str) -> None:
-        super().__init__(Code.GENERIC, f"the primary on {primary} cannot be asked: {' '.join(said.split())}")
+        super().__init__(Code.GENERIC, f"the primary on {primary} cannot be queried: {' '.join(said.split())}")
 
 
 def slot_queries(node: str) -> list[str]:
@@ -161,7 +161,7 @@ class Follower:
     def seed(self) -> None:
         """The former data stays in place until the new copy is complete."""
         if not self.primary:
-            why = settings.condition(self.cluster)[1] or "it is to be seeded"
+            why = settings.condition(self.cluster)[1] or "it must be seeded"
             raise Failure(Code.GENERIC, f"{self.cluster} needs a primary to copy from: {why}")
         new = self.cluster.data.with_name(f"{self.cluster.data.name}.seeding")
         _remove(self.cluster, new)

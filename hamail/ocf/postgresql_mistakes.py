@@ -10,7 +10,7 @@ from hamail.ocf.postgresql_links import WAITING_MODES
 from hamail.ocf.postgresql_wire import NoAnswer
 from hamail.ocf.replica import Mistake
 
-PREPARE = "Prepare it for hamail, as docs/guides/postgresql.md describes"
+PREPARE = "Prepare it for hamail, as /usr/share/doc/hamail/docs/guides/postgresql.md describes"
 OPTED_OUT = """
 SELECT concat_ws(' in ', 'role ' || rolname, 'database ' || datname), split_part(setting, '=', 2)
 FROM pg_db_role_setting LEFT JOIN pg_roles ON pg_roles.oid = setrole
@@ -30,7 +30,7 @@ def mistakes(parameters: Mapping[str, str]) -> list[Mistake]:
             return [Mistake("postgresql-unprepared", f"{cluster} is not set up for hamail", PREPARE)]
         return [*of_settings(cluster, cluster.settings()), *_of_files(cluster), *_of_server(cluster)]
     except Failure as failure:
-        return [Mistake("postgresql-unknown", failure.reason, "Correct that, and ask again")]
+        return [Mistake("postgresql-unknown", failure.reason, "Correct that, and check again")]
 
 
 def of_settings(cluster: Cluster, now: Mapping[str, str]) -> Iterator[Mistake]:
@@ -60,11 +60,11 @@ def _waits(mode: str) -> bool:
 def _of_files(cluster: Cluster) -> Iterator[Mistake]:
     words = [line.partition("#")[0].strip() for line in text_of(cluster.etc / "start.conf").splitlines()]
     if "manual" not in words or any(UNITS.glob(f"*.wants/{cluster.unit}")):
-        text = f"the start of {cluster} is not left to hamail"
+        text = f"the start of {cluster} is not controlled by hamail"
         remedy = f"Write manual into {cluster.etc}/start.conf, and run: systemctl disable {cluster.unit}"
         yield Mistake("postgresql-boot", text, remedy)
     if not cluster.drop_in.exists():
-        text = f"{cluster.drop_in} is missing, which keeps a start by hand read-only"
+        text = f"{cluster.drop_in} is missing, which keeps a manually started server read-only"
         yield Mistake("postgresql-drop-in", text, PREPARE, unsafe=True)
     for name, value in read_settings(cluster.raised_limits).items():
         text = f"{cluster} runs with {name} = {value}, more than is configured here, because a primary had that value"
@@ -93,7 +93,7 @@ def _of_server(cluster: Cluster) -> Iterator[Mistake]:
     for who, mode in opted_out:
         if not _waits(mode):
             text = f"{who or 'every role'} has synchronous_commit = {mode}: its commits do not wait for the copy's disk"
-            remedy = "Take that back with ALTER ROLE or ALTER DATABASE ... RESET synchronous_commit"
+            remedy = "Undo that with ALTER ROLE or ALTER DATABASE ... RESET synchronous_commit"
             yield Mistake("postgresql-commit", text, remedy, unsafe=True)
     if pending:
         text = f"{cluster} needs a restart for {', '.join(row[0] for row in pending)}"

@@ -57,7 +57,7 @@ def _hold_commits(server: Server, terms: Terms) -> None:
     except NoAnswer:  # a standby refuses sessions until it has seen a list of the running transactions
         server.reload()
     if not waits:
-        raise Failure(Code.GENERIC, f"{cluster} has not yet taken the order to wait for its copies")
+        raise Failure(Code.GENERIC, f"{cluster} has not yet applied the setting to wait for its copies")
 
 
 def _mark(cluster: Cluster, mark: str) -> None:

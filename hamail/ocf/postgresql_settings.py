@@ -68,7 +68,7 @@ def apply_role(server: Server, values: dict[str, str]) -> None:
                     "SELECT concat(sourcefile, ':', sourceline, ': ', error) FROM pg_file_settings WHERE error <> ''"
                 )
                 why = why or f"something is read after {server.cluster.fixed_settings} and overrides it"
-                raise Failure(Code.GENERIC, f"{server.cluster} does not take hamail's {wrong[0]}: {why}")
+                raise Failure(Code.GENERIC, f"{server.cluster} does not apply hamail's {wrong[0]}: {why}")
         time.sleep(POLL_S)
 
 
@@ -88,7 +88,7 @@ def certificates(cluster: Cluster) -> dict[str, str]:
     if "PRIVATE KEY-----" not in own:
         own = text_of(cluster.pki / "node.key") + own
     if not authorities or "PRIVATE KEY-----" not in own or "CERTIFICATE-----" not in own:
-        raise Failure(Code.INSTALLED, f"{cluster.pki} lacks this node's certificate, its key or the authority")
+        raise Failure(Code.INSTALLED, f"{cluster.pki} lacks this node's certificate, its key or the CA certificate")
     return {"ca.pem": authorities, "node.pem": own}
 
 

@@ -72,7 +72,7 @@ class Session:
                 fields = {field[:1]: field[1:] for field in body.split(b"\0")}
                 raise NoAnswer(fields.get(b"M", b"unknown error").decode(errors="replace"))
             elif kind == b"R" and any(body):
-                raise NoAnswer("it asks for a password where pg_hba.conf should say peer")
+                raise NoAnswer("it asks for a password where pg_hba.conf should specify peer")
 
     def _read(self, size: int) -> bytes:
         try:

@@ -40,7 +40,7 @@ def overload(processes: Sequence[Process]) -> Found:
             name = group.name
             return (
                 "overloaded",
-                f"{name} has to wait, and has a limit of its own. Raise {limit}=: systemctl edit {name}",
+                f"{name} is slowed down, and has its own limit. Raise {limit}=: systemctl edit {name}",
             )
         return "overloaded", words
     return NOTHING
@@ -73,4 +73,4 @@ def _limit(group: Path, kind: str) -> str:
 def _loaded() -> Found:
     if os.getloadavg()[0] < LOAD_PER_PROCESSOR * (os.cpu_count() or 1):
         return NOTHING
-    return "overloaded", "this machine is overloaded, as its load average shows. Find out by what: top"
+    return "overloaded", "this machine is overloaded, as its load average shows. Find the cause: top"

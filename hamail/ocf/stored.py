@@ -83,7 +83,7 @@ def _late(mount: Mount, what: str, before: int | None, stall_s: float) -> Failur
     note(name, f"{since_s!r} {now_s if count > last else moved_s!r} {count}")
     if now_s - since_s < max(SLOW_MAX_S, stall_s):
         if count > last:
-            return Trouble("storage-slow", f"{what}, but the storage of {mount.point} does end other writes")
+            return Trouble("storage-slow", f"{what}, but the storage of {mount.point} completes other writes")
         if now_s - moved_s < stall_s and noted(name):  # without the note the wait would never end
             return Trouble("storage-slow", f"{what}: the storage of {mount.point} has {stall_s:g} s to answer again")
     return Failure(Code.GENERIC, f"{what}: storage hangs")

@@ -101,7 +101,9 @@ def show(unit: str) -> UnitState:
     done = systemctl(["show", f"--property={PROPERTIES}", unit], SHOW_TIMEOUT_S)
     values = dict(line.split("=", 1) for line in done.stdout.splitlines() if "=" in line)
     if done.returncode or "ActiveState" not in values:
-        raise Failure(Code.UNKNOWN, f"systemd does not tell about {unit}: {done.stderr.strip() or 'no answer'}")
+        raise Failure(
+            Code.UNKNOWN, f"systemd does not report the state of {unit}: {done.stderr.strip() or 'no answer'}"
+        )
     return UnitState(
         name=unit,
         load=values.get("LoadState", ""),

@@ -59,7 +59,7 @@ def _try_unmount(mount: Mount, seconds: float, warn: Warn) -> bool:
     except ProbeHung as hung:
         raise Failure(
             Code.GENERIC,
-            f"unmounting {mount.point} hangs since {hung.seconds:g} s: the storage does not answer; still mounted",
+            f"unmounting {mount.point} has hung for {hung.seconds:g} s: the storage does not answer; still mounted",
         ) from None
     except ProbeFailed as failed:
         raise Failure(Code.GENERIC, f"unmounting {mount.point} failed: {failed}; treat it as mounted") from None

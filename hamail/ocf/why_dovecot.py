@@ -47,7 +47,7 @@ def refuse_unfit(instance: Instance, answer: str, seconds: float) -> None:
     """Call after a greeting has failed with `answer`. Raises Failure where a mistake on this node lets nobody in."""
     cause, words = first((lambda: _unfit(instance, answer),), seconds)
     if cause:
-        raise Failure(Code.GENERIC, f"Dovecot can let nobody in: {words}", cause)
+        raise Failure(Code.GENERIC, f"Dovecot cannot accept any login: {words}", cause)
 
 
 def _unfit(instance: Instance, answer: str) -> Found:
@@ -68,12 +68,12 @@ def _lookup_trouble(instance: Instance) -> Found:
     try:
         done = run([doveadm, "-c", instance.config, "auth", "lookup", NOBODY], ASK_S)
     except Failure:
-        return "database", f"its database of users has not answered within {ASK_S:g} s"
+        return "database", f"its user database has not answered within {ASK_S:g} s"
     if done.code != TEMPORARY:
         return NOTHING
     # Some databases cannot be asked in this way, so it is their own complaint that counts.
     said = [line for line in clues.errors_of_dovecot(doveadm, instance.config) if clues.cause_of(line) == "database"]
-    return ("database", f"its database of users cannot be asked: {said[-1]}") if said else NOTHING
+    return ("database", f"its user database cannot be queried: {said[-1]}") if said else NOTHING
 
 
 def _used_up(instance: Instance) -> Found:
@@ -86,7 +86,7 @@ def _used_up(instance: Instance) -> Found:
         limit = next((int(value) for value in chosen if value.isdigit() and value != "0"), DEFAULT_MAX)
         if names.count(program) >= limit:
             words = (
-                f"all {limit} processes of {program} are taken, so that nobody else can log in. Who is logged in is "
+                f"all {limit} processes of {program} are taken, so that nobody else can log in. Existing sessions are "
                 f"still served. Raise process_limit of service {program}"
             )
             return "logins-used-up", words

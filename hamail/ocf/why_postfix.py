@@ -59,7 +59,7 @@ def refuse_unfit(instance: Instance, seconds: float) -> None:
     """Call after a greeting has failed. Raises Failure where a mistake on this node lets no SMTP server start."""
     cause, words = first((lambda: _unfit(instance),), seconds)
     if cause:
-        raise Failure(Code.GENERIC, f"Postfix can serve nobody: {words}", cause)
+        raise Failure(Code.GENERIC, f"Postfix cannot serve any client: {words}", cause)
 
 
 def _unfit(instance: Instance) -> Found:
@@ -118,8 +118,8 @@ def _used_up(instance: Instance) -> Found:
     for (name, program), limit in limits.items():
         if program == "smtpd" and limit and running[name, program] >= limit:
             return "busy", (
-                f"all {limit} processes of its service {name} are taken by clients; more of them have to wait. "
-                "Look at where they come from, or raise default_process_limit"
+                f"all {limit} processes of its service {name} are taken by clients; further clients have to wait. "
+                "Check where they come from, or raise default_process_limit"
             )
     return NOTHING
 

@@ -94,7 +94,7 @@ def _address(draft: Draft, primitive: Primitive, name: str) -> Resource:
         draft.note(Kind.CHANGED, primitive.id, f"without nic={nic}: each node finds the interface by its network")
     if label:
         draft.note(Kind.CHANGED, primitive.id, f"the address does not get the label {nic}")
-    _dropped(draft, primitive, given, "hamail:vip announces the address by itself")
+    _dropped(draft, primitive, given, "hamail:vip announces the address automatically")
     return made
 
 
@@ -117,7 +117,9 @@ def _file_system(draft: Draft, primitive: Primitive, name: str) -> Resource:
     special = ",".join(option for option in given.get("options", "").split(",") if option in FOREIGN_MOUNTS)
     if special or fstype not in OWN_FILE_SYSTEMS or not device.startswith("/") or not directory.startswith("/"):
         what = f"with the option {special} it" if special else fstype or "this"
-        why = f"{what} is mounted by Pacemaker's agent: no claim on the storage keeps an old owner away"
+        why = (
+            f"{what} is mounted by Pacemaker's agent: no claim on the storage protects it from a previously active node"
+        )
         draft.note(Kind.CHANGED, primitive.id, why)
         return _foreign(draft, primitive, name)
     kept = {key: given.pop(key) for key in ("device", "directory", "fstype", "options") if given.get(key)}
@@ -126,8 +128,10 @@ def _file_system(draft: Draft, primitive: Primitive, name: str) -> Resource:
     if not fstype:
         draft.note(Kind.TO_DO, primitive.id, "no fstype is named there: ext4 was assumed")
     if _UNSTABLE.match(device):
-        draft.note(Kind.TO_DO, primitive.id, f"{device} may be another disk tomorrow; use /dev/disk/by-id or by-uuid")
-    _dropped(draft, primitive, given, "hamail:filesystem checks and unmounts by itself")
+        draft.note(
+            Kind.TO_DO, primitive.id, f"{device} may be another disk after a reboot; use /dev/disk/by-id or by-uuid"
+        )
+    _dropped(draft, primitive, given, "hamail:filesystem checks and unmounts automatically")
     return Resource(name, "hamail:filesystem", kept)
 
 
@@ -137,7 +141,7 @@ def _mail(draft: Draft, primitive: Primitive, name: str) -> Resource:
     wanted = "config_dir" if primitive.type.lower() == "postfix" else "config_file"
     if given.get(wanted):
         kept[wanted] = given.pop(wanted)
-    _dropped(draft, primitive, given, f"hamail's own {primitive.type} agent finds it out by itself")
+    _dropped(draft, primitive, given, f"hamail's own {primitive.type} agent detects that automatically")
     return Resource(name, MAIL[primitive.type.lower()], kept)
 
 
@@ -145,14 +149,14 @@ def _foreign(draft: Draft, primitive: Primitive, name: str) -> Resource:
     kept = {}
     for key, value in primitive.parameters.items():
         if looks_secret(key):
-            why = f"{key} is a secret, which has no place in a file that all may read; give the agent a file"
+            why = f"{key} is a secret, which must not be in a world-readable file; give the agent a file"
             draft.note(Kind.LEFT_OUT, primitive.id, why)
         elif re.fullmatch(r"[A-Za-z_][A-Za-z0-9_-]{0,63}", key):
             kept[key] = value
         else:
             draft.note(Kind.LEFT_OUT, primitive.id, f"the parameter {key!r} has a name that cannot be written")
     agent = f"{primitive.provider}:{primitive.type}"
-    why = f'allow it on each mail node: agents = ["{agent}"] under [allow] of /etc/hamail/node.toml'
+    why = f'allow it on each mail server: agents = ["{agent}"] under [allow] of /etc/hamail/node.toml'
     draft.note(Kind.TO_DO, primitive.id, why)
     return Resource(name, agent, kept)
 

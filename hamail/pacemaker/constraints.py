@@ -51,7 +51,7 @@ class Units:
         every = []
         for c in cib.colocations:
             if not (found := links(cib, c)):
-                draft.note(Kind.CHANGED, c.id, "it relates no two resources, so it has no effect")
+                draft.note(Kind.CHANGED, c.id, "it does not link two resources, so it has no effect")
             every += [(c.id, *link) for link in found]
         for name, one, other, score in sorted(every, key=lambda link: -link[3]):
             if why := self._colocate(one, other, score):
@@ -69,7 +69,7 @@ class Units:
         if score >= INFINITY:
             self._root[self.root(one[0])] = self.root(other[0])
         elif self.root(one[0]) != self.root(other[0]):
-            return "groups here do not know of each other"
+            return "hamail's groups are independent of each other"
         elif score < 0:
             return "they are in one group, so they cannot be kept apart"
         return ""
@@ -167,7 +167,9 @@ class Locations:
                 draft.note(Kind.LEFT_OUT, c.id, f"{c.node!r} is not one of the cluster's voting nodes")
             for name in self._resources(c):
                 if name in cib.primitives and not cib.services(name):
-                    why = f"hamail uses {name} from any mail node but the target; `executors` of the device limits that"
+                    why = (
+                        f"hamail uses {name} from any mail server but the target; `executors` of the device limits that"
+                    )
                     draft.note(Kind.CHANGED, c.id, why)
                 elif why := _unusable(cib, name):
                     draft.note(Kind.LEFT_OUT, c.id, why)
@@ -204,7 +206,7 @@ class Locations:
         elif barred:
             self._draft.note(Kind.CHANGED, group.origin, f"runs on {', '.join(group.nodes)} only ({reasons})")
         if len(set(scores.values())) > 1:
-            why = f"prefers {group.nodes[0]} for its first start, but never moves back by itself"
+            why = f"prefers {group.nodes[0]} for its first start, but never moves back automatically"
             self._draft.note(Kind.CHANGED, group.origin, why)
 
     def _barred(self, node: str, units: list[str], here: list[Location]) -> str:

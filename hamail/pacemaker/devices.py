@@ -45,7 +45,7 @@ def _device(draft: Draft, cib: Cib, primitive: Primitive, names: dict[str, str],
         draft.note(Kind.LEFT_OUT, primitive.id, why)
         return
     if not re.fullmatch(r"fence_[A-Za-z0-9_.-]{1,60}", primitive.type):
-        why = f"stonith:{primitive.type} is no fence agent of the fence-agents family; hamail has no way to call it"
+        why = f"stonith:{primitive.type} is not one of the fence-agents; hamail has no way to call it"
         plugin = primitive.type.rpartition("/")[2]
         instead = SUCCESSORS.get(plugin, f"fence_{plugin}, if there is one")
         draft.note(Kind.LEFT_OUT, primitive.id, f"{why}: take {instead}")
@@ -103,7 +103,7 @@ def _as_resource(draft: Draft, primitive: Primitive) -> None:
         )
         draft.note(Kind.LEFT_OUT, primitive.id, why)
     if rest := [*primitive.meta, *dict.fromkeys(f"the operation {op.name}" for op in primitive.operations)]:
-        why = f"without {', '.join(rest)}: a fence device is no resource here, and hamail checks it by itself"
+        why = f"without {', '.join(rest)}: a fence device is not a resource here, and hamail checks it automatically"
         draft.note(Kind.CHANGED, primitive.id, why)
 
 
@@ -116,7 +116,7 @@ def _targets(draft: Draft, primitive: Primitive, names: dict[str, str]) -> dict[
     for entry in ENTRY.findall(given.get("pcmk_host_map", "")):
         match = PAIR.fullmatch(entry)
         if match is None:
-            why = f"{entry!r} in pcmk_host_map is no pair of a node and its plug, and Pacemaker ignores it"
+            why = f"{entry!r} in pcmk_host_map is not a node and its plug, and Pacemaker ignores it"
             draft.note(Kind.LEFT_OUT, primitive.id, why)
             continue
         node, plugs = (word.replace("\\", "") for word in match.groups())
@@ -127,13 +127,13 @@ def _targets(draft: Draft, primitive: Primitive, names: dict[str, str]) -> dict[
     if not pairs:
         pairs = {node: plug or (node,) for node in names}
         if len(names) > 1:
-            why = "it does not say which nodes it can fence: all were assumed, each with its own name as the plug"
+            why = "it does not list which nodes it can fence: all were assumed, each with its own name as the plug"
             draft.note(Kind.TO_DO, primitive.id, why)
     found = {names[node]: plugs_of for node, plugs_of in pairs.items() if node in names}
     for node in sorted(pairs.keys() - names.keys()):
-        draft.note(Kind.LEFT_OUT, primitive.id, f"{node} is no node of the cluster")
+        draft.note(Kind.LEFT_OUT, primitive.id, f"{node} is not a node of the cluster")
     if len({p for plugs_of in found.values() for p in plugs_of}) < sum(map(len, found.values())):
-        draft.note(Kind.TO_DO, primitive.id, "several nodes had the same plug, which would cut off all: put them right")
+        draft.note(Kind.TO_DO, primitive.id, "several nodes had the same plug, which would cut off all: correct them")
         found = {node: tuple(f"{p}-{node}" for p in plugs_of) for node, plugs_of in found.items()}
     return found
 
@@ -148,7 +148,7 @@ def _parameter(
     if key in HANDLED:
         return
     if key in ("action", "option") and value not in ("off", "reboot"):
-        draft.note(Kind.LEFT_OUT, primitive.id, f"{key}={value}: hamail always says `off`, and asks for the state")
+        draft.note(Kind.LEFT_OUT, primitive.id, f"{key}={value}: hamail always sends `off`, and checks the state")
     elif key in OURS or key in NO_MATTER:
         draft.note(Kind.CHANGED, primitive.id, f"without {key}: hamail decides that itself")
     elif key in DELAYS:
@@ -158,7 +158,7 @@ def _parameter(
     elif looks_secret(key):
         file = f"{SECRETS}/{name}" if not secrets else f"{SECRETS}/{name}-{len(secrets) + 1}"
         secrets[key] = file
-        draft.note(Kind.TO_DO, primitive.id, f"put its {key} into {file} on each mail node (owner root, mode 0600)")
+        draft.note(Kind.TO_DO, primitive.id, f"put its {key} into {file} on each mail server (owner root, mode 0600)")
     elif key in ("passwd_script", "password_script"):
         draft.note(Kind.LEFT_OUT, primitive.id, f"{key}: hamail runs no script for a password; use secret_files")
     elif key.startswith("pcmk_"):

@@ -46,7 +46,7 @@ def voters(draft: Draft, cib: Cib, addresses: dict[str, str]) -> dict[str, str]:
             why = "corosync.conf has no numeric address for it" if node in known else "its address is not in the file"
             draft.note(Kind.TO_DO, f"node {node}", f"{why}: put it there, or give --address {node}=ADDRESS")
         if name != node:
-            draft.note(Kind.CHANGED, f"node {node}", f"is called {name} here (small letters, digits and dashes)")
+            draft.note(Kind.CHANGED, f"node {node}", f"is called {name} here (lowercase letters, digits and dashes)")
     return names
 
 

@@ -25,7 +25,7 @@ REPLACED = (
     (r"(stonith|fencing)-timeout", "each fence device has its own `timeout`"),
     (r"(stonith|fencing)-watchdog-timeout", "hamail drives the watchdogs itself; see watchdog_device of each node"),
     (r"priority-fencing-delay", "the witness decides who fences, so nobody has to wait"),
-    (r"default-resource-stickiness", "a group never moves back by itself"),
+    (r"default-resource-stickiness", "a group never moves back automatically"),
     (r"pe-\w+-series-max|(batch|migration|node-action|cluster-ipc)-limit", "it only tunes Pacemaker's own daemons"),
     (r"cluster-(delay|recheck-interval)|dc-deadtime|election-timeout", "hamail derives its times from `detection`"),
 )
@@ -50,7 +50,7 @@ def properties(draft: Draft, cib: Cib) -> None:
             draft.note(Kind.LEFT_OUT, key, "is on; afterwards: hamailctl maintenance on")
         elif key == "no-quorum-policy":
             kind = Kind.CHANGED if value in ("stop", "freeze", "suicide", "demote", "fence") else Kind.LEFT_OUT
-            draft.note(kind, what, "a node without a majority always stops what it holds")
+            draft.note(kind, what, "a node without a majority always stops its groups")
         elif why := next((why for names, why in REPLACED if re.fullmatch(names, key)), ""):
             draft.note(Kind.CHANGED, what, why)
         else:

@@ -35,7 +35,7 @@ def read_xml(text: str) -> Cib:
     try:
         root = fromstring(text, forbid_dtd=True)
     except DefusedXmlException as error:
-        raise Unreadable("declares a DTD or entities; a CIB has none, so nothing of it is read") from error
+        raise Unreadable("declares a DTD or entities; a CIB has none, so the file is not read") from error
     except ParseError as error:
         raise Unreadable(f"is not XML: {error}{culprit(text, *error.position)}") from error
     return read_tree(next(root.iter("cib"), root))

@@ -68,9 +68,11 @@ def advice(agents: str) -> str:
     if ours := DATABASES.get(agents.rpartition(":")[2].lower()):
         return (
             f"hamail:{ours} replicates with settings of its own. Keep the primary as a single server, and add it to "
-            f"the group as docs/guides/{ours}.md says; the other node then gets a new copy"
+            f"the group as /usr/share/doc/hamail/docs/guides/{ours}.md describes; "
+            "the other node then gets a new copy"
         )
-    return 'add it to a group with replicated = true and loss = "any" (docs/dev/replicated-agents.md)'
+    guide = "/usr/share/doc/hamail/docs/dev/replicated-agents.md"
+    return f'add it to a group with replicated = true and loss = "any" ({guide})'
 
 
 def resource(draft: Draft, origin: str, name: str, parameters: dict[str, str]) -> Resource:
@@ -83,8 +85,9 @@ def resource(draft: Draft, origin: str, name: str, parameters: dict[str, str]) -
     if rest := sorted(parameters.keys() - {"drbd_resource", "drbdconf"}):
         draft.note(Kind.CHANGED, origin, f"without {', '.join(rest)}: hamail's log decides which copy is promoted")
     why = (
-        "on both nodes, replace Pacemaker's handlers in DRBD's resource file by hamail's (docs/guides/drbd.md). "
-        "hamail takes the copy on the group's first node for the current one: stop Pacemaker only while both are "
+        "on both nodes, replace Pacemaker's handlers in DRBD's resource file by hamail's "
+        "(/usr/share/doc/hamail/docs/guides/drbd.md). "
+        "hamail treats the copy on the group's first node as current: stop Pacemaker only while both are "
         "UpToDate, and put the last primary first in `nodes`"
     )
     draft.note(Kind.TO_DO, origin, why)

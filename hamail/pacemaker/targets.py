@@ -29,12 +29,12 @@ def levels_of(draft: Draft, cib: Cib, node: str) -> list[Level]:
         if fits is None:
             open_.add(level.target)
     for target in sorted(open_):
-        why = f"the file does not tell whether the target {target} means {node}; it was assumed"
+        why = f"the file does not show whether the target {target} means {node}; it was assumed"
         draft.note(Kind.TO_DO, "fencing levels", why)
     if len(found) < 2:
         return next(iter(found.values()), [])
     targets = " and ".join(target for _, target in found)
-    why = f"{targets} all mean {node}, and Pacemaker takes any one of them: what must cut together in one does so here"
+    why = f"{targets} all mean {node}, and Pacemaker takes any one of them: devices that act together in one do so here"
     draft.note(Kind.TO_DO, "fencing levels", why)
     return _joined(node, [level for of in found.values() for level in of])
 

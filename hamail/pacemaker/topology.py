@@ -14,7 +14,7 @@ from hamail.pacemaker.targets import levels_of
 
 LEVEL_MAX = 9
 REAL = (
-    "what cuts the power, such as the servers' management boards (fence_ipmilan, fence_redfish), a switched power "
+    "a power switch, such as the servers' management boards (fence_ipmilan, fence_redfish), a switched power "
     "strip or the hypervisor"
 )
 
@@ -28,7 +28,7 @@ def arrange(draft: Draft, cib: Cib, names: dict[str, str]) -> None:
     applied = {level for of in levels.values() for level in of}
     for level in cib.levels:
         if level not in applied:
-            why = "its target is no mail node, or other levels apply to that node"
+            why = "its target is not a mail server, or other levels apply to that node"
             draft.note(Kind.CHANGED, f"fencing level {level.index} of {level.target}", why)
     ways = {name: _ways(draft, made, name, _cutting(cib, of)) for name, of in levels.items() if of}
     for device in draft.devices:
@@ -48,11 +48,11 @@ def cuts_nothing(primitive: Primitive) -> str:
     if primitive.type == "fence_heuristics_ping":
         return "it only decides who may fence; here a majority of the nodes decides"
     if primitive.type in ("external/sbd", "fence_sbd"):
-        return f"it only leaves a message on a shared disk, which a server that hangs does not read: take {REAL}"
+        return f"it only leaves a message on a shared disk, which a server that hangs does not read: use {REAL}"
     if why := pretends(primitive.type):
         return f"{primitive.type} {why}: take {REAL}"
     if "on" in (primitive.parameters.get("action"), primitive.parameters.get("option")):
-        return "with action=on it only switches on, which hamail does by itself"
+        return "with action=on it only switches on, which hamail does automatically"
     return ""
 
 
@@ -76,7 +76,7 @@ def _ways(draft: Draft, made: dict[str, Device], target: str, levels: list[Level
             rest = " and ".join(d for d in level.devices if d not in lacking)
             draft.note(Kind.LEFT_OUT, where, f"{why}, and without that {rest} would prove nothing" if rest else why)
         elif again:
-            why = f"{' and '.join(sorted(again))} is in a level before it, and a device is used in one way only here"
+            why = f"{' and '.join(sorted(again))} is in an earlier level, and a device is used in one way only here"
             draft.note(Kind.LEFT_OUT, where, why)
         else:
             found.append(way)
@@ -127,7 +127,7 @@ def _order(draft: Draft, sets: list[set[str]], ways: dict[str, list[tuple[str, .
         for a, b in before:
             levels[b] = max(levels[b], levels[a] + 1)
     if any(levels[b] <= levels[a] for a, b in before) or max(levels) > LEVEL_MAX:
-        why = f"no order of at most {LEVEL_MAX} levels is that of every node: look at `level` of each device"
+        why = f"no order of at most {LEVEL_MAX} levels fits every node: check `level` of each device"
         draft.note(Kind.TO_DO, "fencing levels", why)
     for device in draft.devices:
         if device.name in number:

@@ -48,7 +48,7 @@ def _clones(draft: Draft, cib: Cib) -> None:
     for clone in cib.clones.values():
         inside = [service for member in clone.members for service in cib.services(member)]
         if clone.members and not inside:
-            draft.note(Kind.CHANGED, clone.id, "fence devices need no clone: every mail node can use them")
+            draft.note(Kind.CHANGED, clone.id, "fence devices need no clone: every mail server can use them")
             continue
         what = ", ".join(cib.primitives[service].agent for service in inside) or "no agent"
         if clone.kind == "promotable clone":
@@ -119,7 +119,9 @@ def _protection(draft: Draft, group: GroupDraft) -> None:
         return
     if group.shared_storage:
         group.settings["unsafe_reason"] = f"imported from Pacemaker without a fence device for {bare}"
-        why = f"no fence device for {bare}: {group.name} may use shared storage, so a takeover waits for an operator"
+        why = (
+            f"no fence device for {bare}: {group.name} may use shared storage, so a failover waits for an administrator"
+        )
         draft.note(Kind.TO_DO, f"group {group.name}", f"{why}; add a device, and remove unsafe_reason")
     else:
         group.settings["requires"] = "lease"

@@ -9,8 +9,8 @@ NOTES_MAX = 200  # a configuration has a size limit, which comments must not use
 HEAD = """\
 # A cluster for hamail, made from a Pacemaker configuration by `hamailctl import pacemaker`.
 #
-# Look through it, put right what is marked TO DO, then:   hamailctl config check FILE
-# Pacemaker and Corosync must be off for good on every node before hamail starts: two managers would fight.
+# Review it, fix what is marked TO DO, then:   hamailctl config check FILE
+# Pacemaker and Corosync must be permanently off on every node before hamail starts: two managers would fight.
 """
 
 

@@ -22,7 +22,7 @@ def cli() -> None:
 @click.option("--days", default=AUTHORITY_DAYS, show_default=True, type=click.IntRange(1))
 def init_command(cluster: str, out: Path, days: int) -> None:
     """Create the authority of a new cluster."""
-    click.echo(f"{create_authority(out, cluster, days=days)}: authority of cluster {cluster}")
+    click.echo(f"{create_authority(out, cluster, days=days)}: CA of cluster {cluster}")
 
 
 @cli.command(name="issue")

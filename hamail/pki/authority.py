@@ -71,9 +71,7 @@ def issue(
     require_name("node", node)
     ours = load_authority(authority)
     if ours.cluster != cluster:
-        raise PkiError(
-            f"{authority / CA_CERTIFICATE}: is the authority of cluster {ours.cluster!r}, not of {cluster!r}"
-        )
+        raise PkiError(f"{authority / CA_CERTIFICATE}: is the CA of cluster {ours.cluster!r}, not of {cluster!r}")
     if not replace:
         require_absent(out / NODE_CERTIFICATE, out / NODE_KEY)
     node_key = new_key()
@@ -167,7 +165,7 @@ def _cluster(certificate: x509.Certificate, path: Path) -> str:
     organisations = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)
     units = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
     if [o.value for o in organisations] != ["hamail"] or len(units) != 1:
-        raise PkiError(f"{path}: is not the authority of a hamail cluster")
+        raise PkiError(f"{path}: is not the CA of a hamail cluster")
     return str(units[0].value)
 
 

@@ -16,7 +16,7 @@ class PkiError(Exception):
 def require_absent(*paths: Path) -> None:
     for path in paths:
         if path.exists():
-            raise PkiError(f"{path}: exists already and is not overwritten")
+            raise PkiError(f"{path}: already exists and is not overwritten")
 
 
 def make_folder(path: Path) -> None:

@@ -104,7 +104,7 @@ class Keep:
 
     def create(self, cluster: str, *, days: int = AUTHORITY_DAYS) -> None:
         if self.exists:
-            raise PkiError(f"{self.folder}: an authority is kept there already")
+            raise PkiError(f"{self.folder}: already contains a CA")
         make_folder(self.folder)
         create_authority(self.folder / "1", cluster, days=days)
         self._save(State(cluster=cluster))
@@ -168,7 +168,7 @@ class Keep:
         """All that the node was issued up to now. Its next certificate is good again, and begins a new line."""
         with self._changing() as state:
             if node not in state.revoked and len(state.revoked) >= NODES_MAX:
-                raise PkiError(f"{NODES_MAX} nodes are revoked already, more than a cluster has")
+                raise PkiError(f"{NODES_MAX} nodes are already revoked, more than a cluster has")
             now = self._wall()
             # Above this second as well: certificates that were made by hand have its number.
             below = max(state.issued, int(now.timestamp()), at_least) + 1
@@ -182,9 +182,7 @@ class Keep:
         """Make the next authority; from now on it is to be trusted as well."""
         with self._changing() as state:
             if state.phase is not Phase.SETTLED:
-                raise PkiError(
-                    f"a change of the authority is under way already ({state.phase}); see: hamailctl pki status"
-                )
+                raise PkiError(f"the CA is already being replaced ({state.phase}); see: hamailctl pki status")
             name = str(state.made + 1)
             shutil.rmtree(self.folder / name, ignore_errors=True)  # of a try that was cut off before it was noted
             create_authority(self.folder / name, state.cluster, days=days)
@@ -199,11 +197,11 @@ class Keep:
             newest = state.trusted[-1]
             if state.phase is Phase.INTRODUCING:
                 self._save(self._signed(replace(state, phase=Phase.CHANGING, certifies=newest)))
-                return "every node trusts the new authority: it certifies from now on"
+                return "every node trusts the new CA, which issues all certificates from now on"
             self._save(self._signed(replace(state, phase=Phase.SETTLED, trusted=(newest,))))
             for old in state.trusted[:-1]:
                 shutil.rmtree(self.folder / old, ignore_errors=True)
-            return "every node is certified by the new authority: the old one is no longer trusted, and its key is gone"
+            return "every node has a certificate from the new CA: the old one is no longer trusted, and its key is gone"
 
     def waiting_for(self, nodes: tuple[NodeName, ...]) -> tuple[NodeName, ...]:
         """Who has not yet followed the present step. Whose certificates are all revoked is not waited for."""
@@ -249,7 +247,7 @@ class Keep:
             with contextlib.suppress(BlockingIOError):
                 return RealDisk().lock(self.folder / LOCK_FILE)
             time.sleep(LOCK_PAUSE_S)
-        raise OSError(0, "somebody else has held it for too long")
+        raise OSError(0, "another process has held it for too long")
 
     def _save(self, state: State) -> None:
         write(self.folder / STATE_FILE, msgspec.json.format(msgspec.json.encode(state), indent=2), SECRET_MODE)

@@ -115,7 +115,7 @@ def _inbox(service: Service, account: Account, readonly: bool = True) -> Iterato
         if not service.kind.tls and "STARTTLS" in link.capabilities:
             link.starttls(context)
         elif not service.kind.tls and not account.plain:
-            raise NoTls(f"{service.place} offers no TLS: the password was not sent (--plain sends it all the same)")
+            raise NoTls(f"{service.place} offers no TLS: the password was not sent (--plain sends it anyway)")
         link.login(account.user, account.password)
         status, data = link.select("INBOX", readonly=readonly)
         if status != "OK":

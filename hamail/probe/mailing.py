@@ -121,6 +121,6 @@ def _log_in(link: _Link, service: Service, account: Account, context: ssl.SSLCon
         link.starttls(context=context)
         link.ehlo()
     elif not service.kind.tls and not account.plain:
-        raise _Answered(f"{service.place} offers no TLS: the password was not sent (--plain sends it all the same)")
+        raise _Answered(f"{service.place} offers no TLS: the password was not sent (--plain sends it anyway)")
     if account.user:
         link.login(account.user, account.password)

@@ -154,7 +154,7 @@ class Prober:
     async def _check(self, service: Service) -> None:
         started_ms = self.clock.now_ms()
         if self._in_flight[service.name] >= CHECKS_IN_FLIGHT_MAX:
-            self._told(service.name, started_ms, False, "too many attempts hang already")
+            self._told(service.name, started_ms, False, "too many attempts are already hanging")
             return
         self._in_flight[service.name] += 1
         why = ""
@@ -364,7 +364,7 @@ async def _greeting(service: Service, screened: Callable[[], None]) -> str:
             writer.write(service.kind.farewell)
             return ""
         said = line.decode(errors="replace").strip()
-        return f"said {said[:80]!r}" if said else "closed without a greeting"
+        return f"sent {said[:80]!r}" if said else "closed without a greeting"
     finally:
         writer.close()
 

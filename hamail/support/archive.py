@@ -64,7 +64,7 @@ def _take(part: Part, redactor: Redactor, left: int) -> tuple[Taken, bytes]:
 
 
 def _contents(taken: list[Taken]) -> bytes:
-    lines = ["Made by hamailctl report. Secrets and the local parts of mail addresses were taken out.", ""]
+    lines = ["Made by hamailctl report. Secrets and the local parts of mail addresses were removed.", ""]
     lines += [f"{one.size:>10}  {one.name}" + (f"  ({one.note})" if one.note else "") for one in taken]
     return ("\n".join(lines) + "\n").encode()
 

@@ -58,7 +58,7 @@ def parse_time(text: str, now: datetime, *, future: bool) -> datetime:
         cause = f": {error.problem if isinstance(error, BadDuration) else error}" if error.args else strange(text)
         raise ValueError(f"{text!r} is not a time{cause}; {_LATER if future else _EARLIER}") from None
     if future and found <= now:
-        raise ValueError(f"{text!r} has passed already: it is {format_time(now.timestamp() * 1000)} now")
+        raise ValueError(f"{text!r} has already passed: it is {format_time(now.timestamp() * 1000)} now")
     return found
 
 

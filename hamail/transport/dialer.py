@@ -278,4 +278,4 @@ class Dialer:
 
 
 def _spoke_out_of_turn(channel: Channel, _: bytes) -> None:
-    channel.close("sent something on a link that is ours to send on")
+    channel.close("sent data on a link that only this node may send on")

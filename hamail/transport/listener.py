@@ -114,7 +114,7 @@ class Listener:
         now_ns = self._now_ns()
         if host not in self.members and self._too_many_strangers(now_ns):
             connection.close()
-            self._log.warning(now_ns, "connection refused", host=host, reason="too many connections from strangers")
+            self._log.warning(now_ns, "connection refused", host=host, reason="too many connections from unknown hosts")
             return
         self._make_room(host)
         try:

@@ -54,7 +54,7 @@ def floating(spec: ClusterSpec, problems: Problems) -> None:
             if why := unusable(interface, nodes):
                 problems.add(here, why)
             elif interface.ip in seen:
-                problems.add(here, f"{interface.ip} is the floating address of {seen[interface.ip]} as well")
+                problems.add(here, f"{interface.ip} is also the floating address of {seen[interface.ip]}")
             elif checks_network(resource) and (why := _outside(spec, group, interface)):
                 problems.add(here, why)
             seen.setdefault(interface.ip, dotted(path[:-1]))
@@ -71,7 +71,7 @@ def unusable(interface: Interface, nodes: dict[IPAddress, str]) -> str:
     if ip in nodes:
         return f"{ip} is the address of {nodes[ip]} itself, which must keep it; choose a free one"
     if ip.is_multicast or ip.is_unspecified or ip.is_loopback:
-        return f"{ip} cannot be owned by one machine of a network"
+        return f"{ip} cannot be assigned to a single machine"
     if network.prefixlen < network.max_prefixlen - 1 and ip == network.network_address:
         return f"{ip} is the address of the network {network} itself"
     if ip.version == 4 and network.prefixlen < 31 and ip == network.broadcast_address:
@@ -86,6 +86,6 @@ def _outside(spec: ClusterSpec, group: GroupSpec, interface: Interface) -> str:
         if address is not None and address.version == interface.version and address not in interface.network:
             return (
                 f"{interface} does not contain {address}, the address of {node}: nobody would reach it there; "
-                'if it belongs to another network of these nodes, say network_check = "off" in this resource'
+                'if it belongs to another network of these nodes, set network_check = "off" in this resource'
             )
     return ""

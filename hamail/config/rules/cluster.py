@@ -42,7 +42,7 @@ def node_addresses(spec: ClusterSpec, problems: Problems) -> None:
         elif address.is_unspecified or address.is_multicast:
             problems.add(path, f"{text} is not the address of one machine")
         elif address in seen:
-            problems.add(path, f"{text} is the address of {seen[address]} as well")
+            problems.add(path, f"{text} is also the address of {seen[address]}")
         else:
             seen[address] = name
     seconds = {name: a for name, node in sorted(spec.nodes.items()) if (a := numeric(node.second or ""))}

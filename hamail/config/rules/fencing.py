@@ -20,7 +20,7 @@ def agents(spec: ClusterSpec, problems: Problems) -> None:
             continue
         path = ("fencing", name, "agent")
         if "/" not in device.agent:
-            problems.add(path, f"{device.agent!r} is not a fence agent: expected fence_NAME, or its path from /")
+            problems.add(path, f"{device.agent!r} is not a fence agent: expected fence_NAME, or an absolute path")
         elif why := wrong_path(device.agent):
             problems.add(path, why)
 
@@ -35,10 +35,10 @@ def targets(spec: ClusterSpec, problems: Problems) -> None:
             if node not in spec.nodes:
                 problems.add((*path, node), f"no node is called {node!r}{nearest(node, tuple(spec.nodes))}")
             elif spec.nodes[node].witness:
-                problems.add((*path, node), f"{node} is a witness: it holds nothing and is never fenced")
+                problems.add((*path, node), f"{node} is a witness: it runs no groups and is never fenced")
             for one in device.plugs(node):
                 if one in plugs:
-                    problems.add((*path, node), f"plug {one!r} is that of {plugs[one]} as well: it would cut off both")
+                    problems.add((*path, node), f"plug {one!r} also belongs to {plugs[one]}: it would switch off both")
                 plugs.setdefault(one, node)
 
 
@@ -56,7 +56,7 @@ def executors(spec: ClusterSpec, problems: Problems) -> None:
             others = [d.name for d in spec.cutting(device, target) if d.name != name]
             why = "a node does not fence itself, and a witness runs no agents"
             if others:
-                why = f"no node may run it and {' and '.join(others)} as well, which have to cut {target} together"
+                why = f"no node may run both it and {' and '.join(others)}, which must fence {target} together"
             problems.add(
                 path if device.executors else ("fencing", name, "targets", target),
                 f"nobody can fence {target} with it: {why}",
@@ -75,20 +75,20 @@ def together(spec: ClusterSpec, problems: Problems) -> None:
             problems.add(
                 ("fencing", first.name, "together"),
                 f"no other device has the name {common!r}{nearest(common, tuple(n for n in sets if n != common))}; "
-                "write it in the section of each device that has to cut as well, or leave it out",
+                "write it in the section of each device that must switch off with it, or leave it out",
             )
         for device in others:
             if device.level != first.level:
                 problems.add(
                     ("fencing", device.name, "level"),
-                    f"is {device.level}, but {first.name}, which has to cut together with it, has level {first.level}: "
+                    f"is {device.level}, but {first.name}, which must act together with it, has level {first.level}: "
                     "levels are alternatives, so give both the same",
                 )
             if device.timeout_ms != first.timeout_ms:
                 problems.add(
                     ("fencing", device.name, "timeout"),
-                    f"is {format_duration(device.timeout_ms)}, but that of {first.name}, which has to cut together "
-                    f"with it, is {format_duration(first.timeout_ms)}: both cuts are one order with one time limit",
+                    f"is {format_duration(device.timeout_ms)}, but that of {first.name}, which must act together "
+                    f"with it, is {format_duration(first.timeout_ms)}: they share one timeout",
                 )
 
 
@@ -97,7 +97,7 @@ def parameters(spec: ClusterSpec, problems: Problems) -> None:
         path = ("fencing", name, "parameters")
         for key in sorted(device.parameters):
             if key in OURS:
-                problems.add((*path, key), "is set by hamail in every call; plugs belong into `targets`")
+                problems.add((*path, key), "is set by hamail in every call; plugs belong in `targets`")
             elif looks_secret(key):
                 problems.add((*path, key), f"a secret must not be written here; use secret_files = {{ {key} = FILE }}")
         for key, file in sorted(device.secret_files.items()):

@@ -21,13 +21,13 @@ def members(spec: ClusterSpec, problems: Problems) -> None:
             if node not in spec.nodes:
                 problems.add(path, f"no node is called {node!r}{nearest(node, tuple(spec.nodes))}")
             elif spec.nodes[node].witness:
-                problems.add(path, f"{node} is a witness: it votes and may never own a group")
+                problems.add(path, f"{node} is a witness: it votes and never runs a group")
 
 
 def resources(spec: ClusterSpec, problems: Problems) -> None:
     for name, group in sorted(spec.groups.items()):
         if not group.nodes:
-            problems.add(("groups", name, "nodes"), "names no node that may own the group")
+            problems.add(("groups", name, "nodes"), "names no node that may run the group")
         if not group.resources:
             problems.add(("groups", name, "resources"), "there is nothing in this group")
         for resource in group.resources:
@@ -96,4 +96,4 @@ def shared_devices(spec: ClusterSpec, problems: Problems) -> None:
                     continue
                 other = seen.setdefault((key, value.rstrip("/")), dotted(here))
                 if other != dotted(here):
-                    problems.add((*here, "parameters", key), f"{value} is the {key} of {other} as well")
+                    problems.add((*here, "parameters", key), f"{value} is also the {key} of {other}")

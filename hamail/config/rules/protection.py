@@ -14,13 +14,13 @@ def shared_storage(spec: ClusterSpec, problems: Problems) -> None:
             problems.add(
                 path,
                 f"{group.requires.value!r} is not enough for shared storage on virtual machines ({', '.join(guests)}): "
-                "a paused guest stops its clock and its watchdog together and writes on when it goes on; use 'fencing'",
+                "a paused guest stops its clock and its watchdog, and keeps writing when it resumes; use 'fencing'",
             )
         elif group.unsafe_reason is None:
             problems.add(
                 path,
                 f"{group.requires.value!r} does not prove that a lost node has stopped writing to shared storage; "
-                "use 'fencing', or say in unsafe_reason why you accept that",
+                "use 'fencing', or explain in unsafe_reason why you accept that",
             )
 
 
@@ -45,8 +45,8 @@ def _fencing(spec: ClusterSpec, group: GroupSpec, problems: Problems) -> None:
     if group.shared_storage and group.unsafe_reason is None:
         problems.add(
             ("groups", group.name, "requires"),
-            f"shared storage without a fence device for {', '.join(bare)}: its loss would wait for an operator; "
-            "add one under [fencing], or say in unsafe_reason why you accept that",
+            f"shared storage without a fence device for {', '.join(bare)}: a failover would wait for an administrator; "
+            "add one under [fencing], or explain in unsafe_reason why you accept that",
         )
     elif not group.shared_storage:
         problems.add(

@@ -10,11 +10,11 @@ PARAMETERS = (
         long=f"One of {', '.join(SERVER_NAMES)}. Default: none; announcing the address is enough.",
         default="",
     ),
-    Parameter(name="servers", short='what the provider calls each node, as in "n1=4711 n2=4712"', default=""),
+    Parameter(name="servers", short='the name of each node at the provider, as in "n1=4711 n2=4712"', default=""),
     Parameter(name="credentials_file", short="file with the provider's token or password", default=""),
     Parameter(
         name="check_interval_s",
-        short="how often each node asks the provider while all is well, in s",
+        short="how often each node asks the provider in normal operation, in seconds",
         kind=Kind.INTEGER,
         default="300",
         minimum=10,

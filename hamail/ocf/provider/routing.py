@@ -166,7 +166,7 @@ class _Route:
             if state.here:
                 # The next monitor moves it. By then a node that was paused and has lost the group has been stopped.
                 state.here, state.since_s = False, boottime_s()
-                self._call.warn(f"{self.account.ip} has been moved to {self.account.describe(where)}; fetching it back")
+                self._call.warn(f"{self.account.ip} has been moved to {self.account.describe(where)}; moving it back")
                 return
         if not state.here and not (state.sent_s and boottime_s() - state.sent_s < self.account.pace.resend_s):
             self._move(api)
