@@ -60,7 +60,7 @@ def test_the_primary_goes_on_alone_only_with_the_permit_and_waits_again_after_it
     writer = hanging_write(pair, 11)
     assert pair.link("n1", "replicate") == "away"
     assert pair.lab.run("n2", "drbdadm disconnect --force r0; drbdadm primary r0", check=False).returncode, "by hand"
-    assert "not recorded as old" in pair.call("n2", "promote", 1).stderr
+    assert "not recorded as outdated" in pair.call("n2", "promote", 1).stderr
     assert not pair.report("n1", "replicate", alone="n2")["waiting"]
     assert writer.communicate(timeout=30)[0] == "11\n"
     assert pair.report("n1", alone="n2")["peers"]["n2"]["lag_bytes"] == 4096

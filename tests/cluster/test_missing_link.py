@@ -57,7 +57,7 @@ def test_hidden_mail_is_reported_and_brought_back(single: Lab) -> None:  # noqa:
     assert "/home/dave/Maildir" in refusal(first, "hamailctl switchover mail --yes")
 
     lab.cut("n1")
-    until(lambda: "the mail of /home/dave/Maildir is out of sight" in status(second), "status names the user")
+    until(lambda: "the mail of /home/dave/Maildir is not visible" in status(second), "status names the user")
     deliver(second, "late")
     assert subjects(second) == ["late"]
 

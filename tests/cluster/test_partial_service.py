@@ -68,7 +68,7 @@ def test_what_an_administrator_has_stopped_is_started_again_and_is_no_crash(worl
     active, epoch = world.active, world.epoch()
     world.nodes[active].run(f"systemctl stop {POSTFIX_UNIT} dovecot.service")
     for service in ("postfix", "dovecot"):
-        world.until_told(f"{service} was started by hamail: .* was stopped by others", 45)
+        world.until_told(f"{service} was started by hamail: .* was stopped outside hamail", 45)
     world.until(lambda: set(resources(world).values()) == {"up"}, 5, "all is up")
     assert (world.active, world.epoch()) == (active, epoch) and not world.moves()
     assert "failed" not in world.told() and "restarted in place" not in world.told(), world.told()

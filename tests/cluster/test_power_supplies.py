@@ -92,7 +92,7 @@ def test_half_a_cut_is_no_fence(rewired: World) -> None:
     world.lab.freeze(active, pause_watchdog=True)
     said = world.until_told(rf"Fencing {active} with pdu failed: .*", 15)
     assert f"plug {active}-b of pdu" in said and "does not switch" in said
-    assert f"plug {active}-a of pdu is cut, but {active} may run on with the rest" in said
+    assert f"plug {active}-a of pdu is cut, but {active} may still be running on the others" in said
     world.never(lambda: world.holds(standby), 5, f"{standby} holds something while {active} may write")
     assert world.nodes[active].powered
     world.lab.pdu_mode = Mode.OK

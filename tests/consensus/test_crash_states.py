@@ -151,7 +151,7 @@ def test_a_journal_that_cannot_be_read_or_written_at_the_start_names_place_and_r
 def test_a_journal_that_was_deleted_is_not_begun_anew() -> None:
     disk = initialised()
     disk.remove(DIR / "journal")
-    with pytest.raises(JournalMissing, match=f"the journal {DIR}/journal was lost, although this node is a member"):
+    with pytest.raises(JournalMissing, match=f"the journal {DIR}/journal was lost, although this node belongs to"):
         opened(disk)
     with pytest.raises(JournalError, match="replaced disk"):
         initialise(DIR, "c", "n1", disk=disk)

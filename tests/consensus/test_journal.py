@@ -96,7 +96,7 @@ def test_missing_journal():
         Journal(DIR, "c", "n1", disk=MemoryDisk())
     disk = fresh()
     disk.remove(FILE)
-    with pytest.raises(JournalMissing, match="was lost, although this node is a member"):
+    with pytest.raises(JournalMissing, match="was lost, although this node belongs to"):
         reopen(disk)
     with pytest.raises(JournalError, match="replaced disk"):
         initialise(DIR, "c", "n1", disk=disk)
@@ -107,7 +107,7 @@ def test_missing_journal():
 def test_initialise_never_overwrites():
     disk = fresh()
     before = disk.read(FILE)
-    with pytest.raises(JournalError, match="exists already"):
+    with pytest.raises(JournalError, match="already exists"):
         initialise(DIR, "c", "n1", disk=disk)
     assert disk.read(FILE) == before
 

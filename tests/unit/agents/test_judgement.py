@@ -187,7 +187,7 @@ def test_what_the_node_lacks_says_nothing_of_the_service(postfix: ModuleType, mo
     monkeypatch.setattr(greeting.socket, "create_connection", cannot)
     monkeypatch.setattr(postfix, "trouble", well)
     answer = deep(postfix)
-    assert answer.code == Code.UNKNOWN and "cannot be found out" in answer.reason, answer.err
+    assert answer.code == Code.UNKNOWN and "cannot check whether" in answer.reason, answer.err
 
 
 @pytest.mark.parametrize("error", [OSError(28, "no space"), OSError(11, "no process"), ValueError("odd")])
@@ -260,7 +260,7 @@ def test_the_warning_that_explains_may_stand_before_others() -> None:
         "warning: see https://www.postfix.org/STRESS_README.html for examples of settings",
         "warning: hostname a.example does not resolve to address 192.0.2.1: Name or service not known",
     ]
-    assert clues.explained(told) == ("busy", f"its log says: {told[0]}")
+    assert clues.explained(told) == ("busy", f"its log shows: {told[0]}")
     assert clues.explained(told[1:]) == ("", "")
 
 

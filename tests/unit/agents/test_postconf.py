@@ -25,7 +25,8 @@ def test_logins_behind_postscreen_are_those_of_its_smtpd(everywhere: str, behind
 
 
 @pytest.mark.parametrize(
-    ("answer", "verdict"), [(b"\0\0\0\rO" + bytes(12), ""), (b"", "the milter m:1 hangs up without an answer")]
+    ("answer", "verdict"),
+    [(b"\0\0\0\rO" + bytes(12), ""), (b"", "the milter m:1 closes the connection without an answer")],
 )
 def test_a_milter_is_offered_all_that_postfix_offers(
     answer: bytes, verdict: str, monkeypatch: pytest.MonkeyPatch

@@ -381,7 +381,7 @@ def test_a_script_that_hangs_is_killed_with_its_children(pair: Pair) -> None:
 
 def test_a_script_that_others_can_change_is_not_run(pair: Pair) -> None:
     pair.script(f"touch {pair.folder}/ran").chmod(0o775)
-    assert "can be written by others" in pair.run("start").reason and not (pair.folder / "ran").exists()
+    assert "can be written by users other" in pair.run("start").reason and not (pair.folder / "ran").exists()
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ TROUBLE = {
     "postfix": {
         "milter missing": ("milter", "none.sock cannot be reached"),
         "milter hangs": ("milter", "127.0.0.1:11332 accepts connections, but does not answer"),
-        "table": ("database", "the table socketmap:inet:127.0.0.1:9:domains cannot be asked"),
+        "table": ("database", "the table socketmap:inet:127.0.0.1:9:domains cannot be queried"),
         "resolver": ("resolver", "no name server answers (127.0.0.1)"),
         "full": ("storage-full", "there is no room for mail"),
         "no inodes": ("storage-full", "no inodes are left"),
@@ -59,4 +59,4 @@ def test_a_full_storage_keeps_nothing_from_starting(told: tuple[str, Steps]) -> 
 def test_a_new_grant_begins_with_fresh_processes(told: tuple[str, Steps]) -> None:
     _name, steps = told
     assert steps["start"]["watched"] == steps["again"]["watched"] != steps["new grant"]["watched"]
-    assert "it is started afresh" in steps["new grant"]["err"]
+    assert "not for this group: restarting it" in steps["new grant"]["err"]

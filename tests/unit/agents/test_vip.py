@@ -167,10 +167,10 @@ def test_what_others_take_off_again_and_again_becomes_an_alert_that_names_them(p
         sh("ip", "-n", pair.a, "addr", "del", "10.9.7.100/24", "dev", "eth0")
         again = pair.run(pair.a, "start")
         assert again.returncode == 0
-        assert "hamail-warning: 10.9.7.100/24 had been taken off eth0 by another program" in again.stderr
+        assert "hamail-warning: 10.9.7.100/24 was removed from eth0 by another program" in again.stderr
     told = pair.run(pair.a, "monitor")
     assert told.returncode == 190 and "hamail-cause: address-removed" in told.stdout
-    assert "was taken off eth0 4 times within 10 minutes" in told.stderr
+    assert "was removed from eth0 4 times within 10 minutes" in told.stderr
 
 
 def test_the_nodes_own_address_and_connections_are_left_alone(pair: Pair) -> None:

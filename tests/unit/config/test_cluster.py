@@ -95,7 +95,7 @@ REFUSED = {
     "missing address": ([('address = "10.0.0.12"\n', "")], "nodes.n2.address", "is missing"),
     "missing agent": ([('agent = "hamail:dovecot"\n', "")], "groups.mail.resources.dovecot.agent", "is missing"),
     "missing nodes": ([('nodes = ["n1", "n2"]\n', "")], "groups.mail.nodes", "is missing"),
-    "number for a text": ([('"10.0.0.11"', "10")], "nodes.n1.address", "is a number; expected a text"),
+    "number for a text": ([('"10.0.0.11"', "10")], "nodes.n1.address", "is a number; expected a string"),
     "text for a boolean": ([("= true", '= "yes"')], "nodes.n3.witness", "is a text; expected true or false"),
     "boolean for a number": (
         [("level = 1", "level = true")],
@@ -103,11 +103,11 @@ REFUSED = {
         "is true or false; expected a number",
     ),
     "text for a list": ([('["n1", "n2"]', '"n1"')], "groups.mail.nodes", "is a text; expected a list"),
-    "list of numbers": ([('["n1", "n2"]', "[1, 2]")], "groups.mail.nodes", "must be a list of texts"),
+    "list of numbers": ([('["n1", "n2"]', "[1, 2]")], "groups.mail.nodes", "must be a list of strings"),
     "fraction as parameter": (
         [("snmp_version = 3", "snmp_version = 2.5")],
         "fencing.pdu.parameters.snmp_version",
-        "is a number with a fraction; expected a text",
+        "is a number with a fraction; expected a string",
     ),
     "resources as a list": (
         [("[groups.mail.resources.dovecot]\n", "[[groups.post.resources]]\n")],
@@ -129,8 +129,8 @@ REFUSED = {
     "duration with an unknown unit": ([('"20s"', '"20sek"')], "fencing.pdu.timeout", "'20sek' is not a duration"),
     "negative duration": ([('"20s"', '"-20s"')], "fencing.pdu.timeout", "'-20s' is not a duration"),
     "duration out of bounds": ([('"20s"', '"20h"')], "fencing.pdu.timeout", "it must be between 1s and 10m"),
-    "bad restarts": ([('"2 in 5m"', '"often"')], "groups.mail.restarts", "'often' is not a number in a time"),
-    "restarts in no time": ([('"2 in 5m"', '"2 in 0s"')], "groups.mail.restarts", "in more than no time"),
+    "bad restarts": ([('"2 in 5m"', '"often"')], "groups.mail.restarts", "'often' is not a count and a period"),
+    "restarts in no time": ([('"2 in 5m"', '"2 in 0s"')], "groups.mail.restarts", "in a time above zero"),
     "odd name of the cluster": ([('name = "mail"', 'name = "Mail"')], "cluster.name", "only a-z, 0-9 and -"),
     "odd name of a node": ([("[nodes.n2]", "[nodes.N_2]")], "nodes.N_2", "'N_2' is not a name"),
     "long name": ([("[nodes.n2]", f"[nodes.{'n' * 33}]")], f"nodes.{'n' * 33}", "at most 32 characters"),
@@ -148,11 +148,11 @@ REFUSED = {
     "two voters": ([(WITNESS, "")], "nodes", "2 nodes: the loss of one would leave no majority; add a witness"),
     "nine voters": ([(WITNESS, more_nodes(4, 5, 6, 7, 8, 9))], "nodes", "9 nodes: at most 7"),
     "host name for an address": ([("10.0.0.12", "n2.example.org")], "nodes.n2.address", "is not a numeric IP address"),
-    "one address twice": ([("10.0.0.12", "10.0.0.11")], "nodes.n2.address", "10.0.0.11 is the address of n1 as well"),
+    "one address twice": ([("10.0.0.12", "10.0.0.11")], "nodes.n2.address", "10.0.0.11 is also the address of n1"),
     "second address of another node": (
         [("witness", 'second_address = "10.0.0.11"\nwitness')],
         "nodes.n3.second_address",
-        "10.0.0.11 is the address of n1 as well",
+        "10.0.0.11 is also the address of n1",
     ),
     "second addresses of two families": (
         [
@@ -165,7 +165,7 @@ REFUSED = {
     "one IPv6 address twice": (
         [("10.0.0.11", "fd00::11"), ("10.0.0.12", "FD00:0:0::0011")],
         "nodes.n2.address",
-        "is the address of n1 as well",
+        "is also the address of n1",
     ),
     "no address of a machine": ([("10.0.0.12", "0.0.0.0")], "nodes.n2.address", "is not the address of one machine"),
     "port out of range": ([("witness", "port = 70000\nwitness")], "nodes.n3.port", "it must be between 1 and 65535"),
@@ -183,12 +183,12 @@ REFUSED = {
     "fence agent that goes back": (
         [("fence_apc_snmp", "/usr/sbin/../../tmp/fence_apc")],
         "fencing.pdu.agent",
-        "goes back with '..'",
+        "contains '..'",
     ),
     "no target": ([('{ n1 = "1", n2 = "2" }', "{ }")], "fencing.pdu.targets", "names no node"),
     "unknown target": ([("n2 = ", "n7 = ")], "fencing.pdu.targets.n7", "no node is called 'n7'"),
     "witness as target": ([("n2 = ", "n3 = ")], "fencing.pdu.targets.n3", "n3 is a witness"),
-    "one plug twice": ([('n2 = "2"', 'n2 = "1"')], "fencing.pdu.targets.n2", "plug '1' is that of n1 as well"),
+    "one plug twice": ([('n2 = "2"', 'n2 = "1"')], "fencing.pdu.targets.n2", "plug '1' also belongs to n1"),
     "level out of range": ([("level = 1", "level = 0")], "fencing.pdu.level", "it must be between 1 and 9"),
     "password in the open": (
         [("verbose = false", 'password = "x"')],
@@ -225,7 +225,7 @@ REFUSED = {
     "group on a witness": ([('["n1", "n2"]', '["n1", "n3"]')], "groups.mail.nodes", "n3 is a witness"),
     "group on an unknown node": ([('["n1", "n2"]', '["n1", "n22"]')], "groups.mail.nodes", "(did you mean 'n2'?)"),
     "group on a node twice": ([('["n1", "n2"]', '["n1", "n1"]')], "groups.mail.nodes", "names 'n1' twice"),
-    "group on no node": ([('["n1", "n2"]', "[]")], "groups.mail.nodes", "names no node that may own the group"),
+    "group on no node": ([('["n1", "n2"]', "[]")], "groups.mail.nodes", "names no node that may run the group"),
     "agent without provider": (
         [("hamail:dovecot", "dovecot")],
         "groups.mail.resources.dovecot.agent",
@@ -385,7 +385,7 @@ REFUSED = {
     "loopback as floating address": (
         [("10.0.0.100/24", "127.0.0.5/8")],
         "groups.mail.resources.vip.parameters.address",
-        "cannot be owned by one machine of a network",
+        "cannot be assigned to a single machine",
     ),
     "odd network check": (
         [('interface = "eth0" }', 'interface = "eth0" }\nnetwork_check = "no"')],
@@ -506,10 +506,10 @@ def test_the_sample_s_suggestions_are_good_as_well():
 WARNINGS = {
     "single": (changed(('["n1", "n2"]', '["n1"]')), "group mail may run on n1 only"),
     "risk": (ACCEPTED["no fencing with a reason"], "group mail accepts a risk: test bench"),
-    "bare": (ACCEPTED["no fencing with a reason"], "no fence device for n1, n2; its loss waits for an operator"),
+    "bare": (ACCEPTED["no fencing with a reason"], "no fence device for n1, n2; a failover waits for an administrator"),
     "witness": (changed(("witness = true\n", "")), "no node is a witness"),
     "level": (GOOD + FENCING.replace("pdu]", "two]"), "n1: some of its fence devices share a level"),
-    "local": (ACCEPTED["no shared storage with a lease"], "says shared_storage = false: is that device local?"),
+    "local": (ACCEPTED["no shared storage with a lease"], "has shared_storage = false: is that device local?"),
     "empty": (GOOD[: GOOD.index(GROUP)], "there is no group yet"),
     "same service": (
         GOOD + SECOND + '[groups.post.resources.imap]\nagent = "hamail:dovecot"\n',

@@ -45,11 +45,15 @@ REFUSED = {
     "one plug of two twice": (
         [('n2 = "2"', 'n2 = ["2", "1"]')],
         "fencing.pdu.targets.n2",
-        "plug '1' is that of n1 as well",
+        "plug '1' also belongs to n1",
     ),
     "the same plug twice": ([('n2 = "2"', 'n2 = ["2", "2"]')], "fencing.pdu.targets.n2", "names '2' twice"),
     "an empty list of plugs": ([('n2 = "2"', "n2 = []")], "fencing.pdu.targets.n2", "is an empty list"),
-    "a number among plugs": ([('n2 = "2"', 'n2 = ["2", 3]')], "fencing.pdu.targets.n2", "is a number; expected a text"),
+    "a number among plugs": (
+        [('n2 = "2"', 'n2 = ["2", 3]')],
+        "fencing.pdu.targets.n2",
+        "is a number; expected a string",
+    ),
     "together alone": (
         [(DEVICE, DEVICE + '\ntogether = "strips"')],
         "fencing.pdu.together",
@@ -58,12 +62,12 @@ REFUSED = {
     "together with different levels": (
         [(DEVICE, STRIP_B + "level = 2\n" + TOGETHER)],
         "fencing.pdu-b.level",
-        "is 2, but pdu, which has to cut together with it, has level 1",
+        "is 2, but pdu, which must act together with it, has level 1",
     ),
     "together with different time limits": (
         [(DEVICE, STRIP_B.replace("20s", "30s") + TOGETHER)],
         "fencing.pdu-b.timeout",
-        "is 30s, but that of pdu, which has to cut together with it, is 20s",
+        "is 30s, but that of pdu, which must act together with it, is 20s",
     ),
     **{
         f"what does not exist counts as off, {value}": (
@@ -93,7 +97,7 @@ def test_devices_that_cut_together_need_somebody_who_may_run_all_of_them():
     text = changed((DEVICE, STRIP_B + 'executors = ["n1"]\n' + TOGETHER + '\nexecutors = ["n2"]'))
     reasons = {reason for _place, reason in refused(text)}
     assert reasons >= {
-        f"nobody can fence n1 with it: no node may run it and {other} as well, which have to cut n1 together"
+        f"nobody can fence n1 with it: no node may run both it and {other}, which must fence n1 together"
         for other in ("pdu", "pdu-b")
     }
 
@@ -114,13 +118,13 @@ WARNINGS = {
     "user without SNMP version 3": ([("snmp_version = 3, ", "")], "only with SNMP version 3"),
     "machines of one host": (
         [("fence_apc_snmp", "fence_virsh")],
-        "calls off may be suspended, or running on another host",
+        "reports as off may be suspended, or running on another host",
     ),
     "a promise that is not enough": (
         [("fence_apc_snmp", "fence_virsh"), (DEVICE, DEVICE + "\nnever_suspended = true")],
-        "waits for a person, and never_suspended = true does not change that",
+        "waits for an administrator, and never_suspended = true does not change that",
     ),
-    "unknown agents": ([("fence_apc_snmp", "fence_mine")], "waits for a person"),
+    "unknown agents": ([("fence_apc_snmp", "fence_mine")], "waits for an administrator"),
     "agents that only wait": ([("fence_apc_snmp", "fence_pve")], "each fence switches it off, on and off again"),
 }
 

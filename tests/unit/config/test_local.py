@@ -60,7 +60,7 @@ NODE_REFUSED = {
     "odd name": ('node = "N1"', "node", "'N1' is not a name"),
     "unknown key": ('node = "n1"\nstatedir = "/x"', "statedir", "did you mean 'state_dir'?"),
     "relative path": ('node = "n1"\nstate_dir = "x"', "state_dir", "is a relative path"),
-    "wrong type": ('node = "n1"\nstate_dir = 1', "state_dir", "is a number; expected a text"),
+    "wrong type": ('node = "n1"\nstate_dir = 1', "state_dir", "is a number; expected a string"),
     "relative agent folder": ('node = "n1"\nagent_dirs = ["agents"]', "agent_dirs", "is a relative path"),
     "no agent folder": ('node = "n1"\nagent_dirs = []', "agent_dirs", "names no folder"),
     "host name": ('node = "n1"\nbind_address = "localhost"', "bind_address", "is not a numeric IP address"),
@@ -149,7 +149,7 @@ def test_the_node_must_agree_with_what_the_cluster_believes_of_it():
     (missing,) = check_node(WATCHDOG, NodeConfig(node="n1"))
     assert missing.reason == "is not set, but the cluster relies on /dev/watchdog of n1"
     (other,) = check_node(WATCHDOG, NodeConfig(node="n1", watchdog_device="/dev/watchdog", watchdog_timeout_s=30))
-    assert (other.place, other.reason) == ("watchdog_timeout", "is 30s, but the others wait for one of 5s")
+    assert (other.place, other.reason) == ("watchdog_timeout", "is 30s, but the other nodes expect 5s")
 
 
 DIFFERENCES = {

@@ -92,7 +92,7 @@ def test_one_of_two_power_supplies_is_not_enough() -> None:
         f'\n[fencing.{name}]\nagent = "fence_apc"\ntargets = {{ n1 = "1", n2 = "2" }}\ntogether = "both"\n'
         for name in "ab"
     )
-    with pytest.raises(ConfigError, match="a cuts only together with b"):
+    with pytest.raises(ConfigError, match="a only works together with b"):
         after(EXAMPLE + strips, **{**ADD, "plugs": {"a": ("4",)}})
 
 

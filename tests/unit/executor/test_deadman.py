@@ -352,7 +352,7 @@ async def test_unverified_stop_starves_the_watchdog_for_ever(folder, monkeypatch
     async with world(folder, fake.watchdog) as w:
         await up(w, w.resource("ghost", agent="other:ghost", parameters={}), soft_s=0.3, hard_s=0.9)
         hard = w.executor.welcome().groups["mail"].hard_ns
-        assert "cannot be verified" in (await w.wait_for(GroupStopFailed)).detail
+        assert "cannot verify whether" in (await w.wait_for(GroupStopFailed)).detail
         while boottime_ns() < hard + 50_000_000:
             await asyncio.sleep(0.01)
         count = len(fake.fed_at)

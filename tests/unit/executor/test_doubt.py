@@ -450,7 +450,7 @@ async def test_agents_that_change_or_go_are_asked_again(folder, monkeypatch):
 @pytest.mark.parametrize("name", ["", "a b", "../x", "a\nb"])
 async def test_a_resource_without_a_usable_name_is_refused_before_anything_is_run(folder, name):
     async with world(folder) as w:
-        with pytest.raises(AgentError, match="is no resource name"):
+        with pytest.raises(AgentError, match="is not a resource name"):
             await w.executor._tools.agents.check(w.resource(name))
         assert w.log(name) == []
 

@@ -89,7 +89,7 @@ async def test_each_order_is_carried_out_once(w: World) -> None:
         ({"duration_ms": 10**9}, "a fault lasts"),
         ({"resource": "nosuch"}, "no service nosuch"),
         ({"fault": Fault.STORAGE_LOSS}, "0 storages"),
-        ({"fault": Fault.POWER_OFF}, "nothing that a node does to itself"),
+        ({"fault": Fault.POWER_OFF}, "not a fault that a node can cause itself"),
     ],
 )
 async def test_what_is_refused(w: World, given: dict[str, object], says: str) -> None:
@@ -134,8 +134,8 @@ async def test_without_root_s_word_nothing_is_done(w: World) -> None:
 
 def test_the_fault_is_no_resource(tmp_path: Path) -> None:
     spec = ResourceSpec(name="x", agent=DRILL_AGENT)
-    assert "no resource" in ANYTHING.refuse_resource(spec)
-    assert "no resource" in ANYTHING.refuse_resource(replace(spec, agent=f"ocf:{DRILL_AGENT}"))
+    assert "cannot be a resource" in ANYTHING.refuse_resource(spec)
+    assert "cannot be a resource" in ANYTHING.refuse_resource(replace(spec, agent=f"ocf:{DRILL_AGENT}"))
     bound = Policy(agents=("hamail:*",), mounts=(), units=(), secrets=(), fence_parameters=())
     assert "drills = true" in bound.refuse_agent(DRILL_AGENT)
     assert ANYTHING.refuse_agent(DRILL_AGENT) == ""

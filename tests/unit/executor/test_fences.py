@@ -107,8 +107,8 @@ async def test_a_time_limit_out_of_bounds_is_refused(fences, timeout_ms):
 async def test_more_at_once_than_the_limit_is_refused(fences):
     f, slow, told = fences
     assert all(f.run(fence(n, f"d{n}")) == "" for n in range(AT_ONCE_MAX))
-    assert "running already" in f.run(fence(99))
-    assert "running already" in f.check(check(99))
+    assert "already running" in f.run(fence(99))
+    assert "already running" in f.check(check(99))
     slow.go.set()
     await turns()
     assert len(told) == AT_ONCE_MAX and all(result.ok for result in told)
@@ -118,7 +118,7 @@ async def test_more_at_once_than_the_limit_is_refused(fences):
 async def test_checks_leave_room_for_fences(fences):
     f, slow, _told = fences
     assert all(f.check(check(n, f"d{n}")) == "" for n in range(AT_ONCE_MAX))
-    assert "running already" in f.check(check(98, "d98"))
+    assert "already running" in f.check(check(98, "d98"))
     assert f.run(fence(99, "d99")) == ""
     await turns()
     assert "fence n1 by d99" in slow.begun
@@ -181,7 +181,7 @@ async def test_what_this_node_does_not_allow_is_surely_not_done(fences):
     assert f.check(check(2, secret_files={"password": "/etc/s/none"})) == ""
     await turns()
     assert not any(x.ok for x in told) and slow.begun == []
-    assert told[0].detail.endswith("surely not done") and "secret file for password" in told[1].detail
+    assert told[0].detail.endswith("definitely not done") and "secret file for password" in told[1].detail
 
 
 async def test_a_fence_that_is_called_off_gives_no_answer(fences):
@@ -268,7 +268,7 @@ async def test_what_switches_no_power_need_not_be_tried_again(fences):
     f, slow, told = fences
 
     async def storage_only(_device):
-        return "it cuts nodes off, but switches no power"
+        return "it isolates nodes, but does not switch power"
 
     slow.no_power = storage_only
     assert f.handle(SwitchOn(id=4, order=9, target="n1", outlets=(outlets(),), timeout_ms=1000)) == ""
@@ -373,7 +373,7 @@ async def test_a_server_that_runs_on_does_not_get_its_storage_back(fences):
     f, slow, told = fences
 
     async def no_power(device):
-        return "it cuts nodes off, but switches no power" if device.name == "scsi" else ""
+        return "it isolates nodes, but does not switch power" if device.name == "scsi" else ""
 
     slow.no_power, slow.half = no_power, 2
     slow.go.set()

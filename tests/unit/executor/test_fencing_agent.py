@@ -57,8 +57,8 @@ def test_host_argument_given_by_the_user_is_kept_unless_dynamic():
         ("off", {"action": "on"}, "cannot be configured"),
         ("off", {"ip": "a\naction=on"}, "line break"),
         ("off", {"ip": "a\0"}, "zero byte"),
-        ("off", {"a=b": "c"}, "no parameter name"),
-        ("off", {"a b": "c"}, "no parameter name"),
+        ("off", {"a=b": "c"}, "not a parameter name"),
+        ("off", {"a b": "c"}, "not a parameter name"),
     ],
 )
 def test_what_cannot_be_passed_is_refused(action, parameters, said):
@@ -78,7 +78,7 @@ def test_host_argument_by_metadata():
 
 @pytest.mark.parametrize("name", ["", "ipmilan", "fence_../../bin/sh", "../fence_apc", "fence_apc y"])
 def test_agent_names(name):
-    with pytest.raises(FenceError, match="no fence agent"):
+    with pytest.raises(FenceError, match="not a fence agent"):
         locate(name)
 
 
@@ -246,7 +246,7 @@ async def test_secret_open_to_all_is_not_used(fence):
     async with world(fence) as w:
         assert w.ask(RunFence, **order(fence)) == ""
         result = await w.wait_for(FenceResult)
-        assert not result.ok and "can be read by everybody" in result.detail and "surely not done" in result.detail
+        assert not result.ok and "can be read by everybody" in result.detail and "definitely not done" in result.detail
         assert not (fence / "fence.log").exists()
 
 
@@ -295,7 +295,7 @@ async def test_fence_goes_before_a_running_check(fence):
 async def test_what_cuts_off_storage_only_is_never_switched_on_for_practice(tmp_path):
     """Its target still runs: `on` would let it write what it has in memory beside the new owner."""
     script = Script(tmp_path)
-    assert "switches no power" in await script.agents.no_power(script.device)
+    assert "does not switch power" in await script.agents.no_power(script.device)
     missing = Device(name="pdu", agent="fence_that_is_not_here", parameters={}, secrets={})
     assert "no fence_that_is_not_here" in await script.agents.no_power(missing)
     power = FenceAgents(_with_reboot)

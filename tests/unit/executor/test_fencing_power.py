@@ -91,7 +91,7 @@ async def test_nothing_is_cut_while_one_of_two_strips_does_not_answer(tmp_path):
     b.answer = lambda given: alive(given) if given["action"] == "metadata" else (1, "")
     why = await why_not(agents(a, b), [feed(a, "1"), feed(b, "4")], "n1", 1000)
     assert a.asked == ["status 1"]
-    assert why.startswith("plug 4 of pdu-b: status of ") and why.endswith("surely not done")
+    assert why.startswith("plug 4 of pdu-b: status of ") and why.endswith("definitely not done")
 
 
 async def test_half_cut_is_no_fence_and_says_what_is_cut(tmp_path):
@@ -100,14 +100,14 @@ async def test_half_cut_is_no_fence_and_says_what_is_cut(tmp_path):
     why = fenced.why
     assert fenced.half == (feed(a, "1"),)
     assert why.startswith("plug 4 of pdu-b: off of ") and "relay stuck" in why
-    assert why.endswith("plug 1 of pdu-a is cut, but n1 may run on with the rest")
+    assert why.endswith("plug 1 of pdu-a is cut, but n1 may still be running on the others")
 
 
 async def test_one_that_cannot_be_called_keeps_the_others_from_being_cut(tmp_path):
     strip = Strip(tmp_path)
     missing = Device(name="pdu-b", agent="fence_that_is_not_here", parameters={}, secrets={})
     why = await why_not(agents(strip), [feed(strip, "1"), Feed(device=missing, plugs=("1",))], "n1", 1000)
-    assert "no fence_that_is_not_here" in why and why.endswith("surely not done")
+    assert "no fence_that_is_not_here" in why and why.endswith("definitely not done")
     assert strip.asked == []
 
 
@@ -117,7 +117,7 @@ async def test_one_that_cannot_be_called_keeps_the_others_from_being_cut(tmp_pat
 async def test_who_only_pings_or_leaves_a_message_has_cut_nothing(tmp_path, agent, reason):
     pretender = Strip(tmp_path, agent, name="pretender")
     why = await why_not(agents(pretender), [feed(pretender, "1")], "n1", 1000)
-    assert reason in why and why.endswith("surely not done") and pretender.asked == []
+    assert reason in why and why.endswith("definitely not done") and pretender.asked == []
     assert reason in (await agents(pretender).check(pretender.device, {"n1": ("1",)}, 1000)).why
 
 
@@ -125,7 +125,7 @@ async def test_off_of_a_plug_that_was_never_seen_on_proves_nothing(tmp_path):
     strip = Strip(tmp_path, off="7")
     fence = agents(strip)
     why = await why_not(fence, [feed(strip, "7")], "n1", 1000, seen_on=False)
-    assert why == ("pdu called n1 off already before, and was never seen to call it on: that may be an unused plug")
+    assert why == ("pdu reported n1 as off before the fence, and never as on: the plug may be unused")
     assert await why_not(fence, [feed(strip, "7")], "n1", 1000) == "", "it was seen on while the node ran"
 
 
@@ -136,7 +136,7 @@ async def test_a_change_from_on_to_off_is_proof_also_when_the_order_is_repeated(
         assert await why_not(fence, [feed(strip, "1")], "n1", 1000, seen_on=False) == ""
     assert await fence.switch_on([feed(strip, "1")], "n1", 1000) == ""
     strip.on["1"] = False  # by somebody else
-    assert "already before" in await why_not(fence, [feed(strip, "1")], "n1", 1000, seen_on=False)
+    assert "off before the fence" in await why_not(fence, [feed(strip, "1")], "n1", 1000, seen_on=False)
 
 
 @pytest.mark.parametrize(
@@ -162,7 +162,7 @@ async def test_who_vouches_that_nobody_suspends_a_machine_is_believed_where_it_r
     fenced = await agents(host).fence([vouched(host, "mail1")], "n1", 1000, revive=True)
     assert fenced.why == "" and fenced.was_off and "on mail1" not in host.asked
     why = await why_not(agents(host), [vouched(host, "mail1")], "n1", 1000, seen_on=False)
-    assert "never seen to call it on" in why
+    assert "and never as on" in why
 
 
 @pytest.mark.parametrize("agent", ["fence_virsh", "fence_xvm", "fence_kubevirt"])
@@ -202,7 +202,7 @@ async def test_what_cannot_be_switched_on_stays_a_case_for_a_person(tmp_path):
     before = host.answer
     host.answer = lambda given: (1, "") if given["action"] == "on" else before(given)
     why = await why_not(agents(host), [feed(host, "mail1")], "n1", 1000, revive=True)
-    assert "suspended" in why and "Nor could it be switched on" in why
+    assert "suspended" in why and "It could not be switched on" in why
 
 
 @pytest.mark.parametrize(("agent", "seen_on"), [("fence_virsh", True), ("fence_xvm", True), ("fence_pve", False)])

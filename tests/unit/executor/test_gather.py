@@ -70,9 +70,9 @@ async def test_asking_again_is_one_look() -> None:
     ("script", "problem"),
     [
         ("import time; time.sleep(60)", "took more than"),
-        (f"print('x' * {FACTS_BYTES_MAX + 9})", "cannot be looked at"),
-        ("import sys; sys.exit(3)", "cannot be looked at"),
-        ("print('this is no answer')", "cannot be looked at"),
+        (f"print('x' * {FACTS_BYTES_MAX + 9})", "cannot be checked"),
+        ("import sys; sys.exit(3)", "cannot be checked"),
+        ("print('this is no answer')", "cannot be checked"),
     ],
 )
 async def test_a_child_that_misbehaves(script: str, problem: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -116,7 +116,7 @@ async def test_unknown_parameter_and_agent_are_refused_before_anything_runs(fold
         for bad, said in (
             (w.resource("bad", colour="blue"), "service has no parameter colour; it has delay, mode"),
             (w.resource("bad", agent="hamail:nothing"), "there is no agent hamail:nothing"),
-            (w.resource("bad", agent="hamail:../service"), "no agent name"),
+            (w.resource("bad", agent="hamail:../service"), "not an agent name"),
         ):
             group = w.group(good, bad)
             cleaned = await w.clean(group)
@@ -134,7 +134,7 @@ async def test_writable_agent_is_not_run(folder):
     path.chmod(0o777)
     async with world(folder) as w:
         cleaned = await w.clean(w.group(w.resource("x", agent="hamail:open")))
-        assert not cleaned.ok and "can be written by others than root" in cleaned.detail
+        assert not cleaned.ok and "can be written by users other than root" in cleaned.detail
 
 
 async def test_killed_service_is_noticed_without_a_monitor_and_restarted(folder):
@@ -305,9 +305,7 @@ async def test_stop_that_cannot_be_verified_keeps_the_group_held(folder):
         await started(w, ghost, w.resource("under"))
         assert w.ask(StopGroup, group="mail", epoch=1, why="test") == ""
         failed = await w.wait_for(GroupStopFailed)
-        assert (
-            failed.resource == "ghost" and "the ghost stays" in failed.detail and "cannot be verified" in failed.detail
-        )
+        assert failed.resource == "ghost" and "the ghost stays" in failed.detail and "cannot verify" in failed.detail
         assert w.executor.welcome().groups["mail"].state == "stop_failed"
         (folder / "ghost").unlink()  # an operator has helped: but the kernel shows nothing of it, so rc 1 still counts
         assert w.ask(StopGroup, group="mail", epoch=1, why="again") == ""

@@ -131,10 +131,10 @@ async def asked(client: Client, spec: GroupSpec) -> str:
     [
         ({"agent": "other:x"}, "agent other:x is not allowed on this node"),
         ({"agent": "ocf:other:x"}, "not allowed on this node"),
-        ({"agent": "../../bin:sh"}, "no agent name"),
-        ({"agent": "hamail:../../../bin/sh"}, "no agent name"),
-        ({"agent": "hamail:.."}, "no agent name"),
-        ({"agent": "hamail:x\n"}, "no agent name"),
+        ({"agent": "../../bin:sh"}, "not an agent name"),
+        ({"agent": "hamail:../../../bin/sh"}, "not an agent name"),
+        ({"agent": "hamail:.."}, "not an agent name"),
+        ({"agent": "hamail:x\n"}, "not an agent name"),
         ({"agent": "hamail:service", "LD_PRELOAD": "/tmp/x.so"}, "has no parameter LD_PRELOAD"),
         ({"agent": "hamail:systemd", "unit": "ssh.service"}, "may not be moved by hamail"),
         ({"agent": "hamail:systemd", "unit": "debug-shell.service"}, "may not be moved by hamail"),
@@ -143,12 +143,12 @@ async def asked(client: Client, spec: GroupSpec) -> str:
         ({"agent": "hamail:systemd", "unit": "nftables"}, "may not be moved by hamail"),
         ({"agent": "hamail:postfix", "unit": "user.slice"}, "may not be moved by hamail"),
         ({"agent": "hamail:filesystem", "device": "/dev/x", "directory": "/etc"}, "nothing may be mounted at /etc"),
-        ({"agent": "hamail:filesystem", "device": "/dev/x", "directory": "/"}, "no plain absolute path"),
-        ({"agent": "hamail:filesystem", "device": "/dev/x", "directory": "/srv/../etc"}, "no plain absolute path"),
-        ({"agent": "hamail:filesystem", "device": "/dev/x", "directory": "//srv"}, "no plain absolute path"),
-        ({"agent": "hamail:filesystem", "device": "/home/x/disk", "directory": "/srv/m"}, "no device below /dev"),
-        ({"agent": "hamail:filesystem", "device": "/dev/../home/x", "directory": "/srv/m"}, "no device below /dev"),
-        ({"agent": "hamail:postfix", "config_dir": "/tmp"}, "can be written by others than root"),
+        ({"agent": "hamail:filesystem", "device": "/dev/x", "directory": "/"}, "not a plain absolute path"),
+        ({"agent": "hamail:filesystem", "device": "/dev/x", "directory": "/srv/../etc"}, "not a plain absolute path"),
+        ({"agent": "hamail:filesystem", "device": "/dev/x", "directory": "//srv"}, "not a plain absolute path"),
+        ({"agent": "hamail:filesystem", "device": "/home/x/disk", "directory": "/srv/m"}, "not a device below /dev"),
+        ({"agent": "hamail:filesystem", "device": "/dev/../home/x", "directory": "/srv/m"}, "not a device below /dev"),
+        ({"agent": "hamail:postfix", "config_dir": "/tmp"}, "can be written by users other than root"),
         ({"agent": "hamail:postfix", "probe_password_file": "/etc/shadow"}, "not in a folder of secrets"),
         ({"agent": "hamail:postfix", "probe_password_file": "/etc/hamail/secrets/../../shadow"}, "not in a folder"),
     ],
@@ -163,18 +163,18 @@ async def test_resources_that_reach_too_far(
 @pytest.mark.parametrize(
     ("agent", "parameters", "plug", "secrets", "said"),
     [
-        ("/bin/sh", {}, "1", {}, "is no fence agent"),
-        ("/sbin/poweroff", {}, "1", {}, "is no fence agent"),
-        ("fence_../../bin/sh", {}, "1", {}, "is no fence agent"),
+        ("/bin/sh", {}, "1", {}, "is not a fence agent"),
+        ("/sbin/poweroff", {}, "1", {}, "is not a fence agent"),
+        ("fence_../../bin/sh", {}, "1", {}, "is not a fence agent"),
         ("{fence}", {"ipmitool_path": "/tmp/x"}, "1", {}, "can make root run or write anything"),
         ("{fence}", {"debug_file": "/etc/cron.d/x"}, "1", {}, "can make root run or write anything"),
         ("{fence}", {"ssh_options": "-oProxyCommand=id"}, "1", {}, "can make root run or write anything"),
         ("{fence}", {"passwd_script": "/tmp/x"}, "1", {}, "can make root run or write anything"),
-        ("{fence}", {"ip": "-oProxyCommand=id"}, "1", {}, "may take for more than a value"),
-        ("{fence}", {"ip": "10.0.0.1 -oProxyCommand=id"}, "1", {}, "may take for more than a value"),
-        ("{fence}", {"ip": "$(id)"}, "1", {}, "may take for more than a value"),
-        ("{fence}", {"ip": "10.0.0.1\naction=on"}, "1", {}, "may take for more than a value"),
-        ("{fence}", {"ip": "10.0.0.1"}, "1 -x", {}, "unusual signs"),
+        ("{fence}", {"ip": "-oProxyCommand=id"}, "1", {}, "may treat as special"),
+        ("{fence}", {"ip": "10.0.0.1 -oProxyCommand=id"}, "1", {}, "may treat as special"),
+        ("{fence}", {"ip": "$(id)"}, "1", {}, "may treat as special"),
+        ("{fence}", {"ip": "10.0.0.1\naction=on"}, "1", {}, "may treat as special"),
+        ("{fence}", {"ip": "10.0.0.1"}, "1 -x", {}, "unusual characters"),
         ("{fence}", {"colour": "red"}, "1", {}, "has no parameter colour"),
         ("{fence}", {}, "1", {"password": "/etc/shadow"}, "not in a folder of secrets"),
         ("{fence}", {}, "1", {"password": "/etc/hamail/secrets/../pki/node.key"}, "not in a folder of secrets"),
@@ -198,7 +198,7 @@ async def test_fence_orders_that_reach_too_far(
     }
     hostile.send(RunFence(id=1, order=1, target="n2", plug=plug, **given))
     fenced = await hostile.next(FenceResult)
-    assert not fenced.ok and said in fenced.detail and "surely not done" in fenced.detail
+    assert not fenced.ok and said in fenced.detail and "definitely not done" in fenced.detail
     hostile.send(CheckFence(id=2, plugs={"n2": plug}, **given))
     checked = await hostile.next(FenceChecked)
     assert not checked.ok and said in checked.detail
@@ -223,7 +223,7 @@ async def test_a_link_in_the_way_of_a_mount_point(tmp_path: Path) -> None:
     spec = ResourceSpec(
         name="s", agent="hamail:filesystem", parameters={"device": "/dev/x", "directory": str(tmp_path / "mail")}
     )
-    assert "can be written by others" in policy.refuse_resource(spec) or "link" in policy.refuse_resource(spec)
+    assert "can be written by users other" in policy.refuse_resource(spec) or "link" in policy.refuse_resource(spec)
 
 
 async def test_no_new_line_in_the_executor_s_log(process: Process, hostile: Client) -> None:
@@ -269,8 +269,11 @@ def order(path: str, *arguments: str, join: tuple[str, ...] = (), **environment:
         (order("{a}/hamail/service", "start", LD_PRELOAD="/tmp/x"), "LD_PRELOAD"),
         (order("{a}/hamail/service", "start", PYTHONPATH="/tmp"), "PYTHONPATH"),
         (order("{a}/hamail/service", "start", PATH="/tmp:/bin"), "PATH of its own"),
-        (order("{a}/hamail/service", "start", join=("/etc/passwd",)), "no control group"),
-        (order("{a}/hamail/service", "start", join=("/sys/fs/cgroup/../../../tmp/cgroup.procs",)), "no control group"),
+        (order("{a}/hamail/service", "start", join=("/etc/passwd",)), "not a control group"),
+        (
+            order("{a}/hamail/service", "start", join=("/sys/fs/cgroup/../../../tmp/cgroup.procs",)),
+            "not a control group",
+        ),
         (order("{a}/hamail/gone", "start"), "No such file"),
     ],
 )

@@ -149,7 +149,7 @@ async def test_only_one_executor_per_node(process):
         check=False,
         timeout=PATIENCE_S,
     )
-    assert second.returncode == 1 and "another hamail-executor runs already" in second.stderr
+    assert second.returncode == 1 and "another hamail-executor is already running" in second.stderr
 
 
 async def test_size_of_executor_and_agent_server(process):
@@ -227,7 +227,7 @@ async def test_what_is_not_verified_stopped_leaves_the_watchdog_armed(monkeypatc
     monkeypatch.setattr(main_module.Watchdog, "disarm", lambda _self: disarmed.append(1))
     with root_folder() as folder:
         assert await served(folder, folder / "agents") == 1
-    assert disarmed == [] and "not everything is verified stopped" in caplog.text
+    assert disarmed == [] and "not everything is confirmed as stopped" in caplog.text
 
 
 async def test_while_the_machine_ends_the_watchdog_is_kept_until_it_bites(monkeypatch):

@@ -33,14 +33,14 @@ def resource(agent="hamail:filesystem", **parameters):
 @pytest.mark.parametrize(
     ("spec", "why"),
     [
-        (resource(device="/dev/sda", directory="/srv/../etc"), "no plain absolute path"),
-        (resource(device="/dev/sda", directory="srv/mail"), "no plain absolute path"),
+        (resource(device="/dev/sda", directory="/srv/../etc"), "not a plain absolute path"),
+        (resource(device="/dev/sda", directory="srv/mail"), "not a plain absolute path"),
         (resource(device="/dev/sda", directory="/etc"), "nothing may be mounted at /etc"),
-        (resource(device="/dev/../etc/x", directory="/srv/mail"), "no device below /dev"),
+        (resource(device="/dev/../etc/x", directory="/srv/mail"), "not a device below /dev"),
         (resource(device="//server/share", directory="/srv/mail"), "set allow.mounts"),
         (resource("hamail:systemd", unit="sshd"), "unit sshd may not be moved"),
         (resource("hamail:systemd", unit="dovecot.target"), "unit dovecot.target may not be moved"),
-        (resource("hamail:postfix", config_dir="/tmp/x"), "others than root can change"),
+        (resource("hamail:postfix", config_dir="/tmp/x"), "users other than root can change"),
         (resource("hamail:dovecot", probe_password_file="/etc/shadow"), "not in a folder of secrets"),
         (resource("hamail:dovecot", probe_password_file="/etc/s/../shadow"), "not in a folder of secrets"),
     ],
@@ -67,21 +67,21 @@ def test_a_resource_within_the_bounds_is_not(spec):
 @pytest.mark.parametrize(
     ("agent", "parameters", "plugs", "secrets", "why"),
     [
-        ("/bin/sh", {}, {}, {}, "is no fence agent"),
-        ("fence_x", {"ip": "$(reboot)"}, {}, {}, "signs in it"),
-        ("fence_x", {}, {"n1": "1;reboot"}, {}, "unusual signs"),
+        ("/bin/sh", {}, {}, {}, "is not a fence agent"),
+        ("fence_x", {"ip": "$(reboot)"}, {}, {}, "may treat as special"),
+        ("fence_x", {}, {"n1": "1;reboot"}, {}, "unusual characters"),
         ("fence_x", {}, {}, {"password": "/etc/shadow"}, "not in a folder of secrets"),
         ("fence_x", {"ip": "192.0.2.1"}, {"n1": "1"}, {"password": "/etc/s/ipmi"}, ""),
         ("fence_virsh", {"identity_file": "/etc/s/id_ed25519"}, {}, {}, ""),
         ("fence_virsh", {"identity_file": "/root/.ssh/id_ed25519"}, {}, {}, "not in a folder of secrets"),
         ("fence_virsh", {"identity_file": "/etc/s/id -o ProxyCommand=reboot"}, {}, {}, "make root run"),
         ("fence_vmware_rest", {"username": "ACME\\fence.svc"}, {}, {}, ""),
-        ("fence_vmware_rest", {"username": "ACME\\;reboot"}, {}, {}, "signs in it"),
-        ("fence_vmware_rest", {"username": "hamail\\"}, {}, {}, "signs in it"),
+        ("fence_vmware_rest", {"username": "ACME\\;reboot"}, {}, {}, "may treat as special"),
+        ("fence_vmware_rest", {"username": "hamail\\"}, {}, {}, "may treat as special"),
         ("fence_vmware_rest", {}, {"n1": "Mail Server 1"}, {}, ""),
-        ("fence_x", {}, {"n1": ("1", "2;reboot")}, {}, "unusual signs"),
-        ("fence_x", {}, {"n1": "mail1 --graceful"}, {}, "unusual signs"),
-        ("fence_x", {}, {"n1": "mail1  2"}, {}, "unusual signs"),
+        ("fence_x", {}, {"n1": ("1", "2;reboot")}, {}, "unusual characters"),
+        ("fence_x", {}, {"n1": "mail1 --graceful"}, {}, "unusual characters"),
+        ("fence_x", {}, {"n1": "mail1  2"}, {}, "unusual characters"),
     ],
 )
 def test_a_fence_beyond_the_bounds_is_refused(agent, parameters, plugs, secrets, why):
@@ -123,8 +123,8 @@ def order(path, *arguments, environment=None, joins=()):
         (order("/sbin/fence_x", "off"), "neither an agent"),
         (order("/usr/bin/env", "start", environment={"LD_PRELOAD": "x"}), "with the variable LD_PRELOAD"),
         (order("/usr/bin/env", "start", environment={"PATH": "/tmp"}), "PATH of its own"),
-        (order("/usr/bin/env", "start", joins=("/etc/passwd",)), "no control group"),
-        (order("/usr/bin/env", "start", joins=("/sys/fs/../cgroup.procs",)), "no control group"),
+        (order("/usr/bin/env", "start", joins=("/etc/passwd",)), "not a control group"),
+        (order("/usr/bin/env", "start", joins=("/sys/fs/../cgroup.procs",)), "not a control group"),
         (order("/usr/bin/no-such-thing", "start"), "No such file"),
     ],
 )
@@ -209,13 +209,13 @@ def test_a_set_that_cannot_be_seen_is_not_signalled(monkeypatch, caplog):
 
     monkeypatch.setattr(CgroupSet, "pids", unseen)
     CgroupSet(Path("/sys/fs/cgroup/none"), "x").signal(signal.SIGTERM)
-    assert "cannot be seen" in caplog.text
+    assert "cannot be listed" in caplog.text
 
 
 def test_without_a_hierarchy_processes_are_marked(tmp_path, monkeypatch):
     monkeypatch.setattr(cgroups, "_candidates", lambda: [("v2", tmp_path / "no" / "cgroup")])
     found = cgroups.detect(tmp_path)
-    assert not found.by_cgroup and "is no cgroup" in found.detail
+    assert not found.by_cgroup and "is not a cgroup" in found.detail
     (tmp_path / "file").touch()
     monkeypatch.setattr(cgroups, "_candidates", lambda: [("v2", tmp_path / "file")])
     assert "by an environment mark only" in cgroups.detect(tmp_path).detail

@@ -75,7 +75,7 @@ async def test_one_late_monitor_is_nothing_and_more_of_them_are_told(folder, slo
         (folder / "late").touch()
         trouble = (await w.wait_for(ResourceDegraded)).trouble
         assert trouble is not None and trouble.cause == "unwatched"
-        assert trouble.text == "whether it works cannot be found out: monitor timed out after 300 ms"
+        assert trouble.text == "cannot check whether it works: monitor timed out after 300 ms"
         (folder / "late").unlink()
         assert (await w.wait_for(ResourceDegraded)).trouble is None
         assert not failures(w)

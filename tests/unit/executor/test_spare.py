@@ -117,7 +117,7 @@ async def test_a_start_ends_a_check_and_does_not_wait(folder):
             await asyncio.sleep(0.01)
         began = time.monotonic()
         assert w.start(group) == ""
-        assert (await w.wait_for(SpareChecked)).unfinished == "something is to start or to stop here"
+        assert (await w.wait_for(SpareChecked)).unfinished == "a group is about to start or stop here"
         await w.wait_for(GroupUp)
         assert time.monotonic() - began < 2
         again = await checked(w, w.group(w.resource("db", "hamail:answers"), name="db"))  # and it can go on afterwards
@@ -132,7 +132,7 @@ async def test_one_at_a_time_and_a_proposed_configuration_goes_first(folder):
         assert w.ask(CheckSpare, groups=(quick,)) == ""
         assert (await w.wait_for(SpareChecked)).unfinished == "another check is under way"
         assert await checked(w, quick, proposed=True) == {"mail": []}
-        assert (await w.wait_for(SpareChecked)).unfinished == "somebody waits for another check"
+        assert (await w.wait_for(SpareChecked)).unfinished == "another check was requested"
 
 
 async def test_an_agent_that_does_not_answer_is_late(folder, monkeypatch):

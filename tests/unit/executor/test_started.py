@@ -81,7 +81,7 @@ async def outcome(w, agent, **parameters):
         return "up"
     assert found.clean and found.resource == "x"
     assert w.executor.welcome().groups == {}
-    return found.detail.removeprefix("its start said that it worked, but ")
+    return found.detail.removeprefix("its start reported success, but ")
 
 
 # -- addresses ---------------------------------------------------------------------------------------------------------
@@ -246,7 +246,7 @@ def unshared_mounts():
 async def test_a_service_of_ours_lives_after_its_start(folder):
     async with world(folder) as w:
         await script(w, "hamail", "thing")
-        assert await outcome(w, "hamail:thing", does=":") == "nothing of it runs"
+        assert await outcome(w, "hamail:thing", does=":") == "none of its processes is running"
         assert await outcome(w, "hamail:thing", does="sleep 1000 >&- 2>&- &") == "up"
         # a unit that is not made of processes, such as a mount or a target: only its agent can know
         assert await outcome(w, "hamail:thing", does="echo hamail-cgroup: x.target") == "up"
@@ -273,7 +273,7 @@ async def test_a_restart_that_did_nothing_has_failed(folder):
         await w.wait_for(GroupUp)
         assert w.ask(RestartResource, group="mail", epoch=1, resource="x") == ""
         told = await w.wait_for(ResourceRestarted)
-        assert not told.ok and "its start said that it worked, but nothing of it runs" in told.detail
+        assert not told.ok and "its start reported success, but none of its processes is running" in told.detail
 
 
 async def test_what_cannot_be_seen_was_not_started(folder, monkeypatch):
@@ -287,10 +287,10 @@ async def test_what_cannot_be_seen_was_not_started(folder, monkeypatch):
         w.executor._core._leftovers.cleaned["mail"] = group
         assert w.start(group) == ""
         failed = await w.wait_for(GroupStartFailed)
-        assert "what is there cannot be seen: Too many open files" in failed.detail and not failed.clean
+        assert "cannot check its state: Too many open files" in failed.detail and not failed.clean
         monkeypatch.undo()
 
 
 def test_names_of_devices(tmp_path):
-    assert presence.mount_wrong(MountPoint("/dev/null", "/")) == "/dev/null is no block device any more"
+    assert presence.mount_wrong(MountPoint("/dev/null", "/")) == "/dev/null is no longer a block device"
     assert not Path(tmp_path / claims.NAME).exists() and claims.load(str(tmp_path)) is None

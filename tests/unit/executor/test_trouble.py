@@ -136,7 +136,7 @@ async def test_warnings_of_actions_that_succeeded_are_told(folder):
         says(folder, "smtp", "monitor", 0, "", "hamail-warning: again and again")
         await up(w, told(w, "smtp"))
         assert (await w.wait_for(Remark)).text == "smtp, at its start: the file system had errors"
-        assert (await w.wait_for(Remark)).text == "smtp, when it was looked at: again and again"
+        assert (await w.wait_for(Remark)).text == "smtp, during a check: again and again"
         seen = w.log("smtp").count("monitor")
         while w.log("smtp").count("monitor") < seen + 2:
             await asyncio.sleep(0.05)
@@ -369,7 +369,7 @@ async def test_what_was_stopped_on_purpose_is_started_after_a_while(folder, syst
         systemd.job, systemd.active = 0, "inactive"
         failed = await w.wait_for(ResourceFailed)
         assert time.monotonic() - began > 3 and failed.cause == "restarting"
-        assert "smtp.service was stopped by others, and nobody has started it again" in failed.detail
+        assert "smtp.service was stopped outside hamail, and nobody has started it again" in failed.detail
         assert w.ask(RestartResource, group="mail", epoch=1, resource="smtp") == ""
         assert (await w.wait_for(ResourceRestarted)).ok
 
@@ -383,7 +383,7 @@ async def test_a_stop_that_was_over_before_anybody_looked_is_no_crash(folder, sy
         os.kill(w.pid("smtp"), 15)
         assert "which starts it if nobody else does" in (await w.wait_for(ResourceDegraded)).trouble.text
         failed = await w.wait_for(ResourceFailed)
-        assert failed.cause == "restarting" and "was stopped by others" in failed.detail
+        assert failed.cause == "restarting" and "was stopped outside hamail" in failed.detail
 
 
 async def test_an_upgrade_has_its_time_and_what_it_leaves_stopped_is_started(folder, systemd, monkeypatch):
@@ -440,7 +440,7 @@ async def test_what_was_stopped_in_maintenance_is_started_after_it_and_not_count
         assert not failures(w)
         assert w.ask(Maintain, on=False) == ""
         failed = await w.wait_for(ResourceFailed, wait_s=3)
-        assert (failed.detail, failed.cause) == ("smtp.service was stopped by others", "restarting")
+        assert (failed.detail, failed.cause) == ("smtp.service was stopped outside hamail", "restarting")
 
 
 async def test_where_systemd_does_not_answer_it_is_a_failure(folder, systemd):

@@ -35,16 +35,16 @@ def test_root_owned_is_trusted_also_through_links(folder, program):
 @pytest.mark.parametrize(
     ("spoil", "said"),
     [
-        (lambda p: p.chmod(0o775), "can be written by others"),
-        (lambda p: p.chmod(0o757), "can be written by others"),
-        (lambda p: p.parent.chmod(0o777), "can be written by others"),
-        (lambda p: p.parent.chmod(0o1777), "can be written by others"),
+        (lambda p: p.chmod(0o775), "can be written by users other"),
+        (lambda p: p.chmod(0o757), "can be written by users other"),
+        (lambda p: p.parent.chmod(0o777), "can be written by users other"),
+        (lambda p: p.parent.chmod(0o1777), "can be written by users other"),
         (lambda p: os.chown(p, 65534, 0), "belongs to user 65534"),
         (lambda p: os.chown(p.parent, 65534, 0), "belongs to user 65534"),
         (lambda p: p.chmod(0o644), "not executable"),
         (lambda p: p.unlink(), "No such file"),
         (lambda p: (p.unlink(), p.mkdir()), "not a regular file"),
-        (lambda p: (p.unlink(), p.symlink_to("/tmp")), "can be written by others"),
+        (lambda p: (p.unlink(), p.symlink_to("/tmp")), "can be written by users other"),
         (lambda p: (p.unlink(), p.symlink_to(p)), f"more than {SYMLINKS_MAX}"),
     ],
 )
@@ -185,5 +185,5 @@ def test_what_is_no_address_is_left_to_the_agent_to_refuse():
 @pytest.mark.parametrize("given", ["systemd", "-1", "../1", "\u0661"])
 def test_the_owner_of_the_mounts_is_a_process(monkeypatch, given):
     monkeypatch.setenv(hostmounts.VARIABLE, given)
-    with pytest.raises(ValueError, match="no process id"):
+    with pytest.raises(ValueError, match="not a process id"):
         hostmounts.owner()

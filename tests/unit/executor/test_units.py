@@ -164,12 +164,12 @@ def sees(monkeypatch):
     [
         ((BUSY, UP), (), "", 0.1),
         ((BUSY, GONE, GONE, GONE, UP), (), "", 1),
-        ((BUSY, FAILED), (), "others had a.service restarted, and that has failed", 0.2),
-        ((BUSY, GONE), (), "a.service was stopped by others, and nobody has started it again", 32),
-        ((BUSY, GONE), range(20), "a.service was stopped by others, and nobody has started it again", 20),
+        ((BUSY, FAILED), (), "a.service was restarted outside hamail, and the restart failed", 0.2),
+        ((BUSY, GONE), (), "a.service was stopped outside hamail, and nobody has started it again", 32),
+        ((BUSY, GONE), range(20), "a.service was stopped outside hamail, and nobody has started it again", 20),
         ((BUSY, FAILED, FAILED, UP), range(3), "", 1),
-        ((BUSY,), (), "a.service was stopped or restarted by others, and that has not ended in 10 min", 602),
-        ((None,), (), "a.service was stopped or restarted by others, and that has not ended in 10 min", 602),
+        ((BUSY,), (), "a.service was stopped or restarted outside hamail, unfinished after 10 min", 602),
+        ((None,), (), "a.service was stopped or restarted outside hamail, unfinished after 10 min", 602),
     ],
 )
 async def test_how_long_others_are_waited_for(sees, states, upgrading, expected, seconds):

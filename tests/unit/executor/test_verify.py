@@ -339,7 +339,7 @@ async def test_mounts_that_cannot_be_looked_at_hide_no_others(monkeypatch, caplo
     told = []
     await StrayCleanup(lambda: [store("a"), store("b")], remove_stray, told.append).look(frozenset())
     assert [(s.group, s.what, s.removed) for s in told] == [("b", "/dev/x is mounted on /srv/b", False)]
-    assert "mounts of group a cannot be looked at" in caplog.text
+    assert "mounts of group a cannot be checked" in caplog.text
 
 
 def test_only_so_many_holders_are_named(monkeypatch):

@@ -155,7 +155,7 @@ def test_device_without_watchdog_ioctls_is_not_armed(tmp_path):
     (tmp_path / "watchdog").touch()
     watchdog = Watchdog(str(tmp_path / "watchdog"), 5)
     watchdog.arm()
-    assert not watchdog.status().armed and "does not take the watchdog ioctls" in watchdog.status().detail
+    assert not watchdog.status().armed and "does not support the watchdog ioctls" in watchdog.status().detail
 
 
 def test_driver_without_keepalive_is_fed_by_writing(tmp_path):
@@ -253,12 +253,12 @@ def test_a_watchdog_that_only_raises_an_alarm_does_not_count(tmp_path):
 
 
 def test_what_stops_when_it_is_closed_does_not_count_unless_nothing_can_stop_it(tmp_path):
-    assert "stops by itself" in toothless("/dev/watchdog1", "some", 0x8080, tmp_path)
+    assert "stops automatically" in toothless("/dev/watchdog1", "some", 0x8080, tmp_path)
     for number in (0, 1):
         (tmp_path / f"sys/class/watchdog/watchdog{number}").mkdir(parents=True)
     (tmp_path / "sys/class/watchdog/watchdog1/nowayout").write_text("1\n")
     assert toothless("/dev/watchdog1", "some", 0x8080, tmp_path) == ""
-    assert "stops by itself" in toothless("/dev/watchdog0", "some", 0x8080, tmp_path)
+    assert "stops automatically" in toothless("/dev/watchdog0", "some", 0x8080, tmp_path)
 
 
 def test_a_management_board_counts_unless_it_is_told_to_do_nothing(tmp_path):

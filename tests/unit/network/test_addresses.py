@@ -101,7 +101,7 @@ def test_the_nodes_own_address_stays_with_its_routes(place: Place, way: str) -> 
     place.ip("route add 10.7.0.0/16 via 10.9.0.2 table 77")
     before, both = place.routes(), "10.9.0.11/24, 10.9.0.12/24"
     told = place.do(lambda netlink, link: netlink.remove(VIP, link))
-    assert told == ("" if way == "promoted" else f"the kernel took {both} off eth0 with {VIP}; all of that is back")
+    assert told == ("" if way == "promoted" else f"the kernel took {both} off eth0 with {VIP}; everything was restored")
     assert place.addresses() == ["10.9.0.11/24", "10.9.0.12/24"]
     own = "10.9.0.0/24 dev eth0 proto kernel scope link src"
     assert place.routes() == (before - {f"{own} 10.9.0.100"}) | {f"{own} 10.9.0.11"}

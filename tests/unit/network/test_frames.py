@@ -80,7 +80,7 @@ def test_addresses_are_parsed_exactly() -> None:
         ("10.0.0.1/33", "is not an address"),
         ("", "no address"),
         ("10.0.0.1/24 10.0.0.1/32", "twice"),
-        ("224.0.0.1/24", "cannot be owned"),
+        ("224.0.0.1/24", "cannot be assigned"),
     ],
 )
 def test_bad_addresses_are_refused(text: str, words: str) -> None:

@@ -88,7 +88,7 @@ def test_what_cannot_be_said_for_every_node_is_made_stricter_and_told(tmp_path: 
     _, notes, _ = read(tmp_path, device("a") + device("b"), levels(n1=("a", "b"), n2=("b", "a")))
     assert "no order of at most 9 levels" in said(notes, "to do")
     _, notes, _ = read(tmp_path, device("a") + device("b"), levels(n1=("a,b", "a"), n2=("a,b",)))
-    assert "a is in a level before it" in said(notes, "not carried over")
+    assert "a is in an earlier level" in said(notes, "not carried over")
 
 
 def test_all_plugs_of_a_host_map_are_cut(tmp_path: Path) -> None:
@@ -119,9 +119,9 @@ PATTERN, RACK = 'target-pattern="{}"', 'target-attribute="rack" target-value="{}
         (level(RACK.format("a"), 1, "a,b"), BOTH, BOTH, ""),  # a device has one meaning for all nodes
         (level(RACK.format("a"), 1, "a") + level('target="N1"', 1, "a,b"), BOTH, BOTH, ""),
         (level(PATTERN.format("^mail"), 1, "a,b"), ONE_OR_OTHER, ONE_OR_OTHER, ""),
-        (level(PATTERN.format("^n\\d"), 1, "a,b"), BOTH, BOTH, "does not tell whether the target ^n\\d means n1"),
-        (level(PATTERN.format("(n+)+$"), 1, "a,b"), BOTH, BOTH, "does not tell whether"),
-        (level(PATTERN.format("n(1"), 1, "a,b"), BOTH, BOTH, "does not tell whether"),
+        (level(PATTERN.format("^n\\d"), 1, "a,b"), BOTH, BOTH, "does not show whether the target ^n\\d means n1"),
+        (level(PATTERN.format("(n+)+$"), 1, "a,b"), BOTH, BOTH, "does not show whether"),
+        (level(PATTERN.format("n(1"), 1, "a,b"), BOTH, BOTH, "does not show whether"),
         (
             level(PATTERN.format("n1"), 1, "a") + level(PATTERN.format("n."), 2, "a,b"),
             BOTH,
@@ -175,7 +175,7 @@ def test_host_maps_are_read_as_pacemaker_reads_them(tmp_path, hosts, targets) ->
 def test_what_is_no_pair_in_a_host_map_is_told(tmp_path: Path) -> None:
     _, notes, spec = read(tmp_path, device("a", "n1:1;n2"), "")
     assert spec.fencing["a"].targets == {"n1": "1"}
-    assert "a: 'n2' in pcmk_host_map is no pair of a node and its plug" in said(notes, "not carried over")
+    assert "a: 'n2' in pcmk_host_map is not a node and its plug" in said(notes, "not carried over")
 
 
 def test_a_plug_of_its_own_goes_before_the_host_map(tmp_path: Path) -> None:

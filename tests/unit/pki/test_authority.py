@@ -79,7 +79,7 @@ def test_odd_names_are_refused(ca, tmp_path, name):
 
 
 def test_authority_of_another_cluster_is_refused(ca, tmp_path):
-    with pytest.raises(PkiError, match="authority of cluster 'mail', not of 'post'"):
+    with pytest.raises(PkiError, match="CA of cluster 'mail', not of 'post'"):
         issue(ca, "post", "n1", tmp_path / "n1")
 
 
@@ -126,5 +126,5 @@ def test_command_line(tmp_path):
     assert done.returncode == 0 and "hamail://mail/n1: valid until" in done.stdout
     again = run("issue", "--authority", ca, "--node", "n1", "--out", out)
     assert again.returncode == 1
-    assert again.stderr == f"error: {out}/node.pem: exists already and is not overwritten\n"
+    assert again.stderr == f"error: {out}/node.pem: already exists and is not overwritten\n"
     assert "hamail://mail/n1" in run("show", f"{out}/node.pem").stdout

@@ -44,10 +44,10 @@ def test_a_token_is_read_as_it_was_written_also_with_broken_lines() -> None:
 @pytest.mark.parametrize("cut", [1, 2, 5, 60])
 def test_a_token_that_was_cut_or_mistyped_is_noticed(cut: int) -> None:
     text = write_token(TOKEN)
-    with pytest.raises(TokenError, match="not whole"):
+    with pytest.raises(TokenError, match="incomplete"):
         read_token(text[:-cut])
     other = "A" if text[-cut - 3] != "A" else "B"
-    with pytest.raises(TokenError, match="not whole"):
+    with pytest.raises(TokenError, match="incomplete"):
         read_token(text[: -cut - 3] + other + text[-cut - 2 :])
 
 
@@ -104,9 +104,9 @@ def test_a_node_that_was_set_up_before_is_told_so(room: Room) -> None:
 def test_a_token_is_good_once(room: Room) -> None:
     token = room.token()
     join(token, "n2")
-    with pytest.raises(AskError, match="used already, by n2"):
+    with pytest.raises(AskError, match="already used by n2"):
         join(token, "n2")
-    assert "used already" in room.told()
+    assert "already used" in room.told()
 
 
 def test_the_same_request_is_answered_again(room: Room) -> None:
@@ -121,7 +121,7 @@ def test_the_same_request_is_answered_again(room: Room) -> None:
 def test_a_token_for_a_role_makes_nobody_into_a_node_that_is_there(room: Room, node: str) -> None:
     """Whoever gets hold of it must not be able to become the node that keeps the authority, or one that serves."""
     room.keep.joined("n2")
-    with pytest.raises(AskError, match="is a node already") as caught:
+    with pytest.raises(AskError, match="is already a node") as caught:
         join(room.token(), node)
     assert f"hamailctl token create --node {node}" in caught.value.hint
     assert names(join(room.token(node=node), node)[0].certificate) == node
@@ -130,7 +130,7 @@ def test_a_token_for_a_role_makes_nobody_into_a_node_that_is_there(room: Room, n
 def test_a_token_runs_out(room: Room) -> None:
     token = room.token(minutes=30)
     room.now_ns += 30 * MINUTE_NS
-    with pytest.raises(AskError, match="has run out"):
+    with pytest.raises(AskError, match="has expired"):
         join(token, "n2")
 
 
@@ -198,7 +198,7 @@ def test_a_node_s_certificate_does_not_make_an_issuer(room: Room) -> None:
     thread.start()
     ask = Ask(listener.getsockname()[:2], "mail", room.keep.bundle())
     token = room.token()
-    with pytest.raises(AskError, match="does not keep the authority"):
+    with pytest.raises(AskError, match="does not have the CA"):
         ask(MayI(credential=credential(token), addresses=()), Offer)
     thread.join(PATIENCE_S)
     listener.close()
@@ -273,7 +273,7 @@ def test_a_tampered_request_is_refused(room: Room, kind: str) -> None:
     with pytest.raises(AskError, match=why):
         join(token, "n2", request=make())
     assert '"what": "issued"' not in room.told()
-    join(token, "n2")  # the token is still good
+    join(token, "n2")  # the token is still valid
 
 
 def test_so_many_tokens_and_no_more(room: Room) -> None:
@@ -351,7 +351,7 @@ def test_refusals_do_not_push_what_was_issued_out_of_the_audit(room: Room) -> No
 def test_without_a_certificate_nothing_is_renewed(room: Room) -> None:
     ask = Ask(("127.0.0.1", room.port), "mail", room.keep.bundle())
     for request in (Check(trusts=()), Renew(request=new_request("mail", "n2")[1]), Joined()):
-        with pytest.raises(AskError, match="to nodes only"):
+        with pytest.raises(AskError, match="needs a node certificate"):
             ask(request, Noted)
 
 
@@ -390,7 +390,7 @@ def test_who_keeps_the_authority_is_found_among_the_nodes(room: Room) -> None:
     pair = Pair(pem=key + welcome.certificate)
     ask = anyone([("127.0.0.1", port), ("127.0.0.1", room.port)], "mail", welcome.authorities, pair)
     assert not ask(Check(trusts=()), Orders).renew
-    with pytest.raises(AskError, match="no node keeps the authority"):
+    with pytest.raises(AskError, match="authority cannot be reached on any node"):
         anyone([("127.0.0.1", port)], "mail", welcome.authorities, pair)
 
 
@@ -412,7 +412,7 @@ def test_the_authority_changes_without_a_moment_of_distrust(room: Room) -> None:
     held = {node: (w.certificate, w.authorities, key) for node, (w, key) in holds.items()}
     first = room.keep.bundle()
     room.keep.begin_change()
-    with pytest.raises(Exception, match="under way already"):
+    with pytest.raises(Exception, match="already being replaced"):
         room.keep.begin_change()
     phases = []
     for _ in range(5):

@@ -60,7 +60,7 @@ def test_a_journal_with_a_name_that_is_no_text(tmp_path):
     head = b"".join(n.to_bytes(4, "little") for n in (length, 1, checksum))
     whole = head + crc32(head).to_bytes(4, "little") + payload
     disk.damage(tmp_path / FILE, 0, whole.ljust(len(disk.read(tmp_path / FILE)), b"\0"))
-    with pytest.raises(JournalError, match="record of no known kind"):
+    with pytest.raises(JournalError, match="record of an unknown kind"):
         Journal(tmp_path, "name", "n1", disk=disk)
 
 

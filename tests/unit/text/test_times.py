@@ -128,7 +128,7 @@ def test_times(future, utc, spellings):
         ("Mon 2026-03-29 03:00", "is a Sunday"),
         ("25:00", "hour must be"),
         ("2026-11-24", "time of day is missing"),
-        ("today 03:00", "passed already: it is 2026-03-28 12:00:00 CET"),
+        ("today 03:00", "already passed: it is 2026-03-28 12:00:00 CET"),
         ("2026–11–24 03:00", "character 5 is U.2013"),
         ("in 99999999d", "too far away"),
         *((text, "is not a time") for text in ("", "3", "UTC", "2026-11-24 03.30")),

@@ -217,7 +217,7 @@ async def test_strangers_are_limited_in_rate_and_in_log_lines(nodes):
                 pass
         await asyncio.sleep(0.05)
         reasons = check.reasons()
-        assert "too many connections from strangers" in reasons or len(reasons) == 20
+        assert "too many connections from unknown hosts" in reasons or len(reasons) == 20
         assert len(reasons) <= 21
 
 
@@ -312,7 +312,7 @@ async def test_a_link_carries_one_direction_only(pki):
         writer.write(framed(msgspec.msgpack.encode(message(1))))
 
     async with impostor(pki, "n2", talk), Node(pki, "n1", PORTS) as one:
-        await until(lambda: ("n2", False, "sent something on a link that is ours to send on") in one.events)
+        await until(lambda: ("n2", False, "sent data on a link that only this node may send on") in one.events)
         assert one.received == []
 
 
