@@ -48,7 +48,7 @@ def _facts(report: DrillReport) -> Iterator[tuple[str, str]]:
     yield "to", report.target or "-"
     yield "begun", when(report.started_ms)
     yield "lasted", f"{(report.ended_ms - report.started_ms) / 1000:.1f} s"
-    yield "ordered by", report.actor
+    yield "started by", report.actor
     yield "probed from", f"{report.probed_from}, a connection every {report.every_ms} ms to each service"
     yield "cluster", f"{report.cluster}, configuration {report.config_revision}"
     objective = report.expected.objective_ms
@@ -140,7 +140,7 @@ def html(report: DrillReport, picture: str) -> str:
         "<h2>Timeline</h2>",
         picture or "<p>Nothing was done.</p>",
         "<h2>What clients saw</h2>",
-        _table(("service", "out from", "out for", "failed attempts"), gaps),
+        _table(("service", "down from", "down for", "failed attempts"), gaps),
         f"<p>Mail: {e(_mails(report))}.</p>",
         "<h2>What the cluster did</h2>",
         _table(("phase", "from", "to", "took"), phases) if phases else "<p>Nothing was moved.</p>",

@@ -168,7 +168,7 @@ TABLE = [
     ("nodes-looked-at", findings(), OK, ""),
     ("nodes-looked-at", silent("n2"), UNKNOWN, "it has not answered"),
     ("nodes-looked-at", findings(n2={"problems": ("Postfix: it hangs",)}), UNKNOWN, "it hangs"),
-    ("nodes-links", findings(), OK, "hears n2 and n3"),
+    ("nodes-links", findings(), OK, "receives heartbeats from n2 and n3"),
     ("nodes-links", links("n2", "n3", silent_ms=3000), FAIL, "n2 has had no heartbeat from n3 for 3.0 s"),
     ("nodes-links", silent("n2"), UNKNOWN, "its links are unknown"),
     ("nodes-links", lost("n1"), FAIL, "no other node can reach it (3.0 s)"),
