@@ -168,7 +168,7 @@ def unseen_is_gone(m):
     right = resource.Resource.left_over
 
     async def left_over(self):
-        return [words for words in await right(self) if "cannot be seen" not in words]
+        return [words for words in await right(self) if "cannot check" not in words]
 
     m.setattr(resource.Resource, "left_over", left_over)
 

@@ -117,7 +117,7 @@ def test_every_answer_reaches_init(server: Server) -> None:
         ("10.0.0.100/24", "10.0.0.12/24", "vip =", "is the address of n2 itself"),
         ('address = "10.0.0.12"', "", "[nodes.n2]", "address: is missing"),
         ('"10.0.0.12"', '"mx2.example.org"', "mx2", "is not an IP address"),
-        ('"10.0.0.12"', '"10.0.0.11" # again', "again", "is the address of n1 as well"),
+        ('"10.0.0.12"', '"10.0.0.11" # again', "again", "is also the address of n1"),
         ("witness = true ", "", "", "a witness is needed"),
         ('\ndevice = "/dev/disk', '\n# "', "", "device: is missing"),
         ('n2 = "2"', 'n4 = "2"', "targets =", "n4"),

@@ -127,7 +127,7 @@ def test_refused(run, words: tuple[str, ...], code: int, said: str) -> None:
 def test_a_broken_node_toml_is_named(run, tmp_path: Path) -> None:
     (tmp_path / "none").write_text("node = 1")
     result = run("--no-dns")
-    assert result.exit_code == 3 and "expected a text" in result.output
+    assert result.exit_code == 3 and "expected a string" in result.output
 
 
 def test_without_hamaild_it_says_how_to_go_on(tmp_path: Path) -> None:

@@ -73,8 +73,8 @@ def run(*words: str, text: str = "") -> Result:
             "none of these nodes has an address of this machine",
         ),
         (["join"], 2, "Missing argument 'TOKEN'"),
-        (["join", "nonsense"], 2, "this is no join token"),
-        (["join", GOOD[:-3]], 2, "not whole: copy it again"),
+        (["join", "nonsense"], 2, "this is not a join token"),
+        (["join", GOOD[:-3]], 2, "incomplete: copy the whole token"),
         (["join", GOOD, "--yes"], 3, "cannot be reached"),
         (["token"], 2, "Usage"),
         (["token", "create"], 3, "this node does not have the cluster's certificate authority"),
@@ -194,5 +194,5 @@ def test_a_change_of_the_authority_begins_once(first: Path) -> None:
     assert run("pki", "rotate", "--ca", text="n\n").exit_code == 4
     assert run("pki", "rotate", "--ca", "--yes").exit_code == 0
     again = run("pki", "rotate", "--ca", "--yes")
-    assert again.exit_code == 3 and "under way already" in again.output
+    assert again.exit_code == 3 and "already being replaced" in again.output
     assert Keep(first / "keep").state.made == 2

@@ -97,7 +97,7 @@ def garbage(folder: Path, number: int) -> None:
     [
         (edit, 2, "entry 3 was changed"),
         (edit, 4, "entry 5 was changed"),
-        (forge, 2, "entry 4 is not behind"),
+        (forge, 2, "entry 4 does not match"),
         (forge, 4, "was rewritten"),
         (drop, 2, "some are missing"),
         (drop, 4, "its end was cut off"),
@@ -106,7 +106,7 @@ def garbage(folder: Path, number: int) -> None:
         (cut, 0, "its end was cut off"),
         (tear, 0, "the line is cut off"),
         (swap, 1, "some are missing"),
-        (garbage, 3, "no entry of a trail"),
+        (garbage, 3, "not an audit trail entry"),
     ],
 )
 def test_every_way_to_tamper_is_found(tmp_path: Path, tamper, number: int, says: str) -> None:
@@ -171,7 +171,7 @@ def test_a_line_that_a_power_cut_left_half_written_is_cut_off_and_said(tmp_path:
     trail = written(tmp_path, 1, 5)
     found = list(entries(tmp_path / NAME))
     assert [e.kind for e in found[-2:]] == ["trail", "request"]
-    assert "not finished" in found[-2].what
+    assert "incomplete line" in found[-2].what
     assert verify(tmp_path / NAME, *trail.head)
 
 
@@ -183,7 +183,7 @@ def test_a_damaged_trail_is_put_aside_and_a_new_one_begun(tmp_path: Path) -> Non
     trail.take_up()
     trail.start()
     trail.stop()
-    assert "a new one is begun" in warned[0]
+    assert "a new one is started" in warned[0]
     assert [e.sequence for e in entries(tmp_path / NAME)] == [1]
     assert list(tmp_path.glob("*.damaged-*"))
 

@@ -80,7 +80,7 @@ def test_mail_out_of_reach_is_reported_to_the_agent(tmp_path: Path, where: str) 
     server.add(DOVECOT_CONF, SYSTEM_USERS)
     assert not stray_mail(DOVECOT_CONF, "/srv/mail", server.host)
     server.add(f"{where}/home/anna/Maildir/new/1", "Subject: hello\n")
-    state = "out of sight" if where else "not on the shared storage"
+    state = "not visible" if where else "not on the shared storage"
     assert f"/home/anna/Maildir is {state}" in stray_mail(DOVECOT_CONF, "/srv/mail", server.host)
 
 

@@ -109,7 +109,7 @@ def test_fence_devices(whole) -> None:
         ("old_filter", "lsb:mailfilter"),
         ("old-sbd", "only leaves a message on a shared disk"),
         ("needs-ping", "with a rule"),
-        ("backup-near-mail", "groups here do not know of each other"),
+        ("backup-near-mail", "hamail's groups are independent of each other"),
         ("mail-then-backup", "put them into one group"),
         ("site", "rsc_ticket"),
         ("alert-mail", "alert agents"),
@@ -201,7 +201,7 @@ def test_without_fencing_storage_waits_for_an_operator(tmp_path: Path) -> None:
     spec, notes, _ = imported(tmp_path, small(disk))
     assert spec.groups["fs"].requires is Requirement.FENCING and spec.groups["fs"].unsafe_reason
     todo = said(notes, "to do")
-    assert "no fence device for n1, n2" in todo and "/dev/sdb1 may be another disk tomorrow" in todo
+    assert "no fence device for n1, n2" in todo and "/dev/sdb1 may be another disk after a reboot" in todo
 
 
 def test_orders_within_and_colocations(tmp_path: Path) -> None:
@@ -231,10 +231,10 @@ def test_where_it_may_not_run(tmp_path: Path) -> None:
     ("device", "kind", "words"),
     [
         (primitive("f", "stonith:fence_x", pcmk_host_map="n1:1,2;n2:2"), "to do", "had the same plug"),
-        (primitive("f", "stonith:fence_x"), "to do", "does not say which nodes"),
+        (primitive("f", "stonith:fence_x"), "to do", "does not list which nodes"),
         (primitive("f", "stonith:fence_x", plug="7", pcmk_host_list="n1 n2"), "to do", "had the same plug"),
         (primitive("f", "stonith:fence_x", pcmk_host_list="n9"), "not carried over", "it names no node of the cluster"),
-        (primitive("f", "stonith:fence_x", pcmk_host_list="n1,n9"), "not carried over", "n9 is no node"),
+        (primitive("f", "stonith:fence_x", pcmk_host_list="n1,n9"), "not carried over", "n9 is not a node"),
         (primitive("f", "stonith:fence_x", action="on"), "not carried over", "action=on"),
         (primitive("f", "stonith:fence_x", pcmk_reboot_action="off"), "not carried over", "pcmk_reboot_action=off"),
         (primitive("f", "stonith:fence_x", passwd_script="/x"), "not carried over", "runs no script"),

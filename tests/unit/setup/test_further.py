@@ -269,6 +269,6 @@ def test_a_node_takes_no_trust_in_which_it_would_not_believe_itself(
 
 def test_nobody_answers(room: Room, member: Own) -> None:
     room.port += 1
-    with pytest.raises(SetupError, match="no node keeps the authority"):
+    with pytest.raises(SetupError, match="authority cannot be reached on any node"):
         ask(room, member)
     assert x509.load_pem_x509_certificate(member.certificate.read_bytes()) and Noted()
