@@ -113,12 +113,16 @@ def test_this_test_can_fail():
 
 
 def test_every_row_of_the_failure_catalogue_has_its_test():
-    rows = re.findall(r"`([\w/]+\.py)::(test_\w+)`", (ROOT / "docs" / "failures.md").read_text())
-    assert len(rows) > 20
-    lines = re.findall(r"^\| (?!what \||---).*", (ROOT / "docs" / "failures.md").read_text(), re.MULTILINE)
-    assert len(lines) == len(rows), "a row without a test, or one with two"
-    for file, name in rows:
-        assert f"def {name}(" in (ROOT / "tests" / file).read_text(), f"{file}::{name}"
+    row = re.compile(r"^\| (?!Failure \|)(.*?) \| (.*)", re.MULTILINE)
+    failures = dict(row.findall((ROOT / "docs/failures.md").read_text()))
+    tested = dict(row.findall((ROOT / "docs/dev/failures-tested.md").read_text()))
+    assert len(failures) > 20
+    assert failures.keys() <= tested.keys()
+    for failure, cell in tested.items():
+        tests = re.findall(r"`([\w/]+\.py)::(test_\w+)`", cell)
+        assert tests, failure
+        for file, name in tests:
+            assert f"def {name}(" in (ROOT / "tests" / file).read_text(), f"{file}::{name}"
 
 
 def test_the_example_of_an_agent_works(tmp_path):
