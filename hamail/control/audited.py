@@ -36,7 +36,7 @@ class Audited:
     async def middleware(self, request: web.Request, handler: web.Handler) -> web.Response:
         if request.method in LOOKING or request.path in self._checks:
             return await handler(request)
-        result, forbidden = "broken off: outcome unknown", False
+        result, forbidden = "interrupted: outcome unknown", False
         try:
             response = await handler(request)
             result, forbidden = _result(response), response.status == HTTPStatus.FORBIDDEN
@@ -57,9 +57,9 @@ class Audited:
 def _actor(request: web.Request) -> str:
     connection = request.get_extra_info("socket")
     try:
-        return actor_of(peer_of(connection)) if connection is not None else "somebody who has left"
+        return actor_of(peer_of(connection)) if connection is not None else "a disconnected client"
     except OSError:
-        return "somebody who cannot be told"
+        return "an unidentified client"
 
 
 def _result(response: web.Response) -> str:

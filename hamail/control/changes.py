@@ -66,7 +66,7 @@ class Changes:
 
     async def _next(self, wait_ms: int) -> Status:
         if len(self._waiting) >= WAITERS_MAX:
-            raise errors.busy(f"{WAITERS_MAX} clients wait for changes already; ask without wait_ms, or later")
+            raise errors.busy(f"{WAITERS_MAX} clients are already waiting for changes; ask without wait_ms, or later")
         waiter: asyncio.Future[Status | None] = asyncio.get_running_loop().create_future()
         self._waiting.add(waiter)
         try:

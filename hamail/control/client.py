@@ -193,9 +193,9 @@ class ControlClient:
         try:
             raw = b"" if body is None else msgspec.json.encode(body)
         except UnicodeEncodeError as error:  # words of a command line may be any bytes
-            raise Invalid(f"{path}: the order is not UTF-8 text; it was not sent") from error
+            raise Invalid(f"{path}: the command is not UTF-8 text; it was not sent") from error
         if len(raw) > BODY_BYTES_MAX:
-            raise Invalid(f"{path}: {len(raw)} bytes are more than the {BODY_BYTES_MAX} that hamaild takes")
+            raise Invalid(f"{path}: {len(raw)} bytes are more than the {BODY_BYTES_MAX} that hamaild accepts")
         connection = Connection(self._path, timeout_ms / 1000)
         try:
             self._connect(connection)
@@ -208,7 +208,7 @@ class ControlClient:
         try:
             return decode(answer)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            text = f"the answer of hamaild makes no sense to this hamailctl ({error}); are the versions the same?"
+            text = f"this hamailctl cannot understand the answer from hamaild ({error}); are the versions the same?"
             raise (OutcomeUnknown if request else Failed)(text, request=request) from error
 
     def _connect(self, connection: Connection) -> None:
@@ -217,7 +217,7 @@ class ControlClient:
         except PermissionError as error:
             raise Refused(
                 f"no permission to talk to hamaild through {self._path}",
-                ("members of the group hamail may look, root may act: use sudo, or join the group",),
+                ("members of the group hamail may read, root may make changes: use sudo, or join the group",),
             ) from error
         except OSError as error:
             raise DaemonDown(_down(self._path, error)) from error
@@ -256,9 +256,9 @@ def _down(path: Path, error: OSError) -> str:
     if error.errno == errno.ENOENT:
         return f"hamaild is not running: there is no {path}. Try: systemctl status hamaild"
     if error.errno == errno.ECONNREFUSED:
-        return f"hamaild is not running: nobody listens on {path}. Try: systemctl status hamaild"
+        return f"hamaild is not running: nothing is listening on {path}. Try: systemctl status hamaild"
     if isinstance(error, TimeoutError) or error.errno == errno.EAGAIN:
-        return f"hamaild does not take connections on {path}: it hangs or is flooded. Try: systemctl status hamaild"
+        return f"hamaild does not accept connections on {path}: it hangs or is flooded. Try: systemctl status hamaild"
     return f"hamaild cannot be reached through {path}: {error.strerror or error}. Try: systemctl status hamaild"
 
 
@@ -273,7 +273,7 @@ def _error(status: int, answer: bytes, request: RequestId) -> ControlError:
     try:
         problem = msgspec.json.decode(answer, type=Problem)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        text = f"hamaild answered {status} without a word"
+        text = f"hamaild answered {status} with no explanation"
         return (OutcomeUnknown if request else Failed)(text, request=request)
     kinds: dict[str, type[ControlError]] = {
         "bad_request": Invalid,

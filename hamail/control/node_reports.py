@@ -20,7 +20,7 @@ class ReportViews:
     async def reports(self, request: web.Request) -> web.Response:
         parameters(request, ())
         if self._askers >= ASKERS_MAX:
-            raise errors.busy(f"{ASKERS_MAX} clients wait for the nodes' reports already; try again in a moment")
+            raise errors.busy(f"{ASKERS_MAX} clients are already waiting for the nodes' reports; try again in a moment")
         self._askers += 1
         try:
             reports, silent = await self._backend.reports()

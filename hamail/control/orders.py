@@ -71,7 +71,7 @@ class Orders:
         known = self._contents.setdefault(request, content)
         if known != content:
             raise errors.bad_request(
-                f"request: '{request}' was used for a different order before; take a new id", request
+                f"request: '{request}' was already used for a different command; use a new id", request
             )
         _trim(self._contents)
         return request
@@ -97,7 +97,7 @@ class Orders:
             # Only the first try can be surely not done: an earlier one may still be on its way.
             fate = errors.not_done(error.why, command.request) if first else Unknown(why=say(error.why))
         except Exception as error:
-            log.exception("an order failed in an unforeseen way", request=command.request)
+            log.exception("a command failed unexpectedly", request=command.request)
             fate = Unknown(why=f"internal error in hamaild: {type(error).__name__}: {error}")
         if isinstance(fate, Unknown):
             self._uncertain[command.request] = command

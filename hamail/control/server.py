@@ -126,11 +126,11 @@ class ControlServer:
         except ApiError as error:
             return web.refusal(error)
         except (TimeoutError, ConnectionError) as error:
-            log.info("control request broken off", path=request.path, error=str(error))
-            text = f"{request.path}: the request did not arrive whole in time"
+            log.info("control request interrupted", path=request.path, error=str(error))
+            text = f"{request.path}: the request did not arrive completely in time"
             return web.refusal(ApiError(HTTPStatus.REQUEST_TIMEOUT, "bad_request", text))
         except Exception as error:
-            log.exception("control request failed in an unforeseen way", path=request.path)
+            log.exception("control request failed unexpectedly", path=request.path)
             text = f"internal error in hamaild ({type(error).__name__}); its log has the details"
             return web.refusal(errors.internal(text))
 
@@ -138,11 +138,14 @@ class ControlServer:
         peer = peer_behind(request)
         if not peer.may_look(self._gid):
             raise errors.forbidden(
-                f"{user_name(peer.uid)} may not talk to hamaild: members of the group hamail may look, root may act"
+                f"{user_name(peer.uid)} may not talk to hamaild: members of the group hamail may read, "
+                "root may make changes"
             )
         looks = request.method in MAY_LOOK_ONLY or request.path in CHECKS
         if not looks and not peer.may_act():
-            raise errors.forbidden(f"{user_name(peer.uid)} may look but not act; do this as root, e.g. with sudo")
+            raise errors.forbidden(
+                f"{user_name(peer.uid)} may read but not make changes; do this as root, e.g. with sudo"
+            )
 
 
 class _Busy(asyncio.Protocol):

@@ -78,7 +78,7 @@ class Views:
     async def _wait(self, after: LogIndex, wait_ms: int) -> ClusterState:
         """Until there is an event after `after`, or for `wait_ms`."""
         if self._waiters >= WAITERS_MAX:
-            raise errors.busy(f"{WAITERS_MAX} clients wait for events already; ask without wait_ms, or later")
+            raise errors.busy(f"{WAITERS_MAX} clients are already waiting for events; ask without wait_ms, or later")
         self._waiters += 1
         try:
             deadline_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME) + wait_ms * 1_000_000

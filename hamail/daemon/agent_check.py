@@ -13,7 +13,7 @@ from hamail.model.ids import NodeName
 from hamail.model.spec import ClusterSpec, ResourceSpec
 
 METADATA_TIMEOUT_S = 10.0
-THEN = "of each mail node; then, where no group runs: systemctl restart hamail-executor hamaild"
+THEN = "of each mail server; then, where no group runs: systemctl restart hamail-executor hamaild"
 PROGRAMS = "/usr/sbin:/usr/bin:/sbin:/bin"  # where the executor looks for programs
 
 

@@ -55,7 +55,7 @@ class CertificateWatch:
             try:
                 fresh = await asyncio.to_thread(self._transport.read_again)
             except (CertificateError, OSError) as error:
-                log.warning("the new certificates cannot be used, going on with the old ones", reason=str(error))
+                log.warning("the new certificates cannot be used, keeping the old ones", reason=str(error))
                 continue
             self._transport.use(fresh)
             self.own = fresh.own

@@ -127,7 +127,7 @@ class ConfigChecks:
     async def _of(self, peer: NodeName, source: str) -> ConfigTold | str:
         known = self._engine.members.peers.get(peer)
         if known is None or known.heartbeat is None or peer in self._engine.missed():
-            return "it is not heard"
+            return "it is not responding"
         return await self._questions.ask(peer, lambda n: ConfigAsk(nonce=n, source=source), ANSWER_TIMEOUT_S)
 
     def hear(self, sender: NodeName, message: ConfigAsk | ConfigTold) -> None:
@@ -136,7 +136,7 @@ class ConfigChecks:
             told = replace(message, problems=_short(message.problems), doubts=_short(message.doubts))
             self._questions.answered(sender, message.nonce, told)
         elif len(self._tasks) >= ASKED_MAX:
-            log.warning("configurations are to be checked faster than they can be", node=sender)
+            log.warning("too many requests to check a configuration", node=sender)
         else:
             self._tasks.report_on_failure(f"configuration check for {sender}", self._answer(sender, message))
 

@@ -63,7 +63,7 @@ ALIVE_EVERY_S = 1.0
 MORE_TIME_US = 10_000_000
 FLUSH_S = 0.05
 INITIALISE = (
-    "As root: hamaild --initialise --replaced-disk (without the last word if this node is new), then restart hamaild"
+    "As root: hamaild --initialise --replaced-disk (without --replaced-disk if this node is new), then restart hamaild"
 )
 
 log = structlog.get_logger("hamail")

@@ -38,7 +38,7 @@ class ExecutorLink:
         if writer is None or writer.is_closing():
             return False
         if writer.transport.get_write_buffer_size() > BUFFER_BYTES_MAX:
-            log.warning("the executor does not read what it is sent; connecting anew")
+            log.warning("the executor is not reading its messages; reconnecting")
             writer.transport.abort()  # `close` would keep the connection until all of it is read
             return False
         writer.write(wire.encode(request))

@@ -29,7 +29,7 @@ def ending(jobs: str | None) -> str:
     None: systemd has not told them. A move for nothing takes a moment; a shutdown without one ends in a fence.
     """
     if jobs is None:
-        say("systemd does not say why hamail is stopped, so it hands over")
+        say("systemd does not report why hamail is stopping, so its groups are moved away")
         return "stop"
     queued = {(unit, kind) for _, unit, kind, *_ in (line.split() for line in jobs.splitlines() if line.count(" ") > 2)}
     if (HAMAILD, "restart") in queued:
@@ -37,7 +37,7 @@ def ending(jobs: str | None) -> str:
         if not queued & {(EXECUTOR, "restart"), (EXECUTOR, "stop")}:
             if not (why := refused_configuration()):
                 return ""
-            say("hamaild would not start again, so it hands over before it ends:", why)
+            say("hamaild would not start again, so its groups are moved away before it stops:", why)
     elif (HAMAILD, "stop") not in queued:
         return ""
     return next((name for name in TARGETS if (f"{name}.target", "start") in queued), "stop")
@@ -72,7 +72,7 @@ def hand_over(client: ControlClient, how: str) -> str:
             heard_s = time.monotonic()
         except DaemonDown:
             if time.monotonic() - heard_s >= RESTART_S:
-                return "hamaild is not running, so nobody is told"
+                return "hamaild is not running, so the other nodes are not informed"
             time.sleep(PAUSE_S)
             continue
         except Refused as error:  # a hamaild of before, which an upgrade has left running

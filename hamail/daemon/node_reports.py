@@ -75,7 +75,7 @@ class Reports:
                 self._questions.answered(sender, message.nonce, message.report)
             case ReportRequest():
                 if self._askers.get(sender, 0) >= ASKERS_MAX:
-                    log.warning("a node asks for more reports than anybody needs", node=sender)
+                    log.warning("a node is requesting too many reports", node=sender)
                     return
                 self._askers[sender] = self._askers.get(sender, 0) + 1
                 self._tasks.report_on_failure(f"report for {sender}", self._answer(sender, message.nonce))
@@ -148,7 +148,7 @@ class Reports:
 
     async def _gather(self) -> FactsGathered:
         if self._ask is None:
-            return FactsGathered(facts=None, problem="a witness has no executor, and nothing to look at")
+            return FactsGathered(facts=None, problem="a witness has no executor, and nothing to check")
         waiting: asyncio.Future[FactsGathered] = asyncio.get_running_loop().create_future()
         self._gathered = waiting
         if not self._ask(GatherFacts(id=GATHER_ID)):

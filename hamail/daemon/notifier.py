@@ -181,7 +181,7 @@ class Notifier:
 
     def _dispatch(self, status: Status, peers: dict[NodeName, NotifierState]) -> None:
         if given_up := ledger.overdue(self.ledger, status.at_ms):
-            log.error("notifications are given up: a channel has been down for too long", ids=" ".join(given_up))
+            log.error("notifications dropped: a channel has been down for too long", ids=" ".join(given_up))
             self.ledger = ledger.withdrawn(self.ledger, given_up)
         busy = self._busy.union(*(peer.busy for peer in peers.values()))
         for channel in self._spec.channels.keys() - busy:
@@ -216,7 +216,9 @@ class Notifier:
                 if result.obstacle in (Obstacle.MESSAGE, Obstacle.RECIPIENT):
                     self._passed_over[which] = result.obstacle
             if last_try and Obstacle.MESSAGE in obstacles:
-                log.error("a notification is given up: it is refused", channel=channel, title=notification.title)
+                log.error(
+                    "a notification was dropped because it was refused", channel=channel, title=notification.title
+                )
                 self.ledger = ledger.sent(self.ledger, notification.id, channel)
             wait_ms = LOCKED_OUT_MS if obstacles == {Obstacle.LOGIN} else pause_ms
             self._retry[channel] = (_now_ms() + wait_ms, pause_ms)

@@ -37,7 +37,10 @@ def become_owner(folder: Path) -> None:
 @click.option(
     "--replaced-disk",
     is_flag=True,
-    help="With --initialise: this node was a member and has lost its disk. It votes again when it has caught up.",
+    help=(
+        "With --initialise: this node was part of the cluster and has lost its disk. "
+        "It votes again when it has caught up."
+    ),
 )
 @click.option("--check", is_flag=True, help="Read configuration and certificates as at a start, then exit.")
 @click.version_option(__version__)

@@ -29,7 +29,7 @@ class Questions(Generic[Answer]):
         """`question` makes the message from its number; `name`: how the words speak of the node."""
         beat = self._engine.members.peers[peer].heartbeat
         if beat is None:
-            return f"{name} has not been heard since this node started"
+            return f"{name} has not responded since this node started"
         if beat.version != __version__:
             # an older hamaild drops the link at a message that it does not know
             return f"{name} runs hamail {beat.version or 'of an unknown version'}, this node {__version__}"

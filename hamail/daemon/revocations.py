@@ -143,7 +143,7 @@ class Revocations:
             await asyncio.to_thread(write_whole, RealDisk(), self._kept, text.encode())
             self._saved = text
         except OSError as error:
-            log.warning("what is revoked cannot be kept", path=str(self._kept), reason=error.strerror)
+            log.warning("the list of revoked certificates cannot be saved", path=str(self._kept), reason=error.strerror)
 
 
 def _needed(known: Mapping[str, dict[NodeName, int]]) -> dict[str, dict[NodeName, int]]:

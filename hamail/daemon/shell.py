@@ -293,7 +293,7 @@ class Shell:
                 self._save(effect)
             case Transfer():
                 if self.consensus is not None and self.consensus.transfer_leadership(effect.to):
-                    log.info("handing the lead of the log over", to=effect.to)
+                    log.info("passing the coordinator role to another node", to=effect.to)
             case Note():
                 (log.warning if effect.level == "warning" else log.info)(effect.text)
 

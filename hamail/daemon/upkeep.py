@@ -24,7 +24,7 @@ PROGRAM = "/usr/lib/hamail/bin/hamaild"
 HAMAILD, EXECUTOR = "hamaild.service", "hamail-executor.service"
 MAIL_TEST = "hamail-mailtest.socket"  # starts with the executor, but 0.1.0 did not have it
 HOLDS_NOTHING = "holding nothing;"  # how the status of an idle executor begins, in every version
-UNKNOWN = "what its ledger does not tell"
+UNKNOWN = "groups that its ledger does not list"
 INACTIVE = (3, 4)  # the exit codes of systemctl for that and for no such unit; 1: it could not ask systemd
 CHECK_TIMEOUT_S = 60.0
 RESTART_TIMEOUT_S = 330.0  # of the units: the executor may take five minutes to stop, hamaild one to start
@@ -71,14 +71,14 @@ def upgraded(now: Running) -> Plan:
     if now.hamaild and not now.peers_known:
         return Plan(
             words=(
-                "This version and the one that runs do not understand each other: nothing was restarted, and the mail",
-                "service goes on. If hamaild or this machine restarted now, the others would not hear it, and would",
+                "This version is not compatible with the running one: nothing was restarted, and the mail",
+                "service keeps running. If hamaild or this machine restarted now, the others would lose contact and",
                 "fence it. So begin at once, with the first step:",
                 '  1. hamailctl maintenance on --reason "upgrade of hamail"    (once; without --for)',
                 "  2. hamailctl status    shows that every node has acknowledged it",
                 "  3. install this version on every node",
                 f"  4. {by_hand}    (on every node)",
-                "  5. hamailctl status    shows that every node is heard",
+                "  5. hamailctl status    shows that every node is online",
                 "  6. hamailctl maintenance off    (once; groups are stopped and started once)",
             )
         )
@@ -97,7 +97,8 @@ def upgraded(now: Running) -> Plan:
             start=(MAIL_TEST,),
             restart=tuple(unit for unit in units if unit != EXECUTOR),
             words=(
-                f"The executor still runs the version before: it holds {', '.join(now.held)}, which its restart would",
+                f"The executor still runs the previous version: it holds {', '.join(now.held)}, "
+                "which its restart would",
                 "stop. When it suits you:",
                 *away,
             ),
@@ -114,17 +115,17 @@ def removing(now: Running) -> Plan:
         return Plan(
             refused=True,
             words=(
-                f"hamail is not removed: this node holds {groups}, and to stop hamail would stop that. Either",
-                f"  hamailctl standby {now.node}        moves it to another node, which goes on serving; or",
-                "  hamailctl maintenance on    (whole cluster) leaves it running here, with nobody to watch over it.",
+                f"hamail is not removed: this node holds {groups}, and stopping hamail would stop that. Either",
+                f"  hamailctl standby {now.node}        moves it to another node, which keeps serving; or",
+                "  hamailctl maintenance on    (whole cluster) leaves it running here, unmonitored.",
                 "Then remove the package again.",
             ),
         )
     return Plan(
         words=(
-            f"Maintenance is on: {groups} goes on running here, and nothing watches over it any more.",
+            f"Maintenance is on: {groups} keeps running here, but is no longer monitored.",
             "Before maintenance is ended on the other nodes, stop it here, or let them fence this machine: they",
-            "take it for lost then, and start the group elsewhere.",
+            "will treat it as lost and start the group elsewhere.",
         )
     )
 
@@ -194,11 +195,11 @@ def carry_out(plan: Plan, *, starts: bool) -> int:
     `starts`: the new hamaild is to run here, sooner or later.
     """
     if starts and (why := refused_configuration()):
-        say("The new hamaild would not start here, so nothing was restarted and what runs goes on:", why)
+        say("The new hamaild would not start here, so nothing was restarted and the old version keeps running:", why)
         say("Correct that, then: dpkg --configure hamail")
         return 1
     if why := restart(plan.restart):
-        say(why, "See what it says: journalctl -u hamaild -u hamail-executor")
+        say(why, "For details: journalctl -u hamaild -u hamail-executor")
         return 1
     if plan.start:
         subprocess.run(["systemctl", "start", *plan.start], check=False, timeout=RESTART_TIMEOUT_S)

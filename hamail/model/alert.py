@@ -45,27 +45,30 @@ AFTER_REFUTED_FENCE = (
 KINDS: dict[str, Kind] = {
     "fail-stop": _critical(
         "node",
-        "the node that tells takes no part: its journal is damaged, its disk is full, or its own state is in doubt",
-        "do what the text says; for more, on {subject}: journalctl -u hamaild -u hamail-executor",
+        (
+            "the reporting node has stopped taking part: its journal is damaged, its disk is full, "
+            "or its own state is in doubt"
+        ),
+        "follow the alert's text; for details, on {subject}: journalctl -u hamaild -u hamail-executor",
     ),
     "no-majority": _critical(
         "node",
-        "the node that tells hears no majority: it decides nothing, and knows of the others only what was last heard",
+        "the reporting node cannot reach a majority: it decides nothing, and its view may be outdated",
         "switch on one of the nodes that it names, or repair the network",
     ),
     "no-coordinator": _critical(
         "node",
-        "the node that tells knows of nobody who leads the log: nothing is decided until one does; a second is normal",
+        "the reporting node knows of no coordinator, so nothing is decided; this is normal for a second",
         "if it lasts, check the links between the nodes, and on the others: hamailctl status",
     ),
     "group-blocked": _critical(
         "group",
-        "nothing proves that its owner is off: only a person can decide",
+        "nothing proves that the active node is off, so an administrator must confirm it",
         "make sure that {node} is off, then: hamailctl fence confirm {node}; or: hamailctl clear {subject}",
     ),
     "only-old-copy": _critical(
         "group",
-        "it is down, because the nodes that are left lack acknowledged writes: only a person can accept that loss",
+        "it is down, because the remaining nodes lack acknowledged writes; only an administrator can accept that loss",
         "{wait}accept the loss: hamailctl copies use {subject} {node}",
     ),
     "group-not-active": _critical(
@@ -73,18 +76,18 @@ KINDS: dict[str, Kind] = {
     ),
     "group-gone": _critical(
         "group",
-        "its owner is heard and says that it runs there no more, but could not report it",
+        "the active node is online but no longer runs it, and could not record the stop",
         "hamailctl why {subject}",
     ),
     "service-down": _critical(
         "group",
-        "a resource without which mail is not served has failed, and nothing is done about it: maintenance",
+        "a critical resource has failed, and hamail does not act because of maintenance",
         "repair it on {node}, or let hamail do it: hamailctl maintenance off {scope}",
     ),
     "address-elsewhere": _critical(
         "group",
         "the hosting provider does not send a floating address to the active node, so clients cannot reach it",
-        "move the address to {node} in the provider's web console, or fix what the text names",
+        "move the address to {node} in the provider's web console, or fix the problem shown",
     ),
     "service-missing": _critical(
         "group",
@@ -108,7 +111,7 @@ KINDS: dict[str, Kind] = {
     ),
     "fence-wrong": _critical(
         "node or nodes",
-        "a fence device reports it off while it is running: no takeover relies on that device",
+        "a fence device reports it off while it is running: failovers do not rely on that device",
         "make sure that every plug in `targets` is on and feeds {nodes}; correct the others: hamailctl config edit; "
         "if you have corrected the wiring instead: hamailctl fence trust {node}",
     ),
@@ -118,7 +121,9 @@ KINDS: dict[str, Kind] = {
         "make sure that {subject} is off, then: hamailctl fence confirm {subject}",
     ),
     "certificate-expired": _critical(
-        "node", "no other node talks to one whose certificate has expired", "on {subject}: hamailctl pki status"
+        "node",
+        "its certificate has expired, so the other nodes refuse its connections",
+        "on {subject}: hamailctl pki status",
     ),
     "no-standby": _warning(
         "group",
@@ -145,18 +150,20 @@ KINDS: dict[str, Kind] = {
     ),
     "copy-slow": _warning(
         "copy",
-        "it has received writes that it has not applied yet, and a takeover would have to wait for them",
+        "it has received writes that it has not applied yet, and a failover would have to wait for them",
         "on {node}: look for a lock, a long query or a slow disk",
     ),
-    "copy-suspended": _warning("copy", "somebody has stopped it", "hamailctl copies resume {group} {node} {resource}"),
+    "copy-suspended": _warning(
+        "copy", "an administrator has suspended it", "hamailctl copies resume {group} {node} {resource}"
+    ),
     "standby-unfit": _warning(
         "group",
         "a node was tested and could not take it over; another one still could",
-        "correct what the text names; the node is tested again within a minute",
+        "correct the problem shown; the node is tested again within a minute",
     ),
     "mail-not-linked": _warning(
         "group",
-        "a mail folder of a spare node does not lead to the storage: a takeover would hide that mail",
+        "a mail folder of a spare node does not lead to the storage: a failover would hide that mail",
         "on {node}: hamailctl storage adopt",
     ),
     "service-failed": _warning(
@@ -167,12 +174,12 @@ KINDS: dict[str, Kind] = {
     "service-degraded": _warning(
         "group",
         "a service runs with a problem that a restart or a move would not solve",
-        "look at what the text names; on {node}: journalctl -u hamail-executor",
+        "check the problem shown; on {node}: journalctl -u hamail-executor",
     ),
     "link-broken": _warning(
         "link",
-        "two nodes live, and at least one of them does not hear the other",
-        "hamailctl doctor; then look at the network and the firewalls between {one} and {other}",
+        "two nodes are running, but at least one of them cannot reach the other",
+        "hamailctl doctor; then check the network and the firewalls between {one} and {other}",
     ),
     "path-down": _warning(
         "network",
@@ -181,15 +188,15 @@ KINDS: dict[str, Kind] = {
     ),
     "node-not-heard": _warning(
         "node",
-        "a mail node is off, cut off, or its hamaild does not run",
+        "a mail server is off, cut off, or its hamaild does not run",
         "switch {subject} on; if it is on, check its network, and there: systemctl status hamaild",
     ),
     "witness-lost": _warning(
         "node",
-        "a witness is off or cut off: one further loss, and no majority is left",
+        "a witness is off or cut off: if another node fails, the majority is lost",
         "switch {subject} on; if it is on, check its network, and there: systemctl status hamaild",
     ),
-    "node-not-ready": _warning("node", "it is heard, but could not take a group over", "hamailctl doctor"),
+    "node-not-ready": _warning("node", "it is online, but could not take over a group", "hamailctl doctor"),
     "fence-not-ready": _warning(
         "node or nodes", "a device that fences it did not work when it was last tested", "hamailctl doctor --only fence"
     ),
@@ -200,7 +207,10 @@ KINDS: dict[str, Kind] = {
     ),
     "clock-wrong": _threshold(
         "node",
-        "its wall clock differs from that of the other nodes; hamail goes by the majority, mail and logs do not",
+        (
+            "its wall clock differs from that of the other nodes; hamail uses the majority's time, "
+            "but mail and logs do not"
+        ),
         "on {subject}: timedatectl; then correct its time synchronisation (chrony, systemd-timesyncd)",
     ),
     "gateway-lost": _warning(
@@ -261,22 +271,22 @@ KINDS: dict[str, Kind] = {
     ),
     "quarantined": _warning(
         "node",
-        "it was lost and came back too often: it is used only if nobody else can",
+        "it was lost and came back too often: it is used only if no other node can run the group",
         "find out what is wrong with {subject}, then: hamailctl quarantine --clear {subject}",
     ),
     "failovers-used-up": _warning(
         "group",
-        "it has moved so often that it moves for no failed service now",
+        "it has reached its failover limit, so a failed service no longer moves it",
         "hamailctl why {subject}; then hamailctl clear {subject}",
     ),
     "deadman-suspended": _warning(
         "node",
-        "maintenance is off, but this node has not said that its dead-man's switch is in force again",
+        "maintenance is off, but this node has not confirmed that its dead-man's switch is active again",
         "if it stays so, switch {subject} off",
     ),
     "group-stopped-long": _warning(
         "group",
-        "it was stopped with hamailctl stop over an hour ago, and may be forgotten",
+        "it was stopped with hamailctl stop over an hour ago, and may have been forgotten",
         "hamailctl start {subject}",
     ),
     "change-pending-long": _warning(
@@ -291,21 +301,21 @@ KINDS: dict[str, Kind] = {
     ),
     "maintenance-on-long": _warning(
         "cluster, group or node",
-        "somebody may have forgotten it, and nothing is protected meanwhile",
+        "it may have been forgotten, and there is no failover while it lasts",
         "hamailctl maintenance off {scope}",
     ),
     "certificate-expires": _warning(
-        "node", "it should have renewed itself long ago", "on {subject}: hamailctl pki renew"
+        "node", "its certificate should have been renewed automatically long ago", "on {subject}: hamailctl pki renew"
     ),
     "certificate-revoked": _warning(
         "node",
-        "by hamailctl pki revoke: no other node talks to it",
-        "where the authority is kept: hamailctl token create --node {subject}; on it: hamailctl pki renew --token -",
+        "its certificate was revoked with hamailctl pki revoke: the other nodes refuse its connections",
+        "on the node with the CA: hamailctl token create --node {subject}; on {subject}: hamailctl pki renew --token -",
     ),
     "notify-failed": _warning(
         "channel",
-        "notifications cannot be sent from at least one node; other nodes are tried, and what is not sent waits",
-        "fix what the text names, then: hamailctl notify test {subject}",
+        "notifications cannot be sent from at least one node; other nodes are tried, and unsent messages are queued",
+        "fix the problem shown, then: hamailctl notify test {subject}",
     ),
     "incident-open": _warning("incident", "its record has not been closed", "hamailctl incident close {subject}"),
 }

@@ -12,7 +12,7 @@ COMMAND_FOLDER = "/etc/hamail/notify.d"
 FORMATS = ("json", "slack", "mattermost", "teams", "discord", "telegram", "ntfy")
 PORTS = {"starttls": 587, "tls": 465, "none": 25}  # by the value of `tls`
 
-NO_CHANNEL = "no notifications are set up: hamail tells nobody about a failure"
+NO_CHANNEL = "no notifications are set up: nobody is notified of a failure"
 HOW_TO_ADD = "hamailctl notify --help shows how to add a channel"
 
 ChannelName: TypeAlias = str

@@ -51,7 +51,7 @@ def addressing(parameters: Mapping[str, str]) -> frozenset[tuple[str, str]]:
 def pretends(agent: str) -> str:
     """Why a node still runs after its "off"; empty when the agent cuts something."""
     if short(agent) in _MESSENGERS:
-        return "only leaves a message for the node, and calls it off without knowing whether it was read"
+        return "only leaves a message for the node, and reports it as off without knowing whether it was read"
     return "cuts nothing: after it a node still runs" if short(agent) in _PRETENDERS else ""
 
 

@@ -35,7 +35,7 @@ ORDERS = (
         request=r.MoveRequest,
         preflight="switchover",
         command=c.RequestMove,
-        rule="An ordered move stops the group where it runs, starts it there, and goes back if that fails.",
+        rule="A switchover stops the group where it runs, starts it there, and goes back if that fails.",
     ),
     Order(
         "failover",
@@ -43,7 +43,7 @@ ORDERS = (
         request=r.FailoverRequest,
         preflight="failover",
         command=c.RequestFailover,
-        rule="A person may take a group from an owner that is not well; the proof is needed all the same.",
+        rule="An administrator may fail a group over from an unhealthy node; proof of the stop is still needed.",
     ),
     Order(
         "restart",
@@ -51,14 +51,14 @@ ORDERS = (
         request=r.RestartRequest,
         preflight="restart",
         command=c.RequestRestart,
-        rule="A restart that a person orders happens in place, one resource after the other.",
+        rule="A requested restart happens in place, one resource after the other.",
     ),
     Order(
         "switchover",
         path="scheduled",
         request=r.ScheduleRequest,
         command=c.ScheduleMove,
-        rule="A scheduled move is made when its time has come, if its preflight allows it then.",
+        rule="A scheduled move starts when it is due, if its checks pass then.",
     ),
     Order(
         "stop",
@@ -74,7 +74,7 @@ ORDERS = (
         request=r.StartRequest,
         preflight="start",
         command=c.RequestStart,
-        rule="A stopped group starts once its nodes have made sure that nothing of it runs.",
+        rule="A stopped group starts once its nodes have made sure that no part of it runs.",
     ),
     Order(
         "config activate",
@@ -88,7 +88,7 @@ ORDERS = (
         path="cancel",
         request=r.CancelRequest,
         command=c.Cancel,
-        rule="A person may drop a scheduled move, or turn one that is under way back to where it came from.",
+        rule="An administrator may cancel a scheduled move, or reverse one that is under way.",
     ),
     Order(
         "standby",
@@ -96,7 +96,7 @@ ORDERS = (
         request=r.StandbyRequest,
         preflight="standby",
         command=c.SetStandby,
-        rule="A node in standby is given nothing, and what it holds moves away in order.",
+        rule="A node in standby gets no groups, and its groups are switched over.",
     ),
     Order(
         "maintenance",
@@ -110,14 +110,14 @@ ORDERS = (
         path="hands-off",
         request=r.HandsOffRequest,
         command=c.HandsOff,
-        rule="In maintenance of a node or a group nothing of it is started, stopped, fenced or moved.",
+        rule="In maintenance of a node or a group no part of it is started, stopped, fenced or moved.",
     ),
     Order(
         "clear",
         path="clear",
         request=r.ClearRequest,
         command=c.Clear,
-        rule="Who clears a group wants its failures forgotten and another try.",
+        rule="Clearing a group resets its failure counts and tries it again.",
     ),
     Order(
         "ban",
@@ -132,21 +132,21 @@ ORDERS = (
         path="unban",
         request=r.UnbanRequest,
         command=c.LiftBan,
-        rule="A person may end a ban before its time.",
+        rule="An administrator may end a ban early.",
     ),
     Order(
         "quarantine --clear",
         path="quarantine",
         request=r.QuarantineRequest,
         command=c.LiftQuarantine,
-        rule="A person may end a quarantine before its time.",
+        rule="An administrator may end a quarantine early.",
     ),
     Order(
         "fence",
         path="fence",
         request=r.FenceRequest,
         command=c.RequestFence,
-        rule="A person may have a node fenced that holds something.",
+        rule="An administrator may fence a node that holds a group.",
     ),
     Order(
         "fence confirm",
@@ -154,14 +154,14 @@ ORDERS = (
         request=r.FenceConfirmRequest,
         command=c.FenceConfirmed,
         permission=Permission.MAIL_NODE,
-        rule="A person may vouch that a node is off, where the cluster takes it for lost.",
+        rule="An administrator may confirm that a node is off if the cluster considers it lost.",
     ),
     Order(
         "fence on",
         path="fence/on",
         request=r.PowerOnRequest,
         command=c.RequestPowerOn,
-        rule="A person may have a node switched on while no other node may start what it has.",
+        rule="An administrator may have a node switched on while no other node may start its groups.",
     ),
     Order(
         "fence trust",
@@ -169,7 +169,7 @@ ORDERS = (
         request=r.TrustFenceRequest,
         command=c.TrustFence,
         permission=Permission.MAIL_NODE,
-        rule="A person who has mended a fence device may say that it is to be believed again.",
+        rule="An administrator who has fixed a fence device may mark it as trusted again.",
     ),
     Order(
         "config apply",
@@ -177,14 +177,14 @@ ORDERS = (
         request=r.ConfigRequest,
         command=c.ApplyConfig,
         permission=Permission.MAIL_NODE,
-        rule="All nodes take a configuration by the same entry of the log, or none does.",
+        rule="All nodes apply a configuration at the same log entry, or none does.",
     ),
     Order(
         "drill",
         path="drills/order",
         request=r.DrillRequest,
         command=c.OrderDrill,
-        rule="A drill does to a node what a failure would do; what follows is decided as in earnest.",
+        rule="A drill causes a real fault on a node, and hamail reacts as it would to any failure.",
     ),
     Order(
         "node",
@@ -199,7 +199,7 @@ ORDERS = (
         path="drills/end",
         request=r.EndDrillRequest,
         command=c.EndDrill,
-        rule="The end of a drill takes back what can be taken back.",
+        rule="Ending a drill undoes its faults where possible.",
     ),
     Order(
         "drill",
@@ -228,7 +228,10 @@ ORDERS = (
         request=r.CopyRequest,
         command=c.ChangeCopy,
         permission=Permission.MAIL_NODE,
-        rule="A person may suspend or replace a copy that is not the primary, and accept an old one if that is lost.",
+        rule=(
+            "An administrator may suspend or replace a copy that is not the primary, "
+            "and accept an old one if that is lost."
+        ),
     ),
 )
 ORDER_OF: dict[type, Order] = {kind: order for order in ORDERS for kind in (order.request, order.command)}

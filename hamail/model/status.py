@@ -158,7 +158,7 @@ class GroupView(Struct, frozen=True, kw_only=True):
     last_resorts: tuple[NodeName, ...] = ()  # in quarantine: used if nobody else can
     retry: str = ""  # why nobody has it, and when it is tried again, in words
     retry_cause: Reason | None = None
-    left_alone: str = ""  # why nothing is taken from an owner that is not heard, in words
+    left_alone: str = ""  # why nothing is taken from an owner that is not responding, in words
     left_alone_cause: Reason | None = None
     unprovable: str = ""  # why nothing but a person could prove that its owner is out, should it be lost
     unprovable_cause: Reason | None = None

@@ -28,7 +28,7 @@ DOWN = {
     Phase.STARTING: "it is starting on {owner}",
     Phase.STOPPING: "it is stopping on {owner}",
     Phase.FENCING: "{owner} may still hold it and is being fenced",
-    Phase.WAITING: "{owner} may still hold it until its time has run out",
+    Phase.WAITING: "{owner} may still hold it until its lease has expired",
 }
 OUT = ("node-not-heard", "node-not-ready", "quarantined")  # why a node cannot take over
 ORDERED = (Trigger.SWITCHOVER, Trigger.STANDBY, Trigger.BAN, Trigger.LEFT, Trigger.FAILBACK)
@@ -45,7 +45,7 @@ def pending(status: Status) -> tuple[Alert, ...]:
         found += _forgotten(status)
         found += channels.of_all(status)
         for incident in status.incidents:
-            text = f"incident {incident.id} is open since {clock(incident.opened_ms)}: {incident.title}"
+            text = f"incident {incident.id} has been open since {clock(incident.opened_ms)}: {incident.title}"
             found.append(alert("incident-open", str(incident.id), text))
     found = [steps.placed(a, status) for a in found]
     return tuple(sorted(found, key=lambda a: (a.severity != "critical", _ORDER[a.name], a.subject)))
@@ -75,7 +75,7 @@ def _own(status: Status) -> Iterator[Alert]:
     """At most one: what comes first hides the others."""
     me, why = status.node, status.passive
     if status.fault:
-        yield alert("fail-stop", me, f"{me} takes no part: {status.fault}")
+        yield alert("fail-stop", me, f"{me} has stopped taking part: {status.fault}")
     elif not majority.heard(status):
         whom = majority.missing(status)
         yield with_step(alert("no-majority", me, statement(whom), whom), remedy(whom))
@@ -86,7 +86,7 @@ def _own(status: Status) -> Iterator[Alert]:
 def _certificates(status: Status) -> Iterator[Alert]:
     for node in status.nodes:
         if node.certificate_revoked:
-            text = f"the certificate of {node.name} was revoked: no other node talks to it"
+            text = f"the certificate of {node.name} was revoked: the other nodes refuse its connections"
             yield alert("certificate-revoked", node.name, text)
         ends_ms = node.certificate_expires_ms
         left_ms = ends_ms - status.at_ms
@@ -113,7 +113,7 @@ def _of_node(node: NodeView, status: Status) -> Iterator[Alert]:
     elif not node.alive and not node.restarting:
         lasted = f"{node.silent_ms / 1000:.1f} s" if node.silent_ms < MINUTE_MS else about(node.silent_ms)
         role, kind = ("witness ", "witness-lost") if node.witness else ("", "node-not-heard")
-        found = alert(kind, name, f"{role}{name} has not been heard for {lasted}")
+        found = alert(kind, name, f"{role}{name} has been silent for {lasted}")
         if off := steps.switched_off(node):
             found = with_step(alert(kind, name, f"{found.text}: {off[0]}", node.power_cause), off[1])
         elif node.witness and standbys.last_majority(status):
@@ -122,7 +122,7 @@ def _of_node(node: NodeView, status: Status) -> Iterator[Alert]:
     elif node.alive and not node.ready:
         yield alert("node-not-ready", name, f"{name} is not ready: {node.detail or 'no reason given'}", node.cause)
     if node.fence_failure:
-        text = f"{name} could not be fenced, and is tried again: {node.fence_failure}"
+        text = f"{name} could not be fenced, and hamail keeps trying: {node.fence_failure}"
         yield alert("fence-failed", name, text, node.fence_failure_cause)
     if node.ran_on:
         refuted = alert("fence-refuted", name, node.ran_on, node.ran_on_cause)
@@ -146,7 +146,7 @@ def down(group: GroupView, status: Status) -> Alert | None:
     name, owner = group.name, group.owner or "nobody"
     if group.phase is Phase.BLOCKED:
         because = group.cause.values.get("because") if group.cause else None
-        text = f"{name} is blocked, and probably down: only you can say whether {owner} is off"
+        text = f"{name} is blocked, and probably down: only you can confirm that {owner} is off"
         return alert(
             "group-blocked", name, text + (f" ({say(because)})" if isinstance(because, Reason) else ""), node=owner
         )
@@ -163,18 +163,18 @@ def down(group: GroupView, status: Status) -> Alert | None:
     if group.left_alone:
         ways = [order.step for order in standbys.orders(group, status)]
         if doubted := [c.node for c in group.candidates if c.doubt]:
-            ways += [f"fix that on {doubted[0]}", f"try it all the same: hamailctl failover {name} --force"]
+            ways += [f"fix that on {doubted[0]}", f"try anyway: hamailctl failover {name} --force"]
         found = alert("group-not-active", name, f"{name} is probably down: {group.left_alone}", group.left_alone_cause)
         return with_step(found, f"bring {owner} back, or: {'; or: '.join(ways or [f'hamailctl why {name}'])}")
     if failure := unfenced(group, status):
-        text = f"{name} is down: {owner} could not be fenced, and is tried again ({failure.rstrip('.')})"
+        text = f"{name} is down: {owner} could not be fenced, and hamail keeps trying ({failure.rstrip('.')})"
         causes = (node.fence_failure_cause for node in status.nodes if node.name == owner)
         found = alert("group-not-active", name, text, group.cause, *causes)
         return with_step(found, KINDS["fence-failed"].step.format(subject=owner))
     if group.phase is not Phase.ACTIVE:
         return _not_active(group, status)
     if group.denied:
-        return alert("group-gone", name, f"{name} does not run on {owner} any more, which cannot report its stop yet")
+        return alert("group-gone", name, f"{name} does not run on {owner} any more, which cannot record the stop yet")
     return None
 
 
@@ -186,12 +186,12 @@ def _not_active(group: GroupView, status: Status) -> Alert:
             group.retry if in_s is None else f"{name} is down: it could not be started anywhere; next try in {in_s} s"
         )
         found = alert("group-not-active", name, text, group.retry_cause)
-        stopped = "hamail tries no more: " if in_s is None and group.retry_cause else ""  # a new step is notified
+        stopped = "hamail has stopped trying: " if in_s is None and group.retry_cause else ""  # a new step is notified
         return with_step(found, f"{stopped}fix what has failed, then: hamailctl clear {name}")
     text = f"{name} is down: {DOWN[group.phase].format(owner=group.owner or 'nobody')}"
     if moves_as_ordered(group, status):
         where = f" to {target}" if (target := group.owner if group.phase is Phase.STARTING else group.target) else ""
-        who = " automatically" if group.actor in ("", "hamail") else f", as {group.actor} ordered"
+        who = " automatically" if group.actor in ("", "hamail") else f", as {group.actor} requested"
         why = ", because its node is shutting down" if group.trigger == Trigger.LEFT else who
         text = f"{name} is moving{where}{why}"
     return alert("group-not-active", name, text, group.cause)
@@ -214,7 +214,7 @@ def _of_group(group: GroupView, status: Status) -> Iterator[Alert]:
     policy = group.policy
     if policy is not None and policy.used_up and all(b.limit for b in policy.failovers):
         yield alert(
-            "failovers-used-up", name, f"{policy.used_up}: it moves for no failed service", policy.used_up_cause
+            "failovers-used-up", name, f"{policy.used_up}: a failed service does not move it", policy.used_up_cause
         )
 
 
@@ -226,8 +226,8 @@ def neglected(group: GroupView, status: Status) -> str:
         return ""
     if keep := dissolving.survivor(status):
         return f"{group.name} is no longer watched: {keep} has left the cluster to run it alone"
-    what = f"probably down: {group.owner} is not heard" if group.phase is Phase.ACTIVE else "down"
-    return f"{group.name} is {what}, and nothing is done about it: {statement(hands_off)}"
+    what = f"probably down: {group.owner} is not responding" if group.phase is Phase.ACTIVE else "down"
+    return f"{group.name} is {what}, and hamail does not act: {statement(hands_off)}"
 
 
 def _hands_off(group: GroupView) -> Text:
@@ -271,7 +271,7 @@ def _of_resources(group: GroupView, status: Status) -> Iterator[Alert]:
         said = "".join(f": {group.troubles[resource].text}" for resource in broken if resource in group.troubles)
         yield alert("service-failed", name, f"{text}, and hamail is restarting it{said}", node=owner)
         return
-    text = f"{text}, and nothing is done about it: {statement(hands_off)}"
+    text = f"{text}, and hamail does not act: {statement(hands_off)}"
     if set(broken) <= set(group.optional):
         yield alert("service-failed", name, text, node=owner)
         return
@@ -302,7 +302,9 @@ def _forgotten(status: Status) -> Iterator[Alert]:
     for subject, scope, term in held:
         if status.at_ms - term.since_ms >= MAINTENANCE_LONG_MS:
             because = f" ({say(term.reason)})" if term.reason else ""
-            text = f"{subject} is in maintenance since {clock(term.since_ms)} by {term.actor or 'somebody'}{because}"
+            text = (
+                f"{subject} has been in maintenance since {clock(term.since_ms)} by {term.actor or 'somebody'}{because}"
+            )
             yield alert("maintenance-on-long", subject, text, scope=scope)
     if not status.maintenance.on:
         for node_name in status.maintenance.suspended:

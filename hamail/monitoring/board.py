@@ -18,7 +18,7 @@ class Board:
         keys = {(a.name, a.subject) for a in pending}
         for name, subject in self._since_ms.keys() - keys:
             del self._since_ms[name, subject]
-            log.info("alert is over", alert=name, subject=subject)
+            log.info("alert resolved", alert=name, subject=subject)
         for a in pending:
             if (a.name, a.subject) not in self._since_ms:
                 self._since_ms[a.name, a.subject] = at_ms

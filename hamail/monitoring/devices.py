@@ -16,7 +16,7 @@ def of_all(status: Status, awaited: frozenset[NodeName]) -> Iterator[Alert]:
     wrong = {n.name: {d: why for d, why in n.wrong_devices.items() if d not in refuted} for n in status.nodes}
     for nodes, devices in _together(wrong):
         whys = "; ".join(dict.fromkeys(why for found in devices.values() for why in found))
-        text = f"no takeover from {' or '.join(nodes)} relies on {' and '.join(devices)}: {whys}"
+        text = f"no failover from {' or '.join(nodes)} relies on {' and '.join(devices)}: {whys}"
         yield alert("fence-wrong", "-".join(nodes), text, nodes=" and ".join(nodes), node=nodes[0])
     silent = {
         n.name: {

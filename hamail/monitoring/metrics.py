@@ -47,11 +47,11 @@ def _families(status: Status) -> Iterable[tuple[str, str, list[Sample]]]:
 
 def _cluster(status: Status) -> Iterable[tuple[str, str, list[Sample]]]:
     info = {"node": status.node, "version": status.version}
-    yield "hamail_info", "Who answers, and its version.", [(info, 1)]
+    yield "hamail_info", "The reporting node and its version.", [(info, 1)]
     yield "hamail_seen_seconds", "When hamaild answered, Unix time.", [({}, status.at_ms / 1000)]
-    yield "hamail_quorate", "1 when this node hears a majority and has a recent commit.", [({}, status.quorum)]
+    yield "hamail_quorate", "1 when this node reaches a majority and has a recent commit.", [({}, status.quorum)]
     coordinator = [({"node": n.name}, float(n.name == status.coordinator)) for n in status.nodes]
-    yield "hamail_coordinator", "1 for the node that proposes commands.", coordinator
+    yield "hamail_coordinator", "1 for the coordinator.", coordinator
     yield "hamail_term", "Raft term.", [({}, status.term)]
     yield "hamail_applied_index", "Last log entry applied on this node.", [({}, status.applied)]
     yield "hamail_config_revision", "Revision of the applied configuration.", [({}, status.config_revision)]
@@ -78,7 +78,7 @@ def _nodes(nodes: tuple[NodeView, ...]) -> Iterable[tuple[str, str, list[Sample]
         states += [({"node": node.name, "status": s, "type": kind}, float(on)) for s, on in flags.items()]
     yield "hamail_nodes", "State of each node as this node sees it, one series per state.", states
     silent = [({"node": n.name}, n.silent_ms / 1000) for n in nodes]
-    yield "hamail_node_silent_seconds", "Time since this node last heard the node.", silent
+    yield "hamail_node_silent_seconds", "Time since this node last heard from the node.", silent
     armed = [({"node": n.name}, float(n.watchdog == "armed")) for n in nodes if not n.witness]
     yield "hamail_watchdog_armed", "1 when the node's watchdog is armed.", armed
     devices = [({"node": n.name, "device": d}, float(not why)) for n in nodes for d, why in n.fence_devices.items()]
@@ -86,7 +86,7 @@ def _nodes(nodes: tuple[NodeView, ...]) -> Iterable[tuple[str, str, list[Sample]
     failed = [({"node": n.name}, float(bool(n.fence_failure))) for n in nodes if n.fence_devices]
     yield "hamail_fence_failed", "1 when the last fence of the node failed.", failed
     ends = [({"node": n.name}, n.certificate_expires_ms / 1000) for n in nodes if n.certificate_expires_ms]
-    yield "hamail_certificate_expires_seconds", "When the node's certificate ends, Unix time.", ends
+    yield "hamail_certificate_expires_seconds", "When the node's certificate expires, Unix time.", ends
 
 
 def _groups(status: Status) -> Iterable[tuple[str, str, list[Sample]]]:
@@ -96,13 +96,13 @@ def _groups(status: Status) -> Iterable[tuple[str, str, list[Sample]]]:
     owners = [({"group": g.name, "node": n.name}, float(g.owner == n.name)) for g in groups for n in status.nodes]
     yield "hamail_group_owner", "1 for the node that holds, or may still hold, the group.", owners
     since = [({"group": g.name}, g.since_ms / 1000) for g in groups]
-    yield "hamail_group_since_seconds", "When the group came into its phase, Unix time.", since
+    yield "hamail_group_since_seconds", "When the group entered its current phase, Unix time.", since
     epochs = [({"group": g.name}, float(g.epoch)) for g in groups]
-    yield "hamail_group_epoch", "Epoch of the group's grant; a step is a new owner or a restart.", epochs
+    yield "hamail_group_epoch", "Epoch of the group's grant; it rises with each move or restart.", epochs
     leases = [({"group": g.name}, g.lease_ms / 1000) for g in groups if g.lease_ms is not None]
-    yield "hamail_group_lease_seconds", "What is left of the lease that this node holds.", leases
+    yield "hamail_group_lease_seconds", "Time left on this node's lease.", leases
     held = [({"group": g.name, "node": status.node}, float(g.held)) for g in groups]
-    yield "hamail_group_held", "1 when something of the group runs on the node that answers.", held
+    yield "hamail_group_held", "1 when any part of the group runs on the reporting node.", held
     able = [({"group": g.name}, float(_standbys(g))) for g in groups]
     yield "hamail_group_standbys", "Nodes that could take the group over now.", able
     stopped = [({"group": g.name}, g.stopped.since_ms / 1000 if g.stopped else 0.0) for g in groups]
@@ -114,14 +114,18 @@ def _groups(status: Status) -> Iterable[tuple[str, str, list[Sample]]]:
     pending = [({"group": g.name}, float(bool(g.changes))) for g in groups]
     yield "hamail_group_changes_pending", "1 when a resource of the group does not run as configured.", pending
     unsafe = [({"group": g.name, "requires": g.requires}, float(g.unsafe_reason is not None)) for g in groups]
-    yield "hamail_group_unsafe", "1 when less than fencing protects shared storage, by the operator's choice.", unsafe
+    yield (
+        "hamail_group_unsafe",
+        "1 when the group is configured to use shared storage without requiring fencing.",
+        unsafe,
+    )
     budgets = [
         ({"group": g.name, "window": span(b.window_ms)}, float(b.used))
         for g in groups
         if g.policy is not None
         for b in g.policy.failovers
     ]
-    yield "hamail_group_failovers", "Moves by failures within each window of the group's policy.", budgets
+    yield "hamail_group_failovers", "Failovers within each window of the group's policy.", budgets
     resources = [
         ({"group": g.name, "resource": r, "node": g.owner or "", "status": s}, 1.0)
         for g in groups
@@ -135,9 +139,9 @@ def _copies(status: Status) -> Iterable[tuple[str, str, list[Sample]]]:
     current = [(labels, float(c.current)) for labels, c in copies]
     yield "hamail_copy_current", "1 when the copy has every acknowledged write.", current
     lag = [(labels, float(c.lag_bytes)) for labels, c in copies if c.lag_bytes is not None]
-    yield "hamail_copy_lag_bytes", "What the copy has not received, where that is known.", lag
+    yield "hamail_copy_lag_bytes", "Data that the copy has not received yet, if known.", lag
     lag = [(labels, c.lag_ms / 1000) for labels, c in copies if c.lag_ms is not None]
-    yield "hamail_copy_lag_seconds", "The age of what the copy has not received, where that is known.", lag
+    yield "hamail_copy_lag_seconds", "Age of the data that the copy has not received yet, if known.", lag
 
 
 def _standbys(group: GroupView) -> int:

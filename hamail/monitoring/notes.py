@@ -19,9 +19,9 @@ def of(status: Status) -> Iterator[Line]:
     yield from _maintenance(status, pending)
     yield from _orders(status, pending)
     for move in status.scheduled:
-        where, who = f" to {move.target}" if move.target else "", f", ordered by {move.actor}" if move.actor else ""
+        where, who = f" to {move.target}" if move.target else "", f", requested by {move.actor}" if move.actor else ""
         text = f"{move.group} is scheduled to move{where} at {clock(move.due_ms)}{who}"
-        yield Line(level=Level.NOTE, text=text, step=f"to call it off: hamailctl cancel {move.id}")
+        yield Line(level=Level.NOTE, text=text, step=f"to cancel it: hamailctl cancel {move.id}")
 
 
 def _failures(group: GroupView) -> Iterator[Line]:
@@ -65,7 +65,7 @@ def _maintenance(status: Status, pending: set[tuple[str, str]]) -> Iterator[Line
     held = status.maintenance
     if held.on and ("maintenance-on-long", status.cluster) not in pending:
         waits = [node.name for node in status.nodes if not node.witness and node.name not in held.acknowledged]
-        done = f"Not acknowledged by {' and '.join(waits)} yet" if waits else "Acknowledged by every mail node"
+        done = f"Not acknowledged by {' and '.join(waits)} yet" if waits else "Acknowledged by every mail server"
         text = f"the cluster is in MAINTENANCE{standbys.terms(held, status)}. Nothing is started, stopped or fenced"
         yield Line(level=Level.NOTE, text=f"{text}. {done}", step="hamailctl maintenance off")
     for group in status.groups:

@@ -29,7 +29,7 @@ def of_all(status: Status) -> Iterator[Alert]:
             found = replace(found, severity=Severity.CRITICAL, text=f"clients may not reach {cut_off[0]}: {text}")
         yield found
     for one, other in broken:
-        text = f"the link between {one} and {other} is broken: both live, but they do not hear each other"
+        text = f"the link between {one} and {other} is broken: both are running, but they cannot reach each other"
         yield alert("link-broken", f"{one}-{other}", text, one=one, other=other)
 
 

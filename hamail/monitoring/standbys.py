@@ -67,7 +67,7 @@ def of_group(group: GroupView, status: Status, ailing: Mapping[NodeName, Alert])
     if group.owner is None or group.phase not in RUNNING or group.left_alone:
         return  # what is down cannot get worse
     if unlinked := [c for c in others if c.unlinked]:
-        text = "; ".join(f"a takeover by {c.node} would hide mail: {c.unlinked}" for c in unlinked)
+        text = "; ".join(f"a failover to {c.node} would hide mail: {c.unlinked}" for c in unlinked)
         yield alert("mail-not-linked", name, text, node=unlinked[0].node)
     expected = recent(orders(group, status), status) or heard_by_others(group, status)
     if expected or any(c.could for c in others):
@@ -77,7 +77,7 @@ def of_group(group: GroupView, status: Status, ailing: Mapping[NodeName, Alert])
         return
     then = f"if {group.owner} fails, mail stops"
     if group.last_resorts:
-        then = f"if {group.owner} fails, {' or '.join(group.last_resorts)} is used all the same"
+        then = f"if {group.owner} fails, {' or '.join(group.last_resorts)} is used anyway"
     whys, steps = _causes(group, status, ailing)
     text = f"{name} has no spare: {'; '.join([*whys, *doubts, *([] if doubts else [then])])}"
     causes = (reason("candidate.refused", node=c.node, why=c.cause) for c in others if c.node in group.nodes)
@@ -132,7 +132,7 @@ def orders_about(node: NodeView, groups: Iterable[GroupView], status: Status) ->
             alerts=("node-not-heard", "witness-lost"),
         )
     elif node.restarting:
-        text, step = f"hamaild restarts on {name}", f"on {name}: systemctl status hamaild"
+        text, step = f"hamaild is restarting on {name}", f"on {name}: systemctl status hamaild"
         yield Order(node=name, text=text, step=step, since_ms=status.at_ms, returns=True)
     if node.standby and node.standby_term is not None:
         yield _order(name, node.standby_term, status, "is in standby", f"hamailctl unstandby {name}")

@@ -23,7 +23,7 @@ def placed(found: Alert, status: Status) -> Alert:
     if status.here is None or not status.here.witness or not NOT_ON_A_WITNESS.search(found.next_step):
         return found
     nodes = " or ".join(node.name for node in status.nodes if node.alive and not node.witness)
-    return with_step(found, f"{found.next_step} (on {nodes or 'a mail node'}, not on the witness)")
+    return with_step(found, f"{found.next_step} (on {nodes or 'a mail server'}, not on the witness)")
 
 
 def switched_off(node: NodeView) -> tuple[str, str] | None:
@@ -42,7 +42,7 @@ def switched_off(node: NodeView) -> tuple[str, str] | None:
 def _awaited(name: str, then: Reason) -> str:
     if code_of(then) == "power.failed":
         return f"switch {name} on by hand, or try again: hamailctl fence on {name}"
-    return f"wait until {name} has booted; if it stays away, check its console and network"
+    return f"wait until {name} has booted; if it does not come back, check its console and network"
 
 
 def _switch_on(node: NodeView, why: Reason, doubt: bool) -> str:

@@ -21,7 +21,7 @@ def as_ordered(group: GroupView, status: Status) -> Line | None:
     name, term = group.name, group.stopped
     if term is None:
         return (
-            Line(level=Level.NOTE, text=f"{name} is starting, as {group.actor} ordered")
+            Line(level=Level.NOTE, text=f"{name} is starting, as {group.actor} requested")
             if _starts(group, status)
             else None
         )

@@ -78,8 +78,8 @@ def _of_alert(alert: Alert) -> Line:
 def _no_group(status: Status) -> Line:
     if status.config_revision:
         return Line(level=Level.WARNING, text="no group is configured")
-    why = "takes no part in the cluster" if status.fault else "has not reached a running cluster yet"
-    return Line(level=Level.CRITICAL, text=f"{status.node} {why}, and cannot say what runs where")
+    why = "is not taking part in the cluster" if status.fault else "has not reached a running cluster yet"
+    return Line(level=Level.CRITICAL, text=f"{status.node} {why}, and cannot show where groups run")
 
 
 def headline(group: GroupView, status: Status) -> Line:
@@ -105,7 +105,7 @@ def _service(group: GroupView, status: Status) -> tuple[Level, str]:
     name, owner = group.name, group.owner
     silent = next((node for node in status.nodes if node.name == owner and not node.alive), None)
     if silent is not None and not any(owner in link for link in status.broken_links):
-        return Level.WARNING, f"{name} was active on {owner}, which has not been heard for {lasting(silent.silent_ms)}"
+        return Level.WARNING, f"{name} was active on {owner}, which has been silent for {lasting(silent.silent_ms)}"
     failed = [r for r, state in group.resources.items() if state == "failed" or _given_up(group, r)]
     if storage := alerts.lost_storage(group):
         what = "FAILED" if storage in failed else "is not running"
@@ -131,7 +131,7 @@ def _concerns(alert: Alert, group: GroupView) -> bool:
 def _spares(group: GroupView, status: Status) -> tuple[Level, str]:
     """Who could take over."""
     if status.maintenance.on or (group.policy is not None and group.policy.hands_off):
-        return Level.NOTE, "nobody takes over: maintenance is on"
+        return Level.NOTE, "no failover: maintenance is on"
     others = [c for c in group.candidates if c.node != group.owner]
     if able := [c.node for c in others if c.could]:
         proviso = _proviso(group, status, able)
@@ -139,7 +139,7 @@ def _spares(group: GroupView, status: Status) -> tuple[Level, str]:
     if group.last_resorts:
         return Level.WARNING, f"only {' or '.join(group.last_resorts)} could take over, in quarantine"
     if doubted := [c.node for c in others if c.doubt]:
-        return Level.WARNING, f"nobody could take over: {' and '.join(doubted)} could not start it"
+        return Level.WARNING, f"no node could take over: {' and '.join(doubted)} could not start it"
     return _nobody(group, status)
 
 
@@ -154,7 +154,7 @@ def _proviso(group: GroupView, status: Status, able: list[str]) -> str:
     if any(trouble.cause == OUTSIDE for trouble in group.troubles.values()):
         return f", but not all mail folders of {group.owner} lead to the storage"
     if unlinked := [c.node for c in group.candidates if c.unlinked and c.node in able]:
-        return f", but some mail would be out of sight on {' and '.join(unlinked)}"
+        return f", but some mail would be hidden on {' and '.join(unlinked)}"
     failed = [f for f in group.failures if f.node in able and not f.restarts]
     if len(failed) == len(able):
         return f", but {failed[0].resource} failed there {about(max(0, status.at_ms - failed[0].at_ms))} ago"
@@ -169,9 +169,9 @@ def _nobody(group: GroupView, status: Status) -> tuple[Level, str]:
     ordered = standbys.orders(group, status)
     known = standbys.recent(ordered, status)
     if known and known[0].returns:
-        return Level.NOTE, f"{known[0].text}; until it is back nobody could take over"
+        return Level.NOTE, f"{known[0].text}; until it is back no node could take over"
     because = f": {(known or ordered)[0].text}" if ordered else ""
-    return Level.NOTE if known else Level.WARNING, f"nobody could take over{because}"
+    return Level.NOTE if known else Level.WARNING, f"no node could take over{because}"
 
 
 def _details(group: GroupView, status: Status) -> Iterator[tuple[str, str]]:

@@ -174,7 +174,7 @@ def _moved(t: Takeover) -> str:
 def _takeover_text(t: Takeover) -> str:
     outage = "not known" if t.outage_ms is None else _lasted(t.outage_ms)
     cause = f"This was a drill. {t.cause}" if t.drill else t.cause
-    return f"TAKEOVER: {_moved(t)}\nCause: {cause}\nOutage: {outage}, from {clock(t.at_ms)}\nNext: {t.next_step}"
+    return f"MOVED: {_moved(t)}\nCause: {cause}\nOutage: {outage}, from {clock(t.at_ms)}\nNext: {t.next_step}"
 
 
 def _lasted(duration_ms: int) -> str:

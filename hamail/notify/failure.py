@@ -33,7 +33,7 @@ def of_network(error: BaseException | str) -> str:
     """Never names the host: that of a webhook is part of its secret."""
     if isinstance(error, ssl.SSLCertVerificationError):
         why = error.verify_message.partition(",")[0].rstrip(".")
-        return f"its certificate is not trusted ({why}); for a private authority, set ca_file"
+        return f"its certificate is not trusted ({why}); for a private CA, set ca_file"
     if isinstance(error, ssl.SSLError):
         return f"TLS failed ({error.reason}); is this a TLS port?"
     if isinstance(error, socket.gaierror):
@@ -42,7 +42,7 @@ def of_network(error: BaseException | str) -> str:
         return f"no answer within {CONNECT_S:g} s"
     if isinstance(error, OSError) and error.strerror:
         return error.strerror
-    return f"it ended the connection, or its answer made no sense ({type(error).__name__})"
+    return f"it closed the connection, or its answer was invalid ({type(error).__name__})"
 
 
 def without_secrets(text: str, secrets: Iterable[str]) -> str:

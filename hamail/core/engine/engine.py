@@ -202,7 +202,9 @@ class Engine:
         if leading != self.leading:
             self.stir()
             self.leading = leading
-            self.note("info", "this node coordinates now" if leading else "this node does not coordinate any more")
+            self.note(
+                "info", "this node is now the coordinator" if leading else "this node is no longer the coordinator"
+            )
             self.lead.forget()
 
     def log_health(self, *, hindrance: str, crowded: bool, rejoining: bool, stalled_ms: int) -> None:

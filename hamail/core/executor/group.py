@@ -224,7 +224,7 @@ class Group:
         """Is what runs of use to anybody? Then the rest is reported as failed, and tried again like any other."""
         if not missing:
             stuck = sorted(r.name for r in self.spec.resources if r.name not in up)
-            return Failure(stuck[0], "it waits for what is never up", fatal=True) if stuck else None
+            return Failure(stuck[0], "it depends on a resource that never starts", fatal=True) if stuck else None
         kinds = {self.resources.kinds[name] for name in up}
         reachable = Kind.ADDRESS in kinds or Kind.ADDRESS not in self.resources.kinds.values()
         if Kind.SERVICE not in kinds or not reachable:

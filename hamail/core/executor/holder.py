@@ -45,7 +45,7 @@ class Holder:
         self._leftovers = Leftovers(self._run, self._jobs, self._open, self.held, self.memory.swept)
         self._copies = Copies(self._run, self._jobs, self._open, self.memory, node)
         self._config: LogIndex = 0  # the entry of the log that put `configured` into force
-        self._unknown = "nobody has said yet which groups there are"  # why not all groups are known
+        self._unknown = "the list of groups has not been received yet"  # why not all groups are known
         self._clean = False
         self._cleaning: Task[None] | None = None
         self._stopping_left: Task[list[str]] | None = None
@@ -134,7 +134,7 @@ class Holder:
         """
         left: list[str] = []
         if self.memory.maintenance:
-            self._run.log("warning", "maintenance: what an executor before this one has left running stays as it is")
+            self._run.log("warning", "maintenance: resources left running by the previous executor are not touched")
         else:
             if names := ", ".join(held.spec.name for held in self.memory.left):
                 self._run.log("warning", f"an executor has died here while it held {names}: stopping that")
@@ -343,7 +343,7 @@ class Holder:
         if self.memory.maintenance:
             return "maintenance is on: nothing is stopped"
         if self._unknown:
-            return f"what to look for is not known: {self._unknown}"
+            return f"the resources to check are unknown: {self._unknown}"
         if self._cleaning is None or self._cleaning.done:  # else the end of that one will be told
             self._cleaning = self._jobs.spawn(partial(self._clean_all, only if self._clean else ()))
         return ""
@@ -372,7 +372,7 @@ class Holder:
             self.memory.save()
 
     def _soft_passed(self, name: GroupName, deadline: Deadline) -> None:
-        why = ", since this node stood still" if deadline.excused else ""
+        why = ", because this node was stalled" if deadline.excused else ""
         self._run.log(
             "error", f"dead-man's switch: the lease on group {name} was not renewed in time{why}, stopping it"
         )

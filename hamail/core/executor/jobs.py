@@ -6,7 +6,7 @@ from hamail.core.executor import effects as fx
 from hamail.core.executor.scheduler import Future, Procedure, Scheduler, Task
 
 JOBS_MAX = 512  # hamaild never has so much under way; whoever speaks in its place might
-BUSY = "more is under way here already than hamaild ever asks for; nothing was done"
+BUSY = "too many operations are already running here; nothing was done"
 T = TypeVar("T")
 
 

@@ -37,7 +37,7 @@ class Memory:
         if epoch > last:
             return ""
         late = f"this start is for epoch {epoch}, so it is out of date"
-        anew = "if the cluster was set up anew, reboot this node"
+        anew = "if the cluster was set up again, reboot this node"
         return f"group {name} was already held, or found stopped, under epoch {last}; {late} ({anew})"
 
     def swept(self, spec: GroupSpec) -> None:
@@ -56,7 +56,7 @@ class Memory:
         """`then` is told why it failed, or ""."""
 
         def saved(error: str) -> None:
-            problem = error and f"what this executor holds cannot be written down: {error}"
+            problem = error and f"the executor cannot save its list of groups: {error}"
             self.stale = bool(problem)  # then it is tried again at every tick
             if problem:
                 self._run.log("critical", problem)

@@ -115,7 +115,7 @@ class Resources:
             else:
                 stopped.add(name)
         for name in sorted({r.name for r in chosen} - begun):
-            left[name] = ["not stopped: what stands on it is still active"]
+            left[name] = ["not stopped: a resource that depends on it is still active"]
         return left
 
     async def clean(self) -> list[str]:
@@ -172,10 +172,10 @@ class Resources:
         group = self.spec.name
         if trouble is not None:
             self.troubles[name] = trouble
-            self._run.log("warning", f"{name} of group {group} runs, but not as it should: {trouble.text}")
+            self._run.log("warning", f"{name} of group {group} runs, but has a problem: {trouble.text}")
         else:
             self.troubles.pop(name, None)
-            self._run.log("info", f"{name} of group {group} is well again")
+            self._run.log("info", f"{name} of group {group} is healthy again")
         if not self.hands_off:
             self._run.tell(a.ResourceDegraded(group=group, epoch=self.epoch, resource=name, trouble=trouble))
 

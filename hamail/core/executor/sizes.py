@@ -24,5 +24,5 @@ def refuse_group(spec: GroupSpec) -> str:
         return f"group {spec.name!r} has no usable name, or more than {RESOURCES_MAX} resources"
     for name in names:
         if not NAME.fullmatch(name) or names.count(name) > 1:
-            return f"resource {name!r} of group {spec.name} has no usable name, or is not the only one of it"
+            return f"resource {name!r} of group {spec.name} has no usable name, or its name is not unique"
     return ""

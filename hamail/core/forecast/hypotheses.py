@@ -23,17 +23,17 @@ class Suppose(StrEnum):
 
 
 USAGE = {
-    Suppose.NODE_DOWN: ("node-down=NODE", "the node loses its power"),
-    Suppose.NODE_CUT_OFF: ("node-cut-off=NODE", "the node runs on, but nobody hears it"),
-    Suppose.LINK_DOWN: ("link-down=NODE-NODE", "two nodes do not hear each other"),
+    Suppose.NODE_DOWN: ("node-down=NODE", "the node loses power"),
+    Suppose.NODE_CUT_OFF: ("node-cut-off=NODE", "the node keeps running, but is cut off from the network"),
+    Suppose.LINK_DOWN: ("link-down=NODE-NODE", "two nodes cannot reach each other"),
     Suppose.RESOURCE_FAILED: (
         "resource-failed=GROUP/RESOURCE[@NODE]",
-        "it fails for good: where it runs, on NODE, or everywhere (@*)",
+        "it fails permanently: where it runs, on NODE, or everywhere (@*)",
     ),
     Suppose.STOP_FAILS: ("stop-fails=GROUP[@NODE]", "the group cannot be stopped: where it runs, or on NODE"),
     Suppose.FENCE_FAILS: ("fence-fails=DEVICE", "the fence device cuts nothing"),
-    Suppose.SWITCHOVER: ("switchover=GROUP@NODE", "you order it"),
-    Suppose.STANDBY: ("standby=NODE", "you order it"),
+    Suppose.SWITCHOVER: ("switchover=GROUP@NODE", "you run that command"),
+    Suppose.STANDBY: ("standby=NODE", "you run that command"),
 }
 
 
@@ -72,13 +72,13 @@ def words(h: Hypothesis) -> str:
     """The supposition as the beginning of a sentence."""
     place = {"": "where it runs", EVERYWHERE: "everywhere"}.get(h.node, f"on {h.node}")
     return {
-        Suppose.NODE_DOWN: f"{h.node} loses its power",
-        Suppose.NODE_CUT_OFF: f"{h.node} runs on, but nobody hears it",
-        Suppose.LINK_DOWN: f"{h.node} and {h.other} do not hear each other",
-        Suppose.RESOURCE_FAILED: f"{h.resource} of {h.group} fails for good {place}",
+        Suppose.NODE_DOWN: f"{h.node} loses power",
+        Suppose.NODE_CUT_OFF: f"{h.node} keeps running, but is cut off from the network",
+        Suppose.LINK_DOWN: f"{h.node} and {h.other} cannot reach each other",
+        Suppose.RESOURCE_FAILED: f"{h.resource} of {h.group} fails permanently {place}",
         Suppose.STOP_FAILS: f"{h.group} cannot be stopped {place}",
         Suppose.FENCE_FAILS: f"{h.device} cuts nothing",
-        Suppose.SWITCHOVER: f"you order {h.group} to {h.node}",
+        Suppose.SWITCHOVER: f"you move {h.group} to {h.node}",
         Suppose.STANDBY: f"you put {h.node} into standby",
     }[h.suppose]
 
@@ -87,7 +87,7 @@ def parse(text: str, spec: ClusterSpec) -> Hypothesis:
     """Raises ValueError with a sentence that names what would be right."""
     kind, equals, value = text.partition("=")
     if kind not in {s.value for s in Suppose}:
-        raise ValueError(f"'{text}': nobody can suppose '{kind}'; there are {', '.join(u for u, _ in USAGE.values())}")
+        raise ValueError(f"'{text}': unknown scenario '{kind}'; choose from {', '.join(u for u, _ in USAGE.values())}")
     suppose = Suppose(kind)
     if not equals or not value:
         raise ValueError(f"'{text}': write it as {USAGE[suppose][0]}")

@@ -25,7 +25,7 @@ from hamail.model.situation import NodeFacts
 from hamail.model.state import Phase
 
 TURNS_MAX = 2000
-SUPPOSED = "it is supposed to fail"
+SUPPOSED = "it is assumed to fail"
 VERIFY_MS = 100  # that nothing of a group that has changed is left
 
 
@@ -201,7 +201,7 @@ class NodeModel:
             return
         at_ms = self.s.at_ms
         if self._about(Suppose.STOP_FAILS, name, owner):
-            detail = "it is supposed that it cannot be stopped"
+            detail = "its stop is assumed to fail"
             self.s.put(c.StopFailed(at_ms=at_ms, group=name, node=owner, epoch=epoch, resource="", detail=detail))
         else:
             self.s.put(c.Released(at_ms=at_ms, group=name, node=owner, epoch=epoch))
@@ -243,8 +243,8 @@ class NodeModel:
         idle = {h.device for h in self.s.supposed if h.suppose is Suppose.FENCE_FAILS and h.device in cutting}
         if idle:
             what = "it" if len(cutting) == 1 else " and ".join(sorted(idle))
-            half = f", so {target} is half cut at most, and may run on" if cutting - idle else ""
-            problem = f"{what} is supposed to cut nothing{half}"
+            half = f", so {target} loses only part of its power, and may keep running" if cutting - idle else ""
+            problem = f"{what} is assumed to cut nothing{half}"
         if not problem:
             self.s.switch_off(target)
         detail = problem or "it reports the node off"

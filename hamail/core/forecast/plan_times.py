@@ -85,7 +85,7 @@ def counted_from(found: tuple[PhaseTime, ...], trigger: str) -> str:
     if not found:
         return ""
     if found[0].phase == DETECT:
-        return f"the last word of {found[0].node}"
+        return f"the last heartbeat from {found[0].node}"
     if found[0].phase not in (STOP, f"{FAILING} {STOP}"):
         return "now"
-    return "the decision to move it" if trigger == Trigger.SERVICE_FAILED else "the order"
+    return "the decision to move it" if trigger == Trigger.SERVICE_FAILED else "the command"

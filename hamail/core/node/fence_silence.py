@@ -78,7 +78,7 @@ class Silence:
             return None  # else the same device would be tried again
         if node.fence is not None and node.fence.id == n.order:
             self._give_back(n.order, n.target, node.fence.device)
-        return replace(n, ok=False, detail=f"{n.detail}, but {n.target} is still heard")
+        return replace(n, ok=False, detail=f"{n.detail}, but {n.target} is still responding")
 
     def _accuse(self, n: a.FenceResult, life: str) -> bool:
         """Tell the log which devices were wrong. False when it knows."""

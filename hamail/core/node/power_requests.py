@@ -7,7 +7,7 @@ from hamail.model.ids import DeviceName, LogIndex, NodeName
 from hamail.model.spec import ClusterSpec, FenceDeviceSpec
 
 OLD_EXECUTOR = (
-    "the executor of this node still runs the version before, which cuts one plug only; "
+    "the executor of this node still runs the previous version, which cuts one plug only; "
     "when it holds nothing: systemctl restart hamail-executor"
 )
 

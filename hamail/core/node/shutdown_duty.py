@@ -54,7 +54,7 @@ class Departing:
             self._make_way(why)
         left = ctx.state.node(ctx.me).left
         if self.how and self._stays():
-            ctx.note("warning", "this machine was to end and has not: it takes part again")
+            ctx.note("warning", "the shutdown of this machine did not happen: it rejoins the cluster")
             self.how = ""
         if not self.how:
             if left is not None and (host.witness or host.joined):
@@ -126,12 +126,12 @@ class Departing:
         """Would another node that has to say something be left without a leader, or without a majority?"""
         ctx = self.ctx
         if ctx.leading and succession.heir(ctx) is not None:
-            return "another node takes the lead of the log"
+            return "another node is becoming the coordinator"
         owners = {g.owner for g in ctx.state.groups.values() if g.owner not in (None, ctx.me) and g.phase in HELD}
         if owners and self._age_ms() < TOGETHER_MS:
             return "other nodes may be about to leave, too"
         leaving = sorted(name for name in owners if name and ctx.state.node(name).left is not None)
-        return f"{', '.join(leaving)} leaves, too, and needs its vote" if leaving else ""
+        return f"{', '.join(leaving)} is also leaving and needs its vote" if leaving else ""
 
     def lasts(self, limit_ms: int) -> bool:
         """Has it begun, and not longer ago?"""

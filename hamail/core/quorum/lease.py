@@ -118,7 +118,7 @@ def consider(
 
     group = state.group(request.group)
     if not voter.past_barrier:
-        return no("this voter has just started and does not know yet what was decided meanwhile")
+        return no("this voter has just started and does not know yet what was decided while it was down")
     if group.epoch != request.epoch or group.owner != sender:
         return no(f"epoch {request.epoch} of {request.group} is not {sender}'s here (the epoch is {group.epoch})")
     if group.phase not in HELD:

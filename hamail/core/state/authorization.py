@@ -20,7 +20,7 @@ def refusal(state: ClusterState, sender: NodeName, command: c.AnyCommand) -> str
         return f"{sender} is not a node of this cluster"
     match RULES[type(command)].permission:
         case Permission.LEADER:
-            return "only the leader of the log decides that"
+            return "only the coordinator decides that"
         case Permission.ANY_NODE | Permission.MAIL_NODE:
             return say(operator_refusal(state, sender, command))
         case Permission.ASSIGNEE:
@@ -41,7 +41,7 @@ def _not_assigned(state: ClusterState, sender: NodeName, command: c.AnyCommand) 
             on = state.node(target).power_on
             mine = on is not None and on.order == order and on.by == sender
             return "" if mine else f"the order {order} to switch {target} on is not {sender}'s"
-    return f"{sender} was not told to do that"
+    return f"{sender} was not asked to do that"
 
 
 def operator_refusal(state: ClusterState, sender: NodeName, command: c.AnyCommand) -> Reason | None:

@@ -49,14 +49,14 @@ def of_event(event: Event) -> tuple[str, ...]:
 def of_move(state: ClusterState, move: Move) -> tuple[str, ...]:
     """A move as a whole, then each decision in it."""
     move = shown(move)
-    asked = f", ordered by {move.actor}" if move.actor not in ("", "hamail") else ""
+    asked = f", requested by {move.actor}" if move.actor not in ("", "hamail") else ""
     because = f": {move.reason}" if move.reason else ""
     lines = [
         f"Move {move.id} of {move.group} from {move.source or 'nowhere'} to {move.target or 'nowhere'}: {move.result}.",
-        f"Set off by {move.trigger}{asked}{because}",
+        f"Triggered by {move.trigger}{asked}{because}",
     ]
     if move.evidence is not None:
-        lines.append(f"It was certain that nobody held {move.group} any more: {move.evidence}.")
+        lines.append(f"Proof that no node held {move.group} any more: {move.evidence}.")
     events = events_of_move(state, move)
     if not events:
         lines.append("Its entries have left the history; the timeline is kept.")

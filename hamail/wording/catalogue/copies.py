@@ -1,11 +1,11 @@
 """Copies of replicated resources."""
 
 WORDING = {
-    "veto.copy_old": "its copy of {resource} lacks what was written since {since_ms:clock}",
+    "veto.copy_old": "its copy of {resource} lacks the writes made since {since_ms:clock}",
     "veto.copy_tolerable": (
-        "its copy of {resource} lacks what was written since {since_ms:clock}, and is used only if the primary is lost"
+        "its copy of {resource} lacks the writes made since {since_ms:clock}, and is used only if the primary is lost"
     ),
-    "veto.copy_never": "its copy of {resource} has not been complete yet",
+    "veto.copy_never": "its copy of {resource} has never been complete",
     "veto.copy_diverged": "its copy of {resource} may have writes that the primary lacks, and is kept as it is",
     "veto.copy_unusable": "its copy of {resource} is {data}<<: {detail}>>",
     "veto.copy_down": "its copy of {resource} is not running<<: {detail}>>",
@@ -16,45 +16,49 @@ WORDING = {
     "remedy.seed": "hamailctl copies seed {group} {node} {resource} replaces it",
     "standing.current": "current",
     "standing.doubted": "unusable, because {why}",
-    "standing.old": "old: it lacks what was written since {since_ms:clock}",
+    "standing.old": "old: it lacks the writes made since {since_ms:clock}",
     "standing.never": "not filled yet",
     "standing.catching_up": "catching up<<; it was last current at {since_ms:clock}>>",
-    "standing.suspended": "suspended<<: it lacks what was written since {since_ms:clock}>>",
+    "standing.suspended": "suspended<<: it lacks the writes made since {since_ms:clock}>>",
     "standing.seeding": "being seeded",
     "standing.diverged": "diverged: it may have writes that the primary lacks, and is kept as it is",
     "standing.unrecorded": 'not tracked (loss = "any")',
-    "copy.away": "it is not in step with the primary",
-    "copy.left_behind": "the primary has gone on without it",
+    "copy.away": "it is not in sync with the primary",
+    "copy.left_behind": "the primary has continued without it",
     "copy.node_lost": "{node} is away",
     "copy.ordered": "it is to be suspended or seeded",
     "copy.took_over": "{node} takes over",
     "copy.other_forced": "{node} takes over with older data",
-    "event.copy_old": "The copy of {resource} on {node} is old from now on: {why:bare}.",
+    "event.copy_old": "The copy of {resource} on {node} is now marked as old: {why:bare}.",
     "event.copy_current": "The copy of {resource} on {node} is current.",
     "event.copy_beyond_limit": "The copy of {resource} on {node} now lacks more than `loss` allows.",
     "event.copy_forced": (
         "The copy of {resource} on {node} becomes the primary although it may lack writes<< since {since_ms:clock}>>. "
         "The other copies are kept as they are until they are seeded."
     ),
-    "event.copy_order": "{actor} has ordered: {what} the copy<< of {resource}>> on {node}.",
+    "event.copy_order": "{actor} has requested: {what} the copy<< of {resource}>> on {node}.",
     "event.seeded": "The copy of {resource} on {node} was seeded.",
     "event.seed_failed": "The copy of {resource} on {node} could not be seeded: {problem}",
     "order.copy_not_used": "the copy on {node} is not used",
-    "order.data_is_there": "{node} is up and has the current data; hamailctl why says what keeps the group from it",
+    "order.data_is_there": (
+        "{node} is up and has the current data; hamailctl why shows why the group does not start there"
+    ),
     "order.owner_not_lost_yet": (
         "{node} has the current data and has been silent for {silent_ms:seconds} s, but does not count as lost yet; "
         "try again in a few seconds"
     ),
     "refused.copy": "{node} cannot take over: {why}",
-    "refused.stale_copy_report": "the log has newer word on the copy of {resource} on {node}",
+    "refused.stale_copy_report": "the log has a newer report on the copy of {resource} on {node}",
     "refused.copy_is_primary": "{node} has the primary of {resource}",
     "refused.no_such_copy": "hamail keeps no record of a copy<< of {resource}>> of {group} on {node}",
-    "refused.primary_lives": "{owner} has {group} with all its data; an old copy is only for when that is lost",
+    "refused.primary_lives": "{owner} has {group} with all its data; an old copy can be used only if that data is lost",
     "refused.replication_changes": (
         "replicated resources can be added to {group} or removed only while it is stopped, and it runs on {owner}; "
         "run hamailctl stop {group} first, and hamailctl start {group} afterwards"
     ),
-    "refused.copy_needed": "the copy of {resource} on {node} is current, and no primary runs to go on without it",
+    "refused.copy_needed": (
+        "the copy of {resource} on {node} is current, and no primary is running that could continue without it"
+    ),
     "refused.forgets_copies": (
         "{resource} of {group} cannot be removed or renamed while one of its copies is old, or hamail would forget "
         "which one; let it catch up, or take its node out of the group's `nodes` first"

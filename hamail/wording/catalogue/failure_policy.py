@@ -6,7 +6,7 @@ WORDING = {
     "policy.no_better": "{node} is no better: {why}",
     "stay.behind": "this node has not caught up with the log",
     "stay.not_critical": "{resource} is not critical",
-    "stay.shared": "every node has the same trouble",
+    "stay.shared": "every node has the same problem",
     "stay.no_other_node": "no other node could take it",
     "stay.rest_runs": "the rest of {group} runs here, and on {node} {resource} failed {ago_ms:about} ago",
     "stay.test_failed": "{node} is no better: it was tested ({detail})",

@@ -6,14 +6,14 @@ WORDING = {
     "remedy.start": "hamailctl start {group} starts it again",
     "group.ordered_to_stop": "{node} stops {group}:<< {why:trim}>>",
     "event.stop_ordered": "{actor} stops {group}<< ({note})>>. It stays stopped until: hamailctl start {group}",
-    "event.stays_stopped": "{group} stays stopped, as {actor} ordered.",
+    "event.stays_stopped": "{group} stays stopped, as {actor} requested.",
     "event.start_ordered": "{actor} starts {group}<< ({note})>>.",
     "refused.not_stopped": "{group} was not stopped with hamailctl stop",
     "refused.stopped_again": "{actor} has stopped {group} again in the meantime",
     "remedy.stop": "hamailctl stop {group} stops it",
     "order.no_stop": "{group} cannot be stopped now",
     "order.no_start": "{group} cannot be started now",
-    "check.stops": "{group} stays stopped, also after reboots and failures, until: hamailctl start {group}",
+    "check.stops": "{group} stays stopped, even after reboots and failures, until: hamailctl start {group}",
     "check.not_running": "{group} is not running",
     "check.stop_needs_proof": "{why}; the stop is complete only when {owner} has verified it or has been fenced",
     "check.copies_stay": "the copies of {resources:series} stay up, but none of them is the primary",
@@ -53,7 +53,7 @@ WORDING = {
     "effect.needs_stop": "! {resources:series} of {group}: must be stopped on {owner}",
     "effect.restarted_too": "! {resources:series} of {group}: restarted as well, because of the storage below",
     "effect.started_later": "{resources:series} of {group}: started together with the restart or stop",
-    "effect.after_maintenance": "{group} is in maintenance: nothing of it changes before that ends",
+    "effect.after_maintenance": "{group} is in maintenance: it is not changed until that ends",
     "effect.group_stopped": "! {group} is stopped on {owner} and then removed",
     "effect.copies_stopped": "the copies of {resources:series} are stopped on all nodes; their data stays",
     "effect.copies_left": "the copies of {resources:series} are stopped on {nodes:series}; their data stays",
@@ -82,12 +82,13 @@ WORDING = {
         "{group} stays on {node}, because {actor} moved it there at {at_ms:clock}; failback resumes after its next move"
     ),
     "failback.suspended": (
-        "failback of {group} is suspended since {at_ms:clock}, because the last one to {node} failed or did not last; "
+        "failback of {group} has been suspended since {at_ms:clock}, "
+        "because the last one to {node} failed or did not last; "
         "hamailctl clear {group} allows it again"
     ),
     "failback.unready": "{node} is not ready now: {why}",
     "failback.unsteady": "it has been ready for {steady_ms:about}",
-    "failback.closed": "that is not now",
+    "failback.closed": "it is outside those hours now",
     "failback.unknown_zone": "this node does not know the time zone {zone}; install the package tzdata",
     "failback.changes": "it waits until the group runs as configured, because a move would apply the pending changes",
     "failback.busy": "it waits for another move, a change or a drill to end",

@@ -3,8 +3,8 @@
 WORDING = {
     "minority.was": "{group} was last known {phase} on {owner}; {why}",
     "minority.was_idle": "{group} was last known not to run; {why}",
-    "minority.alone": "without a majority {node} knows no more",
-    "minority.passive": "{node} takes no part in the cluster, and knows no more",
+    "minority.alone": "without a majority {node} has no newer information",
+    "minority.passive": "{node} is not taking part in the cluster, so it has no newer information",
     "minority.in_maintenance": "{group} still runs on {node}, in maintenance and without a majority",
     "minority.must_stop": "{group} is active on {node}, but must stop within {lease_ms:seconds} s: no majority",
     "minority.not_stopped": "{group} may still be running on {node}, which has no majority and has not stopped it",
@@ -17,9 +17,10 @@ WORDING = {
     ),
     "minority.was_in_doubt": "{group} may still be running on {owner}, which was never proven to be off; {why}",
     "minority.silent": "{node} (for {silent_ms:about})",
-    "minority.missing": "{node} has no majority: it does not hear {nodes:series}",
+    "minority.missing": "{node} has no majority: it cannot reach {nodes:series}",
     "minority.switch_on": (
-        "switch on {nodes:or} ({count} enough for a majority, and hamail then goes on automatically); if they are on, "
+        "switch on {nodes:or} ({count} enough for a majority, and hamail then continues automatically); "
+        "if they are on, "
         "check the network, and there: hamailctl status; only if they are destroyed, see 'Manual takeover' in: "
         "hamailctl runbook"
     ),

@@ -33,7 +33,7 @@ WORDING = {
     "refused.in_maintenance_here": "{what} is in maintenance, so services may have been started on {node} by hand",
     "refused.node_has_group": "{node} has the group {group} ({phase})",
     "remedy.move_group_away": "move it first: hamailctl switchover {group}",
-    "remedy.see_why": "hamailctl why {group} says what it is waiting for",
+    "remedy.see_why": "hamailctl why {group} shows what it is waiting for",
     "refused.only_current_copy": (
         "{node} has the only current copy of {resource}; let another copy catch up, or accept an old one with "
         "hamailctl copies use {group} NODE"
@@ -54,7 +54,7 @@ WORDING = {
     "nodes.keep_them": "to keep the nodes as they are, copy them from the output of hamailctl config show",
     "nodes.same_addresses": "{node} has these addresses already",
     "nodes.no_majority_after": (
-        "only {heard:series} of the voters {voters:series} can be heard, which would not be a majority; "
+        "only {heard:series} of the voters {voters:series} can be reached, which would not be a majority; "
         "bring the others back first"
     ),
     "nodes.still_heard": "{node} is running; switch it off first, or add the new machine under another name",
@@ -72,7 +72,7 @@ WORDING = {
     "nodes.no_standby_after": "no other node could take over {group} afterwards",
     "nodes.even": "{count} voters survive no more failures than {fewer}; an odd number is better in the long run",
     "nodes.absent": (
-        "{nodes:series} cannot be heard; if it does not find the others when it is back, copy the output of "
+        "{nodes:series} cannot be reached; if it does not find the others when it is back, copy the output of "
         "hamailctl config show to its /etc/hamail/cluster.toml and restart hamaild there"
     ),
 }

@@ -3,24 +3,24 @@
 WORDING = {
     "veto.being_fenced": "it is being fenced",
     "veto.left": "it {gone}",
-    "veto.not_joined": "it is out and has not joined again",
+    "veto.not_joined": "it is offline and has not rejoined",
     "veto.standby": "it is in standby",
     "veto.banned": "{actor} has banned {group} from it until {until_ms:clock}<<: {why}>>",
     "veto.maintenance": "it is in maintenance",
     "veto.failed_there": "{group} failed there during this move",
     "veto.quarantined": "it is in quarantine until {until_ms:clock} ({why})",
     "veto.unknown_node": "it is not a node of this cluster",
-    "veto.witness": "a witness votes and never owns a group",
+    "veto.witness": "a witness votes and never runs a group",
     "veto.not_listed": "it is not listed in the nodes of {group}",
-    "veto.unverified": "{group} has changed, and {nodes:and} must verify first that nothing of it runs there",
-    "veto.not_heard": "it has not been heard for {silent_ms:seconds} s",
+    "veto.unverified": "{group} has changed, and {nodes:and} must verify first that no part of it runs there",
+    "veto.not_heard": "it has been silent for {silent_ms:seconds} s",
     "veto.restarting": "its hamaild is restarting",
     "veto.not_ready": "it is not ready: {why}{why:|no reason given}",
     "candidate.refused": "{node}: {why:bare}",
     "candidate.recent_failure": "{resource} of {group} failed on {node} {ago_ms:about} ago",
     "candidate.failed_recently": "{why}, but {failed}",
-    "candidate.requested": "it was asked for",
-    "candidate.last_resort": "it is up, joined and ready; it is in quarantine, but no other node can have it",
+    "candidate.requested": "it was requested",
+    "candidate.last_resort": "it is up, joined and ready; it is in quarantine, but no other node can run it",
     "candidate.impaired": "it is up and joined, but {why}",
     "candidate.test_failed": "it is up and joined, but when it was last tested it could not start {group} ({detail})",
     "candidate.ready_although": "it is up, joined and ready, although {why}",
@@ -33,13 +33,13 @@ WORDING = {
     "remedy.see_events": "if it cannot: hamailctl events --node {node}",
     "list.item": "{name}: {why}",
     "alone.only_node": "it has no other node",
-    "alone.others_unable": "{nodes:semicolons}<<. After {tried_after_ms:span} it is tried all the same>>",
+    "alone.others_unable": "{nodes:semicolons}<<. After {tried_after_ms:span} it is tried anyway>>",
     "alone.test_failed": "{node}: when it was last tested it could not start {group}: {detail}",
     "alone.not_heard": (
-        "{node} is not heard, and nobody is fenced, because no other node could take {group} over ({others})"
+        "{node} is not responding, and is not fenced, because no other node could take {group} over ({others})"
     ),
     "alone.stop_unproven": (
-        "{node} cannot prove that it has stopped {group}<< ({why})>>, and nobody is fenced, because no other node "
+        "{node} cannot prove that it has stopped {group}<< ({why})>>, and is not fenced, because no other node "
         "could take {group} over ({others})"
     ),
 }

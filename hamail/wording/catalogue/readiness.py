@@ -1,21 +1,21 @@
 """Why a node is not ready."""
 
 WORDING = {
-    "unready.cleaning": "its executor has not said yet that nothing is left over",
+    "unready.cleaning": "its executor has not finished checking for leftovers",
     "unready.config_refused": "its executor refuses the configuration: {detail}",
-    "unready.leftovers": "{detail}{detail:|what was left over could not be cleaned up}",
-    "unready.disk_full": "the disk with hamail's state is full: soon it can take no part any more",
+    "unready.leftovers": "{detail}{detail:|leftovers could not be cleaned up}",
+    "unready.disk_full": "the disk with hamail's state is full: it will soon drop out of the cluster",
     "unready.fault": "{detail}",
     "unready.log_stalled": "{detail}",
     "unready.behind": "it has not caught up with the log since it started",
-    "unready.no_majority": "it does not hear a majority of the nodes",
+    "unready.no_majority": "it cannot reach a majority of the nodes",
     "unready.no_executor": "its executor is not running (systemctl status hamail-executor)",
     "unready.stop_failed": "it could not stop {group}",
     "unready.old_epoch": "it still has {group} from epoch {epoch}, which is over",
     "unready.not_joined": "it has not joined the cluster yet",
     "unready.watchdog_slow": (
-        "the watchdog takes {timeout_s} s, but the others wait for {waited_s} s: it does not count as armed. Make "
-        "watchdog_timeout what the driver takes"
+        "the watchdog takes {timeout_s} s, but the others wait for {waited_s} s: it does not count as armed. Set "
+        "watchdog_timeout to a value that the driver accepts"
     ),
-    "unready.never_heard": "never heard since this node started",
+    "unready.never_heard": "no contact since this node started",
 }

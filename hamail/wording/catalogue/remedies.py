@@ -6,7 +6,7 @@ WORDING = {
         "{give_up_ms:stop trying|keep trying}<< after {give_up_ms:span}>>"
     ),
     "chain.listed": "Remedies: {chain}.",
-    "chain.step": "Present step: {why}.",
+    "chain.step": "Current step: {why}.",
     "chain.restarted": "{resource} was restarted {count} time{count:s} (limit before a move: {allowed})",
     "chain.useless": (
         "{resource} is left running, because {shared:neither a restart nor a move would help|a restart would not help."
