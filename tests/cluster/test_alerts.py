@@ -41,7 +41,7 @@ def test_a_lost_node_that_no_device_can_fence(world: World) -> None:
     world.until_active(standby)
     world.until(lambda: "no-standby mail" in world.alerts(WITNESS), 5, "it is still gone")
     shown = world.ctl(WITNESS, "status", code=0).stdout  # mail is served
-    assert f"mail has no spare: {active} has not been heard for" in " ".join(shown.split())
+    assert f"mail has no spare: {active} has been silent for" in " ".join(shown.split())
 
     world.lab.pdu_mode = Mode.OK
     world.lab.on(active)
@@ -49,7 +49,7 @@ def test_a_lost_node_that_no_device_can_fence(world: World) -> None:
     assert not alerts_told(world, WITNESS)
     journal = world.journal(WITNESS, "hamaild")
     for name in ("group-not-active", "no-standby"):
-        assert f"event=alert alert={name}" in journal and f'event="alert is over" alert={name}' in journal
+        assert f"event=alert alert={name}" in journal and f'event="alert resolved" alert={name}' in journal
 
 
 def test_a_hamaild_that_does_not_answer_is_told_as_that(world: World) -> None:

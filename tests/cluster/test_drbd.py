@@ -81,7 +81,7 @@ def test_without_its_link_the_primary_writes_again_only_after_the_entry_in_the_l
     pair.lab.switch.cut_replication()
     pair.nodes[active].run(WRITE.format("alone"), timeout_s=PATIENCE_S)
     assert not current(pair, other(active), by=active), "acknowledged while the log called the other copy current"
-    assert "lacks what was written" in pair.ctl(active, "switchover mail --yes", code=None).stderr
+    assert "lacks the writes made" in pair.ctl(active, "switchover mail --yes", code=None).stderr
     mail_flows(pair)
     assert (pair.active, pair.epoch()) == (active, epoch)
 
@@ -114,7 +114,7 @@ def test_a_power_cut_moves_mail_and_the_old_copy_alone_is_never_promoted(pair: W
     pair.never(lambda: pair.holds(first), 3, "an old copy is served")
     assert "role( Secondary -> Primary )" not in drbd.run(pair.nodes[first], "dmesg")
     said = " ".join(pair.ctl(WITNESS, "status", code=None).stdout.split())
-    assert "its copy of disk lacks what was written since" in said
+    assert "its copy of disk lacks the writes made since" in said
     pair.lab.on(second)
     pair.until_active(second, PATIENCE_S)
 

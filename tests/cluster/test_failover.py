@@ -149,7 +149,7 @@ def test_no_fence_no_takeover(world: World) -> None:
     assert not world.holds(standby)
     world.ctl(standby, f"fence confirm {active} --i-know-it-is-off {active} --reason 'cable pulled'")
     world.until_active(standby)
-    assert "an operator" in world.told() or "confirmed" in world.told()
+    assert "an administrator" in world.told() or "confirmed" in world.told()
     confirmed = [e for e in world.events() if e["actor"].startswith("root")]
     assert confirmed, "the audit trail says who"
 

@@ -31,15 +31,15 @@ def test_an_owner_that_nobody_could_relieve_is_not_fenced(world: World, alone: s
     """Its switch port is dark for longer than its lease."""
     world.lab.isolate(alone)
     try:
-        world.until_told(rf"Nobody is fenced, because no other node could take mail over \({other(alone)}: ", 5)
+        world.until_told(rf"It is not fenced, because no other node could take mail over \({other(alone)}: ", 5)
         world.until(lambda: "group-not-active mail" in world.alerts(WITNESS), 5, "people are told")
-        assert "nobody is fenced" in world.ctl(WITNESS, "status", code=1).stdout
+        assert "is not fenced" in world.ctl(WITNESS, "status", code=1).stdout
         world.never(lambda: not world.nodes[alone].powered, DARK_S, "its power is cut")
     finally:
         world.lab.heal()
     world.until_active(alone, 15)
     assert world.nodes[alone].powered
-    assert "is to fence" not in world.told()
+    assert "will fence" not in world.told()
 
 
 def test_an_owner_that_stood_still_carries_on(world: World, alone: str) -> None:
@@ -58,7 +58,7 @@ def test_an_owner_that_stood_still_carries_on(world: World, alone: str) -> None:
     back_ns = max(pairwise([woken_ns, *served]), key=lambda gap: gap[1] - gap[0])[1]
     print(f"mail is back {(back_ns - woken_ns) / 1e9:.2f} s after the node has woken")
     assert services == [world.main_pid(alone, unit) for unit in UNITS], "systemd took the pause for a hang"
-    assert "is to fence" not in world.told()
+    assert "will fence" not in world.told()
 
 
 def test_a_device_that_says_off_for_running_nodes_is_not_relied_on(world: World) -> None:
@@ -70,7 +70,7 @@ def test_a_device_that_says_off_for_running_nodes_is_not_relied_on(world: World)
 
     world.lab.isolate(active)
     world.until(lambda: world.group(WITNESS)["phase"] == "blocked", 10, "nobody relies on the device")
-    assert f"pdu said that {active} was off while {active} was running" in world.told()
+    assert f"pdu reported {active} as off while {active} was running" in world.told()
     world.never(lambda: world.holds(other(active)), 10, "two nodes hold it")
     world.lab.heal()
     world.until(lambda: world.active, 15, "it is heard again and says that it has stopped")

@@ -39,7 +39,7 @@ def test_partition_of_the_standby(world: World) -> None:
         time.sleep(HOLD_S)
         assert "no-standby mail" in world.alerts(active)
         shown = " ".join(world.ctl(active, "status", code=0).stdout.split())
-        assert f"mail has no spare: {standby} has not been heard for" in shown
+        assert f"mail has no spare: {standby} has been silent for" in shown
         cut_off = world.status(standby)
         assert cut_off is not None and not cut_off["quorum"]
         world.lab.heal()

@@ -163,7 +163,7 @@ def a_power_cut_is_one_message(world: World, outside: Outside) -> None:
         f"power cut to webhook and mail: {[round(got['at'] - began_s, 2) for got in outside.all()[outside.read :]]} s"
     )
     assert outside.subjects() == [hook["title"]]
-    assert f"TAKEOVER: mail moved from {active} to {other(active)} after an outage of" in hook["title"]
+    assert f"MOVED: mail moved from {active} to {other(active)} after an outage of" in hook["title"]
     assert f"Cause: {active} stopped answering" in hook["text"] and "Next: " in hook["text"]
     assert "no-standby" in [alert["name"] for alert in hook["alerts"]]
     outside.show()

@@ -128,7 +128,7 @@ def test_group_that_somebody_has_already_started_by_hand(odd: World) -> None:
     world.apply(world.source() + GROUP)
     world.until_told("n1 runs odd")
     told = world.told()
-    assert told.index("n2 holds nothing of odd") < told.index("odd goes to n1"), told
+    assert told.index("n2 runs no part of odd") < told.index("odd goes to n1"), told
     assert world.nodes["n2"].run("test -e /run/odd.up", check=False).returncode == 1
     assert world.nodes["n1"].run("test -e /run/odd.up", check=False).returncode == 0
     assert world.epoch() == epoch, "mail is not disturbed"

@@ -60,7 +60,7 @@ def test_maintenance_survives_the_loss_of_quorum(world: World) -> None:
 
 EXIT_CODES = [
     ("status", 0, "mail is active on"),
-    ("why mail", 0, "runs on"),
+    ("why mail", 0, "has been running on"),
     ("timing", 0, "lease"),
     ("standby", 2, "Missing argument"),
     ("switchover nosuch --yes", 3, "nosuch"),
@@ -92,12 +92,12 @@ def test_exit_codes(world: World) -> None:
 def test_who_may_look_and_who_may_act(world: World) -> None:
     node = world.nodes["n1"]
     outsider = node.run("runuser -u mail -- hamailctl status", check=False)
-    assert (outsider.returncode, "members of the group hamail may look" in outsider.stderr) == (3, True)
+    assert (outsider.returncode, "members of the group hamail may read" in outsider.stderr) == (3, True)
     member = "setpriv --reuid mail --regid mail --groups $(getent group hamail | cut -d: -f3) --"
     assert node.run(f"{member} hamailctl status").returncode == 0
     act = node.run(f"{member} hamailctl standby n2 --yes", check=False)
     assert act.returncode == 3
-    assert "root may act" in act.stderr or "as root" in act.stderr
+    assert "root may make changes" in act.stderr or "as root" in act.stderr
 
 
 BAD = [

@@ -56,7 +56,7 @@ def test_removal_leaves_the_services_alone(world: World) -> None:
         attempts = probe.stop()
     failed = [a for a in attempts if not a.ok]
     assert attempts and not failed, f"clients have seen {len(failed)} failures, the first: {failed[0]}"
-    assert "mail goes on running here" in done.stderr
+    assert "mail keeps running here" in done.stderr
     assert world.holds(active) and not world.holds(other(active)) and node.generation == generation
     assert node.run("pgrep -f ^/usr/lib/[h]amail", check=False).stdout == "", "something of hamail still runs"
     kept = "ls /etc/hamail/node.toml /etc/hamail/pki/node.key /var/lib/hamail/log"

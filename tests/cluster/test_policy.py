@@ -130,8 +130,8 @@ def test_used_up_failovers_keep_a_failed_service_and_no_lost_node_s_group(world:
         kill_postfix(world, first)
         world.until_active(second)
         spent = "mail has used up its failovers \\(1 in 15 min, until [^)]*\\)"
-        world.until_told(f"{spent}: no failed service moves it before then")
-        assert re.search(f"{spent}: it moves for no failed service before then", world.why())
+        world.until_told(f"{spent}: until then, a failed service does not move it")
+        assert re.search(f"{spent}: until then, a failed service does not move it", world.why())
         budget = world.group(WITNESS)["policy"]["failovers"][0]
         assert (budget["allowed"], budget["used"]) == ("1 in 15m", 1)
         epoch = world.epoch()

@@ -143,7 +143,7 @@ def test_a_service_of_the_group_that_somebody_starts_on_the_spare_node_is_stoppe
         spare.run("systemctl start rspamd")
         took_s = world.until(lambda: spare.run("systemctl is-active rspamd", check=False).returncode, 50, "stopped")
         print(f"stopped after {took_s:.0f} s")
-        world.until_told("service sleeper of mail was found on .*, which does not have it, and was stopped")
+        world.until_told("service sleeper of mail was found on .*, which is not its active node, and was stopped")
         assert world.active == active
     finally:
         world.apply(source, interrupt=True)

@@ -55,7 +55,7 @@ def test_a_slip_in_the_spare_node_s_configuration(world: World) -> None:
         with line_added(world, spare, file, line):
             assert quoted in refused(world, active), file
             world.until(lambda q=quoted: q in alert(world), 5, "the alert quotes the program")  # type: ignore[misc]
-            assert "nobody could take over" in headline(world) and quoted in world.why(WITNESS)
+            assert "no node could take over" in headline(world) and quoted in world.why(WITNESS)
         well_again(world, active, spare)
 
 
@@ -71,7 +71,7 @@ def test_a_spare_node_without_its_disk_is_found_out_by_itself(world: World) -> N
 
     generation, epoch = world.nodes[active].generation, world.epoch()
     world.lab.isolate(active)
-    world.until_told("Nobody is fenced, because no other node could take mail over")
+    world.until_told("It is not fenced, because no other node could take mail over")
     world.never(
         lambda: world.nodes[active].generation != generation, 5, "a server is cut for a takeover that must fail"
     )

@@ -24,7 +24,7 @@ def test_full_state_disk_of_the_active_server(world: World) -> None:
         node.run(f"dd if=/dev/zero of={STATE}/fill bs=4k 2>/dev/null; true")
         world.until(lambda: "is full" in world.view(name, first)["detail"], NOTICED_S, "the full disk is noticed")
         world.until_active(first)
-        world.until_told(f"hamail ordered it .the disk with hamail's state is full on {name}")
+        world.until_told(f"hamail requested it .the disk with hamail's state is full on {name}")
         assert "is full" in world.view(name, first)["detail"]
         assert fenced.since(world.lab, world.began_ns) == []
         node.run(f"rm {STATE}/fill")

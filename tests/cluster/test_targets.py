@@ -22,7 +22,7 @@ def test_rescue_mode_hands_over_first(world: World) -> None:
     world.nodes[active].run("systemctl --no-block isolate rescue.target")
     try:
         world.until_active(other(active))
-        world.until_told(f"{active} stops mail in order")
+        world.until_told(f"{active} stops mail cleanly")
         assert fenced.since(world.lab, world.began_ns) == []
         world.until(lambda: not world.main_pid(active, "dovecot"), 10, "nothing of mail runs there")
     finally:

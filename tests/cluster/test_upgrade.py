@@ -160,7 +160,9 @@ def test_upgrade_from_0_1_0_node_by_node(released: World) -> None:
     for words in QUESTIONS:
         assert old_ctl(world, active, words)
     doctor = world.nodes[active].run(f"{OLD_HAMAILCTL} doctor --only fence", check=False, timeout_s=120)
-    assert "pdu" in doctor.stdout and "makes no sense" not in doctor.stdout + doctor.stderr
+    assert "pdu" in doctor.stdout and not any(
+        w in doctor.stdout + doctor.stderr for w in ("makes no sense", "cannot understand")
+    )
 
     assert generations == {node: world.nodes[node].generation for node in NODES}, "a node was fenced"
     world.check_evidence(0)

@@ -37,7 +37,7 @@ def test_what_runs_goes_on_and_the_operator_is_told_how_the_change_takes_effect(
 
 def test_less_safety_is_said_first():
     told = effects(active(), replace(SPEC, fencing={}))
-    assert told[0] == "! nothing could fence n1 any more: its loss would wait for an operator"
+    assert told[0] == "! nothing could fence n1 any more: its loss would wait for an administrator"
     weaker = replace(SPEC, groups={"mail": replace(SPEC.groups["mail"], requires=Requirement.LEASE)})
     assert effects(active(), weaker)[0].startswith("! mail would move without a fence, on lease alone")
 
@@ -45,14 +45,14 @@ def test_less_safety_is_said_first():
 def test_groups_come_and_go():
     two = cluster(groups=("lists", "mail"))
     assert effects(active(), two)[0].startswith("lists is started as soon as every node has made sure")
-    assert effects(active(two), SPEC)[0] == "lists is not looked after any more; nothing of it runs now"
+    assert effects(active(two), SPEC)[0] == "lists is no longer managed; no part of it is running"
 
 
 def test_detection_and_devices():
     told = effects(active(), replace(SPEC, detection_ms=3000))
-    assert told[0].startswith("a node is missed after 3 s of silence instead of 1 s")
+    assert told[0].startswith("a node counts as lost after 3 s of silence instead of 1 s")
     slower = {name: replace(d, timeout_ms=d.timeout_ms + 1) for name, d in SPEC.fencing.items()}
-    assert "asked within a minute" in effects(active(), replace(SPEC, fencing=slower))[0]
+    assert "will be tested within a minute" in effects(active(), replace(SPEC, fencing=slower))[0]
 
 
 def test_what_the_cluster_would_refuse_is_said_before():

@@ -119,7 +119,7 @@ class FakeBackend:
         self.group_changes: dict = {}
         self.status_changes: dict = {}
         self.checks: tuple = (
-            Check(name="target", verdict=Verdict.GOOD, reason="n2 is heard, has joined and is ready"),
+            Check(name="target", verdict=Verdict.GOOD, reason="n2 is online, has joined and is ready"),
         )
         self.loss = ("open client sessions end, and clients connect again; nothing that was acknowledged is lost",)
         self.restart_end = "n1 has restarted every resource of mail."

@@ -140,7 +140,7 @@ def test_too_many_long_polls_are_turned_away(backend, path, monkeypatch):
         first = threading.Thread(target=lambda: client.events(after=20, wait_ms=WAIT_MS_MAX))
         first.start()
         wait_until(lambda: backend.changed)
-        with pytest.raises(cl.SurelyNotDone, match="1 clients wait for events already"):
+        with pytest.raises(cl.SurelyNotDone, match="1 clients are already waiting for events"):
             client.events(after=20, wait_ms=1000)
         client.order(ClearRequest(group="mail"))
         first.join(PATIENCE_S)
@@ -286,15 +286,15 @@ def test_slow_order_is_unknown_and_a_retry_joins_it(backend, path, monkeypatch):
 
 def test_id_used_for_something_else_is_refused(client):
     client.order(ClearRequest(group="mail", request="req-0001"))
-    with pytest.raises(cl.Invalid, match="was used for a different order"):
+    with pytest.raises(cl.Invalid, match="was already used for a different command"):
         client.order(FenceRequest(node="n2", request="req-0001"))
-    with pytest.raises(cl.Invalid, match="was used for a different order"):
+    with pytest.raises(cl.Invalid, match="was already used for a different command"):
         client.order(ClearRequest(group="mail", reason="other words", request="req-0001"))
 
 
 def test_without_quorum_nothing_is_proposed(client, backend):
     backend.quorum = False
-    with pytest.raises(cl.SurelyNotDone, match="does not hear a majority"):
+    with pytest.raises(cl.SurelyNotDone, match="cannot reach a majority"):
         client.order(MoveRequest(group="mail"))
     assert backend.submitted == []
 
@@ -324,7 +324,7 @@ def test_fence_confirm_needs_the_name_twice_and_a_silent_node(client, backend):
         client.order(FenceConfirmRequest(node="n2", typed="n1"))
     with pytest.raises(cl.Refused) as caught:
         client.order(FenceConfirmRequest(node="n2", typed="n2"))
-    assert caught.value.reasons == ("n2 was heard 37 ms ago, so it is running",)
+    assert caught.value.reasons == ("n2 responded 37 ms ago, so it is running",)
     backend.node_changes = {"n2": {"alive": False, "silent_ms": 60_000}}
     client.order(FenceConfirmRequest(node="n2", typed="n2", reason="power cable pulled"))
     assert isinstance(backend.submitted[0], c.FenceConfirmed)
@@ -340,7 +340,7 @@ def test_config_is_checked_and_applied_against_the_seen_revision(client, backend
     assert client.check_config("x = 1\n").changes == backend.changes
     with pytest.raises(cl.Refused) as caught:
         client.order(ConfigRequest(source="x = 1\n", expected_revision=2))
-    assert caught.value.reasons == ("the configuration is at revision 3 by now, not 2",)
+    assert caught.value.reasons == ("the configuration is at revision 3 now, not 2",)
     assert client.order(ConfigRequest(source="x = 1\n", expected_revision=3)).revision == 4
     backend.problems = ("nodes.n1.address: '1.2.3' is not an address",)
     with pytest.raises(cl.Refused) as caught:
@@ -479,7 +479,7 @@ def test_members_of_the_group_may_look_but_not_act(open_socket, backend):
     assert as_user(NOBODY, NOBODY, [HAMAIL_GID], lambda: client.status().node) == "n1"
     assert as_user(NOBODY, HAMAIL_GID, [], lambda: client.preflight("switchover", "mail", examine=False).target) == "n2"
     said = as_user(NOBODY, NOBODY, [7, HAMAIL_GID], lambda: client.order(MoveRequest(group="mail")))
-    assert said.startswith("Refused: nobody may look but not act")
+    assert said.startswith("Refused: nobody may read but not make changes")
     assert backend.submitted == []
 
 
@@ -487,7 +487,7 @@ def test_members_of_the_group_may_look_but_not_act(open_socket, backend):
 def test_others_may_not_even_look(open_socket):
     client = cl.ControlClient(open_socket)
     said = as_user(NOBODY, NOBODY, [1, 2, 3], client.status)
-    assert said.startswith("Refused: nobody may not talk to hamaild: members of the group hamail may look")
+    assert said.startswith("Refused: nobody may not talk to hamaild: members of the group hamail may read")
 
 
 @pytest.mark.root
@@ -527,7 +527,7 @@ def test_no_daemon_says_what_to_try(path):
     dead = socket.socket(socket.AF_UNIX)
     dead.bind(str(path))
     dead.close()
-    with pytest.raises(cl.DaemonDown, match="nobody listens"):
+    with pytest.raises(cl.DaemonDown, match="nothing is listening"):
         cl.ControlClient(path).order(ClearRequest(group="mail"))
 
 
@@ -568,7 +568,7 @@ def test_answer_from_something_else_is_an_error_with_a_sentence(path):
         connection.sendall(text)
         connection.close()
 
-    for text, words in ((b"", "hung up before it answered"), (b"HTTP/1.1 200 OK\r\n\r\n{}", "makes no sense")):
+    for text, words in ((b"", "hung up before it answered"), (b"HTTP/1.1 200 OK\r\n\r\n{}", "cannot understand")):
         for call, kind in (
             (lambda x: x.status(), cl.Failed),
             (lambda x: x.order(ClearRequest(group="mail")), cl.OutcomeUnknown),

@@ -118,7 +118,7 @@ def test_a_report_comes_from_the_node_that_it_is_about(command):
 
 @pytest.mark.parametrize("command", COORDINATORS, ids=lambda x: type(x).__name__)
 def test_nobody_decides_in_the_place_of_the_leader(command):
-    assert all("only the leader" in refusal(state(), node, command) for node in ("n1", "n2", "n3"))
+    assert all("only the coordinator" in refusal(state(), node, command) for node in ("n1", "n2", "n3"))
 
 
 @pytest.mark.parametrize("command", OF_OPERATORS, ids=lambda x: type(x).__name__)

@@ -64,9 +64,9 @@ def test_the_witness_explains_a_failover_from_its_log_alone():
     move = state.moves[-1]
     text = "\n".join(explain_event.of_entry(state, move.id))
     for words in (
-        "Move", "from n1 to n2: done", "Set off by node lost", "held mail any more: fenced",
-        "rule    order_fence: A node that cannot be asked is cut off", "missed by n2, n3",
-        "only wait until its promises run out: only a fence would prove it", "idle + granted -> starting",
+        "Move", "from n1 to n2: done", "Triggered by node lost", "held mail any more: fenced",
+        "rule    order_fence: An unresponsive node is fenced", "missed by n2, n3",
+        "only wait until its lease expires: only a fence would prove it", "idle + granted -> starting",
     ):  # fmt: skip
         assert words in text, text
     one = next(e for e in state.events if e.kind == "fence")

@@ -216,7 +216,7 @@ def test_an_audit_trail_only_grows() -> None:
     assert b.commit(c.ReportAudit(at_ms=0, node="n1", sequence=9, digest="a")).accepted
     assert "had 9 entries, now 8" in refused(b, c.ReportAudit(at_ms=0, node="n1", sequence=8, digest="b"))
     assert b.commit(c.ReportAudit(at_ms=0, node="n1", sequence=1, digest="b", anew=True)).accepted
-    assert "begins anew" in say(b.e.state.events[-1].sentence)
+    assert "starts again" in say(b.e.state.events[-1].sentence)
 
 
 def test_nothing_of_it_touches_who_owns_what() -> None:

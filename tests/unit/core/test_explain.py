@@ -35,14 +35,14 @@ def test_an_unknown_group_is_answered_with_those_that_there_are():
 def test_a_running_group_tells_who_could_take_over():
     lines = why(active(), facts(n2=SILENT), "mail")
     assert lines[0] == "mail runs on n1 since 1970-01-01 00:00:00 UTC (epoch 10)."
-    assert "n2 could not take over: it has not been heard for 2.5 s." in lines
+    assert "n2 could not take over: it has been silent for 2.5 s." in lines
     assert not any(line.startswith("n3") for line in lines), "a witness is not in the list of the group"
     assert any(line.startswith("n2 could take over") for line in why(active(), facts(), "mail"))
 
 
 def test_a_group_that_nobody_may_have_tells_why_of_each_node():
     lines = why(failed_everywhere(), facts(retry_in_ms={"mail": 1000}), "mail")
-    assert lines[0] == "mail is not running: nobody owns it."
+    assert lines[0] == "mail is not running on any node."
     assert any(line.startswith("  n1: mail failed there") for line in lines)
     assert "mail could not be started anywhere; next try in 1 s; hamailctl clear mail tries at once." in lines
 
@@ -63,7 +63,7 @@ def test_a_lost_owner_that_could_not_be_fenced_is_told():
 def test_the_last_move_is_told_with_who_ordered_it():
     order = c.RequestMove(at_ms=0, actor="eve", reason="new disks", group="mail", target="n2", expected_epoch=10)
     lines = why(run(active(), order, start=20), facts(), "mail")
-    assert any("switchover, ordered by eve: new disks" in line for line in lines)
+    assert any("switchover, requested by eve: new disks" in line for line in lines)
 
 
 def test_maintenance_is_told():
@@ -75,7 +75,11 @@ def test_maintenance_is_told():
     ("requires", "levels", "words"),
     [
         (Requirement.FENCING, 2, "fencing (ipmi, pdu), leases, and the epoch on the storage"),
-        (Requirement.FENCING, 0, "leases and the epoch on the storage; no fence device is configured, so after a loss"),
+        (
+            Requirement.FENCING,
+            0,
+            "leases and the epoch on the storage; no fence device is configured, so every failover",
+        ),
         (Requirement.WATCHDOG, 0, "leases and each node's watchdog"),
         (Requirement.LEASE, 0, "leases only"),
     ],
@@ -91,11 +95,11 @@ def test_a_device_that_is_not_believed_protects_nobody():
     state = active()
     wrong = replace(state, nodes={n: replace(state.node(n), said=said) for n in ("n1", "n2")})
     assert "fencing (pdu)" in say(explain.protection(state, "mail"))
-    assert "no fence device can be relied on now, so after a loss only you decide" in say(
+    assert "no fence device can be relied on now, so every failover needs your confirmation" in say(
         explain.protection(wrong, "mail")
     )
     assert preflight_source.unprovable(state, facts(), "mail") is None
-    assert say(preflight_source.unprovable(wrong, facts(), "mail")) == "pdu said that n1 was off while n1 was running"
+    assert say(preflight_source.unprovable(wrong, facts(), "mail")) == "pdu reported n1 as off while n1 was running"
     half = replace(state, nodes={**state.nodes, "n1": wrong.node("n1")})
     assert "fencing (pdu)" in say(explain.protection(half, "mail")), "n2 can still be fenced with it"
 

@@ -61,10 +61,10 @@ def test_failover_without_a_fence_device_waits_or_is_refused():
 @pytest.mark.parametrize(
     ("command", "why"),
     [
-        (failover("n1"), "already owns"),
-        (failover("n3"), "may not own"),
+        (failover("n1"), "already runs"),
+        (failover("n3"), "may not run"),
         (failover("n9"), "no node n9"),
-        (failover(epoch=9), "has moved meanwhile"),
+        (failover(epoch=9), "has moved since then"),
         (c.RequestFailover(at_ms=0, group="news", target="n2", expected_epoch=0), "no group news"),
     ],
 )
@@ -98,7 +98,7 @@ def restart(resource="postfix", epoch=EPOCH, at_ms=0):
 def test_a_restart_is_open_until_its_owner_has_told_and_one_at_a_time():
     state = run(active(), restart(), start=20)
     assert state.group("mail").restart.id == 20
-    assert "being restarted already (order 20)" in refusal(state, restart("dovecot"), 21)
+    assert "already being restarted (command 20)" in refusal(state, restart("dovecot"), 21)
     ended = c.RestartEnded(at_ms=0, group="mail", node="n1", order=20, ok=True)
     assert "is not open" in refusal(state, replace(ended, order=19), 21)
     assert "is not open" in refusal(state, replace(ended, node="n2"), 21)
@@ -124,7 +124,7 @@ def test_a_restart_is_void_when_the_group_leaves():
     ("command", "why"),
     [
         (restart("nosuch"), "no resource nosuch"),
-        (restart(epoch=9), "has moved meanwhile"),
+        (restart(epoch=9), "has moved since then"),
         (c.RequestRestart(at_ms=0, group="news", resource="", expected_epoch=0), "no group news"),
     ],
 )
@@ -231,7 +231,7 @@ def test_orders_of_an_earlier_life_are_not_carried_out_again():
     b.forget()
     b.tick()
     (told,) = b.take(c.RestartEnded)
-    assert not told.ok and "does not know what became of it" in say(told.detail) and asked(b) == []
+    assert not told.ok and "does not know the result" in say(told.detail) and asked(b) == []
 
 
 def test_an_executor_that_was_away_has_forgotten():
@@ -239,7 +239,7 @@ def test_an_executor_that_was_away_has_forgotten():
     b.forget()
     held = a.GroupStatus(epoch=b.epoch, state="up", resources={"postfix": "up"})
     b.welcome(groups={"mail": held})
-    assert "was not connected" in say(b.take(c.RestartEnded)[0].detail)
+    assert "the executor was interrupted" in say(b.take(c.RestartEnded)[0].detail)
 
 
 def test_what_is_being_repaired_is_not_restarted_beside_that():
@@ -247,7 +247,7 @@ def test_what_is_being_repaired_is_not_restarted_beside_that():
     b.notice(a.ResourceFailed(group="mail", epoch=b.epoch, resource="postfix", detail="x"))
     assert asked(b) == ["postfix"]
     ordered(b)
-    assert "restarted for that already" in say(b.take(c.RestartEnded)[0].detail) and asked(b) == []
+    assert "had failed and is already being restarted" in say(b.take(c.RestartEnded)[0].detail) and asked(b) == []
 
 
 # --- for later --------------------------------------------------------------------------------------------------------
@@ -276,7 +276,7 @@ def test_a_coordinator_that_has_just_begun_to_listen_waits_but_not_beyond_the_wi
     assert "within 15 min" in say(gone.refusal)
     state = run(state, gone, start=21)
     assert state.scheduled == () and state.group("mail").phase is Phase.ACTIVE
-    assert "will not be: nobody could coordinate" in say(state.events[-1].sentence)
+    assert "was dropped: there was no coordinator" in say(state.events[-1].sentence)
 
 
 def test_what_has_changed_meanwhile_is_looked_at_when_it_is_time():
@@ -306,8 +306,8 @@ def test_the_log_has_the_last_word_about_a_scheduled_move():
     [
         (later(0), "is not within"),
         (later(91 * 86_400_000), "is not within the next 90 days"),
-        (later(target="n3"), "may not own"),
-        (later(target="n9"), "may not own"),
+        (later(target="n3"), "may not run"),
+        (later(target="n9"), "may not run"),
         (c.ScheduleMove(at_ms=0, group="news", target=None, due_ms=9), "no group news"),
         (c.Cancel(at_ms=0, order=7), "nothing with the number 7"),
     ],
@@ -351,13 +351,13 @@ def test_a_cancelled_move_says_so_and_leaves_nothing_behind():
 
 
 def test_what_cannot_be_cancelled():
-    assert "turned back already" in refusal(run(active(), MOVE, CANCEL, start=20), CANCEL, 30)
+    assert "already being cancelled" in refusal(run(active(), MOVE, CANCEL, start=20), CANCEL, 30)
     away = c.SetStandby(at_ms=0, node="n1", standby=True)
     assert "standby" in refusal(run(active(), away, start=20), CANCEL, 30)
-    assert "cannot be called back" in refusal(run(active(), failover(), start=20), CANCEL, 30)
-    assert "cannot be turned back" in refusal(run(active(), restart(), start=20), CANCEL, 30)
+    assert "cannot be cancelled" in refusal(run(active(), failover(), start=20), CANCEL, 30)
+    assert "cannot be cancelled" in refusal(run(active(), restart(), start=20), CANCEL, 30)
     lost = c.OwnerLost(at_ms=0, group="mail", node="n1", epoch=EPOCH, silent_ms=1000, voters=("n2", "n3"))
-    assert "was not ordered" in refusal(run(active(), lost, start=20), CANCEL, 30)
+    assert "was not requested" in refusal(run(active(), lost, start=20), CANCEL, 30)
     back = (MOVE, RELEASED, grant("n1", EPOCH, Evidence.RELEASED))
     assert "on its way back to n1 already" in refusal(run(active(), *back, start=20), CANCEL, 30)
 
@@ -480,7 +480,7 @@ def test_failover_that_nothing_can_prove_names_the_next_step():
     assert "nothing can prove" in why and "hamailctl fence confirm n1" in why
     nobody = replace(GOOD, fence_ready={})
     alone = look("failover", known=facts(n1=SICK, n2=replace(nobody, ready=False)))
-    assert any("no node that is heard could fence it" in x for x in alone.refusals)
+    assert any("no reachable node could fence it" in x for x in alone.refusals)
     broken = look("failover", known=facts(n1=SICK, n2=replace(GOOD, fence_ready={"pdu": "timed out"})))
     assert broken.refusals == () and "timed out" in broken.warnings[0]
     lease = active(cluster(levels=0, requires=Requirement.LEASE))
@@ -556,28 +556,28 @@ def test_the_fence_device_of_the_target():
 
 
 def test_targets_that_cannot():
-    assert "already owns mail (name n2; hamailctl status tells who could" in look("switchover", to="n1").refusals[0]
+    assert "already runs mail (name n2; hamailctl status shows which" in look("switchover", to="n1").refusals[0]
     assert "n2: it is not ready" in look("switchover", known=facts(n2=SICK)).refusals[0]
     refused = look("switchover", to="n3").refusals[0]
-    assert "witness" in refused and "(name n1 or n2; hamailctl status tells who could take mail)" in refused
+    assert "witness" in refused and "(name n1 or n2; hamailctl status shows which nodes could take mail)" in refused
     off = run(active(), c.SetMaintenance(at_ms=0, on=True), start=20)
     for order in ("switchover", "failover", "restart"):
         assert "in maintenance" in look(order, off).refusals[0]
     starting = run(began(), grant())
     assert "still being started" in look("switchover", starting).warnings[0]
-    assert "only what is active" in look("restart", starting).refusals[0]
+    assert "only an active group" in look("restart", starting).refusals[0]
 
 
 def test_standby_of_the_only_node_that_can_needs_force():
     found = look("standby", known=facts(n2=SICK))
     assert found.refusals == () and "mail would stop" in found.warnings[0]
     assert "witness" in look("standby", node="n3").refusals[0]
-    assert any("owns no group" in x.reason for x in look("standby", node="n2").checks)
-    assert any("nobody could take mail over from n1" in x.reason for x in look("standby", node="n2").checks)
+    assert any("runs no group" in x.reason for x in look("standby", node="n2").checks)
+    assert any("no node could take mail over from n1" in x.reason for x in look("standby", node="n2").checks)
 
 
 def test_restart_tells_what_else_is_interrupted():
-    assert "a moment, too: postfix, dovecot, address" in look("restart", resource="store").checks[-1].reason
+    assert "interrupted briefly: postfix, dovecot, address" in look("restart", resource="store").checks[-1].reason
     assert "nothing depends on address" in look("restart", resource="address").checks[-1].reason
     assert "no resource nosuch" in look("restart", resource="nosuch").refusals[0]
     assert "being restarted already" in look("restart", run(active(), restart(), start=20)).refusals[0]

@@ -30,8 +30,8 @@ def test_an_ordered_target_comes_first():
 @pytest.mark.parametrize(
     ("heard", "why"),
     [
-        (NodeFacts(silent_ms=1500), "not been heard for 1.5 s"),
-        (replace(GOOD, suspected=True), "not been heard"),
+        (NodeFacts(silent_ms=1500), "been silent for 1.5 s"),
+        (replace(GOOD, suspected=True), "been silent"),
         (replace(GOOD, restarting=True), "restarting"),
         (NodeFacts(alive=True, detail="its disk is full"), "its disk is full"),
     ],

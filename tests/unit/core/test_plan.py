@@ -141,7 +141,7 @@ def test_every_step_says_why():
     order = next(s.event for s in told.steps if s.event.kind == "fence")
     assert order.decision.rule == "order_fence"
     assert order.decision.facts["pdu by n2"] == "ready"
-    assert "only a fence would prove it" in order.decision.rejected["only wait until its promises run out"]
+    assert "only a fence would prove it" in order.decision.rejected["only wait until its lease expires"]
     grant = next(s.event for s in told.steps if "goes to n2" in s.event.sentence)
     assert grant.decision.rule == "idle + granted -> starting"
     assert "it is out" in grant.decision.rejected["n1"]
@@ -195,11 +195,11 @@ def test_in_maintenance_of_a_group_nothing_is_said_to_be_restarted():
     world = running()
     world.order(c.HandsOff(at_ms=world.wall_ms, group="mail", on=True, actor="anna", request="r-1"))
     why = risk(world, "resource-failed=mail/postfix").why
-    assert "again and again" not in why and "hamailctl maintenance off --group mail ends it" in why
+    assert "hamail keeps" not in why and "hamailctl maintenance off --group mail ends it" in why
     assert "n1: has it, but does not serve it" in why and "(active)" not in why
     told = foretold(situation(world), "resource-failed=mail/postfix")
     assert not told.steps and not told.continues and told.groups[0].phase == "active"
-    assert told.groups[0].nodes["n2"] == "could take over, but nothing is done now"
+    assert told.groups[0].nodes["n2"] == "could take over, but hamail does not act now"
 
 
 def test_nobody_takes_over_during_maintenance_however_short_it_is():
@@ -208,7 +208,7 @@ def test_nobody_takes_over_during_maintenance_however_short_it_is():
     world.order(c.SetMaintenance(at_ms=world.wall_ms, on=True, until_ms=until_ms, actor="anna", request="r-1"))
     found = risk(world, "node-down=n1")
     assert not found.continues and found.outage_ms is None
-    assert "nothing is done about it meanwhile: hamailctl maintenance off" in found.why
+    assert "hamail does not act: hamailctl maintenance off" in found.why
 
 
 def test_a_plan_goes_on_when_maintenance_ends():
@@ -278,7 +278,7 @@ def test_a_change_of_the_configuration_is_no_outage():
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("nonsense", "nobody can suppose 'nonsense'"),
+        ("nonsense", "unknown scenario 'nonsense'"),
         ("node-down", "write it as node-down=NODE"),
         ("node-down=n9", "there is no node 'n9'; there is n1, n2, n3"),
         ("standby=n3", "there is no mail node 'n3'"),

@@ -20,12 +20,12 @@ def test_a_server_that_is_half_cut_stays_the_owner():
     for strip in ("pdu", "strip-b"):
         found = foretold(seen, f"fence-fails={strip}", "node-down=n1")
         assert not found.continues
-        assert f"{strip} is supposed to cut nothing, so n1 is half cut at most" in str(found)
+        assert f"{strip} is assumed to cut nothing, so n1 loses only part of its power" in str(found)
 
 
 def test_the_risk_names_the_strip_that_would_be_left():
     risks = {r.supposed: r for r in plan.risks(two_strips())}
     assert (
-        "without it the loss of n1 would be an outage: pdu would cut one power supply only, and n1 might run on"
+        "without it the loss of n1 would be an outage: pdu would cut one power supply only, and n1 might keep running"
         in risks["fence-fails=strip-b",].why
     )

@@ -60,7 +60,7 @@ def test_usual_times_are_medians_of_the_records_and_say_of_how_many(seen):
     assert times(told) == [("detect", 1100, 3), ("fence", 400, 3), ("grant", 20, 3), ("start", 680, 3)]
     assert told.usual_ms == told.outage_ms == 1100 + 400 + 20 + 680 and not told.assumed
     assert told.phases[-1].parts == {"storage": 180, "services": 400, "first answer": 100}
-    assert (told.counted_from, told.phases[0].node) == ("the last word of n1", "n1")
+    assert (told.counted_from, told.phases[0].node) == ("the last heartbeat from n1", "n1")
 
 
 def test_only_the_newest_records_count(seen):

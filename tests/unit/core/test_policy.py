@@ -206,7 +206,7 @@ def test_only_the_ban_that_is_meant_expires():
     end = c.Expire(at_ms=HOUR_MS, lapse=c.Lapse.BAN, since=since, group="mail", node="n2")
     assert "lasts until" in refused(state, replace(end, at_ms=HOUR_MS - 1))
     anew = taken(state, replace(first, until_ms=2 * HOUR_MS))
-    assert "set anew" in refused(anew, end)
+    assert "set again" in refused(anew, end)
     assert taken(state, end).group("mail").bans == {}
     assert expiry.due(state, HOUR_MS - 1) == ()
     assert [x.lapse for x in expiry.due(state, HOUR_MS)] == [c.Lapse.BAN]
@@ -326,7 +326,7 @@ def test_nothing_is_decided_about_what_is_left_alone():
         assert coordinator.decide(state, lost, T) == ()
         assert maintenance_scopes.from_group(state, "mail")
         told = maintenance_end.preview(state, lost, T, {}, **scope)
-        assert told.acts and any("taken for lost" in x for x in told.sentences)
+        assert told.acts and any("treated as lost" in x for x in told.sentences)
         epoch = state.group("mail").epoch
         for order in (
             c.OwnerLost(at_ms=0, group="mail", node="n1", epoch=epoch, silent_ms=9, voters=("n2", "n3")),
@@ -371,7 +371,9 @@ def test_leaving_says_so_when_nothing_follows():
     told = maintenance_end.preview(state, facts(), T, resources, group="mail")
     assert "postfix is failed on n1" in told.sentences[0] and told.acts
     both = taken(state, c.HandsOff(at_ms=0, on=True, node="n1"))
-    assert "still nothing is done" in maintenance_end.preview(both, facts(), T, resources, group="mail").sentences[0]
+    assert (
+        "hamail still does not act" in maintenance_end.preview(both, facts(), T, resources, group="mail").sentences[0]
+    )
 
 
 def test_maintenance_of_the_cluster_changes_its_end_without_new_answers():
@@ -451,5 +453,5 @@ def test_a_configuration_whose_groups_name_no_nodes_of_the_cluster_is_refused(no
     state = replace(began(), spec=spec)
     assert refused(state, c.ScheduleMove(at_ms=0, group="mail", target="ghost", due_ms=1)) in (
         "there is no node ghost",
-        "ghost may not own mail",
+        "ghost may not run mail",
     )

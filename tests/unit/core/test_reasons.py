@@ -63,7 +63,7 @@ def test_clients_get_the_code_next_to_the_sentence(state):
     document = msgspec.to_builtins(shown(state))
     lost = next(event for event in document["events"] if event["cause"]["code"] == "group.must_fence")
     assert lost["sentence"].startswith("n2 must be fenced before mail may start elsewhere: n1 and n3 have not heard")
-    option = "only wait until its promises run out"
+    option = "only wait until its lease expires"
     assert lost["decision"]["rejected"][option] == "only a fence would prove it"
     assert lost["decision"]["rejected_causes"][option] == {"code": "proof.needs_fence"}
     move = document["moves"][-1]

@@ -226,7 +226,7 @@ def test_a_cause_that_every_node_shares_moves_nothing():
     assert asked(b) == ["postfix"] and not b.take(c.Failed)
     assert trouble(b).down and trouble(b).cause == "storage-full"
     (told,) = b.take(c.Annotate)
-    assert "every node has the same trouble" in say(told.sentence)
+    assert "every node has the same problem" in say(told.sentence)
 
 
 def test_a_service_that_cannot_start_anywhere_does_not_take_the_others_along():

@@ -22,7 +22,7 @@ def test_a_hypervisor_that_says_off_of_a_node_that_goes_on_is_wrong_until_it_say
     (found,) = {(x.device, x.target, x.life) for x in w.accused()}
     assert found == ("pdu", "n2", "x1")
     assert w.commit(w.accused()[-1]).accepted
-    assert "said that n2 was off while n2 was running" in say(
+    assert "reported n2 as off while n2 was running" in say(
         evidence_rules.no_device(w.e.state.spec, w.e.state.node, "n2")
     )
     w.ask()
@@ -183,7 +183,7 @@ def test_one_plug_of_two_that_is_off_is_named():
     assert told.startswith("pdu reports plug 3 as off while n2 is running") and "Switch on every plug of n2" in told
     assert why == "pdu reported plug 3 as off while n2 was running"
     assert found("1")[1] == "pdu reported plug 1 as off while n2 was running"
-    assert found("1", "3")[1] == "pdu said that n2 was off while n2 was running"
+    assert found("1", "3")[1] == "pdu reported n2 as off while n2 was running"
 
 
 def test_a_node_that_serves_mail_is_not_cut_off_from_its_storage():

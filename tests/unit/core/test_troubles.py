@@ -32,12 +32,12 @@ def test_it_is_told_and_nothing_is_done_about_it():
     b.tick()
     assert b.take(Heartbeat)[-1].troubles == {"mail": {"postfix": BUSY}}
     assert not b.take(a.RestartResource) and not b.take(c.Failed)
-    assert sentences(b) == ["postfix of mail runs on n1, but not as it should: 100 of 100 processes are taken."]
+    assert sentences(b) == ["postfix of mail runs on n1, but has a problem: 100 of 100 processes are taken."]
     ails(b, replace(BUSY, text="99 of 100 processes are taken", since_ms=9))
     assert b.e.local.troubles.of("mail", b.epoch, "postfix").since_ms == 5 and sentences(b) == []
     ails(b, None)
     assert b.e.local.held["mail"].resources["postfix"] == "up" and b.e.local.troubles.known() == {}
-    assert sentences(b) == ["postfix of mail on n1 is well again."]
+    assert sentences(b) == ["postfix of mail on n1 is healthy again."]
 
 
 def test_a_long_start_is_not_called_running():

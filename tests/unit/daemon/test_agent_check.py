@@ -61,7 +61,11 @@ def test_what_could_not_start_is_refused_with_its_place(
 @pytest.mark.parametrize(
     ("agent", "parameters", "words"),
     [
-        ("hamail:systemd", {"unit": "backup.service"}, "name it in allow.units of node.toml (of each mail node; then"),
+        (
+            "hamail:systemd",
+            {"unit": "backup.service"},
+            "name it in allow.units of node.toml (of each mail server; then",
+        ),
         ("hamail:filesystem", {"device": "/dev/x", "directory": "/opt/mail"}, "allow.mounts of node.toml"),
         ("heartbeat:IPaddr2", {}, "allow.agents of node.toml"),
         ("hamail:postfix", {"unit": "auto"}, ""),

@@ -53,7 +53,7 @@ def test_after_an_upgrade(now: Running, restarted: tuple[str, ...], says: str) -
         (WITNESS, False, ""),
         (STANDBY, False, ""),
         (ACTIVE, True, "hamailctl maintenance on"),
-        (but(ACTIVE, maintenance=True), False, "mail goes on running"),
+        (but(ACTIVE, maintenance=True), False, "mail keeps running"),
         (but(ACTIVE, held=(UNKNOWN,)), True, "hamailctl standby n1"),
     ],
 )

@@ -68,12 +68,12 @@ async def test_more_than_it_can_do_at_once_is_refused(folder, monkeypatch):
         assert (await w.clean(group)).ok
         many = tuple(w.group(name=f"g{n}") for n in range(GROUPS_MAX + 1))
         assert f"more than {GROUPS_MAX}" in w.ask(Configure, cluster="test", groups=many)
-        assert "what to look for is not known: 65 groups" in w.ask(CleanUp), "it must not say that nothing is left"
+        assert "the resources to check are unknown: 65 groups" in w.ask(CleanUp), "it must not say that nothing is left"
         assert set(w.executor._core.configured) == {"mail"}
         monkeypatch.setattr(jobs, "JOBS_MAX", 0)
-        assert "more is under way" in w.ask(Prepare, group=group)
-        assert "more is under way" in w.ask(Configure, cluster="test", groups=())
-        assert "more is under way" in w.ask(StopGroup, group="mail", epoch=1, why="test")
+        assert "too many operations" in w.ask(Prepare, group=group)
+        assert "too many operations" in w.ask(Configure, cluster="test", groups=())
+        assert "too many operations" in w.ask(StopGroup, group="mail", epoch=1, why="test")
 
 
 async def test_a_restart_of_what_is_not_there_is_refused(folder):

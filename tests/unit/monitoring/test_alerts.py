@@ -74,9 +74,9 @@ def test_a_healthy_cluster_has_none():
 @pytest.mark.parametrize(
     ("seen", "name", "subject", "text"),
     [
-        ({"nodes": {"n2": SILENT}}, "node-not-heard", "n2", "n2 has not been heard for 2.5 s"),
-        ({"nodes": {"n2": {"alive": False, "silent_ms": 734_000}}}, "node-not-heard", "n2", "been heard for 12 min"),
-        ({"nodes": {"n3": SILENT}}, "witness-lost", "n3", "witness n3 has not been heard for 2.5 s"),
+        ({"nodes": {"n2": SILENT}}, "node-not-heard", "n2", "n2 has been silent for 2.5 s"),
+        ({"nodes": {"n2": {"alive": False, "silent_ms": 734_000}}}, "node-not-heard", "n2", "been silent for 12 min"),
+        ({"nodes": {"n3": SILENT}}, "witness-lost", "n3", "witness n3 has been silent for 2.5 s"),
         ({"nodes": {"n2": {"ready": False, "detail": "full"}}}, "node-not-ready", "n2", "n2 is not ready: full"),
         ({"nodes": {"n2": {"fence_devices": {"pdu": "no answer", "ipmi": ""}}}}, "fence-not-ready", "n2",
          "pdu does not work for n2 (no answer)"),
@@ -85,24 +85,26 @@ def test_a_healthy_cluster_has_none():
         ({"nodes": {"n2": {"quarantine": replace(LONG, until_ms=T0)}}}, "quarantined", "n2", "quarantine until"),
         ({"nodes": {"n2": {"ran_on": "n2 ran on although a fence"}}}, "fence-refuted", "n2", "n2 ran on although"),
         ({"nodes": {"n2": {"fence_devices": {"pdu": "why"}, "wrong_devices": {"pdu": "it said off"}}}}, "fence-wrong",
-         "n2", "no takeover from n2 relies on pdu: it said off"),
-        ({"group": {"left_alone": "n1 is not heard"}}, "group-not-active", "mail", "probably down: n1 is not heard"),
-        ({"nodes": {"n1": {"fence_failure": "pdu: off"}}}, "fence-failed", "n1", "n1 could not be fenced, and is"),
+         "n2", "no failover from n2 relies on pdu: it said off"),
+        ({"group": {"left_alone": "n1 is not responding"}}, "group-not-active", "mail",
+         "probably down: n1 is not responding"),
+        ({"nodes": {"n1": {"fence_failure": "pdu: off"}}}, "fence-failed", "n1", "n1 could not be fenced, and hamail"),
         ({"nodes": {"n2": {"certificate_expires_ms": NOW + CERTIFICATE_MS - 1}}}, "certificate-expires", "n2",
          "expires in 59 days"),
         ({"nodes": {"n2": {"certificate_expires_ms": NOW - 1}}}, "certificate-expired", "n2", "EXPIRED on"),
-        ({"nodes": {"n2": {"certificate_revoked": True}}}, "certificate-revoked", "n2", "no other node talks to it"),
+        ({"nodes": {"n2": {"certificate_revoked": True}}}, "certificate-revoked", "n2",
+         "the other nodes refuse its connections"),
         ({"group": {"candidates": NOBODY}}, "no-standby", "mail",
          "mail has no spare: n2 could not take over (not heard); if n1 fails, mail stops"),
         ({"nodes": {"n2": {"quarantine": LONG}}, "group": {"candidates": NOBODY, "last_resorts": ("n2",)}},
-         "no-standby", "mail", ": new disk; if n1 fails, n2 is used all the same"),
+         "no-standby", "mail", ": new disk; if n1 fails, n2 is used anyway"),
         ({"group": {"candidates": UNFIT}}, "no-standby", "mail",
          "mail has no spare: n2 could not start it (postfix: bad value: ipv8)"),
         ({"group": {"candidates": (*UNFIT, WELL)}}, "standby-unfit", "mail",
          "mail has one spare fewer: n2 could not start it (postfix: bad value: ipv8)"),
         ({"group": {"candidates": (Candidate(node="n2", eligible=True, reason="", unlinked="no link"),)}},
-         "mail-not-linked", "mail", "a takeover by n2 would hide mail: no link"),
-        ({"group": {"phase": Phase.BLOCKED}}, "group-blocked", "mail", "only you can say whether n1 is off"),
+         "mail-not-linked", "mail", "a failover to n2 would hide mail: no link"),
+        ({"group": {"phase": Phase.BLOCKED}}, "group-blocked", "mail", "only you can confirm that n1 is off"),
         ({"group": {"phase": Phase.IDLE, "owner": None}}, "group-not-active", "mail", "mail is down: no node runs it"),
         ({"group": {"phase": Phase.IDLE, "owner": None, "retry": "mail waits; next try"}}, "group-not-active", "mail",
          "mail waits; next try"),
@@ -110,7 +112,7 @@ def test_a_healthy_cluster_has_none():
         ({"group": {"denied": True}}, "group-gone", "mail", "does not run on n1 any more"),
         ({"group": {"resources": FAILED}}, "service-failed", "mail", "postfix of mail has failed on n1, and hamail is"),
         ({"group": {"resources": FAILED, "policy": policy(hands_off="mail is in maintenance", maintenance=SHORT)}},
-         "service-down", "mail", "postfix of mail has failed on n1, and nothing is done about it: mail is in maint"),
+         "service-down", "mail", "postfix of mail has failed on n1, and hamail does not act: mail is in maint"),
         ({"group": {"resources": FAILED, "optional": ("postfix",), "policy": policy(hands_off="why")}},
          "service-failed", "mail", "nothing is done about it: why"),
         ({"group": {"resources": FAILED, "troubles": GONE}}, "service-missing", "mail",
@@ -123,24 +125,24 @@ def test_a_healthy_cluster_has_none():
          "address-elsewhere", "mail", "it goes to n2"),
         ({"group": {"troubles": {"postfix": BUSY}}}, "service-degraded", "mail",
          "postfix of mail on n1: 100 of 100 processes serve clients"),
-        ({"group": copy("old")}, "copy-old", "mail/disk@n2", "the copy of disk on n2 is old: it lacks what"),
+        ({"group": copy("old")}, "copy-old", "mail/disk@n2", "the copy of disk on n2 is old: it lacks the"),
         ({"group": copy("diverged")}, "copy-diverged", "mail/disk@n2", "is kept as it is"),
         ({"group": copy("suspended")}, "copy-suspended", "mail/disk@n2", "is suspended"),
         ({"group": copy("catching_up")}, "copy-catching-up", "mail/disk@n2", "is catching up"),
         ({"group": copy("current", replay_ms=31_000)}, "copy-slow", "mail/disk@n2", "applies them more than 30 s"),
         ({"group": copy("current", waiting=True)}, "writes-wait", "mail/disk@n2", "wait for a copy"),
-        ({"group": {**copy("old"), "left_alone": "n1 is not heard", "candidates": OLD}}, "only-old-copy", "mail",
-         "the current data is on n1; n2 is not used, because its copy of disk lacks what was written since"),
+        ({"group": {**copy("old"), "left_alone": "n1 is not responding", "candidates": OLD}}, "only-old-copy", "mail",
+         "the current data is on n1; n2 is not used, because its copy of disk lacks the writes made since"),
         ({"dead_paths": (DeadPath(network="second", nodes=("n1", "n2")),)}, "path-down", "second-network", "n1 and n2"),
         ({"broken_links": (("n1", "n2"),)}, "link-broken", "n1-n2", "the link between n1 and n2 is broken"),
-        ({"broken_links": (("n1", "n2"),), "nodes": {"n2": SILENT}}, "link-broken", "n1-n2", "both live"),
+        ({"broken_links": (("n1", "n2"),), "nodes": {"n2": SILENT}}, "link-broken", "n1-n2", "both are running"),
         ({"group": {"policy": policy(used_up="mail has used up", failovers=(budget(1, 1),))}}, "failovers-used-up",
-         "mail", "mail has used up: it moves for no failed service"),
+         "mail", "mail has used up: a failed service does not move it"),
         ({"maintenance": Maintenance(on=True, since_ms=LONG.since_ms)}, "maintenance-on-long", "mail-pair", "since"),
         ({"group": {"policy": policy(maintenance=LONG)}}, "maintenance-on-long", "mail", "by root (new disk)"),
         ({"nodes": {"n2": {"maintenance": LONG}}}, "maintenance-on-long", "n2", "by root (new disk)"),
         ({"maintenance": Maintenance(suspended=("n2",))}, "deadman-suspended", "n2", "may still be suspended"),
-        ({"fault": "its journal is damaged"}, "fail-stop", "n1", "n1 takes no part: its journal is damaged"),
+        ({"fault": "its journal is damaged"}, "fail-stop", "n1", "n1 has stopped taking part: its journal is damaged"),
         ({"notify": NotifyView(channels=(ChannelView(name="chat", kind="webhook", nodes={"n3": "no file"}),))},
          "notify-failed", "chat", "notifications through chat fail on n3: no file"),
         ({"group": {"phase": Phase.IDLE, "owner": None, "stopped": LONG}}, "group-stopped-long", "mail", "is STOPPED"),
@@ -150,7 +152,7 @@ def test_a_healthy_cluster_has_none():
         ({"quorum": False}, "no-coordinator", "n1", "nothing is decided: n1 knows of no coordinator"),
         ({"nodes": {"n2": SILENT, "n3": SILENT}}, "no-majority", "n1", "n1 has no majority"),
         ({"incidents": (Incident(id=4, title="slow", opened_ms=T0, actor="root", since=4),)}, "incident-open", "4",
-         "incident 4 is open since 2026-11-18 11:06:40 UTC: slow"),
+         "incident 4 has been open since 2026-11-18 11:06:40 UTC: slow"),
     ],
 )  # fmt: skip
 def test_each_is_told_alone_with_what_to_do_next(seen, name, subject, text):
@@ -228,12 +230,12 @@ def test_the_worst_comes_first():
 def test_one_cause_is_one_alert():
     """What ails a node is told with the group that suffers from it, and its next step goes along."""
     (lost,) = pending(status(nodes={"n2": SILENT}, group={"candidates": NOBODY}))
-    assert lost.text == "mail has no spare: n2 has not been heard for 2.5 s; if n1 fails, mail stops"
+    assert lost.text == "mail has no spare: n2 has been silent for 2.5 s; if n1 fails, mail stops"
     assert lost.next_step == KINDS["node-not-heard"].step.format(subject="n2")
     broken = {"fence_devices": {"pdu": "no answer"}}
     failing = {"n1": {**SILENT, **broken, "fence_failure": "pdu: no answer"}, "n2": broken}
     (down,) = pending(status(node="n2", nodes=failing, group={"phase": Phase.FENCING}))
-    assert down.text == "mail is down: n1 could not be fenced, and is tried again (pdu: no answer)"
+    assert down.text == "mail is down: n1 could not be fenced, and hamail keeps trying (pdu: no answer)"
     assert down.next_step == "make sure that n1 is off, then: hamailctl fence confirm n1"
     other = {**failing, "n2": {"fence_devices": {"pdu": "no answer", "ipmi": "login denied"}}}
     found = pending(status(node="n2", nodes=other, group={"phase": Phase.FENCING}))
@@ -248,7 +250,7 @@ def test_a_device_that_ails_for_several_nodes_is_told_once():
     assert one.text == "pdu does not work for n1 and n2 (no answer)"
     (wrong,) = pending(status(nodes={n: {"wrong_devices": {"pdu": f"it said off of {n}"}} for n in ("n1", "n2")}))
     assert (wrong.name, wrong.subject) == ("fence-wrong", "n1-n2") and "n1 and n2" in wrong.next_step
-    assert wrong.text == "no takeover from n1 or n2 relies on pdu: it said off of n1; it said off of n2"
+    assert wrong.text == "no failover from n1 or n2 relies on pdu: it said off of n1; it said off of n2"
 
 
 @pytest.mark.parametrize(
@@ -347,6 +349,6 @@ def test_an_alert_lasts_since_it_was_first_seen():
         assert [a.since_ms for a in board.see((second,), 3000)] == [2000]
         assert [a.since_ms for a in board.see((first,), 4000)] == [4000], "it has come again"
     assert [(x["event"], x["alert"]) for x in lines] == [
-        ("alert", "no-standby"), ("alert", "node-not-heard"), ("alert is over", "no-standby"),
-        ("alert is over", "node-not-heard"), ("alert", "no-standby"),
+        ("alert", "no-standby"), ("alert", "node-not-heard"), ("alert resolved", "no-standby"),
+        ("alert resolved", "node-not-heard"), ("alert", "no-standby"),
     ]  # fmt: skip

@@ -70,7 +70,7 @@ def test_a_takeover_and_what_follows_from_it_is_one_message(night):
     night.move()
     waits = alert("writes-wait", "mail/disk@n1", "writes wait", node="n1")
     (told,) = night.run(2, NO_STANDBY, waits, **lost)
-    assert "TAKEOVER: mail moved from n2 to n1 after an outage of" in told.title
+    assert "MOVED: mail moved from n2 to n1 after an outage of" in told.title
     assert "Cause: n2 stopped answering" in told.text and "Next: Find out why n2 failed" in told.text
     assert NO_STANDBY in told.alerts
     assert not night.run(200, NO_STANDBY, **lost)

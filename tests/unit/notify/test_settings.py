@@ -91,7 +91,7 @@ def test_a_failing_channel_is_an_alert_and_a_line_of_doctor():
     seen = status(notify=NotifyView(channels=(view,)))
     assert [a.text for a in pending(seen)] == ["notifications through chat fail (2 waiting) on n3: no file"]
     assert [verdict for verdict, _ in lines(read(HOOK), seen)] == ["warn", "ok", "unknown"]
-    assert lines(read("")) == [("warn", "no notifications are set up: hamail tells nobody about a failure")]
+    assert lines(read("")) == [("warn", "no notifications are set up: nobody is notified of a failure")]
 
 
 def test_priorities_are_written_to_the_journal_only(tmp_path, monkeypatch):
