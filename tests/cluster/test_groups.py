@@ -145,7 +145,7 @@ def test_a_group_keeps_apart_returns_in_its_window_and_is_rolled_back(changing: 
     world.ctl(WITNESS, f"standby {spare} --yes")
     assert sleepers(world) == {active: "1001"}, "availability comes first"
     world.ctl(WITNESS, f"unstandby {spare}")
-    world.until(lambda: "that is not now" in world.ctl(WITNESS, "why lists").stdout.replace("\n", " "), WAIT_S, "why")
+    world.until(lambda: "outside those" in " ".join(world.ctl(WITNESS, "why lists").stdout.split()), WAIT_S, "why")
     print(world.ctl(WITNESS, "why lists").stdout, world.ctl(WITNESS, "plan").stdout)
     world.never(lambda: spare in sleepers(world), 6, "it moved outside its window")
     began_s = time.monotonic()

@@ -53,7 +53,7 @@ def test_hidden_mail_is_reported_and_brought_back(single: Lab) -> None:  # noqa:
     assert "dave (2000:2000) is missing on n2" in refusal(first, ADOPT)
     second.run("useradd -m -u 2000 dave")
     first.run(f"{ADOPT} --force", timeout_s=PATIENCE_S)  # n2's report may be a moment old
-    until(lambda: "some mail would be out of sight on n2" in status(first), "status warns")
+    until(lambda: "some mail would be hidden on n2" in status(first), "status warns")
     assert "/home/dave/Maildir" in refusal(first, "hamailctl switchover mail --yes")
 
     lab.cut("n1")

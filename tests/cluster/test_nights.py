@@ -57,7 +57,7 @@ def test_the_active_server_loses_its_power(world: World) -> None:
     world.lab.cut(lost)
     world.until_active(other(lost), PATIENCE_S)
     screen = Screen(world, WITNESS).says(
-        f"mail is active on {other(lost)}; nobody could take over",
+        f"mail is active on {other(lost)}; no node could take over",
         f"moved from {lost}: node lost",
         "with pdu at",
         "it stays off",
@@ -86,7 +86,7 @@ def test_postfix_is_broken_on_the_spare(world: World) -> None:
     with line_added(world, spare, MAIN_CF, TYPO):
         world.client(WITNESS).reports()  # makes it test itself now, instead of within a minute
         until_alert(world, WITNESS, "no-standby mail")
-        headline = f"mail is active on {world.active}; nobody could take over: {spare} could not start it"
+        headline = f"mail is active on {world.active}; no node could take over: {spare} could not start it"
         Screen(world, WITNESS).says(headline, "ipv8", f"next: fix that on {spare}")
 
 
@@ -137,7 +137,7 @@ def test_the_witness_is_off_and_then_the_spare_dies(world: World) -> None:
     headline, step = f"mail is down on {active}, which had to stop it", f"switch on {spare} or {WITNESS}"
     screen = Screen(world, active).says(headline, "last known", step)
     why = world.ctl(active, "why").stdout
-    assert why.startswith(headline) and step in why and "runs on" not in why
+    assert why.startswith(headline) and step in why and not re.search("runs on|has been running on", why)
     assert "Manual failover" in world.nodes[active].run(screen.command("runbook")).stdout
 
     world.lab.on(WITNESS)

@@ -103,7 +103,7 @@ def test_half_a_cut_is_no_fence(rewired: World) -> None:
 def test_an_outlet_that_feeds_nothing_is_reported_long_before_it_matters(rewired: World) -> None:
     world = rewired
     world.apply(world.source().replace('n1 = "n1"', 'n1 = "idle"'))
-    told = world.until_told("pdu says that n1 is off, but n1 is running.*", CHECK_S)
+    told = world.until_told("pdu reports n1 as off, but n1 is running.*", CHECK_S)
     print(told)
     assert world.ctl("n2", "status", None).returncode == 1, "a critical alert is pending"
 
@@ -115,6 +115,6 @@ def test_a_power_supply_that_is_not_configured_is_found_out_by_the_fence(rewired
     until_ready(world, "pdu")
     active, standby = world.active, other(world.active)
     world.ctl(active, f"fence {active} --yes --no-wait --reason 'a test'")
-    world.until_told(f"pdu says that it has cut {active} off, but {active} is still heard", 15)
+    world.until_told(f"pdu reports that it has cut {active} off, but {active} is still responding", 15)
     assert world.nodes[active].powered
     world.never(lambda: world.holds(active) and world.holds(standby), 10, "two nodes hold it")

@@ -82,9 +82,9 @@ def test_status_puts_what_needs_attention_before_the_details(run, backend):
     code, out, _ = run("status")
     lines = [line.rstrip() for line in out.splitlines()]
     assert code == 0, "mail is served"
-    assert lines[0] == "mail is active on n1; nobody could take over"
+    assert lines[0] == "mail is active on n1; no node could take over"
     assert lines[3:5] == [
-        "!  mail has no spare: n2 has not been heard for 12 min; if n1 fails, mail stops (for 1 min)",
+        "!  mail has no spare: n2 has been silent for 12 min; if n1 fails, mail stops (for 1 min)",
         "   next: switch n2 on; if it is on, check its network, and there: systemctl status hamaild",
     ]
     out = run("status", "-v")[1]
@@ -96,7 +96,7 @@ def test_status_puts_what_needs_attention_before_the_details(run, backend):
 def test_status_of_a_blocked_group_names_the_next_step(run, backend):
     SCENES["down"](backend)
     code, out, _ = run("status")
-    assert code == 1 and out.startswith("mail is blocked, and probably down: only you can say whether n2 is off\n")
+    assert code == 1 and out.startswith("mail is blocked, and probably down: only you can confirm that n2 is off\n")
     assert "CRITICAL" in out and "next: make sure that n2 is off, then: hamailctl fence confirm n2" in out
     assert "may be active" in out
     assert run("status", "--json")[0] == 1
@@ -109,7 +109,7 @@ def test_status_of_a_blocked_group_names_the_next_step(run, backend):
         ({"phase": Phase.STARTING}, "mail is down: it is starting on n1"),
         ({"phase": Phase.STOPPING}, "mail is down: it is stopping on n1"),
         ({"phase": Phase.FENCING}, "mail is down: n1 may still hold it and is being fenced"),
-        ({"phase": Phase.WAITING}, "mail is down: n1 may still hold it until its time has run out"),
+        ({"phase": Phase.WAITING}, "mail is down: n1 may still hold it until its lease has expired"),
     ],
 )
 def test_status_headline_of_every_phase(run, backend, changes, words):
@@ -125,10 +125,13 @@ def test_status_headline_of_every_phase(run, backend, changes, words):
         ({"lease_ms": None}, STOPPED),
         (
             {"phase": Phase.STARTING, "owner": "n2"},
-            "mail was last known starting on n2; without a majority n1 knows no more",
+            "mail was last known starting on n2; without a majority n1 has no newer information",
         ),
-        ({"phase": Phase.IDLE, "owner": None}, "mail was last known not to run; without a majority n1 knows no more"),
-        ({"owner": "n2"}, "mail was last known active on n2; without a majority n1 knows no more"),
+        (
+            {"phase": Phase.IDLE, "owner": None},
+            "mail was last known not to run; without a majority n1 has no newer information",
+        ),
+        ({"owner": "n2"}, "mail was last known active on n2; without a majority n1 has no newer information"),
     ],
 )
 def test_status_without_a_majority_promises_nothing(run, backend, changes, words):
@@ -144,7 +147,7 @@ def test_status_of_a_fence_that_fails_names_the_next_step(run, backend):
     backend.node_changes = {"n2": {"alive": False, "fence_failure": "ipmi: timed out after 60 s"}}
     _, out, _ = run("status", columns=160)
     lines = out.splitlines()
-    assert lines[0] == "mail is down: n2 could not be fenced, and is tried again (ipmi: timed out after 60 s)"
+    assert lines[0] == "mail is down: n2 could not be fenced, and hamail keeps trying (ipmi: timed out after 60 s)"
     assert lines[1] == "  next: make sure that n2 is off, then: hamailctl fence confirm n2"
     assert lines[-1].startswith("1 alert, 1 CRITICAL; ") and out.count("could not be fenced") == 1
     assert "resources    unknown, n2 is unreachable; last known:" in run("status", "-v")[1]
@@ -165,7 +168,7 @@ def test_the_first_line_of_status_tells_of_a_failed_service_and_of_hands_that_ar
     backend.group_changes = {"candidates": (Candidate(node="n2", eligible=True, reason="it is up"),)}
     run("maintenance", "on")
     _, out, _ = run("status", "-v")
-    assert out.startswith("mail is active on n1; nobody takes over: maintenance is on\n")
+    assert out.startswith("mail is active on n1; no failover: maintenance is on\n")
     assert "n2 could take over once maintenance is over: it is up" in out
 
 
@@ -211,7 +214,7 @@ def test_no_command_breaks_in_any_width(run, backend, columns, scene):
 def test_status_before_the_cluster_has_started(run, backend):
     backend.status_changes = {"config_revision": 0, "groups": (), "quorum": False}
     _, out, _ = run("status")
-    assert out.splitlines()[0] == "n1 has not reached a running cluster yet, and cannot say what runs where"
+    assert out.splitlines()[0] == "n1 has not reached a running cluster yet, and cannot show where groups run"
     assert "! nothing is decided: n1 knows of no coordinator" in out
     backend.node_changes = {"n2": {"alive": False}, "n3": {"alive": False}}
     out = " ".join(run("status")[1].split())
@@ -435,7 +438,7 @@ def test_nothing_is_asked_about_a_node_that_is_unknown_or_surely_runs(run, backe
     for words, error in (
         (("fence", "n9"), "no node 'n9' in this cluster; nodes: n1, n2, n3"),
         (("fence", "confirm", "n9"), "no node 'n9' in this cluster; nodes: n1, n2, n3"),
-        (("fence", "confirm", "n2"), "n2 is not off\n  - n2 was heard 37 ms ago, so it is running"),
+        (("fence", "confirm", "n2"), "n2 is not off\n  - n2 responded 37 ms ago, so it is running"),
     ):
         assert run(*words) == (3, "", f"hamailctl: {error}\n")
 
@@ -477,10 +480,10 @@ def test_config_apply_shows_asks_and_applies(run, backend, config_file):
 
 
 def test_config_tells_which_nodes_could_not_be_asked(run, backend, config_file):
-    backend.elsewhere = ((), ("whether n2 could use it is unknown: it is not heard",))
+    backend.elsewhere = ((), ("whether n2 could use it is unknown: it is not responding",))
     for words in (("check", str(config_file)), ("apply", str(config_file), "--yes")):
         code, out, _ = run("config", *words)
-        assert code == 0 and "! whether n2 could use it is unknown: it is not heard" in out
+        assert code == 0 and "! whether n2 could use it is unknown: it is not responding" in out
 
 
 def test_config_apply_is_refused_when_another_node_would(run, backend, config_file):
@@ -515,7 +518,7 @@ WRONG = [
     (["switchover", "mail", "--yes", "--timeout", "5"], 2, "'5' is not a duration; write a number and a unit"),
     (["switchover", "mail", "--yes", "--reason", "a\nb"], 2, "character 2 is U+000A"),
     (["standby", "n9", "--yes"], 3, "no node 'n9'"),
-    (["standby", "n3", "--yes"], 3, "n3 is a witness: it never owns a group"),
+    (["standby", "n3", "--yes"], 3, "n3 is a witness: it never runs a group"),
     (["unstandby", "n9"], 3, "no node 'n9'"),
     (["maintenance"], 2, "Missing argument"),
     (["maintenance", "maybe"], 2, "'maybe' is not one of"),
@@ -523,7 +526,7 @@ WRONG = [
     (["fence", "n3", "--yes"], 3, "no fence device is configured for n3"),
     (["fence", "n9", "--yes"], 3, "no node 'n9'"),
     (["fence"], 2, "Usage: "),
-    (["fence", "confirm", "n2", "--i-know-it-is-off", "n2"], 3, "n2 was heard 37 ms ago, so it is running"),
+    (["fence", "confirm", "n2", "--i-know-it-is-off", "n2"], 3, "n2 responded 37 ms ago, so it is running"),
     (["history", "abc"], 2, "'abc' is not a valid integer"),
     (["history", "99"], 3, "no move 99 in the history"),
     (["why", "nope"], 3, "no group 'nope'"),
@@ -574,7 +577,7 @@ def test_every_fate_has_its_exit_code_also_in_json(run, backend, fate, code, tex
 def test_without_quorum_orders_are_surely_not_done(run, backend):
     backend.quorum = False
     code, _, err = run("clear", "mail")
-    assert code == 4 and "does not hear a majority" in err
+    assert code == 4 and "cannot reach a majority" in err
 
 
 @pytest.mark.parametrize("command", ["switchover", "standby", "fence", "history", "config", "timing", "events"])

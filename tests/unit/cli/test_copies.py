@@ -61,7 +61,7 @@ def test_the_table_shows_role_lag_and_state(run, backend):
     assert code == 0
     assert [line.split()[:3] for line in out.splitlines()[2:]] == [["data", "n1", "primary"], ["data", "n2", "copy"]]
     assert "KiB, 1" in out
-    assert "old: it lacks what was written since" in out
+    assert "old: it lacks the writes made since" in out
     (primary, copy) = json.loads(run("copies", "--json")[1])["groups"]["mail"]
     assert (primary["current"], copy["current"], copy["cause"]["code"]) == (True, False, "standing.old")
     assert set(alerts(backend)) == {"no-standby mail", "copy-old mail/data@n2"}
@@ -71,23 +71,21 @@ def test_the_table_shows_role_lag_and_state(run, backend):
 def test_a_healthy_pair_has_no_alert_and_survives_either_node(run, backend):
     assert not alerts(backend)
     assert run("plan", "--if", "node-down=n1")[0] == 0
-    assert "The copy of data on n2 is old from now on" in run("plan", "--if", "node-down=n2")[1]
+    assert "The copy of data on n2 is now marked as old" in run("plan", "--if", "node-down=n2")[1]
 
 
 def test_plan_knows_that_an_old_copy_takes_nothing_over(run, backend):
     backend.play("replication link of mail breaks\nwait 5s")
     code, out, _ = run("plan", "--if", "node-down=n1", columns=400)
     assert code == 6
-    assert "its copy of data lacks what was written since" in out
+    assert "its copy of data lacks the writes made since" in out
 
 
 def test_status_says_what_is_missing_when_only_an_old_copy_is_left(run, backend):
     backend.play(ONLY_OLD)
     code, out, _ = run("status", columns=400)
     assert code == 1
-    assert out.startswith(
-        "mail is down: the current data is on n1; n2 is not used, because its copy of data lacks what"
-    )
+    assert out.startswith("mail is down: the current data is on n1; n2 is not used, because its copy of data lacks the")
     step = alerts(backend)["only-old-copy mail"].next_step
     assert step == "bring n1 back; or accept the loss: hamailctl copies use mail n2"
 
@@ -115,7 +113,7 @@ def test_use_waits_until_a_silent_owner_counts_as_lost(run, backend, path, monke
     with pytest.raises(Refused) as refused:
         ControlClient(path).order(CopyRequest(what="use", group="mail", node="n2"))
     assert [cause.code for cause in refused.value.causes] == ["order.owner_not_lost_yet"]
-    assert run("status")[1].startswith("mail was active on n1, which has not been heard for")
+    assert run("status")[1].startswith("mail was active on n1, which has been silent for")
     monkeypatch.setattr("hamail.cli.copies.time", SimpleNamespace(sleep=lambda _: backend.play("wait 1s")))
     code, out, _ = run("copies", "use", "mail", "n2", "--yes")
     assert code == 0 and "does not count as lost yet" in out

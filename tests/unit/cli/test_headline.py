@@ -17,13 +17,13 @@ GONE = Candidate(node="n2", eligible=False, reason="it is out")
     ("changes", "says"),
     [
         ({"candidates": (OWNER, WELL)}, "n2 could take over"),
-        ({"candidates": (OWNER, UNFIT)}, "nobody could take over: n2 could not start it"),
-        ({"candidates": (OWNER, GONE)}, "nobody could take over"),
+        ({"candidates": (OWNER, UNFIT)}, "no node could take over: n2 could not start it"),
+        ({"candidates": (OWNER, GONE)}, "no node could take over"),
         (
             {"candidates": (OWNER, WELL), "unprovable": "pdu: login denied"},
             "n2 could take over, but only with your help: nothing could fence n1 (pdu: login denied)",
         ),
-        ({"candidates": (OWNER, UNFIT), "unprovable": "pdu: x"}, "nobody could take over: n2 could not start it"),
+        ({"candidates": (OWNER, UNFIT), "unprovable": "pdu: x"}, "no node could take over: n2 could not start it"),
     ],
 )
 def test_who_could_take_over(changes: dict, says: str) -> None:

@@ -154,16 +154,16 @@ def test_events_are_filtered(run, backend):
 def test_why_of_an_event_tells_what_it_stood_on(run, backend):
     decision = Decision(
         rule="order_fence", trigger="node lost", move=17, by="n3",
-        facts={"n2": "not heard for 1.0 s", "ipmi by n1": "ready"},
-        rejected={"only wait until its promises run out": "only a fence would prove it"},
+        facts={"n2": "silent for 1.0 s", "ipmi by n1": "ready"},
+        rejected={"only wait until its lease expires": "only a fence would prove it"},
     )  # fmt: skip
     event = msgspec.structs.replace(backend.st.events[1], decision=decision)
     backend.st = msgspec.structs.replace(backend.st, events=(event,))
     for number in ("18", "17"):  # the event, and the move that it belongs to
         out = run("why", number)[1]
         assert "facts as n3 saw them" in out and "ipmi by n1: ready" in out
-        assert "rule    order_fence: A node that cannot be asked is cut off" in out
-        assert "only wait until its promises run out: only a fence would prove it" in out
+        assert "rule    order_fence: An unresponsive node is fenced" in out
+        assert "only wait until its lease expires: only a fence would prove it" in out
         assert read(run("why", number, "--json")[1])["events"][0]["decision"]["rule"] == "order_fence"
     code, _, err = run("why", "99")
     assert code == 3 and "the history has no entry 99" in err

@@ -60,7 +60,7 @@ def test_the_preflight_is_shown_before_the_question(run, backend):
 )
 def test_dry_run_shows_and_does_nothing(run, backend, words):
     code, out, _ = run(*words, "--dry-run")
-    assert code == 0 and "n2 is heard, has joined and is ready" in out and "Nothing was done (--dry-run)" in out
+    assert code == 0 and "n2 is online, has joined and is ready" in out and "Nothing was done (--dry-run)" in out
     shown = json.loads(run(*words, "--dry-run", "--json")[1])
     assert shown["would_be_refused"] is False and shown["preflight"]["order"] == words[0]
     backend.checks = (BAD,)

@@ -42,11 +42,11 @@ def test_plan_says_what_would_be_done_and_why(run, backend):
     for words in (
         "supposed: node-down=n1",
         "n1 must be fenced before mail may start elsewhere",
-        "instead of only wait until its promises run out: only a fence would",
-        "n2 is to fence n1 with ipmi",
+        "instead of only wait until its lease expires: only a fence would",
+        "n2 will fence n1 with ipmi",
         "mail would come back on n2; how fast is not measured yet",
-        "n3  could not take over: a witness votes and never owns a group",
-        "time, counted from the last word of n1:",
+        "n3  could not take over: a witness votes and never runs a group",
+        "time, counted from the last heartbeat from n1:",
         "start n2   usually 527 ms (1 move)",
         "detect n1  no record yet",
     ):
@@ -123,9 +123,9 @@ def test_suppositions_are_checked(run):
 def test_status_tells_which_single_failure_ends_in_an_outage(run, backend):
     backend.node_changes["n2"] = {"alive": False, "suspected": True, "silent_ms": 9000, "ready": False}
     out = run("status", "-v")[1]
-    assert "one more failure would cause an outage:\n - n1 loses its power\n" in out
+    assert "one more failure would cause an outage:\n - n1 loses power\n" in out
     assert out.count("fails permanently") == 1, "one line for all resources"
-    assert "n1 runs on, but nobody hears it" not in out, "its loss was told"
+    assert "n1 keeps running, but is cut off from the network" not in out, "its loss was told"
     body = json.loads(run("status", "--json")[1])
     assert not body["risks"][0]["continues"]
     assert body["schema"] == "hamail/status/2"
@@ -142,7 +142,7 @@ def test_status_tells_of_drills_incidents_schedules_and_limits(run, backend):
     )  # fmt: skip
     out = run("status", "-v", columns=160)[1]
     assert "last drill: switchover of mail 1 h ago, passed, service back after 1.80 s" in out
-    assert "incident 4 is open since" in out
+    assert "incident 4 has been open since" in out
     assert "mail is scheduled to move to n2 at" in out
     assert "n2 is banned from mail for another 1 h, until" in out and "noisy disk" in out
     body = json.loads(run("status", "--json")[1])
@@ -190,7 +190,7 @@ def test_the_screen_shows_the_nodes_when_one_of_them_is_lost(backend):
     """What one more failure would do took up all the lines of a terminal with 24, and the table of nodes had none."""
     backend.node_changes["n2"] = {"alive": False, "suspected": True, "silent_ms": 9000, "ready": False}
     shown = "\n".join(screen(backend))
-    assert "not heard for 9 s" in shown
+    assert "silent for 9 s" in shown
 
 
 def test_the_screen_shows_how_far_a_move_is(backend):

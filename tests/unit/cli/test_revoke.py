@@ -183,7 +183,7 @@ def test_what_it_would_do() -> None:
     assert "no majority" in warning.reason
     blind = replace(calm, quorum=False)
     (warning,) = [c for c in _checks(blind, "n2") if c.verdict is Verdict.WARNING]
-    assert "may not know what n2 does" in warning.reason
+    assert "may not know the state of n2" in warning.reason
 
 
 def test_a_used_token_is_no_way_back(room: Room) -> None:

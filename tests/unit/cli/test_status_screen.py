@@ -54,7 +54,7 @@ def test_a_pipe_and_verbose_hide_nothing_and_end_with_the_headline(run, backend)
     for words in (["status"], ["status", "-v"]):
         lines = run(*words)[1].splitlines()
         assert lines[0] == lines[-1] == "mail is active on n1; n2 could take over"
-        assert sum("is open since" in line for line in lines) == len(INCIDENTS)
+        assert sum("has been open since" in line for line in lines) == len(INCIDENTS)
 
 
 @pytest.mark.parametrize("more", [(), ("--json",)])

@@ -43,7 +43,7 @@ def seen(story: str, by: str = "n3") -> Status:
         ),
         pytest.param(
             "device pdu fails\ncut n1\nwait 30s",
-            "mail is down: n1 could not be fenced, and is tried again (pdu: the device refused)",
+            "mail is down: n1 could not be fenced, and hamail keeps trying (pdu: the device refused)",
             ["group-not-active mail"],
             id="a power cut, and a device that fails",
         ),
@@ -55,7 +55,7 @@ def seen(story: str, by: str = "n3") -> Status:
         ),
         pytest.param(
             "standby n2\nwait 1s\ncut n1\nwait 20s",
-            "mail is probably down: n1 is not heard, and nobody is fenced, because no other node could take mail over"
+            "mail is probably down: n1 is not responding, and is not fenced, because no other node could take mail over"
             " (n2: it is in standby)",
             ["group-not-active mail"],
             id="the owner is lost while the other one is in standby",
@@ -63,26 +63,26 @@ def seen(story: str, by: str = "n3") -> Status:
         pytest.param(
             "test of n2 says store: no device\nno retry helps on n2\nwait 61s\nexecutor on n1 dies\nwait 20s",
             "mail is probably down: n1 cannot prove that it has stopped mail (its executor is not running (systemctl"
-            " status hamail-executor)), and nobody is fenced, because no other node could take mail over (n2: when it"
+            " status hamail-executor)), and is not fenced, because no other node could take mail over (n2: when it"
             " was last tested it could not start mail: store: no device)",
             ["group-not-active mail"],
             id="the executor is gone while the other node has no storage",
         ),
         pytest.param(
             "cut n1\nwait 20s",
-            "mail is active on n2; nobody could take over",
+            "mail is active on n2; no node could take over",
             ["no-standby mail"],
             id="after a takeover",
         ),
         pytest.param(
             "reboot of n1, back after 180s\nwait 170s",
-            "mail is active on n2; n1 is being restarted; until it is back nobody could take over",
+            "mail is active on n2; n1 is being restarted; until it is back no node could take over",
             [],
             id="a planned reboot",
         ),
         pytest.param(
             "standby n2\nwait 2s",
-            "mail is active on n1; nobody could take over: n2 is in standby",
+            "mail is active on n1; no node could take over: n2 is in standby",
             [],
             id="a standby that was just ordered",
         ),
@@ -106,19 +106,19 @@ def seen(story: str, by: str = "n3") -> Status:
         ),
         pytest.param(
             "maintenance on\ncut n1\ncut n3\nwait 20s",
-            "mail was last known active on n1; without a majority n2 knows no more",
+            "mail was last known active on n1; without a majority n2 has no newer information",
             ["no-majority n2"],
             id="no majority",
         ),
         pytest.param(
             "maintenance on\nreboot of n1, back after 20s\nwait 45s",
-            "mail is down, and nothing is done about it: the cluster is in maintenance",
+            "mail is down, and hamail does not act: the cluster is in maintenance",
             ["group-not-active mail"],
             id="a reboot of the owner in maintenance",
         ),
         pytest.param(
             "maintenance on\ncut n1\nwait 20s",
-            "mail is probably down: n1 is not heard, and nothing is done about it: the cluster is in maintenance",
+            "mail is probably down: n1 is not responding, and hamail does not act: the cluster is in maintenance",
             ["group-not-active mail"],
             id="the owner is lost in maintenance",
         ),

@@ -248,7 +248,7 @@ async def test_a_flood_of_requests_is_bounded(process: Process, hostile: Client)
     for number in range(600):
         hostile.send(Configure(id=number, cluster="c", groups=(spec,)))
         hostile.send(StopGroup(id=number, group="mail", epoch=1000 + number, why=""))
-    assert "more is under way" in (await hostile.next(Refused)).why
+    assert "too many operations" in (await hostile.next(Refused)).why
     found = subprocess.run(["pgrep", "-f", str(process.folder)], check=False, capture_output=True)
     assert len(found.stdout.split()) < 300
 

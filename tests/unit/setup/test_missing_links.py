@@ -84,7 +84,7 @@ def play(story: script.Script, *lines: str) -> script.Script:
 def test_it_warns_of_a_switchover_but_keeps_no_failing_node_active() -> None:
     story = play(script.Script(), "cluster nodes=n1,n2", "start", "run until mail active on n1")
     story.world.machines["n2"].spare_faults[FOLDERS] = "no link"
-    assert "out of sight on n2: no link" in warnings(play(story, "wait 61s"), "n1")
+    assert "hidden on n2: no link" in warnings(play(story, "wait 61s"), "n1")
     assert placement.could(story.world.state, story.world.machines["n1"].daemon.engine.facts(), "mail", "n2")
     play(story, "postfix cannot start on n1", "postfix of mail dies on n1", "wait 10s")
     assert story.world.state.group("mail").owner == "n2"
