@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
 
-from tests.cluster.test_new_administrator import bare as remove_configuration
 from tests.cluster.world import World
 from tests.lab import ordinary, profile
 from tests.lab.lab import Lab
@@ -28,7 +27,9 @@ def machines(lab: Lab, *packages: str, newcomer: bool = False) -> None:
     """Postfix, Dovecot and the package are installed, and nothing of hamail is set up."""
 
     def furnish(node: Node) -> None:
-        remove_configuration(node)
+        for pattern in ("*.toml", "pki/*", "secrets/*"):
+            for file in (node.root / "etc/hamail").glob(pattern):
+                file.unlink()
         if node.name == "n1":
             shutil.copy(lab.pdu_password_file, node.root / PASSWORD_FILE)
 
