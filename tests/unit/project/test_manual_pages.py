@@ -1,7 +1,6 @@
 """What can be checked of the manual's commands without a lab (docs/dev/manual.md)."""
 
 import re
-from importlib import import_module
 from pathlib import Path
 
 import click
@@ -33,6 +32,10 @@ def named(text: str) -> set[str]:
     return found
 
 
+def defines(module: str, function: str) -> bool:
+    return f"def {function}(" in (ROOT / f"tests/manual_labs/{module}.py").read_text()
+
+
 @pytest.fixture(scope="module")
 def tested() -> set[str]:
     parts = [part for page in pages.all_pages() for part in pages.read(page)]
@@ -57,10 +60,10 @@ def test_commands_stand_in_console_blocks(page: Path):
 def test_the_labs_and_functions_of_a_page_exist(page: Path):
     for part in pages.read(page):
         if part.lab not in ("pair", "bare", "own", "server"):
-            assert import_module(f"tests.manual_labs.{part.lab}").up
+            assert defines(part.lab, "up")
         for step in part.items:
             if isinstance(step, pages.Step) and step.name == "call":
-                assert getattr(import_module(f"tests.manual_labs.{step.arguments[0]}"), step.arguments[1])
+                assert defines(*step.arguments[:2])
 
 
 def test_every_step_is_implemented_and_described():
