@@ -13,7 +13,7 @@ from tests.lab.node import ENVIRONMENT, Node
 
 ROWS, COLUMNS = 50, 80
 QUIET_S = 0.15
-QUESTION = re.compile(r".*[:?\]] $")
+QUESTION = re.compile(r".*(?:[:?]|/[Nn]\]) $")
 CONTROL = re.compile(r"\x1b\[([\d;?]*)([A-Za-z])|\x1b\][^\x07\x1b]*(?:\x07|\x1b\\)|\x1b[78=>]|\x1b\(B|([^\x1b])")
 
 
