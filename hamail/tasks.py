@@ -1,8 +1,8 @@
 """The one way in which the daemons start background work (ADR 32).
 
-Whoever starts a task says what happens when it fails:
+The caller that starts a task chooses what happens when it fails:
 
-- `report`: a job that ends by itself. A failure is logged.
+- `report`: a job that finishes. A failure is logged.
 - `restart`: a loop. A failure is logged, and the loop begins again after a pause.
 - `exit`: a loop that the process cannot do without. If it ends at all, the process stops with a failure.
 
@@ -51,7 +51,7 @@ class Supervisor:
         return len(self._tasks)
 
     def report_on_failure(self, name: str, job: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Whoever awaits the task also gets its result or its exception."""
+        """A caller that awaits the task also gets its result or its exception."""
         return self._start(name, job, _report)
 
     def restart_on_failure(self, name: str, loop: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[None]:

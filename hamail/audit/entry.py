@@ -5,7 +5,7 @@ import hashlib
 import msgspec
 from msgspec import Struct
 
-GENESIS = "0" * 64  # what the first line of all follows
+GENESIS = "0" * 64  # the predecessor of the very first line
 TEXT_CHARS_MAX = 1000
 
 
@@ -15,7 +15,8 @@ class Entry(Struct, frozen=True, kw_only=True):
     sequence: int
     at_ms: int
     node: str
-    kind: str  # request: an order of an operator | decision: an entry of the log that was applied | trail: about itself
+    # request: an administrator's command | decision: an entry of the log that was applied | trail: about itself
+    kind: str
     actor: str = ""
     what: str = ""
     reason: str = ""

@@ -75,8 +75,8 @@ def goes_on_from(path: Path, sequence: int, digest: str) -> bool:
 
 def verify(path: Path, sequence: int = 0, digest: str = "", *, live: bool = False) -> Entry | None:
     """The last entry of a trail that is whole. `sequence` and `digest`: what the cluster knows of it; without them
-    lines that were cut off from its end cannot be missed. `live`: it is the node's own, which lets go of its beginning
-    only when all older files are there; elsewhere a part of it may have been kept. Raises Damaged, OSError.
+    lines that were cut off from its end cannot be detected. `live`: it is the node's own, which drops its oldest
+    entries only when all older files are there; elsewhere a part of it may have been kept. Raises Damaged, OSError.
     """
     last: Entry | None = None
     first = 0

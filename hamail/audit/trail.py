@@ -1,4 +1,4 @@
-"""Writes the trail. A thread of its own waits for the disk: neither leases nor heartbeats must.
+"""Writes the trail. A thread of its own waits for the disk: leases and heartbeats must never wait for it.
 
 What cannot be written is counted, and the count is written as soon as that is possible again.
 """
@@ -88,7 +88,7 @@ class Trail:
                 self.note(_about(f"{len(data) - whole} bytes of an incomplete line were cut off"))
 
     def _begin_anew(self) -> None:
-        """What is there stays, under another name, for whoever wants to know what happened to it."""
+        """Keeps the damaged file under another name, for later investigation."""
         if self.path.exists():
             self.path.replace(self.path.with_name(f"{self.path.name}.damaged-{int(time.time())}"))
         for number in range(1, FILES_KEPT + 1):

@@ -1,4 +1,4 @@
-"""What is allowed but leaves less than it could: shown to the operator, never refused."""
+"""Settings that are allowed but give less protection than they could: shown to the administrator, never refused."""
 
 import ipaddress
 

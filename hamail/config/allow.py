@@ -23,7 +23,7 @@ MOUNTS = (
     "/var/lib/postgresql",
     "/var/lib/mysql",
 )
-# What stands around a mail server. Neither the machine's own services nor those that guard it.
+# Services that usually accompany a mail server. Neither the machine's own services nor those that guard it.
 UNITS = (
     *("postfix*", "dovecot*", "exim*", "opensmtpd*", "cyrus*", "courier*", "saslauthd*"),
     *("opendkim*", "opendmarc*", "rspamd*", "amavis*", "spamassassin*", "spamd*", "clamav*", "clamd*", "postgrey*"),

@@ -9,7 +9,7 @@ from hamail.config import notify, placement, thresholds
 from hamail.model.spec import Budget, ClusterSpec, Replication, ResourceSpec
 from hamail.text.durations import format_duration
 
-OFF_IF_EMPTY = ("quarantine", "failovers", "give_up_after_ms")  # as the file says it; without the key, a default
+OFF_IF_EMPTY = ("quarantine", "failovers", "give_up_after_ms")  # as written in the file; without the key, a default
 
 
 def diff(old: ClusterSpec, new: ClusterSpec) -> list[str]:
@@ -66,7 +66,7 @@ def _fields(path: str, what: str, old: dict[str, Any], new: dict[str, Any]) -> l
 
 
 def _plugs(value: str | tuple[str, ...] | None) -> str | None:
-    """As the file says them, also where one plug becomes several."""
+    """As written in the file, even where one plug becomes several."""
     return value if value is None or isinstance(value, str) else " and ".join(value)
 
 

@@ -1,4 +1,4 @@
-"""Fence devices that are configured in a way that works with some agents, and with others not as meant."""
+"""Fence devices that are configured in a way that works with some agents, and not as intended with others."""
 
 from collections.abc import Iterator
 

@@ -1,6 +1,6 @@
-"""On which line of a TOML text a key stands. The parser of the standard library does not tell.
+"""Finds the line of a key in a TOML text. The standard library's parser does not report it.
 
-A scan of headers and of the first key on each line; what it cannot tell is answered with the nearest enclosing table.
+A scan of headers and of the first key on each line; if the key is not found, the enclosing table is used.
 """
 
 import re

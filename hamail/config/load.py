@@ -1,4 +1,4 @@
-"""Read configuration files: everything that is wrong at once, or a value that is right."""
+"""Read configuration files: returns a valid value, or reports all problems at once."""
 
 import tomllib
 from collections.abc import Callable
@@ -16,14 +16,14 @@ from hamail.model.spec import ClusterSpec
 from hamail.text.files import TextError, read_text
 
 FILE_BYTES_MAX = 256 << 10
-LINE_DOTS_MAX = 128  # the TOML reader takes memory by the square of a key's parts: 32 kB of them took a gigabyte
+LINE_DOTS_MAX = 128  # the TOML reader needs memory quadratic in a key's parts: 32 kB of them took a gigabyte
 T = TypeVar("T")
 
 
 def load_cluster(path: Path, doubts: list[Problem] | None = None) -> tuple[ClusterSpec, str]:
     """The cluster's configuration that is in use, and its text as read. Raises ConfigError.
 
-    `doubts` gets what would be refused in a new one, and is no reason not to start.
+    `doubts` gets what would be refused in a new one, and is not a reason not to start.
     """
     text = _read(path)
 

@@ -1,4 +1,5 @@
-"""What only this machine can tell: whether the cluster's configuration fits its interfaces and its own settings."""
+"""Checks that only this machine can do: whether the cluster's configuration fits its interfaces and its own
+settings."""
 
 import ipaddress
 from collections.abc import Mapping
@@ -30,7 +31,7 @@ def local_interfaces() -> Interfaces:
 def check_local(spec: ClusterSpec, interfaces: Interfaces, node: NodeName | None = None) -> tuple[Problem, ...]:
     """Does each floating address that this node may get fit the interface it is meant for?
 
-    Without `node`, this machine is the node whose address it has; on a machine that is none there is nothing to check.
+    Without `node`, this machine is the node whose address it has; if it is not a node, there is nothing to check.
     """
     me = node or whose(spec, interfaces)
     if me is None:
@@ -67,7 +68,7 @@ def networks_of(interfaces: Interfaces) -> str:
 
 
 def check_node(spec: ClusterSpec, node: NodeConfig) -> tuple[Problem, ...]:
-    """Do this node's own settings agree with what the cluster believes of it?"""
+    """Do this node's own settings agree with the cluster's configuration?"""
     if node.node not in spec.nodes:
         members = ", ".join(sorted(spec.nodes))
         return (Problem("node", f"{node.node!r} is not among the nodes of cluster {spec.name}: {members}"),)

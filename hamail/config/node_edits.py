@@ -39,7 +39,7 @@ def _with_settings(source: str, spec: ClusterSpec, order: NodeRequest) -> str:
         "virtual": order.virtual,
         "watchdog_device": order.watchdog_device,
     }
-    if order.what == "add" and not order.witness:  # a new mail server is like the others unless it is said otherwise
+    if order.what == "add" and not order.witness:  # a new mail server is like the others unless specified otherwise
         others = [node for node in spec.nodes.values() if not node.witness]
         devices = {node.watchdog_device for node in others}
         if order.watchdog_device is None and len(devices) == 1:

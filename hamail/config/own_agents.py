@@ -1,6 +1,6 @@
 """Checks the parameters of hamail's own agents without a cluster, by the agents' own declarations.
 
-A running cluster does more: every mail node tries the changed resources (`daemon/trials.py`).
+A running cluster does more: every mail server tries the changed resources (`daemon/trials.py`).
 """
 
 import re

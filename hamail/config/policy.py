@@ -63,7 +63,7 @@ def quarantine(section: Section) -> Budget | None:
     except ValueError as error:
         section.problem("quarantine", f'{error}; or "{OFF}"')
         return DEFAULT_QUARANTINE
-    if found.limit < 2:  # to come back once is what nodes are for
+    if found.limit < 2:  # one return is normal
         section.problem("quarantine", f"is {text!r}; the count must be at least 2, since one return is not flapping")
     return found
 

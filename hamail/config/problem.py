@@ -8,7 +8,7 @@ Path = tuple[str, ...]  # of TOML keys, outermost first
 
 
 class Problem(Struct, frozen=True):
-    """`place` is file, line where it can be told, and the dotted key, e.g. `cluster.toml:12: nodes.n1.address`."""
+    """`place` is file, line if known, and the dotted key, e.g. `cluster.toml:12: nodes.n1.address`."""
 
     place: str
     reason: str

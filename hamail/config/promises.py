@@ -47,7 +47,7 @@ def _availability(section: Section) -> str:
 
 
 def contacts(root: Section) -> dict[str, str]:
-    """Who -> how to reach them: free words of the operator's own."""
+    """Name -> how to reach that person, in free text."""
     found = root.texts("contacts", free=True)
     if len(found) > CONTACTS_MAX:
         root.problem("contacts", f"has {len(found)} entries; at most {CONTACTS_MAX}")

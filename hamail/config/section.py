@@ -36,7 +36,7 @@ class Section:
         return key in self._data
 
     def peek(self, key: str) -> Any:
-        """The value as it stands, for a key that takes several forms. None if it is not given."""
+        """The raw value, for a key that takes several forms. None if it is not given."""
         self._ask(key)
         return self._data.get(key)
 

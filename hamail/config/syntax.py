@@ -14,7 +14,7 @@ _LINE_CHARACTERS_MAX = 2000  # that are searched for a cause
 
 
 def not_toml(text: str, place: str, message: str) -> Problem:
-    """`message`: of the parser."""
+    """`message` is the parser's error message."""
     position = _POSITION.search(message)
     if position is None:
         return Problem(place, f"is not TOML: {message}")

@@ -30,7 +30,7 @@ class EditError(Exception):
 
 
 class _Item(Struct):
-    """A header, a key with its value, or an element of a list; and where it stands."""
+    """A header, a key with its value, or an element of a list; and its position."""
 
     path: Path  # of an element: the path of its list, and its text
     start: int
@@ -172,7 +172,7 @@ def _line_break(text: str) -> str:
 
 
 def _line_end(text: str, at: int) -> int:
-    """Behind its line break."""
+    """The position after its line break."""
     return text.find("\n", at) + 1 or len(text)
 
 

@@ -131,7 +131,7 @@ def _address(section: Section, text: str) -> str:
 
 
 def in_words(given: Mapping[str, Threshold], check: Gateway | None) -> dict[str, object]:
-    """Both tables with their defaults filled in, as the file would say them. For `config diff`."""
+    """Both tables with their defaults filled in, as they would be written in the file. For `config diff`."""
     limits = {}
     for key, measure in MEASURES.items():
         threshold = given.get(key, measure.default)

@@ -14,7 +14,7 @@ def keep_what_agrees(journal: Journal, applied: LogIndex, body: Append) -> Appen
 
     PySyncObj deletes everything after the message's first entry even if it agrees, and so forgets entries that it
     has acknowledged. Only what contradicts the leader may go. The part of the log after the message is not
-    vouched for: it is neither committed (`commit`) nor acknowledged (`Link.ack_limit`) by it.
+    confirmed: it is neither committed (`commit`) nor acknowledged (`Link.ack_limit`) by it.
     """
     if journal.term_at(body.previous_index) != body.previous_term:
         return body  # PySyncObj asks the leader to go back

@@ -29,7 +29,7 @@ _FOUR_FIELDS = 0x94  # msgpack: the first byte of a proposal without voters
 
 
 class CodecError(Exception):
-    """Not something that a node of this cluster says. The message names what is wrong."""
+    """Not a valid message from a node of this cluster. The message names what is wrong."""
 
 
 class Wire(Struct, frozen=True, array_like=True):
@@ -95,7 +95,7 @@ class Forward(Wire, frozen=True, tag="f"):
 
 
 class NotLeader(Wire, frozen=True, tag="F"):
-    """The forwarded command has surely not entered the log."""
+    """The forwarded command has definitely not entered the log."""
 
     number: int
 
@@ -141,12 +141,12 @@ class Envelope(Struct, frozen=True, array_like=True):
     incarnation: int  # of the sender's daemon: another one with every start
     position: int  # of the sender's journal: how much was durable when this left
     sequence: int  # grows with every payload to this peer
-    term: int  # of the sender when it said this
+    term: int  # of the sender when it sent this
     body: Body
 
 
 class Proposal(Struct, frozen=True, array_like=True):
-    """A command in the log, with the mark by which its proposer knows it again."""
+    """A command in the log, with the mark by which its proposer recognises it."""
 
     proposer: NodeName
     incarnation: int
@@ -204,7 +204,7 @@ def _check_entries(body: Append) -> None:
 
 
 def check_logged(command: bytes) -> None:
-    """Raise CodecError unless the bytes may stand in the log."""
+    """Raise CodecError unless the bytes are allowed in the log."""
     if command != NO_OP:
         decode_command(command)
 

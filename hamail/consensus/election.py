@@ -1,7 +1,7 @@
 """When to ask for an election: a failure detector of the leader, and the PreVote that must succeed first.
 
 PreVote keeps a node that was cut off or paused from deposing a healthy leader when it comes back: it first asks whether
-a majority would vote for it, which changes nothing on either side. Pure: time and dice come in.
+a majority would vote for it, which changes nothing on either side. Pure: time and randomness are passed in.
 """
 
 from random import Random
@@ -22,7 +22,7 @@ class Election:
         self._deadline_ns = 0
         self._heard_ns: int | None = None
         self.slack_ns = 0  # how much longer than usual a leader may be silent
-        self._following = False  # the deadline counts from a word of the leader
+        self._following = False  # the deadline counts from a message from the leader
         self._round = 0
         self._opened_ns: int | None = None
         self._granted: set[NodeName] | None = None  # None: no round is open
@@ -48,7 +48,7 @@ class Election:
         self._deadline_ns = max(self._deadline_ns, now_ns + self._min_ns)
 
     def give_way(self, now_ns: int) -> None:
-        """A peer was told to go ahead: do not stand against it before it can have won."""
+        """A peer was told to go ahead: do not compete with it before it can have won."""
         self._deadline_ns = max(self._deadline_ns, now_ns + self._min_ns // 2)
 
     def insists(self, peer: NodeName, now_ns: int) -> bool:
@@ -57,7 +57,7 @@ class Election:
         return asked_just_now and self._granted is not None and self._node < peer
 
     def hurry(self, now_ns: int) -> None:
-        """There is surely no leader: ask at once."""
+        """There is definitely no leader: ask at once."""
         self._heard_ns = None
         self._following = False
         self._deadline_ns = now_ns
@@ -73,7 +73,7 @@ class Election:
         return self._heard_ns is not None and now_ns - self._heard_ns < self._min_ns + self.slack_ns
 
     def open_round(self, now_ns: int) -> int:
-        """Begin a PreVote; returns its number. This node is for itself."""
+        """Begin a PreVote; returns its number. This node votes for itself."""
         self.postpone(now_ns)
         self._round += 1
         self._opened_ns = now_ns

@@ -1,10 +1,10 @@
-"""The durable half of Raft: term, vote, entries and the snapshot they stand on, in one append-only file.
+"""The durable half of Raft: term, vote, entries and the snapshot they build on, in one append-only file.
 
-Nothing here touches the disk by itself once the journal is open. Changes collect as records; `take` gives them as one
-piece of work (write + fdatasync, or a whole new file on compaction), and whoever sends messages runs that work first.
-The first error of the disk is the last: the journal fails for good, because after a failed fsync nothing is known.
+Nothing here touches the disk on its own once the journal is open. Changes collect as records; `take` gives them as
+one piece of work (write + fdatasync, or a whole new file on compaction), and the sender of messages runs that work
+first. After the first disk error the journal fails permanently, because after a failed fsync nothing is known.
 
-The object also has the face that PySyncObj wants of a journal (camelCase methods, list access by position).
+The object also has the interface that PySyncObj expects of a journal (camelCase methods, list access by position).
 """
 
 import errno
@@ -45,13 +45,13 @@ NEW_FILE = "journal.new"
 IDENTITY_FILE = "identity"
 LOCK_FILE = "lock"
 NOTHING: Mark = (0, 0)
-LIVES_MAX = 64  # remembered; whoever has not heard this node for longer cannot tell it from an old copy
+LIVES_MAX = 64  # remembered; a peer that has not heard this node for longer cannot tell it from an old copy
 GROW_BYTES = 256 * 1024  # the file grows by zeros written ahead, so that a full disk is met before it matters
 ROOM_BYTES = GROW_BYTES // 2  # it grows when less is left; on a full disk that is for handing over in order
 
 
 class JournalError(Exception):
-    """This node must not take part. The message is a sentence for the operator."""
+    """This node must not take part. The message is a sentence for the administrator."""
 
 
 class JournalMissing(JournalError):
@@ -66,7 +66,7 @@ def initialise(
     disk: Disk | None = None,
     replaced_disk: bool = False,
 ) -> None:
-    """Create an empty journal in directory `path`: the first set-up of a node, ordered by an operator.
+    """Create an empty journal in directory `path`: the first set-up of a node, ordered by an administrator.
 
     `replaced_disk`: the node was a member before and has lost its journal. It then votes only after it has caught up
     with a leader that was elected without it, since it may have forgotten votes and entries it had answered for.
@@ -109,7 +109,7 @@ class Journal:
         self._identity = Identity(FORMAT, cluster, node)
         self._entries: list[LogEntry] = []
         self._pending: list[Record] = []
-        self._heard_more: set[NodeName] = set()  # goes with the next batch, but is no reason for one
+        self._heard_more: set[NodeName] = set()  # goes with the next batch, but is not a reason for one
         self._before = 0  # batches in the files that this one has replaced
         self._replace_file = False
         self._expected: list[LogEntry] = []
@@ -132,7 +132,7 @@ class Journal:
         try:
             data = self._read()
             self._lock = self._disk.lock(self.path / LOCK_FILE)
-            data = self._disk.read(self.path / FILE)  # again: only now is it surely ours
+            data = self._disk.read(self.path / FILE)  # again: only now is it definitely ours
             self._disk.remove(self.path / NEW_FILE)  # an interrupted compaction; the old file is the valid one
             records, self._offset, self._number, torn = scan(data)
             self._replay_all(records)
@@ -145,12 +145,12 @@ class Journal:
                 self.dropped_torn_tail = True
                 self._file.truncate(self._offset)
                 self._size = self._offset
-            # What was read may stand in the page cache alone: after a failed sync Linux keeps the pages, forgets that
-            # they were never written, and the next sync succeeds. So nothing is relied on before it is written anew.
+            # What was read may be in the page cache alone: after a failed sync Linux keeps the pages, forgets that
+            # they were never written, and the next sync succeeds. So nothing is relied on before it is written again.
             self._file.write_at(0, data[: self._offset])
             self._file.sync()
-            # So it is with the name: the life before may have ended between the rename of a compaction and the sync of
-            # the directory. Without this one, a power cut would bring the old file back, long after.
+            # The same goes for the name: the previous life may have ended between the rename of a compaction and the
+            # sync of the directory. Without this one, a power cut would bring the old file back, long after.
             self._disk.sync_directory(self.path)
             self._note(life)
             work = self.take()
@@ -251,7 +251,7 @@ class Journal:
         return self._before + self._number - 1
 
     def holds(self, mark: Mark) -> bool:
-        """Whether this journal stands on all that a peer knows of it. No: it went back to an older copy, or began anew.
+        """Whether this journal includes all that a peer knows of it. No: it went back to an older copy, or began again.
 
         What was said before a doubt needs no proof: this node has not voted since, or others have overruled it.
         """
@@ -269,7 +269,7 @@ class Journal:
         self._note(doubted)
 
     def hear(self, peer: NodeName, mark: Mark) -> None:
-        """A peer has spoken again. Written with the next batch: a write for each message would be too dear."""
+        """A peer has spoken again. Written with the next batch: a write for each message would be too expensive."""
         if mark > self.heard.get(peer, NOTHING):
             self.heard[peer] = mark
             self._heard_more.add(peer)
@@ -336,7 +336,7 @@ class Journal:
         return lambda: self._guard(lambda: self._append(data))
 
     def look_for_room(self) -> Work:
-        """While the disk is full: is it still? For when nothing is written. Done as that of `take` is."""
+        """While the disk is full: is it still? For when nothing is written. Run it like the work from `take`."""
         file = self._file
         assert file is not None
         return lambda: self._guard(lambda: self._grow(file, GROW_BYTES, needed=False))

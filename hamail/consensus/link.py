@@ -1,7 +1,8 @@
-"""PySyncObj's idea of a transport: nothing leaves before `flush`, and nothing comes in that is late, double or foreign.
+"""PySyncObj's idea of a transport: nothing leaves before `flush`, and nothing comes in that is late, duplicate or
+foreign.
 
-Payloads queue until the journal is durable; then `flush` hands them to hamail's transport in order. Which lives of a
-peer are listened to, `recovery` says.
+Payloads queue until the journal is durable; then `flush` hands them to hamail's transport in order. `recovery` decides
+which lives of a peer are listened to.
 """
 
 from collections.abc import Callable, Mapping
@@ -16,7 +17,7 @@ from hamail.consensus.port import Send
 from hamail.model.ids import LogIndex, NodeName
 
 # Terms grow by one with each election. One message that could take the whole cluster near the last term that can be
-# written down would end all elections, for good: terms are durable.
+# written down would end all elections, permanently: terms are durable.
 TERM_LEAP_MAX = 2**32
 
 log = structlog.get_logger(__name__)
@@ -26,7 +27,7 @@ class Link:
     ready = True  # PySyncObj: there is no port to bind
 
     def __init__(self, peers: Mapping[NodeName, Any], journal: Journal) -> None:
-        self.ack_limit: LogIndex | None = None  # while an append is handled: the last entry its leader vouches for
+        self.ack_limit: LogIndex | None = None  # while an append is handled: the last entry its leader confirms
         self.mute = False  # a disk that is new or in doubt: it follows, but no majority may count on it
         self._peers = peers
         self._journal = journal
@@ -37,7 +38,7 @@ class Link:
     # ------------------------------------------------------------------ out
 
     def send(self, member: Any, message: dict[str, Any]) -> bool:
-        """PySyncObj says something to a peer."""
+        """PySyncObj sends a message to a peer."""
         body = codec.from_library(message)
         if isinstance(body, Ack) and body.success:
             limit = body.next_index if self.ack_limit is None else min(body.next_index, self.ack_limit + 1)
@@ -51,7 +52,7 @@ class Link:
 
     def flush(self, send: Send) -> list[tuple[NodeName, int]]:
         """Only when everything that these payloads depend on is durable. Returns the forwarded commands that were
-        surely not sent; of everything else, Raft itself repeats what matters to a peer that is not connected.
+        definitely not sent; of everything else, Raft itself repeats what matters to a peer that is not connected.
         """
         if not self._outbox:
             return []

@@ -1,6 +1,6 @@
 """The narrow port behind which the replicated log lives. Everything else in hamail knows only this.
 
-Leadership is for display and for choosing who coordinates. It is never an authority: only committed entries are.
+Leadership is for display and for choosing who coordinates. It is never a CA: only committed entries are.
 """
 
 from collections.abc import Callable
@@ -15,11 +15,11 @@ Done: TypeAlias = Callable[[Outcome | Unknown], None]
 Send: TypeAlias = Callable[[NodeName, bytes], bool]
 """Hand a payload to a peer. False: not connected, the payload is dropped. Order must hold, nothing may come twice."""
 
-NOT_LOGGED: LogIndex = 0  # index of an Outcome that was refused before it could enter the log: surely not done
+NOT_LOGGED: LogIndex = 0  # index of an Outcome that was refused before it could enter the log: definitely not done
 
 
 class Machine(Protocol):
-    """The replicated state machine. Deterministic and total: it must never raise, read a clock or roll dice."""
+    """The replicated state machine. Deterministic and total: it must never raise, read a clock or use randomness."""
 
     def refusal(self, sender: NodeName, command: AnyCommand) -> str:
         """Why another node may not have this in the log, empty when it may. Asked by the leader; not replicated."""
@@ -49,7 +49,7 @@ class Members(Protocol):
 
 
 class ConsensusHealth(Struct, frozen=True, kw_only=True):
-    """What this node believes. Display only."""
+    """This node's view. Display only."""
 
     leader: NodeName | None = None
     is_leader: bool = False
@@ -58,10 +58,10 @@ class ConsensusHealth(Struct, frozen=True, kw_only=True):
     last_index: LogIndex = 0
     caught_up_term: bool = False  # this leader has applied an entry of its own term, hence all that it inherited
     journal_ok: bool = True
-    problem: str = ""  # why this node has stopped for good (fail-stop), in a sentence for the operator
-    hindrance: str = ""  # why it takes less than its full part just now; passes by itself
+    problem: str = ""  # why this node has stopped permanently (fail-stop), in a sentence for the administrator
+    hindrance: str = ""  # why it cannot fully take part right now; temporary
     crowded: bool = False  # the disk is full, and what room is left is for handing over
-    rejoining: bool = False  # it has forgotten what it has promised, and is not past that yet
+    rejoining: bool = False  # it has forgotten what it has promised, and has not recovered yet
     stalled_ms: int = 0  # for how long the disk has not answered a write; nothing is learned or proposed meanwhile
     heard_leader_ms: int = 0  # since a leader was last heard; 0 on the leader itself
 

@@ -1,7 +1,7 @@
 """Commands proposed on this node that have no result yet. Each ends exactly once.
 
-A proposal knows itself again when its command is applied here, by the mark it carries in the log; so a result means
-that this node has applied it. It is sent a second time only after a sure word that it has not entered any log.
+A proposal is recognised when its command is applied here, by the mark it carries in the log; so a result means
+that this node has applied it. It is sent a second time only after confirmation that it has not entered any log.
 """
 
 from collections import deque
@@ -39,7 +39,7 @@ class Proposals:
         return self._number
 
     def refuse(self, done: Done, why: str) -> None:
-        """Surely not done: it was never sent."""
+        """Definitely not done: it was never sent."""
         self._finished.append((done, Outcome(index=NOT_LOGGED, accepted=False, reasons=(why,))))
 
     def add(self, number: int, command: bytes, done: Done, now_ns: int) -> None:
@@ -65,7 +65,7 @@ class Proposals:
         return ready
 
     def not_done(self, number: int, said_by: NodeName, now_ns: int) -> None:
-        """The one it was sent to has surely not logged it: try again a little later."""
+        """The one it was sent to has definitely not logged it: try again a little later."""
         proposed = self._waiting.get(number)
         if proposed is not None and proposed.sent_to == said_by:
             proposed.sent_to = None

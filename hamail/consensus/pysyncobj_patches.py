@@ -2,7 +2,7 @@
 
 PySyncObj takes its clock, randomness, journal, serialiser and pickle from module globals. They are replaced here, once
 for the process; each replacement asks which node is acting just now (its `Seat`), so that whole clusters run in one
-process, each node with its own clock, dice and disk. Outside of an acting node the replacements refuse to work.
+process, each node with its own clock, randomness and disk. Outside of an acting node the replacements refuse to work.
 """
 
 import socket
@@ -44,7 +44,7 @@ class PickleRefused(Exception):
 
 
 class Seat:
-    """What one node brings to the library: its clock, dice, journal and snapshots."""
+    """What one node brings to the library: its clock, randomness, journal and snapshots."""
 
     def __init__(self, rng: Random, journal: Journal, snapshots: Snapshots) -> None:
         self.now_s = 0.0
@@ -206,7 +206,7 @@ def set_members(library: Any, voters: list[Member], followers: list[Member]) -> 
 
 
 def is_up_to_date(library: Any, member: Member) -> bool:
-    """On the leader: has the peer acknowledged the whole log, and answered lately?"""
+    """On the leader: has the peer acknowledged the whole log, and answered recently?"""
     answered_s = library._SyncObj__lastResponseTime.get(member, 0.0)
     lately = answered_s > _seat().now_s + CLOCK_OFFSET_S - library.conf.leaderFallbackTimeout
     return bool(lately and library._SyncObj__raftMatchIndex.get(member) == _seat().journal.last_index)

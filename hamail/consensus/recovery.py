@@ -1,12 +1,12 @@
-"""Whether a voter's word counts: what its peers know of it, and what it knows of them.
+"""Whether a voter's messages count: what its peers know of it, and what it knows of them.
 
 A journal that was put back to an older copy has forgotten votes and entries that its node has answered for, and nothing
-in it tells. But the peers remember: of each other node the newest life they have listened to, and how far its journal
-was. A life that is new to a peer is told what the peer knows (`Known`) and not listened to before it has answered. It
-answers at once if its journal holds that. If not, it takes itself for a replaced disk first, durably: it follows, but
-neither votes nor acknowledges nor leads before a majority has elected a leader without it.
+in it shows that. But the peers remember: of each other node the newest life they have listened to, and how far its
+journal was. A life that is new to a peer is told what the peer knows (`Known`) and not listened to before it has
+answered. It answers at once if its journal holds that. If not, it treats itself as a replaced disk first, durably: it
+follows, but neither votes nor acknowledges nor leads before a majority has elected a leader without it.
 
-So a new life asks all peers before it says anything that counts. It does not wait for ever, or no two nodes of three
+So a new life asks all peers before it says anything that counts. It does not wait forever, or no two nodes of three
 could start while the third one is dead.
 """
 

@@ -4,8 +4,8 @@ One tick does, in this order: deliver what came in, hand over proposals, look wh
 work, make the journal durable, send, report results. While the disk works (in another thread, where `background` says
 so) nothing else is done, so what is sent always rests on what is durable; hamail's leases do not wait for it.
 
-Fail-stop: an error of the disk, an exception of the state machine or a broken invariant ends this node's part for
-good. It then neither votes nor sends, and `health().problem` says why.
+Fail-stop: an error of the disk, an exception of the state machine or a broken invariant ends this node's participation
+permanently. It then neither votes nor sends, and `health().problem` says why.
 """
 
 from collections import Counter, deque
@@ -38,8 +38,8 @@ log = structlog.get_logger(__name__)
 MS = 1_000_000  # ns
 MAX_INBOX_BYTES = 16 * 1024 * 1024  # from each peer, until the next tick; Raft repeats what is dropped
 MAX_JOURNAL_BYTES = 32 * 1024 * 1024  # compact early where commands are large
-ROOM_MS = 10_000  # between looks whether a full disk has room again
-# Answers of PySyncObj that mean: surely not in any log. (QUEUE_FULL, MISSING_LEADER, NOT_LEADER, REQUEST_DENIED)
+ROOM_MS = 10_000  # between checks whether a full disk has room again
+# Answers of PySyncObj that mean: definitely not in any log. (QUEUE_FULL, MISSING_LEADER, NOT_LEADER, REQUEST_DENIED)
 NOT_DONE = frozenset({1, 2, 4, 6})
 SUCCESS = 0
 
@@ -161,7 +161,7 @@ class SyncObjConsensus:
             self._library.destroy()
 
     def _halt(self, problem: str) -> None:
-        """Fail-stop. Only a restart, after an operator has seen to it, ends this."""
+        """Fail-stop. Only a restart, after an administrator has fixed the cause, ends this."""
         if self._problem:
             return
         self._problem = problem
@@ -510,7 +510,7 @@ class SyncObjConsensus:
     # ------------------------------------------------------------------ a disk that was replaced or put back
 
     def _stand_down(self) -> None:
-        """What this node leads rests on a memory that is in doubt."""
+        """What this node leads rests on a journal that may have lost data."""
         if self._is_leader:
             pysyncobj_patches.adopt_term(self._link, next(iter(self._peers.values())), self._term + 1)
 
@@ -524,7 +524,7 @@ class SyncObjConsensus:
             if other != peer and self.transfer_leadership(other):
                 return
 
-    # ------------------------------------------------------------------ what this node believes
+    # ------------------------------------------------------------------ this node's view
 
     @property
     def _term(self) -> int:

@@ -59,7 +59,7 @@ class Voters:
         return len(self.names) // 2 + 1
 
     def follow(self, journal: Journal, library: Any) -> bool:
-        """Call whenever the journal or the state may have changed. Returns whether it has looked anew."""
+        """Call whenever the journal or the state may have changed. Returns whether it has checked again."""
         applied = library.raftLastApplied
         look = (applied, journal.last_index, journal.last_term)
         if look == self._looked:
@@ -103,7 +103,7 @@ class Voters:
         return names if names == self.names or able else None
 
     def up_to_date(self, library: Any) -> list[NodeName]:
-        """On the leader: the peers that have its whole log and have answered lately."""
+        """On the leader: the peers that have its whole log and have answered recently."""
         return [name for name, member in self.peers.items() if pysyncobj_patches.is_up_to_date(library, member)]
 
     def successor(self, library: Any, names: Names) -> NodeName:

@@ -23,7 +23,7 @@ def inline(work: Work, written: Written) -> None:
 
 
 def hindrance(journal: Journal, stalled_ms: int) -> str:
-    """Why the node takes less than its full part just now; empty when it does."""
+    """Why the node cannot fully take part right now; empty when it does."""
     if stalled_ms > DISK_SLOW_MS:
         return f"the disk under {journal.path} has not answered a write of the journal for {stalled_ms} ms"
     if journal.rejoining.pending:

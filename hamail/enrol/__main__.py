@@ -31,7 +31,7 @@ LOOK_S = 5.0
 def main(folder: Path, tokens: Path, cluster_file: Path) -> None:
     """Answers `hamailctl join` and renews the nodes' certificates. Run by hamail-issuer.socket."""
     logging.basicConfig(handlers=[journal.Handler()], level=logging.INFO, format="%(message)s")
-    forbid_core_dumps()  # the authority's key will be in its memory
+    forbid_core_dumps()  # the CA's key will be in its memory
     keep = Keep(folder)
     if os.environ.get("LISTEN_FDS") != "1" or os.environ.get("LISTEN_PID") != str(os.getpid()):
         raise SystemExit("this program is started by hamail-issuer.socket")

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 FILE = "audit.jsonl"
-FILE_BYTES_MAX = 16 << 20  # then the older half of the story is in FILE.1, and a still older one is gone
+FILE_BYTES_MAX = 16 << 20  # then the older entries are in FILE.1, and a still older one is gone
 TEXT_MAX = 300
 
 log = logging.getLogger("hamail.issuer")
@@ -18,7 +18,7 @@ class Audit:
         self.path = folder / FILE
 
     def note(self, what: str, **details: object) -> None:
-        """Raises OSError: what cannot be noted is not done."""
+        """Raises OSError: an action that cannot be recorded is not carried out."""
         shortened = {key: str(value)[:TEXT_MAX] for key, value in details.items() if value not in ("", None)}
         line = json.dumps({"at": datetime.now(UTC).isoformat(timespec="seconds"), "what": what, **shortened})
         if self.path.exists() and self.path.stat().st_size > FILE_BYTES_MAX:

@@ -1,6 +1,6 @@
-"""Asking the issuer. It is believed by the token's fingerprint, or by the authority that a node trusts already.
+"""Asking the issuer. It is verified by the token's fingerprint, or by the CA that a node trusts already.
 
-Nothing secret is sent before the other side has shown the issuer's certificate of that authority.
+Nothing secret is sent until the other side has shown an issuer certificate from that CA.
 """
 
 import os
@@ -58,7 +58,7 @@ class Ask:
         self._address, self._cluster, self._authorities, self._pair = address, cluster, authorities, pair
 
     def __call__(self, request: Request, kind: type[A]) -> A:
-        """Raises AskError. When the answer is lost, the issuer may have done it all the same."""
+        """Raises AskError. When the answer is lost, the issuer may have done it anyway."""
         context = _context(ssl.CERT_REQUIRED)
         try:
             context.load_verify_locations(cadata=self._authorities)
@@ -70,7 +70,7 @@ class Ask:
 
 
 def by_token(token: Token) -> Ask:
-    """First the authority's certificate, which anybody may hand over; it counts if it has the token's fingerprint."""
+    """First the CA's certificate, which anybody may hand over; it counts if it has the token's fingerprint."""
     address = (token.host, token.port)
     told = _talk(address, _context(ssl.CERT_NONE), WhoAreYou(), Authorities)
     try:
@@ -88,7 +88,7 @@ def by_token(token: Token) -> Ask:
 
 
 def anyone(addresses: Iterable[tuple[str, int]], cluster: str, authorities: str, pair: Pair) -> Ask:
-    """Whoever of these keeps the authority. Raises AskError with what each one said."""
+    """Asks these nodes until one has the CA. Raises AskError with what each one said."""
     said = []
     for address in addresses:
         ask = Ask(address, cluster, authorities, pair)
@@ -111,7 +111,7 @@ def _context(verify: ssl.VerifyMode) -> ssl.SSLContext:
 
 
 def _talk(address: tuple[str, int], context: ssl.SSLContext, request: Request, kind: type[A], cluster: str = "") -> A:
-    """`cluster` empty: whoever answers, since nothing secret is said. Raises AskError."""
+    """`cluster` empty: accept any server, since nothing secret is sent. Raises AskError."""
     where = f"{address[0]} port {address[1]}"
     try:
         with socket.create_connection(address, CONNECT_S) as plain, context.wrap_socket(plain) as tls:

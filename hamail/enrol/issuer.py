@@ -1,7 +1,7 @@
 """Answers machines that want to become nodes, and nodes that want new certificates. No sockets here: see `server`.
 
-Two ways to be believed, and no third: the secret of an open token (to become the node that the token is for), or the
-certificate of a node (to renew that certificate).
+There are exactly two ways to authenticate: the secret of an open token (to become the node that the token is for), or
+the certificate of a node (to renew that certificate).
 """
 
 from collections import Counter
@@ -51,7 +51,7 @@ from hamail.text.names import meant
 NODE_DAYS = 730  # of a certificate that renews itself
 RENEW_DAYS = 240  # left of it when it is renewed: months to notice that it does not work
 ADDRESSES_MAX = 64
-REFUSALS_PER_MINUTE = 30  # that are taken down
+REFUSALS_PER_MINUTE = 30  # that are recorded
 MINUTE_NS = 60 * 1_000_000_000
 SECRET_FILE_BYTES_MAX = 4096
 SECRETS_FOLDER = Path("/etc/hamail/secrets")
@@ -112,7 +112,7 @@ class Issuer:
         minute = self._now_ns() // MINUTE_NS
         if minute != self._refusals_minute:
             self._refusals_minute, self._refusals = minute, Counter()
-        self._refusals[what] += 1  # each for itself: whoever is refused as a stranger must not drown an alarm
+        self._refusals[what] += 1  # counted separately: refused strangers must not drown out an alarm
         if self._refusals[what] <= REFUSALS_PER_MINUTE:
             self._audit.note(what, **details)
         elif self._refusals[what] == REFUSALS_PER_MINUTE + 1:
@@ -154,7 +154,7 @@ class Issuer:
         )
 
     def _existed(self, node: NodeName) -> bool:
-        """An authority from an old backup has not seen it join, but is told of its replacement."""
+        """A CA from an old backup has not seen it join, but is told of its replacement."""
         return node in self._keep.state.joined or node in self._keep.state.revoked
 
     def _mail_folders(self, token: OpenToken) -> MailFolders:
@@ -257,7 +257,7 @@ class Issuer:
         for file in sorted(files):
             path = Path(file)
             if path.parent != SECRETS_FOLDER:
-                continue  # the operator keeps it elsewhere, and brings it there himself
+                continue  # the administrator keeps it elsewhere, and copies it to the node
             try:
                 with path.open("rb") as stream:
                     found[file] = stream.read(SECRET_FILE_BYTES_MAX).decode()
@@ -304,7 +304,7 @@ class Issuer:
     def _member(self, peer: Peer) -> NodeName:
         if not peer.node:
             raise NotNow("this request needs a node certificate", slow=True)
-        # TLS has looked as well, with what was trusted when the connection began.
+        # TLS has checked as well, with what was trusted when the connection began.
         if not any(_signed_by(peer.certificate, ca) for ca in self._keep.trusted()):
             raise NotNow(f"the CA that issued the certificate of {peer.node} is no longer trusted", slow=True)
         spec, _ = self._spec()

@@ -1,4 +1,4 @@
-"""What is said between a machine and the issuer: one JSON object in one line each way, then the connection ends."""
+"""The messages between a machine and the issuer: one JSON object in one line each way, then the connection ends."""
 
 from msgspec import Struct
 
@@ -20,11 +20,11 @@ class _Message(Struct, frozen=True, kw_only=True, tag_field="ask", forbid_unknow
 
 
 class WhoAreYou(_Message, frozen=True, tag="authority"):
-    """The authority's certificates: public, and worth nothing before they are compared with the token's fingerprint."""
+    """The CA's certificates: public, and worth nothing before they are compared with the token's fingerprint."""
 
 
 class Credential(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What a token proves. Sent to the holder of the authority's certificate only."""
+    """What a token proves. Sent to the holder of the CA's certificate only."""
 
     id: str
     secret: str
@@ -58,11 +58,11 @@ class Join(_Message, frozen=True, tag="join"):
 
 
 class Joined(_Message, frozen=True, tag="joined"):
-    """I am set up. Said with the new certificate."""
+    """I am set up. Sent with the new certificate."""
 
 
 class Check(_Message, frozen=True, tag="check"):
-    """What am I to hold? Said with my certificate; `trusts` are fingerprints of the authorities that I know."""
+    """What am I to hold? Sent with my certificate; `trusts` are fingerprints of the CAs that I know."""
 
     trusts: tuple[str, ...]
 
@@ -95,7 +95,7 @@ class Offer(_Answer, frozen=True, tag="offer"):
 
 class MailLink(Struct, frozen=True, array_like=True):
     target: str
-    parent_uid: int  # of the folder that holds the link, in case that it is missing
+    parent_uid: int  # of the folder that holds the link, in case it is missing
     parent_gid: int
     parent_mode: int
 

@@ -17,7 +17,7 @@ def uri_of(certificate: x509.Certificate) -> str:
 
 
 def node_of(certificate: x509.Certificate, cluster: str) -> NodeName:
-    """Which node of this cluster it names; empty: none. Whether it is genuine is for TLS to say."""
+    """Which node of this cluster it names; empty: none. Whether it is genuine is for TLS to decide."""
     pattern = CERTIFICATE_URI.format(cluster=re.escape(cluster), node=f"({NAME_PATTERN})")
     found = re.fullmatch(pattern, uri_of(certificate))
     return found[1] if found else ""

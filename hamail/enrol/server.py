@@ -1,7 +1,7 @@
-"""The issuer's door: TLS 1.3 on a port of its own, one request and one answer per connection, everything bounded.
+"""The issuer's server: TLS 1.3 on a port of its own, one request and one answer per connection, everything bounded.
 
-The certificate that it shows is made anew at every start, signed by the authority for this one purpose; its key never
-touches a disk. Whoever asks checks it against the token's fingerprint, or against the authority it trusts already.
+The certificate that it shows is made again at every start, signed by the CA for this one purpose; its key never
+touches a disk. The client checks it against the token's fingerprint, or against the CA it trusts already.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ HANDSHAKE_S = 5.0
 REQUEST_S = 10.0  # to ask, and to take the answer
 SHUTDOWN_S = 2.0
 ACCEPT_PAUSE_S = 0.2
-GUESS_PAUSE_S = 1.0  # before a refusal that somebody who guesses would like to have sooner
+GUESS_PAUSE_S = 1.0  # delay before a refusal, to slow down guessing
 IDLE_S = 120.0  # without a connection: the process ends, systemd starts it with the next one
 ISSUER_DAYS = 30  # the process lives for minutes
 _REQUEST = msgspec.json.Decoder(Request)
@@ -110,7 +110,7 @@ class Server:
                 ssl_shutdown_timeout=SHUTDOWN_S,
             )
         except OSError:
-            return  # not worth a line in the log each: anybody can have as many of them as he likes
+            return  # not worth a line in the log each: anybody can cause any number of them
         writer = asyncio.StreamWriter(transport, protocol, reader, loop)
         try:
             async with asyncio.timeout(REQUEST_S):
@@ -126,7 +126,7 @@ class Server:
 
     @staticmethod
     async def _gone(writer: asyncio.StreamWriter) -> None:
-        """Whoever does not take the answer, or does not say goodbye, is cut off."""
+        """A client that does not read the answer or close the connection is cut off."""
         try:
             async with asyncio.timeout(SHUTDOWN_S):
                 await writer.wait_closed()
@@ -134,9 +134,9 @@ class Server:
             writer.transport.abort()
 
     def _load(self) -> None:
-        """After a step to another authority the next connection sees it. Raises PkiError at the start only.
+        """After a step to another CA the next connection sees it. Raises PkiError at the start only.
 
-        Who asks may show a node's certificate; if it does, it must be one of ours.
+        A client may show a node's certificate; if it does, it must be one of ours.
         """
         try:
             state = self._keep.state
@@ -150,7 +150,7 @@ class Server:
                 raise
             self._log.error("the CA cannot be read", reason=str(error))
             return
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)  # a new one: the old one cannot forget an authority
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)  # a new one: the old one cannot forget a CA
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.num_tickets = 0
         context.verify_mode = ssl.CERT_OPTIONAL

@@ -19,11 +19,11 @@ FINGERPRINT_BYTES = 32
 
 
 class TokenError(Exception):
-    """The text is no token; the sentence says how it differs. Never repeats the text, which may hold a secret."""
+    """The text is not a token; the message explains why. Never repeats the text, which may hold a secret."""
 
 
 class Token(Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_fields=True):
-    """`fingerprint`: SHA-256 of the authority's certificate, the only thing that the other side is trusted by."""
+    """`fingerprint`: SHA-256 of the CA's certificate, the only thing that the other side is trusted by."""
 
     cluster: str
     host: str
@@ -33,7 +33,7 @@ class Token(Struct, frozen=True, kw_only=True, array_like=True, forbid_unknown_f
     secret: bytes
 
     def __repr__(self) -> str:
-        """The secret is no part of anything that is printed by accident."""
+        """The secret is left out, so that it is never printed by accident."""
         return f"Token({self.cluster!r}, {self.host!r}, {self.port}, id={self.id.hex()})"
 
 

@@ -60,7 +60,7 @@ class Tokens:
         return name, secret
 
     def all(self, now_ns: int) -> list[OpenToken]:
-        """Those that have not run out; the others are removed."""
+        """The tokens that have not expired; the others are removed."""
         found = []
         for path in sorted(self.folder.glob("*.json")):
             token = self._load(path.stem)
@@ -97,7 +97,7 @@ class Tokens:
         return token
 
     def use(self, token: OpenToken, node: NodeName, request: str) -> None:
-        """From now on it answers this one request only, in case that our answer is lost. Raises TokenRefused."""
+        """From now on it answers this one request only, in case our answer is lost. Raises TokenRefused."""
         if token.used_for and token.used_for != _hash(request):
             raise TokenRefused(f"this token was already used by {token.used_by}")
         self._save(msgspec.structs.replace(token, used_by=node, used_for=_hash(request)))

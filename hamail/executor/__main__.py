@@ -1,4 +1,4 @@
-"""The console script hamail-executor. Started as its unit does, it runs without click, which would stay in memory."""
+"""The console script hamail-executor. When started by its unit, it runs without click, which would stay in memory."""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A service is away because others have it restarted or stopped through systemd: wait for the end of that."""
+"""Waits for a service that was restarted or stopped through systemd, outside hamail."""
 
 import asyncio
 import time
@@ -7,10 +7,10 @@ from collections.abc import Callable
 from hamail.executor import units
 
 TOLD_AFTER_S = 2.0  # a shorter restart is told once it is over
-STOPPED_S = 30.0  # whoever has stopped it in order may leave it so for that long: a certificate hook, an administrator
+STOPPED_S = 30.0  # how long it may stay stopped after a clean stop by a certificate hook, an administrator
 UPGRADED_S = 3.0  # the same once a package manager is done: it has left it stopped
 WORK_S = 600.0  # the same while a package manager works, or systemd has a job for it
-PAUSE_S = 0.05  # between looks; doubled up to the next one
+PAUSE_S = 0.05  # between checks; doubled up to the next one
 PAUSE_S_MAX = 1.0
 
 BEING_RESTARTED = "it is being stopped or restarted through systemd, not by hamail"
@@ -21,7 +21,7 @@ UPGRADED = "it was stopped while packages are being upgraded; if the upgrade lea
 async def end(names: tuple[str, ...], tell: Callable[[str], None]) -> str:
     """Returns "" once all of these units are active again, else why that is not waited for any longer.
 
-    `tell` gets a sentence for people when it takes long, and whenever that changes.
+    `tell` gets a message when it takes long, and whenever that changes.
     """
     began_s = idle_s = time.monotonic()
     pause_s, told, patience_s = PAUSE_S, "", STOPPED_S

@@ -69,14 +69,14 @@ def fork_server(agent_dirs: tuple[Path, ...]) -> tuple[socket.socket, int]:
     except BaseException:  # noqa: BLE001 - the forked child must never return into the caller's stack
         traceback.print_exc()
     finally:
-        os._exit(code)  # also when the traceback could not be written
+        os._exit(code)  # even when the traceback could not be written
 
 
 def serve_activated(agent_dirs: tuple[Path, ...]) -> NoReturn:
     """Serve the one executor that connects to the socket which systemd hands over; end when it has gone.
 
     The next executor is served by a fresh process: after an upgrade that one has the new agents. They are imported
-    before the call comes: an executor that has crashed may have little time left until the watchdog bites.
+    before the call comes: an executor that has crashed may have little time left until the watchdog fires.
     """
     if os.environ.get("LISTEN_FDS") != "1" or os.environ.get("LISTEN_PID") != str(os.getpid()):
         raise RuntimeError("systemd passed no socket: this must be started by hamail-agents.socket")
@@ -108,7 +108,7 @@ def _accept(listener: socket.socket) -> socket.socket:
 
 
 def not_from_root(connection: socket.socket) -> str:
-    """Why the other end is not to be believed; "" when it belongs to root."""
+    """Why the other end is not trusted; "" when it belongs to root."""
     peer = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEERCRED.size)
     _pid, uid, _gid = _PEERCRED.unpack(peer)
     return "" if uid == 0 else f"the other end of the agent server's socket belongs to user {uid}, not to root"

@@ -84,7 +84,7 @@ class Context:
     evidence: str
     cluster: str
     node: str
-    patience_ms: int = 0  # `detection`: what lasts no longer than that is no failure
+    patience_ms: int = 0  # `detection`: what lasts no longer than that is not a failure
     mounts: tuple[str, ...] = ()
     copy: CopyTerms | None = None
 
@@ -95,11 +95,11 @@ class Context:
 
 @dataclass(frozen=True, kw_only=True)
 class ActionResult:
-    """What one action of an agent came to."""
+    """The result of one action of an agent."""
 
     action: str
     exit_code: int | None
-    detail: str  # a sentence for the operator
+    detail: str  # a sentence for the administrator
     timed_out: bool
     took_ms: int
     watched: tuple[tuple[int, int], ...] = ()  # (pid, start time in clock ticks)
@@ -107,8 +107,8 @@ class ActionResult:
     left_behind: tuple[str, ...] = ()
     stuck: tuple[str, ...] = ()
     said: str = ""  # the agent's own reason, without how the action ended
-    cause: str = ""  # a word of hamail.ocf.trouble
-    warnings: tuple[str, ...] = ()  # what else an operator should hear, also of an action that succeeded
+    cause: str = ""  # a code from hamail.ocf.trouble
+    warnings: tuple[str, ...] = ()  # what else an administrator should hear, also of an action that succeeded
     copy: CopyReport | None = None
 
     @property
@@ -117,7 +117,7 @@ class ActionResult:
 
     @property
     def verdict(self) -> bool:
-        """Does it say anything of the resource?"""
+        """Does the result show the resource's state?"""
         return self.exit_code not in (None, UNKNOWN)
 
     @property
@@ -138,7 +138,8 @@ class Agents:
         self._reading: dict[str, asyncio.Lock] = {}  # one reader per agent: they share a process set
 
     def locate(self, name: str) -> Path:
-        """The executable of "provider:type". Raises AgentError: unknown, or could be changed by others than root."""
+        """The executable of "provider:type". Raises AgentError: unknown, or could be changed by users other than
+        root."""
         provider, _, kind = short_name(name).partition(":")
         if not _AGENT_PART.fullmatch(provider) or not _AGENT_PART.fullmatch(kind):
             raise AgentError(f"{name!r} is not an agent name of the form provider:type")
@@ -264,7 +265,7 @@ def action_environment(
 
 
 def _copy_environment(terms: CopyTerms) -> dict[str, str]:
-    """The last four are how agents of others know that they run as a promotable clone."""
+    """The last four are how third-party agents know that they run as a promotable clone."""
     told = {
         "hamail_nodes": " ".join(f"{node}={address}" for node, address in terms.nodes.items()),
         "hamail_primary": terms.primary,
@@ -336,7 +337,7 @@ def exit_reason(stderr: str) -> str:
 
 
 def warnings(stderr: str) -> tuple[str, ...]:
-    """What an agent wants an operator to know, whatever its action came to; each once."""
+    """What an agent wants an administrator to know, whatever the action's result; each once."""
     found = []
     for line in stderr.splitlines():
         if line.startswith(_WARNING):

@@ -1,4 +1,4 @@
-"""What the agent server is willing to run: it does not take the executor's word for it, since that talks to hamaild."""
+"""What the agent server is willing to run: it does not trust the executor, which talks to hamaild."""
 
 import re
 from pathlib import Path
@@ -16,7 +16,7 @@ _PATH = re.compile(r"(/(usr/)?(local/)?s?bin:?)+")
 
 
 def refuse(order: Spawn, agent_dirs: tuple[Path, ...]) -> str:
-    """Why the order is not carried out; "" when it is. Nobody but root can change between this look and the run."""
+    """Why the request is refused; "" when it is. Nobody but root can change between this check and the run."""
     path = Path(order.path)
     if (
         path.parent.parent in agent_dirs

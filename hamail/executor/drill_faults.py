@@ -1,7 +1,7 @@
-"""Faults for practice: only where root allows drills, one at a time, each order once, and undone by a timer.
+"""Simulated faults: only where root allows drills, one at a time, each request once, and undone by a timer.
 
 The network comes back by the kernel's own timer even if everything of hamail has died meanwhile. A file system that was
-shut down comes back with its next mount, which is what a takeover or a restart does anyway.
+shut down comes back with its next mount, which is what a failover or a restart does anyway.
 """
 
 import asyncio
@@ -46,7 +46,7 @@ class DrillFaults:
         self._fences = fences
         self._held = held
         self._tell = tell
-        self._last = 0  # the newest order that was carried out
+        self._last = 0  # the newest request that was carried out
         self._undo: Callable[[], Coroutine[None, None, None]] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = Supervisor()
@@ -60,7 +60,7 @@ class DrillFaults:
         return self.switch(request) if isinstance(request, SwitchPower) else self.begin(request)
 
     def begin(self, request: Practise) -> str:
-        """Begin what is ordered. Returns why not, "" when begun; then `Practised` follows."""
+        """Begin what is requested. Returns why not, "" when begun; then `Practised` follows."""
         if refused := self._may_not(request.order, request.rehearse):
             return refused
         if not DRILL_MS_MIN <= request.duration_ms <= DRILL_MS_MAX:

@@ -154,7 +154,7 @@ class Executor:
         return self._core.welcome(self.watchdog.status())
 
     def handle(self, request: a.AnyRequest) -> str:
-        """Begin what is asked. Returns why not ("" when accepted): then surely nothing was done."""
+        """Begin what is asked. Returns why not ("" when accepted): then definitely nothing was done."""
         if refused := self._core.refusal(request):
             return refused
         self._looks.give_way(request)
@@ -302,7 +302,7 @@ class Executor:
     # -- police ----------------------------------------------------------------------------------------------------
 
     def _patrol_due(self) -> bool:
-        """A change of addresses begins one by itself."""
+        """A change of addresses begins one automatically."""
         return self._mounts.changed() or self._quiet != self._expected() or self._intruders.due
 
     def _expected(self) -> object:

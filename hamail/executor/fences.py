@@ -1,4 +1,4 @@
-"""Runs fence orders and readiness checks for hamaild: reads the secrets, lends the runner, tells the result."""
+"""Runs fence requests and readiness checks for hamaild: reads the secrets, provides the runner, reports the result."""
 
 import asyncio
 import itertools
@@ -44,14 +44,14 @@ log = logging.getLogger("hamail.executor.fences")
 
 @dataclass(frozen=True, eq=False)
 class Half:
-    """A server that may run on with the rest of its power: what a fence has cut of it."""
+    """A server that may still run on its other power supplies, and the plugs that a fence has cut."""
 
     fence: RunFence
     feeds: tuple[Feed, ...]
 
 
 class Fences:
-    """A fence goes before a check of the same device: many devices take one session at a time."""
+    """A fence takes priority over a check of the same device: many devices take one session at a time."""
 
     def __init__(
         self, processes: Processes, sets: ProcessSets, tell: Callable[[AnyNotice], None], policy: Policy
@@ -86,7 +86,7 @@ class Fences:
         return self._begin(request, self._fence)
 
     def switch(self, request: SwitchPower | SwitchOn) -> str:
-        """Begin to switch a power on, or for practice. Returns why not, "" when begun. A fence goes before it."""
+        """Begin to switch power on, or for a drill. Returns why not, "" when begun. A fence has priority."""
         if any(isinstance(r, RunFence) and _same(r, request) for r in self._tasks.values()):
             return f"{request.target} is being fenced, or {' and '.join(sorted(_devices(request)))} is busy"
         return self._begin(request, self._switch if isinstance(request, SwitchPower) else self._switch_on)
@@ -110,7 +110,7 @@ class Fences:
         return ""
 
     def _ended(self, task: "asyncio.Task[None]") -> None:
-        """A bug must not leave an order without an answer."""
+        """A bug must not leave a request without an answer."""
         request = self._tasks.pop(task)
         if isinstance(request, RunFence):
             self._give_back()
@@ -133,7 +133,7 @@ class Fences:
     def _overtaken(self, request: AnyFence) -> None:
         why = "it was interrupted by a fence"
         if isinstance(request, SwitchPower):
-            result = "refused" if request.on else "done"  # a power that was cut is what the fence is for
+            result = "refused" if request.on else "done"  # the fence wants the power off
             self._tell(Practised(order=request.order, result=result, detail=why))
         elif isinstance(request, SwitchOn):
             self._tell(SwitchedOn(order=request.order, target=request.target, ok=False, detail=why))
@@ -186,13 +186,13 @@ class Fences:
         )
         before = self._half.pop(request.target, None)
         half = [feed for feed in (before.feeds if before is not None else ()) if feed not in fenced.half]
-        if not why:  # whoever switches the server on again does so with these
+        if not why:  # used to switch the server on again
             half = [feed for feed in half if feed.device.name not in devices]
         if half or fenced.half:
             self._half[request.target] = Half(request, (*half, *fenced.half))
 
     def _give_back(self) -> None:
-        """A fence has ended: whoever was half-cut gets its power back, unless another fence goes before that."""
+        """A fence has ended: a partly cut server gets its power back, unless another fence goes before that."""
         fences = [r for r in self._tasks.values() if isinstance(r, RunFence)]
         for half in self._half.values():
             if half not in self._mending.values() and not any(_same(r, half.fence) for r in fences):
@@ -203,7 +203,7 @@ class Fences:
     async def _mend(self, half: Half) -> None:
         """A server that runs on gets back the power supply that was cut. If it is off after all, it boots afresh.
 
-        Its storage it does not get back: it would write what it has in memory, maybe beside a new owner.
+        It does not get its storage back: it would write what it has in memory, maybe beside a new owner.
         """
         target = half.fence.target
         supplies = [feed for feed in half.feeds if not await self._agents.no_power(feed.device)]

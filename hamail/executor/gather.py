@@ -1,7 +1,7 @@
 """Looks at this machine for `hamailctl doctor`, in a child process that this one can end and need not wait for.
 
 Storage that is dead, or a program that hangs, must hold up neither the event loop nor the end of this process. What is
-looked at is fixed in `hamail.machine`; from hamaild comes no word of it but the configured groups, and of these only
+looked at is fixed in `hamail.machine`; hamaild supplies only the configured groups, and of these only
 what the node's own policy allows.
 """
 
@@ -23,7 +23,7 @@ from hamail.model.spec import GroupSpec, ResourceSpec
 from hamail.tasks import Supervisor
 
 TIMEOUT_S = 8.0
-FRESH_S = 2.0  # asked again within this time, the same facts are told again
+FRESH_S = 2.0  # asked again within this time, the same facts are returned
 COMMAND = (sys.executable, "-I", "-m", "hamail.machine", "--all")  # -I: ignore the caller's folder and variables
 _ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C", "HOME": "/"}
 
@@ -31,7 +31,7 @@ log = logging.getLogger("hamail.executor.gather")
 
 
 class Gatherer:
-    """One look at a time; whoever asks meanwhile gets the same answer."""
+    """One check at a time; a request that arrives meanwhile gets the same answer."""
 
     def __init__(
         self, policy: Policy, tell: Callable[[FactsGathered], None], command: tuple[str, ...] = COMMAND
@@ -46,7 +46,7 @@ class Gatherer:
         self._last_s = 0.0
 
     def begin(self, groups: Iterable[GroupSpec]) -> str:
-        """Begin a look; ends with `FactsGathered`. Returns why not, "" when begun."""
+        """Begin a check; ends with `FactsGathered`. Returns why not, "" when begun."""
         if self._task is not None and not self._task.done():
             return ""  # its answer is this one's as well
         if self._stuck is not None and self._stuck.returncode is None:

@@ -95,21 +95,21 @@ class GroupDriver:
                 self._report(name, Vanished(tuple(sorted(gone))))
 
     def victim(self, name: str) -> tuple[Resource | None, str]:
-        """The service to be killed for practice (`name` "": the last one), or why there is none."""
+        """The service to be killed for a drill (`name` "": the last one), or why there is none."""
         able = [r for n, r in self.resources.items() if r.killable and name in ("", n)]
         if not able:
             return None, f"group {self.spec.name} has no service {name} that runs here and could be killed"
         return able[-1], ""
 
     async def prepare_start(self, kinds: frozenset[Kind]) -> None:
-        """Let our own agents find out ahead what their start needs to know. What they say is no verdict."""
+        """Let our own agents find out ahead what their start needs to know. Their answers do not count as a result."""
         if problem := await self._load():
             log.warning("group %s could not be started here: %s", self.spec.name, problem)
         chosen = [r for r in self.resources.values() if is_own(r.spec.agent) and r.kind in kinds]
         await asyncio.gather(*(r.prepare_start() for r in chosen))
 
     async def running_services(self) -> frozenset[str]:
-        """Which of its services surely run on this node. An unusable agent is reported by whoever has to start it."""
+        """Which of its services definitely run on this node. An unusable agent is reported at the start."""
         await self._load()
         return await self._running(r for r in self.resources.values() if r.kind is Kind.SERVICE)
 

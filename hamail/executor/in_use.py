@@ -21,7 +21,7 @@ class _Service(Struct):
     def is_it(self, spec: ResourceSpec, seen: ActionResult) -> bool:
         if seen.watched or seen.cgroups:
             return not self.processes.isdisjoint(seen.watched) or not self.units.isdisjoint(seen.cgroups)
-        return (self.spec.agent, self.spec.parameters) == (spec.agent, spec.parameters)  # nothing else to tell it by
+        return (self.spec.agent, self.spec.parameters) == (spec.agent, spec.parameters)  # nothing else identifies it
 
 
 class InUse:

@@ -1,4 +1,4 @@
-"""Services of a group that run on a node which does not hold it are stopped, whoever has started them.
+"""Services of a group that run on a node which does not hold it are stopped, no matter who started them.
 
 They serve nobody, and would go on with old settings when the group comes. Not while packages are being upgraded: their
 scripts start and stop services as they like. Not where somebody works by hand, and not what another group has in use.
@@ -19,7 +19,7 @@ from hamail.model.spec import GroupSpec
 from hamail.ocf import marks
 
 EVERY_S = 30.0
-SURE_S = 5.0  # later it must still run: a restart under way, or a short test, is nobody's business
+SURE_S = 5.0  # later it must still run: a restart under way, or a short test, is left alone
 
 log = logging.getLogger("hamail.executor.police")
 
@@ -44,7 +44,7 @@ class Intruders:
         self._ours = frozenset[str]()  # services that nobody but hamail is to start here
         self._instances = frozenset[str]()  # their configuration directories
         self._due_s = time.monotonic() + EVERY_S
-        self._seen: dict[str, frozenset[str]] = {}  # group -> its services that ran at the last look
+        self._seen: dict[str, frozenset[str]] = {}  # group -> its services that ran at the last check
         self._told: set[tuple[str, str]] = set()  # what could not be stopped
 
     def configured(self, groups: tuple[GroupSpec, ...], hands_off: tuple[str, ...]) -> None:
@@ -64,7 +64,7 @@ class Intruders:
         if not self.due:
             return
         self._due_s = time.monotonic() + EVERY_S
-        marks.keep_only(self._ours, self._instances)  # a look that was under way may have left one
+        marks.keep_only(self._ours, self._instances)  # a check that was under way may have left one
         if units.packages_change():
             self._seen.clear()
             return
@@ -85,7 +85,7 @@ class Intruders:
         return self._context(spec.name, 0, "").node in spec.nodes and spec.name not in self._hands_off
 
     async def _running(self, spec: GroupSpec) -> frozenset[str]:
-        # process sets of its own: a start may begin meanwhile, and nothing waits for this look
+        # process sets of its own: a start may begin meanwhile, and nothing waits for this check
         group = GroupDriver(spec, self._context(f"{spec.name}.look", 0, ""), self._tools)
         return await group.running_services()
 

@@ -47,7 +47,7 @@ def addresses_of(spec: ResourceSpec) -> frozenset[str]:
         try:
             found.add(str(ipaddress.ip_address(word.partition("/")[0])))
         except ValueError:
-            continue  # the agent's own validation tells the operator
+            continue  # the agent's own validation tells the administrator
     return frozenset(found)
 
 

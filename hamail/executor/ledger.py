@@ -1,6 +1,6 @@
 """What this executor holds, remembered across its own crash (not across a boot: it lies in the run directory).
 
-A new executor must neither leave the services of a dead one running with nobody to mind their deadlines, nor feed a
+A new executor must neither leave the services of a dead one running with nobody to enforce their deadlines, nor feed a
 watchdog that the dead one had given up. So it reads here first.
 """
 

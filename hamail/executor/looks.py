@@ -1,4 +1,4 @@
-"""What only looks at this node and changes nothing: for people, and to know whether a group could be started here."""
+"""Read-only checks of this node: for people, and to know whether a group could be started here."""
 
 from collections.abc import Callable, Iterable
 

@@ -41,7 +41,7 @@ _NOTIFY_INTERVAL_MAX_S = 5.0
 _LOCK_WAIT_S = 1.0
 _BITE_SLACK_S = 3.0
 _ASK_TIMEOUT_S = 2.0
-_GOES_ON = ("initializing", "starting", "running", "degraded", "maintenance")  # by systemd's word
+_GOES_ON = ("initializing", "starting", "running", "degraded", "maintenance")  # as reported by systemd
 
 log = logging.getLogger("hamail.executor")
 
@@ -116,7 +116,7 @@ async def _serve(place: Place, processes: Processes, notifier: notify.Notifier) 
     executor = Executor(place.settings, processes, sets, watchdog, ledger)
     await executor.recover()
     server = Server(executor, place.socket)
-    with contextlib.suppress(OSError):  # an upgrade reads it, and restarts nothing by itself where it is missing
+    with contextlib.suppress(OSError):  # an upgrade reads it, and restarts nothing automatically where it is missing
         (place.run_dir / "protocol").write_text(f"{PROTOCOL}\n")
     await server.open()
     stopped = asyncio.Event()
@@ -154,7 +154,7 @@ async def _keep_from_systemd(watchdog: Watchdog) -> None:
 
 
 def _machine_ends() -> bool:
-    """In doubt it does: what could not be stopped must not outlive the time that the others wait."""
+    """If in doubt, it does: what could not be stopped must not outlive the time that the others wait."""
     words = ["systemctl", "is-system-running"]
     try:
         done = subprocess.run(words, check=False, capture_output=True, text=True, timeout=_ASK_TIMEOUT_S)
@@ -179,7 +179,8 @@ def _boot_id() -> str:
 
 
 def _refuse_foreign(run_dir: Path) -> None:
-    """Root reads and replaces files there. Who else could write it could have root believe or overwrite anything."""
+    """Root reads and replaces files there. Anyone else who could write there could mislead root or make it overwrite
+    anything."""
     found = run_dir.lstat()
     if found.st_uid != 0 or found.st_mode & 0o022 or not stat.S_ISDIR(found.st_mode):
         raise SystemExit(f"Error: {run_dir} must be a folder that only root can write")

@@ -2,7 +2,7 @@
 
 The configuration comes through hamaild, which faces the network. An agent's meta-data bounds the form of a parameter
 only; here is what a parameter may reach. The defaults fit a mail pair with hamail's own agents, so that nobody has to
-write an `[allow]`; whoever uses more says so on each node, as root.
+write an `[allow]`; anything else must be allowed on each node, by root.
 """
 
 import os
@@ -23,14 +23,15 @@ _OTHER_UNITS = frozenset(
     {"target", "slice", "scope", "socket", "timer", "path", "mount", "automount", "swap", "device", "snapshot"}
 )
 _FENCE_NAME = re.compile(r"fence_[A-Za-z0-9_.-]{1,60}")
-# Fence agents build command lines of what they are given. No blanks, quotes or shell signs, and no option in front.
+# Fence agents build command lines of what they are given. No blanks, quotes or shell characters, and no option in
+# front.
 _FENCE_VALUE = re.compile(r"(?!-)[A-Za-z0-9_.,:/@%+=\[\]*#-]{0,256}")
 # A user of a Windows domain: DOMAIN\\user. One backslash before a letter or digit escapes nothing.
 _FENCE_USER = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}\\[A-Za-z0-9][A-Za-z0-9_.@-]{0,127}")
 _USERS = ("username", "login")
 # Names of virtual machines have blanks. No word may look like an option.
 _FENCE_PLUG = re.compile(rf"(?=.{{0,256}}$)(?! ){_FENCE_VALUE.pattern}( (?=[^ ]){_FENCE_VALUE.pattern})*")
-# Programs to run, files to write and options for ssh: each is root for whoever may choose it.
+# Programs to run, files to write and options for ssh: each gives root to anyone who may choose it.
 _FENCE_DANGEROUS = re.compile(r".*(path|file|log|options|script|command|cmd)|debug.*|verbose.*", re.IGNORECASE)
 
 
@@ -70,7 +71,7 @@ class Policy:
         return refused
 
     def foresee(self, spec: ResourceSpec) -> str:
-        """What would surely be refused, judged by names alone: for hamaild, which may not look at every folder."""
+        """What would definitely be refused, judged by names alone: for hamaild, which may not look at every folder."""
         return self.refuse_agent(spec.agent) or self._refuse_names(spec)
 
     def refuse_fence(

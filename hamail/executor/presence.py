@@ -1,6 +1,7 @@
-"""Is there what a start says that it did? As the kernel shows it, independent of any agent.
+"""Did a start really do what it reported? As the kernel shows it, independent of any agent.
 
-Every function returns what is wrong as words for a sentence, "" when all is there. What cannot be seen raises OSError.
+Every function returns what is wrong as a phrase for a message, "" when all is there. What cannot be seen raises
+OSError.
 """
 
 import ipaddress
@@ -18,7 +19,7 @@ from hamail.ocf.process import kernel_lines
 
 
 def addresses_missing(addresses: frozenset[str], interface: str) -> str:
-    """`interface` "": on whichever. One that goes by another name here is not insisted on."""
+    """`interface` "": on whichever. One that goes by another name here is not required."""
     found = psutil.net_if_addrs()
     chosen = {n: entries for n, entries in found.items() if n.partition(":")[0] == interface} or found
     here = {_canonical(entry.address) for entries in chosen.values() for entry in entries}
@@ -57,7 +58,7 @@ def _seen_at(point: str) -> Mount | None:
 
 
 async def claim_wrong(mount: MountPoint, ours: Claim) -> str:
-    """Is the storage claimed for this grant? Asked in a thread: reading from it may take for ever."""
+    """Is the storage claimed for this grant? Asked in a thread: reading from it may take forever."""
     directory = f"/proc/{hostmounts.owner()}/root{os.path.normpath(mount.directory)}"
     answer = await verify.ask(f"claim {mount.directory}", lambda: _claim_wrong(directory, ours))
     return "the claim on the storage cannot be read: no answer in time" if answer is None else answer

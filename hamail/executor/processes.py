@@ -55,7 +55,7 @@ class Job:
 
 @dataclass(frozen=True, kw_only=True)
 class Finished:
-    """How it ended. `exit_code` is None when it did not end by itself; then `why` says what happened."""
+    """How it ended. `exit_code` is None when it did not exit normally; then `why` says what happened."""
 
     exit_code: int | None
     why: str = ""
@@ -333,7 +333,7 @@ class Processes:
 
 
 def _connect(address: Path) -> socket.socket:
-    """Raises OSError, also when it is not root who listens there."""
+    """Raises OSError, even when it is not root who listens there."""
     server = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
         server.settimeout(CONNECT_TIMEOUT_S)
@@ -474,7 +474,7 @@ def _settle_lost(running: _Running, why: str) -> None:
 
 
 def _kill(running: _Running, number: int = signal.SIGKILL) -> None:
-    """Signal the leader by its pidfd and, while it surely still exists, its session's process group."""
+    """Signal the leader by its pidfd and, while it definitely still exists, its session's process group."""
     if running.pidfd < 0 or running.exited.done():
         return
     with contextlib.suppress(ProcessLookupError):

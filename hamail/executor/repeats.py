@@ -1,4 +1,4 @@
-"""A monitor warns of the same again and again: what of it is news?"""
+"""Filters out warnings that a monitor keeps repeating."""
 
 import re
 import time
@@ -13,7 +13,7 @@ class Repeats:
         self._told_s: dict[str, float] = {}
 
     def is_news(self, words: str) -> bool:
-        """It was not told for a day; a text that differs in numbers only is the same."""
+        """True if it was not reported for a day; a text that differs in numbers only is the same."""
         now_s, same = time.monotonic(), _NUMBER.sub("", words)
         self._told_s = {text: at for text, at in self._told_s.items() if now_s - at < DAY_S}
         if same in self._told_s or len(self._told_s) >= KEPT:

@@ -55,7 +55,7 @@ ADOPT_S = 10.0  # for what others have restarted, until its monitor finds it wel
 LINK_RESERVE_MS = 3_000  # our address agent waits for a link as long as `detection`, and needs this beyond it
 _POLL_S = 0.01
 _ADOPT_PAUSE_S = 0.2
-_RESTARTING = -1  # no depth of a monitor: it ails until it is back
+_RESTARTING = -1  # no depth of a monitor: it is degraded until it is back
 _UNWATCHED = -2  # until its monitor gives a verdict
 _DURING = {"start": "at its start", "stop": "at its stop", "monitor": "during a check"}
 
@@ -101,7 +101,7 @@ class Resource:
         self._watched: set[tuple[int, int]] = set()  # everything ever watched since the last verified stop
         self._cgroups: set[str] = set()
         self._monitor: asyncio.Task[None] | None = None
-        self._absence: asyncio.Task[None] | None = None  # others may have it restarted
+        self._absence: asyncio.Task[None] | None = None  # it may be restarted outside hamail
         self._ails: dict[int, Trouble] = {}  # by the depth of the monitor that has found it
         self._tasks = Supervisor()
         self._repeats = Repeats()
@@ -190,7 +190,7 @@ class Resource:
             return []
 
     async def gone(self) -> bool:
-        """Is it surely not here, once whatever is being done to it has ended?"""
+        """Is it definitely not here, once whatever is being done to it has ended?"""
         if self.state is State.UP:
             return False
         async with self._busy:
@@ -239,7 +239,7 @@ class Resource:
         return self.kind is Kind.SERVICE and self.state is State.UP and bool(self._watches)
 
     def kill(self) -> bool:
-        """For practice: SIGKILL its main processes, as a crash would. What follows is what follows a crash."""
+        """For a drill: SIGKILL its main processes, as a crash would. What follows is what follows a crash."""
         for watch in list(self._watches.values()):
             watch.kill()
         return bool(self._watches)
@@ -269,7 +269,7 @@ class Resource:
             self._report(failure)
 
     def _suspect(self, failure: Failure, gone: int = 0) -> None:
-        """It does not work, or its process `gone` has ended. A failure, unless others have it restarted."""
+        """It does not work, or its process `gone` has ended. A failure, unless it is being restarted outside hamail."""
         if self.state is not State.UP or self._absence is not None:
             return
         known = units.named(self._cgroups) if self.kind is Kind.SERVICE else ()
@@ -347,7 +347,8 @@ class Resource:
             self._tools.in_use.over(self._context.group, self.spec.name)
 
     async def _monitor_forever(self, first_after_ms: int) -> None:
-        # Our own agents advertise deeper checks that are meant to run less often; those of others are left to others.
+        # Our own agents advertise deeper checks that are meant to run less often; those of third-party agents are not
+        # run.
         deep_ms = self._metadata.deep_intervals_ms if is_own(self.spec.agent) else {}
         last_s = dict.fromkeys(deep_ms, time.monotonic())
         await asyncio.sleep(first_after_ms / 1000)
@@ -360,7 +361,7 @@ class Resource:
             await asyncio.sleep(min(self._interval_ms / 1000, AGAIN_S if self._silence else math.inf))
 
     async def monitor_once(self, level: int = 0) -> ActionResult:
-        """One recurring monitor; tells of a failure or of a recovery."""
+        """One recurring monitor; reports a failure or a recovery."""
         async with self._busy:
             result = await self._run("monitor", self.timeout_ms("monitor"), interval_ms=self._interval_ms, level=level)
             self._judge(result, level)
@@ -368,7 +369,7 @@ class Resource:
 
     def _judge(self, result: ActionResult, level: int) -> None:
         if result.exit_code == UNIMPLEMENTED:
-            return  # a recurring monitor that the agent does not have is no failure
+            return  # a recurring monitor that the agent does not have is not a failure
         if not result.verdict and not self._silence.fails(result):
             log.warning("%s of group %s: %s; checking again", self.spec.name, self._context.group, result.detail)
             if self.state is State.UP and (trouble := self._silence.trouble(result)):
@@ -387,7 +388,7 @@ class Resource:
             self._suspect(failure_of(self.spec.name, result))
 
     def _heed(self, result: ActionResult, level: int) -> None:
-        """What ails it although it runs. A look that finds nothing says nothing about what only a deeper one sees."""
+        """Why it is degraded. A check that finds nothing cannot rule out what only a deeper one sees."""
         if result.exit_code == DEGRADED:
             text = result.said or "its agent gives no reason"
             self._ails[level] = Trouble(text=text, cause=result.cause, shared=result.shared, since_ms=wall_ms())
@@ -500,7 +501,7 @@ class Resource:
             until = time.monotonic() + grace_ms / 1000
             while members(self._service) != [] and time.monotonic() < until:  # noqa: ASYNC110 - processes give no event
                 await asyncio.sleep(_POLL_S)
-        with contextlib.suppress(OSError):  # what cannot be killed is found by the look that follows
+        with contextlib.suppress(OSError):  # what cannot be killed is found by the next check
             for folder in (d for name in self._cgroups for d in cgroup_dirs(name)):
                 kill_cgroup(folder)
         for pid, start_ticks in self._watched:
@@ -534,7 +535,8 @@ class Resource:
         return await presence.claim_wrong(mount, Claim(cluster=c.cluster, group=c.group, epoch=c.epoch, node=c.node))
 
     async def _asked(self, *, silence_is_consent: bool) -> str:
-        """The kernel shows nothing of what an agent of others has started, and perhaps cannot. What says its monitor?
+        """The kernel shows nothing of what a third-party agent has started, and perhaps cannot. What does its monitor
+        report?
 
         `silence_is_consent`: only a plain no counts; a monitor that fails, or is missing, says nothing.
         """
@@ -558,7 +560,7 @@ class Resource:
     async def _doubts(self, stop: ActionResult, probe_ms: int) -> list[str]:
         """The kernel shows nothing any more; is that enough? Returns why not.
 
-        It is when our own agent agrees. An agent of others is asked once more (their stop is known to say "done" when
+        It is when our own agent agrees. A third-party agent is asked once more (their stop is known to say "done" when
         it could not even read its configuration), and a failed stop only counts as done when the kernel could have
         shown this resource and the agent then finds nothing.
         """
@@ -587,7 +589,7 @@ def failure_of(name: str, result: ActionResult) -> Failure:
 
 
 def runs(probe: ActionResult) -> bool:
-    """It does, whether well or not."""
+    """True if it runs, even if degraded."""
     try:
         alive = any(verify.alive(pid, start) for pid, start in probe.watched)
     except OSError:

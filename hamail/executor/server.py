@@ -37,7 +37,7 @@ UNSENT_BYTES_MAX = 4 << 20
 GREETING_TIMEOUT_S = 5.0
 FAREWELL_TIMEOUT_S = 1.0
 _PEERCRED = struct.Struct("=iII")
-# What `Welcome` does not tell by itself, so it must survive while hamaild is away.
+# What `Welcome` does not report, so it must survive while hamaild is away.
 _WORTH_KEEPING = (
     Cleaned,
     DeadlinePassed,
@@ -165,9 +165,9 @@ class Server:
                 log.info("hamaild has disconnected")
                 return
             if self._gone is not None:
-                continue  # the end has been told: surely not done
+                continue  # the end has been told: definitely not done
             if self._writer is not writer:
-                return  # replaced while this was on its way: surely not done
+                return  # replaced while this was on its way: definitely not done
             if not isinstance(request, Extend):
                 self.news.set()
             refused = self._executor.handle(request)

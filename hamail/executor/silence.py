@@ -1,8 +1,8 @@
 """A monitor that gives no verdict: it could not be run or find out, was killed, or took too long.
 
-That says nothing of the service. So it is asked again soon, and people are told when it goes on. It counts as a failure
+That proves nothing about the service. So it is retried soon, and reported if it persists. It counts as a failure
 only when the service has kept its monitor waiting for a long time, and the machine is not overloaded; and at once where
-storage does not let go of it.
+the monitor is stuck on the storage.
 """
 
 import time
@@ -30,7 +30,7 @@ class Silence:
         return self._count > 0
 
     def trouble(self, result: ActionResult) -> Trouble | None:
-        """What people should hear of it, once it goes on."""
+        """What to report if it persists."""
         text = f"cannot check whether it works: {result.detail}"
         return Trouble(text=text, cause="unwatched", since_ms=wall_ms()) if self._count >= TOLD_FROM else None
 

@@ -219,7 +219,7 @@ class SpareChecks:
 
 
 def _set_name(group: GroupSpec, spec: ResourceSpec) -> str:
-    """What hangs under one configuration says nothing of another."""
+    """What hangs under one configuration proves nothing about another."""
     mark = zlib.crc32(repr((spec.agent, sorted(spec.parameters.items()))).encode())
     return f"{group.name}.{spec.name}.{mark:08x}.{SPARE}"
 

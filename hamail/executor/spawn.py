@@ -1,4 +1,4 @@
-"""What the executor and its agent server say to each other over a SOCK_SEQPACKET pair.
+"""What the executor and its agent server send each other over a SOCK_SEQPACKET pair.
 
 A `Spawn` carries three descriptors (stdin, stdout, stderr); a `Spawned` carries the pidfd of the new process, so that
 the executor can signal it without any race on reused process ids.

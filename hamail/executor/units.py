@@ -1,6 +1,6 @@
 """What others do with the units of services: package upgrades, certificate hooks, administrators, systemd itself.
 
-They have services restarted through systemd. That is no failure.
+They restart services through systemd. That is not a failure.
 """
 
 import contextlib
@@ -24,7 +24,7 @@ class Unit(Struct, frozen=True, kw_only=True):
     job: int  # what somebody has asked systemd to do with it and is not done yet; 0: nothing
     active: str
     main_pid: int  # 0: systemd does not know it
-    stopped: bool = False  # it is down because somebody had it stopped
+    stopped: bool = False  # it is down because somebody stopped it
 
 
 def named(cgroups: Iterable[str]) -> tuple[str, ...]:
@@ -56,7 +56,7 @@ def _stopped(told: dict[str, str | int]) -> bool:
 
 
 async def others_at_work(names: tuple[str, ...], gone: int) -> bool:
-    """Ask at once when a service does not work, or its process `gone` has ended: does somebody have it restarted?
+    """Ask at once when a service does not work, or its process `gone` has ended: is somebody restarting it?
 
     Or has it been restarted, or stopped, already? After a crash systemd has nothing to do, or not yet.
     """
@@ -67,13 +67,13 @@ async def others_at_work(names: tuple[str, ...], gone: int) -> bool:
 
 
 async def stopped(names: tuple[str, ...]) -> bool:
-    """Are they down because somebody had them stopped?"""
+    """Are they down because somebody stopped them?"""
     seen = await look(names)
     return bool(seen) and all(unit.stopped for unit in seen)
 
 
 async def crashed(names: tuple[str, ...]) -> bool:
-    """Had one of them ended by itself, so that systemd started it again? The count ends when somebody stops it."""
+    """Had one of them crashed or exited, so that systemd started it again? The count ends when somebody stops it."""
     try:
         told = [await pid1.properties(name, ("NRestarts", "ActiveState", "Result")) for name in names]
     except pid1.NoAnswer:

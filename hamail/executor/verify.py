@@ -1,7 +1,7 @@
 """What the kernel says about a resource, independent of any agent: processes, mounts, addresses.
 
-Every function returns what is left as words for a sentence; an empty result means that nothing is left. What cannot be
-seen (no free descriptor, no memory) raises OSError: it must not be taken for nothing.
+Every function returns what is left as a phrase for a message; an empty result means that nothing is left. What cannot
+be seen (no free descriptor, no memory) raises OSError: it must not be mistaken for an empty result.
 """
 
 import asyncio
@@ -91,7 +91,7 @@ async def mounts_left(mount: MountPoint | None) -> list[str]:
 
 
 def mount_holders(mount: MountPoint | None) -> list[str]:
-    """Who keeps it mounted, for the operator. Looks at every process: only for the failure's sentence."""
+    """Who keeps it mounted, for the administrator. Looks at every process: only for the failure's sentence."""
     if mount is None:
         return []
     if visible_mounts(mount):
@@ -139,7 +139,7 @@ def block_path(device: str) -> str | None:
 async def ask(about: str, question: Callable[[], T]) -> T | None:
     """The answer of what must not raise, or None when there is none in time.
 
-    Opening, reading or closing what lies on hung storage can block for ever, and then must not take the dead-man's
+    Opening, reading or closing what lies on hung storage can block forever, and then must not take the dead-man's
     switch along. While one question hangs no other about the same is put, so that threads do not pile up.
     """
     try:
@@ -153,7 +153,7 @@ async def ask(about: str, question: Callable[[], T]) -> T | None:
 
 def _put_question(about: str, question: Callable[[], T]) -> Future[T]:
     answer: Future[T] = Future()
-    answer.set_running_or_notify_cancel()  # who asks may give up; the question goes on
+    answer.set_running_or_notify_cancel()  # the caller may give up; the question goes on
 
     def put() -> None:
         try:

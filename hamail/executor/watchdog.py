@@ -4,7 +4,7 @@ Armed from the start of the executor when a device is configured, disarmed ("mag
 verified stopped. It need not be a character device: some platforms serve it otherwise.
 
 Some drivers wait for their device, for seconds while a management board restarts. So a thread talks to it, and the
-event loop never waits for that. The loop says each time that the machine may live on; nothing is fed without its word,
+event loop never waits for that. The loop must permit each feed; the watchdog is not fed without that permission,
 or once the moment has passed at which a group had to be stopped.
 """
 
@@ -27,8 +27,8 @@ WDIOC_GETSUPPORT = 0x80285700
 WDIOC_KEEPALIVE = 0x80045705
 WDIOC_SETTIMEOUT = 0xC0045706
 WDIOC_GETTIMEOUT = 0x80045707
-ALARM_ONLY = 0x0400  # of the options: it tells somebody, and resets nothing
-MAGIC_CLOSE = 0x0100  # closed without a word, as by a crash, it goes on counting
+ALARM_ONLY = 0x0400  # of the options: it only raises an alarm
+MAGIC_CLOSE = 0x0100  # closed without the magic character, as in a crash, it goes on counting
 _SUPPORT = struct.Struct("=II32s")
 _INT = struct.Struct("=i")
 _MAGIC = b"V"
@@ -38,7 +38,7 @@ OPEN_WAIT_S = 2.0  # how long the event loop waits for the device: never as long
 FEED_WAIT_S = 0.02
 WORD_LASTS_NS = NS_PER_S  # a permission to feed that could not be used within this time is void
 LEFT_S = (600, 300, 120, 60, 30)  # a driver with nowayout counts on while the machine shuts down: the first it takes
-SLOW_S = 1.0  # a device that needs longer might reset this machine later than the others count with
+SLOW_S = 1.0  # a device that needs longer might reset this machine later than the other nodes expect
 
 log = logging.getLogger("hamail.executor.watchdog")
 Ioctl = Callable[[int, int, bytes], bytes]
@@ -145,7 +145,7 @@ class Watchdog:
             self._ioctl(self._fd, WDIOC_KEEPALIVE, _INT.pack(0))
         except OSError:
             try:
-                os.write(self._fd, b"\0")  # every driver takes a write as food
+                os.write(self._fd, b"\0")  # every driver counts a write as a feed
             except OSError as error:
                 self._detail = f"watchdog {self._device} cannot be fed: {error.strerror}"
                 log.critical("%s", self._detail)

@@ -17,11 +17,11 @@ _notices: msgspec.msgpack.Decoder[AnyNotice] = msgspec.msgpack.Decoder(AnyNotice
 
 
 class WireError(Exception):
-    """The peer sent what is no frame or no message of the closed set; the connection is of no more use."""
+    """The peer sent an invalid frame or an unknown message; the connection is unusable."""
 
 
 def encode(message: Any) -> bytes:
-    """One frame. Raises WireError when the message is larger than the cap: then surely nothing was sent."""
+    """One frame. Raises WireError when the message is larger than the cap: then definitely nothing was sent."""
     body = _encoder.encode(message)
     if len(body) > MAX_FRAME_BYTES:
         raise WireError(f"a message of {len(body)} bytes is over the cap of {MAX_FRAME_BYTES}")

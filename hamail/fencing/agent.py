@@ -40,12 +40,12 @@ _EXIT_NAMES = {
 
 
 class FenceError(Exception):
-    """The agent cannot be called as configured; surely nothing was done."""
+    """The agent cannot be called as configured; definitely nothing was done."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Ended:
-    """How a run of the agent ended; `exit_code` None: not by itself, `why` says what happened."""
+    """How a run of the agent ended; `exit_code` None: no normal exit, `why` says what happened."""
 
     exit_code: int | None
     why: str
@@ -130,7 +130,7 @@ class Calls:
         self._cache: dict[tuple[str, int, int], FenceMetadata] = {}
 
     async def call(self, action: str, device: Device, target: str, plug: str, clock: "Budget") -> Ended:
-        """Raises FenceError when the agent was surely not run."""
+        """Raises FenceError when the agent was definitely not run."""
         try:
             path = locate(device.agent)
             metadata = await self.metadata(device)

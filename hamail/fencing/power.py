@@ -23,7 +23,7 @@ T = TypeVar("T")
 class Feed:
     """Plugs of one device that feed a node.
 
-    `never_suspended`: an administrator vouches that what the device calls off has lost its memory.
+    `never_suspended`: an administrator confirms that a machine that the device reports as off has lost its memory.
     """
 
     device: Device
@@ -60,8 +60,8 @@ class _Plug:
     plug: str
     target: str
     name: str  # "" when the target has no other
-    doubt: str  # what the target may be though the device calls it off; "": it is off
-    vouched: bool  # nobody ever suspends it, says the administrator
+    doubt: str  # what the target may be though the device reports it as off; "": it is off
+    vouched: bool  # the administrator confirms that it is never suspended
 
     @property
     def key(self) -> tuple[str, str, str]:
@@ -93,12 +93,12 @@ class FenceAgents:
     ) -> Fenced:
         """Switch `target` off and have every plug confirm it. Only then it counts as off.
 
-        `seen_on`: the devices have called the target on while it ran. If not, an "off" may be that of a plug that feeds
-        nothing, and counts only for a plug that was on before. `revive`: nobody else has anything of the target's, so a
-        machine that may only be suspended can be switched on; after the next `off` it is off for certain. Without it,
-        an `off` that ends well is taken for what has cut a machine that was on. `life`: another number each time that
-        the target has come back; a cut proves nothing of the lives after it. A failure after `off` was sent leaves open
-        whether the target is off.
+        `seen_on`: the devices have reported the target as on while it ran. If not, an "off" may be that of a plug that
+        feeds nothing, and counts only for a plug that was on before. `revive`: nobody else has anything of the
+        target's, so a machine that may only be suspended can be switched on; after the next `off` it is off for
+        certain. Without it, an `off` that ends well is assumed to have cut a machine that was on. `life`: another
+        number each time that the target has come back; a cut proves nothing of the lives after it. A failure after
+        `off` was sent leaves open whether the target is off.
         """
         clock = Budget(timeout_ms)
         plugs = _plugs(feeds, target)
@@ -139,7 +139,7 @@ class FenceAgents:
     async def _off(
         self, plugs: Sequence[_Plug], doubtful: Sequence[_Plug], target: str, clock: Budget, life: int, *, sure: bool
     ) -> tuple[Fenced, set[_Plug]]:
-        """Order all plugs off, and ask whether they are. Second: which of the doubtful ones were on before.
+        """Switch all plugs off, and ask whether they are. Second: which of the doubtful ones were on before.
 
         `sure`: nobody can be suspending the machine right now.
         """
@@ -151,7 +151,7 @@ class FenceAgents:
         mute = [f"{p.subject}status {explain(p.device, x)}" for p, x in before.items() if x.exit_code not in (ON, OFF)]
         if several and mute:  # that device may have lost its own power, and the target runs on the others alone
             return Fenced(why=f"{'; '.join(mute)}; definitely not done"), was_on
-        # What was off already is ordered off all the same: it does no harm.
+        # What was off already is switched off anyway: it does no harm.
         orders = await _each(plugs, lambda p: self._answer("off", p, clock))
         self._remember((p for p in was_on if _has_cut(p, orders[p], sure=sure)), life)
         failed = {p: _not_done("off", p, ended) for p, ended in orders.items()}
@@ -181,7 +181,8 @@ class FenceAgents:
     async def no_power(self, device: Device) -> str:
         """Why the device does not switch power; "" when it does.
 
-        Whoever is cut off from storage or network only may still run: `on` would let it write what it has in memory.
+        A node that is cut off from storage or network only may still run: `on` would let it write what it has in
+        memory.
         """
         try:
             metadata = await self._calls.metadata(device)
@@ -219,7 +220,7 @@ class FenceAgents:
         return Checked(why=unknown, off=off)
 
     async def _unknown(self, device: Device, off: Sequence[str], clock: Budget) -> str:
-        """Of some agents everything is off that does not exist. Where the device has a list, a plug must be in it."""
+        """Some agents report a plug that does not exist as off. Where the device has a list, a plug must be in it."""
         metadata = await self._calls.metadata(device)
         if not off or "list" not in metadata.actions or not metadata.host_argument or clock.left_ms() <= 0:
             return ""
@@ -256,7 +257,7 @@ class FenceAgents:
             return Ended(exit_code=None, why=f"was not run: {error}", stdout="", stderr="")
 
     def _remember(self, plugs: Iterable[_Plug], life: int) -> None:
-        """An order may have to be repeated, and finds them off by its own doing."""
+        """A repeated request finds the plugs off because the first one cut them."""
         if len(self._cut) >= CUT_PLUGS_MAX:
             self._cut.clear()
         self._cut |= {p.key: life for p in plugs}
@@ -290,14 +291,14 @@ def _plugs(feeds: Sequence[Feed], target: str) -> list[_Plug]:
 
 
 def _not_done(action: str, p: _Plug, ended: Ended) -> str:
-    """Why the order did not end well; "" when it did."""
+    """Why the command failed; "" if it succeeded."""
     return "" if ended.exit_code == 0 else f"{action} {explain(p.device, ended)}"
 
 
 def _has_cut(p: _Plug, ended: Ended, *, sure: bool) -> bool:
     """Was it this `off` that has cut a plug which was on right before?
 
-    While a machine is being suspended it is on, hypervisors refuse to cut it, and after that it is off by itself.
+    While a machine is being suspended it is on, hypervisors refuse to cut it, and after that it is off anyway.
     """
     if ended.exit_code != 0 or not p.doubt:
         return ended.exit_code == 0

@@ -1,4 +1,4 @@
-"""The DKIM keys that OpenDKIM on this machine signs with. Of each only the public half is told."""
+"""The DKIM keys that OpenDKIM on this machine signs with. Only their public halves are reported."""
 
 import re
 from base64 import b64encode

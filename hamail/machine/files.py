@@ -1,6 +1,6 @@
 """Digests of the mail programs' configuration, to find where two nodes differ without showing what is in it.
 
-A file that not everybody may read may hold a password. Of its digest only two bytes are told: enough to see a
+A file that not everybody may read may hold a password. Only two bytes of its digest are reported: enough to see a
 difference, too little to try out guesses of the password.
 """
 

@@ -1,4 +1,4 @@
-"""Everything that is looked at, in one place. What cannot be looked at becomes a sentence, never an error."""
+"""Collects all facts. One that cannot be collected becomes a message, never an error."""
 
 import grp
 import pwd

@@ -10,7 +10,7 @@ from hamail.machine.run import text
 from hamail.model.machine import LINES_MAX
 from hamail.model.spec import GroupSpec
 
-# What holds static addresses here: each name in them would come back at boot, or by itself.
+# What holds static addresses here: each name in them would come back at boot, or automatically.
 FILES = (
     *("etc/network/interfaces", "etc/keepalived/keepalived.conf", "etc/ucarp", "etc/rc.local", "etc/vip-manager.yml"),
     *("etc/corosync/corosync.conf", "var/lib/pacemaker/cib/cib.xml", "etc/drbd-reactor.toml", "etc/ha.d/haresources"),

@@ -1,4 +1,4 @@
-"""Runs a program that only tells something, with a time limit, and reads a file with a size limit."""
+"""Runs a read-only program, with a time limit, and reads a file with a size limit."""
 
 import shutil
 import subprocess

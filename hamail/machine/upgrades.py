@@ -9,7 +9,7 @@ REBOOT_TIME = "Unattended-Upgrade::Automatic-Reboot-Time"
 
 
 def look() -> UpgradeFacts | None:
-    """None where apt does not rule. Raises Failed."""
+    """None on a machine without apt. Raises Failed."""
     if not has("apt-config"):
         return None
     settings = _settings(output("apt-config", "dump", "--format", "%f=%v%n"))

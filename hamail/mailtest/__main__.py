@@ -1,4 +1,4 @@
-"""hamail-mailtest.service: takes one order from the socket that systemd hands over, answers it and ends."""
+"""hamail-mailtest.service: reads one request from the socket that systemd hands over, answers it and ends."""
 
 import contextlib
 import socket

@@ -1,4 +1,4 @@
-"""The way of one test mail: into Postfix, into a mailbox, and out again."""
+"""The path of one test mail: into Postfix, into a mailbox, and out again."""
 
 import secrets
 import time

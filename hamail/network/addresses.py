@@ -9,7 +9,7 @@ node's own is made from it:
   wanted, the executor misses it and has that agent start again.
 - The first IPv4 address of a network is the source of the node's connections into it: a floating one that has come
   before the node's own steps back (`step_back`).
-- An IPv6 address is added as deprecated: it serves whoever calls it, and is nobody's choice for a new connection.
+- An IPv6 address is added as deprecated: it accepts connections, but is never chosen as a source address.
 """
 
 import ipaddress
@@ -37,7 +37,7 @@ IFA_F_DEPRECATED = 0x20
 IFA_F_TENTATIVE = 0x40
 FOREVER = 0xFFFFFFFF
 OURS = 0x68  # the "protocol" of addresses that hamail has added; kernels before 5.18 forget it
-LOCAL_TABLE = 255  # of routes that the kernel keeps by itself
+LOCAL_TABLE = 255  # of routes that the kernel maintains
 KERNEL_ROUTE = 2
 IFF_UP = 0x1
 IFF_LOWER_UP = 0x10000
@@ -48,7 +48,7 @@ ADDRESSES_PER_VIP = 16
 
 
 class NetworkError(OSError):
-    """The kernel refused; surely not done."""
+    """The kernel refused; definitely not done."""
 
 
 @dataclass(frozen=True)

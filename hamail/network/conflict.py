@@ -20,7 +20,7 @@ def find_conflict(addresses: Sequence[Address], wire: Wire, wait_ms: int) -> Cla
     millisecond on a LAN; one that was fenced answers never, so the wait is kept short.
     A busy machine may not run us for longer than that. So the wait counts from the first probe, and whatever has
     arrived by its end is read.
-    Raises NetworkError when the wire cannot be asked: then nothing is known.
+    Raises NetworkError when the network cannot be probed: then nothing is known.
     """
     if wait_ms <= 0:
         return None

@@ -30,7 +30,7 @@ def arp(operation: int, mac: bytes, sender: bytes, target_mac: bytes, target: by
 
 
 def gratuitous_arp(address: ipaddress.IPv4Address, mac: bytes) -> tuple[bytes, bytes]:
-    """Request and reply: some stacks heed only the one, some only the other."""
+    """Request and reply: some stacks accept only one of the two."""
     ip = address.packed
     return arp(ARP_REQUEST, mac, ip, b"\0" * 6, ip), arp(ARP_REPLY, mac, ip, BROADCAST, ip)
 

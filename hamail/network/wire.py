@@ -52,7 +52,7 @@ class Wire:
             raise NetworkError(f"cannot send on {self.link.name}: {error}") from error
 
     def hear(self, seconds: float) -> list[bytes]:
-        """One frame per ear that has one, waiting at most `seconds`."""
+        """One frame from each listening socket that has one, waiting at most `seconds`."""
         ready, _, _ = select.select(self._ears, [], [], max(0.0, seconds))
         try:
             return [ear.recv(FRAME_BYTES) for ear in ready]

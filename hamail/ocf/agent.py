@@ -69,7 +69,7 @@ class Call:
 
     @property
     def epoch(self) -> int | None:
-        """The grant's epoch, None where somebody else than hamail calls."""
+        """The grant's epoch, None if the caller is not hamail."""
         return _number(self.meta("hamail_epoch"))
 
     @property
@@ -96,7 +96,7 @@ class Call:
         return max(0.1, self.timeout_ms / 1000 - spent_ns / 1e9 - reserve_s)
 
     def progress(self, words: str) -> None:
-        """A long start is getting on. hamail shows `words` in its status and starts the timeout again."""
+        """A long start is making progress. hamail shows `words` in its status and starts the timeout again."""
         if self.action in LONG_ACTIONS and self.meta("hamail_progress"):
             self._began_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
             self.say(f"hamail-progress: {' '.join(words.split())}")
@@ -115,7 +115,7 @@ class Call:
         print(printable(line), file=sys.stdout, flush=True)  # noqa: T201 - the contract's channel
 
     def warn(self, line: str) -> None:
-        """Something that an operator should hear of, also when the action succeeds."""
+        """Something that an administrator should hear of, even when the action succeeds."""
         line = printable(" ".join(line.split()))
         print(WARNING.format(line=line), file=sys.stderr, flush=True)  # noqa: T201 - the contract's channel
 
@@ -183,8 +183,8 @@ class Agent:
                 print(CAUSE.format(cause=failure.cause), flush=True)  # noqa: T201 - the contract's channel
             reason, code = failure.reason, failure.code
         except Exception as error:
-            # An edge nobody foresaw: say where, and never claim success or "not running". What the node has no more of,
-            # or a mistake of the monitor, says nothing of the service.
+            # An unexpected error: say where, and never claim success or "not running". A shortage on the node,
+            # or a mistake of the monitor, proves nothing about the service.
             if not looks and not isinstance(error, OSError):
                 raise
             lacking = error.errno in SHORTAGE if isinstance(error, OSError) else True

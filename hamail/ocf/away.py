@@ -1,4 +1,4 @@
-"""Files on the group's storage cannot be looked at on a spare node. That they are missing there is no fault."""
+"""Files on the group's storage cannot be looked at on a spare node. It is not a fault if they are missing there."""
 
 import os
 from collections.abc import Sequence

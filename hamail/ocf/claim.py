@@ -120,7 +120,7 @@ def checkpoint(handle: int) -> None:
 
 
 def thaw(directory: str) -> str:
-    """End a freeze. Returns "" (also when it was not frozen) or why it could not be done."""
+    """End a freeze. Returns "" (even when it was not frozen) or why it could not be done."""
     try:
         handle = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:

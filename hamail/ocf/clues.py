@@ -37,7 +37,7 @@ FROM_OUTSIDE = re.compile(
 
 
 def own_fault(lines: list[str]) -> str:
-    """The last words of a program that has died; "" when there are none, or any point to a cause outside it."""
+    """The last messages of a program that has died; "" when there are none, or any point to a cause outside it."""
     fatal = [line for line in lines if FATAL.search(line)]
     if any(FROM_OUTSIDE.search(FATAL.split(line, maxsplit=1)[1]) for line in fatal):
         return ""
@@ -45,7 +45,7 @@ def own_fault(lines: list[str]) -> str:
 
 
 def cause_of(line: str) -> str:
-    """The word of hamail.ocf.trouble that a warning points to, "" for none."""
+    """The code in hamail.ocf.trouble that a warning points to, "" for none."""
     return next((cause for cause, pattern in CLUES if pattern.search(line)), "")
 
 
@@ -76,7 +76,7 @@ def warnings(unit: str, since_s: float = SINCE_S) -> list[str]:
 
 
 def warnings_in(path: str, since_s: float) -> list[str]:
-    """The same from a log file that Postfix writes by itself. Raises ProbeFailed or ProbeHung."""
+    """The same from a log file that Postfix writes itself. Raises ProbeFailed or ProbeHung."""
     now = time.time()
     seconds = range(int(now - since_s), int(now + TIMEOUT_S) + 1)
     stamps = tuple(time.strftime("%b %d %H:%M:%S", time.localtime(second)) for second in seconds)

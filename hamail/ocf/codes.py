@@ -15,7 +15,7 @@ class Code(IntEnum):
     NOT_RUNNING = 7
     PROMOTED = 8  # of a monitor: it runs as the primary
     FAILED_PROMOTED = 9
-    UNKNOWN = 126  # of a monitor or a spare test: it could not find out, which says nothing of the service
+    UNKNOWN = 126  # of a monitor or a spare test: it could not find out, which proves nothing about the service
     DEGRADED = 190  # works, but needs attention
     DEGRADED_PROMOTED = 191
 
@@ -26,9 +26,9 @@ SHORTAGE = NO_ROOM | {errno.ENOMEM, errno.EAGAIN, errno.EMFILE, errno.ENFILE, er
 
 
 class Failure(Exception):
-    """An action ended with `code`; `reason` is a sentence for the operator: what, where, what to do.
+    """An action ended with `code`; `reason` is a sentence for the administrator: what, where, what to do.
 
-    `cause`: its word in hamail.ocf.trouble, "" where there is none.
+    `cause`: its code in hamail.ocf.trouble, "" where there is none.
     """
 
     def __init__(self, code: Code, reason: str, cause: str = "") -> None:

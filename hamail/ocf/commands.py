@@ -21,7 +21,7 @@ class Done:
 
     @property
     def output(self) -> str:
-        """Both, for people: what went wrong usually stands last."""
+        """Both, for people: what went wrong usually comes last."""
         return "\n".join(text for text in (self.answer, self.complaint) if text)
 
     @property
@@ -75,6 +75,6 @@ def _end_of(file: IO[bytes]) -> str:
 
 
 def named_values(words: list[str], seconds: float) -> tuple[dict[str, str], Done]:
-    """`name = value` as postconf and doveconf print it, by name: warnings may stand among them."""
+    """`name = value` as postconf and doveconf print it, by name: warnings may be mixed in."""
     done = run(words, seconds)
     return values(done.answer), done

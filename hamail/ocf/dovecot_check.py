@@ -44,7 +44,7 @@ def _missing_program(said: str, libexec: str) -> str:
 
 
 def _missing_file(said: str, unmounted: Sequence[str] = ()) -> str:
-    """From Dovecot 2.4 on certificates are files that the service opens by itself."""
+    """From Dovecot 2.4 on certificates are files that the service opens itself."""
     for blocks, name, path in parse(said).settings():
         in_full = {name, "_".join((*blocks[-1:], name))}
         if in_full & FILES and path.startswith("/") and away.missing(path, unmounted):

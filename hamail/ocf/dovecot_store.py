@@ -15,7 +15,7 @@ from hamail.ocf.mounts import mount_of
 from hamail.ocf.process import boottime_s
 
 LOCKS_WAIT_S = 0.1
-LOCKS_SEARCH_S = 500.0  # by then Dovecot and Postfix take stale locks over by themselves
+LOCKS_SEARCH_S = 500.0  # by then Dovecot and Postfix take stale locks over automatically
 NICENESS = 10
 IONICE_S = 5.0
 REMOTE = ("nfs", "cifs", "smb", "ceph", "fuse", "9p", "virtiofs", "lustre")  # another machine's clock sets file times
@@ -44,7 +44,7 @@ def _lock_roots(call: Call, location: str) -> list[str]:
 
 
 def remove_stale_locks(call: Call, location: str) -> dotlocks.Search | None:
-    """Only where hamail vouches that no other node has the storage. Returns the search if it is to continue.
+    """Only if hamail guarantees that no other node has the storage. Returns the search if it is to continue.
 
     A planned stop leaves locks too when it has to kill a process. That is rare, so the start does not wait for them.
     """

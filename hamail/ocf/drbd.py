@@ -39,13 +39,13 @@ class Resource:
 
     @property
     def alone(self) -> bool:
-        """The log has the other copy as old, or the other node is no longer in the group."""
+        """The log records the other copy as outdated, or the other node is no longer in the group."""
         return bool(self.terms.nodes) and not self.terms.wait_for
 
     def monitor(self) -> Code:
         state = self._look()
         if not state.role and self.terms.nodes and major():
-            # The last primary is granted the group while it is down, and the other copy is then recorded as old.
+            # The last primary is granted the group while it is down, and the other copy is then recorded as outdated.
             done = self._try("drbdadm", "dstate", self.name)
             state = State(stored=drbd_state.UNREADABLE if done.code else done.answer.partition("/")[0])
         return self._report(state)
@@ -154,7 +154,7 @@ class Resource:
         if state.connection not in {"StandAlone", "Connecting"}:
             state = self._disconnect()  # DRBD would wait for an answer of the peer, which may be dead
         elif state.disk == "Outdated" and state.connection != "StandAlone":
-            state = self._disconnect()  # no resync may begin between this look and the use of force
+            state = self._disconnect()  # no resync may begin between this check and the use of force
         self._check_data(state)
         self._permit()
         self._primary(*(["--force"] if state.disk == "Outdated" else []))

@@ -38,7 +38,7 @@ class Notes:
     def __init__(self, resource: str, run: Path = RUN, kept: Path = KEPT) -> None:
         name = f"drbd-{resource}"
         self.promoted = Note(run / f"{name}.promoted")  # by hamail: the handler waits instead of refusing
-        self.alone = Note(run / f"{name}.alone")  # the permit: the log has the other copy as old
+        self.alone = Note(run / f"{name}.alone")  # the permit: the log records the other copy as outdated
         self.split = Note(run / f"{name}.split")  # DRBD has found a split brain
         self.detached = Note(run / f"{name}.detached")  # by the agent, so a missing disk has not failed
         # A failed disk cannot record that it missed writes, and looks whole when it works again.

@@ -18,7 +18,7 @@ POLITE_S = 0.2
 
 
 class Silence(Enum):
-    """What kind of answer it was that a service did not give."""
+    """How a service failed to answer."""
 
     REFUSED = "refused"  # nobody listens there
     LATE = "late"  # connected or waiting to be; nothing heard in time
@@ -179,7 +179,7 @@ class Dialogue:
         raise NoAnswer(f"{self.endpoint} sent an endless reply to {command.split(maxsplit=1)[0]}")
 
     def bye(self, word: str) -> None:
-        """Say goodbye so that the log shows no lost connection; whoever does not answer is left."""
+        """Say goodbye so that the log shows no lost connection; does not insist on an answer."""
         self._deadline_s = min(self._deadline_s, boottime_s() + POLITE_S)
         with contextlib.suppress(NoAnswer):
             self.say(word)

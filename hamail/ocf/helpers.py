@@ -1,4 +1,4 @@
-"""Do those answer that a mail service has to ask: milters, policy services, tables of users, name servers?
+"""Checks what a mail service depends on: milters, policy services, user tables and name servers.
 
 Each is asked in its own way and at the same time as the others, so that all together take no longer than the slowest.
 """
@@ -26,7 +26,7 @@ SMFIC_QUIT = b"Q"
 
 @dataclass(frozen=True)
 class Helper:
-    """`cause`: its word in hamail.ocf.trouble; `silence` asks it and returns "" or what is wrong."""
+    """`cause`: its code in hamail.ocf.trouble; `silence` asks it and returns "" or what is wrong."""
 
     cause: str
     name: str

@@ -10,7 +10,7 @@ from hamail.ocf.greeting import POLITE_S, Dialogue, NoAnswer, Silence, split_end
 def port_is_free(endpoint: str, service: str) -> None:
     """Raises Failure where another program listens on this node: the service could not start here.
 
-    Whoever answers at an address that is not here is the node which has the group.
+    An answer from an address that is not local comes from the active node.
     """
     if not endpoint.startswith("/") and not is_here(split_endpoint(endpoint)[0]):
         return

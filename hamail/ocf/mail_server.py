@@ -93,7 +93,7 @@ class MailServer:
     ) -> Failure:
         """What it means that the server is alive but did not answer as it should.
 
-        Only a closed port is a failure at once. A restart would make anything else worse, because it throws out the
+        Only a closed port is a failure at once. A restart would make anything else worse, because it disconnects the
         clients that are being served. `search` looks for a cause; `refusal` is the cause if the server said no.
         """
         runs = f"{self.name}'s master runs"

@@ -23,7 +23,7 @@ def manager_of(name: str, index: int, root: Path = Path("/")) -> str:
 
 
 def drops_foreign(index: int, root: Path = Path("/")) -> bool:
-    """Does systemd-networkd take off what it has not set, whenever it configures this interface anew?"""
+    """Does systemd-networkd take off what it has not set, whenever it configures this interface again?"""
     link = root / f"run/systemd/netif/links/{index}"
     if not _says(link, "ADMIN_STATE", ("configured", "configuring")):
         return False

@@ -144,7 +144,7 @@ class Session:
 
 
 def _fields(packet: bytes, count: int) -> list[str]:
-    """Each field stands behind its length."""
+    """Each field is preceded by its length."""
     fields, at = [], 0
     for _ in range(count):
         first, at = packet[at], at + 1

@@ -118,7 +118,7 @@ def follow(place: Place, session: Session, terms: Terms) -> str:
         f"MASTER_USER = {quoted(peer.ACCOUNT + terms.node)}, MASTER_PASSWORD = '', MASTER_USE_GTID = slave_pos, "
         f"MASTER_DELAY = {wanted['SQL_Delay']}, MASTER_CONNECT_RETRY = 1, MASTER_HEARTBEAT_PERIOD = 1, "
         f"MASTER_SSL = 1, MASTER_SSL_CA = '{CA}', MASTER_SSL_CERT = '{CERTIFICATE}', MASTER_SSL_KEY = '{KEY}', "
-        "MASTER_SSL_VERIFY_SERVER_CERT = 0"  # only the host name is left unchecked, not the authority
+        "MASTER_SSL_VERIFY_SERVER_CERT = 0"  # only the host name is left unchecked, not the CA
     )
     session.ask("START SLAVE")
     return ""

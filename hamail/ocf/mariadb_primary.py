@@ -54,7 +54,8 @@ def promote(place: Place, session: Session, server: Process, terms: Terms, call:
 
 
 def arrange(place: Place, session: Session, terms: Terms) -> None:
-    """Wait for the peer unless the log has it as old. This is the only place that releases a waiting commit."""
+    """Wait for the peer unless the log records it as outdated. This is the only place that releases a waiting
+    commit."""
     if terms.nodes and not terms.wait_for:
         if place.has(Mark.WAITS):
             if _sound(place, session, session.status(SEMI_SYNC)):
@@ -67,7 +68,7 @@ def arrange(place: Place, session: Session, terms: Terms) -> None:
 
 
 def look(place: Place, session: Session, terms: Terms, *, prove: bool = False) -> CopyReport:
-    """`prove`: ask the copy itself whether it is in step, after `arrange`."""
+    """`prove`: ask the copy itself whether it is in sync, after `arrange`."""
     now, waiting = _watch(session)
     readers = [row["User"] for row in session.ask("SHOW PROCESSLIST") if row["Command"] == "Binlog Dump"]
     peers, detail = {}, ""
@@ -107,7 +108,7 @@ def _watch(session: Session) -> tuple[Row, bool]:
 
 
 def _sound(place: Place, session: Session, now: Row) -> bool:
-    """Every commit waits, and none has got by unconfirmed since the copy was found in step."""
+    """Every commit waits, and none has got by unconfirmed since the copy was found in sync."""
     counted = not place.has(Mark.WAITS) or place.read(Mark.WAITS) == now["no_tx"]
     return now["status"] == "ON" and counted and not differing(session, WAITING)
 

@@ -1,6 +1,6 @@
 """Marks that keep systemd from starting here what hamail runs on another node: drop-ins of the units ask for them.
 
-Agents make them, the executor lifts those that have no reason any more: so they lie where it may write.
+Agents make them, and the executor removes obsolete ones, so they are kept where it may write.
 """
 
 import re

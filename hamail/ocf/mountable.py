@@ -32,7 +32,7 @@ OPTION = re.compile(r'(?:"[^"]*"|[^,])+')  # a comma between quotes ends none
 
 
 def refused(device: str, fstype: str, options: list[str], ours: Claim | None = None) -> str:
-    """Why it could not be mounted; "" when nothing speaks against it. `ours`: the claim that the mount would make.
+    """Why it could not be mounted; "" if no problem is found. `ours`: the claim that the mount would make.
 
     Raises OSError, and may hang with its storage.
     """
@@ -71,7 +71,8 @@ def _claimed_by_others(device: str, ours: Claim) -> str:
 
 
 def refused_option(fstype: str, options: list[str]) -> str:
-    """The kernel's words about the first option that it would not take. An older kernel takes all before the mount."""
+    """The kernel's message about the first option that it would not take. An older kernel takes all before the
+    mount."""
     libc = ctypes.CDLL(None, use_errno=True)
     context = libc.syscall(FSOPEN, fstype.encode(), FSOPEN_CLOEXEC)
     if context < 0:

@@ -1,4 +1,4 @@
-"""A service that lives and does not answer: for how long has that been so, and what does it mean?"""
+"""Tracks how long a running service has not answered, and decides what that means."""
 
 from collections.abc import Sequence
 

@@ -1,6 +1,6 @@
 """Would Postfix accept its configuration on this node? Asked of Postfix itself, without its queue and without traces.
 
-Every Postfix program reads all of main.cf before it does anything, and refuses to go on with a value that cannot be.
+Every Postfix program reads all of main.cf before it does anything, and refuses to go on with an invalid value.
 postmap is the one that then needs neither queue nor lock.
 """
 
@@ -20,7 +20,7 @@ ASK = ("-q", "x", "static:x")
 SUFFIXES = {"hash": ".db", "btree": ".db", "lmdb": ".lmdb", "cdb": ".cdb"}  # of what postmap makes
 PLAIN = ("cidr", "pcre", "regexp", "texthash", "ldap", "memcache", "mongodb", "mysql", "pgsql", "sqlite")
 TABLE = re.compile(rf"(?<![\w/.-])({'|'.join((*SUFFIXES, *PLAIN))}):(/(?!/)[^\s,{{}}$]+)(?![^\s,}}])")
-# Tables that Postfix makes by itself, and lists that open none.
+# Tables that Postfix makes itself, and lists that open none.
 NOT_READ = re.compile(r"(_cache_(database|map|name)|address_verify_map|alias_database|proxy_(read|write)_maps)$")
 
 
@@ -62,7 +62,7 @@ def _wrong_listener(master: str, daemons: str) -> str:
 
 
 def _missing_table(folder: str, seconds: float, unmounted: Sequence[str]) -> str:
-    """None is opened: whether a database answers says nothing of this node."""
+    """None is opened: whether a database answers proves nothing about this node."""
     drivers = run([need("postconf"), "-c", folder, "-m"], seconds).answer.split()
     for name, value in settings_in_use(folder, seconds).items():
         for kind, path in TABLE.findall(value):

@@ -30,7 +30,7 @@ class Cluster:
         self.instance = f"{version}-{short}"
         self.unit = f"postgresql@{self.instance}.service"
         self.etc = ETC / name
-        self.state = STATE / self.instance  # root's own, so that the database cannot change what the agent believes
+        self.state = STATE / self.instance  # root's own, so that the database cannot change the agent's state
         self.fixed_settings = self.etc / "conf.d/zz-hamail.conf"
         self.role_settings = self.state / "role.conf"
         self.raised_limits = self.state / "limits.conf"

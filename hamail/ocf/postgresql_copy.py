@@ -213,7 +213,7 @@ class Follower:
         raise Failure(Code.GENERIC, f"{cluster} could not be rewound to {self.primary}: {error}")
 
     def _give_up(self, why: str) -> None:
-        """It runs on by itself, so that a person can read what only it has."""
+        """It keeps running on its own, so that a person can read what only it has."""
         settings.set_condition(self.cluster, Data.DIVERGED, why)
         servers.launch(self.call, self.cluster)
 
@@ -294,7 +294,7 @@ class Follower:
         return described
 
     def _ask_primary(self, *queries: str, seconds: float = ASK_S) -> str:
-        """Raises Unreachable, also if the server there is not a primary."""
+        """Raises Unreachable, even if the server there is not a primary."""
         words = ["psql", "-XAtqw", "-v", "ON_ERROR_STOP=1", "-d", self.source, "-c", "SELECT pg_current_wal_lsn()"]
         code, said = servers.run(self.cluster, words + [w for query in queries for w in ("-c", query)], lambda: seconds)
         if code:

@@ -54,7 +54,7 @@ class Sender(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """Of one copy, from one look to the next."""
+    """Of one copy, from one check to the next."""
 
     flushed: int
     moved_s: float  # when it last had everything, or got further
@@ -140,7 +140,7 @@ def _primary(server: Server, session: Session, terms: Terms, names: str, mode: s
     elif told is None or told.names != names:
         detail = "synchronous_standby_names is not what hamail has set"
     if detail and told is not None and told.since is not None:
-        order(server, told.names, None)  # commits may have got through, even if the setting is put right
+        order(server, told.names, None)  # commits may have got through, even if the setting is corrected
     known, now_s, peers = _progress(server), boottime_s(), {}
     for peer in terms.peers:
         sender = senders.get(settings.slot_of(peer))

@@ -67,7 +67,7 @@ class Server:
 
 
 def find(cluster: Cluster) -> Server | None:
-    """Also one that was started past systemd."""
+    """Also one that was started without systemd."""
     lines = text_of(cluster.data / "postmaster.pid").splitlines()
     main = process.find(int(lines[0])) if lines and lines[0].isdigit() else None
     if main is None or not process.same_program(main.exe(), cluster.program("postgres")):
@@ -116,7 +116,7 @@ def _raise_limits(cluster: Cluster) -> None:
 
 
 def keep_read_only(cluster: Cluster) -> None:
-    """Whoever starts the server next gets a standby. A running primary does not look at the file."""
+    """The next start of the server is as a standby. A running primary does not look at the file."""
     with cluster.as_owner():
         put(cluster.data / "standby.signal", "", 0o600)
 

@@ -1,6 +1,6 @@
 """Does the machine explain a late answer: is it short of memory, disk or processor time?
 
-The kernel tells in its pressure files for which part of the last minute programs had to wait.
+The kernel's pressure files show for which part of the last minute programs had to wait.
 """
 
 import os
@@ -16,8 +16,8 @@ PRESSURE = Path("/proc/pressure")
 GROUPS = (Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/unified"))
 WAITED = re.compile(r"^some .*\bavg60=([\d.]+)", re.MULTILINE)
 WAITED_PERCENT = 30.0  # what keeps every greeting back for 5 s has somebody wait for at least that long
-LOAD_PER_PROCESSOR = 5.0  # where the kernel does not tell; programs that wait for a disk count as load as well
-SHORT_OF = {  # memory first: whoever lacks it reads from the disks all the time
+LOAD_PER_PROCESSOR = 5.0  # where the kernel has no pressure files; programs that wait for a disk count as load as well
+SHORT_OF = {  # memory first: a machine that lacks it reads from the disks all the time
     "memory": "this machine is short of memory. Find out what uses it: ps aux --sort=-rss | head",
     "io": "the disks of this machine are overloaded. Find out what waits for them: ps -eo state,pid,args | grep ^D",
     "cpu": "this machine is short of processor time. Find out what uses it: top",

@@ -33,7 +33,7 @@ class Process:
         return fields is not None and fields[STAT_STATE] in "Tt"
 
     def exe(self) -> str:
-        """Path of the running program ("" when gone or not ours to see), also when the file was replaced."""
+        """Path of the running program ("" when gone or not ours to see), even when the file was replaced."""
         return _link(self.pid, "exe").removesuffix(" (deleted)")
 
     def group(self) -> int:

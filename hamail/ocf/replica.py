@@ -21,7 +21,8 @@ CODES = {
 
 @dataclass(frozen=True, kw_only=True)
 class Terms:
-    """The fields are those of `CopyTerms`. Without hamail's word nothing is allowed: every peer is waited for."""
+    """The fields are those of `CopyTerms`. Without permission from hamail nothing is allowed: every peer is waited
+    for."""
 
     node: str
     nodes: dict[str, str]

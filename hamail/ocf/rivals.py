@@ -1,6 +1,6 @@
 """Two machines at one storage: how each of them notices, and how the older owner lets go without writing.
 
-It happens when something that was proof of a node's end was none: a power switch that cuts the wrong outlet, a virtual
+It happens when a fence was wrongly confirmed: a power switch that cuts the wrong outlet, a virtual
 machine that was only suspended. Then both have the file system mounted, each with a cache of its own, and what either
 of them writes later may undo what the other one has synced.
 
@@ -67,7 +67,7 @@ def newer_claim(directory: str, device: str) -> Claim | None:
     try:
         found = decode(read_device(device, at - inside, READ_BYTES)[inside : inside + CLAIM_BYTES])
     except ClaimError:
-        return None  # the file lies elsewhere by now; who made it anew did so on purpose
+        return None  # the file lies elsewhere by now; anyone who recreated it did so on purpose
     if found is None or (found.cluster, found.group) != (ours.cluster, ours.group):
         return None
     return found if found.epoch > ours.epoch else None

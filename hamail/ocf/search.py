@@ -1,4 +1,4 @@
-"""The search for what explains that a service lives and answers late or not at all.
+"""Searches for the reason why a running service answers late or not at all.
 
 It runs while the machine may have no time, memory or disk left. So a search that fails has found nothing: it never
 counts against the service.
@@ -9,12 +9,12 @@ from typing import TypeAlias
 
 from hamail.ocf.process import boottime_s
 
-Found: TypeAlias = tuple[str, str]  # a word of hamail.ocf.trouble, and a sentence
+Found: TypeAlias = tuple[str, str]  # a code from hamail.ocf.trouble, and a sentence
 NOTHING: Found = ("", "")
 
 
 def first(searches: Sequence[Callable[[], Found]], seconds: float) -> Found:
-    """What the first of them finds that finds anything. None is begun once the time is over."""
+    """The first result that any of the searches finds. No search is started after the deadline."""
     end_s = boottime_s() + seconds
     for search in searches:
         if boottime_s() >= end_s:

@@ -1,4 +1,4 @@
-"""Room on a disk: bytes and inodes, and when it is time to say so."""
+"""Free space on a disk, in bytes and inodes, and when to report a shortage."""
 
 import os
 from contextlib import suppress
@@ -8,7 +8,7 @@ from hamail.ocf.deadline import run_with_deadline
 from hamail.ocf.mounts import mount_of
 
 MIB, GIB = 1 << 20, 1 << 30
-NEARLY_PERCENT, NEARLY_BYTES = 5, 20 * GIB  # of a large store five percent is room for months
+NEARLY_PERCENT, NEARLY_BYTES = 5, 20 * GIB  # five percent of a large store lasts for months
 FULL_PERCENT, FULL_BYTES = 1, 64 * MIB
 INODES_LEFT = 100
 # What services write to besides the storage of their group: sockets, locks, logs, queues, temporary files.
@@ -28,7 +28,7 @@ class Space:
 
     @property
     def full(self) -> str:
-        """What there is no more of, "" when there is room."""
+        """What has run out, "" when there is room."""
         if self.all_inodes and self.free_inodes < INODES_LEFT:
             return "no inodes are left"
         return "no space is left" if self._below(FULL_PERCENT, FULL_BYTES) else ""
@@ -50,7 +50,7 @@ def space_of(path: str) -> Space:
 
 
 def full_disk() -> tuple[str, str]:
-    """A disk of this node that is full: its word in hamail.ocf.trouble and a sentence, ("", "") when all have room.
+    """A disk of this node that is full: its code in hamail.ocf.trouble and a sentence, ("", "") when all have room.
 
     Raises ProbeFailed, or ProbeHung where one does not answer.
     """

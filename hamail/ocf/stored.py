@@ -1,6 +1,6 @@
-"""One look at a mounted mail store: does a synced write work, is there room, is this node still alone with it?
+"""One check of a mounted mail store: does a synced write work, is there room, is this node still alone with it?
 
-All of it happens in a child, since dead storage keeps whoever asks it in the kernel. One that hangs is left behind, and
+All of it happens in a child, since dead storage blocks the caller in the kernel. One that hangs is left behind, and
 no second one joins it.
 """
 
@@ -23,7 +23,7 @@ from hamail.ocf.trouble import Trouble
 PROBE_NAME = ".hamail-probe"
 PROBE_BYTES = 4096
 SLOW_MAX_S = 120.0  # a single write that takes longer counts as hanging, whatever else the device still does
-COMPLETED = (4, 15)  # writes and flushes that have ended: fields of /sys/dev/block/*/stat
+COMPLETED = (4, 15)  # writes and flushes that have completed: fields of /sys/dev/block/*/stat
 
 
 @dataclass(frozen=True)
@@ -74,7 +74,8 @@ def _name(directory: str) -> str:
 
 
 def _late(mount: Mount, what: str, before: int | None, stall_s: float) -> Failure:
-    """Slow is not dead: a write is waited for while the device ends others, and for `stall_s` after the last one."""
+    """Slow is not dead: a write is waited for while the device completes others, and for `stall_s` after the last
+    one."""
     name, now_s, count = f"{_name(mount.point)}.late", boottime_s(), _completed(mount) or 0
     try:
         since_s, moved_s, last = map(float, noted(name).split())
@@ -90,7 +91,7 @@ def _late(mount: Mount, what: str, before: int | None, stall_s: float) -> Failur
 
 
 def _completed(mount: Mount) -> int | None:
-    """How many writes the device has ended so far; None where the kernel does not count."""
+    """How many writes the device has completed so far; None where the kernel does not count."""
     major, minor = mount.device
     try:
         fields = Path(f"/sys/dev/block/{major}:{minor}/stat").read_text().split()

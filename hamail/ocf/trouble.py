@@ -1,4 +1,4 @@
-"""A service that lives, but does not serve as it should: the causes that agents tell apart, one word each.
+"""A service that runs, but is degraded: the causes that agents tell apart, one word each.
 
 A monitor that ends with 190 (degraded) says on standard output `hamail-cause: CODE`, a CODE of this table, and gives
 the sentence with the particulars as `ocf-exit-reason:`. An action that failed may name its cause in the same way.

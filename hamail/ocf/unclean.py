@@ -1,4 +1,4 @@
-"""Was the storage let go of in order? Seen just before it is mounted, asked by the agents that start after that.
+"""Was the storage unmounted cleanly? Seen just before it is mounted, asked by the agents that start after that.
 
 A verified stop proves that nothing runs any more, not that everything was tidied up: a node that stopped because its
 storage was gone could not remove its lock files from it. ext4 tells by a journal that was not closed.

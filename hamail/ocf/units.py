@@ -163,14 +163,14 @@ def stop(unit: str, seconds: float, *, alone: bool = False) -> None:
 
 def _ahead(unit: str) -> list[str]:
     """While the machine is shut down a stop of the unit is queued already, behind the end of hamail: it would wait for
-    the very one that asks for it. Then it is drawn out of the queue.
+    the very one that asks for it. In that case it is taken out of the queue.
     """
     job = systemctl(["show", "--property=Job", "--value", unit], SHOW_TIMEOUT_S).stdout.strip()
     return [] if job in ("", "0") else [ALONE]
 
 
 def begin_stop(unit: str, *, alone: bool = False) -> None:
-    """Ask for a stop without waiting: from now on systemd does not restart the unit by itself."""
+    """Ask for a stop without waiting: from now on systemd does not restart the unit automatically."""
     done = systemctl(["stop", "--no-block", *([ALONE] if alone else []), unit], SHOW_TIMEOUT_S)
     if done.returncode:
         raise Failure(Code.GENERIC, f"systemctl stop {unit} failed: {done.stderr.strip()}")
@@ -187,7 +187,7 @@ def settle(unit: str, seconds: float) -> UnitState:
 
 
 def clear(unit: str, wait_s: float, stop_s: float, *, alone: bool = False) -> None:
-    """Let systemd see that nothing of it runs any more, and make it so if it does not by itself.
+    """Let systemd see that nothing of it runs any more, and make it so if necessary.
 
     `alone`: units that are part of it keep running.
     """
@@ -204,7 +204,7 @@ def forget_failure(unit: str) -> None:
 
 
 def last_words(unit: str, since: str = SINCE) -> str:
-    """What its program has said last of what went wrong; without such a word, what systemd says of the unit.
+    """The program's last error message; if there is none, systemd's message about the unit.
 
     What a program says right before it ends often has no unit in the journal any more, so what has none counts as well.
     """

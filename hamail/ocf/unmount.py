@@ -1,4 +1,4 @@
-"""Honest unmounting: done means that nothing on this machine can write to the device any more."""
+"""Unmounting: success means that nothing on this machine can write to the device any more."""
 
 import ctypes
 import errno
@@ -22,7 +22,7 @@ QUICK_PAUSE_S = 0.02
 LIST_TIMEOUT_S = 5.0
 TERM_WAIT_S = 5.0
 KILL_WAIT_S = 2.0
-KILL_ROUNDS = 5  # one that forks between the look and the kill leaves a child behind, which the next round finds
+KILL_ROUNDS = 5  # one that forks between the check and the kill leaves a child behind, which the next round finds
 RELEASE_WAIT_S = 5.0
 RELEASE_POLL_S = 0.01
 LAYERS_MAX = 8
@@ -35,7 +35,7 @@ def unmount(mount: Mount, device: str, seconds: float, warn: Warn) -> None:
     """Unmount, if need be after ending the processes that have files open on this very file system.
 
     Raises Failure with the list of those that keep it busy. Never lazy: a lazily unmounted file system is still
-    written to by whoever has it open.
+    written to by any process that has it open.
     """
     if not _settled(mount, seconds, warn):
         _evict(mount, seconds, warn)

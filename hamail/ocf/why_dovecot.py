@@ -1,4 +1,4 @@
-"""Why does a Dovecot that lives let nobody in, or answer late?"""
+"""Finds out why a running Dovecot refuses logins or answers late."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -27,7 +27,7 @@ class Instance:
 
 
 def trouble(instance: Instance, seconds: float) -> Found:
-    """What explains that it answers late or not at all."""
+    """Why it answers late or not at all."""
     searches = (
         lambda: _full(instance),
         lambda: _used_up(instance),

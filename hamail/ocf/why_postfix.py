@@ -1,4 +1,4 @@
-"""Why does a Postfix that lives serve late, or refuse for the moment? Looked for where Postfix itself would meet it."""
+"""Finds out why a running Postfix answers late or with temporary errors, by checking what it depends on."""
 
 import os
 import re

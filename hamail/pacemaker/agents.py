@@ -1,4 +1,4 @@
-"""From Pacemaker's agents to hamail's: what has an own agent here gets it, the rest is run as it is."""
+"""From Pacemaker's agents to hamail's: hamail's own agent is used where there is one, and the rest run unchanged."""
 
 import ipaddress
 import re

@@ -26,7 +26,7 @@ NO_MATTER = (
     "pcmk_action_limit",
 )
 SUCCESSORS = {"ipmi": "fence_ipmilan", "libvirt": "fence_virsh", "vcenter": "fence_vmware_rest", "riloe": "fence_ilo"}
-# Pairs like n1:1,3;n2=2 with a blank or a semicolon between them. A backslash takes a sign's meaning away.
+# Pairs like n1:1,3;n2=2 with a blank or a semicolon between them. A backslash escapes the next character.
 ENTRY = re.compile(r"(?:\\.|[^;\s])+", re.DOTALL)
 PAIR = re.compile(r"((?:\\.|[^\\:=])+)[:=](.+)", re.DOTALL)
 

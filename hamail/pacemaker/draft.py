@@ -1,4 +1,4 @@
-"""What is written for hamail, before it becomes text, and the notes for the operator."""
+"""What is written for hamail, before it becomes text, and the notes for the administrator."""
 
 import ipaddress
 import re
@@ -12,7 +12,7 @@ PLACEHOLDERS = ipaddress.ip_address("192.0.2.0")  # reserved for documentation
 
 class Kind(StrEnum):
     LEFT_OUT = "not carried over"  # something that Pacemaker did is not done any more
-    TO_DO = "to do"  # the file passes the check, but a value in it must be put right
+    TO_DO = "to do"  # the file passes the check, but a value in it must be corrected
     CHANGED = "changed"  # done in another way; nothing to do
 
 
@@ -98,7 +98,7 @@ def unwritable(value: str) -> str:
 
 
 def plain_name(text: str, used: set[str]) -> str:
-    """hamail's names have small letters, digits and dashes; each only once."""
+    """hamail's names have lowercase letters, digits and dashes; each only once."""
     name = re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")
     name = re.sub(r"^[^a-z]+", "", name)[:NAME_CHARS_MAX].strip("-") or "x"
     candidate, count = name, 2

@@ -102,7 +102,7 @@ def restarts(draft: Draft, cib: Cib, group: GroupDraft, members: list[str]) -> N
 
 
 def operations(draft: Draft, cib: Cib, primitive: Primitive, made: Resource) -> None:
-    """Times come along only for other agents, since hamail's own advise better ones."""
+    """Times are imported only for other agents, since hamail's own advise better ones."""
     if made.agent == "hamail:drbd":  # it has a monitor for each role
         draft.note(
             Kind.CHANGED, primitive.id, f"operations of {made.agent} keep hamail's own intervals and time limits"

@@ -11,7 +11,7 @@ from hamail.pacemaker.draft import Draft, Kind
 
 PATTERN_CHARS_MAX = 200
 NAME_CHARS_MAX = 255
-# Signs that Python reads in another way than Pacemaker does, and repetitions that could take for ever.
+# Characters that Python and Pacemaker read differently, and repetitions that could take forever.
 OTHERWISE = re.compile(r"\\\w|\\[<>`']|\[[:.=]|\(\?|[*+?}][*+?{]|\)[*+{]|(?:[*+{].*){4}", re.DOTALL)
 
 

@@ -1,7 +1,7 @@
 """Fencing levels: of one level all devices must succeed, several levels are alternatives. Both meanings are kept.
 
 hamail says it once for each device: `together` for those that must all cut, `level` for the order of alternatives. What
-cannot be said so for every node is made stricter, never weaker, and told.
+cannot be said so for every node is made stricter, never weaker, and reported.
 """
 
 from dataclasses import replace
@@ -44,7 +44,7 @@ def arrange(draft: Draft, cib: Cib, names: dict[str, str]) -> None:
 
 
 def cuts_nothing(primitive: Primitive) -> str:
-    """Why the device is none for hamail, though others of its levels are; empty when it cuts."""
+    """Why hamail cannot use this device, unlike others of its levels; empty when it cuts."""
     if primitive.type == "fence_heuristics_ping":
         return "it only decides who may fence; here a majority of the nodes decides"
     if primitive.type in ("external/sbd", "fence_sbd"):
@@ -64,7 +64,8 @@ def _cutting(cib: Cib, levels: list[Level]) -> list[Level]:
 
 
 def _ways(draft: Draft, made: dict[str, Device], target: str, levels: list[Level]) -> list[tuple[str, ...]]:
-    """What can be carried over, in order. A way that lacks a device is none: it would cut one power supply of two."""
+    """What can be carried over, in order. A level that lacks a device is dropped: it would cut one power supply of
+    two."""
     found: list[tuple[str, ...]] = []
     for level in sorted(levels, key=lambda level: level.index):
         where = f"fencing level {level.index} of {target}"

@@ -1,4 +1,4 @@
-"""`python -m hamail.pki`: make the cluster's authority, issue certificates, look at them."""
+"""`python -m hamail.pki`: make the cluster's CA, issue certificates, show them."""
 
 from pathlib import Path
 
@@ -21,7 +21,7 @@ def cli() -> None:
 @click.option("--out", required=True, type=FOLDER, help="Folder for ca.pem and ca.key. Keep ca.key off the nodes.")
 @click.option("--days", default=AUTHORITY_DAYS, show_default=True, type=click.IntRange(1))
 def init_command(cluster: str, out: Path, days: int) -> None:
-    """Create the authority of a new cluster."""
+    """Create the CA of a new cluster."""
     click.echo(f"{create_authority(out, cluster, days=days)}: CA of cluster {cluster}")
 
 
@@ -40,7 +40,7 @@ def issue_command(authority: Path, node: str, out: Path, days: int, replace: boo
 @cli.command(name="show")
 @click.argument("certificates", nargs=-1, required=True, type=click.Path(path_type=Path))
 def show_command(certificates: tuple[Path, ...]) -> None:
-    """Say whose a certificate is and when it expires."""
+    """Show whom a certificate belongs to and when it expires."""
     for path in certificates:
         click.echo(f"{path}: {describe(path).sentence}")
 

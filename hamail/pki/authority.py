@@ -1,4 +1,4 @@
-"""Create the cluster's authority; issue a certificate to a node.
+"""Create the cluster's CA; issue a certificate to a node.
 
 A certificate says one thing: its holder is node N of cluster C (`hamail://C/N` as its only alternative name).
 Validity begins in 1970 on purpose: a machine whose clock battery is empty must still be able to join its cluster.
@@ -32,7 +32,7 @@ __all__ = ["Authority", "PkiError", "cluster_of", "create_authority", "issue", "
 
 
 class Authority(Struct, frozen=True):
-    """An authority with its key: whoever holds it can make nodes."""
+    """A CA with its key: anyone who has it can add nodes."""
 
     certificate: x509.Certificate
     key: ec.EllipticCurvePrivateKey
@@ -42,7 +42,7 @@ class Authority(Struct, frozen=True):
 def create_authority(directory: Path, cluster: str, *, days: int = AUTHORITY_DAYS) -> Path:
     """Write `ca.pem` and `ca.key` (0600) for a new cluster; returns the certificate's path.
 
-    Raises PkiError; an authority that exists is never overwritten, since all its nodes would be locked out.
+    Raises PkiError; a CA that exists is never overwritten, since all its nodes would be locked out.
     """
     require_name("cluster", cluster)
     certificate_path, key_path = directory / CA_CERTIFICATE, directory / CA_KEY
@@ -86,7 +86,7 @@ def issue(
 def sign_node(
     authority: Authority, node: NodeName, key: ec.EllipticCurvePublicKey, *, days: int, number: int = 0
 ) -> x509.Certificate:
-    """A certificate that says: its holder is this node. Whoever calls this has made sure of it. Raises PkiError.
+    """A certificate that says: its holder is this node. The caller must have verified that. Raises PkiError.
 
     `number`: see `serials`; 0: the seconds since 1970.
     """
@@ -98,7 +98,7 @@ def sign_node(
 
 
 def sign_issuer(authority: Authority, key: ec.EllipticCurvePublicKey, *, days: int) -> x509.Certificate:
-    """The certificate by which whoever keeps the authority is known to those who ask it. No node can show it."""
+    """The certificate that identifies the issuer to its clients. No node can show it."""
     uri = ISSUER_URI.format(cluster=authority.cluster)
     subject = _subject(authority.cluster, f"{authority.cluster} issuer")
     serial = x509.random_serial_number()
@@ -137,7 +137,7 @@ def new_key() -> ec.EllipticCurvePrivateKey:
 
 
 def cluster_of(authority: Path) -> str:
-    """The cluster that an authority was made for. Raises PkiError."""
+    """The cluster that a CA was made for. Raises PkiError."""
     return load_authority(authority).cluster
 
 

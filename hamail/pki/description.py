@@ -13,7 +13,7 @@ SECONDS_PER_DAY = 86_400
 
 
 class Description(Struct, frozen=True, kw_only=True):
-    """`name` is the URI of a node, or the subject of an authority."""
+    """`name` is the URI of a node, or the subject of a CA."""
 
     name: str
     authority: bool
@@ -23,7 +23,7 @@ class Description(Struct, frozen=True, kw_only=True):
 
 
 def describe(certificate: Path | bytes | x509.Certificate, *, now: datetime | None = None) -> Description:
-    """Of a file, of PEM text, or of a loaded certificate. Raises PkiError on what is none."""
+    """Of a file, of PEM text, or of a loaded certificate. Raises PkiError if it is not a certificate."""
     if isinstance(certificate, x509.Certificate):
         return _describe(certificate, now or datetime.now(UTC))
     place = str(certificate) if isinstance(certificate, Path) else "certificate"

@@ -1,8 +1,8 @@
-"""The folder of whoever keeps the cluster's authority: its keys, which of them counts, and what the nodes have of it.
+"""The folder of the cluster's CA: its keys, which of them counts, and what the nodes have of it.
 
-A change of the authority goes in steps, and no step is taken before every node has followed the one before:
+A change of the CA goes in steps, and no step is taken before every node has followed the one before:
 
-    settled      one authority; all trust it, all are certified by it
+    settled      one CA; all trust it, all are certified by it
     introducing  a second one is to be trusted as well; the first still certifies
     changing     the second certifies; both are trusted, until every node has a certificate of the second
 """
@@ -80,7 +80,7 @@ class State(Struct, frozen=True, kw_only=True):
 
     cluster: str
     phase: Phase = Phase.SETTLED
-    certifies: str = "1"  # the folder of the authority that certifies
+    certifies: str = "1"  # the folder of the CA that certifies
     trusted: tuple[str, ...] = ("1",)  # folders of all that are trusted, the oldest first
     made: int = 1  # how many authorities there have been
     joined: tuple[NodeName, ...] = ()  # who has been set up to the end
@@ -88,7 +88,7 @@ class State(Struct, frozen=True, kw_only=True):
     lines: dict[NodeName, Line] = {}  # a node that is missing was certified before there were lines
     issued: int = 0  # the highest number that a certificate was issued with: see hamail.model.serials
     revoked: dict[NodeName, Revocation] = {}
-    statement: str = ""  # says the same to the nodes, signed by the authority that certifies
+    statement: str = ""  # says the same to the nodes, signed by the CA that certifies
 
 
 def fingerprint(certificate: x509.Certificate) -> str:
@@ -128,7 +128,7 @@ class Keep:
         return tuple(self._certificate(name) for name in self.state.trusted)
 
     def bundle(self) -> str:
-        """Every authority that a node is to trust, PEM; and what it is not to trust any more."""
+        """Every CA that a node is to trust, PEM; and what it is not to trust any more."""
         return "".join(public_pem(certificate).decode() for certificate in self.trusted()) + self.state.statement
 
     def joined(self, node: NodeName) -> None:
@@ -145,7 +145,7 @@ class Keep:
         is still good."""
         with self._changing() as state:
             now = self._wall()
-            # By the clock as well: an authority that was brought back from a backup must not count anew.
+            # By the clock as well: a CA that was brought back from a backup must not restart its count.
             number = max(state.issued + 1, int(now.timestamp()))
             certificate = sign_node(self.authority(), node, key, days=days, number=number)
             line = state.lines.get(node, Line()).followed(certificate.serial_number, now.isoformat(timespec="seconds"))
@@ -179,7 +179,7 @@ class Keep:
             return revocation
 
     def begin_change(self, *, days: int = AUTHORITY_DAYS) -> None:
-        """Make the next authority; from now on it is to be trusted as well."""
+        """Make the next CA; from now on it is to be trusted as well."""
         with self._changing() as state:
             if state.phase is not Phase.SETTLED:
                 raise PkiError(f"the CA is already being replaced ({state.phase}); see: hamailctl pki status")
@@ -204,7 +204,7 @@ class Keep:
             return "every node has a certificate from the new CA: the old one is no longer trusted, and its key is gone"
 
     def waiting_for(self, nodes: tuple[NodeName, ...]) -> tuple[NodeName, ...]:
-        """Who has not yet followed the present step. Whose certificates are all revoked is not waited for."""
+        """The nodes that have not completed this step, except those whose certificates are all revoked."""
         state = self.state
         if state.phase is Phase.SETTLED:
             return ()
@@ -216,7 +216,7 @@ class Keep:
         return tuple(node for node, holding in holdings.items() if holding.certified_by != newest)
 
     def _signed(self, state: State) -> State:
-        """Every node trusts the authority that certifies, so that is who says it."""
+        """Every node trusts the issuing CA, so that CA signs the statement."""
         if not state.revoked:
             return state
         authority = load_authority(self.folder / state.certifies)

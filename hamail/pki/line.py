@@ -1,6 +1,6 @@
 """The line of certificates of one node: each new one takes the place of the one before.
 
-Whoever shows a certificate that was followed by another one is not the node, or the node as it was in a backup.
+A replaced certificate can only come from an impostor, or from a node restored from a backup.
 """
 
 from msgspec import Struct
@@ -20,7 +20,7 @@ class Line(Struct, frozen=True, kw_only=True):
 
     def good(self, serial: int) -> bool:
         """An empty line knows nothing yet: it begins with what is shown first. What was issued after the newest that we
-        know of is good as well: our memory is then that of a backup, and only the authority can have issued it."""
+        know of is good as well: our memory is then that of a backup, and only the CA can have issued it."""
         known = (self.newest, self.before)
         return not self.newest or _text(serial) in known or number_of(serial) > number_of(int(self.newest, 16))
 
@@ -33,7 +33,8 @@ class Line(Struct, frozen=True, kw_only=True):
         return Line(newest=_text(serial))
 
     def followed(self, serial: int, at: str) -> "Line":
-        """A new one is issued: to the holder of the one that was shown last, or to whoever joins in its place."""
+        """A new one is issued: to the holder of the one that was shown last, or to a machine that joins in its
+        place."""
         return Line(newest=_text(serial), before=self.before or self.newest, issued_at=at)
 
     def misused(self, at: str, host: str) -> "Line":

@@ -37,8 +37,8 @@ def new_request(cluster: str, node: NodeName) -> tuple[str, str]:
 def requested_key(request: str, cluster: str, node: NodeName) -> ec.EllipticCurvePublicKey:
     """The key of a request that was made by its holder, for this name and nothing else. Raises PkiError.
 
-    Nothing of the request gets into a certificate but the key. That it must name its node all the same turns a request
-    which was swapped or altered on the way into a refusal.
+    Nothing of the request gets into a certificate but the key. It must still name its node, so that a request
+    which was swapped or altered on the way is refused.
     """
     if len(request) > REQUEST_BYTES_MAX:
         raise PkiError(f"the certificate request is over {REQUEST_BYTES_MAX} bytes")
@@ -61,7 +61,7 @@ def requested_key(request: str, cluster: str, node: NodeName) -> ec.EllipticCurv
 
 
 def _names(request: x509.CertificateSigningRequest) -> list[str]:
-    """Every name and every further wish in it, in words; a good request has one."""
+    """Every name and every other extension in it, in words; a good request has one."""
     names: list[str] = []
     for extension in request.extensions:
         value = extension.value

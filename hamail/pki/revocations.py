@@ -1,6 +1,6 @@
-"""Which certificates of a node count no more: said by the authority, signed with its key, passed on by anybody.
+"""Which certificates of a node are revoked: stated by the CA, signed with its key, passed on by anybody.
 
-A statement is a block of text beside the authorities' certificates in `ca.pem`; who does not know of it skips it. It
+A statement is a block of text beside the CAs' certificates in `ca.pem`; other programs skip it. It
 names for each node the number (see `hamail.model.serials`) below which none of its certificates counts. So it never
 grows with what was issued, it covers what nobody has a record of, and the node's next certificate is good at once.
 """
@@ -48,7 +48,7 @@ def statement(authority: Authority, below: Mapping[NodeName, int]) -> str:
 
 
 def statements(text: str, cluster: str, authorities: str) -> dict[str, dict[NodeName, int]]:
-    """The statements in a text that one of these authorities (PEM) has made of this cluster: each with what it says."""
+    """The statements in a text that one of these CAs (PEM) has made of this cluster: each with what it says."""
     trusted = certificates(authorities)
     found = {}
     for block in list(_BLOCK.finditer(text))[:STATEMENTS_MAX]:

@@ -16,7 +16,7 @@ Said = dict[str, dict[NodeName, int]]  # statement -> what it says
 
 
 def verify(texts: Sequence[str], cluster: str, authorities: str) -> Said | None:
-    """The statements in `texts` that one of the authorities (PEM) has signed; None if `authorities` is damaged.
+    """The statements in `texts` that one of the CAs (PEM) has signed; None if `authorities` is damaged.
 
     Blocks. Raises OSError when there is no answer.
     """

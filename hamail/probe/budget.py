@@ -1,6 +1,6 @@
 """How available was it, and what is left of the budget? Counted from the records of probes alone. Pure.
 
-Only time that a probe looked at counts: what nobody looked at is unknown, neither up nor down. A service is down while
+Only time that a probe observed counts: all other time is unknown, neither up nor down. A service is down while
 any probe that looked saw it down; it is observed while any probe looked.
 """
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from hamail.probe.services import GREETING_BYTES_MAX, Service
 
-# For asking whether somebody serves. Whoever sends a password checks the certificate.
+# For asking whether somebody serves. Code that sends a password checks the certificate.
 UNCHECKED = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 UNCHECKED.check_hostname = False
 UNCHECKED.verify_mode = ssl.CERT_NONE

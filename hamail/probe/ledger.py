@@ -66,7 +66,7 @@ class Ledger:
         )
 
     def settle(self, copies: Mapping[str, Sequence[str]], chosen: Sequence[str]) -> Verdict:
-        """Judge these for good, and forget them."""
+        """Give these their final verdict, and forget them."""
         verdict = self.judge(copies, chosen)
         for name in chosen:
             del self.open[name]

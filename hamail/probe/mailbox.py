@@ -91,7 +91,7 @@ def remove(service: Service, account: Account, run: str) -> None:
         for begin in range(0, len(uids), FETCHED_MAX):
             chosen = ",".join(map(str, uids[begin : begin + FETCHED_MAX]))
             link.uid("STORE", chosen, "+FLAGS.SILENT", r"(\Deleted)")
-            _, told = link.capability()  # anew: before the login servers tell less
+            _, told = link.capability()  # again: servers report less before the login
             if b"UIDPLUS" in b" ".join(told).upper().split():
                 link.uid("EXPUNGE", chosen)
 

@@ -1,4 +1,4 @@
-"""Sends one message and says what became of it: acknowledged, surely not taken, or unknown. Blocks."""
+"""Sends one message and says what became of it: acknowledged, definitely not taken, or unknown. Blocks."""
 
 import hashlib
 import secrets
@@ -60,7 +60,7 @@ def deliver(service: Service, account: Account, message: Message) -> tuple[str, 
 
 
 class _Answered(OSError):
-    """The server answered, and not as hoped: the message was surely not taken."""
+    """The server answered, and not as hoped: the message was definitely not taken."""
 
 
 def _expect(reply: tuple[int, bytes], *codes: int) -> None:

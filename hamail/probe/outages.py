@@ -29,7 +29,7 @@ class Gap:
 
 @dataclass
 class Tracker:
-    """One service. Attempts are told in the order of their ends; none lasts longer than `patience_ms`.
+    """One service. Attempts are passed in the order of their ends; none lasts longer than `patience_ms`.
 
     An attempt may hang in an outage and fail when that is long over: a gap is judged when no such attempt is left.
     """

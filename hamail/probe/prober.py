@@ -66,7 +66,7 @@ class Prober:
         self.verdict: Verdict | None = None
         self.read = False  # was the mailbox read in full at the end?
         self.acknowledged = 0
-        self.not_taken = ""  # why the last mail that was not acknowledged was not
+        self.not_taken = ""  # why the last unacknowledged mail failed
         self.last_ok_ms: dict[str, float] = {}
         self._writer = writer
         self._stop = asyncio.Event()

@@ -68,7 +68,7 @@ class Tally(Line, frozen=True, kw_only=True, tag="tally"):
 
 
 class Mail(Line, frozen=True, kw_only=True, tag="mail"):
-    """The fate of one message at the server's door: ok (acknowledged) | fail (surely not taken) | info (unknown)."""
+    """The fate of one message at the SMTP port: ok (acknowledged) | fail (definitely not taken) | info (unknown)."""
 
     service: str
     id: str
@@ -78,7 +78,7 @@ class Mail(Line, frozen=True, kw_only=True, tag="mail"):
 
 
 class Seen(Line, frozen=True, kw_only=True, tag="seen"):
-    """First seen in the mailbox, through whatever carries mail from the door to there (LMTP for instance)."""
+    """First seen in the mailbox, through whatever carries mail from the port to there (LMTP for instance)."""
 
     id: str
     after_ms: float  # since it was acknowledged

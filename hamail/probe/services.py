@@ -1,4 +1,4 @@
-"""The doors of a mail service that can be probed, and how to reach them."""
+"""The ports of a mail service that can be probed, and how to reach them."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -33,7 +33,7 @@ SHOWS_MAIL = ("imap", "imaps")
 
 @dataclass(frozen=True)
 class Service:
-    """One door. `host` is a name, an address, or the path of a unix socket."""
+    """One port. `host` is a name, an address, or the path of a unix socket."""
 
     name: str
     host: str
@@ -62,7 +62,7 @@ class Account:
     user: str = ""
     password: str = ""
     tls_name: str = ""  # the name that certificates must bear; "": the host's
-    plain: bool = False  # the operator means it when a password goes without TLS
+    plain: bool = False  # the administrator allows a password without TLS
 
     def __repr__(self) -> str:
         return f"Account({self.recipient!r}, user {self.user!r})"

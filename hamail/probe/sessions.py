@@ -56,7 +56,7 @@ class Sessions:
         return link
 
     async def _watch(self, service: Service, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Anything that is said unasked is a good-bye."""
+        """Any unsolicited data means that the server is closing the connection."""
         loop = asyncio.get_running_loop()
         said, closing = loop.create_task(reader.read(1)), loop.create_task(self._closing.wait())
         await asyncio.wait((said, closing), return_when=asyncio.FIRST_COMPLETED)

@@ -29,7 +29,7 @@ def write(file: Path, parts: Iterable[Part], redactor: Redactor, say: Callable[[
     folder = f"hamail-report-{time.strftime('%Y%m%d-%H%M%S')}"
     taken: list[Taken] = []
     left = TOTAL_BYTES_MAX
-    # Closed to others from the first moment: whoever had opened it before could read on.
+    # Closed to others from the first moment: anyone who had opened it earlier could keep reading.
     descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, MODE)
     try:
         with os.fdopen(descriptor, "wb") as stream, tarfile.open(fileobj=stream, mode="w:gz", compresslevel=6) as tar:

@@ -1,4 +1,4 @@
-"""Takes secrets out of text. Known values are taken out wherever they stand, in the usual encodings too; what looks
+"""Takes secrets out of text. Known values are taken out wherever they appear, in the usual encodings too; what looks
 like a secret by its name or its form is taken out as well. Local parts of mail addresses become a code: the same
 address has the same code in one archive, and in no other."""
 
@@ -69,7 +69,7 @@ def _pair(found: re.Match[str]) -> str:
     if GONE in value or _FILE_VALUE.match(value) or value.strip("\"'") in _NOTHING:
         return found[0]
     if value.startswith(("{", "[")):
-        return found[0]  # a table: its entries are looked at by themselves
+        return found[0]  # a table: its entries are checked separately
     mark = value[0] if value[0] in "\"'" else ""
     return f"{found['head']}{mark}{GONE}{mark}"
 

@@ -1,4 +1,5 @@
-"""What goes into the archive: commands, files, and what hamaild tells. Each part is bounded, and may fail by itself."""
+"""What goes into the archive: commands, files, and what hamaild tells. Each part is bounded, and may fail on its
+own."""
 
 import contextlib
 import os
@@ -47,7 +48,7 @@ T = TypeVar("T")
 
 
 class Unavailable(Exception):
-    """This part cannot be had; the sentence says why."""
+    """This part is not available; the sentence says why."""
 
 
 @dataclass(frozen=True)
@@ -109,7 +110,7 @@ def commands(since: str) -> dict[str, tuple[str, ...]]:
 
 
 def known_secrets(etc: Path = ETC) -> list[str]:
-    """The contents of the files of secrets, so that they are found wherever else they stand."""
+    """The contents of the files of secrets, so that they are found wherever else they appear."""
     found: list[str] = []
     for file in _secret_files(etc):
         try:

@@ -62,7 +62,7 @@ def decode(data: bytes, *, secret: bool = False) -> str:
 
 
 def read_text(path: Path | str, bytes_max: int = BYTES_MAX, *, secret: bool = False) -> str:
-    """`decode` for a file. Raises TextError, also when the file is missing or too large."""
+    """`decode` for a file. Raises TextError, even when the file is missing or too large."""
     try:
         with Path(path).open("rb") as stream:
             data = stream.read(bytes_max + 1)

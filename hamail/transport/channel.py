@@ -18,7 +18,7 @@ QUEUE_BYTES_MAX = 8 << 20
 
 
 class Channel:
-    """Handshakes by itself, then calls `on_ready` once, `on_data` for each read and `on_closed` once at the end.
+    """Does the handshake, then calls `on_ready` once, `on_data` for each read and `on_closed` once at the end.
 
     The callbacks may be replaced when the channel passes on to another owner. None of them is called after `close`
     has returned.
@@ -57,7 +57,7 @@ class Channel:
         self._shake()
 
     def write(self, frame: bytes) -> bool:
-        """Write now, or queue what the kernel does not take. False: the channel is closed, surely not delivered."""
+        """Write now, or queue what the kernel does not take. False: the channel is closed, definitely not delivered."""
         if self.closed or not self._shaken:
             return False
         full = len(self._queue) >= QUEUE_FRAMES_MAX or self.queued_bytes + len(frame) > QUEUE_BYTES_MAX

@@ -180,7 +180,7 @@ class Dialer:
         channel.start()
 
     def _prove(self, channel: Channel) -> None:
-        """The address was dialled for this peer only: whoever else answers there gets nothing from us."""
+        """The address was dialled for this peer only: any other machine that answers there gets nothing from us."""
         try:
             found = identity(channel.tls)
         except CertificateError as error:
@@ -250,7 +250,7 @@ class Dialer:
         self._pause((now_ns - self._attempt_at_ns) // 1_000_000)
 
     def _pause(self, spent_ms: int) -> None:
-        """Half of the backoff is jitter, so that two nodes do not dial in step; time spent failing counts as waited."""
+        """Half of the backoff is jitter, so that two nodes do not dial in sync; time spent failing counts as waited."""
         half = self._backoff_ms // 2
         wait_ms = max(0, half + secrets.randbelow(half + 1) - spent_ms)
         self._backoff_ms = min(self._backoff_ms * 2, BACKOFF_CAP_MS)

@@ -1,4 +1,4 @@
-"""The listening side: takes connections in and keeps whoever has not proved a name within tight bounds."""
+"""The listening side: takes connections in and strictly limits those that are not authenticated yet."""
 
 import asyncio
 import errno

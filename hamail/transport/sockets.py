@@ -33,7 +33,7 @@ def family(host: str) -> socket.AddressFamily:
 
 
 def listen(address: Address, *, early: bool = False) -> socket.socket:
-    """`early`: also if the machine does not have the address yet. Raises OSError that names the address."""
+    """`early`: even if the machine does not have the address yet. Raises OSError that names the address."""
     host, port = address
     listener = socket.socket(family(host), socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:

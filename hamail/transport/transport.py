@@ -222,7 +222,8 @@ class Transport:
             dialer.use(fresh.client)
 
     def revoke(self, below: Mapping[NodeName, int]) -> None:
-        """From now on a node's certificate with a lower number is nothing: its links end here and are not made anew."""
+        """From now on a node's certificate with a lower number is invalid: its links end here and are not made
+        again."""
         self._below = dict(below)
         for dialer in self._dialers():
             dialer.look_again()
@@ -247,7 +248,7 @@ class Transport:
         self._listeners.clear()
 
     def send(self, peer: NodeName, message: AnyMessage) -> bool:
-        """Never blocks. False: surely not sent. True: on its way, and lost if the link is."""
+        """Never blocks. False: definitely not sent. True: on its way, and lost if the link is."""
         to = self._peers.get(peer)
         if to is None or not to.up:
             return False
@@ -308,7 +309,7 @@ class Transport:
             self._on_link(peer, up, why)
 
     def _admit(self, channel: Channel, host: str) -> None:
-        """TLS has proved that the certificate is our authority's; now whose it is decides."""
+        """TLS has proved that the certificate is our CA's; now its name decides."""
         try:
             found = identity(channel.tls)
         except CertificateError as error:
@@ -330,7 +331,7 @@ class Transport:
         channel.close(why)
 
     def _refuse_revoked(self, channel: Channel, host: str, peer: NodeName) -> None:
-        """It dials again and again: that is no reason to write a line each time."""
+        """It dials again and again: that is not a reason to write a line each time."""
         now_ns = self._now_ns()
         if now_ns - self._revoked_logged_ns.get(peer, -REPEAT_LOG_NS) < REPEAT_LOG_NS:
             channel.on_closed = None
@@ -340,7 +341,8 @@ class Transport:
 
     def _supersede(self, channel: Channel, host: str, found: Identity) -> None:
         peer, here = self._peers[found.node], channel.tls.getsockname()[0]
-        welcomed = channel.write(WELCOME)  # before the old one ends: who renews its link then has no time without one
+        # before the old one ends: a node that renews its link is then never without one
+        welcomed = channel.write(WELCOME)
         if not welcomed:
             return
         if here in peer.incoming:

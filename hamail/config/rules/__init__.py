@@ -28,17 +28,17 @@ RULES = (
     outside,
 )
 
-# Versions before have accepted what these refuse. A cluster that has it must still start after an upgrade.
+# Earlier versions accepted what these rules refuse. Such a cluster must still start after an upgrade.
 RULES_FOR_NEW = (fencing.proofs, replication.drbd_devices, limits.sizes, typography.quotes, placement.zones)
 
 
 def check(spec: ClusterSpec, problems: Problems) -> None:
-    """Stand-ins of values that were refused before (empty texts, no entries) are passed over in silence."""
+    """Stand-ins of values that were refused before (empty texts, no entries) are skipped."""
     for rule in RULES:
         rule(spec, problems)
 
 
 def check_new(spec: ClusterSpec, problems: Problems) -> None:
-    """What only a configuration that is not in use yet must obey."""
+    """Rules that apply only to a new configuration."""
     for rule in RULES_FOR_NEW:
         rule(spec, problems)

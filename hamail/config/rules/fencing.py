@@ -10,7 +10,7 @@ from hamail.model.spec import ClusterSpec, FenceDeviceSpec
 from hamail.text.durations import format_duration
 
 _AGENT = re.compile(r"fence_[A-Za-z0-9_.-]{1,60}")
-# Said by hamail itself in every call (and their older names), so a fixed value could fence the wrong node.
+# Set by hamail itself in every call (and their older names), so a fixed value could fence the wrong node.
 OURS = ("action", "option", "plug", "port", "nodename")
 
 
@@ -64,7 +64,7 @@ def executors(spec: ClusterSpec, problems: Problems) -> None:
 
 
 def together(spec: ClusterSpec, problems: Problems) -> None:
-    """Devices that cut a node only together are one order, so what concerns an order is the same for all of them."""
+    """Devices that only fence a node together share one request, so they need the same level and timeout."""
     sets: dict[str, list[FenceDeviceSpec]] = {}
     for _, device in sorted(spec.fencing.items()):
         if device.together:
@@ -111,7 +111,7 @@ def parameters(spec: ClusterSpec, problems: Problems) -> None:
 
 
 def proofs(spec: ClusterSpec, problems: Problems) -> None:
-    """What is called off must be off."""
+    """A node that is reported as off must really be off."""
     for name, device in sorted(spec.fencing.items()):
         if why := pretends(device.agent):
             problems.add(("fencing", name, "agent"), f"{short(device.agent)} {why}")

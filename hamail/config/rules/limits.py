@@ -1,4 +1,4 @@
-"""How much there may be: what the executors would refuse is refused here, before it takes effect."""
+"""Size limits: what the executors would refuse is refused here, before it takes effect."""
 
 from hamail.config.problem import Problems
 from hamail.model.limits import GROUPS_MAX, RESOURCES_MAX

@@ -25,7 +25,7 @@ def shared_storage(spec: ClusterSpec, problems: Problems) -> None:
 
 
 def requirement(spec: ClusterSpec, problems: Problems) -> None:
-    """Each way to be sure needs something on every node that may own the group."""
+    """Each kind of protection needs something on every node that may own the group."""
     for name, group in sorted(spec.groups.items()):
         if group.requires == Requirement.FENCING:
             _fencing(spec, group, problems)

@@ -1,4 +1,4 @@
-"""Replicated resources, and what stands on them."""
+"""Replicated resources, and what depends on them."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""Secrets do not belong into a file that every node keeps and every operator reads."""
+"""Secrets do not belong in a file that every node keeps and every administrator reads."""
 
 import re
 

@@ -15,7 +15,7 @@ class Active(Struct):
 
     epoch: int | None = None
     mark: int = 0
-    here: bool = False  # the provider's last word was that the address is here
+    here: bool = False  # the provider last reported that the address is here
     since_s: float = 0.0  # when `here` last changed; 0: not started
     due_s: float = 0.0
     task: str = ""

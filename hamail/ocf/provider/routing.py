@@ -55,7 +55,7 @@ def validate(call: Call, name: str) -> None:
         if wanted and last.failures == 1 and not last.refused and account.waiter.left_s() > 2:
             last = _test(account, name, last, ask=True)
     if last.error:
-        # Not CONFIGURED or INSTALLED: those would rule a takeover out, and the address can still be moved by hand.
+        # Not CONFIGURED or INSTALLED: those would rule out a failover, and the address can still be moved by hand.
         code = Code.GENERIC if last.refused or last.failures > 1 or wanted else Code.UNKNOWN
         raise Failure(code, f"{account.pace.title} could not move {account.ip} to {account.node}: {last.error}")
 
@@ -117,8 +117,8 @@ class _Route:
         return came_back or isinstance(error, Refused) or self.state.due_s - self.state.failing_s > ERRORS_S
 
     def _decline(self) -> None:
-        """After a clean handover the former owner still has the address, and could serve. But it may be shutting down,
-        or somebody may have moved the address by hand, so the next start here goes ahead."""
+        """After a clean switchover the previously active node still has the address, and could serve. But it may be
+        shutting down, or somebody may have moved the address by hand, so the next start here goes ahead."""
         seen, epoch = self._seen, self._call.epoch
         if not self._call.released or self._where not in self.account.others.values():
             return
@@ -213,9 +213,9 @@ class _Route:
         return max(least_s, min(max(pace.first_s, (now_s - state.since_s) / 4), pace.longest_s))
 
     def report(self) -> None:
-        """Raises Trouble unless the address is known to be here. One failed look is not worth an alert.
+        """Raises Trouble unless the address is known to be here. One failed check is not worth an alert.
 
-        What this node saw before its grant proves nothing: the former owner may have taken the address since.
+        What this node saw before its grant proves nothing: the previously active node may have taken the address since.
         """
         state, account = self.state, self.account
         if state.here and state.failures < 2:
