@@ -162,7 +162,7 @@ class Transport:
         """Makes the peers and their dialers what the addresses say."""
         names = self._addresses[FIRST].keys() - {self._me}
         for name in self._peers.keys() - names:
-            self._peers.pop(name).close(f"{name} is no longer a member")
+            self._peers.pop(name).close(f"{name} is no longer in the cluster")
         hosts = frozenset(a[0] for each in self._addresses.values() for name, a in each.items() if name in names)
         for listener in self._listeners.values():
             listener.members = hosts
@@ -320,7 +320,7 @@ class Transport:
         elif found.node == self._me:
             self._refuse(channel, host, f"certificate is for {self._me}, which is this node")
         elif found.node not in self._peers:
-            self._refuse(channel, host, f"{found.node} is not a member")
+            self._refuse(channel, host, f"{found.node} is not in the cluster")
         elif self._revoked(found):
             self._refuse_revoked(channel, host, found.node)
         else:

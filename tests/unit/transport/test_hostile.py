@@ -75,7 +75,7 @@ BAD_CERTIFICATES = {
     "expired": "certificate refused: certificate has expired",
     "signed-by-a-node": "certificate refused: invalid CA certificate",
     "other-cluster": "certificate is for cluster post, this is mail",
-    "not-a-member": "n9 is not a member",
+    "not-a-member": "n9 is not in the cluster",
     "n1": "certificate is for n1, which is this node",
     "two-names": "certificate names no hamail node",
     "no-name": "certificate names no hamail node",
@@ -320,4 +320,4 @@ async def test_a_refusal_is_told_to_whoever_dials(pki):
     """An operator looks for the reason on the node that does not come in."""
     stranger = Node(pki, "n1", PORTS, peers={"n3": (HOSTS["n3"], PORTS["n3"])})
     async with stranger, Node(pki, "n2", PORTS) as two:
-        await until(lambda: two.transport.links()["n1"].why == "refused by n1: n2 is not a member")
+        await until(lambda: two.transport.links()["n1"].why == "refused by n1: n2 is not in the cluster")

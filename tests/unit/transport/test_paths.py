@@ -67,11 +67,11 @@ async def test_a_node_starts_although_an_interface_has_no_address_yet(pki):
 
 async def test_members_come_and_go(pki):
     async with Node(pki, "n1", {"n1": PORT}) as one, Node(pki, "n2", PORTS) as two:
-        await until(lambda: "n2 is not a member" in two.transport.links()["n1"].why)
+        await until(lambda: "n2 is not in the cluster" in two.transport.links()["n1"].why)
         one.transport.set_peers({"n2": (HOSTS["n2"], PORT)})
         await until(lambda: one.up("n2") and two.up("n1"))
         one.transport.set_peers({})
-        await until(lambda: "n2 is not a member" in two.transport.links()["n1"].why)
+        await until(lambda: "n2 is not in the cluster" in two.transport.links()["n1"].why)
         assert not one.transport.send("n2", message(1))
         assert one.transport.links() == {}
 
