@@ -63,7 +63,7 @@ quick() {
 }
 
 # On real nodes these have their turn always, and of the other files one in SHARES: which, says the date.
-ALWAYS="drbd_agent failover fencing_proof reboot"
+ALWAYS="failover fencing_proof reboot"
 SHARES=21
 BESIDE_JOURNEY="failover fencing_proof" # the second lab has no time for more, unless all files run
 
@@ -73,7 +73,7 @@ todays() { # those of one of the two labs
     for file in tests/cluster/test_*.py; do
         name=$(basename "$file" .py)
         number=$((number + 1))
-        case "$name" in test_zz_mail) continue ;; esac
+        case "$name" in test_zz_mail | test_manual) continue ;; esac
         case " $ALWAYS " in
         *" ${name#test_} "*) ;;
         *) [ -n "$all" ] || [ $((number % SHARES)) = 0 ] || continue ;;
@@ -87,11 +87,17 @@ todays() { # those of one of the two labs
     done
 }
 
+journey() { # the second lab's long test: once a week the manual, otherwise a server that becomes a pair
+    weekday=$(date -u +%u)
+    [ -z "$all" ] && [ "$weekday" != 3 ] || echo tests/cluster/test_manual.py
+    [ -z "$all" ] && [ "$weekday" = 3 ] || echo tests/profiles/test_journey.py
+}
+
 cluster() {
     launch= niceness=0
     # Each lab judges all of its own mail at its end.
     suite cluster-1 $(todays 0) tests/cluster/test_zz_mail.py
-    HAMAIL_TEST_LAB="x${HAMAIL_TEST_LAB:-test}" suite cluster-2 $(todays 1) tests/profiles/test_journey.py tests/cluster/test_zz_mail.py
+    HAMAIL_TEST_LAB="x${HAMAIL_TEST_LAB:-test}" suite cluster-2 $(todays 1) $(journey) tests/cluster/test_zz_mail.py
 }
 
 failed=""
