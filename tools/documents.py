@@ -7,8 +7,8 @@ from pathlib import Path, PurePosixPath
 ROOT = Path(__file__).resolve().parents[1]
 HOME = PurePosixPath("doc/hamail")  # below /usr/share, like SAMPLES
 SAMPLES = PurePosixPath("hamail/samples")
-_FENCED = r"^```.*?^```$"
-_COMMENT = re.compile(rf"({_FENCED})|^<!--.*?-->\n", re.DOTALL | re.MULTILINE)
+_FENCED = r"^ *```.*?^ *```$"
+_COMMENT = re.compile(rf"({_FENCED})|^ *<!--.*?-->\n", re.DOTALL | re.MULTILINE)
 _LINK = re.compile(rf"{_FENCED}|\[([^][]*)\]\(([^):#\s]+)(#[^)\s]*)?\)", re.DOTALL | re.MULTILINE)
 
 
