@@ -87,13 +87,13 @@ lab-down: venv ## remove every trace of the lab
 pictures: packages venv ## the screens of the documentation, from a real lab; needs chromium for the drill
 	@$(BIN)/python -m tests.lab.pictures
 
-schemas: venv ## docs/schemas anew: what every command prints with --json
+schemas: venv ## generates docs/schemas: what every command prints with --json
 	@$(BIN)/python tools/schemas.py
 
-diagrams: venv ## docs/diagrams anew, from the code's own tables
+diagrams: venv ## generates docs/diagrams from the code's own tables
 	@$(BIN)/python tools/diagrams.py
 
-reference: venv ## docs/reference and the table of packages in ARCHITECTURE.md anew, from the code
+reference: venv ## generates docs/reference and the table of packages in ARCHITECTURE.md
 	@$(BIN)/python tools/reference.py
 	@$(BIN)/python tools/layers.py
 
@@ -106,10 +106,10 @@ wheel: venv ## Python wheel, with agents, units and samples as data: dist/hamail
 install: ## the files of the package put onto this machine, as root: where there is no dpkg
 	@tools/install.sh
 
-lock: ## requirements/*.txt anew from pyproject.toml (UPGRADE=1: with the newest versions)
+lock: ## generates requirements/*.txt from pyproject.toml (UPGRADE=1: with the newest versions)
 	@UPGRADE="$(UPGRADE)" tools/lock.sh "$(PYTHON)"
 
-audit: ## known holes in the dependencies, unsafe constructs in our code; ends with 3 where advisories cannot be reached
+audit: ## known vulnerabilities in the dependencies, unsafe constructs in our code; ends with 3 where advisories cannot be reached
 	@[ -x build/audit/bin/pip-audit ] || "$(PYTHON)" -m venv build/audit
 	@build/audit/bin/pip install -qq --require-hashes -r requirements/audit.txt
 	@tools/audit.sh build/audit/bin
