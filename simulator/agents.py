@@ -1,4 +1,4 @@
-"""The resource agents of a simulated node, with the faults that agents have. What they say may not be what they did."""
+"""The resource agents of a simulated node, with typical faults. Their reports may differ from what they did."""
 
 from collections.abc import Callable
 from enum import StrEnum

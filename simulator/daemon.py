@@ -89,7 +89,7 @@ class Daemon:
 
     def _tick(self) -> None:
         if not self.alive or self.m.world.now_ns != self._timer_ns:
-            return  # the timer was set anew
+            return  # the timer was set again
         if not self._still():
             self.seat.look()
             self.run(lambda: self.engine.wake(self.m.local_ns, self.m.wall_ms))

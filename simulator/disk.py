@@ -34,7 +34,7 @@ class SimulatedDisk(MemoryDisk):
         self.rng = Random(f"{seed}/disk/{name}")  # noqa: S311 - reproducible on purpose
         self.hung_at_ns: int | None = None  # a write is neither done nor refused since then
         self.write_ms: tuple[float, float] = (0.0, 0.0)  # from to: how long it takes to make something durable
-        self._failing_syncs = 0  # so many more; -1: for ever
+        self._failing_syncs = 0  # so many more; -1: forever
 
     def _changing(self, operation: str) -> None:
         if operation == "sync" and self._failing_syncs:

@@ -1,4 +1,4 @@
-"""A simulated machine is shut down in order: hamaild is told, and the power goes when nothing holds it up any more."""
+"""A simulated machine is shut down cleanly: hamaild is told, and the power goes when nothing holds it up any more."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from simulator.script import Script
 
 LOOK_MS = 20
-LIMIT_MS = 60_000  # then the system goes down all the same: the executor stops what is left
+LIMIT_MS = 60_000  # then the system goes down anyway: the executor stops what is left
 
 
 def shut_down(machine: "Machine", how: str, gone: Callable[[], None] = lambda: None) -> None:

@@ -60,7 +60,7 @@ class FenceDevice:
         after: Callable[[float, Callable[[], None]], None],
         result: Result,
     ) -> None:
-        """What is on its way to the device happens also when its sender has died; `after` lives as long as that."""
+        """What is on its way to the device happens even when its sender has died; `after` lives as long as that."""
         takes_ms, limit_ms = self.takes_ms, r.timeout_ms
 
         def cut() -> None:

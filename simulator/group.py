@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from simulator.executor import Executor
 
 PROBE_MS = 5.0
-FROZEN_MS = 50.0  # between looks whether a replicated disk takes writes again
-BUSY_MS = 5.0  # between looks whether an earlier action on a resource has ended
+FROZEN_MS = 50.0  # between checks whether a replicated disk takes writes again
+BUSY_MS = 5.0  # between checks whether an earlier action on a resource has ended
 VERIFY_WAIT_MS = 1000.0  # how long a stop looks before it says that something is left
 TERM_GRACE_MS = 500.0
 STOP_SHARE = {Kind.ADDRESS: 0.1, Kind.SERVICE: 0.5, Kind.STORAGE: 0.4}  # of the time that a whole stop takes

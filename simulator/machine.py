@@ -35,7 +35,7 @@ class Machine:
         self.clock = Clock(rate_ppm)
         self.powered = False
         self.paused = False
-        self.ending = False  # it is being shut down in order
+        self.ending = False  # it is being shut down cleanly
         self.paused_at_ns = 0
         self.slept_ns = 0  # in all: CLOCK_MONOTONIC does not count it
         self.daemon: Daemon | None = None
@@ -101,7 +101,7 @@ class Machine:
         self._on_agenda(self.world.now_ns + int(delay_ms * 1_000_000), deed)
 
     def at_local(self, local_ns: int, deed: Callable[[], None]) -> None:
-        """As a timer of the kernel does it: when this clock reads `local_ns`, also if its rate changes meanwhile."""
+        """As a timer of the kernel does it: when this clock reads `local_ns`, even if its rate changes meanwhile."""
         self._timers_made += 1
         number = self._timers_made
 
@@ -352,7 +352,7 @@ class Machine:
             self.hang_disk(False)
 
     def replace_disk(self) -> None:
-        """A new one, empty, set up by an operator as the disk of a known node. hamaild must not run."""
+        """A new one, empty, set up by an administrator as the disk of a known node. hamaild must not run."""
         self.repair_disk()
         self.disk.wipe()
         self.world.log.disk_replaced(self)

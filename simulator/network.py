@@ -43,7 +43,7 @@ class Network:
         self._life = life
         self.delay_ms: tuple[float, float] = (0.2, 1.0)
         self.slow_ms: dict[Pair, float] = {}  # so much later
-        self.jitter_ms: dict[Pair, float] = {}  # up to so much later, each message anew
+        self.jitter_ms: dict[Pair, float] = {}  # up to so much later, drawn for each message
         self.loss: dict[Pair, float] = {}  # share of packets that get lost on their way
         self.flap_ms: dict[Pair, float] = {}  # the connection breaks again and again, on average after so long
         self._blocked: set[Pair] = set()

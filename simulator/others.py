@@ -1,4 +1,4 @@
-"""What is no failure of a service: that it is busy, and that others restart it through systemd."""
+"""Events that are not failures of a service: it is busy, or something else restarts it through systemd."""
 
 from typing import TYPE_CHECKING
 
@@ -24,7 +24,7 @@ class Others:
         self._busy: set[ResourceName] = set()
 
     def forget(self, name: ResourceName) -> None:
-        """Whoever stops or starts it now cancels the job of systemd."""
+        """Stopping or starting it now cancels the job of systemd."""
         self.away.pop(name, None)
         self._busy.discard(name)
 

@@ -1,4 +1,4 @@
-"""What truly is on a machine: mounts, live processes, configured addresses. Nobody's opinion, only facts."""
+"""The true state of a machine: mounts, live processes, configured addresses."""
 
 from enum import StrEnum
 from typing import TYPE_CHECKING

@@ -1,6 +1,6 @@
 """A replicated store with one copy on each node of its group, and a client that writes to it all the time.
 
-It does what it is told and protects nothing by itself: it promotes old data, and drops whatever the primary lacks.
+It does what it is told and protects nothing on its own: it promotes old data, and drops whatever the primary lacks.
 Only hamail's rule keeps acknowledged writes, and the checker looks at every one.
 """
 
@@ -183,7 +183,7 @@ class Store:
         replica.aborted = False
 
     def end(self, node: NodeName, *, orderly: bool) -> None:
-        """Its server ends. A disk that is demoted in order stays a copy."""
+        """Its server ends. A disk that is demoted cleanly stays a copy."""
         replica = self.replicas[node]
         if replica.role is Role.PRIMARY:
             replica.crashed = not orderly or self.waits(node)

@@ -1,4 +1,4 @@
-"""The machines of a world come and go as nodes: what `hamailctl node` orders, and what a person does with them."""
+"""Adds and removes the machines of a world as nodes: the `hamailctl node` commands, and the manual steps."""
 
 from typing import TYPE_CHECKING
 

@@ -1,4 +1,4 @@
-"""Small cluster specs for simulations: mail nodes, witnesses, one group with the usual resources."""
+"""Small cluster specs for simulations: mail servers, witnesses, one group with the usual resources."""
 
 from msgspec.structs import replace
 
@@ -80,7 +80,7 @@ def cluster(
     strips: bool = False,
     power_on: bool = False,
 ) -> ClusterSpec:
-    """`levels`: so many fence devices, one at each level; each can fence every mail node.
+    """`levels`: so many fence devices, one at each level; each can fence every mail server.
 
     `strips`: two more that only together can, since each feeds one of two power supplies.
     `power_on`: after a fence. Without it a node that is lost stays lost, which is what most stories are about.

@@ -1,4 +1,4 @@
-"""Shared storage: one LUN per group. It serves whoever can reach it; only the claim on it says whose it is.
+"""Shared storage: one LUN per group. It serves any node that can reach it; only the claim on it says whose it is.
 
 What it does not do is as important: the claim is read when a node mounts, not when it writes. A node that has the file
 system mounted can write until it unmounts, loses its power or is cut off, whatever others have claimed meanwhile; two
@@ -104,7 +104,7 @@ class Lun:
         return refused
 
     def unmount(self, node: NodeName) -> None:
-        """In order: what is dirty lands first, where it can."""
+        """A clean unmount: dirty data is written first, if possible."""
         mount = self.mounts.pop(node, None)
         if mount is not None and mount.dirty and not mount.read_only and node not in self.cut_off:
             self.land(mount, mount.dirty)

@@ -1,4 +1,4 @@
-"""A power cut and a planned move, told by a simulated cluster: for machines that cannot host the real one."""
+"""Shows a power cut and a planned move on a simulated cluster, for machines that cannot host the real one."""
 
 from collections.abc import Iterable, Iterator
 

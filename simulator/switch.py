@@ -2,7 +2,7 @@
 
 from hamail.model.ids import GroupName, NodeName
 
-STALE_MS = 30_000  # a neighbour entry that does not answer is asked for anew after so long
+STALE_MS = 30_000  # a neighbour entry that does not answer is asked for again after so long
 
 
 class Switch:

@@ -164,7 +164,7 @@ class World:
                 self.network.cut(name, other)
 
     def order(self, command: c.AnyCommand) -> c.Outcome | None:
-        """An operator's command through any node that answers. None: it was not committed within five seconds."""
+        """An administrator's command through any node that answers. None: it was not committed within five seconds."""
         found: list[LogIndex] = []
 
         def done(result: c.Outcome | c.Unknown) -> None:

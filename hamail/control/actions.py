@@ -1,4 +1,4 @@
-"""The one handler for all orders: read the request, build its command, and put that into the log."""
+"""The handler for all administrator commands: reads the request, builds the log command and proposes it."""
 
 from functools import partial
 from typing import cast

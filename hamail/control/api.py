@@ -25,7 +25,7 @@ REQUEST_HEADER = "X-Request-Id"
 
 BODY_BYTES_MAX = 1024 * 1024
 REASON_CHARS_MAX = 500
-FOR_MS_MAX = 30 * 86_400_000  # of standby, maintenance, bans: what is to last longer belongs into the configuration
+FOR_MS_MAX = 30 * 86_400_000  # of standby, maintenance, bans: what is to last longer belongs in the configuration
 WAIT_MS_MAX = 30_000  # the longest long poll
 DEPARTURE_LIMIT_S = 150.0  # a large mail store may take long to unmount; below the limit of hamail-leave.service
 REQUEST_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:-]{7,63}")

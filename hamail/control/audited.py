@@ -1,4 +1,4 @@
-"""Every request that acts goes into the audit trail, with who, what, why and how it ended, also when it was refused."""
+"""Records every request that changes something in the audit trail: user, action, reason and result, even if refused."""
 
 import asyncio
 import contextlib
@@ -20,7 +20,7 @@ Keep = Callable[[str, str, str, str], None]
 LOOKING = frozenset({"GET", "HEAD"})
 WORDS_CHARS_MAX = 600
 VALUE_CHARS_MAX = 120
-FORBIDDEN_MAX = 30  # a minute: whoever may not act must not be able to push the trail out of its files
+FORBIDDEN_MAX = 30  # a minute: an unprivileged user must not be able to push the trail out of its files
 WINDOW_S = 60.0
 BODY_WAIT_S = 1.0  # who was refused before the body was there may never send it, and must not keep the connection
 

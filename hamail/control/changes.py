@@ -1,6 +1,6 @@
 """GET /v1/changes?seen=MARK&wait_ms=N: the status, as soon as it differs from the one that had this mark.
 
-hamaild works its status out every few seconds anyway, for the notifications. Waiting for that costs almost nothing.
+hamaild computes its status every few seconds anyway, for the notifications. Waiting for that costs almost nothing.
 """
 
 import asyncio

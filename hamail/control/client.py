@@ -1,4 +1,4 @@
-"""A small synchronous client of the control API. Every error says whether the thing was surely not done."""
+"""A small synchronous client of the control API. Every error shows whether the request certainly had no effect."""
 
 import contextlib
 import errno

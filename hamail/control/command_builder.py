@@ -1,4 +1,4 @@
-"""Turns the request of an order into its command for the log, or refuses it with reasons."""
+"""Turns an administrator's request into a command for the log, or refuses it with reasons."""
 
 from functools import partial
 from typing import TypedDict

@@ -1,4 +1,4 @@
-"""The end of this machine, over the control API: whoever ends it asks until nothing holds it up."""
+"""The control API for a shutdown of this machine: the caller polls until nothing delays the shutdown."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Why, and what if: GET handlers for the reasons in the history, and for all that `hamailctl plan` starts from."""
+"""GET handlers for the reasons in the history, and for the input of `hamailctl plan`."""
 
 from hamail.control import errors, web
 from hamail.control.api import PREFIX, Why

@@ -1,4 +1,4 @@
-"""What a change of the nodes would do, and why it cannot be made: for its preview, and again for the order."""
+"""The effects of a change to the nodes, and the reasons to refuse it. Used by the preview and by the command."""
 
 import asyncio
 import ipaddress

@@ -1,8 +1,8 @@
-"""Carry out orders of operators, each at most once.
+"""Carries out administrators' commands, each at most once.
 
 An order is a command with a request id. The id is kept in the replicated state with its answer, so the same request
 sent again, to any node, is answered and not repeated. While the outcome of an order is unknown the very same command
-is proposed again, never one decided anew.
+is proposed again, never a newly decided one.
 """
 
 import asyncio

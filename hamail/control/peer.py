@@ -1,4 +1,4 @@
-"""Who is at the other end of a unix socket, as the kernel tells it, and what that one may do."""
+"""Identifies the peer of a unix socket by its kernel credentials, and decides what it may do."""
 
 import grp
 import os

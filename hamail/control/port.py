@@ -56,7 +56,7 @@ class Backend(Protocol):
         """Read TOML: the spec (None when there are problems), the problems, and the changes against the applied one."""
 
     async def check_config_elsewhere(self, source: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Why other mail nodes could not use it, and which of them cannot be asked; each sentence names its node."""
+        """Why other mail servers could not use it, and which of them cannot be asked; each sentence names its node."""
 
     def config_effects(self, spec: ClusterSpec) -> tuple[tuple[Text, ...], tuple[Reason, ...]]:
         """Why it cannot be applied now, and what it would do to what runs."""

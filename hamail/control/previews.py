@@ -1,4 +1,4 @@
-"""What an order would do, asked without giving it."""
+"""Previews of what a command would do."""
 
 import asyncio
 

@@ -1,6 +1,6 @@
 """The control API of hamaild: HTTP/JSON on a unix socket, for hamailctl and other local programs.
 
-Who may do what is decided by the kernel's word on who connected: root may act, members of the group may look.
+Access depends on the peer credentials from the kernel: root may make changes, members of the group may read.
 """
 
 import asyncio
@@ -118,7 +118,7 @@ class ControlServer:
         return connection
 
     async def _answer(self, request: web.Request) -> web.Response:
-        """Every problem is answered as JSON. If the client leaves, this is cancelled; its order runs on by itself."""
+        """Every problem is answered as JSON. If the client leaves, this is cancelled; its order keeps running."""
         try:
             self._authorise(request)
             async with asyncio.timeout(mailtest.TIMEOUT_S if request.path == mailtest.ROUTE else REQUEST_TIMEOUT_S):

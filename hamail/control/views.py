@@ -1,4 +1,4 @@
-"""The looking half of the control API: GET handlers. They change nothing."""
+"""The read-only half of the control API: the GET handlers."""
 
 import asyncio
 import time

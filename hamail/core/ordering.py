@@ -1,4 +1,4 @@
-"""In which order the resources of a group start and stop: each as soon as what it needs allows, not in one long row."""
+"""The order in which a group's resources start and stop: in parallel, each as soon as its dependencies allow."""
 
 from hamail.model.ids import ResourceName
 from hamail.model.spec import ResourceSpec

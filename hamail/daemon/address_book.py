@@ -113,7 +113,7 @@ class AddressBook:
         await self._tasks.stop()
 
     def revoke(self, below: Mapping[NodeName, int]) -> None:
-        """`below`: what the authority has revoked. The log ends the certificates of former machines as well."""
+        """`below`: what the CA has revoked. The log ends the certificates of former machines as well."""
         self._revoked, retired = below, self._book.retired
         leaving = self._leaving.keys()
         ended = {name: max(number, below.get(name, 0)) for name, number in retired.items() if name not in leaving}

@@ -1,7 +1,7 @@
 """Would the agents of a configuration be found here, and do they know the parameters that it gives them?
 
-A configuration is accepted before any of its agents runs; without this a slip in a parameter's name would be found only
-by the next failover. Agents tell their meta-data to anybody, so no privilege is needed.
+A configuration is accepted before any of its agents runs. Without this check, a mistyped parameter would only show up
+at the next failover. Any user can read an agent's meta-data, so no privilege is needed.
 """
 
 import subprocess
@@ -49,7 +49,7 @@ def fence_problems(spec: ClusterSpec, me: NodeName) -> tuple[str, ...]:
 def disallowed(spec: ClusterSpec, me: NodeName, policy: Policy) -> tuple[str, ...]:
     """One sentence for each resource and fence device that the executor of `me` would refuse by its node.toml.
 
-    Without this the standby could not take over: it cannot even verify that nothing of the group runs there.
+    Without this the spare could not take over: it cannot even verify that nothing of the group runs there.
     """
     found = [
         (f"groups.{group.name}.resources.{resource.name}", policy.foresee(resource))

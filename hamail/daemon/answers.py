@@ -1,4 +1,4 @@
-"""Questions of people to this node's executor: an answer in time, or words why there is none. Past the engine."""
+"""Administrators' queries to this node's executor, bypassing the engine. Returns the answer or why there is none."""
 
 import asyncio
 import itertools

@@ -1,5 +1,7 @@
-"""Keeps this node's audit trail: what operators ask for, and every decision that is applied; tells the cluster how far
-the trail has grown, so that nobody can shorten it unseen."""
+"""Keeps this node's audit trail of administrators' requests and applied decisions.
+
+It reports the trail's length to the cluster, so that the trail cannot be shortened unnoticed.
+"""
 
 import asyncio
 
@@ -39,7 +41,7 @@ class AuditKeeper:
         await asyncio.to_thread(self.trail.stop)
 
     def asked(self, actor: str, what: str, reason: str, result: str) -> None:
-        """An operator has asked for something."""
+        """An administrator has asked for something."""
         self.trail.note(Fact(at_ms=wall_ms(), kind="request", actor=actor, what=what, reason=reason, result=result))
 
     def decided(self, index: LogIndex, command: AnyCommand, outcome: Outcome) -> None:
@@ -70,7 +72,7 @@ class AuditKeeper:
                 self._compared = True
 
     async def _as_known(self) -> bool:
-        """While hamaild was not running, somebody may have written the trail anew, and as long as it was."""
+        """While hamaild was not running, somebody may have rewritten the trail, with the same length."""
         known = self._shell.engine.state.audit.get(self._shell.engine.me)
         if known is None:
             return True

@@ -178,7 +178,7 @@ class DaemonBackend:
         return await self._shell.wait_applied(after, timeout_ms / 1000)
 
     def status(self) -> Status:
-        """Call it now and then also when nobody asks: since when an alert is pending is known from here."""
+        """Call it now and then even when nobody asks: since when an alert is pending is known from here."""
         status = self._status()
         return replace(status, alerts=self._board.see(alerts.pending(status), status.at_ms))
 

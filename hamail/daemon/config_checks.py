@@ -1,6 +1,7 @@
-"""Would every mail node take a configuration? Each looks at what only itself can tell: its agents, what its root
-allows, its interfaces, and whether what is changed could be started there. A node that does not answer in time is
-unknown, and holds nothing up: it may be off.
+"""Would every mail server accept a configuration?
+
+Each checks what only it can know: its agents, what root allows there, its interfaces, and whether the changed resources
+could start. A node that does not answer in time counts as unknown and blocks nothing, because it may be off.
 """
 
 import asyncio
@@ -83,7 +84,7 @@ class ConfigChecks:
         )
 
     def _renumbered(self, spec: ClusterSpec) -> tuple[str, ...]:
-        """Why this node would lose a link. Nothing can be tried with a node that is not heard."""
+        """Why this node would lose a link. Nothing can be tried with a node that is silent."""
         engine, before = self._engine, self._engine.spec.nodes
         peers = engine.members.peers
         heard = {engine.me, *(n for n in peers if peers[n].heartbeat)} - membership.all_missed(
@@ -96,7 +97,7 @@ class ConfigChecks:
         return tuple(why for each in found for why in each)
 
     async def elsewhere(self, source: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Why mail nodes could not take it, and what is not known, each with its node's name.
+        """Why mail servers could not take it, and what is not known, each with its node's name.
 
         Of this node only what its executor finds; the rest is `own`. If the nodes change, every node checks all of it.
         """

@@ -1,4 +1,4 @@
-"""The connection from hamaild to the executor on this node. Comes back by itself; tells when it is lost."""
+"""The connection from hamaild to the local executor. It reconnects automatically and reports when it is lost."""
 
 import asyncio
 from collections.abc import Callable

@@ -1,7 +1,7 @@
-"""What systemd runs before it ends this machine, or hamail on it: hands over what runs here, then returns.
+"""Run by systemd before it shuts down this machine, or hamail on it: moves the groups away, then returns.
 
-It is the stop of hamail-leave.service, which comes before everything that mail needs, and of hamaild.service, which is
-also stopped alone. A restart of hamaild hands nothing over, unless hamaild would not come back from it.
+This is the stop command of hamail-leave.service, which stops before everything that mail needs, and of hamaild.service,
+which can also be stopped alone. A restart of hamaild moves nothing, unless hamaild would not start again.
 """
 
 import subprocess

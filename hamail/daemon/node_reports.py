@@ -1,4 +1,4 @@
-"""What `hamailctl doctor` asks: each node tells of itself and its links, now, through the links that hamail has anyway.
+"""Collects each node's current report on itself and its links for `hamailctl doctor`, over hamail's existing links.
 
 Nothing is kept and nothing is decided here. A node that does not answer within the time is silent: its facts are
 unknown, not bad.
@@ -112,7 +112,7 @@ class Reports:
         return await self._of(node) if known else f"{node} is not a node of this cluster"
 
     async def own(self) -> NodeReport:
-        """This node's; whoever asks while one is being made gets the same."""
+        """This node's; requests that arrive while one is being made share it."""
         if self._report is None or self._report.done():
             self._report = self._tasks.report_on_failure("report", self._make())
         return await asyncio.shield(self._report)

@@ -54,7 +54,7 @@ def main(config: Path, fresh: bool, replaced_disk: bool, check: bool) -> None:
     """
     node, spec, source, doubts = prepare(config)
     if fresh:
-        # As the first configuration it would be proposed for ever.
+        # As the first configuration it would be proposed forever.
         if not replaced_disk and (large := too_large(spec, source)):
             fail(f"{node.cluster_file}: {large}")
         try:

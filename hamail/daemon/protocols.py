@@ -1,6 +1,6 @@
-"""What the daemons of a node leave beside their sockets: an upgrade then knows whether they understand the new version.
+"""Files that the daemons leave beside their sockets, so that an upgrade can check whether they are compatible.
 
-While they do not, to restart only one of them would stop the mail service.
+If they are not, restarting only one of them would stop the mail service.
 """
 
 import contextlib
@@ -20,7 +20,7 @@ EXECUTORS_KNOWN = frozenset({EXECUTOR_PROTOCOL, "36d88e4e3e4ed496"})  # 0.1.0
 
 
 def leave(run_dir: Path) -> None:
-    """Of hamaild, when it starts. Where it cannot be written, an upgrade will restart nothing by itself."""
+    """Of hamaild, when it starts. Where it cannot be written, an upgrade will restart nothing on its own."""
     with contextlib.suppress(OSError):
         (run_dir / FILE).write_text(f"{PEERS_PROTOCOL}\n")
 

@@ -1,4 +1,4 @@
-"""Questions to other nodes, over the links that hamail has anyway: an answer in time, or words why there is none."""
+"""Queries to other nodes over hamail's existing links. Returns the answer or why there is none."""
 
 import asyncio
 import itertools

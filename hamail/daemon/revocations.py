@@ -1,7 +1,7 @@
-"""Which certificates count no more: learned from `ca.pem` or from another node, told to the others, and kept to.
+"""Revoked certificates: read from `ca.pem` or received from another node, passed on to the others, and enforced.
 
-The authority's signature counts, not who passed it on. So the nodes that are left know within seconds, and whoever was
-off hears it from any of them; root's own renewal writes it into `ca.pem` hours later.
+Only the CA's signature matters, not the sender. So the remaining nodes know within seconds, and a node that was off
+learns it from any of them. The renewal that root runs writes it into `ca.pem` hours later.
 """
 
 import asyncio
@@ -48,7 +48,7 @@ class Revocations:
         self._understands = understands
         self._look_s = look_s
         self._authorities = ""
-        self._seen = ""  # what `ca.pem` held at the last look, damaged or not
+        self._seen = ""  # what `ca.pem` held at the last check, damaged or not
         self._said: Said = {}
         self._heard: dict[NodeName, deque[str]] = {}  # not checked yet; no sender can crowd out another
         self._news = asyncio.Event()
@@ -126,7 +126,7 @@ class Revocations:
             await asyncio.sleep(self._look_s)  # a node that sends nonsense must not keep a processor busy
 
     def _tell(self) -> None:
-        """Whoever has not been told yet on the link that is up now."""
+        """Peers that have not been informed yet over the current link."""
         known = tuple(self._said)
         for peer, link in self._links().items():
             news = (link.since_ns, known)

@@ -1,4 +1,4 @@
-"""Has the disk with hamail's state room left? The journal notices only when it grows, which may take months."""
+"""Watches the free space on the disk with hamail's state. The journal only notices when it grows, perhaps in months."""
 
 import asyncio
 import os
@@ -29,7 +29,7 @@ class RoomWatch:
 
     def __init__(self, path: Path, tell: Callable[[bool], None]) -> None:
         self.path, self._tell = path, tell
-        self.seen: os.statvfs_result | None = None  # at the last look
+        self.seen: os.statvfs_result | None = None  # at the last check
         self._tasks = Supervisor()
 
     def start(self) -> None:

@@ -1,4 +1,4 @@
-"""When each group was last served, on the disk of a mail node: what the history knows of a cluster that was off."""
+"""Saves on a mail server's disk when each group was last served, for the history after the whole cluster was off."""
 
 import asyncio
 import contextlib

@@ -195,7 +195,7 @@ class Shell:
         return self.links is not None and self.links.send(peer, Raft(payload=payload))
 
     def propose(self, command: AnyCommand, done: Callable[[Outcome | Unknown], None]) -> None:
-        """For the control API: a command of an operator."""
+        """For the control API: a command of an administrator."""
         assert self.consensus is not None
         self.consensus.propose(command, done)
         self.wake()

@@ -1,7 +1,7 @@
-"""Would this node get along with a configuration that is not in force yet? Its executor tries what is changed.
+"""Would a proposed configuration work on this node? Its executor tests the changed parts.
 
-What fails here in the same way as things are is no fault of the change: then nobody can tell, and it must not keep
-people from changing anything. Whatever else has not passed is refused, also for want of an answer.
+A test that also fails with the current configuration is not the fault of the change. Its result is then unknown, and it
+must not block all changes. Any other test that does not pass, or gets no answer, refuses the change.
 """
 
 import asyncio

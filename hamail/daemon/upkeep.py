@@ -3,9 +3,9 @@
     python -m hamail.daemon.upkeep upgraded      restart what may be restarted, and say what is left to do
     python -m hamail.daemon.upkeep removing      1 when the package must stay, and why; 0: its services may be stopped
 
-hamaild is restarted inside its lease, which no client notices. The executor is the dead-man's switch: its stop is a
-stop of all that it holds, so it is restarted only where it holds nothing. Versions that do not understand each other
-must not be mixed: then nothing is restarted, and what runs goes on as it is.
+hamaild is restarted within its lease, which no client notices. The executor is the dead-man's switch: stopping it stops
+all its groups, so it is restarted only where it holds none. Incompatible versions must not be mixed: in that case
+nothing is restarted, and the old version keeps running.
 """
 
 import subprocess
@@ -146,7 +146,7 @@ def look(config: NodeConfig) -> Running:
 
 
 def written(ledger: Path) -> tuple[tuple[str, ...], bool]:
-    """The groups that the executor holds, and whether it keeps its hands off. In doubt it holds something."""
+    """The groups that the executor holds, and whether it is in maintenance. In doubt it holds something."""
     try:
         page = msgspec.json.decode(ledger.read_bytes(), type=_Page)
     except FileNotFoundError:

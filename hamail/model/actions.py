@@ -1,7 +1,7 @@
-"""What hamaild may ask of the root executor, and what the executor tells: a closed set of typed requests.
+"""The requests from hamaild to the root executor, and the executor's notices: a closed set of types.
 
 Wire form on the unix socket: 4-byte big-endian length, then msgpack of one struct (see `hamail.executor.wire`).
-Deadlines are CLOCK_BOOTTIME nanoseconds of this machine. The executor believes nothing else from hamaild: agents come
+Deadlines are CLOCK_BOOTTIME nanoseconds of this machine. The executor trusts nothing else from hamaild: agents come
 only from root-owned folders, parameters only from their meta-data.
 """
 
@@ -38,7 +38,7 @@ class Configure(Request, frozen=True, kw_only=True, tag="configure"):
     cluster: str
     groups: tuple[GroupSpec, ...]
     config: LogIndex = 0  # the entry that put this configuration into force
-    detection_ms: int = DETECTION_MS  # what lasts no longer than this is no failure, e.g. an interface that is down
+    detection_ms: int = DETECTION_MS  # what lasts no longer than this is not a failure, e.g. an interface that is down
     hands_off: tuple[GroupName, ...] = ()  # their services may run here by somebody's hand, and are left alone
 
 
@@ -63,7 +63,7 @@ class Prepare(Request, frozen=True, kw_only=True, tag="prepare"):
 class StartGroup(Request, frozen=True, kw_only=True, tag="start_group"):
     """Start the group under this epoch. Ends with `GroupUp` or `GroupStartFailed`.
 
-    Past `soft_ns` the executor stops the group by itself; if it is not verified stopped by `hard_ns`, the watchdog
+    Past `soft_ns` the executor stops the group on its own; if it is not verified stopped by `hard_ns`, the watchdog
     is no longer fed.
     """
 
@@ -93,7 +93,7 @@ class StopGroup(Request, frozen=True, kw_only=True, tag="stop_group"):
 
 
 class RestartResource(Request, frozen=True, kw_only=True, tag="restart_resource"):
-    """Stop, verify and start one resource (and what stands on it). Ends with `ResourceRestarted`."""
+    """Stop, verify and start one resource (and its dependents). Ends with `ResourceRestarted`."""
 
     group: GroupName
     epoch: Epoch
@@ -198,7 +198,7 @@ class Welcome(Notice, frozen=True, kw_only=True, tag="welcome"):
     watchdog: WatchdogStatus
     clean: bool  # a CleanUp of this incarnation has succeeded
     maintenance: bool = False
-    outlets: bool = False  # it knows nodes with several plugs, and SwitchOn; the version before did not
+    outlets: bool = False  # it knows nodes with several plugs, and SwitchOn; the previous version did not
     copies: bool = False  # it knows replicated resources
     changes: bool = False  # it knows ChangeGroup, and `only` of CleanUp
 
@@ -293,7 +293,7 @@ class ResourceDegraded(Notice, frozen=True, kw_only=True, tag="resource_degraded
 
 
 class Remark(Notice, frozen=True, kw_only=True, tag="remark"):
-    """Something has happened that belongs into the history. Nobody has to do anything about it."""
+    """Something has happened that belongs in the history. Nobody has to do anything about it."""
 
     group: GroupName
     epoch: Epoch

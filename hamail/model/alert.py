@@ -1,4 +1,4 @@
-"""What wants attention now. One table has every alert that there is; the documents are made from it."""
+"""The table of all alerts. The reference pages are generated from it."""
 
 from msgspec import Struct
 
@@ -21,7 +21,7 @@ class Alert(Struct, frozen=True, kw_only=True):
     subject: str
     text: str
     next_step: str
-    since_ms: int = 0  # wall clock, when the node that tells saw it first; 0: it has just come up
+    since_ms: int = 0  # wall clock, when the reporting node saw it first; 0: it has just come up
     causes: tuple[Reason, ...] = ()  # `name` is the alert's code; these tell its possible causes apart
 
 

@@ -1,4 +1,4 @@
-"""hamail makes no backups, but it can be told of them."""
+"""hamail makes no backups, but it records them when they are reported."""
 
 from hamail.model.command import Command
 

@@ -1,4 +1,4 @@
-"""A struct without what is at its default: a version of hamail that does not know all of its fields can read it."""
+"""A struct without its default values, so that a version of hamail that lacks some of its fields can read it."""
 
 from functools import cache
 from typing import Any
@@ -8,7 +8,7 @@ from msgspec import NODEFAULT, Struct
 
 
 def bare(value: Any) -> Any:
-    """For msgspec to encode; whoever decodes it has the same value again."""
+    """For msgspec to encode; decoding gives the same value again."""
     if isinstance(value, Struct):
         config = type(value).__struct_config__
         found: dict[str, Any] = {config.tag_field: config.tag} if config.tag_field else {}

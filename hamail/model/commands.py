@@ -59,7 +59,7 @@ from hamail.model.state import Evidence, Incarnation
 
 
 class Barrier(Command, frozen=True, kw_only=True, tag="barrier"):
-    """A no-op: whoever sees it applied has applied everything committed before it was proposed."""
+    """A no-op: a node that sees it applied has applied everything committed before it was proposed."""
 
     node: NodeName
 
@@ -175,7 +175,7 @@ class OwnerStuck(Command, frozen=True, kw_only=True, tag="owner_stuck"):
 
 
 class OwnerBack(Command, frozen=True, kw_only=True, tag="owner_back"):
-    """The owner is heard again before anything irreversible was done (only from WAITING)."""
+    """The owner responds again before anything irreversible was done (only from WAITING)."""
 
     group: GroupName
     node: NodeName
@@ -189,7 +189,7 @@ class RequestMove(Command, frozen=True, kw_only=True, tag="request_move"):
 
 
 class RequestFailover(Command, frozen=True, kw_only=True, tag="request_failover"):
-    """Take the group from an owner that cannot give it up in order. That it is out must be proven as after any loss."""
+    """Take the group from an owner that cannot give it up cleanly. That it is off must be proven as after any loss."""
 
     group: GroupName
     target: NodeName
@@ -220,7 +220,7 @@ class ScheduleMove(Command, frozen=True, kw_only=True, tag="schedule_move"):
     group: GroupName
     target: NodeName | None
     due_ms: int
-    force: bool = False  # also when the preflight warns then
+    force: bool = False  # even when the preflight warns then
 
 
 class RunScheduled(Command, frozen=True, kw_only=True, tag="run_scheduled"):
@@ -383,6 +383,6 @@ class Outcome(Struct, frozen=True, kw_only=True):
 
 
 class Unknown(Struct, frozen=True, kw_only=True):
-    """The command may or may not take effect later; resolve with a barrier and a look at the state."""
+    """The command may or may not take effect later; resolve with a barrier and a check of the state."""
 
     why: str

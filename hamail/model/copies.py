@@ -25,7 +25,7 @@ class Copy(Struct, frozen=True, kw_only=True):
     accepted: LogIndex = 0  # a person has said that it may be promoted, whatever it lacks
     forced: bool = False  # its node was granted the group although it lacked writes
     suspended: bool = False
-    seed: LogIndex = 0  # an order to copy everything anew that is not carried out yet
+    seed: LogIndex = 0  # an order to copy everything again that is not carried out yet
 
 
 class CopyNews(Command, frozen=True, kw_only=True):
@@ -53,7 +53,7 @@ class CopyCurrent(CopyNews, frozen=True, kw_only=True, tag="copy_current"):
 
 
 class ChangeCopy(Command, frozen=True, kw_only=True, tag="change_copy"):
-    """An operator's order for the copies on one node. `resource` "": all of the group."""
+    """An administrator's order for the copies on one node. `resource` "": all of the group."""
 
     what: Change
     group: GroupName

@@ -1,4 +1,4 @@
-"""How the remaining nodes recognise a server that `hamailctl dissolve` has left to serve mail by itself."""
+"""How the remaining nodes recognise a server that `hamailctl dissolve` has left to serve mail alone."""
 
 from hamail.model.status import Status
 

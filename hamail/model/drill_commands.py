@@ -9,7 +9,7 @@ from hamail.model.reason import Text
 
 
 class OrderDrill(Command, frozen=True, kw_only=True, tag="order_drill"):
-    """An operator wants a fault for practice. `rehearse`: only find out whether it could be done."""
+    """An administrator wants a fault for practice. `rehearse`: only find out whether it could be done."""
 
     fault: Fault
     group: GroupName

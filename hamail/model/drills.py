@@ -48,7 +48,7 @@ class DrillOrder(Struct, frozen=True, kw_only=True):
 
 
 class DrillRecord(Struct, frozen=True, kw_only=True):
-    """What is kept of a drill; its report is a file of whoever held it."""
+    """What is kept of a drill; its report is a file kept by the person who ran it."""
 
     id: str
     name: str

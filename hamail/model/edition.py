@@ -1,8 +1,8 @@
 """Editions of the rules by which entries of the log are judged.
 
-Every start of hamaild replays entries, so each must have the same result for ever. Whoever changes what a command leads
-to raises EDITION, and keeps the earlier result for the earlier editions: `Transaction.edition` says which one is in
-force. A cluster goes over to a new edition by an entry of its own, once every node knows it.
+Every start of hamaild replays entries, so the result of an entry must never change. If you change what a command does,
+raise EDITION and keep the old result for the earlier editions: `Transaction.edition` is the one in force. A cluster
+switches to a new edition with a log entry, once every node knows it.
 """
 
 from typing import Annotated, TypeAlias
@@ -10,4 +10,5 @@ from typing import Annotated, TypeAlias
 from msgspec import Meta
 
 EDITION = 1  # 0: hamail 0.1.0; 1: hamail 0.2.0
-Edition: TypeAlias = Annotated[int, Meta(ge=0, le=EDITION)]  # whoever does not know an edition cannot read its entry
+# a node that does not know an edition cannot read its entry
+Edition: TypeAlias = Annotated[int, Meta(ge=0, le=EDITION)]

@@ -1,4 +1,4 @@
-"""What hamaild may ask of the executor about fence devices, and what the executor tells of them."""
+"""Requests to the executor about fence devices, and its notices about them."""
 
 from msgspec import Struct
 
@@ -14,7 +14,7 @@ class Outlets(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     plugs: tuple[str, ...]
     parameters: dict[str, str]
     secret_files: dict[str, str]
-    never_suspended: bool = False  # what the device calls off has lost its memory: an administrator vouches for that
+    never_suspended: bool = False  # what the device calls off has lost its memory: an administrator confirms that
 
 
 class RunFence(Request, frozen=True, kw_only=True, tag="run_fence", forbid_unknown_fields=True):
@@ -89,7 +89,10 @@ class FenceResult(Notice, frozen=True, kw_only=True, tag="fence_result"):
 
 
 class FenceChecked(Notice, frozen=True, kw_only=True, tag="fence_checked"):
-    """`ok`: the device answered for every plug. That one is off is no failure: whoever hears the node knows better."""
+    """`ok`: the device answered for every plug.
+
+    That one is off is not a failure: heartbeats from the node overrule it.
+    """
 
     device: DeviceName
     ok: bool

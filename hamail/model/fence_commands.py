@@ -22,9 +22,9 @@ class FenceDone(Command, frozen=True, kw_only=True, tag="fence_done"):
 
 
 class FenceConfirmed(Command, frozen=True, kw_only=True, tag="fence_confirmed"):
-    """An operator vouches, by typing its name, that the node is off.
+    """An administrator confirms, by typing its name, that the node is off.
 
-    `life`: that of the node that was looked at; whoever has joined until this is committed is another. -1: not said.
+    `life`: that of the node that was looked at; a later join is a different life. -1: not said.
     """
 
     target: NodeName
@@ -32,6 +32,6 @@ class FenceConfirmed(Command, frozen=True, kw_only=True, tag="fence_confirmed"):
 
 
 class RequestFence(Command, frozen=True, kw_only=True, tag="request_fence"):
-    """An operator wants a node fenced."""
+    """An administrator wants a node fenced."""
 
     target: NodeName

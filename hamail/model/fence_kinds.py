@@ -1,4 +1,4 @@
-"""What kinds of fence agents there are, as far as people are asked or warned according to it."""
+"""The kinds of fence agents, where the kind affects questions and warnings."""
 
 import re
 from collections.abc import Mapping
@@ -65,7 +65,7 @@ def notices_refusal(agent: str) -> bool:
     return short(agent) not in ONLY_WAIT
 
 
-# They cut a machine off from its storage or network, and leave it running: that it is heard again refutes nothing.
+# They cut a machine off from its storage or network, and leave it running: that it responds again refutes nothing.
 ISOLATE = frozenset(
     f"fence_{name}" for name in ("aws_vpc_net", "brocade", "cisco_mds", "ifmib", "mpath", "sanbox2", "scsi")
 )

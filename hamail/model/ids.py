@@ -11,5 +11,5 @@ LogIndex: TypeAlias = int
 Epoch: TypeAlias = int  # the log index of a grant, so it only grows; 0 = never granted
 
 NAME_PATTERN = r"[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?"  # clusters, nodes, groups, resources, fence devices
-CERTIFICATE_URI = "hamail://{cluster}/{node}"  # the one name in a node's certificate: whoever shows it is that node
-ISSUER_URI = "hamail-issuer://{cluster}"  # in the certificate of who keeps the authority; says nothing of any node
+CERTIFICATE_URI = "hamail://{cluster}/{node}"  # the one name in a node's certificate: it identifies its holder
+ISSUER_URI = "hamail-issuer://{cluster}"  # in the certificate of the node with the CA; says nothing of any node

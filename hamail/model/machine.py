@@ -73,7 +73,7 @@ class DkimKey(Struct, frozen=True, kw_only=True):
 
 
 class UpgradeFacts(Struct, frozen=True, kw_only=True):
-    """What the machine does by itself."""
+    """What the machine does automatically."""
 
     automatic: bool = False  # packages are upgraded without anybody
     timer: str = ""  # when, as systemd's calendar has it

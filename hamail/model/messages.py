@@ -23,7 +23,7 @@ class Message(Struct, frozen=True, kw_only=True, tag_field="type", omit_defaults
 
 
 class Heartbeat(Message, frozen=True, kw_only=True, tag="heartbeat"):
-    """I am alive, and this is for how long I have not heard each of the others."""
+    """I am alive, and this is how long I have not heard each of the others."""
 
     sequence: int
     incarnation: Incarnation | None  # None: a witness (it has no executor), or not connected to it yet
@@ -34,7 +34,7 @@ class Heartbeat(Message, frozen=True, kw_only=True, tag="heartbeat"):
     ready: bool  # executor connected, journal healthy, joined
     fence_ready: dict[DeviceName, str] = {}  # device -> "" when it answered its last check, else why not
     restarting_ms: int = 0  # I shall be away for at most this long: a restart of hamaild, not a death
-    stalled_ms: int = 0  # for how long my log has waited for the disk: I learn of nothing, and can report nothing
+    stalled_ms: int = 0  # how long my log has waited for the disk: I learn of nothing, and can report nothing
     version: str = ""
     edition: int = 1  # the newest one that the sender knows; see `editions.known_by` for 0.1.0
     detail: str = ""  # why not ready; of one that is, what may soon keep it from taking part
@@ -110,7 +110,7 @@ class Pong(Message, frozen=True, kw_only=True, tag="pong"):
 
 
 class Revoked(Message, frozen=True, kw_only=True, tag="revoked"):
-    """Which certificates count no more, as the authority has said and signed it. Goes past the engine."""
+    """Which certificates count no more, as signed by the CA. Goes past the engine."""
 
     statement: str
 

@@ -1,4 +1,4 @@
-"""What one node tells of itself and its links when `hamailctl doctor` asks; never older than a few seconds."""
+"""One node's report on itself and its links for `hamailctl doctor`; never older than a few seconds."""
 
 from msgspec import UNSET, Struct, UnsetType
 

@@ -50,7 +50,7 @@ class Reported(Struct, frozen=True, kw_only=True):
     at_ms: int
     alert: Alert | None = None  # None: it is over
     steps: tuple[str, ...] = ()  # the next steps that they were given
-    early: bool = False  # it went out with a takeover, before it was due
+    early: bool = False  # it went out with a failover, before it was due
     returns: int = 0  # how often in a row it came back soon after it was over
 
 

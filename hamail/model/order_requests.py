@@ -1,4 +1,4 @@
-"""What a client sends to give an order. An unknown field is refused: it may be a typing mistake."""
+"""The request bodies of administrators' commands. An unknown field is refused: it may be a typing mistake."""
 
 from typing import Literal, TypeAlias
 
@@ -19,14 +19,14 @@ class Request(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 class MoveRequest(Request, frozen=True, kw_only=True):
     group: GroupName
     to: NodeName | None = None  # None: the best node
-    force: bool = False  # also when the preflight warns
+    force: bool = False  # even when the preflight warns
 
 
 class StandbyRequest(Request, frozen=True, kw_only=True):
     node: NodeName
     standby: bool
     for_ms: int = 0  # 0: until somebody takes it out
-    force: bool = False  # also when a group of the node has nowhere to go
+    force: bool = False  # even when a group of the node has nowhere to go
 
 
 class MaintenanceRequest(Request, frozen=True, kw_only=True):
@@ -43,7 +43,7 @@ class FenceRequest(Request, frozen=True, kw_only=True):
 
 
 class FenceConfirmRequest(Request, frozen=True, kw_only=True):
-    """An operator vouches that the node is off; `typed` is its name as he typed it a second time."""
+    """An administrator confirms that the node is off; `typed` is its name as typed a second time."""
 
     node: NodeName
     typed: NodeName
@@ -56,7 +56,7 @@ class PowerOnRequest(Request, frozen=True, kw_only=True):
 
 
 class TrustFenceRequest(Request, frozen=True, kw_only=True):
-    """An operator has mended what had made a fence of the node prove nothing."""
+    """An administrator has fixed what had made a fence of the node prove nothing."""
 
     node: NodeName
 
@@ -69,7 +69,7 @@ class ConfigRequest(Request, frozen=True, kw_only=True):
 class FailoverRequest(Request, frozen=True, kw_only=True):
     group: GroupName
     to: NodeName | None = None  # None: the best node
-    force: bool = False  # also when the preflight warns
+    force: bool = False  # even when the preflight warns
 
 
 class RestartRequest(Request, frozen=True, kw_only=True):
@@ -85,7 +85,7 @@ class ScheduleRequest(Request, frozen=True, kw_only=True):
     to: NodeName | None = None  # None: the node that is best then
     at_ms: int = 0
     in_ms: int = 0
-    force: bool = False  # also when the preflight warns then
+    force: bool = False  # even when the preflight warns then
 
 
 class CancelRequest(Request, frozen=True, kw_only=True):
@@ -98,7 +98,7 @@ class BanRequest(Request, frozen=True, kw_only=True):
     group: GroupName
     node: NodeName
     for_ms: int  # from now, by the clock of the node that is asked
-    force: bool = False  # also when the preflight warns
+    force: bool = False  # even when the preflight warns
 
 
 class UnbanRequest(Request, frozen=True, kw_only=True):
@@ -175,20 +175,20 @@ class NodeRequest(Request, frozen=True, kw_only=True):
     plugs: dict[DeviceName, tuple[str, ...]] = {}
     groups: tuple[GroupName, ...] | None = None  # that a new mail server may run; None: all
     source: str = ""  # the whole configuration afterwards
-    typed: NodeName = ""  # its name again: an operator vouches that the machine to be replaced is off
+    typed: NodeName = ""  # its name again: an administrator confirms that the machine to be replaced is off
     expected_revision: int | None = None
     force: bool = False
 
 
 class StopRequest(Request, frozen=True, kw_only=True):
     group: GroupName
-    force: bool = False  # also when the preflight warns
+    force: bool = False  # even when the preflight warns
 
 
 class StartRequest(Request, frozen=True, kw_only=True):
     group: GroupName
     to: NodeName | None = None  # None: where it last ran, if possible
-    force: bool = False  # also when the preflight warns
+    force: bool = False  # even when the preflight warns
 
 
 class ActivateRequest(Request, frozen=True, kw_only=True):

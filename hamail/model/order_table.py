@@ -1,4 +1,7 @@
-"""Every order that an operator can give, one row each. Routes, client, permissions and history all read this table."""
+"""Every administrator's command ("order" in the code), one row each.
+
+Routes, client, permissions and history read it.
+"""
 
 from enum import Enum, auto
 

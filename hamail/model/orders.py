@@ -1,4 +1,4 @@
-"""Orders of operators that take a while, as the replicated state keeps them until they are carried out."""
+"""Long-running commands of administrators, as the replicated state keeps them until they are carried out."""
 
 from enum import StrEnum
 
@@ -12,7 +12,7 @@ SCHEDULED_MAX = 20  # moves that wait for their time
 
 
 class Lapse(StrEnum):
-    """What ends by itself."""
+    """Settings that expire."""
 
     BAN = "ban"
     QUARANTINE = "quarantine"

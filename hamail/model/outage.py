@@ -18,9 +18,9 @@ def length_ms(move: Move) -> int | None:
 
 
 def before_ms(move: Move) -> int:
-    """For how long nobody was served already when anybody could note the first point.
+    """How long nobody was served already when anybody could note the first point.
 
-    A lost owner has served nobody since it fell silent; one that stops in order serves until it is told to.
+    A lost owner has served nobody since it fell silent; one that stops cleanly serves until it is told to.
     """
     return max(0, begun_ms(move) - move.served_ms) if move.served_ms else move.silent_ms
 

@@ -13,7 +13,7 @@ PLAN_SCHEMA = "hamail/plan/1"
 
 class Service(StrEnum):
     UNINTERRUPTED = "uninterrupted"
-    INTERRUPTED = "interrupted"  # and back by itself
+    INTERRUPTED = "interrupted"  # and back automatically
     DOWN = "down"  # until a person does something, or what failed comes back
 
 
@@ -41,12 +41,12 @@ class Forecast(Struct, frozen=True, kw_only=True):
     before: NodeName | None  # who serves it now
     after: NodeName | None  # who serves it in the end
     service: Service
-    outage_ms: int | None  # estimate; None: it does not end by itself
+    outage_ms: int | None  # estimate; None: it does not end automatically
     assumed: bool  # the estimate rests upon durations that no record has shown
     phases: tuple[PhaseTime, ...]  # of the move; empty where nothing moves
     usual_ms: int | None  # sum of what the phases usually take; None: one of them has no record yet, or nothing moves
     limit_ms: int | None  # sum of their limits; None: one of them has none here, or nothing moves
-    counted_from: str  # where the first phase begins: "the last word of n1", "the order"; "" when nothing moves
+    counted_from: str  # where the first phase begins: "the last report of n1", "the order"; "" when nothing moves
     phase: Phase  # in the end
     trigger: str  # of the last move; "" when there is none
     result: str  # of the last move
@@ -82,7 +82,7 @@ class Risk(Struct, frozen=True, kw_only=True):
     node: NodeName = ""  # the node that fails, or one end of the link
     supposed: tuple[str, ...]  # as `plan --if` takes it
     continues: bool
-    outage_ms: int | None  # the longest of any group; 0: none; None: it does not end by itself
+    outage_ms: int | None  # the longest of any group; 0: none; None: it does not end automatically
     assumed: bool  # it rests upon durations that no record has shown
     why: str  # why service would not continue, or what it would rest upon
     causes: tuple[Reason, ...] = ()  # the same as codes

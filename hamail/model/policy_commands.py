@@ -1,4 +1,4 @@
-"""Commands about what an operator or the cluster sets for a while: bans, quarantine, hands off."""
+"""Commands about what an administrator or the cluster sets for a while: bans, quarantine, maintenance."""
 
 from hamail.model.command import Command
 from hamail.model.ids import GroupName, LogIndex, NodeName
@@ -6,7 +6,7 @@ from hamail.model.orders import Lapse
 
 
 class SetBan(Command, frozen=True, kw_only=True, tag="set_ban"):
-    """The node may not be given the group until then; if it runs the group, the group moves away in order."""
+    """The node may not be given the group until then; if it runs the group, the group is switched over."""
 
     group: GroupName
     node: NodeName
@@ -41,7 +41,7 @@ class Expire(Command, frozen=True, kw_only=True, tag="expire"):
 
 
 class NodeBack(Command, frozen=True, kw_only=True, tag="node_back"):
-    """A node that owned nothing was missed by a majority, and is heard again without having restarted."""
+    """A node that owned nothing was missed by a majority, and responds again without having restarted."""
 
     node: NodeName
     silent_ms: int

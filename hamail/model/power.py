@@ -1,4 +1,4 @@
-"""What the cluster remembers of a node's power: who cut it off, and whether what says so can be believed."""
+"""The cluster's record of a node's power: who cut it, and whether the device that reported that is trusted."""
 
 from msgspec import Struct
 
@@ -27,10 +27,10 @@ class Cut(Struct, frozen=True, kw_only=True):
 
     since: LogIndex  # the entry that says so
     at_ms: int
-    devices: tuple[DeviceName, ...] = ()  # none: a person vouched for it
+    devices: tuple[DeviceName, ...] = ()  # none: a person confirmed it
     by: NodeName = ""  # who ran them
     reason: Text = ""
-    actor: str = ""  # the person who asked for the fence, or vouched for it; "": hamail decided
+    actor: str = ""  # the person who asked for the fence, or confirmed it; "": hamail decided
     life: str = ""  # the boot that it ended
     was_off: bool = False  # it was off before the fence
     shut_down: bool = False  # it was being shut down, and not for a reboot
@@ -42,7 +42,7 @@ class PowerOn(Struct, frozen=True, kw_only=True):
 
     since: LogIndex  # the entry that asked for it
     at_ms: int
-    actor: str = ""  # "": hamail, after a takeover
+    actor: str = ""  # "": hamail, after a failover
     order: LogIndex = 0  # of `by`; 0: nobody is at it
     by: NodeName = ""
     devices: tuple[DeviceName, ...] = ()
@@ -63,7 +63,7 @@ class Refuted(Struct, frozen=True, kw_only=True):
     since: LogIndex
     at_ms: int
     cut_at_ms: int
-    devices: tuple[DeviceName, ...] = ()  # believed no more; none: a person had vouched for it
+    devices: tuple[DeviceName, ...] = ()  # no longer trusted; none: a person had confirmed it
     actor: str = ""  # that person
     heard: bool = True  # False: only the device was found to be wrong, so that nobody knows whether the node ran on
     asked: str = ""  # the person who wants it fenced once more

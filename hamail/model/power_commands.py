@@ -1,4 +1,4 @@
-"""Commands about owners that nobody could relieve, fence devices that can be wrong, and switching a node on again."""
+"""Commands about owners without a spare, faulty fence devices, and switching a node on again."""
 
 from hamail.model.command import Command
 from hamail.model.ids import DeviceName, Epoch, GroupName, LogIndex, NodeName
@@ -29,7 +29,7 @@ class FenceRefuted(Command, frozen=True, kw_only=True, tag="fence_refuted"):
 
 
 class RequestPowerOn(Command, frozen=True, kw_only=True, tag="request_power_on"):
-    """An operator wants a node switched on."""
+    """An administrator wants a node switched on."""
 
     target: NodeName
 
@@ -63,7 +63,7 @@ class WatchdogTold(Command, frozen=True, kw_only=True, tag="watchdog_told"):
 
 
 class TrustFence(Command, frozen=True, kw_only=True, tag="trust_fence"):
-    """An operator has found out why a fence of the target proved nothing, and has mended it."""
+    """An administrator has found out why a fence of the target proved nothing, and has fixed it."""
 
     target: NodeName
 
@@ -79,7 +79,7 @@ class OwnerAlone(Command, frozen=True, kw_only=True, tag="owner_alone"):
 
 
 class OwnerHeard(Command, frozen=True, kw_only=True, tag="owner_heard"):
-    """It is heard again, and has kept the group."""
+    """It responds again, and has kept the group."""
 
     group: GroupName
     node: NodeName

@@ -1,4 +1,4 @@
-"""What was looked at before an order, and what came of it: shown before the question, and before a scheduled move."""
+"""The checks before a command and their results: shown before the confirmation, and run before a scheduled move."""
 
 from enum import StrEnum
 
@@ -11,7 +11,7 @@ from hamail.model.reason import Reason
 class Verdict(StrEnum):
     GOOD = "good"
     NOTE = "note"  # worth knowing; keeps nobody from anything
-    UNKNOWN = "unknown"  # could not be looked at; that is no failure
+    UNKNOWN = "unknown"  # could not be looked at; that is not a failure
     WARNING = "warning"  # --force goes on in spite of it
     BAD = "bad"  # it is refused, whatever is said
 
@@ -28,7 +28,7 @@ class PhaseBudget(Struct, frozen=True, kw_only=True):
     """How long a phase of the order may take."""
 
     phase: str  # stop | fence | wait | start
-    usual_ms: int | None = None  # what it took of late; None: not known
+    usual_ms: int | None = None  # what it took recently; None: not known
     seen: int = 0  # moves of the past that it is the median of
     limit_ms: int | None = None  # after this long it is given up; None: as the agents' own time-outs say
 
@@ -51,7 +51,7 @@ class Preflight(Struct, frozen=True, kw_only=True):
     checks: tuple[Check, ...] = ()
     loss: tuple[str, ...] = ()  # what may be lost, in sentences
     loss_causes: tuple[Reason, ...] = ()
-    proof: str = ""  # failover: what will prove that the owner is out
+    proof: str = ""  # failover: what will prove that the owner is off
     proof_cause: Reason | None = None
     budget: tuple[PhaseBudget, ...] = ()
     refusals: tuple[str, ...] = ()  # of the checks that are bad, each with its next step

@@ -22,7 +22,7 @@ class Reason(Struct, frozen=True, omit_defaults=True):
         return hash(self.code)
 
 
-# A plain string is free text from an operator or a program, or a sentence of hamail 0.1.0. It is shown as it is.
+# A plain string is free text from an administrator or a program, or a sentence of hamail 0.1.0. It is shown as it is.
 Text: TypeAlias = Reason | str
 Value: TypeAlias = Reason | str | int | bool | tuple[Reason | str, ...] | None
 

@@ -21,7 +21,7 @@ class Roster(Struct, frozen=True, kw_only=True):
 
 
 class ChangeNodes(Command, frozen=True, kw_only=True, tag="change_nodes"):
-    """An operator's order, with the whole configuration as it is afterwards."""
+    """An administrator's order, with the whole configuration as it is afterwards."""
 
     what: NodeChange
     node: NodeName

@@ -1,6 +1,6 @@
-"""Serial numbers of certificates: they count, so that all that a node was ever issued can be refused by one number.
+"""Serial numbers of certificates. They increase, so one number can revoke every certificate that a node has had.
 
-Dates cannot say it: a certificate is valid from 1970 on, since a machine whose clock has stopped must still join.
+Dates cannot do that: a certificate is valid from 1970, because a machine whose clock has stopped must still join.
 """
 
 RANDOM_BITS = 64

@@ -1,11 +1,11 @@
-"""Commands about the end of a machine in order."""
+"""Commands about the clean shutdown of a machine."""
 
 from hamail.model.command import Command
 from hamail.model.ids import LogIndex, NodeName
 
 
 class Leave(Command, frozen=True, kw_only=True, tag="leave"):
-    """This node's machine, or hamail on it, is ended in order; what it holds moves away. Its next join ends it."""
+    """This node's machine, or hamail on it, is shut down cleanly; what it holds moves away. Its next join ends it."""
 
     node: NodeName
     life: LogIndex | None = None  # the one that ends

@@ -27,7 +27,7 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     fence_ready: dict[DeviceName, str] = {}  # devices it can reach -> "" or why it would fail
     restarting: bool = False
     clock_ms: int = 0  # how far its wall clock is ahead of the cluster's time; negative: behind
-    holds: tuple[GroupName, ...] | None = None  # groups of which something runs there, by its own word; None: unknown
+    holds: tuple[GroupName, ...] | None = None  # groups of which something runs there, by its own report; None: unknown
     spare: dict[GroupName, str] = {}  # groups it was tested for -> "" when it could start them, else why not
     spare_faults: dict[GroupName, tuple[ResourceName, ...]] = {}  # the resources that this is about
     unlinked: dict[GroupName, str] = {}  # groups that it could start, but with mail out of sight -> which mail

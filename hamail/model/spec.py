@@ -109,7 +109,7 @@ class GroupSpec(Struct, frozen=True, kw_only=True):
 
     @property
     def give_up_ms(self) -> int:
-        """For how long hamail tries to start what will not start; 0: without end."""
+        """How long hamail tries to start what will not start; 0: without end."""
         return DEFAULT_GIVE_UP_MS if self.give_up_after_ms is UNSET else self.give_up_after_ms
 
 
@@ -123,7 +123,7 @@ class FenceDeviceSpec(Struct, frozen=True, kw_only=True):
     secret_files: dict[str, str] = {}  # parameter -> file on each node that holds its value
     level: int = 1  # lower levels are tried first
     timeout_ms: int = 60_000
-    executors: tuple[NodeName, ...] = ()  # who may run it; empty: every mail node but the target
+    executors: tuple[NodeName, ...] = ()  # who may run it; empty: every mail server but the target
     together: str = ""  # devices of one such name cut a node off only together: each feeds one of its power supplies
     never_suspended: bool = False  # the administrator's word: what it calls off has lost its memory
 
@@ -154,7 +154,7 @@ class ClusterSpec(Struct, frozen=True, kw_only=True):
     thresholds: dict[str, Threshold] = {}  # those that the file sets; the others have their defaults
     gateway: Gateway | None = None  # None: it is not checked
     contacts: dict[str, str] = {}  # for the runbook: who -> how to reach them
-    power_on_after_fence: bool = True  # a server that hamail has cut off is switched on again after the takeover
+    power_on_after_fence: bool = True  # a server that hamail has cut off is switched on again after the failover
     notify: NotifySpec | UnsetType = UNSET
     placement: dict[GroupName, Placement] = {}  # of the groups that have any such setting
 

@@ -30,13 +30,13 @@ RETURNS_KEPT = 32  # of a node
 class Phase(StrEnum):
     """Where a group is in its life. `hamail.core.state.transitions` is the only place that changes it."""
 
-    IDLE = "idle"  # nobody owns it, and whoever did is surely out: it may be granted
+    IDLE = "idle"  # nobody owns it, and the former owner has provably stopped: it may be granted
     STARTING = "starting"  # granted; the owner has not reported it up yet
     ACTIVE = "active"
     STOPPING = "stopping"  # the owner was told to stop
     FENCING = "fencing"  # the owner may still hold it and must be fenced first
     WAITING = "waiting"  # the owner may still hold it; its promises (and watchdog) must run out first
-    BLOCKED = "blocked"  # only an operator can decide
+    BLOCKED = "blocked"  # only an administrator can decide
 
 
 class Evidence(StrEnum):
@@ -102,7 +102,7 @@ class FenceOrder(Struct, frozen=True, kw_only=True):
 
 
 class Term(Struct, frozen=True, kw_only=True):
-    """Something that an operator or the cluster has set, and until when it holds."""
+    """Something that an administrator or the cluster has set, and until when it holds."""
 
     since: LogIndex  # the entry that set it: what ends it must name it
     since_ms: int
@@ -113,7 +113,7 @@ class Term(Struct, frozen=True, kw_only=True):
 
 
 class Departure(Struct, frozen=True, kw_only=True):
-    """A machine, or hamail on it, was ended in order, and has said so before."""
+    """A machine, or hamail on it, was shut down cleanly, and announced that first."""
 
     since: LogIndex
     since_ms: int
@@ -133,7 +133,7 @@ class Failure(Struct, frozen=True, kw_only=True):
 class NodeState(Struct, frozen=True, kw_only=True):
     incarnation: Incarnation | None = None  # None: never joined, or fenced since
     joined_at: LogIndex = 0
-    left: Departure | None = None  # it was ended in order, and is not back yet
+    left: Departure | None = None  # it was shut down cleanly, and is not back yet
     standby: bool = False
     fence: FenceOrder | None = None
     fence_attempts: int = 0
@@ -146,11 +146,11 @@ class NodeState(Struct, frozen=True, kw_only=True):
     drilled_ms: int = 0  # when it was last ordered a fault for practice: what follows from that counts as no failure
     returns: tuple[int, ...] = ()  # when it came back after it was lost, newest last
     quarantine: Term | None = None  # it came back too often: it is given a group only when nobody else can have it
-    maintenance: Term | None = None  # hands off this node; its dead-man's switch stays in force
+    maintenance: Term | None = None  # hamail does not act on this node; its dead-man's switch stays in force
     said: dict[DeviceName, Said] = {}  # what each fence device said of it while it was heard
     cut: Cut | None = None  # the last time that it counted as off
     power_on: PowerOn | None = None  # the last order to switch it on again
-    power_ons: tuple[int, ...] = ()  # when hamail has switched it on by itself, newest last
+    power_ons: tuple[int, ...] = ()  # when hamail has switched it on automatically, newest last
     refuted: Refuted | None = None  # a fence of it proved nothing; until a person has cleared that
 
     @property
@@ -160,7 +160,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
 
     @property
     def boot(self) -> str:
-        """As the log knows it: also when a fence is said to have ended it."""
+        """As the log knows it: even when a fence is said to have ended it."""
         if self.incarnation is not None:
             return self.incarnation.boot
         return self.cut.life if self.cut is not None else ""
@@ -189,7 +189,7 @@ class GroupState(Struct, frozen=True, kw_only=True):
     failures: tuple[Failure, ...] = ()  # what has made it leave a node, newest last
     restarts: tuple[Failure, ...] = ()  # resources restarted in place, newest last
     pardoned: bool = False  # as earlier versions have stored it; nothing goes by it
-    restart: RestartOrder | None = None  # an operator's order that the owner carries out in place
+    restart: RestartOrder | None = None  # an administrator's order that the owner carries out in place
     alone: Term | None = None  # its owner is not heard, and keeps it: nobody could take over (`reason` says why)
     copies: dict[ResourceName, dict[NodeName, Copy]] = {}  # of its replicated resources
     stopped: Term | None = None  # by an administrator: nobody is given it
@@ -262,7 +262,7 @@ class Move(Struct, frozen=True, kw_only=True):
     request: RequestId = ""
     evidence: Evidence | None = None  # of its last grant: why it was certain that nobody held the group
     epoch: Epoch = 0  # of its last grant
-    silent_ms: int = 0  # for how long the owner had not been heard when that was decided
+    silent_ms: int = 0  # how long the owner had not been heard when that was decided
     served_ms: int = 0  # the last moment at which the group is known to have been served before; 0: not known
     earlier: tuple[Past, ...] = ()  # attempts before the last one, oldest first; `stamps` has the source and the last
     reason_cause: Reason | None = None
@@ -289,7 +289,7 @@ class Event(Struct, frozen=True, kw_only=True):
 
 
 class Maintenance(Struct, frozen=True, kw_only=True):
-    """Hands off: nothing is started, stopped, fenced or taken over."""
+    """In maintenance nothing is started, stopped, fenced or taken over."""
 
     on: bool = False
     acknowledged: tuple[NodeName, ...] = ()
@@ -298,7 +298,7 @@ class Maintenance(Struct, frozen=True, kw_only=True):
     actor: str = ""
     reason: Text = ""
     since_ms: int = 0
-    until_ms: int = 0  # it ends by itself then; 0 = when somebody ends it
+    until_ms: int = 0  # it ends automatically then; 0 = when somebody ends it
 
 
 class ConfigRevision(Struct, frozen=True, kw_only=True):

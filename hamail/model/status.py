@@ -1,4 +1,4 @@
-"""What one node can tell about the cluster right now: the replicated state plus what it hears itself.
+"""One node's current view of the cluster: the replicated state plus what it knows from heartbeats.
 
 This is the body of `hamailctl status --json`; `schema` grows when a field changes its meaning or goes away.
 """
@@ -39,7 +39,7 @@ class NodeView(Struct, frozen=True, kw_only=True):
     fence_devices: dict[DeviceName, str] = {}  # devices that can fence this node -> "" ready, else why not
     unchecked_devices: tuple[DeviceName, ...] = ()  # those of `fence_devices` that nobody has asked yet
     restarting: bool = False
-    left: Departure | None = None  # it was ended in order, and is not back yet
+    left: Departure | None = None  # it was shut down cleanly, and is not back yet
     standby_term: Term | None = None
     quarantine: Term | None = None
     maintenance: Term | None = None
@@ -53,7 +53,7 @@ class NodeView(Struct, frozen=True, kw_only=True):
     cut: Cut | None = None  # the last time that it counted as off: by whom, when and why
     power_on: PowerOn | None = None  # the last order to switch it on again
     refuted: Refuted | None = None  # a fence of it proved nothing: it ran on
-    wrong_devices: dict[DeviceName, str] = {}  # devices whose word on this node is not believed -> why
+    wrong_devices: dict[DeviceName, str] = {}  # devices whose report on this node is not trusted -> why
     wrong_devices_causes: dict[DeviceName, Reason] = {}
     power: str = ""  # while it is off: who cut its power, when and why, and whether it comes back, in words
     power_cause: Reason | None = None
@@ -142,7 +142,7 @@ class GroupView(Struct, frozen=True, kw_only=True):
     trigger: str
     actor: str
     reason: str
-    reason_cause: Reason | None = None  # None if an operator wrote it
+    reason_cause: Reason | None = None  # None if an administrator wrote it
     requires: str
     protection: str  # what keeps a second node from being active, in words
     protection_cause: Reason | None = None
@@ -153,14 +153,14 @@ class GroupView(Struct, frozen=True, kw_only=True):
     candidates: tuple[Candidate, ...] = ()
     policy: PolicyView | None = None
     optional: tuple[ResourceName, ...] = ()  # mail is served without them: critical = false
-    held: bool = False  # something of it runs on the node that tells, by its executor's word
-    denied: bool = False  # the owner is heard, and says that nothing of it runs there
+    held: bool = False  # something of it runs on the reporting node, by its executor's word
+    denied: bool = False  # the owner is heard, and says that no part of it runs there
     last_resorts: tuple[NodeName, ...] = ()  # in quarantine: used if nobody else can
     retry: str = ""  # why nobody has it, and when it is tried again, in words
     retry_cause: Reason | None = None
     left_alone: str = ""  # why nothing is taken from an owner that is not responding, in words
     left_alone_cause: Reason | None = None
-    unprovable: str = ""  # why nothing but a person could prove that its owner is out, should it be lost
+    unprovable: str = ""  # why nothing but a person could prove that its owner is off, should it be lost
     unprovable_cause: Reason | None = None
     addresses: tuple[str, ...] = ()  # floating
     moved_from: NodeName | None = None  # where its last move began
@@ -197,7 +197,7 @@ class Status(Struct, frozen=True, kw_only=True):
     groups: tuple[GroupView, ...]
     broken_links: tuple[tuple[NodeName, NodeName], ...] = ()  # both live, and at least one misses the other
     dead_paths: tuple[DeadPath, ...] = ()
-    fault: str = ""  # why this node takes no part until somebody mends it
+    fault: str = ""  # why this node takes no part until somebody fixes it
     readings: tuple[Reading, ...] = ()  # of all nodes
     last_drill: DrillRecord | None = None
     scheduled: tuple[ScheduledMove, ...] = ()
@@ -207,7 +207,7 @@ class Status(Struct, frozen=True, kw_only=True):
 
     @property
     def here(self) -> NodeView | None:
-        """What the node that tells says of itself; None when the configuration does not name it."""
+        """What the reporting node reports about itself; None when the configuration does not name it."""
         return next((n for n in self.nodes if n.name == self.node), None)
 
     @property

@@ -16,7 +16,7 @@ class Timings(Struct, frozen=True, kw_only=True):
     watchdog_ms: int  # timeout of the hardware watchdog
     watchdog_wait_ms: int  # W plus the watchdog's time: when a promise and a watchdog have both surely run out
     restart_grace_ms: int  # an announced restart of hamaild is not a death for this long
-    settle_ms: int  # a new coordinator waits this long before it believes that an unheard node is lost
+    settle_ms: int  # a new coordinator waits this long before it treats a silent node as lost
     raft_append_ms: int
     election_min_ms: int
     election_max_ms: int

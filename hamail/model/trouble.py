@@ -1,4 +1,4 @@
-"""What ails a resource: a word for programs, words for people."""
+"""A problem of a resource: a code for programs and a text for people."""
 
 from msgspec import Struct
 

@@ -1,7 +1,7 @@
-"""Which alerts are pending, from what one node's status says. Pure: status, metrics and rules all have them from here.
+"""Computes the pending alerts from one node's status. Pure; status, metrics and rules all get them from here.
 
-One cause is one alert: what ails a node is not told beside the group that waits for it, or has no spare for it.
-What somebody has ordered (standby, a ban, maintenance) is none, until it looks forgotten; what follows from it is one.
+One cause gives one alert: a node's problem is not reported separately if a group's alert already names it. A state that
+an administrator set (standby, a ban, maintenance) is not an alert until it looks forgotten, but its consequences are.
 """
 
 from collections.abc import Iterator
@@ -32,7 +32,7 @@ DOWN = {
 }
 OUT = ("node-not-heard", "node-not-ready", "quarantined")  # why a node cannot take over
 ORDERED = (Trigger.SWITCHOVER, Trigger.STANDBY, Trigger.BAN, Trigger.LEFT, Trigger.FAILBACK)
-STEP_MS = MINUTE_MS  # an ordered stop or start that takes longer is worth a look
+STEP_MS = MINUTE_MS  # an ordered stop or start that takes longer should be checked
 _ORDER = {name: number for number, name in enumerate(KINDS)}
 
 
@@ -236,7 +236,7 @@ def _hands_off(group: GroupView) -> Text:
 
 
 def _scope(group: GroupView, status: Status) -> str:
-    """What `hamailctl maintenance off` takes to end what keeps hands off the group."""
+    """The options of `hamailctl maintenance off` that end the maintenance covering this group."""
     in_group = group.policy is not None and group.policy.maintenance is not None
     return "" if status.maintenance.on else f"--group {group.name}" if in_group else f"--node {group.owner}"
 

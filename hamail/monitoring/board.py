@@ -1,4 +1,4 @@
-"""Since when each alert has been pending, as this node has seen it; and a line in its log when one comes or goes."""
+"""Tracks how long each alert has been pending on this node, and logs a line when one is raised or resolved."""
 
 import structlog
 from msgspec.structs import replace

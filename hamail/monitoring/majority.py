@@ -1,4 +1,4 @@
-"""What a node without a majority can say: what it last knew, whom it misses, and which machine to switch on."""
+"""The status of a node without a majority: its last known state, the missing nodes, and which one to switch on."""
 
 from hamail.core.state.evidence_rules import DOUBTFUL
 from hamail.model.ids import NodeName

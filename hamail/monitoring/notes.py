@@ -1,4 +1,4 @@
-"""Causes that are not alerts: recent failures with the program's own error, and what somebody has ordered."""
+"""Notes that are not alerts: recent failures with the program's own error, and states that an administrator set."""
 
 from collections.abc import Iterator
 

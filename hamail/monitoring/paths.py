@@ -1,4 +1,4 @@
-"""Alerts for the network between living nodes."""
+"""Alerts for the network between running nodes."""
 
 from collections.abc import Iterator
 

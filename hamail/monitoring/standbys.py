@@ -1,4 +1,4 @@
-"""Why nobody could take a group over from its owner: whose order or which fault that is, and what helps."""
+"""Why no node could take over a group: the command or fault behind that, and the remedy."""
 
 from collections.abc import Iterable, Iterator, Mapping
 
@@ -23,11 +23,11 @@ class Order(Struct, frozen=True, kw_only=True):
 
     node: NodeName
     text: str
-    terms: str = ""  # goes on after the text: for how long, by whom and why
+    terms: str = ""  # goes on after the text: how long, by whom and why
     step: str  # what ends it
     alerts: tuple[str, ...] = ()  # those of the node that say the same
     since_ms: int
-    returns: bool = False  # it comes back by itself
+    returns: bool = False  # it comes back automatically
 
 
 def orders(group: GroupView, status: Status) -> tuple[Order, ...]:
@@ -37,12 +37,12 @@ def orders(group: GroupView, status: Status) -> tuple[Order, ...]:
 
 
 def recent(orders: tuple[Order, ...], status: Status) -> tuple[Order, ...]:
-    """Whoever gave them knows of them."""
+    """The administrator who set them already knows."""
     return tuple(order for order in orders if status.at_ms - order.since_ms <= FORGOTTEN_MS)
 
 
 def heard_by_others(group: GroupView, status: Status) -> tuple[NodeName, ...]:
-    """Nodes of the group that live beyond a broken link of the node that tells: what they could is not known here."""
+    """Nodes of the group that live beyond a broken link of the reporting node: what they could is not known here."""
     beyond = {name for link in status.broken_links if status.node in link for name in link}
     return tuple(node.name for node in _unable(group, status) if node.name in beyond and not node.suspected)
 
@@ -149,7 +149,7 @@ def _order(node: NodeName, term: Term, status: Status, words: str, step: str) ->
 
 
 def terms(term: Term | Maintenance, status: Status) -> str:
-    """For how long, by whom and why."""
+    """How long, by whom and why."""
     when = f"since {clock(term.since_ms)}"
     if term.until_ms:
         when = f"for another {lasting(term.until_ms - status.at_ms)}, until {clock(term.until_ms)}"

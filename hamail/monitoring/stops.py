@@ -1,4 +1,7 @@
-"""Groups that were stopped by order, or do not run as configured. An order is no alert until it looks forgotten."""
+"""Groups that an administrator stopped, or that do not run as configured.
+
+A stop alerts only once it looks forgotten.
+"""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""Alerts about resources that ail: what they suffer from, by the word of the node that has them."""
+"""Alerts about resources with problems, as reported by the node that runs them."""
 
 from collections.abc import Iterator
 

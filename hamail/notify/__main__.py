@@ -1,4 +1,4 @@
-"""hamail-notify@.service: reads one order from standard input, tries it once, and writes the result.
+"""hamail-notify@.service: reads one request from standard input, tries it once, and writes the result.
 
 It reads the channel's secret files as root, and does everything else as the user hamail-notify.
 """

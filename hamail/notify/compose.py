@@ -75,7 +75,7 @@ def notification(
     kind = "takeover" if takeovers else "resolved" if not alerts else "alert" if new or resolved else "reminder"
     resolved = sorted(resolved, key=lambda a: a.severity is not Severity.CRITICAL)
     if resolved and resolved[0].severity is Severity.CRITICAL and not (critical or takeovers):
-        kind = "resolved"  # whoever was woken must see that first, whatever warnings come with it
+        kind = "resolved"  # the person who was woken must see that first, whatever warnings come with it
     if critical or kind in ("alert", "reminder"):
         title = f"{_label(alerts[0], repeated)}: {_headline(alerts[0], status)}{_more(alerts)}"
     elif takeovers:
@@ -148,7 +148,7 @@ def _headline(alert: Alert, status: Status) -> str:
 
 
 def _with_cause(alert: Alert, status: Status) -> str:
-    """Whoever reads a notification does not have the table of nodes beside it."""
+    """The reader of a notification does not have the table of nodes beside it."""
     silent = {node.name for node in status.nodes if not node.alive}
     lost = [g.owner for g in status.groups if g.name == alert.subject and g.owner in silent]
     return f"{lost[0]} stopped answering; {alert.text}" if lost else alert.text

@@ -21,15 +21,15 @@ from hamail.notify.ledger import key
 
 UNPLANNED = BY_FAILURE | {Trigger.FAILOVER, Trigger.FENCE_REQUESTED, Trigger.TRIED_AGAIN}
 OWN = ("fail-stop", "no-majority")  # alerts that only the node itself can see
-SETTLE_MS = 1000  # after a takeover, for its last stamps and the alerts that follow from it
-COORDINATOR_MS = 1000  # a new coordinator first hears what the one before it has sent
+SETTLE_MS = 1000  # after a failover, for its last stamps and the alerts that follow from it
+COORDINATOR_MS = 1000  # a new coordinator first hears what the previous one it has sent
 LEADERLESS_MS = 3000  # longer than an election
 REJOIN_MS = 3000  # a node whose network is back finds the others within this time
 EXCHANGE_MS = 5000  # how long the reporter waits for the ledger of a node that has just appeared
 PLANNED_MS = 120_000  # a planned move may take this long before it is an outage
 START_MS = 60_000  # after a start of hamaild, the other nodes may still be booting
 SOON_MS = 6000  # more than an idle hamaild waits between two looks at the status
-BLIP_MS = 10_000  # an alert that ends this soon after a takeover was part of it
+BLIP_MS = 10_000  # an alert that ends this soon after a failover was part of it
 GAP_MS = 3000  # an alert that is back within this time has not been away
 FLAP_MS = 1_800_000  # one that is back within this time must stay away longer the next time to count as over
 STEPS_MAX = 3  # a critical alert is sent again when its next step changes, but not without end
@@ -53,7 +53,7 @@ def _reporter_after_ms(status: Status, peers: Mapping[NodeName, NotifierState]) 
 
 
 class Decider:
-    """`now_ms` is a steady clock. `peers`: the last word of each node that is alive."""
+    """`now_ms` is a steady clock. `peers`: the last report of each node that is alive."""
 
     def __init__(self, now_ms: int) -> None:
         self.reporter = False
@@ -97,7 +97,7 @@ class Decider:
         return _report(known, news, spec, status, state, pending)
 
     def _lasted_ms(self, *what: object) -> int:
-        """For how long this has been true in every step."""
+        """How long this has been true in every step."""
         self._since_ms[what] = self._before_ms.get(what, self._now_ms)
         return self._now_ms - self._since_ms[what]
 
@@ -161,7 +161,7 @@ class Decider:
             hold_ms = spec.critical_after_ms if critical else spec.warning_after_ms // 2
             hold_ms = max(hold_ms, min(hold_ms * 4 ** min(told.returns, 8), FLAP_MS))
             if told.early and status.at_ms - lasted_ms - told.at_ms < BLIP_MS and any(beside):
-                news.forgotten.append(told.alert)  # it was part of the takeover, which has been reported
+                news.forgotten.append(told.alert)  # it was part of the failover, which has been reported
             elif lasted_ms >= hold_ms and not (critical and news.critical_held):  # no all-clear while mail may be down
                 news.over.append(told.alert)
             elif critical or lasted_ms * 2 >= hold_ms:
@@ -189,7 +189,7 @@ class _News:
     def __init__(self) -> None:
         self.due: list[Alert] = []
         self.nearly_due: list[Alert] = []  # these go out early if something else is sent
-        self.young: list[Alert] = []  # these only with a takeover
+        self.young: list[Alert] = []  # these only with a failover
         self.repeated: list[Alert] = []
         self.over: list[Alert] = []
         self.nearly_over: list[Alert] = []

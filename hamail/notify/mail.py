@@ -37,7 +37,7 @@ def message(channel: MailChannel, notification: Notification) -> bytes:
 
 
 def send(channel: MailChannel, notification: Notification | None, password: str) -> str:
-    """Returns which recipients were refused for good, if others were accepted. Raises Failure."""
+    """Returns which recipients were refused permanently, if others were accepted. Raises Failure."""
     relay = f"{channel.relay} port {channel.port}"
     try:
         with contextlib.closing(_connect(channel)) as smtp:

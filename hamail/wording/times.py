@@ -23,7 +23,7 @@ def span(duration_ms: int) -> str:
 
 
 def about(duration_ms: int) -> str:
-    """The largest unit alone, for how long ago something was."""
+    """The largest unit alone, how long ago something was."""
     for unit, size_ms in _UNITS:
         if abs(duration_ms) >= size_ms:
             return f"{abs(duration_ms) // size_ms} {unit}"

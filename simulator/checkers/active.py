@@ -19,7 +19,7 @@ class Active:
     def __init__(self, checker: "Checker") -> None:
         self._c = checker
         self._active: dict[GroupName, NodeName | None] = {}
-        self._crashed: set[tuple[NodeName, GroupName, ResourceName]] = set()  # gone by themselves
+        self._crashed: set[tuple[NodeName, GroupName, ResourceName]] = set()  # ended on their own
         self._needs: dict[GroupName, dict[ResourceName, tuple[ResourceName, ...]]] = {}  # resource -> its `after`
         self._partly: dict[tuple[NodeName, GroupName], Epoch] = {}  # the last start that was allowed to be partial
         self.intervals: list[tuple[GroupName, NodeName, int, int | None]] = []  # (group, node, from_ns, to_ns)
@@ -57,7 +57,7 @@ class Active:
         for below in self._order(machine, group).get(name, ()):
             if below not in here and (machine.name, group, below) not in self._crashed:
                 if here[name].kind is not Kind.STORAGE and self._left_out(machine, group, below):
-                    continue  # a group may run without it (`ordering.left_out`), also if its start left no process
+                    continue  # a group may run without it (`ordering.left_out`), even if its start left no process
                 self._c.found(
                     "S6", group, f"{machine.name} starts {name} of {group} without {below}, on which it stands"
                 )

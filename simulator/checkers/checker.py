@@ -1,4 +1,4 @@
-"""All checkers that look at what is true on the machines, told of each change at the moment at which it happens.
+"""All checkers of the machines' true state. They are notified of each change as it happens.
 
 A finding is kept and raised by `look` after the event: some events happen inside of code that would catch an exception.
 """

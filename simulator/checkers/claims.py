@@ -6,7 +6,7 @@ which it takes effect; from then on the invariants named here may break, and no 
 What the claim on the storage really does. It is read when a node mounts, and then it stops that node if a newer epoch
 has claimed the storage (S4c: the claim never goes back, whatever happens). It does not stop a node that has mounted
 already: no write asks the claim. So where a hazard makes two nodes active (S1), the former owner's writes land after
-the new owner's (S4), and mail is lost or damaged (S5). Only storage that refuses writes by itself could prevent that.
+the new owner's (S4), and mail is lost or damaged (S5). Only storage that refuses writes on its own could prevent that.
 """
 
 from enum import StrEnum

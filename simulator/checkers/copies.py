@@ -1,4 +1,4 @@
-"""S18: a copy that the log calls current has every acknowledged write, and so has whoever is promoted.
+"""S18: a copy that the log calls current has every acknowledged write, and so has a copy that is promoted.
 
 S19: what a forced promotion leaves behind stays on its node until a person has that copy seeded.
 """

@@ -1,4 +1,4 @@
-"""S15: who is shut down in order counts as no failure: it is not fenced for that, and nothing is counted against it."""
+"""S15: a clean shutdown is not a failure: the node is not fenced for it, and nothing is counted against it."""
 
 from typing import TYPE_CHECKING
 
@@ -15,7 +15,7 @@ class Departures:
     def __init__(self, checker: "Checker") -> None:
         self._c = checker
         self._gone: set[NodeName] = set()  # had said so, and had nothing left, when their power went
-        self._asked: set[NodeName] = set()  # a person wants them fenced all the same
+        self._asked: set[NodeName] = set()  # a person wants them fenced anyway
 
     def ends(self, machine: "Machine", *, overdue: bool) -> None:
         """Its shutdown has come to the point where the power goes: nothing holds it up any more."""

@@ -1,4 +1,4 @@
-"""S7: nobody says "stopped" or "clean" of what still runs; every such word is compared with what is there."""
+"""S7: nothing that still runs is reported as "stopped" or "clean"; every such report is checked against the truth."""
 
 from typing import TYPE_CHECKING
 

@@ -1,4 +1,4 @@
-"""S2: only a device confirms a fence. S12: it hits whom it is meant for, no valid holder, and never the last two."""
+"""S2: only a device confirms a fence. S12: a fence hits its target, never a valid holder, and never the last two."""
 
 from typing import TYPE_CHECKING
 

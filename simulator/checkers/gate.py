@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 
 class Gate:
-    """S4c holds under every hazard, also when the log itself grants twice: it is all that the claim promises."""
+    """S4c holds under every hazard, even when the log itself grants twice: it is all that the claim promises."""
 
     def __init__(self, checker: "Checker") -> None:
         self._c = checker

@@ -19,7 +19,7 @@ class HandsOff:
         self._under_way: set[tuple[NodeName, GroupName]] = set()  # stops and restarts that began before
 
     def began(self, machine: "Machine", group: GroupName, name: ResourceName, action: str) -> None:
-        """An agent was called on a node that has said that it keeps its hands off."""
+        """An agent was called on a node that has acknowledged maintenance."""
         m = self._c.world.state.maintenance
         if machine.ending and action != "start":
             return  # it cannot stay as it is on a machine that ends

@@ -1,4 +1,4 @@
-"""Who truly hears whom: what hamail believes of it is compared with this."""
+"""Which nodes can really reach each other, for comparison with hamail's view."""
 
 from collections import defaultdict
 from typing import TYPE_CHECKING

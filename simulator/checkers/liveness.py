@@ -1,4 +1,4 @@
-"""L1 to L9: what must happen in time once nothing is in the way. Functions; whoever runs the world says when.
+"""L1 to L9: what must happen in time once nothing is in the way. The caller decides when to run each check.
 
 Each raises Violation. Bounds are true milliseconds: they hold for clocks that run wrong by what the timings allow for.
 """
@@ -66,7 +66,7 @@ def comes_up(world: "World", group: GroupName, limit_ms: float | None = None, ma
 
 
 def stays(world: "World", group: GroupName, for_ms: float | None = None) -> None:
-    """L2: no move any more, for ten takeovers."""
+    """L2: no move any more, for ten failovers."""
     place = (world.active_on(group), world.state.group(group).epoch)
     for_ms = QUIET_TAKEOVERS * takeover_ms(world, group) if for_ms is None else for_ms
     world.run_ms(for_ms)
@@ -76,7 +76,7 @@ def stays(world: "World", group: GroupName, for_ms: float | None = None) -> None
 
 
 def no_outage(world: "World", group: GroupName, for_ms: float) -> None:
-    """L3: whoever was just lost was not needed."""
+    """L3: the node that was just lost was not needed."""
     if world.run_until(lambda: world.active_on(group) is None, for_ms):
         raise _fail(world, "L3", f"{group} was interrupted")
 

@@ -143,7 +143,9 @@ class LogChecker:
             self._violation(f"{name} remembers a vote for {vote} in term {term}, but has voted for {voted}")
 
     def disk_lost(self, name: NodeName) -> None:
-        """It is known to have forgotten: an operator has replaced its disk, or somebody has put back an old copy."""
+        """It is known to have forgotten: an administrator has replaced its disk, or somebody has put back an old
+        copy.
+        """
         self._terms.pop(name, None)
         self._held.pop(name, None)
         self._votes = {key: vote for key, vote in self._votes.items() if key[0] != name}

@@ -1,4 +1,4 @@
-"""O3: the outage that the history tells has begun no later than the true one."""
+"""O3: the outage in the history begins no later than the real one."""
 
 from typing import TYPE_CHECKING
 

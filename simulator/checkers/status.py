@@ -23,7 +23,7 @@ GRACE_NS = 2_000_000_000
 
 
 class Status:
-    """Asked twice a second of virtual time: a node that hears no majority says so, and is not believed."""
+    """Asked twice a second of virtual time: a node that hears no majority says so, and is not trusted."""
 
     def __init__(self, checker: "Checker") -> None:
         self._c = checker

@@ -1,4 +1,4 @@
-"""S17: what was set for a while does not end early, nor comes early what was ordered for later, for one wrong clock."""
+"""S17: one wrong clock neither ends a timed setting early nor starts a scheduled move early."""
 
 from typing import TYPE_CHECKING
 

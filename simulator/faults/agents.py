@@ -64,7 +64,7 @@ def wrong_test(world: "World", node: NodeName, resource: ResourceName, for_ms: f
 
 @agents.kind(61, draw=lambda d: {"resource": d.of("postfix", "dovecot"), "for_ms": 3 * d.spell_ms()})
 def starts_nowhere(world: "World", resource: ResourceName, for_ms: float) -> None:
-    """A mistake that was rolled out to every node; what runs, runs on until it is started anew."""
+    """A mistake that was rolled out to every node; what runs, runs on until it is restarted."""
     for name, m in world.machines.items():
         if not m.witness:
             failing_start(world, name, resource, for_ms)

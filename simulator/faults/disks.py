@@ -62,7 +62,7 @@ def _fails(world: "World", m: "Machine", why: str, fault: Callable[[], None], ba
 
 @disks.kind(22, draw=lambda d: {"node": d.node(), "once": d.share(0.5), "back_ms": d.spell_ms()})
 def sync_error(world: "World", node: NodeName, once: bool, back_ms: float) -> None:
-    """A sync fails: hamaild takes no further part until it is started anew."""
+    """A sync fails: hamaild takes no further part until it is restarted."""
     m = machine(world, node)
     _fails(world, m, "syncs fail", partial(m.disk.fail_syncs, once=once), back_ms)
 
@@ -90,7 +90,7 @@ def disk_read_only(world: "World", node: NodeName, back_ms: float) -> None:
 
 @disks.kind(23, draw=lambda d: {"node": d.frail, "file": d.of("log", "barred"), "back_ms": d.spell_ms()})
 def flip_bit(world: "World", node: NodeName, file: str, back_ms: float) -> None:
-    """While hamaild is down one bit of a file changes: it must be noticed, and never believed."""
+    """While hamaild is down one bit of a file changes: it must be noticed, and never trusted."""
     m = machine(world, node)
     if m.daemon is None:
         return

@@ -36,7 +36,7 @@ class Kind(Struct, frozen=True):
     draw: Draw
     strike: Strike
     survived: frozenset[Requirement] = ALL  # where safety is claimed under it: the others' declared price
-    planned: bool = False  # an order of an operator rather than a fault
+    planned: bool = False  # an order of an administrator rather than a fault
 
 
 class Catalogue:

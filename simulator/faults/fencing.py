@@ -54,7 +54,7 @@ def device_out_of_reach(world: "World", device: DeviceName, node: NodeName, for_
 
 @fencing.kind(34, draw=lambda d: {"device": d.of(*d.devices), "for_ms": 6 * d.spell_ms() + 90_000}, survived=FENCED)
 def rewired_device(world: "World", device: DeviceName, for_ms: float) -> None:
-    """The servers hang on other outlets now: it says off of whoever runs. Who asks it now and then finds that out."""
+    """The servers hang on other outlets now: it reports running nodes as off. Periodic checks detect that."""
     it = world.devices[device]
     it.mood = Mood.REWIRED
     world.remark(f"the device {device} {it.mood}")

@@ -1,4 +1,4 @@
-"""Links between the nodes. Every fault of a link ends by itself after `for_ms`, or with `reconnect`."""
+"""Links between the nodes. Every fault of a link ends automatically after `for_ms`, or with `reconnect`."""
 
 from functools import partial
 from typing import TYPE_CHECKING

@@ -1,4 +1,4 @@
-"""People: orders at bad moments. An operator here is honest: who vouches that a node is off has switched it off."""
+"""Commands at bad moments. The administrator is honest, and switches a node off before confirming that it is off."""
 
 from typing import TYPE_CHECKING
 
@@ -15,7 +15,7 @@ operators = Catalogue()
 
 
 def send(world: "World", command: c.AnyCommand) -> None:
-    """Through whoever leads the log; lost when nobody does."""
+    """Through the leader of the log; lost if there is none."""
     leader = world.log.leader
     if leader is not None:
         world.remark(f"order: {type(command).__name__}")

@@ -1,4 +1,4 @@
-"""Orders about single groups at bad moments: failover, restarts in place, moves for later, and turning back."""
+"""Commands about single groups at bad moments: failover, restarts in place, scheduled moves, and cancelling."""
 
 from typing import TYPE_CHECKING
 

@@ -1,4 +1,4 @@
-"""Who is meant: a fault names a node, or the part that a node plays at the moment when it strikes."""
+"""The target of a fault: a node's name, or the role that a node has when the fault strikes."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING

@@ -31,7 +31,9 @@ def ban(world: "World", group: GroupName, node: NodeName, for_ms: int, lifted: b
 
 @policies.kind(41, draw=lambda d: {"node": d.mail_node()}, planned=True)
 def quarantine(world: "World", node: NodeName) -> None:
-    """The cluster imposes it by itself, on whoever comes back too often; here a person ends it at a bad moment."""
+    """The cluster imposes it automatically, on a node that comes back too often; here a person ends it at a bad
+    moment.
+    """
     send(world, c.LiftQuarantine(at_ms=world.wall_ms, node=where(world, node)))
 
 

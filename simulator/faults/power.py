@@ -100,7 +100,7 @@ def two_orderly_ends(world: "World", nodes: list[NodeName], apart_ms: float, bac
 
 @power.kind(59, draw=lambda d: {"after_ms": d.of(0, 200, 1000, 1500), "back_ms": 500 + d.back_ms()})
 def orderly_end_in_a_takeover(world: "World", after_ms: float, back_ms: float) -> None:
-    """The owner loses its power, and whoever is to take over is being shut down."""
+    """The owner loses its power, and the node that should take over is being shut down."""
     heir = where(world, "standby")
     _off_for(world, where(world, "owner"), back_ms)
     later(world, after_ms, partial(_end, world, heir, "reboot", back_ms))

@@ -51,13 +51,13 @@ class Log(Protocol):
     def seat(self, daemon: "Daemon") -> Seat: ...
 
     def propose(self, sender: NodeName, command: AnyCommand, done: Done) -> None:
-        """An operator's command on this node. `done` may never be called, as when the node dies."""
+        """An administrator's command on this node. `done` may never be called, as when the node dies."""
 
     def break_journal(self, machine: "Machine", problem: str) -> None:
         """Nothing can be made durable there any more."""
 
     def disk_replaced(self, machine: "Machine") -> None:
-        """It is empty, and an operator sets the node up anew."""
+        """It is empty, and an administrator sets the node up again."""
 
     def disk_put_back(self, machine: "Machine") -> None:
         """It went back to an earlier time."""

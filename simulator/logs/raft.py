@@ -44,7 +44,7 @@ class RaftLog:
             self.initialise(machine)
 
     def initialise(self, machine: "Machine", *, replaced_disk: bool = False) -> None:
-        """What an operator does once for each node. Raises JournalError."""
+        """What an administrator does once for each node. Raises JournalError."""
         initialise(
             LOG_DIR,
             self.world.spec.name,
@@ -215,7 +215,7 @@ class RaftSeat:
 
     def _timer(self) -> None:
         if self.ended or self.m.world.now_ns != self._timer_ns:
-            return  # the timer was set anew
+            return  # the timer was set again
         self._timer_ns = None
         if self.m.world.now_ns < self._due_ns:
             self._set_timer()

@@ -17,7 +17,7 @@ from simulator.trial.settings import Settings, takeover_ms
 
 R = Requirement
 FAULTS = (120, 240, 400)
-BLOWS = (  # what takes a group from its owner, and lets it come back as a standby before the next one
+BLOWS = (  # what takes a group from its owner, and lets it come back as a spare before the next one
     ("power_cut", {"node": "owner", "back_ms": 1000}),
     ("power_cut", {"node": "owner", "back_ms": 200}),
     ("isolate", {"node": "owner", "for_ms": 0}),
@@ -187,7 +187,7 @@ def _core(row: int, at_ms: float, dice: Dice) -> Fault:
 
 
 def _broken(dice: Dice, settings: Settings) -> dict[NodeName, str]:
-    """At most a minority, and never every mail node."""
+    """At most a minority, and never every mail server."""
     nodes = list(dice.nodes)
     dice.rng.shuffle(nodes)
     most = (len(nodes) - 1) // 2

@@ -1,4 +1,4 @@
-"""People who put right what is broken, and do what the cluster asks them for."""
+"""Simulated administrators who repair what is broken, and do what the cluster asks for."""
 
 from hamail.core.state import evidence_rules
 from hamail.model import commands as c
@@ -15,7 +15,7 @@ from simulator.world import World
 
 
 def repair_machine(machine: Machine) -> None:
-    """Whatever was wrong with it: it works, and what had given up is started anew."""
+    """Whatever was wrong with it: it works, and what had given up is restarted."""
     machine.start_fails.clear()
     machine.spare_faults.clear()
     machine.crowd(False)
@@ -75,7 +75,7 @@ def break_for_good(world: World, name: NodeName, how: str) -> None:
 
 
 class Operators:
-    """They do what `hamailctl status` asks for. Who vouches that a node is off has switched it off."""
+    """They do what `hamailctl status` asks for. They switch a node off before they confirm that it is off."""
 
     def __init__(self, world: World, look_ms: int) -> None:
         self._world = world
@@ -113,7 +113,7 @@ class Operators:
         self._was_led = self._world.log.leader is not None
 
     def _trust_devices(self) -> None:
-        """They work again, which hamail cannot find out by itself."""
+        """They work again, which hamail cannot find out on its own."""
         for name, node in self._world.state.nodes.items():
             spec = self._world.state.spec
             if node.refuted is not None or any(
@@ -122,7 +122,7 @@ class Operators:
                 self._send(c.TrustFence(at_ms=self._world.wall_ms, target=name))
 
     def _lift_policies(self) -> None:
-        """What would end by itself, but perhaps by a wall clock that was put years ahead."""
+        """What would end automatically, but perhaps by a wall clock that was put years ahead."""
         state, at_ms = self._world.state, self._world.wall_ms
         for order in state.scheduled:
             self._send(c.Cancel(at_ms=at_ms, order=order.id))
@@ -144,7 +144,7 @@ class Operators:
                 renew(machine)
 
     def _see_to_suspended(self) -> None:
-        """Who cannot hear that maintenance is over may hold its groups for ever; status warns of it by name."""
+        """Who cannot hear that maintenance is over may hold its groups forever; status warns of it by name."""
         maintenance = self._world.state.maintenance
         for name in maintenance.suspended if not maintenance.on else ():
             if self._world.machines[name].disk_hangs:

@@ -30,7 +30,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     returns_ms: dict[NodeName, int] = {}  # until somebody switches a node on again
     start_ms: dict[NodeName, int] = {}
     stop_ms: dict[NodeName, int] = {}
-    strips: bool = False  # each mail node has two power supplies on two more devices, which only together cut it
+    strips: bool = False  # each mail server has two power supplies on two more devices, which only together cut it
     power_on: bool = True  # hamail gives a fenced node its power back
     limited: bool = True  # failovers and returns of nodes are, as configured by default
     mail_every_ms: int = 0  # each client's pause between two steps of a mail; 0 = no clients

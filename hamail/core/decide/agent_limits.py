@@ -1,4 +1,4 @@
-"""How long hamail's own agents may take, as their meta-data say: what holds where the configuration names no time-out.
+"""The time limits in the meta-data of hamail's own agents. They apply where the configuration sets no time-out.
 
 The executor asks the agent itself. Here they are known without asking, on any node and for a saved state; a test
 compares them with the agents.

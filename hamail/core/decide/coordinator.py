@@ -1,7 +1,7 @@
-"""What the coordinator proposes next, from the replicated state and what it hears.
+"""What the coordinator proposes next, based on the replicated state and on heartbeats.
 
-The coordinator is today's leader of the log. It is no authority: every proposal is checked again by apply against the
-epoch it was made for, so two nodes that both believe to be coordinator can do no harm.
+The coordinator is the current leader of the log. It has no special power: apply checks every proposal again against the
+epoch it was made for, so two nodes that both act as coordinator can do no harm.
 """
 
 from msgspec.structs import replace
@@ -29,7 +29,7 @@ def decide(state: ClusterState, facts: Facts, t: Timings) -> tuple[c.AnyCommand,
     if state.maintenance.on:
         return tuple(result)
     fences: set[NodeName] = set()  # every group of a lost node asks for the same one
-    ahead = state  # with the grants of this turn, which the wishes of the next group go by
+    ahead = state  # includes this turn's grants, which affect the placement of the next group
     for name in sorted(state.spec.groups):
         for command in _for_group(ahead, facts, name, t):
             if isinstance(command, c.Grant) and state.spec.placement:
@@ -94,9 +94,10 @@ def _lost(state: ClusterState, facts: Facts, name: GroupName, node: NodeName) ->
 
 
 def _hung(state: ClusterState, facts: Facts, name: GroupName, node: NodeName) -> list[c.AnyCommand]:
-    """It is heard and keeps its lease, but it serves nothing, and can neither learn of an order nor say what failed.
+    """The owner is online and keeps its lease, but serves nothing, and can neither receive commands nor report
+    failures.
 
-    It is taken out only where that is possible and another node could take over.
+    The group is taken from it only if that is possible and another node could take over.
     """
     g = state.group(name)
     sure = fence_attempts(state, facts, node) or not evidence_rules.no_expiry(
@@ -116,7 +117,7 @@ def _hung(state: ClusterState, facts: Facts, name: GroupName, node: NodeName) ->
 
 
 def _back(facts: Facts, node: NodeName, t: Timings) -> bool:
-    """Is the owner heard and well again?"""
+    """Is the owner online and healthy again?"""
     owner = facts.node(node)
     return owner.alive and owner.ready and not owner.suspected and not stuck(facts, node, t)
 
@@ -127,7 +128,7 @@ def _some_released(facts: Facts, name: GroupName, g: GroupState) -> bool:
 
 
 def _grant(state: ClusterState, facts: Facts, name: GroupName, g: GroupState) -> list[c.AnyCommand]:
-    """Nobody holds it: give it to the best node, or let those that failed try again when it is time."""
+    """No node holds the group: grant it to the best node, or retry the nodes that failed once the pause is over."""
     node = placement.choose(state, facts, name)
     if node is None:
         due = facts.retry_in_ms.get(name) == 0
@@ -136,7 +137,7 @@ def _grant(state: ClusterState, facts: Facts, name: GroupName, g: GroupState) ->
     cold = g.evidence in (Evidence.NEVER_OWNED, Evidence.REJOINED) and g.trigger is not Trigger.CLEARED
     could_come = preferred not in g.failed_on and not state.node(preferred).standby
     if cold and node != preferred and could_come and not facts.settled:
-        return []  # everybody has just started: give the preferred node the time to come up
+        return []  # all nodes have just started: give the preferred node time to come up
     just_back = g.evidence is Evidence.REJOINED and abs(facts.at_ms - g.since_ms) < READY_MS
     if just_back and node != g.target and name in facts.node(node).unable:
         return []  # it would fail there, and the former owner is about to be ready
@@ -188,7 +189,7 @@ def _wait_over(state: ClusterState, facts: Facts, name: GroupName, t: Timings) -
 def _fence(state: ClusterState, facts: Facts, target: NodeName, why: Text) -> list[c.AnyCommand]:
     """Order the next attempt: devices by level, each with the nodes that can run it; then from the start again."""
     node = state.node(target)
-    # The pause is between rounds of attempts; without an attempt yet this is a new case, and somebody waits for it.
+    # The pause applies between rounds of attempts. The first attempt is never delayed.
     paused = node.fence_attempts and facts.now_ns < facts.fence_retry_at_ns.get(target, 0)
     if node.fence is not None or paused:
         return []
@@ -219,9 +220,9 @@ def fence_attempts(state: ClusterState, facts: Facts, target: NodeName) -> tuple
 
 
 def _survivor(state: ClusterState, facts: Facts, target: NodeName) -> list[c.AnyCommand]:
-    """A node that lives on after its fence, and holds what another one runs: whatever still cuts it off protects that.
+    """A node that survived its fence still holds a group that now runs elsewhere: use any device that can cut it off.
 
-    It was told to stop at once, but what it has in memory may still be written.
+    It was asked to stop at once, but it may still write out data from its memory.
     """
     node = state.node(target)
     if not refuted_fences.at_large(node) or node.maintenance is not None:

@@ -1,4 +1,4 @@
-"""What the copies say of themselves can only speak against a node. Whether one is current is for the log to say."""
+"""A copy's own report can only rule a node out. Only the log decides whether a copy is current."""
 
 from hamail.core.decide.facts import Facts
 from hamail.core.state import copy_rules
@@ -11,7 +11,7 @@ from hamail.model.state import ClusterState
 
 DOWN = "veto.copy_down"
 RESTARTED = "veto.copy_restarted"
-CODES = copy_rules.CODES | {"veto.copy_unusable", RESTARTED}  # only a person can get past these
+CODES = copy_rules.CODES | {"veto.copy_unusable", RESTARTED}  # only an administrator can override these
 
 
 def report_of(facts: Facts, group: GroupName, resource: ResourceName, node: NodeName) -> CopyReport | None:

@@ -1,4 +1,4 @@
-"""What the coordinator goes by when it proposes something, for the history."""
+"""The facts behind a proposal of the coordinator, recorded for the history."""
 
 from msgspec.structs import replace
 
@@ -40,7 +40,7 @@ def with_basis(state: ClusterState, facts: Facts, command: c.AnyCommand) -> c.An
             rejected = _instead(reason("option.take_away", node=node), reason("fact.well_again"))
         case _:
             pass
-    # Bounded here as well: no long word of a peer may make the command too large for the log.
+    # Truncated here as well, so that a long text from a peer cannot make the command too large for the log.
     told, rejected = decision_record.few(state.edition, told), decision_record.few(state.edition, rejected)
     return replace(command, basis=c.Basis(by=facts.me, facts=told, rejected=rejected))
 

@@ -1,4 +1,4 @@
-"""What ends by itself: the coordinator proposes it when its wall clock says so, and apply compares what that says."""
+"""Settings that expire. The coordinator proposes the expiry by its wall clock, and apply checks the proposed time."""
 
 from collections.abc import Iterator
 
@@ -12,7 +12,7 @@ DUE_MAX = 16  # proposed in one turn; the rest follows when these have gone
 
 
 def limited(state: ClusterState) -> Iterator[tuple[Lapse, GroupName, NodeName, LogIndex, int]]:
-    """Everything that has an end: what, of which group or node, since which entry, until when."""
+    """Everything that expires: its kind, its group or node, the entry that set it, and its end."""
     if state.maintenance.on and state.maintenance.until_ms:
         yield Lapse.MAINTENANCE, "", "", state.maintenance.since, state.maintenance.until_ms
     for name, n in sorted(state.nodes.items()):

@@ -1,9 +1,9 @@
-"""Which nodes are heard and yet do not follow the log: their part of it hangs, e.g. on a disk that never answers.
+"""Finds nodes that are online but do not follow the log, for example because their disk hangs.
 
-Their leases and heartbeats go on, since neither waits for a disk. Such an owner learns of no order, and can report
-nothing. The coordinator measures it by its own clock, from what the heartbeats say to be applied.
+Their leases and heartbeats continue, since neither waits for a disk. Such an owner receives no commands and can report
+nothing. The coordinator measures the lag with its own clock, from the applied index in the heartbeats.
 
-A busy disk does the same, and mail is served meanwhile. So only an owner that serves nothing either is taken out.
+A busy disk has the same effect, but mail is still served. So an owner loses its group only if it also serves nothing.
 """
 
 from hamail.core.decide.facts import Facts
@@ -17,10 +17,10 @@ GIVEN_UP_MS = 60_000
 
 
 def stuck(facts: Facts, node: NodeName, t: Timings) -> bool:
-    """Has its log stood still for so long that it cannot be relied upon to carry an order out?"""
+    """Has its log been stalled for so long that it cannot be relied on to carry out a command?"""
     return facts.behind_ms.get(node, 0) > STUCK_LEASES * t.lease_ms
 
 
 def lost(facts: Facts, group: GroupName, node: NodeName) -> bool:
-    """Has the owner neither followed the log nor served the group for so long that only its end helps?"""
+    """Has the owner neither followed the log nor served the group for so long that it must be fenced?"""
     return min(facts.behind_ms.get(node, 0), facts.unserved_ms.get(group, 0)) > GIVEN_UP_MS

@@ -1,12 +1,12 @@
-"""An owner that is not heard, while no other node could take over: nothing is taken from it, and nobody is fenced.
+"""A silent owner keeps its group and is not fenced while no other node could take over.
 
-Its lease protects the data meanwhile: without a majority it stops by itself in time. A fence would end the only chance
-that it carries on. If another node becomes able, the takeover begins then.
+Its lease still protects the data: without a majority it stops the group in time. A fence would remove the only chance
+that it carries on. The failover begins as soon as another node can take over.
 
-A test has found that a node could not start the group. It is tried after a while all the same: most silences end
-sooner, the test may be wrong, and without one service the others still run. Only where the storage or the address
-cannot be had, and no retry would change that, nobody is fenced: the test is repeated, and a person who knows better
-orders the failover. The same holds for an owner that is heard, but cannot prove that it has stopped.
+A node that failed its start test is still tried after a while: most silences end sooner, the test may be wrong, and the
+other services can run even if one cannot. Only if the storage or the address is unavailable, and a retry would not
+change that, is the owner not fenced: the test is repeated, and an administrator can still force the failover. The same
+applies to an owner that is online but cannot prove that it has stopped.
 """
 
 from hamail.core.decide import placement
@@ -22,17 +22,17 @@ PATIENCE_MS = 30_000  # of silence, before a node that will probably fail is tri
 
 
 def successors(state: ClusterState, facts: Facts, group: GroupName) -> tuple[NodeName, ...]:
-    """Nodes that may and can have the group if its owner is out."""
+    """Nodes that are allowed and able to run the group once its owner is off."""
     owner = state.group(group).owner
     able = tuple(x.node for x in placement.candidates(state, facts, group) if x.eligible and x.node != owner)
     return able or placement.last_resorts(state, facts, group)
 
 
 def wanted(state: ClusterState, facts: Facts, group: GroupName) -> bool:
-    """Is there a reason to make certain that the owner is out?"""
+    """Is there a reason to make certain that the owner is off?"""
     g = state.group(group)
     if g.stopped is not None and g.owner is not None and facts.node(g.owner).suspected:
-        return True  # whoever stops a group relies on it being off
+        return True  # an administrator who stops a group relies on it being off
     others = (*successors(state, facts, group), *_again(state, facts, group))
     return asked(g) or any(n == g.target or group not in facts.node(n).unable for n in others)
 
@@ -47,7 +47,7 @@ def too_soon(state: ClusterState, facts: Facts, group: GroupName) -> bool:
 
 
 def _again(state: ClusterState, facts: Facts, group: GroupName) -> list[NodeName]:
-    """Nodes where it failed during this move: once nobody has it, they are tried again."""
+    """Nodes where the group failed during this move. They are tried again once no node holds it."""
     g = state.group(group)
     return [
         n
@@ -76,7 +76,7 @@ def _why_not(group: GroupName, other: placement.Rating) -> Reason:
 
 
 def news(state: ClusterState, facts: Facts, group: GroupName) -> list[pc.OwnerAlone | pc.OwnerHeard]:
-    """What the log does not know yet of an owner that keeps its group."""
+    """The change to record in the log about an owner that keeps its group."""
     g = state.group(group)
     assert g.owner is not None
     owner = facts.node(g.owner)

@@ -1,6 +1,6 @@
-"""Nodes that own nothing, were missed by a majority and are heard again: nobody else would count how often.
+"""Counts how often a node without groups is lost and comes back. Nothing else in the log would record that.
 
-Only the coordinator watches. What an owner does is in the log anyway: it is fenced and joins again.
+Only the coordinator counts. For an owner this is in the log anyway: it is fenced and joins again.
 """
 
 from msgspec import Struct
@@ -38,7 +38,7 @@ class NodeFlaps:
             spoke_ns, absence = facts.now_ns - heard.silent_ms * MS, self._missed.get(name)
             if heard.suspected:
                 self._missed.setdefault(name, Absence(spoke_ns, facts.now_ns, life))
-            # A silent node also counts as alive while it is given time, as after maintenance: it must have spoken.
+            # A silent node also counts as alive during a grace period, as after maintenance, so require a heartbeat.
             elif absence and heard.alive and heard.ready and spoke_ns >= absence.noticed_ns:
                 del self._missed[name]
                 if life == absence.life:  # otherwise it has restarted, and its join was counted
@@ -49,7 +49,7 @@ class NodeFlaps:
 
 
 def watched(state: ClusterState) -> tuple[NodeName, ...]:
-    """Mail nodes that have joined and own nothing."""
+    """Mail servers that have joined and own nothing."""
     owners = {state.group(name).owner for name in state.spec.groups}
     return tuple(
         name
@@ -59,5 +59,5 @@ def watched(state: ClusterState) -> tuple[NodeName, ...]:
 
 
 def _there(node: NodeState) -> bool:
-    """Has it joined, and not left in order?"""
+    """Has it joined, and not left cleanly?"""
     return node.incarnation is not None and node.left is None

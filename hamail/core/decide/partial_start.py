@@ -1,4 +1,4 @@
-"""When a group may run without what cannot start: IMAP is better than nothing."""
+"""When a group may run without the resources that cannot start: IMAP alone is better than nothing."""
 
 from hamail.core.decide import copy_vetoes, placement
 from hamail.core.decide.facts import Facts
@@ -7,9 +7,9 @@ from hamail.model.state import ClusterState
 
 
 def allowed(state: ClusterState, facts: Facts, group: GroupName, me: NodeName) -> bool:
-    """Could no other node run all of it, by all that is known? Else it goes there if something cannot start here.
+    """Is no other node known to be able to run the whole group? Otherwise it moves there if a start fails here.
 
-    Also once every node has failed: each of them may lack something else.
+    This is also true once every node has failed: each may lack a different resource.
     """
     if state.group(group).retries:
         return True

@@ -21,7 +21,7 @@ class Usual(Struct, frozen=True, kw_only=True):
 
 
 def detect(state: ClusterState, group: GroupName) -> Usual:
-    """From the last word of an owner until it was taken for lost."""
+    """From the owner's last heartbeat until it was declared lost."""
     return _usual(state, group, lambda m: m.silent_ms if m.trigger is Trigger.NODE_LOST and m.silent_ms else None)
 
 
@@ -39,7 +39,7 @@ def stop(state: ClusterState, group: GroupName) -> Usual:
 
 
 def grant(state: ClusterState, group: GroupName) -> Usual:
-    """From the proof that the owner is out until the next one had the group."""
+    """From the proof that the owner is off until the next one had the group."""
 
     def took(m: Move) -> int | None:
         if m.earlier:  # between them lies an attempt
@@ -56,7 +56,9 @@ def start(state: ClusterState, group: GroupName) -> Usual:
 
 
 def start_parts(state: ClusterState, group: GroupName) -> dict[str, int]:
-    """What the median start went into: from each point to the next, as `hamailctl history` shows it; milliseconds."""
+    """The phases of the median start in milliseconds, from each point to the next, as `hamailctl history` shows
+    them.
+    """
     usual_ms = start(state, group).ms
     typical = next((m for m in _done(state, group) if usual_ms is not None and _start(m) == usual_ms), None)
     found = {} if typical is None else {p.value: _part(typical, p) for p in PARTS}
@@ -92,5 +94,5 @@ def _part(m: Move, part: Stamp) -> int | None:
 
 
 def _span(begin: int | None, end: int | None) -> int | None:
-    """None also where the clocks of two nodes make it end before it began."""
+    """Also None if clock differences between two nodes make the duration negative."""
     return None if begin is None or end is None or end < begin else end - begin

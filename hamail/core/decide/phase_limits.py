@@ -25,7 +25,7 @@ def start(state: ClusterState, group: GroupName) -> PhaseBudget:
 
 
 def out(state: ClusterState, group: GroupName, owner: NodeName, t: Timings) -> tuple[PhaseBudget, ...]:
-    """Until it is proven that the owner is out: a fence, or the time after which its promises have run out."""
+    """Until it is proven that the owner is off: a fence, or the time after which its promises have run out."""
     found = []
     if state.spec.devices_for(owner):
         found.append(_phase("fence", past_durations.fence(state, group), fence_limit_ms(state.spec, owner)))
@@ -44,7 +44,7 @@ def _phase(name: str, took: Usual, limit_ms: int | None) -> PhaseBudget:
 
 
 def detect_limit_ms(t: Timings) -> int:
-    """A dead owner's last heartbeat is missed by everybody, who tell the coordinator, while their processes run."""
+    """The time until all running nodes have missed a dead owner's heartbeats and reported that to the coordinator."""
     return t.detection_ms + t.heartbeat_ms + TICKS_TO_TELL * t.tick_ms
 
 

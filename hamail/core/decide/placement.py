@@ -12,8 +12,8 @@ from hamail.model.ids import GroupName, NodeName
 from hamail.model.reason import Reason, Text, code_of, reason
 from hamail.model.state import ClusterState, Failure, Trigger
 
-DOUBT_CHARS_MAX = 400  # of what a node says of itself: it goes into commands, which have a limit
-VERIFIED_MS = 30_000  # who has not looked for leftovers so long after a change of the configuration cannot
+DOUBT_CHARS_MAX = 400  # limits a node's own report, which goes into commands of limited size
+VERIFIED_MS = 30_000  # a node that has not checked for leftovers by then is assumed unable to
 RECENT_MS = 3_600_000  # for this long a failure is shown in status and makes a switchover to that node warn
 
 
@@ -51,7 +51,7 @@ def _besides_quarantine(state: ClusterState, facts: Facts, group: GroupName, nod
 
 
 def _last_resort(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> bool:
-    """Mail on a node that comes and goes is better than no mail: nobody runs it, and nobody else will be able soon."""
+    """An unstable node is better than no mail: true if no node runs the group and no other will be able to soon."""
     if state.group(group).phase in RUNNING or not facts.settled:
         return False
     others = [n for n in state.spec.groups[group].nodes if n != node]
@@ -70,7 +70,7 @@ def unfit(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -
 
 
 def _unverified(state: ClusterState, facts: Facts, group: GroupName) -> Reason | None:
-    """The group has changed, and some nodes have yet to make sure that nothing of it is left."""
+    """The group has changed, and some nodes have yet to make sure that no part of it is left."""
     unclean = evidence_rules.unclean(state.spec.groups[group], group, state.group(group), state.node)
     if nodes := tuple(n for n in unclean if heard_of(facts, n)):
         return reason("veto.unverified", group=group, nodes=nodes, remedy=reason("remedy.see_events", node=nodes[0]))
@@ -78,7 +78,7 @@ def _unverified(state: ClusterState, facts: Facts, group: GroupName) -> Reason |
 
 
 def _soon(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> bool:
-    """Is it only that, and has the configuration changed a moment ago?"""
+    """Is that the only obstacle, and did the configuration change just now?"""
     recent = 0 <= facts.at_ms - state.config.applied_at_ms < VERIFIED_MS
     return (
         recent
@@ -159,9 +159,9 @@ def _with_wishes(state: ClusterState, group: GroupName, node: NodeName, why: Rea
 
 
 def doubt(facts: Facts, group: GroupName, node: NodeName) -> str:
-    """Why it could not start the group by its last test, as the programs said; empty when it could, or nobody knows.
+    """The error from the node's last start test for the group; empty if it passed or was not tested.
 
-    No veto: a test that is wrong must not keep mail down. Whoever passed is taken first.
+    No veto: a test that is wrong must not keep mail down. Nodes that passed are preferred.
     """
     return clip(facts.node(node).spare.get(group, ""), DOUBT_CHARS_MAX)
 
@@ -173,7 +173,7 @@ def lacks(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -
 
 
 def obstacle(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> str:
-    """The doubt, unless it is about resources that are not critical: those keep no group on an owner that fails."""
+    """The failed test, unless only non-critical resources failed: that is no reason to stay on a failing owner."""
     heard = facts.node(node)
     faults = heard.spare_faults.get(group)
     harmless = faults and "" not in faults and not heard.detail and not lacks(state, facts, group, node)
@@ -186,9 +186,9 @@ def could(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -
 
 
 def recent_failure(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) -> Reason | None:
-    """What of the group has recently failed on the node.
+    """The recent failure of the group on this node.
 
-    Only what failed of the group: a node that was lost and is back and ready says nothing against itself.
+    Only failures of the group count. A node that was lost and is ready again is not penalised.
     """
     failure = failed_lately(state, group, node, facts.at_ms)
     if failure is None:
@@ -205,7 +205,7 @@ def failed_lately(state: ClusterState, group: GroupName, node: NodeName, at_ms: 
 
 
 def told(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Rating, ...]:
-    """The candidates as people are to see them: one that may have the group, but could not the last time, says so."""
+    """The candidates for display. A node that is eligible but failed last time is marked."""
     return tuple(
         replace(c, cause=reason("candidate.failed_recently", why=c.cause, failed=failed))
         if c.eligible and c.node != state.group(group).owner and (failed := recent_failure(state, facts, group, c.node))
@@ -229,7 +229,7 @@ def _good(
 
 
 def _worse(state: ClusterState, group: GroupName, node: NodeName, at_ms: int) -> Reason | None:
-    """That the resource whose failure has moved the group has failed on this node, too."""
+    """The reason to show if the resource that caused the move has failed on this node too."""
     g = state.group(group)
     if g.owner is not None or g.trigger is not Trigger.SERVICE_FAILED or not g.failures:
         return None
@@ -237,7 +237,7 @@ def _worse(state: ClusterState, group: GroupName, node: NodeName, at_ms: int) ->
 
 
 def last_resorts(state: ClusterState, facts: Facts, group: GroupName) -> tuple[NodeName, ...]:
-    """Nodes in quarantine that would be given it if its owner were out and nobody else could have it."""
+    """Nodes in quarantine that would be given it if its owner were off and nobody else could have it."""
     g = state.group(group)
     nodes = (n for n in state.spec.groups[group].nodes if n != g.owner and state.node(n).quarantine is not None)
     return tuple(n for n in nodes if not _besides_quarantine(state, facts, group, n))

@@ -1,4 +1,4 @@
-"""Who gets its power back after a fence, and what people are told of it."""
+"""Which nodes are switched on again after a fence, and how that is reported."""
 
 from hamail.core.decide import placement
 from hamail.core.decide.facts import Facts
@@ -8,7 +8,7 @@ from hamail.model.ids import NodeName
 from hamail.model.reason import Reason, reason
 from hamail.model.state import ClusterState, Phase
 
-LIMIT_MS = 10_000  # more than the device is given, until nobody waits for whoever was to do it
+LIMIT_MS = 10_000  # added to the device's time limit, before the request is given up
 RETRY_MS = 10_000
 
 
@@ -49,7 +49,7 @@ def _well(state: ClusterState, facts: Facts, by: NodeName) -> bool:
 
 
 def _taken_over(state: ClusterState, facts: Facts, target: NodeName) -> bool:
-    """Has everything been taken from it, and has what was on it been started elsewhere, or can nobody do that?"""
+    """Have all its groups been taken from it, and either been started elsewhere or found impossible to start?"""
     for name in state.spec.groups:
         g = state.group(name)
         if g.owner == target:

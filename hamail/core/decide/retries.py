@@ -1,4 +1,4 @@
-"""A group that nobody could start is tried again by itself: storage may come late, a full disk may be emptied.
+"""Retries a group that no node could start: the storage may appear late, or a full disk may be cleaned up.
 
 Every node watches with its own clock how long the group has waited, so that each can say when the next try comes; the
 coordinator proposes it. The pause grows with the tries that the log has counted since the group last ran.
@@ -37,7 +37,7 @@ def only_failures(state: ClusterState, facts: Facts, group: GroupName) -> bool:
 
 
 def _waits(state: ClusterState, group: GroupName) -> bool:
-    """May be: nobody has it, and something has failed."""
+    """A cheap first test: no node has the group, and something has failed."""
     g = state.group(group)
     return g.phase is Phase.IDLE and bool(g.failed_on)
 

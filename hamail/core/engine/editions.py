@@ -1,7 +1,7 @@
 """Two versions of hamail in one cluster, while it is upgraded node by node.
 
-A cluster goes over to the newest rules for its log once every node knows them. Until then hamail 0.1.0 may run
-somewhere: nothing is said that it cannot read, and all nodes come to the same state.
+A cluster switches to the newest rules for its log once every node knows them. Until then hamail 0.1.0 may be running
+somewhere, so nothing is sent that it cannot read, and all nodes reach the same state.
 """
 
 from typing import Any, TypeVar
@@ -45,13 +45,13 @@ NEWER = (
     c.ChangeNodes,
     c.GiveVote,
     c.VotersSeen,
-)  # kinds that edition 0 has not
+)  # kinds that edition 0 lacks
 NEWER_FIELDS: dict[type, dict[str, Any]] = {
     c.Grant: {"served_ms": 0, "voters_since": 0},
     c.Failed: {"served_ms": 0},
     c.Released: {"served_ms": 0},
     c.FenceDone: {"was_off": False},
-}  # and fields, with what stands for nothing
+}  # and fields, with their empty values
 
 Said = TypeVar("Said", bound=Struct)
 

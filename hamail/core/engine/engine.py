@@ -1,6 +1,6 @@
-"""One node's brain without I/O: events in, effects out. hamaild and the simulator are shells around it.
+"""One node's logic without I/O: events in, effects out. hamaild and the simulator are shells around it.
 
-Whoever drives it reads the clocks, carries out the effects in their order, and delivers what has arrived before each
+The shell reads the clocks, carries out the effects in their order, and delivers what has arrived before each
 `wake`. The decisions are in the pure modules beside this one; the engine keeps what they need between events.
 """
 
@@ -83,9 +83,9 @@ class Engine:
         self.leading = False
         self.problem = ""  # of the journal or the log: passive while it is not empty
         self.rejoining = False  # the log has lost its memory, and so may this voter have lost `revoked_epochs`
-        self.hindrance = ""  # of the log, passing by itself: until then this node learns of nothing that it should do
-        self.crowded = False  # its disk is full: it hands over while it can still say so
-        self.stalled_ms = 0  # for how long the log has waited for the disk
+        self.hindrance = ""  # a temporary problem of the log; until it ends, this node receives no new work
+        self.crowded = False  # its disk is full: it gives up its groups while it can still record that
+        self.stalled_ms = 0  # how long the log has waited for the disk
         self._out: list[Effect] = []
         self._proposer = Proposer()
         self._missed_then = (self.members, now_ns, self.timings, frozenset[NodeName]())
@@ -148,7 +148,7 @@ class Engine:
         self.members = membership.refused(self.members, peer, self.timings)
 
     def notice(self, notice: AnyNotice, now_ns: int, at_ms: int) -> list[Effect]:
-        """The executor on this node says something."""
+        """A notice from the executor on this node."""
         if isinstance(notice, Accepted) and not self.local.awaits(notice.id):
             return self._drain()  # routine: it follows every renewal of a lease
         self._news(now_ns, at_ms)
@@ -188,11 +188,11 @@ class Engine:
         return self._drain()
 
     def proposed(self, key: str, result: c.Outcome | c.Unknown) -> None:
-        """The answer to a Propose effect. Unknown is settled by looking at the state again, never by assuming."""
+        """The answer to a Propose effect. An unknown outcome is resolved by checking the state again."""
         self.stir()
         self._proposer.answered(key)
         if key == BARRIER and isinstance(result, c.Outcome) and result.accepted:
-            self._caught_up()  # also when a snapshot has swallowed the entry itself
+            self._caught_up()  # even if a snapshot has replaced the entry itself
         if isinstance(result, c.Outcome) and not result.accepted:
             self._proposer.refused(key, self.now_ns)
             self.note("info", f"the log refused {key}: {'; '.join(map(say, result.reasons))}")
@@ -217,7 +217,7 @@ class Engine:
     def fail(self, problem: str) -> None:
         """The journal or the log cannot be trusted any more: give everything up, and fall silent.
 
-        No heartbeat is sent from here on, so the others take over as from a dead node; people on this node are told.
+        No more heartbeats are sent, so the others take over as from a dead node. Local status shows the problem.
         """
         if not self.problem:
             self.note("warning", problem)
@@ -226,7 +226,7 @@ class Engine:
             self.local.abandon(problem)
 
     def leave(self, now_ns: int, at_ms: int) -> list[Effect]:
-        """hamaild is about to be restarted: tell the others that this is no death, as long as the lease allows it."""
+        """hamaild is about to restart: ask the others not to treat it as lost, for as long as the lease allows."""
         self._news(now_ns, at_ms)
         self.heartbeats.away_until_ns = now_ns + self.timings.restart_grace_ms * MS
         self.heartbeats.step(at_ms, force=True)
@@ -275,7 +275,7 @@ class Engine:
         return missed
 
     def facts(self) -> Facts:
-        """What this node hears, for the decisions and for people."""
+        """This node's view of the others, for decisions and for display."""
         accused = membership.accusers(self.members, self.me, self.now_ns, self.timings)
         own = replace(self.local.own_facts(), accusers=accused, clock_ms=self.clocks.ahead_ms(self.me))
         return Facts(
@@ -375,7 +375,7 @@ class Engine:
         self.local.reconfigure()
 
     def _promise(self, sender: NodeName, request: LeaseRequest) -> tuple[Effect, ...]:
-        if self.problem or self.rejoining:  # who has lost a disk may have lost the epochs that it barred
+        if self.problem or self.rejoining:  # a node that lost its disk may have forgotten the epochs it barred
             return ()
         self.voter, answer = lease.consider(self.voter, self.state, sender, request, self.now_ns, self.timings)
         return (Send(sender, answer),)
@@ -385,7 +385,7 @@ class Engine:
             return ()
         hold_ms = lease.hold_ms(self.state, self.timings)  # a voter that has restarted may have promised for so long
         self.voter, answer = lease.release(self.voter, self.state, request, self.now_ns, hold_ms)
-        # Every yes is saved before it is said, also a repeated one: the first may not have reached the disk.
+        # Every yes is saved before it is sent, even a repeated one: the first may not have reached the disk.
         save = (SaveRevokedEpochs(self.voter.revoked_epochs),) if answer.yes else ()
         return (*save, Send(sender, answer))
 

@@ -1,4 +1,4 @@
-"""What a node hears of the others: what every decision is made from, and what people are told."""
+"""A node's view of the other nodes, used for every decision and for display."""
 
 from hamail.core.decide.facts import NodeFacts
 from hamail.core.node.context import Context
@@ -12,7 +12,7 @@ from hamail.model.thresholds import Reach
 from hamail.model.trouble import mail_outside
 from hamail.wording import say
 
-DETAIL_CHARS_MAX = 500  # of what a peer says of itself: it goes into commands, which have a limit
+DETAIL_CHARS_MAX = 500  # limits a peer's own report, which goes into commands of limited size
 NEVER_HEARD = reason("unready.never_heard")
 
 

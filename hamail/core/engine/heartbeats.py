@@ -1,4 +1,4 @@
-"""What this node says in its heartbeats, and when."""
+"""The content and timing of this node's heartbeats."""
 
 from msgspec.structs import replace
 
@@ -25,11 +25,11 @@ class Heartbeats:
         self._sent_ns = 0
         self._sequence = 0
         self._missed: frozenset[NodeName] = frozenset()  # as of the last heartbeat
-        self._urgent: object = None  # the part of the last heartbeat whose changes are told at once
+        self._urgent: object = None  # the part of the last heartbeat whose changes are reported at once
         self._content: Heartbeat | None = None
 
     def step(self, wall_ms: int, *, force: bool = False) -> None:
-        """Send one on time, and at once when this node has begun to miss somebody or has something new to say."""
+        """Send a heartbeat when it is due, and at once when this node starts to miss a peer or has news."""
         ctx = self.ctx
         if ctx.problem:
             return

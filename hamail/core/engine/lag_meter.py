@@ -39,7 +39,7 @@ class LogLag:
         return {group: (self.ctx.now_ns - since_ns) // MS for group, (_, since_ns) in self._served.items()}
 
     def behind_ms(self) -> dict[NodeName, int]:
-        """For how long each node that this one hears has stood still, by this node's clock or by its own word."""
+        """How long each reachable node has been stalled, by this node's clock or by its own report."""
         peers = self.ctx.members.peers if self.ctx.leading else ()
         measured = {name: (self.ctx.now_ns - since_ns) // MS for name, (_, since_ns) in self._seen.items()}
         return {name: max(measured.get(name, 0), self._told_ms(name)) for name in peers}

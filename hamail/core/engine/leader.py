@@ -140,7 +140,7 @@ class Leader:
         self._power_tries = found
 
     def fence_news(self, command: c.FenceDone | c.Clear) -> None:
-        """A round of attempts has failed: pause before the next. Or an operator wants it tried at once."""
+        """A round of attempts has failed: pause before the next. Or an administrator wants it tried at once."""
         if isinstance(command, c.Clear):
             self._fence_retry_at_ns.clear()
             return
@@ -153,7 +153,7 @@ class Leader:
     # ---- evidence that promises have run out -----------------------------------------------------------------------
 
     def count(self, voter: NodeName, answer: ReleaseAnswer) -> None:
-        """A voter's yes is durable, so it holds for good."""
+        """A voter's yes is durable, so it holds permanently."""
         if not answer.yes or not self.ctx.leading or voter not in self.ctx.members.voters:
             return
         key = (answer.group, answer.epoch)
@@ -169,7 +169,8 @@ class Leader:
         self._asked_ns = ctx.now_ns
         for name in waiting:
             request = ReleaseRequest(group=name, epoch=ctx.state.group(name).epoch)
-            said_yes = self._released.get((name, request.epoch), set())  # for good; each yes costs a write to the disk
+            # permanently; each yes costs a write to the disk
+            said_yes = self._released.get((name, request.epoch), set())
             for peer in ctx.members.peers:
                 if peer not in said_yes and peer in ctx.members.voters:
                     ctx.emit(Send(peer, request))

@@ -72,7 +72,7 @@ class LocalNode:
         self.knows_copies = False
         self._request = 0
         self._pending: dict[int, a.AnyRequest] = {}  # until the executor has accepted or refused them
-        self.being_restarted: set[tuple[GroupName, Epoch, ResourceName]] = set()  # and perhaps what stands on them
+        self.being_restarted: set[tuple[GroupName, Epoch, ResourceName]] = set()  # and perhaps their dependents
 
     # ---- what is known ---------------------------------------------------------------------------------------------
 
@@ -83,7 +83,7 @@ class LocalNode:
 
     @property
     def joined(self) -> bool:
-        """Does the log know this life of this node? What an earlier life was granted must not be touched."""
+        """Does the log know this life of this node? Grants to an earlier life must not be used."""
         return self.incarnation is not None and self.ctx.state.node(self.ctx.me).incarnation == self.incarnation
 
     def why_passive(self) -> Reason | None:
@@ -91,7 +91,7 @@ class LocalNode:
         return readiness.why_passive(self.ctx, self, self.cleaning)
 
     def own_facts(self) -> NodeFacts:
-        """What this node says of itself."""
+        """What this node reports about itself."""
         why = self.why_passive()
         full = readiness.FULL if self.ctx.crowded else None  # it can take what nobody else can, and fence
         return NodeFacts(
@@ -184,7 +184,7 @@ class LocalNode:
             CopySeen: self.copies.seen,
             a.Refused: self._refused,
             a.Accepted: self._accepted,
-            a.FactsGathered: lambda _: None,  # for people; goes to who asked, past the engine
+            a.FactsGathered: lambda _: None,  # bypasses the engine and goes to the requester
         }
         handlers[type(n)](n)
 
@@ -197,7 +197,7 @@ class LocalNode:
         extended = lease.receive(o, voter, answer, self.ctx.majority(), self.ctx.timings)
         self.leases[answer.group] = extended
         held = self.held.get(answer.group)
-        # Also when the end has not moved: after `detection` was lowered, the soft deadline still does.
+        # Even when the end has not moved: after `detection` was lowered, the soft deadline still does.
         renewed = extended.upheld_ns > o.upheld_ns
         if renewed and held is not None and held.epoch == o.epoch:
             soft, hard = next_steps.deadlines(extended, self.ctx.timings)
@@ -288,7 +288,7 @@ class LocalNode:
         ordered = self.restarts.concerns(n.group, n.epoch, n.resource)
         if ordered:
             self.restarts.restarted(n)
-        if not ordered or not n.ok:  # what an order has left broken is mended like any failure
+        if not ordered or not n.ok:  # a failed restart by command is repaired like any failure
             self.repairs.restarted(n, ordered=ordered)
 
     def _accepted(self, n: a.Accepted) -> None:

@@ -1,4 +1,4 @@
-"""Keeps a node's majorities in step with the nodes that the log names, and brings a change of them to its end."""
+"""Keeps a node's majorities in step with the nodes in the log, and completes changes to the set of nodes."""
 
 from collections.abc import Callable
 
@@ -33,7 +33,7 @@ class RosterDuty:
         self._bootstrap = bootstrap
         self._fail = fail
         self._roster = Roster()
-        self._since_ns = ctx.now_ns  # from when on this node counts by the present voters
+        self._since_ns = ctx.now_ns  # the time from which this node counts by the present voters
         self._ready_ns: dict[NodeName, int] = {}  # since when a new machine has been ready for its vote
 
     def follow(self) -> None:
@@ -54,14 +54,17 @@ class RosterDuty:
             self._fail(f"the configuration file of this node names {ours}, but the cluster consists of {theirs}")
 
     def _count_anew(self) -> None:
-        """Answers of the former voters do not add up with those of the present ones. Leases run on to their end."""
+        """Answers from former voters are not counted with those from current ones.
+
+        Existing leases run until they expire.
+        """
         self._since_ns = self.ctx.now_ns
         self._host.leases = {name: replace(o, promised={}) for name, o in self._host.leases.items()}
         self._lead.forget_releases()
 
     @property
     def waiting(self) -> bool:
-        """Is a step due soon that nothing but time brings about?"""
+        """Is a step due soon that only a timer will trigger?"""
         return bool(self._ready_ns) or self._owes_word
 
     @property

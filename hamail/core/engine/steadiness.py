@@ -25,7 +25,7 @@ class Steadiness:
         self._offsets_s: dict[str, int] = {}
 
     def step(self) -> None:
-        """Call at each full tick. A move of the group and a restart of the node both begin the count anew."""
+        """Call at each full tick. A move of the group and a restart of the node both restart the count."""
         ctx, state = self.ctx, self.ctx.state
         wanted = {name: wish for name, wish in state.spec.placement.items() if wish.failback}
         if not wanted:

@@ -1,6 +1,6 @@
-"""Whose watchdog would reset it? The log must know that: where no fence is required, a takeover relies on it.
+"""Records in the log which nodes have an armed watchdog. A failover without fencing relies on that.
 
-It is told when a node joins. But a device may fall silent later, or answer only then, and the heartbeats say so.
+A node reports it when it joins. A device may also fail or recover later, which the heartbeats report.
 """
 
 from hamail.core.node import readiness
@@ -14,7 +14,7 @@ STEADY_MS = 10_000  # for so long it must have been armed again: some devices co
 
 
 class Watchdogs:
-    """For the leader of the log. The last word of a node that is lost counts as well."""
+    """Runs on the leader of the log. The last report of a lost node also counts."""
 
     def __init__(self, ctx: Context, host: Host) -> None:
         self.ctx = ctx
@@ -36,12 +36,12 @@ class Watchdogs:
             if armed:
                 since_ns = self._armed_ns.setdefault(name, ctx.now_ns)
                 if life != known.incarnation or ctx.now_ns - since_ns < STEADY_MS * MS:
-                    continue  # of a life that has not joined yet: the one before may have left something behind
+                    continue  # of a life that has not joined yet: the previous one may have left something behind
             command = c.WatchdogTold(at_ms=ctx.at_ms, target=name, life=known.life, armed=armed)
             ctx.propose(f"watchdog of {name} armed {armed} {known.life}", command)
 
     def _heard(self, name: NodeName) -> tuple[Incarnation | None, bool]:
-        """In which life of its executor it said last whether it has an armed watchdog, and what it said."""
+        """The node's last report on its watchdog, and the life of its executor in which it was made."""
         if name == self.ctx.me:
             return self.host.incarnation, readiness.watchdog_armed(self.ctx, self.host)
         peer = self.ctx.members.peers.get(name)

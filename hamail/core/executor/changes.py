@@ -158,7 +158,7 @@ class Changes:
 
 
 def _related(names: set[ResourceName], *graphs: Specs) -> frozenset[ResourceName]:
-    """These, and all that they stand on or that stands on them."""
+    """These resources, with all their dependencies and dependents."""
     near = (find(specs, name) for specs in graphs for name in names for find in (ordering.above, ordering.below))
     return frozenset(names).union(*near)
 

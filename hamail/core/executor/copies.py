@@ -80,7 +80,7 @@ class Copies:
             self._retiring[self._jobs.spawn(partial(self._retire, key, copy, before))] = old.agent
 
     def retiring(self, spec: GroupSpec) -> list[Task[Any]]:
-        """What nothing of this group may overtake: the copy that is being stopped may be the same server."""
+        """The jobs that this group must wait for: the copy that is being stopped may be the same server."""
         agents = {r.agent for r in spec.resources}
         return [task for task, agent in self._retiring.items() if agent in agents and not task.done]
 

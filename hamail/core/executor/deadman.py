@@ -1,11 +1,11 @@
-"""The dead-man's switch: a group whose deadline is not moved on in time is stopped, whatever hamaild does.
+"""The dead-man's switch: a group whose deadline is not extended in time is stopped, whatever hamaild does.
 
 Past the soft deadline the group is stopped at once. Not verified stopped by the hard deadline: the watchdog is not fed
 any more, and the machine resets. Deadlines are CLOCK_BOOTTIME nanoseconds.
 
-As a rule that is for ever. But a machine that has stood still could not stop anything, and is healthy all the same. So
-where no other node goes by the time, it is excused: once the group is verified stopped, the watchdog is fed again. Not
-before, so a machine on which the stop hangs is reset no later than ever.
+Normally that is final. But a machine that was paused could not stop anything, and is still healthy. So if no other node
+relies on the deadline, it is excused: once the group is verified stopped, the watchdog is fed again. That does not
+happen earlier, so a machine on which the stop hangs is reset as soon as it would be otherwise.
 """
 
 from collections.abc import Callable
@@ -15,7 +15,7 @@ NS_PER_S = 1_000_000_000
 AHEAD_MAX_NS = 3600 * NS_PER_S  # a deadline further away than any lease is a mistake, not a lease
 LOOK_NS = NS_PER_S // 10  # while a group is being stopped, so that a pause in the middle of that is noticed
 WOKEN_NS = 3 * NS_PER_S  # for a stop, at least: a machine that has just woken is slow, and nobody waits for it
-STOOD_STILL_NS = NS_PER_S // 5  # a look that is later than this was kept from its time
+STOOD_STILL_NS = NS_PER_S // 5  # a check that is later than this shows that the machine was paused
 
 
 @dataclass(frozen=True)
@@ -24,7 +24,7 @@ class Deadline:
     soft_ns: int
     hard_ns: int  # from then on the watchdog is not fed while anything of the group is held
     patient: bool = False  # no other node starts it because time has passed
-    excused: bool = False  # this node has stood still when it should have stopped it
+    excused: bool = False  # this node was paused when it should have stopped the group
     soft_passed: bool = False
     hard_passed: bool = False
 
@@ -56,7 +56,10 @@ class Deadman:
         return refused
 
     def extend(self, group: str, epoch: int, soft_ns: int, hard_ns: int, now_ns: int) -> str:
-        """Move both deadlines on. Returns why not, "" when moved: only the held epoch, only forward, only in time."""
+        """Extend both deadlines.
+
+        Returns why not, or "". Works only for the held epoch, only forward and only in time.
+        """
         held = self._deadlines.get(group)
         if held is None:
             return f"group {group} is not held here"
@@ -103,7 +106,7 @@ class Deadman:
                 self._hard_passed(group, now_held)
 
     def overdue(self, now_ns: int) -> list[str]:
-        """Groups past their hard deadline: the second look that the watchdog's feeder takes for itself."""
+        """Groups past their hard deadline. The watchdog's feeder uses this as a second, independent check."""
         if self._suspended:
             return []
         return [group for group, held in self._deadlines.items() if _missed(held, now_ns)]
@@ -119,7 +122,7 @@ class Deadman:
         return min(times, default=None)
 
     def last_ns(self) -> int | None:
-        """From when on the watchdog must not be fed; None while there is no group, or in maintenance."""
+        """The time from which the watchdog must not be fed; None while there is no group, or in maintenance."""
         return None if self._suspended else min((d.hard_ns for d in self._deadlines.values()), default=None)
 
 

@@ -139,7 +139,7 @@ class Call(Struct, frozen=True):
 
 
 class Cancel(Struct, frozen=True):
-    """End a call early. Its `Returned` follows when nothing of it runs any more."""
+    """End a call early. Its `Returned` follows when no part of it runs any more."""
 
     call: int
 

@@ -69,7 +69,7 @@ Job: TypeAlias = Recover | Shutdown | RemoveStray
 
 
 class Changed(Struct, frozen=True):
-    """Told at once for every change, also during a call."""
+    """Reported at once for every change, also during a call."""
 
     state: State
 

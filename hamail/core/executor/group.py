@@ -48,7 +48,7 @@ class Group:
         self._tasks: list[Task[None]] = []
         self._emergency_task: Task[None] | None = None
         self._stop_epoch = self.epoch  # under which the end of a stop is told
-        self._failure_owed = False  # a stop was asked for, and its failure has not been told yet
+        self._failure_owed = False  # a stop was asked for, and its failure has not been reported yet
 
     @property
     def spec(self) -> GroupSpec:
@@ -60,7 +60,7 @@ class Group:
     def start(self, searches: list[Task[Any]], *, clean_first: bool, partly: bool) -> None:
         """Begin to start, once the searches for leftovers of this group have ended.
 
-        `partly`: also if something of it cannot start here, as long as the rest is of use.
+        `partly`: even if something of it cannot start here, as long as the rest is of use.
         """
         self.known = not clean_first
         self._replace(partial(self._start, searches, partly))
@@ -221,7 +221,7 @@ class Group:
         return None
 
     def _judge_missing(self, up: set[ResourceName], missing: dict[ResourceName, Failure]) -> Failure | None:
-        """Is what runs of use to anybody? Then the rest is reported as failed, and tried again like any other."""
+        """Is the part that runs useful? If so, the rest is reported as failed and retried like any other failure."""
         if not missing:
             stuck = sorted(r.name for r in self.spec.resources if r.name not in up)
             return Failure(stuck[0], "it depends on a resource that never starts", fatal=True) if stuck else None
@@ -286,7 +286,7 @@ class Group:
             await self._run.call(fx.Sleep(EMERGENCY_RETRY_MS))
 
     def _abort_writes(self, budget_ms: int) -> None:
-        """Not waited for: the stops that it frees go on beside it, and the demotion follows it."""
+        """Not awaited: the stops that it unblocks run in parallel, and the demotion follows it."""
         for name in self.resources.begun():
             if self.resources.specs[name].replication is not None:
                 self._run.call(fx.Abort(self.resources.handle, name, budget_ms))
@@ -299,7 +299,7 @@ class Group:
         return {name: stop.result() for name, stop in stops.items() if stop.result()}
 
     async def _stop_ended(self, left: Left, began_ns: int) -> bool:
-        """Tell the verified result, a failure once to whoever asked. Returns whether the group is down."""
+        """Report the verified result; a failure is reported once per request. Returns whether the group is down."""
         run, name = self._run, self.spec.name
         if words := in_words(left) or await self.resources.verify():
             self.state = "stop_failed"

@@ -29,7 +29,7 @@ SHUTDOWN_TRIES_MAX = 2
 class Holder:
     """The core of the executor. A shell passes every event to `step`, and carries out the effects.
 
-    `page`: what the executor before this one has written down in this boot.
+    `page`: what the previous executor has written down in this boot.
     """
 
     def __init__(self, node: NodeName, incarnation: Incarnation, page: Page) -> None:
@@ -77,7 +77,7 @@ class Holder:
         return self.deadman.next_ns()
 
     def feed_until_ns(self) -> int | None:
-        """From when on the watchdog must not be fed; None: no limit. Nothing may run here without a deadline."""
+        """The time from which the watchdog must not be fed; None: no limit. Nothing may run here without a deadline."""
         return (
             0
             if self.memory.reset_pending or (self.memory.left and not self.memory.maintenance)
@@ -146,7 +146,7 @@ class Holder:
         return left
 
     async def _stop_left(self) -> list[str]:
-        """What the executor before this one has left has no deadline, so it must not go on."""
+        """Resources left by the previous executor have no deadline, so they must be stopped."""
         left = [words for held in self.memory.left if (words := await self._leftovers.clean(held.spec))]
         if self.memory.maintenance:
             return left  # it has begun again
@@ -394,6 +394,6 @@ class Holder:
                 self._resetting, self._clean = True, False
                 self._run.tell(a.Cleaned(ok=False, detail=f"its watchdog resets it: {why}"))
 
-        self._run.call_then(fx.Starve(why), starved)  # first: nothing that may fail comes before it
+        self._run.call_then(fx.Starve(why), starved)  # first, before anything that may fail
         self.memory.reset_pending = self.memory.reset_pending or why
         self.memory.save()

@@ -5,7 +5,7 @@ from typing import Any, TypeVar
 from hamail.core.executor import effects as fx
 from hamail.core.executor.scheduler import Future, Procedure, Scheduler, Task
 
-JOBS_MAX = 512  # hamaild never has so much under way; whoever speaks in its place might
+JOBS_MAX = 512  # hamaild never has this many, but another client might
 BUSY = "too many operations are already running here; nothing was done"
 T = TypeVar("T")
 

@@ -14,14 +14,14 @@ EPOCHS_MAX = 4096
 
 
 class Memory:
-    """`page`: what the executor before this one has written down in this boot."""
+    """`page`: what the previous executor has written down in this boot."""
 
     def __init__(self, run: Scheduler, incarnation: Incarnation, page: Page, held: Mapping[GroupName, Group]) -> None:
         self.cluster = page.cluster
         self.maintenance = page.maintenance
         self.reset_pending = page.reset_pending  # why the watchdog must not be fed any more
         self.epochs = page.epochs | {held.spec.name: held.epoch for held in page.groups}
-        self.left = page.groups  # by the executor before this one, and not verified stopped yet
+        self.left = page.groups  # by the previous executor, and not verified stopped yet
         self.copies = {(copy.spec.name, copy.spec.resources[0].name): copy for copy in page.copies}
         self.stale = False  # the ledger does not say what it should
         self._run = run
@@ -47,7 +47,7 @@ class Memory:
             self.save()
 
     def never_start(self, name: GroupName, epoch: Epoch) -> None:
-        """Whoever hears that nothing of this epoch runs here relies on it."""
+        """Other nodes rely on a report that nothing of this epoch runs here."""
         if epoch > self.epochs.get(name, 0):
             self.epochs[name] = epoch
             self.save()

@@ -39,7 +39,7 @@ class Resources:
         run.emit(fx.Open(self.handle, spec, epoch, evidence, copies))
 
     def redefine(self, specs: tuple[ResourceSpec, ...]) -> None:
-        """Whatever goes, or becomes something else, must be down."""
+        """Resources that are removed or replaced must be down."""
         self.spec = replace(self.spec, resources=specs)
         self.dropped = (self.dropped | self.specs.keys()) - {r.name for r in specs}
         self.specs = {r.name: r for r in specs}
@@ -89,13 +89,13 @@ class Resources:
             self._run.emit(fx.Monitor(self.handle, name, int(self.specs[name].monitor_interval_ms * share)))
 
     async def verify(self) -> list[str]:
-        """The last look, at everything at once. Returns what is left."""
+        """The last check, at everything at once. Returns what is left."""
         return in_words(await self._run.call(fx.Verify(self.handle)))
 
     async def stop_ordered(self, names: Collection[ResourceName], budget_ms: int | None = None) -> Left:
         """Stop these in reverse order of dependencies, in parallel where that allows it.
 
-        Where a stop fails, nothing under it is stopped: it is still in use.
+        If a stop fails, the resources that it depends on are not stopped: they are still in use.
         """
         chosen = tuple(r for r in self.spec.resources if r.name in names)
         stopped: set[ResourceName] = set()

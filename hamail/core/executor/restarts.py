@@ -14,7 +14,7 @@ from hamail.model.actions import ResourceRestarted
 from hamail.model.ids import ResourceName
 from hamail.model.kinds import Kind
 
-PUT_BACK_MS = 1_000  # for how long an address is put back again and again
+PUT_BACK_MS = 1_000  # how long an address is put back again and again
 PUT_BACK_PAUSE_MS = 50
 ONCE_MORE_PAUSE_MS = 1_000  # before a start that failed is tried once more
 ONCE_MORE_MS = 3_000  # unless it took longer than this to fail
@@ -49,7 +49,7 @@ class Restarts:
         return ""
 
     def put_back(self, name: ResourceName, gone: tuple[str, ...]) -> None:
-        """An address that others have removed is no failure as long as it can be put back."""
+        """An address that others have removed is not a failure as long as it can be put back."""
         if self._is_up(name) and not self._resources.hands_off and name not in self.under_way():
             self._begin(name, partial(self._put_back, name, ", ".join(gone)))
 
@@ -68,7 +68,7 @@ class Restarts:
                 resources.tell_failed(Failure(name, LEFT_BEHIND, fatal=False, cause=NOT_ITS_FAULT))
 
     def after_maintenance(self, presumed_up: list[ResourceName]) -> None:
-        """What is down may have waited for one of these, which a person may have repaired."""
+        """Resources that are down may have been waiting for one of these, which an administrator may have repaired."""
 
         async def look() -> None:
             for name in presumed_up:
@@ -118,7 +118,7 @@ class Restarts:
         self._resources.repeat_trouble(name)
 
     async def _stop_and_start(self, name: ResourceName) -> Failure | None:
-        """What stands on it follows only if it went down, or has to so that a storage can be stopped.
+        """Its dependents are restarted only if they went down, or must stop so that a storage can be stopped.
 
         What did not run before need not run afterwards: it has its own repair.
         """
@@ -180,7 +180,7 @@ class Restarts:
         return result
 
     def _waits(self, name: ResourceName) -> bool:
-        """Is it down together with something under it that nobody has tried to start yet?"""
+        """Is it down together with a dependency that has not been tried yet?"""
         states, told = self._resources.states, self._resources.told_failed
         return states[name] is State.DOWN and any(states[n] is State.DOWN and n not in told for n in self._below(name))
 

@@ -51,7 +51,7 @@ class Future(Generic[T]):
 
 
 class Task(Future[T]):
-    """It is done when its procedure has ended and all its calls have returned: nothing of it runs on unseen."""
+    """It is done when its procedure has ended and all its calls have returned: no part of it runs on unseen."""
 
     def __init__(self, procedure: Procedure[T]) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""How much the executor takes, and how it must be named: hamaild's word is not taken for it."""
+"""Limits on the sizes and names that the executor accepts. It does not trust hamaild to check them."""
 
 import re
 from collections.abc import Sequence
@@ -18,7 +18,9 @@ def refuse_groups(groups: Sequence[GroupSpec]) -> str:
 
 
 def refuse_group(spec: GroupSpec) -> str:
-    """Process sets are named after groups and resources: two of one name would be killed for each other."""
+    """Process sets are named after groups and resources, so with a duplicate name the wrong processes would be
+    killed.
+    """
     names = [resource.name for resource in spec.resources]
     if not NAME.fullmatch(spec.name) or len(names) > RESOURCES_MAX:
         return f"group {spec.name!r} has no usable name, or more than {RESOURCES_MAX} resources"

@@ -1,4 +1,4 @@
-"""How long the steps of a move take when it is run forward in thought: as usual here, or assumed and marked so."""
+"""Durations of the steps of a simulated move: the usual ones in this cluster, or assumed ones that are marked so."""
 
 from msgspec import Struct
 
@@ -20,7 +20,7 @@ class Estimates(Struct, frozen=True, kw_only=True):
     fence_ms: int
     restart_ms: int = RESTART_MS
     assumed: frozenset[str] = frozenset({RESTART})  # what no record has shown
-    seen: int = 0  # moves that they rest upon; 0: all of it is assumed
+    seen: int = 0  # number of moves they are based on; 0: all are assumed
 
 
 def of(state: ClusterState, group: GroupName) -> Estimates:

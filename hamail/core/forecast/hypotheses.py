@@ -1,4 +1,4 @@
-"""`hamailctl plan --if`: what may be supposed, how it is written, and what it means."""
+"""`hamailctl plan --if`: the possible scenarios, their syntax and their meaning."""
 
 from collections.abc import Collection
 from enum import StrEnum
@@ -84,7 +84,7 @@ def words(h: Hypothesis) -> str:
 
 
 def parse(text: str, spec: ClusterSpec) -> Hypothesis:
-    """Raises ValueError with a sentence that names what would be right."""
+    """Raises ValueError with a message that lists the valid forms."""
     kind, equals, value = text.partition("=")
     if kind not in {s.value for s in Suppose}:
         raise ValueError(f"'{text}': unknown scenario '{kind}'; choose from {', '.join(u for u, _ in USAGE.values())}")

@@ -1,6 +1,6 @@
-"""What nodes do by themselves in the sandbox: start, stop, repair, fence, let promises run out.
+"""Models the nodes in the sandbox: they start, stop, repair and fence, and their promises expire.
 
-It ends as supposed, and where a node has been tested, as its test did.
+Each action ends as the scenario assumes or, if the node has been tested, as its test did.
 """
 
 from collections.abc import Iterable
@@ -32,7 +32,7 @@ VERIFY_MS = 100  # that nothing of a group that has changed is left
 def run(s: Sandbox) -> None:
     """Run until everything is at rest.
 
-    Groups affect each other only through the nodes. So while many groups move, a step of one is followed by a look at
+    Groups affect each other only through the nodes. So while many groups move, a step of one is followed by a check of
     that one alone, unless a node has changed or the last group is served again. That keeps the cost linear.
     """
     model, everything = NodeModel(s), sorted(s.state.spec.groups)
@@ -207,8 +207,7 @@ class NodeModel:
             self.s.put(c.Released(at_ms=at_ms, group=name, node=owner, epoch=epoch))
 
     def _verify(self, name: GroupName) -> None:
-        """A group that has changed is given to nobody before each node that is there has made sure that nothing of it
-        is left, which a former owner can do only now."""
+        """A changed group is not granted until every reachable node has verified that no part of it"""
         s, g = self.s, self.s.state.group(name)
         before = s.situation.state
         stuck = s.situation.at_ms - before.config.applied_at_ms > VERIFIED_MS

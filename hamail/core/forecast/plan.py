@@ -1,4 +1,4 @@
-"""What would hamail do? The sandbox run to its end, told group by group; and every single failure tried."""
+"""What would hamail do? Runs the sandbox to its end, reports each group, and tries every single failure."""
 
 from collections.abc import Iterable
 
@@ -23,7 +23,7 @@ RISKS_MAX = 64  # single failures that are tried; beyond that, only one for each
 
 
 def plan(situation: Situation, supposed: Iterable[Hypothesis] = (), *, ends: bool = True) -> Plan:
-    """Run it forward. Changes nothing anywhere. `ends`: what holds for a time ends when its time is over."""
+    """Run the scenario; this changes nothing. `ends`: settings with a time limit expire during the run."""
     sandbox = Sandbox(situation, supposed, ends=ends)
     node_model.run(sandbox)
     events: dict[GroupName, list[Event]] = {}
@@ -43,7 +43,7 @@ def plan(situation: Situation, supposed: Iterable[Hypothesis] = (), *, ends: boo
 
 
 def _fails(f: Forecast) -> bool:
-    """A group that was stopped by order is no outage."""
+    """A group that was stopped by order is not an outage."""
     return f.service is Service.DOWN and not f.stopped
 
 
@@ -158,8 +158,8 @@ def single_failures(situation: Situation) -> tuple[Hypothesis, ...]:
 def risks(situation: Situation) -> tuple[Risk, ...]:
     """Each single failure tried, those that end in an outage first. Nodes that are lost already are not lost again.
 
-    It is about now: maintenance, bans and the like stay, for what strikes meanwhile does not wait for their end.
-    A node where something of a group has failed of late is no standby: there it is supposed to fail again.
+    This describes the present: maintenance, bans and the like stay in force, because a failure does not wait for them
+    to end. A node where part of a group failed recently is not a spare: it is assumed to fail there again.
     """
     lost = {n for n, heard in situation.heard.items() if heard.suspected}
     trials, again = _Trials(situation), _again(situation)
@@ -183,7 +183,8 @@ class _Trials:
 
     def failure(self, h: Hypothesis, *further: Hypothesis) -> Plan:
         """A failed resource concerns only its group: the others fare as they would without it. Those that get a node
-        fenced take part all the same."""
+        fenced take part anyway.
+        """
         state = self.situation.state
         if not h.group or len(state.spec.groups) == 1 or state.spec.placement:
             return self.plan(h, *further)
@@ -220,7 +221,7 @@ def _risk(trials: _Trials, h: Hypothesis, again: dict[Hypothesis, int]) -> Risk:
 
 
 def _again(situation: Situation) -> dict[Hypothesis, int]:
-    """What has failed of late on a node that does not run it now, and has not run there since -> how long ago."""
+    """What has failed recently on a node that does not run it now, and has not run there since -> how long ago."""
     state, found = situation.state, {}
     for name, spec in sorted(state.spec.groups.items()):
         critical, owner = {r.name for r in spec.resources if r.critical}, state.group(name).owner

@@ -1,4 +1,4 @@
-"""How long a foretold move takes, phase by phase: what each usually took here, and the limit that the timings set."""
+"""How long a predicted move takes, phase by phase: the usual time in this cluster, and the limit from the timings."""
 
 from hamail.core.decide import past_durations, phase_limits
 from hamail.core.decide.past_durations import Usual

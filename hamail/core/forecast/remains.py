@@ -1,4 +1,4 @@
-"""What of a group would be of use if one of its resources could not start? For plans: the executor sees for itself."""
+"""Would a group still be useful if one resource could not start? Only for plans: the executor checks for itself."""
 
 from hamail.core.ordering import left_out
 from hamail.model.ids import ResourceName

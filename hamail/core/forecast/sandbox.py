@@ -1,7 +1,7 @@
-"""The cluster run forward in thought: the real `apply` and coordinator over supposed facts, until all is at rest.
+"""Simulates the cluster: runs the real `apply` and coordinator on assumed facts until nothing changes any more.
 
-Nothing leaves it. `node_model` models only what the core does not decide: that an agent, a fence device, a vote
-takes its time and ends as supposed. There is no chance in it: what may be lost or late is for the simulator to try.
+It has no side effects. `node_model` models only what the core does not decide: the duration and assumed result of an
+agent, a fence device or a vote. Nothing is random: lost and late messages are left to the simulator.
 """
 
 import heapq
@@ -36,7 +36,7 @@ class Sandbox:
 
     def __init__(self, situation: Situation, supposed: Iterable[Hypothesis] = (), *, ends: bool = True) -> None:
         self.situation = situation
-        self._ends = ends  # what holds for a time ends when its time is over
+        self._ends = ends  # settings with a time limit expire during the run
         self.state = replace(situation.state, events=())
         self.t = derive(self.state.spec.detection_ms, self.state.spec.watchdog_timeout_s)
         self.supposed = tuple(supposed)
@@ -107,7 +107,7 @@ class Sandbox:
         return group if self._agenda and self._agenda[0][2] not in ("", group) else ""
 
     def put(self, command: c.AnyCommand) -> None:
-        """Into the log that is not there."""
+        """Apply a command to the simulated log."""
         self.state, _ = apply(replace(self.state, events=()), self.state.applied + 1, command)
         self.told += [(self.now_ms, event) for event in self.state.events]
 
@@ -180,11 +180,11 @@ class Sandbox:
         return name is not None and name not in self.off and (self.state.maintenance.on or self.majority(name))
 
     def reports(self, name: NodeName) -> bool:
-        """Do its words reach the log?"""
+        """Do its proposals reach the log?"""
         return self.coordinator is not None and self.majority(name) and self.majority(self.coordinator)
 
     def silent_ms(self, name: NodeName) -> int:
-        """Since it fell silent for whoever does not hear it."""
+        """How long it has been silent, for the nodes that cannot reach it."""
         return self.now_ms - self._silent_since_ms.get(name, 0)
 
     def _elect(self) -> bool:

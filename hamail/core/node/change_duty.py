@@ -1,4 +1,4 @@
-"""Has the executor change the resources of a group that runs here, and tells the log how that ended."""
+"""Has the executor change the resources of a group that runs here, and reports to the log how that ended."""
 
 from msgspec.structs import replace
 

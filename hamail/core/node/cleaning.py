@@ -1,10 +1,10 @@
-"""This node's boot hold: the executor learns which groups there are, and makes sure that nothing of them is left here.
+"""This node's boot hold: the executor receives the list of groups and verifies that they have no leftovers here.
 
-Once after each start of the executor, before the node joins; and again for a group that a change of the configuration
-has added, or given other resources: it is granted to nobody before each of its nodes has said that nothing of it runs
-there, e.g. started by hand.
+This happens after each start of the executor, before the node joins. It is repeated for a group that was added or whose
+resources changed: the group is not granted until each of its nodes has reported that no part of it runs there, for
+example because it was started by hand.
 
-An executor that has refused the configuration does not know what to look for: such a node takes nothing, and says why.
+An executor that has refused the configuration cannot check. Its node takes no groups and reports why.
 """
 
 from hamail.core.node.context import Context, Host
@@ -40,7 +40,7 @@ class Cleaning:
 
     @property
     def done(self) -> bool:
-        """Nothing is left over here, by the word of an executor that knows every group."""
+        """No leftovers are here, as reported by an executor that knows every group."""
         return self._over and not self._refused
 
     @property
@@ -135,9 +135,11 @@ class Cleaning:
             self.host.ask(known)
 
     def _by_hand(self) -> tuple[GroupName, ...]:
-        """Groups whose services somebody may run here, as they or this node are in maintenance."""
+        """Groups whose services an administrator may be running here, because the group or this node is in
+        maintenance.
+        """
         state = self.ctx.state
-        if not self.host.knows_outlets:  # an executor of the version before would not understand it
+        if not self.host.knows_outlets:  # an executor of the previous version would not understand it
             return ()
         mine = state.node(self.ctx.me).maintenance is not None
         return tuple(name for name in sorted(state.spec.groups) if mine or maintenance_scopes.from_group(state, name))

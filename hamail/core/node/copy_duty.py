@@ -18,8 +18,8 @@ from hamail.model.ids import Epoch, GroupName, LogIndex, NodeName, ResourceName
 from hamail.model.state import Phase
 
 LOOK_MS = 2000
-SOON_MS = 250  # between looks while a copy is about to become old or current
-HURRY_MS = 10_000  # for how long after a change that goes on
+SOON_MS = 250  # between checks while a copy is about to become old or current
+HURRY_MS = 10_000  # how long after a change that goes on
 FOLLOW_MS = 5000  # between two `replicate` while a copy is old
 PAUSES_MS = (1000, 60_000)  # after a job that failed: doubled each time, up to the second
 SEEDING = CopyReport(role=Role.STOPPED, data=Data.PARTIAL, detail="it is being seeded")
@@ -150,7 +150,7 @@ class CopyDuty:
         if own.data is Data.DIVERGED:
             return None
         if own.role is Role.STOPPED:
-            return None if copy.primary else CopyJob.START  # who is granted the group next decides how it starts
+            return None if copy.primary else CopyJob.START  # the next owner decides how it starts
         again = not copy.current and self.ctx.now_ns >= t.follow_ns
         recorded = t.resource in state.group(t.group).copies
         return (

@@ -1,4 +1,4 @@
-"""This node's part in a drill: it has its executor do what was ordered, tells the log how that went, and ends it."""
+"""This node's part in a drill: has the executor cause the fault, reports the result to the log, and ends the fault."""
 
 from hamail.core.node import power_requests
 from hamail.core.node.context import Context, Host
@@ -75,7 +75,7 @@ class DrillDuty:
             )
 
     def _follow(self, order: DrillOrder) -> None:
-        """Power comes back as after any fence, by whoever the coordinator has chosen."""
+        """Power comes back as after any fence, by the node that the coordinator has chosen."""
         on = self.ctx.state.node(order.target).power_on
         if on is None:
             self._refuse(order, reason("duty.drill_overtaken", target=order.target))

@@ -25,7 +25,8 @@ class FenceDuty:
         self.host = host
         self.reports = reports
         self.ready: dict[DeviceName, str] = {}  # device -> "" when it would work, else why not
-        self._answers: dict[DeviceName, str] = {}  # the same for each by itself, whatever has to cut together with it
+        # the same for each device alone, regardless of those that must cut with it
+        self._answers: dict[DeviceName, str] = {}
         self._known_as: dict[DeviceName, FenceDeviceSpec] = {}  # how each was configured when it was asked
         self._running: set[LogIndex] = set()
         self._given: dict[int, a.RunFence | a.SwitchOn] = {}  # to the executor, and not ended yet
@@ -94,7 +95,7 @@ class FenceDuty:
                 self.checked(a.FenceChecked(device=name, ok=False, detail=f"it could not be asked yet: {why}"))
 
     def hurry(self) -> frozenset[DeviceName]:
-        """Somebody wants to know: ask at the next step. Returns the devices that this node will ask then."""
+        """Check the devices at the next step, on request. Returns the devices that this node will check."""
         ctx, spec = self.ctx, self.ctx.state.spec
         ctx.stir()
         enough_ns = ctx.now_ns + (ctx.timings.fence_check_ms - HURRY_MS) * MS

@@ -1,7 +1,8 @@
-"""A fence device says that it has cut a node off. Then the node is silent: who is still heard has not lost its power.
+"""Verifies a fence: a node that has been cut off must fall silent. If it still responds, it has not lost power.
 
-The node that ran the device listens before it tells the log. Where the target was silent before, that takes no time.
-Heartbeats may be on their way for a moment, and others may hear the target while the link from here to it is dead.
+The node that ran the device listens before it reports to the log. Where the target was silent before, that takes no
+time. Heartbeats may be on their way for a moment, and others may hear the target while the link from here to it is
+dead.
 """
 
 from collections.abc import Callable
@@ -19,7 +20,7 @@ from hamail.model.fence_kinds import switches_power
 from hamail.model.ids import DeviceName, LogIndex, NodeName
 
 SILENT_BEATS = 3  # so many heartbeats must be missing
-HEARD_BEATS = 12  # who was never silent for so long after the "off" runs on
+HEARD_BEATS = 12  # a node that does not fall silent within this many is still running
 
 
 @dataclass
@@ -41,7 +42,7 @@ class Silence:
     ) -> None:
         self.ctx = ctx
         self._tell = tell  # the log
-        self._give_back = give_back  # the power that a fence has taken from a node that runs on
+        self._give_back = give_back  # restores the power of a node that survived its fence
         self._open: dict[LogIndex, Confirmed] = {}
 
     def confirmed(self, n: a.FenceResult) -> None:
@@ -81,7 +82,7 @@ class Silence:
         return replace(n, ok=False, detail=f"{n.detail}, but {n.target} is still responding")
 
     def _accuse(self, n: a.FenceResult, life: str) -> bool:
-        """Tell the log which devices were wrong. False when it knows."""
+        """Report to the log which devices were wrong. False when it knows."""
         ctx, news = self.ctx, False
         for device in _switching(ctx, n.order, n.target):
             said = ctx.state.node(n.target).said.get(device)

@@ -1,4 +1,4 @@
-"""Is a node heard in a life in which it was said to be off? Nobody must ever see that; so everybody who can looks.
+"""Detects a node that responds in a life in which it was reported off. This must never happen, so every node checks.
 
 A life is one boot here: a restart of the executor does not show that the node was ever off.
 """
@@ -12,7 +12,7 @@ from hamail.model.ids import NodeName
 
 
 class Claim(Struct, frozen=True):
-    """Somebody says that a node is off which was heard in this life."""
+    """A claim that a node is off, and the life in which that node last responded."""
 
     life: str
     told_ns: int  # when this node learnt of it
@@ -51,7 +51,7 @@ class Survivors:
         self._claims: dict[NodeName, Claim] = {}
 
     def step(self) -> tuple[NodeName, ...]:
-        """Nodes that live on in the life that their fence had ended, and nobody has said so yet."""
+        """Nodes still running in the life that their fence should have ended, where that has not been recorded yet."""
         ctx, found = self.ctx, []
         for name, known in ctx.state.nodes.items():
             cut = known.cut

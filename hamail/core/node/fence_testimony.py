@@ -1,4 +1,4 @@
-"""What fence devices say of nodes that this one hears: "off" is then a lie, whatever the reason.
+"""Compares the reports of fence devices with heartbeats: "off" for a node that responds is wrong, whatever the cause.
 
 A check takes time, and the node may truly be switched off meanwhile, or be off and come back. So a device is wrong only
 if the node is heard in one and the same life before the check and long enough after it. A machine that was suspended is
@@ -28,7 +28,7 @@ class News(Struct, frozen=True, kw_only=True):
 class Testimony:
     def __init__(self, ctx: Context) -> None:
         self.ctx = ctx
-        self._wrong: set[tuple[DeviceName, NodeName]] = set()  # as the log had it at the last look
+        self._wrong: set[tuple[DeviceName, NodeName]] = set()  # as the log had it at the last check
         self._asked: dict[DeviceName, dict[NodeName, str]] = {}  # who was heard then, and in which life
         self._absent: dict[DeviceName, frozenset[NodeName]] = {}  # who was not, so that the answer says nothing of them
         self._served: dict[DeviceName, set[tuple[NodeName, int]]] = {}  # who had an active group then, and its epoch
@@ -55,13 +55,13 @@ class Testimony:
         return {(g.owner, g.epoch) for g in self.ctx.state.groups.values() if g.owner and g.phase is Phase.ACTIVE}
 
     def _life(self, node: NodeName) -> str:
-        """Empty for a node that is not heard."""
+        """Empty for a node that is silent."""
         return "" if node in self.ctx.missed() else life_of(self.ctx, node)
 
     def late(self) -> frozenset[DeviceName]:
-        """Devices to be asked again now: of a node that has come since, none of them has ever said that it is on.
+        """Devices to check again now, because a node has appeared since and they have never reported it as on.
 
-        Until they have, the "off" of a node that loses its power proves nothing. So it is after `fence trust`.
+        Until they have, their "off" for that node proves nothing. The same applies after `fence trust`.
         """
         nodes = self.ctx.state.node
         late = frozenset(

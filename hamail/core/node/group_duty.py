@@ -1,4 +1,4 @@
-"""Starts and stops this node's groups through its executor, and tells the log how that ended."""
+"""Starts and stops this node's groups through its executor, and reports to the log how that ended."""
 
 from msgspec.structs import replace
 

@@ -1,10 +1,10 @@
-"""When each group was last served, as far as this node knows: where an outage begins, for the history.
+"""When each group was last served, as far as this node knows. The history uses this as the start of an outage.
 
-Its owner knows best, and says so in every heartbeat. Whoever survives it remembers. hamaild keeps it on disk as well,
-for a cluster that was off as a whole.
+The owner reports it in every heartbeat, and the surviving nodes remember it. hamaild also keeps it on disk, in case the
+whole cluster goes down.
 
-What answers late counts as served. Only when it fails does it turn out that the outage began with its silence: the
-owner tells the log so when it gives the group up.
+A service that answers late counts as served. If it then fails, the outage began when it stopped answering: the owner
+reports that time to the log when it gives the group up.
 """
 
 from msgspec import Struct
@@ -58,7 +58,7 @@ class Served:
         if not self.host.held or not self.host.connected or self._executor_ends:
             return
         if ctx.now_ns - ctx.members.ticked_ns > STALL_MS * MS:
-            return  # it has stood still: what has happened to the group meanwhile is still to be heard
+            return  # it has been stalled: what has happened to the group meanwhile is still to be heard
         for group, status in self.host.held.items():
             if status.state == "up" and self._owns(group, status.epoch) and not self._lacks_something(group, status):
                 self._note(group, ctx.at_ms)

@@ -1,4 +1,4 @@
-"""What the log must still be told about this node: repeated until the state shows that it is known."""
+"""This node's pending reports to the log. Each is repeated until it shows up in the state."""
 
 from hamail.core.node.cleaning import Cleaning
 from hamail.core.node.context import Context, Host
@@ -21,7 +21,7 @@ class Reports:
         self._open: dict[str, Report] = {}
 
     def tell(self, key: str, command: Report) -> None:
-        """Tell the log, again and again until it knows."""
+        """Report to the log, again and again until it knows."""
         self._open[key] = command
         self.ctx.propose(key, command)
 

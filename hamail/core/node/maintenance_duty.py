@@ -1,4 +1,4 @@
-"""This node's part in maintenance: suspend the dead-man's switch, put it into force again, and say so."""
+"""This node's part in maintenance: suspends and resumes the dead-man's switch, and acknowledges that."""
 
 from hamail.core.node.context import Context, Host
 from hamail.core.quorum import lease

@@ -83,7 +83,7 @@ def _keep_or_stop(g: GroupState, me: NodeName, name: GroupName, held: GroupStatu
         return None
     if g.owner == me and (g.epoch == held.epoch or held.state == "stop_failed"):
         if held.state == "stop_failed" and not (g.stuck and g.phase is Phase.STOPPING):
-            return None  # again only when an operator has done something about it
+            return None  # again only when an administrator has done something about it
         return Stop(name, g.epoch, g.sentence) if g.phase is Phase.STOPPING else None
     if held.state == "stop_failed":
         return None

@@ -1,7 +1,7 @@
-"""An owner whose epoch is over and who does not know it: cut off, suspended, or never truly fenced.
+"""Handles an owner that does not know that its epoch is over: it was cut off, suspended, or never really fenced.
 
-It would learn of that from the log in a moment. That moment is too long while another node writes to the same storage:
-whoever hears from it that it still holds the group tells it at once, and it does not stop in order, but at once.
+It would find out from the log shortly, but that is too slow while another node writes to the same storage. So any node
+that sees it still holding the group informs it at once, and it makes an emergency stop.
 """
 
 from msgspec.structs import replace

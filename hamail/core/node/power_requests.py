@@ -1,4 +1,4 @@
-"""Requests to the executor that concern all that feeds a node: several plugs of a device, or several devices."""
+"""Requests to the executor that cover all power feeds of a node: several plugs of a device, or several devices."""
 
 from collections.abc import Iterable, Mapping
 

@@ -1,4 +1,4 @@
-"""What this node does ahead of a takeover: it finds out whether it could, and asks what the start would have to ask."""
+"""Prepares this node for a failover: tests whether it could take over, and looks up what the start will need."""
 
 from hamail.core.node import next_steps
 from hamail.core.node.cleaning import Cleaning

@@ -1,7 +1,7 @@
 """The owner's part in the rule for copies (ADR 36), for one resource under one epoch.
 
-The primary waits for every copy that is not in `alone`. A copy gets in there only by an entry "old" that no report
-"current" can follow any more. It is taken out before that report is made.
+The primary waits for every copy that is not in `alone`. A copy is added to `alone` only by an "old" entry that no
+"current" report can still follow. It is removed before such a report is made.
 """
 
 from typing import Any
@@ -63,7 +63,7 @@ class Primary:
     def must_replicate(self, *, again: bool) -> bool:
         """Not while a copy is neither released nor awaited: the agent would make the primary wait for it.
 
-        `again`: also if nothing has changed, as long as a copy is old: its link may have to be set up anew.
+        `again`: even if nothing has changed, as long as a copy is old: its link may have to be set up again.
         """
         old = {node: copy for node, copy in self.peers.items() if not copy.current and not self._released(node, copy)}
         if not all(self._is_awaited(node, copy) for node, copy in old.items()):
@@ -165,7 +165,7 @@ class Primary:
             self._astray_ns.pop(node, None)
             return None
         if active and why.code == copy_vetoes.RESTARTED:
-            return why  # it will not get better by itself
+            return why  # it will not get better on its own
         since_ns = self._astray_ns.setdefault(node, ctx.now_ns)
         patience_ms = ctx.timings.detection_ms * (1 if active else MOVING_PATIENCE)
         return why if ctx.now_ns - since_ns >= patience_ms * MS else None

@@ -58,7 +58,7 @@ class Repairs:
         self._broken: dict[tuple[GroupName, ResourceName], a.ResourceFailed] = {}  # to be acted upon
         self._restarts: dict[tuple[GroupName, ResourceName], list[int]] = {}
         self._why: dict[tuple[GroupName, ResourceName], Text] = {}
-        self._held_ns: dict[tuple[GroupName, ResourceName], int] = {}  # failed for good, but kept here: since when
+        self._held_ns: dict[tuple[GroupName, ResourceName], int] = {}  # failed permanently, but kept here: since when
         self._down_ns: dict[tuple[GroupName, ResourceName], int] = {}  # since when no restart has helped
         self._told: dict[tuple[GroupName, ResourceName], str] = {}  # why it stays, as the history was told
         self._uncounted: set[tuple[GroupName, ResourceName]] = set()  # being restarted, as others have stopped it
@@ -94,12 +94,12 @@ class Repairs:
             self.troubles.over(n.group, n.epoch, n.resource)
 
     def forget(self, group: GroupName, resource: ResourceName) -> a.ResourceFailed | None:
-        """An operator has it restarted. What was known to be wrong with it."""
+        """An administrator has it restarted. What was known to be wrong with it."""
         self.giving_up.resume(group)
         return self._broken.pop((group, resource), None)
 
     def recovered(self, n: a.ResourceUp) -> None:
-        """It works again before anything was done about it, e.g. by the hand of an operator: leave it alone."""
+        """It works again before anything was done about it, e.g. by the hand of an administrator: leave it alone."""
         broken = self._broken.get((n.group, n.resource))
         if broken is not None and broken.epoch == n.epoch:
             del self._broken[n.group, n.resource]
@@ -156,7 +156,7 @@ class Repairs:
             return None
         if not any(stay is not None and stay.patient for stay in kept):
             return kept[0]
-        # It cannot run here at all, and what was wrong elsewhere may have been mended: wait, but not for ever.
+        # It cannot run here at all, and what was wrong elsewhere may have been fixed: wait, but not forever.
         since_ns = self._held_ns.setdefault((n.group, n.resource), ctx.now_ns) if n.fatal else ctx.now_ns
         return kept[0] if ctx.now_ns - since_ns < self._patience_ms(n) * MS else None
 
@@ -205,7 +205,7 @@ class Repairs:
         return any(status.resources.get(name) in ("up", "degraded") for name in services(resources) - {n.resource})
 
     def _patience_ms(self, n: a.ResourceFailed) -> int:
-        """Before a group that cannot run here moves in spite of its policy: longer with each failover of late."""
+        """Before a group that cannot run here moves in spite of its policy: longer with each recent failover."""
         ctx = self.ctx
         spec, g = ctx.state.spec.groups[n.group], ctx.state.group(n.group)
         if self._serves(n):
@@ -235,7 +235,7 @@ class Repairs:
         )
 
     def cleared(self, group: GroupName) -> None:
-        """An operator has cleared the group."""
+        """An administrator has cleared the group."""
         self.giving_up.resume(group)
         self._restarts = {key: at for key, at in self._restarts.items() if key[0] != group}
         self._told = {key: why for key, why in self._told.items() if key[0] != group}
@@ -312,7 +312,7 @@ class Repairs:
         self._tell_restarted(n)
 
     def restarted(self, n: a.ResourceRestarted, *, ordered: bool = False) -> None:
-        """`ordered`: by an operator, and it went wrong."""
+        """`ordered`: by an administrator, and it went wrong."""
         if n.ok and n.detail:
             self._mended(n)
             return

@@ -1,6 +1,6 @@
-"""This node's part in restarts that an operator orders: in place, one resource after the other, then a word to the log.
+"""Carries out a requested restart: in place, one resource at a time, followed by a report to the log.
 
-A restart by order is no failure: it counts nowhere. What it leaves broken is a failure like any other.
+A requested restart does not count as a failure. Anything that it leaves broken is a failure like any other.
 """
 
 from msgspec import Struct

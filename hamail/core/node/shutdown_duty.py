@@ -1,6 +1,6 @@
-"""The end of this machine, or of hamail on it, as a planned move: tell the log, stop what is held, let go of the lead.
+"""Makes a shutdown of this machine, or of hamail, a planned move: report it, stop the groups, give up the lead.
 
-Whoever ends it waits while `holds_up` gives a reason.
+The shutdown waits while `holds_up` gives a reason.
 """
 
 from hamail.core.decide import placement
@@ -18,9 +18,9 @@ from hamail.model.state import Phase
 
 ONLY_HAMAIL = "stop"  # how: the machine goes on
 FRESH_MS = 8000  # so long a hamaild that has just started may need to hear what runs here, and the other nodes
-ALONE_MS = 2000  # the log has not answered for so long: nobody can take over, and this node stops by itself
+ALONE_MS = 2000  # the log has not answered for so long: nobody can take over, and this node stops on its own
 OTHERS_MS = 10_000  # so long a vote is lent to another node that leaves, too
-TOGETHER_MS = 1000  # whoever ends all machines at once does not reach them in the same moment
+TOGETHER_MS = 1000  # a shutdown of all machines does not reach them at the same moment
 DISK_LATE_MS = 60_000  # a disk that has not answered a write for so long is more than busy
 DISK_ANSWERS_MS = 10_000  # so long after that its answer is used to hand over
 STAYS_MS = 60_000  # who is still here so long after everything was done does not leave

@@ -1,7 +1,7 @@
-"""Could this node really start what it may have to take over? It lets its executor find out, again and again.
+"""Has the executor test regularly whether this node could start the groups that it may have to take over.
 
-What it finds goes with the heartbeat. It decides nothing by itself: a node that "could not" is still taken if nobody
-better is there, see `placement`.
+The result is sent with the heartbeat. It is not a veto: a node that failed the test is still used if there is no better
+one. See `placement`.
 """
 
 from hamail.core.node import next_steps, readiness
@@ -17,7 +17,7 @@ from hamail.model.state import Incarnation, Phase
 from hamail.wording import say
 
 EVERY_MS = 60_000
-AGAIN_MS = 20_000  # while something is wrong: whoever mends it wants to see that
+AGAIN_MS = 20_000  # while something is wrong: so that a fix shows up quickly
 SOON_MS = 5_000  # after an answer that says nothing, and after a group has left this node
 IDLE_MS = 1_000  # while there is nothing to test, or no time for it
 ANSWER_MS = 90_000  # above the executor's own limit
@@ -135,7 +135,7 @@ class SpareDuty:
         awaited = {name for name in self.unable if state.group(name).phase in DOUBTFUL}  # no fence until it is
         starting = any(status.state == "starting" for status in self.host.held.values())
         coming = starting or (not awaited and set(next_steps.expected(state, me)) - kept)
-        knows = self.host.knows_outlets  # an executor of the version before would hang up
+        knows = self.host.knows_outlets  # an executor of the previous version would hang up
         if coming or not knows or not self.host.joined or not self.cleaning.done:
             return ()
         return tuple(

@@ -19,7 +19,7 @@ def heir(ctx: Context) -> NodeName | None:
         if ctx.state.node(name).left is not None or name not in m.voters:
             continue
         owns = any(g.owner == name for g in ctx.state.groups.values())
-        # Not one that is about to miss the same node: an election would only delay the takeover.
+        # Not one that is about to miss the same node: an election would only delay the failover.
         hears = any(beat.silent_ms.get(n, t.detection_ms) < t.detection_ms // 2 for n in deaf_to)
         if beat.applied + APPLIED_LAG_MAX < ctx.state.applied or (owns and not hears):
             continue

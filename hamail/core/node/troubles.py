@@ -1,4 +1,4 @@
-"""What the executor tells of resources: how they are, what ails them, and what belongs into the history."""
+"""The executor's reports on resources: their state, their problems, and which of those go into the history."""
 
 from msgspec.structs import replace
 
@@ -22,7 +22,7 @@ class Troubles:
     def __init__(self, ctx: Context, host: Host) -> None:
         self.ctx = ctx
         self.host = host
-        self._later: dict[str, tuple[int, c.Annotate]] = {}  # for the history, and from when on
+        self._later: dict[str, tuple[int, c.Annotate]] = {}  # for the history, and the time from which
         self._told_ns: dict[tuple[GroupName, ResourceName, str, bool], int] = {}
 
     def known(self) -> dict[GroupName, dict[ResourceName, Trouble]]:
@@ -97,7 +97,7 @@ class Troubles:
             self.annotate(n.group, n.resource, why, warning=not over)
 
     def _is_news(self, what: tuple[GroupName, str, str, bool]) -> bool:
-        """It was not told of late."""
+        """It was not told recently."""
         now_ns = self.ctx.now_ns
         self._told_ns = {k: at for k, at in self._told_ns.items() if now_ns - at < TOLD_AGAIN_MS * MS}
         if what in self._told_ns:

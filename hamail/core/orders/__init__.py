@@ -1,1 +1,1 @@
-"""What is examined before an operator's order: preflight checks, impact, schedule."""
+"""Checks before an administrator's command: preflight, impact, schedule."""

@@ -1,4 +1,4 @@
-"""What a change of the configuration would do to what runs, said before it is applied."""
+"""Predicts the effects of a configuration change on running groups, before it is applied."""
 
 from msgspec.structs import replace
 
@@ -60,7 +60,7 @@ def _less_safe(old: ClusterSpec, new: ClusterSpec) -> list[Reason]:
 
 
 def _other_plugs(old: ClusterSpec, new: ClusterSpec, node: NodeName) -> list[Reason]:
-    """A server is off when all that feeds it is cut: whoever names too little has two servers that write."""
+    """A server is off only when all its plugs are cut: if one is not listed, two servers may write."""
     before, after = _ways(old, node), _ways(new, node)
     found = []
     for way in sorted(before.keys() & after.keys()):

@@ -1,4 +1,4 @@
-"""Moves a group back to a node that it prefers: an ordinary switchover, made when nothing speaks against it."""
+"""Moves a group back to a preferred node with an ordinary switchover, once all checks allow it."""
 
 from hamail.core.decide import placement
 from hamail.core.decide.facts import Facts

@@ -1,4 +1,4 @@
-"""What an order may cost, and what makes it safe, for the person who is about to give it."""
+"""The risks of a command and its safeguards, for the administrator who is about to confirm it."""
 
 from hamail.core.ordering import standing_on
 from hamail.core.orders.checks import check
@@ -12,7 +12,7 @@ from hamail.model.timings import Timings
 
 
 def loss(source: NodeName | None) -> tuple[Reason, ...]:
-    """A move in order."""
+    """A switchover."""
     if source is None:
         return ()
     return (reason("risk.sessions_end"),)
@@ -37,7 +37,7 @@ def forced_loss(state: ClusterState, group: GroupName, owner: NodeName) -> tuple
 
 
 def proof(state: ClusterState, t: Timings, group: GroupName, owner: NodeName) -> Reason:
-    """What will have to prove that the owner is out before the group starts elsewhere."""
+    """What will have to prove that the owner is off before the group starts elsewhere."""
     requires, ways = state.spec.groups[group].requires, []
     devices = [d.name for d in state.spec.devices_for(owner)]
     if devices:

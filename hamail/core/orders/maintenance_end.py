@@ -1,6 +1,6 @@
-"""What would follow at once if a maintenance ended now: shown to the operator before it is ended.
+"""Previews what would happen immediately if a maintenance ended now.
 
-The very decisions that the coordinator would make, on the state without the maintenance. They are not proposed.
+It runs the coordinator's real decisions on the state without the maintenance, but does not propose them.
 """
 
 from msgspec.structs import replace

@@ -1,7 +1,7 @@
-"""Before an order: what is looked at, what was found, and what to do about it. Pure; the same for people and schedules.
+"""The checks before a command, with their findings and advice. Pure; used for typed and for scheduled commands.
 
-A check that is BAD refuses the order, whatever is said; a WARNING can be overruled; what cannot be seen is no failure.
-`report` is what the target tells of its machine when it is asked; the coordinator has none.
+A BAD check always refuses the command. A WARNING can be overruled. A check that cannot be made does not fail. `report`
+is the target's report on its machine; the coordinator has none.
 """
 
 from collections.abc import Iterable

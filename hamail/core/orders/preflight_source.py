@@ -1,4 +1,4 @@
-"""The part of a preflight that looks at the group and at who owns it now."""
+"""The preflight checks of the group and its current owner."""
 
 from hamail.core.decide import log_lag
 from hamail.core.decide.coordinator import fence_attempts
@@ -47,7 +47,7 @@ def at_rest(state: ClusterState, group: GroupName) -> Check:
 
 
 def ill(state: ClusterState, facts: Facts, t: Timings, node: NodeName) -> Reason | None:
-    """Why the owner cannot be relied upon to stop in order."""
+    """Why the owner cannot be relied upon to stop cleanly."""
     heard = facts.node(node)
     if heard.suspected or not heard.alive:
         return reason("check.owner_not_heard", node=node, silent_ms=heard.silent_ms)
@@ -95,7 +95,7 @@ def owner_is_ill(state: ClusterState, facts: Facts, t: Timings, group: GroupName
 
 
 def unprovable(state: ClusterState, facts: Facts, group: GroupName) -> Reason | None:
-    """Why only a person could prove that its owner is out, were it lost now."""
+    """Why only a person could prove that its owner is off, were it lost now."""
     g = state.group(group)
     if g.owner is None or g.phase not in RUNNING:
         return None
@@ -121,7 +121,7 @@ def _no_way(state: ClusterState, target: NodeName) -> Reason:
 
 
 def provable(state: ClusterState, facts: Facts, group: GroupName, owner: NodeName) -> Check:
-    """Can anything prove that the owner is out?"""
+    """Can anything prove that the owner is off?"""
     name = "proof"
     why_no_wait = no_expiry(state.spec.groups[group].requires, state.group(group), state.node(owner), state.maintenance)
     devices = state.spec.devices_for(owner)

@@ -1,4 +1,4 @@
-"""The part of a preflight that looks at where a group is to go, and at what protects it there."""
+"""The preflight checks of the target node and of the group's protection there."""
 
 from hamail.core.decide import placement
 from hamail.core.decide.coordinator import fence_attempts
@@ -189,7 +189,7 @@ def leaves(state: ClusterState, facts: Facts, group: GroupName, node: NodeName) 
 
 
 def left_alone(state: ClusterState, facts: Facts, node: NodeName) -> list[Check]:
-    """Which groups have no standby while this node is away?"""
+    """Which groups have no spare while this node is away?"""
     found = []
     for group, spec in sorted(state.spec.groups.items()):
         able = [n for n in spec.nodes if n != node and placement.could(state, facts, group, n)]

@@ -1,4 +1,4 @@
-"""Moves that were ordered for a later time: the coordinator makes them when its clock says so, or tells why not."""
+"""Scheduled moves: the coordinator starts them when they are due by its clock, or records why it cannot."""
 
 from hamail.core.decide.facts import Facts
 from hamail.core.orders import preflight

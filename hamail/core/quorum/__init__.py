@@ -1,1 +1,1 @@
-"""What a majority of the nodes says outside the log: leases, who is alive, what time it is."""
+"""Majority decisions outside the log: leases, which nodes are alive, and the time."""

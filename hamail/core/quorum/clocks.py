@@ -1,9 +1,9 @@
-"""What time it is for the cluster: what the wall clocks of a majority of the nodes have reached.
+"""The cluster's time: the latest time that the wall clocks of a majority of the nodes have reached.
 
-One wrong clock changes nothing then, whoever coordinates: neither one that is ahead or behind, nor one that is set
-while the cluster runs. Every heartbeat carries its sender's clock. That of a node that is lost counts on, by this
-node's steady clock. That clock may run fast. So what is counted on never advances faster than this node's wall clock
-does, apart from its steps.
+So one wrong clock has no effect, whichever node coordinates, and whether it is ahead, behind or set while the cluster
+runs. Every heartbeat carries its sender's clock. The clock of a lost node is extrapolated with this node's steady
+clock. That clock may run fast, so an extrapolated time never advances faster than this node's wall clock, ignoring its
+steps.
 """
 
 from hamail.core.timing import HEARTBEAT_MS_MAX, RATE_ERROR_PERCENT

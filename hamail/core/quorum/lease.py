@@ -5,7 +5,7 @@ An owner asks every voter, itself included: promise nobody else for W from your 
 than the next request still counts. To take a group over without a fence, a coordinator
 asks the voters whether their promise has run out; each yes is made durable before it is said, and a voter that said
 yes to an epoch never promises that epoch again. A renewal majority and a release majority share a voter, so no
-renewal can succeed after a release, whoever leads the log.
+renewal can succeed after a release, whichever node leads the log.
 
 Times are CLOCK_BOOTTIME nanoseconds of the machine that does the counting; no foreign clock is ever compared.
 """
@@ -78,8 +78,8 @@ def ask(o: Ownership, now_ns: int, t: Timings) -> tuple[Ownership, LeaseRequest]
 def receive(o: Ownership, voter: NodeName, answer: LeaseAnswer, majority: int, t: Timings) -> Ownership:
     """Count a promise. The lease moves when one more request is upheld by a majority.
 
-    Whoever promised a later request promised no less: its promise began later, and lasts for at least as long as the
-    shortest lease asked for since. `detection` may have changed meanwhile, hence the shortest.
+    A voter that promised a later request promised no less: its promise began later, and lasts for at least as long as
+    the shortest lease asked for since. `detection` may have changed meanwhile, hence the shortest.
     """
     if answer.epoch != o.epoch or not answer.promised or answer.nonce not in {r.nonce for r in o.asked}:
         return o

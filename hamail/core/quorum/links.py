@@ -1,4 +1,4 @@
-"""Which links are broken although both of their ends live: what a node knows of links that are not its own, too."""
+"""Finds links that are broken although both ends are running, including links between two other nodes."""
 
 from itertools import combinations
 
@@ -10,8 +10,8 @@ from hamail.model.timings import Timings
 def broken(m: Membership, now_ns: int, t: Timings) -> tuple[tuple[NodeName, NodeName], ...]:
     """Pairs of living nodes of which at least one misses the other. Decides nothing: it is for people.
 
-    A node that dies is silent to everybody at about the same time: it lives only if somebody has heard it lately. What
-    others miss counts after `settle` only, for a node that has just begun has not heard all of them yet.
+    A node that dies is silent to everybody at about the same time: it lives only if somebody has heard it recently.
+    What others miss counts after `settle` only, for a node that has just begun has not heard all of them yet.
     """
     heard = {n for n, p in m.peers.items() if p.heartbeat is not None and not missed(m, n, now_ns, t)}
     fresh_ms, lasting_ms = t.detection_ms * 2 // 3, max(t.settle_ms, t.detection_ms)

@@ -1,9 +1,9 @@
 """Who is alive, from heartbeats alone.
 
-Each node tells in its heartbeat for how long it has not heard each of the others. A node is *missed* by a voter that
-has not heard it for `detection`, and *suspected* when a majority of all voters miss it: one bad link between two nodes
-moves nothing while a third hears both. An observer that was itself stalled accuses later (local health), and so does
-one that had heard no majority: what was broken may have been its own link, or everybody's.
+Each heartbeat reports how long its sender has not heard from each other node. A node is *missed* by a voter that has
+not heard from it for `detection`, and *suspected* when a majority of all voters miss it. So one bad link between two
+nodes moves nothing while a third reaches both. An observer that was itself stalled accuses later (local health). So
+does one that had lost the majority, because the fault may have been in its own link, or in all links.
 """
 
 from collections.abc import Collection
@@ -25,8 +25,8 @@ NOBODY: frozenset[NodeName] = frozenset()
 class Peer(Struct, frozen=True, kw_only=True):
     """What this node knows of another one from its heartbeats."""
 
-    heard_ns: int  # when the last heartbeat came, or when this node began to listen (anew)
-    spoke_ns: int  # the same, but listening anew leaves it: for how long it has truly been silent
+    heard_ns: int  # when the last heartbeat came, or when this node began to listen (again)
+    spoke_ns: int  # the same, but not reset when listening starts again: how long it has truly been silent
     heartbeat: Heartbeat | None = None  # None: never heard
     sent_ns: int = 0  # when that heartbeat was sent: earlier than it was heard, if this node stood still
     excused_until_ns: int = 0  # announced that it would be away until then, or hamaild crashed there
@@ -66,7 +66,7 @@ def regroup(
 
 
 def hear(m: Membership, sender: NodeName, beat: Heartbeat, now_ns: int) -> Membership:
-    """A heartbeat came. Those of nodes that are no members change nothing."""
+    """A heartbeat came. Those of nodes that are not in the cluster change nothing."""
     if sender not in m.peers:
         return m
     before = m.peers[sender]
@@ -102,7 +102,7 @@ def regain(before: Membership, m: Membership, now_ns: int, t: Timings) -> Member
     """A heartbeat has led from `before` to `m`. If it ends a time without a majority, that time is nobody's silence.
 
     After a common outage links come back one after the other. Who was well until then is given as much time as the
-    outage took, once: what it is silent for while a majority is heard adds up, also when links come and go.
+    outage took, once: what it is silent for while a majority is heard adds up, even when links come and go.
     """
     back_ns = _majority_ns(m)
     stalled_ns = _stalled_ns(m, now_ns, t)  # `tick` will forgive that
@@ -194,12 +194,12 @@ def tick(m: Membership, now_ns: int, t: Timings) -> Membership:
 
 
 def silent_ms(m: Membership, node: NodeName, now_ns: int) -> int:
-    """For how long this node has not heard `node`, counted from when it began to listen anew: what it is missed for."""
+    """How long this node has not heard `node`, counted from when it began to listen again: what it is missed for."""
     return 0 if node == m.me else max(0, now_ns - m.peers[node].heard_ns) // MS
 
 
 def unheard_ms(m: Membership, node: NodeName, now_ns: int) -> int:
-    """For how long it has truly said nothing, also while that was allowed: for people, and as part of an outage."""
+    """How long it has truly said nothing, also while that was allowed: for people, and as part of an outage."""
     return 0 if node == m.me else max(0, now_ns - m.peers[node].spoke_ns) // MS
 
 

@@ -1,4 +1,4 @@
-"""From when on a drill or a backup is expected, as long as there has been none."""
+"""The time from which the first drill or backup is expected."""
 
 from hamail.model.spec import ClusterSpec
 

@@ -1,8 +1,8 @@
 """The replicated state machine: (state, index, command) -> (state, outcome). Pure and total; it never raises.
 
-A rejected command changes nothing but `applied`. The epoch of a grant is the index of its entry. What an
-entry has led to it leads to for ever: see `hamail.model.edition`. What each command does is in `changes_groups`,
-`changes_nodes`, `changes_orders` and `changes_policy`.
+A rejected command changes nothing but `applied`. The epoch of a grant is the index of its entry. The result of an entry
+must never change: see `hamail.model.edition`. The handlers are in `changes_groups`, `changes_nodes`, `changes_orders`
+and `changes_policy`.
 """
 
 from collections.abc import Callable

@@ -1,8 +1,8 @@
-"""Who may say what: a command enters the log only from a node that can know it, or may decide it.
+"""Which node may propose which command: only one that can know the fact, or may make the decision.
 
-The leader asks this of every command that another node hands to it, where the sender is certain (its certificate). So a
-node that has fallen into wrong hands can speak for itself only: it cannot report that another one has stopped, is off
-or has joined, and it cannot decide in the coordinator's place. What a leader itself writes nobody can check.
+The leader checks every command that another node forwards; the certificate identifies the sender. So a compromised node
+can speak only for itself: it cannot report that another node has stopped, is off or has joined, and it cannot decide in
+the coordinator's place. No node can check what the leader itself writes.
 """
 
 from hamail.core.state.command_rules import RULES

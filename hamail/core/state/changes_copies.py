@@ -16,7 +16,7 @@ WORD_CHARS_MAX = 200  # of a run or a generation
 
 
 def _reported(d: Transaction, news: CopyNews) -> Copy:
-    """An owner that is taken for lost reports nothing: its writes wait, and its successor's copy stays current."""
+    """An owner that is treated as lost reports nothing: its writes wait, and its successor's copy stays current."""
     owned_at(d, news.group, news.node, news.epoch)
     g = d.group(news.group)
     if g.phase not in HELD:

@@ -151,7 +151,7 @@ def incident(d: Transaction, command: c.ChangeIncident) -> None:
 
 
 def audit_head(d: Transaction, command: c.ReportAudit) -> None:
-    """A trail only grows: an older head than the one that is known is not believed."""
+    """A trail only grows: an older head than the one that is known is not trusted."""
     known(d, command.node)
     before = d.audit.get(command.node)
     if before is not None and command.sequence < before.sequence and not command.anew:

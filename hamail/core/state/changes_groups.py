@@ -55,7 +55,7 @@ def _fence_over(d: Transaction, node: NodeName) -> None:
 
 
 def doubt(d: Transaction, group: GroupName, why: Text) -> None:
-    """The owner cannot be trusted to be out: fence it, wait for its promises to run out, or ask an operator."""
+    """The owner cannot be trusted to be out: fence it, wait for its promises to run out, or ask an administrator."""
     g = d.group(group)
     assert g.owner is not None
     why_not = no_expiry(d.spec.groups[group].requires, g, d.node(g.owner), d.maintenance)
@@ -137,7 +137,7 @@ def others_may(d: Transaction, group: GroupName) -> bool:
 
 
 def _expired(d: Transaction, command: c.Grant) -> Evidence:
-    """The former owner may still believe in its grant: is it certain that its lease is over?"""
+    """The former owner may still rely on its grant: is it certain that its lease is over?"""
     name, g = command.group, d.group(command.group)
     if g.phase not in (Phase.WAITING, Phase.FENCING) or command.evidence is not Evidence.EXPIRED or g.owner is None:
         raise Rejected(reason("refused.still_held", group=name, phase=g.phase, owner=g.owner))

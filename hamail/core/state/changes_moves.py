@@ -1,4 +1,4 @@
-"""What an operator's orders about moves do to the replicated state: failover, scheduled moves, cancelling."""
+"""Applies administrators' commands about moves to the replicated state: failover, scheduled moves, cancelling."""
 
 from hamail.core.state import failback_records
 from hamail.core.state.changes_groups import doubt
@@ -19,7 +19,7 @@ AHEAD_MS_MAX = 90 * 86_400_000  # a move that is scheduled for later is a slip o
 
 
 def request_failover(d: Transaction, command: c.RequestFailover) -> None:
-    """The owner counts as lost, because an operator says so. What proves that it is out is the same as ever."""
+    """The owner counts as lost, because an administrator says so. What proves that it is out is the same as ever."""
     name, target = command.group, command.target
     if name not in d.spec.groups:
         raise Rejected(reason("refused.unknown_group", group=name))
@@ -39,12 +39,12 @@ def request_failover(d: Transaction, command: c.RequestFailover) -> None:
     d.set_group(name, target=target, failed_on=())
     failback_records.chosen(d, name, target, command)
     if g.phase in DOUBTFUL and d.node(g.owner).fence is None:
-        d.set_node(g.owner, fence_attempts=0)  # a new case: it waits for no pause of the one before
+        d.set_node(g.owner, fence_attempts=0)  # a new case: it waits for no pause of the previous one
     doubt(d, name, ordered_by(command))
 
 
 def unprovable(d: Transaction, group: GroupName, owner: NodeName) -> Reason | None:
-    """Why nothing but an operator's word could prove that the owner is out; None when something can."""
+    """Why nothing but an administrator's word could prove that the owner is off; None when something can."""
     why_not = no_expiry(d.spec.groups[group].requires, d.group(group), d.node(owner), d.maintenance)
     if remedy(bool(believed(d.spec, d.node, owner)), why_not) is not What.MUST_ASK:
         return None
@@ -125,7 +125,7 @@ def cancel(d: Transaction, command: c.Cancel) -> None:
 
 
 def _turn_back(d: Transaction, name: GroupName, move: Move, command: c.Cancel) -> None:
-    """Whoever has it or is about to stops it as ever, and it goes back where it came from."""
+    """The node that has it, or is about to, stops it as usual, and it goes back where it came from."""
     g, back = d.group(name), move.source
     if why := stopped(name, g):
         raise Rejected(why)

@@ -40,7 +40,7 @@ def join(d: Transaction, command: c.Join) -> None:
         fence_attempts=0,
         fence_failure="",
     )
-    if node.power_on is not None and node.power_on.open:  # whoever was to tell that may have died
+    if node.power_on is not None and node.power_on.open:  # the node that should report that may have died
         power_ons = node.power_ons if node.power_on.actor else (*node.power_ons, command.at_ms)[-POWER_ONS_KEPT:]
         came = replace(node.power_on, result="done", ended_ms=command.at_ms)
         d.set_node(command.node, power_on=came, power_ons=power_ons)

@@ -1,4 +1,4 @@
-"""What an operator's commands do to the replicated state: moves, standby, maintenance, configuration."""
+"""What an administrator's commands do to the replicated state: moves, standby, maintenance, configuration."""
 
 from msgspec.structs import replace
 
@@ -49,7 +49,7 @@ def request_move(d: Transaction, command: c.RequestMove) -> None:
 
 
 def may_receive(d: Transaction, group: GroupName, target: NodeName) -> None:
-    """Raises Rejected when an operator cannot send the group there."""
+    """Raises Rejected when an administrator cannot send the group there."""
     if why := objection(d, group, target, {FAILED_THERE}):
         raise Rejected(why)
 
@@ -106,7 +106,7 @@ def set_maintenance(d: Transaction, command: c.SetMaintenance) -> None:
     if command.on and command.until_ms and command.until_ms <= command.at_ms:
         raise Rejected(reason("refused.end_in_past"))
     if d.maintenance.on and command.on and d.maintenance.until_ms != command.until_ms:
-        # Only its end changes: nobody need acknowledge anything anew. `since` stays, and with it what an Expire names.
+        # Only its end changes: no node has to acknowledge it again. `since` stays, and with it what an Expire names.
         d.maintenance = replace(d.maintenance, until_ms=command.until_ms)
         words = reason("event.maintenance_end_changed", until_ms=command.until_ms)
         d.event("maintenance", words, actor=command.actor, reason=command.reason)
@@ -194,7 +194,7 @@ def apply_config(d: Transaction, command: c.ApplyConfig) -> None:
     changes_power.reconfigured(d, before)
     copy_records.reconfigured(d, before)
     changes_resources.reconfigured(d, before)
-    if current.revision:  # before the first one nobody can join: whoever does has cleaned up under it
+    if current.revision:  # before the first one nobody can join: a node that joins has cleaned up under it
         for name, group in command.spec.groups.items():
             if name not in before.groups or not _named_by(group) <= _named_by(before.groups[name]):
                 d.set_group(name, changed_at=d.index)

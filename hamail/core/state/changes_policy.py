@@ -1,4 +1,4 @@
-"""What bans, quarantine, the smaller scopes of maintenance, and the end of their time do to the replicated state."""
+"""Applies bans, quarantine, maintenance of a node or group, and their expiry to the replicated state."""
 
 from msgspec.structs import replace
 
@@ -125,7 +125,7 @@ def _already(name: str, term: Term | None, command: c.HandsOff) -> None:
 
 
 def expire(d: Transaction, command: c.Expire) -> None:
-    """Only what is meant, and only when its time has passed for whoever proposed it."""
+    """Only what is meant, and only when its time has passed by the proposer's clock."""
     what, group, node = command.lapse, command.group, command.node
     term = _meant(d, command)
     if term is None or term[0] != command.since:

@@ -1,4 +1,4 @@
-"""What commands about fence devices that are wrong, and about power that comes back, do to the replicated state."""
+"""Applies commands about faulty fence devices and about restoring power to the replicated state."""
 
 from collections.abc import Hashable
 
@@ -201,7 +201,7 @@ def order_power_on(d: Transaction, command: pc.OrderPowerOn) -> None:
 
 
 def leave_off(d: Transaction, target: NodeName) -> Reason | None:
-    """Why hamail does not switch it on by itself; None when it does."""
+    """Why hamail does not switch it on automatically; None when it does."""
     return whose(d.spec, d.node(target), target, d.at_ms) or (
         reason("refused.holds_group", node=target) if any(g.owner == target for _, g in d.groups()) else None
     )

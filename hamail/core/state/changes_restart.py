@@ -1,4 +1,4 @@
-"""What an operator's restart in place does to the replicated state. The group stays where it is all the while."""
+"""What an administrator's restart in place does to the replicated state. The group stays where it is all the while."""
 
 from hamail.core.state import changes_resources
 from hamail.core.state.failure_counts import off

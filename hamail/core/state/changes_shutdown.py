@@ -1,4 +1,4 @@
-"""What the end of a machine does to the replicated state: a planned move of what it holds, and no failure."""
+"""Applies a shutdown to the replicated state: the node's groups make a planned move, and no failure is counted."""
 
 from hamail.core.state.changes_nodes import known
 from hamail.core.state.changes_orders import ordered

@@ -67,7 +67,9 @@ def forget_acceptance(d: Transaction, group: GroupName) -> None:
 
 
 def end_tolerance(d: Transaction, group: GroupName) -> None:
-    """No old copy takes over by itself any more: the primary has stopped in order, or needs no lease in maintenance."""
+    """No old copy takes over automatically any more: the primary has stopped cleanly, or needs no lease in
+    maintenance.
+    """
     for resource, copies in d.group(group).copies.items():
         for node in (node for node, copy in copies.items() if copy.tolerable):
             change(d, group, resource, node, tolerable=False)

@@ -1,4 +1,4 @@
-"""What the history keeps of every decision: trigger, rule, the facts it stood on, and what was rejected.
+"""The history's record of a decision: trigger, rule, the facts behind it, and the rejected alternatives.
 
 Made while a command is applied, from the command and the state alone, so every node keeps the same. Bounded: whatever a
 command carries, its record stays small.

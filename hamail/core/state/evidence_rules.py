@@ -1,4 +1,4 @@
-"""What proves that an owner which cannot be asked is out: the one place where `requires` is read."""
+"""What proves that an unreachable owner has stopped. This is the only place that reads `requires`."""
 
 from collections.abc import Callable
 
@@ -70,7 +70,7 @@ def some_plugs(spec: ClusterSpec, device: FenceDeviceSpec, target: NodeName, sai
 
 
 def miswired(spec: ClusterSpec, node: NodeState, device: FenceDeviceSpec, target: NodeName) -> bool:
-    """Has the target run while all its plugs were off? Then something else feeds it, also when they are on again.
+    """Has the target run while all its plugs were off? Then something else feeds it, even when they are on again.
 
     A hypervisor's "off" shows no such thing: the machine may have been suspended, or on another host.
     """
@@ -89,7 +89,7 @@ def settled(spec: ClusterSpec, node: NodeState, device: FenceDeviceSpec, target:
 
 
 def outlived(node: NodeState, device: DeviceName) -> bool:
-    """Has the node run on after a fence with the device, and has nobody mended that since?"""
+    """Has the node run on after a fence with the device, and has nobody fixed that since?"""
     said = node.said.get(device)
     return (node.refuted is not None and device in node.refuted.devices) or (said is not None and said.ran_on)
 
@@ -150,7 +150,7 @@ def asked(g: GroupState) -> bool:
 
 
 def trusted(g: GroupState) -> bool:
-    """May the owner simply keep the group if it is heard again?"""
+    """May the owner simply keep the group if it responds again?"""
     return not asked(g) and g.owner not in g.failed_on
 
 

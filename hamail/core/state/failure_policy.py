@@ -1,7 +1,7 @@
 """A group's failure policy: how often failures may move it, how much of that is used up, and which node is no better.
 
-Times are wall-clock milliseconds as commands have carried them. `at_ms` is the clock of whoever asks: nodes may differ
-by their clock's error, which is small beside any window. What lies more than a window ahead is a clock that was wrong.
+Times are wall-clock milliseconds from the commands. `at_ms` is the caller's clock: nodes may differ by their clock
+error, which is small compared with any window. A time more than a window ahead came from a wrong clock.
 """
 
 from msgspec import Struct
@@ -72,7 +72,7 @@ def gave_up(spec: GroupSpec, resource: ResourceName, node: NodeName) -> Reason:
 
 
 def memory_ms(spec: GroupSpec) -> int:
-    """For how long a node that the group failed on is no better than another one; 0 where failovers have no limit."""
+    """How long a node that the group failed on is no better than another one; 0 where failovers have no limit."""
     return min((b.window_ms for b in spec.failovers), default=0)
 
 

@@ -1,7 +1,8 @@
-"""Is anything done about a group or a node now? Maintenance has three scopes, and this is where they are read.
+"""Does hamail act on a group or a node now? Maintenance has three scopes, and this is where they are read.
 
-Only that of the whole cluster suspends dead-man's switches. Under the two smaller ones every lease, deadline and boot
-hold stays in force: they withhold grants, moves, repairs and fences, so they can never make a second node active.
+Only maintenance of the whole cluster suspends the dead-man's switches. In the two smaller scopes every lease, deadline
+and boot hold stays in force. They only withhold grants, moves, repairs and fences, so they can never make a second node
+active.
 """
 
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""A node that lives on in the life that its fence had ended: the most serious thing that can be found out here."""
+"""Handles a node that is still running in the life that its fence should have ended: the most serious fault here."""
 
 from hamail.core.state.transaction import Transaction
 from hamail.model.fence_kinds import switches_power
@@ -18,7 +18,7 @@ def lives(d: Transaction, target: NodeName, life: str) -> None:
 
 
 def powered(d: Transaction, devices: tuple[DeviceName, ...]) -> tuple[DeviceName, ...]:
-    """Those that switch power: whoever was only cut off from its storage may live on."""
+    """Those that switch power: a node that was only cut off from its storage may keep running."""
     return tuple(x for x in devices if x not in d.spec.fencing or switches_power(d.spec.fencing[x].agent))
 
 

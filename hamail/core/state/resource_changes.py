@@ -80,7 +80,7 @@ def reachable(running: Specs, wanted: Specs, restart: Collection[ResourceName]) 
 def _held_up(running: Specs, wanted: Specs, waiting: set[ResourceName], found: Difference) -> set[ResourceName]:
     """Changes that depend on one that waits, and those that may mean the very thing that still runs under its name.
 
-    New storage may hide files that are in use, so it needs the restart of something that stands on it.
+    New storage may hide files that are in use, so it needs the restart of something that depends on it.
     """
     staying, parts = [r for r in running if r.name in waiting], parts_of(wanted)
 

@@ -6,7 +6,7 @@ from hamail.model.state import Departure
 
 SHUTDOWNS = frozenset({"poweroff", "halt", "exit"})
 MODES = frozenset({"rescue", "emergency"})
-RESTARTS = frozenset({"reboot", "kexec", "soft-reboot"})  # it comes back by itself
+RESTARTS = frozenset({"reboot", "kexec", "soft-reboot"})  # it comes back automatically
 
 
 def goes(how: str) -> Reason:

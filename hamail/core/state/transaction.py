@@ -27,7 +27,7 @@ from hamail.model.state import (
 )
 
 DETAIL_CHARS_MAX = 300
-ENDS = (Stamp.DETECTED, Stamp.DECIDED, Stamp.STOPPED, Stamp.FENCED)  # of whoever had the group
+ENDS = (Stamp.DETECTED, Stamp.DECIDED, Stamp.STOPPED, Stamp.FENCED)  # of the former owner
 
 
 class Rejected(Exception):

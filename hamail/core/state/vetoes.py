@@ -1,4 +1,4 @@
-"""Who may have a group, as far as the log knows. `placement` adds what is only heard.
+"""Which nodes may run a group, according to the log. `placement` adds what is known only from heartbeats.
 
 The state machine judges log entries by these rules, so a change here needs a new edition (ADR 27).
 """
@@ -13,7 +13,7 @@ from hamail.model.reason import Reason, reason
 from hamail.model.spec import ClusterSpec
 from hamail.model.state import GroupState, NodeState
 
-FAILED_THERE = "veto.failed_there"  # an operator's order or a retry overrides it
+FAILED_THERE = "veto.failed_there"  # an administrator's order or a retry overrides it
 QUARANTINED = "veto.quarantined"  # overridden when no other node can have the group
 SOFT = frozenset({FAILED_THERE, QUARANTINED, copy_rules.TOLERABLE})
 

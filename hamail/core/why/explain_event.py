@@ -1,4 +1,4 @@
-"""Why did that happen? From the log alone, so any node can tell, also the witness, also long after."""
+"""Explains an event from the log alone, so any node can do it, even the witness and long afterwards."""
 
 from hamail.core.state import command_rules
 from hamail.model.ids import LogIndex

@@ -1,4 +1,4 @@
-"""For `why` and `status`: a stop by order, changes that are not in effect yet, and a group's wishes for its place."""
+"""For `why` and `status`: a requested stop, pending changes, and a group's placement preferences."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""A group's failure policy with its present counts, and who is kept from it: the part of `hamailctl status`."""
+"""For `hamailctl status`: a group's failure policy with its current counts, and the nodes that may not run it."""
 
 from msgspec.structs import asdict
 

@@ -1,4 +1,4 @@
-"""Fencing, power, and the proof that a node is out."""
+"""Fencing, power, and the proof that a node has stopped."""
 
 WORDING = {
     "proof.none": "{waiting}, and {fencing}",

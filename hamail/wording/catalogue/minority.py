@@ -1,4 +1,4 @@
-"""What a node without a majority says."""
+"""The status of a node without a majority."""
 
 WORDING = {
     "minority.was": "{group} was last known {phase} on {owner}; {why}",

@@ -1,4 +1,4 @@
-"""Why an order is refused before it reaches the log."""
+"""Why a command is refused before it reaches the log."""
 
 WORDING = {
     "order.refused": "{what}<<; {why:semicolons}>>",

@@ -1,4 +1,4 @@
-"""The checks before an order."""
+"""The checks before a command."""
 
 WORDING = {
     "check.revoke_unknown": "the current state of {node} is unknown: {error}",

@@ -1,4 +1,4 @@
-"""Nodes that are shut down in order."""
+"""Nodes that are shut down cleanly."""
 
 WORDING = {
     "leave.restarting": "is being restarted",
