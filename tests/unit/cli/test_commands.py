@@ -49,7 +49,7 @@ mail is active on n1; n2 could take over
   since    2026-11-18 11:06:39 UTC (1 h): node lost
 no alert is pending
 no single failure causes an outage (14 failures tried; longest time without service: not known yet)
-if ipmi ever fails, nothing else could fence n1: a second way to fence would help
+if ipmi ever fails, nothing else could fence n1: a second fence device would help
 last drill: none yet
 
 mail

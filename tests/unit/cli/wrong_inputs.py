@@ -377,7 +377,7 @@ COMMAND_LINE = (  # words, exit code, what is said
     ('ban mail', 2, "Missing argument 'NODE'."),
     ('ban mail n1', 2, 'a ban needs a duration, such as --for 2h'),
     ('ban mail n1 --for never --yes', 2, "Invalid value for '--for': 'never' is not a duration; write a number and a unit,"),
-    ('ban mail n1 --for 31d --yes', 2, "a ban lasts 30 days at most, not 31 d; for longer, remove the node from the group's "),
+    ('ban mail n1 --for 31d --yes', 2, "a ban lasts 30 days at most, not 31 d; for longer, remove the node from the group's `nodes`"),
     ('ban mail n9 --for 1h --yes', 3, "no node 'n9' in this cluster; nodes: n1, n2, n3"),
     ('ban nothing n1 --for 1h --yes', 3, "no group 'nothing' in this cluster; groups: mail"),
     ('unban mail', 2, "Missing argument 'NODE'."),
