@@ -102,7 +102,7 @@ def _state_in_short(node: NodeView, now_ms: int) -> Text:
     if node.joining:
         return Text("joining" if node.alive else "has not joined yet", POOR)
     if not node.alive and node.left is None and not node.restarting:
-        return Text(f"no heartbeat for {roughly(node.silent_ms)}", BAD)
+        return Text(f"silent for {roughly(node.silent_ms)}", BAD)
     if node.left is None and (held := policy_view.node_states(node)):
         return Text(held, POOR)
     return _state(node, now_ms)
