@@ -22,7 +22,7 @@ WORDS_CHARS_MAX = 600
 VALUE_CHARS_MAX = 120
 FORBIDDEN_MAX = 30  # a minute: an unprivileged user must not be able to push the trail out of its files
 WINDOW_S = 60.0
-BODY_WAIT_S = 1.0  # who was refused before the body was there may never send it, and must not keep the connection
+BODY_WAIT_S = 1.0  # a client that was refused before it sent its body must not keep the connection open
 
 
 class Audited:
@@ -73,7 +73,7 @@ def _result(response: web.Response) -> str:
 
 
 async def _words(request: web.Request) -> tuple[str, str]:
-    """What was asked for and why. Long texts, as a configuration, are told by their digest."""
+    """The request and its reason. Long texts, such as a configuration, are recorded by their digest."""
     try:
         async with asyncio.timeout(BODY_WAIT_S):
             body = msgspec.json.decode(await request.read())

@@ -39,7 +39,7 @@ class Changes:
         return [web.get(f"{PREFIX}/changes", self._answer)]
 
     def status(self) -> Status:
-        """Works the status out. If it has changed, those who wait get it too."""
+        """Computes the status. If it has changed, waiting clients get it too."""
         status = self._backend.status()
         if (mark := mark_of(status)) != self._mark:
             self._mark = mark

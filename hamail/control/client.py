@@ -52,7 +52,7 @@ class ControlError(Exception):
 
 
 class Failed(ControlError):
-    """hamaild, or what answers in its place, did not do what it should. Nothing was ordered."""
+    """hamaild, or a program in its place, answered incorrectly. No command was given."""
 
 
 class Invalid(ControlError):
@@ -169,7 +169,7 @@ class ControlClient:
         return self._get(path, answer)
 
     def ask(self, path: str, body: msgspec.Struct, answer: type[T]) -> T:
-        """POST to `path` (below the version) what is no order for the log, and may be said again."""
+        """POST a repeatable request that does not enter the log. `path` is relative to the API version."""
         return self._check(path, body, answer)
 
     # --- the wire ------------------------------------------------------------------------------------------------
@@ -246,7 +246,7 @@ class ControlClient:
 
 
 def _tame(answer: bytes) -> bytes:
-    """Without control characters: what a peer or an agent has said must not steer the terminal of who reads it."""
+    """Removes control characters, so that text from a peer or an agent cannot control the reader's terminal."""
     return _CONTROL.sub(lambda found: found[0] if found[0] == _BACKSLASH else b"?", answer)
 
 

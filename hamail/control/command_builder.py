@@ -101,7 +101,7 @@ class CommandBuilder:
             case r.FenceRequest():
                 return self._fence(node(body.node))
             case r.FenceConfirmRequest():
-                # A wrong word here is the one way to two active nodes that no mechanism can catch later.
+                # A wrong confirmation here is the only way to two active nodes that no later mechanism can catch.
                 self._refuse_if_heard(node(body.node), reason("order.not_off", node=body.node))
                 return c.FenceConfirmed(**head, target=body.node, life=state.node(body.node).life)
             case r.PowerOnRequest():

@@ -8,7 +8,7 @@ from hamail.control.bodies import read
 from hamail.control.port import Backend
 from hamail.control.views import answer
 
-WAIT_S = 10.0  # then it is told what it waits for, and may ask again
+WAIT_S = 10.0  # then the caller learns what it is waiting for, and may ask again
 LOOK_MS = 20  # what it waits for is not always news from the log
 
 

@@ -81,7 +81,7 @@ class Orders:
         first = command is None
         if command is None:
             if not self._backend.status().quorum:
-                # Proposed now, it could take effect whenever the majority is back, to everybody's surprise.
+                # If proposed now, it could take effect unexpectedly when the majority returns.
                 raise errors.not_done(reason("order.no_majority"), request)
             command = prepare(request)
         task = self._tasks.report_on_failure(f"order {request}", self._submit(command, first=first))

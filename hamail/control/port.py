@@ -44,7 +44,7 @@ class Backend(Protocol):
         """All that decisions are made from, as this node knows it."""
 
     def preflight(self, ask: PreflightAsk, report: NodeReport | None = None) -> Preflight:
-        """What is found before an order. Group, nodes and the order exist; `report` is the target's word, if any."""
+        """The checks before a command. The group, nodes and command exist; `report` comes from the target, if any."""
 
     async def report_of(self, node: NodeName) -> NodeReport | str:
         """What a node sees of its machine and its links, asked now; or why there is nothing."""
@@ -62,23 +62,23 @@ class Backend(Protocol):
         """Why it cannot be applied now, and what it would do to what runs."""
 
     async def submit(self, command: AnyCommand) -> Outcome | Unknown:
-        """Propose and return when the command has been applied on this node, or when nobody can tell.
+        """Propose, and return when the command has been applied on this node or its outcome is unknown.
 
         A command whose `request` id was applied before has no second effect and gives the first answer.
         Raises `NotProposed` when the command surely never left.
         """
 
     def note_refusal(self, request: RequestId, actor: str, reason: str, what: str, group: GroupName, why: Text) -> None:
-        """Let the history keep that an order was refused before it reached the log. Nobody waits for it."""
+        """Record in the history that a command was refused before it reached the log. Does not wait."""
 
     async def wait_applied(self, after: int, timeout_ms: int) -> int:
         """Return the applied index as soon as it is greater than `after`, or after `timeout_ms`."""
 
     async def reports(self) -> tuple[dict[NodeName, NodeReport], dict[NodeName, str]]:
-        """What every node sees of its machine and its links, asked now; and of the silent ones why there is nothing."""
+        """Each node's current report on its machine and links, or the reason why a silent node has none."""
 
     def depart(self, how: str) -> str:
-        """This machine is being ended. What holds that up; empty when it may end. Said again it only tells."""
+        """This machine is shutting down. Returns what delays that, or "". Repeated calls only report."""
 
     def now_ms(self) -> int:
         """Wall clock, for display only."""

@@ -116,7 +116,7 @@ def run_preflight(backend: Backend, ask: PreflightAsk) -> Preflight:
 async def check_on_all_nodes(
     backend: Backend, source: str
 ) -> tuple[ClusterSpec | None, tuple[str, ...], tuple[str, ...], tuple[str, ...]]:
-    """By this node, and then by the others: all take it, or none. Last: who could not be asked."""
+    """Checked by this node, then by the others: all must accept it. The last result lists unreachable nodes."""
     spec, problems, changes = await asyncio.to_thread(backend.check_config, source)
     if spec is None or problems or not changes:
         return spec, problems, changes, ()

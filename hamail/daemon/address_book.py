@@ -72,7 +72,7 @@ def followed(book: Book, state: ClusterState, *, caught_up: bool) -> Book:
 
 
 def overruling(book: Book, before: Book, in_file: Mapping[NodeName, NodeSpec]) -> Book:
-    """What the file says of a node when the log moves it is outdated, even if it was written after hamaild's start."""
+    """The file's entry for a node is outdated once the log moves it, even if it was written after hamaild started."""
     moved = (name for name in in_file if _place(book.nodes.get(name)) != _place(before.nodes.get(name)))
     return replace(book, configured=book.configured | {name: in_file[name] for name in moved})
 

@@ -178,7 +178,7 @@ class DaemonBackend:
         return await self._shell.wait_applied(after, timeout_ms / 1000)
 
     def status(self) -> Status:
-        """Call it now and then even when nobody asks: since when an alert is pending is known from here."""
+        """Call this regularly even without requests: it records how long each alert has been pending."""
         status = self._status()
         return replace(status, alerts=self._board.see(alerts.pending(status), status.at_ms))
 
@@ -348,5 +348,5 @@ class DaemonBackend:
 
 
 def denies(owner: NodeFacts, group: GroupName) -> bool:
-    """Is it heard, and says that nothing of the group runs there?"""
+    """Is the node online, and does it report that no part of the group runs there?"""
     return owner.alive and owner.holds is not None and group not in owner.holds

@@ -19,7 +19,7 @@ Stamp = tuple[tuple[int, int, int], ...]
 
 
 class CertificateWatch:
-    """The files are read in a thread: nobody who holds a lease waits for a disk."""
+    """The files are read in a thread, so that lease renewals never wait for a disk."""
 
     def __init__(self, transport: Transport, files: Certificates, look_s: float = LOOK_S) -> None:
         self._transport = transport

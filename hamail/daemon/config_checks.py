@@ -31,7 +31,7 @@ from hamail.model.spec import ClusterSpec
 from hamail.tasks import Supervisor
 
 ANSWER_TIMEOUT_S = 20.0  # two trials take up to 16 s
-ASKED_MAX = 4  # that wait here at a time; who asks beyond that gets no answer
+ASKED_MAX = 4  # requests waiting at a time; further ones get no answer
 PROBLEMS_MAX = 50  # that one node tells another
 PROBLEM_CHARS_MAX = 1000
 BESIDES_BYTES = 4096  # of a command: who has ordered it, why, and the marks of the log
@@ -167,5 +167,5 @@ def too_large(spec: ClusterSpec, source: str) -> str:
 
 
 def _short(problems: tuple[str, ...]) -> tuple[str, ...]:
-    """By the one who tells and by the one who hears: either may be wrong."""
+    """Applied by both sender and receiver: either may be wrong."""
     return tuple(problem[:PROBLEM_CHARS_MAX] for problem in problems[:PROBLEMS_MAX])

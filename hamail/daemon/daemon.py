@@ -198,7 +198,7 @@ class Daemon:
             self.notifier.send("WATCHDOG=1")
             if self.engine.local.departing.lasts(int(DEPARTURE_LIMIT_S * 1000)):
                 self.notifier.send(f"EXTEND_TIMEOUT_USEC={MORE_TIME_US}")  # of TimeoutStopSec=, which is short
-            # Notes since when what is pending. Not in here: a fault in what is only told would end the ticks.
+            # Records when each alert began. Run separately, so that a fault in reporting cannot end the ticks.
             if self.engine.pacer.full_ticks != self._status_at_tick:
                 self._status_at_tick = self.engine.pacer.full_ticks
                 asyncio.get_running_loop().call_soon(self.notifications.look)
@@ -231,7 +231,7 @@ class Daemon:
         )
 
     def _revoked(self) -> frozenset[NodeName]:
-        """Who shows a certificate that counts no more, this node included."""
+        """The nodes that present a revoked certificate, including this one."""
         own, below = self.certificates.own, self.revocations.below
         mine = {own.node} if own is not None and own.number < below.get(own.node, 0) else set()
         links = self.transport.links()

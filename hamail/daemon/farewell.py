@@ -17,7 +17,7 @@ from hamail.control.client import ControlClient, ControlError, DaemonDown, Refus
 from hamail.daemon.upkeep import CONFIG, EXECUTOR, HAMAILD, refused_configuration, say
 
 TARGETS = ("reboot", "poweroff", "halt", "kexec", "soft-reboot", "exit", "rescue", "emergency")
-ASK_LIMIT_S = 7.0  # a machine that is drowning answers late; below TimeoutStopSec= of hamaild.service
+ASK_LIMIT_S = 7.0  # an overloaded machine answers late; below TimeoutStopSec= of hamaild.service
 PAUSE_S = 0.2
 HANDED_OVER = "handed over in order"
 RESTART_S = 10.0  # hamaild may just be restarting, e.g. as an upgrade was followed by a reboot
@@ -26,7 +26,7 @@ RESTART_S = 10.0  # hamaild may just be restarting, e.g. as an upgrade was follo
 def ending(jobs: str | None) -> str:
     """How the machine or hamail ends, from systemd's jobs; "": hamaild goes on, or will be back at once.
 
-    None: systemd has not told them. A move for nothing takes a moment; a shutdown without one ends in a fence.
+    None: systemd did not list its jobs. A needless move is brief; a shutdown without one ends in a fence.
     """
     if jobs is None:
         say("systemd does not report why hamail is stopping, so its groups are moved away")
@@ -75,7 +75,7 @@ def hand_over(client: ControlClient, how: str) -> str:
                 return "hamaild is not running, so the other nodes are not informed"
             time.sleep(PAUSE_S)
             continue
-        except Refused as error:  # a hamaild of before, which an upgrade has left running
+        except Refused as error:  # an older hamaild that an upgrade has left running
             return f"not handed over: {error.error}"
         except ControlError as error:
             waits_for = error.error

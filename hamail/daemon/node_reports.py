@@ -30,7 +30,7 @@ COLLECT_TIMEOUT_S = 12.0
 PINGS = 5
 PING_TIMEOUT_S = 0.5
 FENCE_TIMEOUT_S = 8.0
-SPARE_TIMEOUT_S = 7.0  # who is about to order something waits for it
+SPARE_TIMEOUT_S = 7.0  # an administrator who is about to give a command waits for it
 GATHER_ID = -1  # the engine's requests count from 1
 ASKERS_MAX = 16  # per node, so that nobody can pile up work here
 
@@ -160,7 +160,7 @@ class Reports:
             return FactsGathered(facts=None, problem=f"the executor has not answered within {GATHER_TIMEOUT_S:g} s")
 
     async def _check_fences(self) -> None:
-        """Have the devices asked now; what has not answered in time is told as it was at the last check."""
+        """Check the devices now. One that does not answer in time is reported as of its last check."""
         if self._ask is None:
             return
         self._unchecked = set(self._engine.local.fences.hurry())
@@ -172,7 +172,7 @@ class Reports:
                 await self._checked.wait()
 
     async def _test_spare(self) -> None:
-        """Find out now whether this node could take over; else what the last test has found is told."""
+        """Test now whether this node could take over; failing that, report the result of the last test."""
         number = None if self._ask is None else self._engine.local.preparation.spare.hurry()
         if number is None:
             return
@@ -183,7 +183,7 @@ class Reports:
                 await self._tested.wait()
 
     async def _link(self, peer: NodeName) -> LinkFacts:
-        """One ping after the other; the quickest tells most about the way and about the clocks."""
+        """Pings one after the other; the fastest gives the best estimate of the path and of the clocks."""
         best: tuple[int, int] | None = None
         for _ in range(PINGS):
             one = await self._ping(peer)

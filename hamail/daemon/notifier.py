@@ -38,7 +38,7 @@ from hamail.tasks import Supervisor
 
 HURRY_S = 0.3
 RETRY_MS, RETRY_MS_MAX = 5000, 120_000
-LOCKED_OUT_MS = 900_000  # after a refused login: relays ban those who try again and again
+LOCKED_OUT_MS = 900_000  # after a refused login: relays ban clients that keep trying
 SHARE_MS, SHARE_IDLE_MS = 10_000, 300_000  # a message is lost with its link, so the state is sent again now and then
 
 log = structlog.get_logger("hamail.notify")

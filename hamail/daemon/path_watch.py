@@ -17,7 +17,7 @@ FORGOTTEN_AFTER = 3  # looks, when a node no longer repeats what it has told
 
 
 class PathWatch:
-    """Nodes tell each other, because the one that sends notifications may have no second address itself."""
+    """Nodes share this, because the one that sends notifications may have no second address itself."""
 
     def __init__(
         self,

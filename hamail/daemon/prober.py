@@ -36,7 +36,7 @@ def doors(spec: GroupSpec, report: NodeReport | None) -> tuple[Service, ...]:
 
 
 def asks(me: NodeName, owner: NodeName | None, leader: NodeName | None) -> bool:
-    """One outside the owner: the leader; where the owner leads, all others. The answer that is told first counts."""
+    """A node other than the owner: the leader, or all others if the owner leads. The first report counts."""
     return me != owner and leader in (me, owner)
 
 

@@ -71,7 +71,7 @@ class Revocations:
         await self._tasks.stop()
 
     def hear(self, sender: NodeName, message: Revoked) -> None:
-        """Another node has passed something on. It counts if one of our authorities has said it."""
+        """Another node has passed on a statement. It counts if one of our CAs has signed it."""
         if message.statement not in self._said and len(message.statement) <= STATEMENT_BYTES_MAX:
             self._heard.setdefault(sender, deque(maxlen=STATEMENTS_MAX)).append(message.statement)
             self._news.set()
@@ -109,7 +109,7 @@ class Revocations:
         said = await asyncio.to_thread(verify, [*self._said, text], self._cluster, text)
         self._seen = text
         if said is not None:  # else it is damaged: what is known goes on to count
-            # What only a former authority has said is of no use to the others; for us it goes on to count.
+            # A statement of a former CA is useless to the others, but this node still honours it.
             self._authorities, self._said = text, {}
             self._learn(said)
 

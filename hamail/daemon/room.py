@@ -16,7 +16,7 @@ def is_full(path: Path, *, was_full: bool, seen: Callable[[os.statvfs_result], N
     try:
         found = os.statvfs(path)
     except OSError:
-        return was_full  # a disk that fails is told of by the journal
+        return was_full  # the journal reports a failing disk
     seen(found)
     factor = 2 if was_full else 1
     no_bytes = found.f_blocks > 0 and found.f_bavail * found.f_frsize < factor * BYTES_MIN

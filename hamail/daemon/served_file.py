@@ -15,7 +15,7 @@ BYTES_MAX = 1 << 16
 
 
 def load(path: Path) -> dict[GroupName, int]:
-    """Empty when nothing was saved, or nothing that can be read: only the history would have told it."""
+    """Empty if nothing readable was saved. Only the history would have used it."""
     try:
         with path.open("rb") as file:
             return msgspec.json.decode(file.read(BYTES_MAX), type=dict[str, int])
@@ -26,7 +26,7 @@ def load(path: Path) -> dict[GroupName, int]:
 def save(path: Path, served: dict[GroupName, int]) -> None:
     """Not synced: an fsync every few seconds would cost mail more than the last seconds before a crash are worth."""
     new = path.with_name(f"{path.name}.new")
-    with contextlib.suppress(OSError):  # a full disk is told of by others
+    with contextlib.suppress(OSError):  # a full disk is reported elsewhere
         new.write_bytes(msgspec.json.encode(served))
         new.replace(path)
 

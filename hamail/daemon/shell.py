@@ -120,7 +120,7 @@ class Executor(Protocol):
 
 
 class Diagnostics(Protocol):
-    """Who answers people's questions that are none of the engine's business. Must never raise, nor wait."""
+    """Registers a handler for queries that bypass the engine. It must never raise or block."""
 
     def message(self, sender: NodeName, message: Diagnostic) -> None: ...
 

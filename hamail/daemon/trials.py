@@ -21,7 +21,7 @@ from hamail.model.spec import ClusterSpec, FenceDeviceSpec, GroupSpec
 
 ANSWER_TIMEOUT_S = 8.0
 AGAIN_S = 0.25  # after a trial that had to give way to a start or a stop
-FRESH_S = 30.0  # who has just checked a configuration may apply it without a second trial
+FRESH_S = 30.0  # a configuration that was just checked may be applied without a second trial
 OLD_EXECUTOR = "the executor of this node still runs the previous version, which cannot try it"
 PROPOSED = " as proposed"  # behind a device's name: what it answers is no news of the present one
 

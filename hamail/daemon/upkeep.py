@@ -58,7 +58,7 @@ class _Held(Struct, frozen=True):
 
 
 class _Page(Struct, frozen=True):
-    """What is asked of the executor's ledger; whatever version has written it may say more."""
+    """The fields needed from the executor's ledger; the version that wrote it may have more."""
 
     groups: tuple[_Held, ...] = ()
     maintenance: bool = False
@@ -157,7 +157,7 @@ def written(ledger: Path) -> tuple[tuple[str, ...], bool]:
 
 
 def told() -> tuple[str, ...]:
-    """What the executor says to systemd, should its ledger be wrong: it could not be written, say."""
+    """The executor's status in systemd, in case its ledger is wrong, for example after a failed write."""
     words = ["systemctl", "show", "--property=StatusText", "--value", EXECUTOR]
     try:
         said = subprocess.run(words, check=False, capture_output=True, text=True, timeout=CHECK_TIMEOUT_S).stdout

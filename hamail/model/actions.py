@@ -39,7 +39,7 @@ class Configure(Request, frozen=True, kw_only=True, tag="configure"):
     groups: tuple[GroupSpec, ...]
     config: LogIndex = 0  # the entry that put this configuration into force
     detection_ms: int = DETECTION_MS  # what lasts no longer than this is not a failure, e.g. an interface that is down
-    hands_off: tuple[GroupName, ...] = ()  # their services may run here by somebody's hand, and are left alone
+    hands_off: tuple[GroupName, ...] = ()  # their services may have been started here by hand, and are left alone
 
 
 class CleanUp(Request, frozen=True, kw_only=True, tag="clean_up"):
@@ -52,7 +52,7 @@ class CleanUp(Request, frozen=True, kw_only=True, tag="clean_up"):
 
 
 class Prepare(Request, frozen=True, kw_only=True, tag="prepare"):
-    """This group may be started here in a moment: let hamail's own agents ask now what only needs asking.
+    """This group may start here shortly: let hamail's own agents do their read-only look-ups now.
 
     Changes nothing on this node, holds nothing up, and no notice follows.
     """
@@ -293,7 +293,7 @@ class ResourceDegraded(Notice, frozen=True, kw_only=True, tag="resource_degraded
 
 
 class Remark(Notice, frozen=True, kw_only=True, tag="remark"):
-    """Something has happened that belongs in the history. Nobody has to do anything about it."""
+    """An event for the history. No action is needed."""
 
     group: GroupName
     epoch: Epoch

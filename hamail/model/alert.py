@@ -41,7 +41,7 @@ AFTER_REFUTED_FENCE = (
     "check the mailboxes, and find out what the device really switches; then: hamailctl fence trust {subject}"
 )
 
-# In the order in which they are told. A name never changes: others' rules are written with it.
+# In display order. A name never changes, because users' rules refer to it.
 KINDS: dict[str, Kind] = {
     "fail-stop": _critical(
         "node",

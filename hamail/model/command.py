@@ -7,7 +7,7 @@ from hamail.model.reason import Text
 
 
 class Basis(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What the proposer went by; kept with the event for people. Nothing is ever decided by it."""
+    """The facts that the proposer used, kept with the event for display. No decision depends on them."""
 
     by: NodeName
     facts: dict[str, Text] = {}

@@ -246,7 +246,7 @@ class SetStandby(Command, frozen=True, kw_only=True, tag="set_standby"):
 
 
 class SetMaintenance(Command, frozen=True, kw_only=True, tag="set_maintenance"):
-    """`since`: what is to end began there; committed late, it must not end a later one. -1: not said."""
+    """`since`: where the term to be ended began, so that a late commit cannot end a later one. -1: not given."""
 
     on: bool
     since: LogIndex = -1
@@ -264,7 +264,7 @@ class AckMaintenance(Command, frozen=True, kw_only=True, tag="ack_maintenance"):
 class Clear(Command, frozen=True, kw_only=True, tag="clear"):
     """Forget failures of a group (what its failure policy counts, failed fences of its owner) and try again.
 
-    `epoch`: for which they are forgotten; committed late, it says nothing of a later one. -1: not said.
+    `epoch`: the epoch to clear, so that a late commit does not affect a later one. -1: not given.
     """
 
     group: GroupName

@@ -16,7 +16,7 @@ ORDER_FRESH_MS = 10_000  # an order that its node applies later than this is not
 
 
 class Fault(StrEnum):
-    """What a node can be ordered to do to itself, or to another one's power, for the sake of practice."""
+    """The faults that a drill can have a node cause, on itself or on another node's power."""
 
     SERVICE_KILL = "service-kill"
     NETWORK_LOSS = "network-loss"
@@ -29,7 +29,7 @@ POWER = (Fault.POWER_OFF, Fault.POWER_ON)
 
 
 class DrillOrder(Struct, frozen=True, kw_only=True):
-    """The order of today; at most one is open. `epoch`: of the group, so that an old order says nothing later."""
+    """The current request; at most one is open. `epoch` is the group's, so that an old request has no effect later."""
 
     id: LogIndex
     fault: Fault

@@ -95,7 +95,7 @@ def finds_it_everywhere(agent: str) -> bool:
 
 
 def doubt(agent: str) -> str:
-    """What a machine may be that the agent called off before anybody cut it; empty when it is off.
+    """The state that a machine may really be in if the agent reported it off before any cut; empty if it is off.
 
     Suspended, hibernated or saved it keeps its memory, and with it the mounted file system: resumed, it writes on. And
     the agent's action `off` does nothing then, since it "is off already". So only who is known to tell of real power is

@@ -39,7 +39,7 @@ def parts_of(resources: tuple[ResourceSpec, ...]) -> dict[ResourceName, Kind]:
 
 
 def essentials(resources: tuple[ResourceSpec, ...]) -> set[ResourceName]:
-    """Without one of these nobody is served. A service is another matter: the others run without it."""
+    """The group is unusable without any one of these. Services differ: the others run without a failed one."""
     parts = parts_of(resources)
     return {r.name for r in resources if r.critical and parts[r.name] is not Kind.SERVICE}
 

@@ -97,7 +97,7 @@ class DrbdFacts(Struct, frozen=True, kw_only=True):
 
 
 class CopyFacts(Struct, frozen=True, kw_only=True):
-    """How a replicated resource is set up on this machine. `problem`: why nobody can tell."""
+    """How a replicated resource is set up on this machine. `problem`: why that is unknown."""
 
     version: str = ""
     mistakes: tuple[MistakeFacts, ...] = ()
@@ -107,7 +107,7 @@ class CopyFacts(Struct, frozen=True, kw_only=True):
 
 class MachineFacts(Struct, frozen=True, kw_only=True):
     hostname: str = ""
-    virtual: str = ""  # "none" on real hardware, else the hypervisor's name; "" when nobody can tell
+    virtual: str = ""  # "none" on real hardware, else the hypervisor's name; "" if unknown
     networks: dict[str, tuple[str, ...]] = {}  # interface -> addresses with prefix
     users: dict[str, Account] = {}
     groups: dict[str, int] = {}
@@ -119,13 +119,13 @@ class MachineFacts(Struct, frozen=True, kw_only=True):
     storage: dict[str, StorageFacts] = {}  # "group/resource"
     units: dict[str, str] = {}  # unit -> enabled | disabled | ..., as systemd says
     rivals: tuple[str, ...] = ()  # who else might manage an address or a file system of a group, in sentences
-    upgrades: UpgradeFacts | None = None  # None: nobody can tell
+    upgrades: UpgradeFacts | None = None  # None: unknown
     fstab: tuple[str, ...] = ()  # its lines that name a device or mount point of a group
     dkim: tuple[DkimKey, ...] = ()
     dropping: tuple[str, ...] = ()  # interfaces on which systemd-networkd removes addresses that it has not set
-    hoster: str = ""  # whose network it is in, by its firmware: azure | aws | hetzner | ...; "" when nobody can tell
+    hoster: str = ""  # the hosting provider, from the firmware: azure | aws | hetzner | ...; "" if unknown
     boot_modules: tuple[str, ...] = ()  # watchdog drivers that every boot loads because a file names them
-    sleeps: tuple[str, ...] | None = None  # commands of systemctl that would put it to sleep; None: nobody can tell
+    sleeps: tuple[str, ...] | None = None  # systemctl commands that would put it to sleep; None: unknown
     copies: dict[str, CopyFacts] = {}  # "group/resource"
     on_drbd: dict[str, tuple[str, ...]] = {}  # "group/resource" of a file system, or STATE_FOLDER -> devices beneath it
     problems: tuple[str, ...] = ()  # what could not be looked at, and why

@@ -33,7 +33,7 @@ class Heartbeat(Message, frozen=True, kw_only=True, tag="heartbeat"):
     applied: LogIndex
     ready: bool  # executor connected, journal healthy, joined
     fence_ready: dict[DeviceName, str] = {}  # device -> "" when it answered its last check, else why not
-    restarting_ms: int = 0  # I shall be away for at most this long: a restart of hamaild, not a death
+    restarting_ms: int = 0  # the sender will be away for at most this long: hamaild is restarting
     stalled_ms: int = 0  # how long my log has waited for the disk: I learn of nothing, and can report nothing
     version: str = ""
     edition: int = 1  # the newest one that the sender knows; see `editions.known_by` for 0.1.0
@@ -42,10 +42,10 @@ class Heartbeat(Message, frozen=True, kw_only=True, tag="heartbeat"):
     watchdog_armed: bool = False
     gateway: Reach = Reach.UNKNOWN
     resources: dict[GroupName, dict[ResourceName, str]] = {}  # what the sender's executor holds
-    troubles: dict[GroupName, dict[ResourceName, Trouble]] = {}  # what ails it
+    troubles: dict[GroupName, dict[ResourceName, Trouble]] = {}  # problems of its resources
     spare: dict[GroupName, str] = {}  # groups that it could take over -> "" when its last test went well, else why not
     spare_faults: dict[GroupName, tuple[ResourceName, ...]] = {}  # the resources that this is about
-    unlinked: dict[GroupName, str] = {}  # groups that it could start, but with mail out of sight -> which mail
+    unlinked: dict[GroupName, str] = {}  # groups that it could start, but with some mail hidden -> which mail
     unable: tuple[GroupName, ...] = ()  # groups of which no retry would change that
     copies: dict[GroupName, dict[ResourceName, CopyReport]] = {}  # of replicated resources, as their agents report
 

@@ -18,7 +18,7 @@ def length_ms(move: Move) -> int | None:
 
 
 def before_ms(move: Move) -> int:
-    """How long nobody was served already when anybody could note the first point.
+    """How long the service had already been down when the first point was recorded.
 
     A lost owner has served nobody since it fell silent; one that stops cleanly serves until it is told to.
     """

@@ -24,7 +24,7 @@ class Step(Struct, frozen=True, kw_only=True):
 
 
 class PhaseTime(Struct, frozen=True, kw_only=True):
-    """One phase of the move that is foretold, in the order of time."""
+    """One phase of the predicted move, in chronological order."""
 
     phase: str  # detect | fence | wait | stop | failing stop | grant | start | failing start
     node: NodeName  # whose phase it is
@@ -70,7 +70,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     supposed: tuple[str, ...]
     steps: tuple[Step, ...]
     groups: tuple[Forecast, ...]
-    at_rest: bool  # False: it would go on like this; what is told is where it was given up
+    at_rest: bool  # False: it would continue like this; the result shows where the run was stopped
     continues: bool  # every group is served in the end
 
 

@@ -12,18 +12,19 @@ POWER_TRIES_MAX = 3  # of one order to switch a node on
 
 
 class Said(Struct, frozen=True, kw_only=True):
-    """What a device last said of a node that was heard before and after: of such a node only "on" is true."""
+    """A device's last report on a node that responded before and after it. For such a node only "on" is correct."""
 
     on: bool
     by: NodeName  # who asked the device
     at_ms: int
     since: LogIndex
     plugs: tuple[str, ...] = ()  # those that were off
-    ran_on: bool = False  # the node was heard on after the device had cut it, as it said: only a person can clear that
+    # the node kept responding after the device reported a cut; only an administrator can clear this
+    ran_on: bool = False
 
 
 class Cut(Struct, frozen=True, kw_only=True):
-    """The last time that a node counted as off: who says so, and why it had to be."""
+    """The last time that a node counted as off: the source of that claim, and the reason for the fence."""
 
     since: LogIndex  # the entry that says so
     at_ms: int
@@ -65,5 +66,5 @@ class Refuted(Struct, frozen=True, kw_only=True):
     cut_at_ms: int
     devices: tuple[DeviceName, ...] = ()  # no longer trusted; none: a person had confirmed it
     actor: str = ""  # that person
-    heard: bool = True  # False: only the device was found to be wrong, so that nobody knows whether the node ran on
+    heard: bool = True  # False: only the device was found to be wrong, so it is unknown whether the node kept running
     asked: str = ""  # the person who wants it fenced once more

@@ -8,7 +8,7 @@ from hamail.model.reason import Text
 class DeviceSaid(Command, frozen=True, kw_only=True, tag="device_said"):
     """`node` has asked a device about a node that it heard before and after, in one life. Told when it has changed.
 
-    `fence`: the order after which the device called the target off, although it was heard on; 0: it was only asked.
+    `fence`: the fence after which the device reported the still running target as off; 0: it was only checked.
     """
 
     node: NodeName

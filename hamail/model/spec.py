@@ -17,7 +17,7 @@ from hamail.model.thresholds import Gateway, Threshold
 
 
 class Requirement(StrEnum):
-    """Which proof that the former owner is out suffices to start a group elsewhere."""
+    """Which proof that the former owner has stopped is enough to start a group elsewhere."""
 
     FENCING = "fencing"  # a confirmed fence, or a verified stop
     WATCHDOG = "watchdog"  # or: promises run out and the owner's armed watchdog has had its time
@@ -109,7 +109,7 @@ class GroupSpec(Struct, frozen=True, kw_only=True):
 
     @property
     def give_up_ms(self) -> int:
-        """How long hamail tries to start what will not start; 0: without end."""
+        """How long hamail keeps trying to start a resource; 0: no limit."""
         return DEFAULT_GIVE_UP_MS if self.give_up_after_ms is UNSET else self.give_up_after_ms
 
 
@@ -125,7 +125,7 @@ class FenceDeviceSpec(Struct, frozen=True, kw_only=True):
     timeout_ms: int = 60_000
     executors: tuple[NodeName, ...] = ()  # who may run it; empty: every mail server but the target
     together: str = ""  # devices of one such name cut a node off only together: each feeds one of its power supplies
-    never_suspended: bool = False  # the administrator's word: what it calls off has lost its memory
+    never_suspended: bool = False  # set by the administrator: a machine reported as off has lost its memory
 
     def plugs(self, target: NodeName) -> tuple[str, ...]:
         """All that feed `target` from this device."""

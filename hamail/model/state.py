@@ -143,11 +143,11 @@ class NodeState(Struct, frozen=True, kw_only=True):
     watchdog_armed: bool = False  # of the joined incarnation
     cleaned: dict[GroupName, LogIndex] = {}  # it holds nothing of the group as named by this configuration
     standby_term: Term | None = None  # who put it into standby, and until when
-    drilled_ms: int = 0  # when it was last ordered a fault for practice: what follows from that counts as no failure
+    drilled_ms: int = 0  # the time of its last drill fault, whose consequences do not count as failures
     returns: tuple[int, ...] = ()  # when it came back after it was lost, newest last
     quarantine: Term | None = None  # it came back too often: it is given a group only when nobody else can have it
     maintenance: Term | None = None  # hamail does not act on this node; its dead-man's switch stays in force
-    said: dict[DeviceName, Said] = {}  # what each fence device said of it while it was heard
+    said: dict[DeviceName, Said] = {}  # each fence device's report on it while it was online
     cut: Cut | None = None  # the last time that it counted as off
     power_on: PowerOn | None = None  # the last order to switch it on again
     power_ons: tuple[int, ...] = ()  # when hamail has switched it on automatically, newest last
@@ -222,7 +222,7 @@ class Severity(StrEnum):
 
 
 class Decision(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What an entry of the history stood on, so that any node can explain it from the log alone."""
+    """The basis of an entry of the history, so that any node can explain it from the log alone."""
 
     rule: str  # the row of `core.state.transitions`, or a name in `core.state.command_rules`
     trigger: str = ""  # of the move that it belongs to

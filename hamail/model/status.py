@@ -149,12 +149,12 @@ class GroupView(Struct, frozen=True, kw_only=True):
     unsafe_reason: str | None
     lease_ms: int | None  # what is left of the owner's lease; None where this node is not the owner
     resources: dict[ResourceName, str] = {}  # up | degraded | starting | failed | stopping | down | unknown
-    troubles: dict[ResourceName, Trouble] = {}  # what ails them, by the word of the owner
+    troubles: dict[ResourceName, Trouble] = {}  # their problems, as reported by the owner
     candidates: tuple[Candidate, ...] = ()
     policy: PolicyView | None = None
     optional: tuple[ResourceName, ...] = ()  # mail is served without them: critical = false
-    held: bool = False  # something of it runs on the reporting node, by its executor's word
-    denied: bool = False  # the owner is heard, and says that no part of it runs there
+    held: bool = False  # part of it runs on the reporting node, according to its executor
+    denied: bool = False  # the owner is online, and reports that no part of it runs there
     last_resorts: tuple[NodeName, ...] = ()  # in quarantine: used if nobody else can
     retry: str = ""  # why nobody has it, and when it is tried again, in words
     retry_cause: Reason | None = None

@@ -37,7 +37,7 @@ _ORDER = {name: number for number, name in enumerate(KINDS)}
 
 
 def pending(status: Status) -> tuple[Alert, ...]:
-    """The worst first. Without `since_ms`: see `board`. A node without a majority tells of itself only."""
+    """The worst first. Without `since_ms`: see `board`. A node without a majority reports only on itself."""
     found = [*_own(status), *_certificates(status)]
     if majority.heard(status) and not status.fault:
         found += thresholds.merged(list(_of_nodes_and_groups(status)), status)
@@ -279,7 +279,7 @@ def _of_resources(group: GroupView, status: Status) -> Iterator[Alert]:
 
 
 def lost_storage(group: GroupView) -> str:
-    """The storage for lack of which the group serves nobody; empty if there is none."""
+    """The failed storage that keeps the group from serving; empty if there is none."""
     return next((storage for name, storage in group.without_storage.items() if name not in group.optional), "")
 
 

@@ -11,7 +11,7 @@ Problems = dict[NodeName, dict[DeviceName, str]]
 
 
 def of_all(status: Status, awaited: frozenset[NodeName]) -> Iterator[Alert]:
-    """`awaited`: nodes that a group waits for to be off. What keeps them from being fenced is told with the group."""
+    """`awaited`: nodes that a group needs to be off. Their fencing problems are reported with the group."""
     refuted = {d for n in status.nodes if n.ran_on and n.refuted is not None for d in n.refuted.devices}
     wrong = {n.name: {d: why for d, why in n.wrong_devices.items() if d not in refuted} for n in status.nodes}
     for nodes, devices in _together(wrong):

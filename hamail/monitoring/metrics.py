@@ -27,7 +27,7 @@ def render(status: Status) -> str:
 
 
 def up(answers: bool) -> str:
-    """All that can be told when hamaild does not answer, and the first line when it does."""
+    """The only metric if hamaild does not answer, and the first one if it does."""
     return _text(UP, "1 when hamaild answers.", [({}, float(answers))])
 
 

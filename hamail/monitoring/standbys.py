@@ -48,7 +48,7 @@ def heard_by_others(group: GroupView, status: Status) -> tuple[NodeName, ...]:
 
 
 def missing_votes(group: GroupView, status: Status) -> tuple[NodeName, ...]:
-    """Nodes without which nobody could take over, for those left without the owner would be no majority."""
+    """Nodes that a failover needs, because without them and the owner no majority would be left."""
     others = [node for node in status.voters if node.name != group.owner]
     linked = {name for link in status.broken_links for name in link}  # they live, and others hear them
     off = tuple(node.name for node in others if not node.alive and node.name not in linked)
@@ -61,7 +61,7 @@ def last_majority(status: Status) -> bool:
 
 
 def of_group(group: GroupView, status: Status, ailing: Mapping[NodeName, Alert]) -> Iterator[Alert]:
-    """`ailing`: what there is to say of a node. Where it is why nobody could take over, the alert says so itself."""
+    """`ailing`: each node's problems. If one is why no node could take over, this alert includes it."""
     name, others = group.name, [c for c in group.candidates if c.node != group.owner]
     doubts = [f"{c.node} could not start it ({c.doubt})" for c in others if c.doubt]
     if group.owner is None or group.phase not in RUNNING or group.left_alone:
@@ -92,7 +92,7 @@ def _fix(candidates: Iterable[Candidate]) -> str:
 
 
 def told_with(group: GroupView, status: Status) -> frozenset[NodeName]:
-    """Nodes whose ailing is told as the reason why the group has no spare."""
+    """Nodes whose problem is reported as the reason why the group has no spare."""
     return frozenset(node.name for node in _unable(group, status))
 
 

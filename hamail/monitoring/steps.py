@@ -27,7 +27,7 @@ def placed(found: Alert, status: Status) -> Alert:
 
 
 def switched_off(node: NodeView) -> tuple[str, str] | None:
-    """Who has cut the power of a silent node and what becomes of it; and what a person does about it."""
+    """Who cut the power of a silent node and what happens to it next; and the administrator's next step."""
     match node.power_cause:
         case Reason(values={"who": Reason() as who, "at_ms": int(at_ms), "then": Reason() as then}):
             why = then.values.get("why")

@@ -207,7 +207,10 @@ class NodeModel:
             self.s.put(c.Released(at_ms=at_ms, group=name, node=owner, epoch=epoch))
 
     def _verify(self, name: GroupName) -> None:
-        """A changed group is not granted until every reachable node has verified that no part of it"""
+        """A changed group is not granted until every reachable node has verified that no part of it is left.
+
+        A former owner can do that only now.
+        """
         s, g = self.s, self.s.state.group(name)
         before = s.situation.state
         stuck = s.situation.at_ms - before.config.applied_at_ms > VERIFIED_MS

@@ -16,7 +16,7 @@ from hamail.model.ids import DeviceName, LogIndex
 from hamail.model.spec import FenceDeviceSpec
 
 REFUSED_MS = 1_000  # after the executor could not ask a device, e.g. because it asks many already
-HURRY_MS = 5_000  # a device that was asked within this time is not asked again because somebody wants to know
+HURRY_MS = 5_000  # a device checked within this time is not checked again on request
 
 
 class FenceDuty:

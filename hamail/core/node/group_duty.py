@@ -108,9 +108,9 @@ class GroupDuty:
         self.host.ask(a.StopGroup(id=self.host.next_id(), group=step.group, epoch=step.epoch, why=say(step.why)))
 
     def _turned(self, group: GroupName, epoch: Epoch, state: str) -> None:
-        """`state` "": it is gone. A late word about an earlier epoch says nothing about the present one.
+        """`state` "": it is gone. A late report about an earlier epoch is ignored.
 
-        A word about a later one does: what was to be stopped under it is whatever was left.
+        A report about a later epoch counts: the stop under that epoch covered whatever was left.
         """
         status = self.host.held.get(group)
         if status is not None and status.epoch <= epoch:

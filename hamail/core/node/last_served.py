@@ -104,7 +104,7 @@ class Served:
 
 
 def _after(last: Answered, n: About, spec: ResourceSpec, now_ms: int) -> Answered:
-    """The executor tells only changes: what a monitor finds was last seen well one interval before."""
+    """The executor reports only changes, so a failed resource was last seen healthy one interval earlier."""
     failed = isinstance(n, a.ResourceFailed) or (isinstance(n, a.ResourceRestarted) and not n.ok)
     silent = isinstance(n, a.ResourceDegraded) and n.trouble is not None and n.trouble.cause in SILENT
     if not failed and not silent:

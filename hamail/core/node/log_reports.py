@@ -42,7 +42,7 @@ class Reports:
         return bool(self._open)
 
     def step(self) -> None:
-        """Forget what is no news any more; propose the rest, and what can be seen without having been told."""
+        """Drop the reports that the log already has. Propose the rest, and those that follow from the state."""
         ctx = self.ctx
         self._doubt()
         self._open = {key: command for key, command in self._open.items() if is_news(ctx.state, ctx.me, command)}
@@ -65,7 +65,7 @@ class Reports:
                 self.stop_failed(name, g.epoch, "", reason("stop.failed_before"))
 
     def _doubt(self) -> None:
-        """Nobody on this node can stop what it owns, or say that it is stopped: that counts as a failed stop."""
+        """This node can neither stop its groups nor confirm their stop, which counts as a failed stop."""
         host, ctx = self.host, self.ctx
         why = None
         if not host.connected and ctx.now_ns - host.lost_ns > ctx.timings.lease_ms * MS:

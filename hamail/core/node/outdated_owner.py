@@ -15,7 +15,7 @@ from hamail.model.state import ClusterState
 
 
 def news(state: ClusterState, sender: NodeName, beat: Heartbeat) -> tuple[Send, ...]:
-    """What a node must be told that holds what belongs to another one. An answer to no request: the epoch says it."""
+    """The messages for a node that holds another node's group. They answer no request: the epoch is enough."""
     return tuple(
         Send(sender, LeaseAnswer(group=name, epoch=g.epoch, nonce=0, promised=False, why=f"{g.owner} owns {name}"))
         for name in sorted(beat.resources)

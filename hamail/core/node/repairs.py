@@ -33,7 +33,7 @@ class Stay(Struct, frozen=True):
     """Why a failed resource does not move its group."""
 
     why: Reason
-    kind: str = ""  # "": a matter of course; else the history is told, once for each kind
+    kind: str = ""  # "": routine; otherwise recorded in the history, once for each kind
     patient: bool = False  # for a while only
 
 
@@ -64,7 +64,7 @@ class Repairs:
         self._uncounted: set[tuple[GroupName, ResourceName]] = set()  # being restarted, as others have stopped it
 
     def adopt(self, groups: dict[GroupName, a.GroupStatus]) -> None:
-        """What this hamaild finds at the executor: a failure that an earlier one was told of is still one."""
+        """Adopt the executor's failures: one that was reported to an earlier hamaild still counts."""
         self._broken.clear()
         for group, status in groups.items():
             for resource, state in status.resources.items():
@@ -190,7 +190,7 @@ class Repairs:
         return Stay(why, f"tested {other}", patient=n.fatal and not useless)
 
     def _ends_all(self, n: a.ResourceFailed) -> bool:
-        """Is nobody served without it? Of several addresses, one is enough."""
+        """Is the group unusable without it? Of several addresses, one is enough."""
         status, resources = self.host.held.get(n.group), self._resources(n.group)
         addresses = {r.name for r in resources if kind_of(r) is Kind.ADDRESS}
         others = addresses - {n.resource} if n.resource in addresses else set()

@@ -36,7 +36,7 @@ class RestartDuty:
         self._before: LogIndex | None = None  # orders up to this entry were for an earlier life of hamaild
 
     def disconnected(self) -> None:
-        """The executor is another one, or may have lost a word: nobody will tell how it ended."""
+        """The executor was replaced or may have lost a message, so the result will never arrive."""
         for group, r in list(self._running.items()):
             if r.end is None:
                 self._ended(group, r, reason("duty.restart_disconnected"))

@@ -17,13 +17,13 @@ from hamail.model.reason import Reason, reason
 from hamail.model.state import Phase
 
 ONLY_HAMAIL = "stop"  # how: the machine goes on
-FRESH_MS = 8000  # so long a hamaild that has just started may need to hear what runs here, and the other nodes
+FRESH_MS = 8000  # the time that a newly started hamaild may need to hear from its executor and the other nodes
 ALONE_MS = 2000  # the log has not answered for so long: nobody can take over, and this node stops on its own
 OTHERS_MS = 10_000  # so long a vote is lent to another node that leaves, too
 TOGETHER_MS = 1000  # a shutdown of all machines does not reach them at the same moment
 DISK_LATE_MS = 60_000  # a disk that has not answered a write for so long is more than busy
 DISK_ANSWERS_MS = 10_000  # so long after that its answer is used to hand over
-STAYS_MS = 60_000  # who is still here so long after everything was done does not leave
+STAYS_MS = 60_000  # a node that is still up this long after everything was done is not leaving
 
 
 class Departing:
@@ -38,7 +38,7 @@ class Departing:
         self._late_ns: int | None = None  # when the disk was last known not to have answered for too long
 
     def begin(self, how: str) -> None:
-        """Once more does nothing. Nor does a stop of hamail alone in maintenance: what runs here goes on without it."""
+        """Repeated calls do nothing. Nor does stopping only hamail in maintenance: the services keep running."""
         goes_on = how == ONLY_HAMAIL and self.maintenance.suspended and self.ctx.state.maintenance.on
         if not self.how and not goes_on and not self._knows_little():
             self.how, self._since_ns, self._done_ns = how, None, None
@@ -101,7 +101,7 @@ class Departing:
                 ctx.propose(f"make way {name} {g.epoch}", move)
 
     def holds_up(self) -> str:
-        """What this machine must not end before; empty when there is nothing."""
+        """What the shutdown must wait for; empty if nothing."""
         host, ctx = self.host, self.ctx
         if not self.how:
             return "hamaild has just started" if self._knows_little() else ""

@@ -51,7 +51,7 @@ class SpareDuty:
         return {**dict.fromkeys(mine, say(readiness.FULL)), **worse}
 
     def hurry(self) -> int | None:
-        """Somebody wants to know how it is now: test at the next step, or once the test that is under way has ended.
+        """Test on request: at the next step, or once the current test has ended.
 
         The answer is that to the first request above the number; None: there is nothing to test, or no time for it.
         """

@@ -13,9 +13,9 @@ from hamail.model.trouble import Trouble
 from hamail.wording import say
 
 WORDS_CHARS_MAX = 300  # of one resource: they travel with every heartbeat
-LATER_MS = 1500  # nobody waits for the history, but the log has better to do while a group moves
+LATER_MS = 1500  # the history can wait, and the log is needed for more urgent entries while a group moves
 LATER_MAX = 100
-TOLD_AGAIN_MS = 600_000  # what comes and goes is told to the history once in so long
+TOLD_AGAIN_MS = 600_000  # a recurring problem is recorded in the history at most this often
 
 
 class Troubles:

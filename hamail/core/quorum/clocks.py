@@ -11,7 +11,7 @@ from hamail.model.ids import NodeName
 
 MS = 1_000_000
 TOLERANCE_MS = 2000  # a clock this near to the cluster's time counts as right: heartbeats take a while, too
-HEARD_MS = 4 * HEARTBEAT_MS_MAX  # a clock that was told longer ago is only counted on
+HEARD_MS = 4 * HEARTBEAT_MS_MAX  # a clock reading older than this is only extrapolated
 CLOCK_MS_MAX = 2**52  # what a heartbeat may say; more is not a clock
 
 

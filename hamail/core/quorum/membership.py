@@ -99,7 +99,7 @@ def after_a_gap(m: Membership, sender: NodeName, now_ns: int, t: Timings) -> boo
 
 
 def regain(before: Membership, m: Membership, now_ns: int, t: Timings) -> Membership:
-    """A heartbeat has led from `before` to `m`. If it ends a time without a majority, that time is nobody's silence.
+    """A heartbeat changed `before` to `m`. If that ends a time without a majority, that time is not silence.
 
     After a common outage links come back one after the other. Who was well until then is given as much time as the
     outage took, once: what it is silent for while a majority is heard adds up, even when links come and go.
@@ -129,7 +129,7 @@ def _majority_ns(m: Membership) -> int:
 
 
 def refused(m: Membership, node: NodeName, t: Timings) -> Membership:
-    """Its machine answers that nobody listens there: it lives, and systemd starts hamaild again.
+    """Its machine refuses the connection, so it is running, and systemd will restart hamaild.
 
     That is given the time of an announced restart from the last heartbeat on, but only once in a while: a hamaild that
     crashes again and again serves nobody. A node that is missed already stays missed: its machine is booting.
@@ -147,7 +147,7 @@ def refused(m: Membership, node: NodeName, t: Timings) -> Membership:
 
 
 def listen_anew(m: Membership, now_ns: int) -> Membership:
-    """From now on silence counts again: nobody is missed for what was allowed until this moment."""
+    """Count silence from now on: no node is missed for silence that was allowed until now."""
     peers = {name: msgspec.structs.replace(p, heard_ns=max(p.heard_ns, now_ns)) for name, p in m.peers.items()}
     return msgspec.structs.replace(m, peers=peers)
 
@@ -177,7 +177,7 @@ def _stalled_ns(m: Membership, now_ns: int, t: Timings) -> int:
 
 
 def tick(m: Membership, now_ns: int, t: Timings) -> Membership:
-    """Time passes. After a stall of this process the time it could not listen is nobody else's silence."""
+    """Time passes. The time for which this process was stalled does not count as silence of other nodes."""
     stalled_ns = _stalled_ns(m, now_ns, t)
     m = msgspec.structs.replace(m, ticked_ns=now_ns)
     if stalled_ns <= 0:
@@ -199,7 +199,7 @@ def silent_ms(m: Membership, node: NodeName, now_ns: int) -> int:
 
 
 def unheard_ms(m: Membership, node: NodeName, now_ns: int) -> int:
-    """How long it has truly said nothing, also while that was allowed: for people, and as part of an outage."""
+    """How long it has really been silent, even while that was allowed. For display, and as part of an outage."""
     return 0 if node == m.me else max(0, now_ns - m.peers[node].spoke_ns) // MS
 
 

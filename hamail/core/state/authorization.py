@@ -45,9 +45,9 @@ def _not_assigned(state: ClusterState, sender: NodeName, command: c.AnyCommand) 
 
 
 def operator_refusal(state: ClusterState, sender: NodeName, command: c.AnyCommand) -> Reason | None:
-    """The orders that could end in two active nodes are taken only where mail can run.
+    """Commands that could lead to two active nodes are accepted only on mail servers.
 
-    A witness is the machine that people look after least, and where mail cannot run none of them is needed.
+    A witness is the least well maintained machine, and none of these commands is needed there.
     """
     if RULES[type(command)].permission is not Permission.MAIL_NODE:
         return None

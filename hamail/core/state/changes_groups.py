@@ -36,7 +36,7 @@ def owned_at(d: Transaction, group: GroupName, node: NodeName, epoch: Epoch) -> 
 
 
 def free(d: Transaction, group: GroupName, evidence: Evidence) -> None:
-    """Nobody holds the group any more, and this is why that is certain."""
+    """No node holds the group any more; records the proof."""
     g = d.group(group)
     assert g.owner is not None
     d.set_group(group, owner=None, former=g.owner, evidence=evidence, released_epoch=g.epoch, stuck=False, alone=None)
@@ -55,7 +55,7 @@ def _fence_over(d: Transaction, node: NodeName) -> None:
 
 
 def doubt(d: Transaction, group: GroupName, why: Text) -> None:
-    """The owner cannot be trusted to be out: fence it, wait for its promises to run out, or ask an administrator."""
+    """The owner may still be active: fence it, wait for its promises to expire, or ask an administrator."""
     g = d.group(group)
     assert g.owner is not None
     why_not = no_expiry(d.spec.groups[group].requires, g, d.node(g.owner), d.maintenance)
@@ -283,7 +283,7 @@ def owner_lost(d: Transaction, command: c.OwnerLost) -> None:
 
 
 def owner_alone(d: Transaction, command: pc.OwnerAlone) -> None:
-    """It is missed, and keeps the group: nobody else could have it."""
+    """The owner is silent but keeps the group, because no other node could run it."""
     owned_at(d, command.group, command.node, command.epoch)
     g = d.group(command.group)
     if g.phase not in HELD or is_alone(g):

@@ -19,7 +19,7 @@ AHEAD_MS_MAX = 90 * 86_400_000  # a move that is scheduled for later is a slip o
 
 
 def request_failover(d: Transaction, command: c.RequestFailover) -> None:
-    """The owner counts as lost, because an administrator says so. What proves that it is out is the same as ever."""
+    """An administrator declares the owner lost. The usual proof that it has stopped is still required."""
     name, target = command.group, command.target
     if name not in d.spec.groups:
         raise Rejected(reason("refused.unknown_group", group=name))
@@ -44,7 +44,7 @@ def request_failover(d: Transaction, command: c.RequestFailover) -> None:
 
 
 def unprovable(d: Transaction, group: GroupName, owner: NodeName) -> Reason | None:
-    """Why nothing but an administrator's word could prove that the owner is off; None when something can."""
+    """Why only an administrator could confirm that the owner is off; None if there is another proof."""
     why_not = no_expiry(d.spec.groups[group].requires, d.group(group), d.node(owner), d.maintenance)
     if remedy(bool(believed(d.spec, d.node, owner)), why_not) is not What.MUST_ASK:
         return None

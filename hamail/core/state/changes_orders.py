@@ -173,7 +173,7 @@ def apply_config(d: Transaction, command: c.ApplyConfig) -> None:
         )
     if unusable := problems(command.spec.detection_ms, command.spec.watchdog_timeout_s):
         raise Rejected(reason("refused.timings", problems=tuple(unusable.values())))
-    for name, group in command.spec.groups.items():  # no parser lets that through; who forges one must stop nobody
+    for name, group in command.spec.groups.items():  # no parser accepts that, but a forged command must not stop a node
         if not group.nodes or not set(group.nodes) <= set(command.spec.nodes):
             raise Rejected(reason("refused.bad_group_nodes", group=name))
     if current.revision:
@@ -210,7 +210,7 @@ def adopt(d: Transaction, command: c.Adopt) -> None:
 
 
 def _named_by(group: GroupSpec) -> set[tuple[str, tuple[tuple[str, str], ...]]]:
-    """What in the world belongs to the group: devices, addresses, services."""
+    """The real objects that belong to the group: devices, addresses, services."""
     return {(r.agent, tuple(sorted(r.parameters.items()))) for r in group.resources}
 
 

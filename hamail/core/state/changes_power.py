@@ -156,7 +156,7 @@ def request_power_on(d: Transaction, command: pc.RequestPowerOn) -> None:
 
 
 def wish_on(d: Transaction, target: NodeName, command: c.Command) -> None:
-    """Somebody wants it on. If it is being switched on already, that is what he wants."""
+    """An administrator wants it switched on. If that is already happening, the request is met."""
     on = d.node(target).power_on
     if on is not None and on.open:
         return

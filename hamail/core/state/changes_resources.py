@@ -53,7 +53,7 @@ def _order(d: Transaction, spec: ClusterSpec, name: GroupName, restart: tuple[Re
 
 
 def reconfigured(d: Transaction, before: ClusterSpec) -> None:
-    """The owner of each changed group is told to do what interrupts nothing. A removed group leaves no orders."""
+    """Asks the owner of each changed group to apply the non-disruptive changes. A removed group's are dropped."""
     if not d.edition:
         return
     d.scheduled = tuple(order for order in d.scheduled if order.group in d.spec.groups)
@@ -80,7 +80,7 @@ def objection(d: Transaction, spec: ClusterSpec) -> Reason | None:
 
 
 def _things(resources: tuple[ResourceSpec, ...]) -> dict[object, str]:
-    """What they stand for in the world, each with its name for people."""
+    """The real objects behind these resources, each with its display name."""
     found: dict[object, str] = {}
     for r in resources:
         words = [r.parameters.get("unit", "").removesuffix(".service")]

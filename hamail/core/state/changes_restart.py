@@ -8,7 +8,7 @@ from hamail.model.orders import RestartOrder
 from hamail.model.reason import reason
 from hamail.model.state import Phase
 
-STALE_MS = 15 * 60_000  # an order that its owner has not answered for so long keeps no other one out
+STALE_MS = 15 * 60_000  # a restart that the owner has not answered for this long no longer blocks another one
 
 
 def request_restart(d: Transaction, command: c.RequestRestart) -> None:

@@ -60,7 +60,7 @@ def _take_as_it_is(d: Transaction, group: GroupName, resource: ResourceName, nod
 
 
 def forget_acceptance(d: Transaction, group: GroupName) -> None:
-    """A person has accepted the loss as things stood: not once better data is back, and not for a later failover."""
+    """An accepted loss applies to that situation only: not after better data returns, nor to a later failover."""
     for resource, copies in d.group(group).copies.items():
         for node in (node for node, copy in copies.items() if copy.accepted):
             change(d, group, resource, node, accepted=0)

@@ -105,7 +105,7 @@ def clip(text: str, most: int) -> str:
 
 
 def refused(state: ClusterState, command: Command, why: Reason) -> ClusterState:
-    """An order of a person that was refused is part of the history; nothing else of the state changes."""
+    """A refused command of an administrator goes into the history; the rest of the state is unchanged."""
     if not command.request:
         return state
     sentence = refusal(state.edition, command.actor, asked_for(command), why)

@@ -18,7 +18,7 @@ ORDERED = frozenset({Trigger.FENCE_REQUESTED, Trigger.FAILOVER})
 
 
 def goes_by_time(requires: Requirement) -> bool:
-    """May the group ever start elsewhere because time has passed? Then its owner must be out by the time promised."""
+    """May the group start elsewhere after a wait alone? Then its owner must have stopped by the promised time."""
     return requires is not Requirement.FENCING
 
 
@@ -124,7 +124,7 @@ def ways(spec: ClusterSpec, node: Callable[[NodeName], NodeState], target: NodeN
 
 
 def remedy(fenceable: bool, why_no_expiry: Reason | None) -> What:
-    """How to make certain that an owner which cannot be trusted is out."""
+    """How to make certain that an untrusted owner has stopped."""
     if fenceable:
         return What.MUST_FENCE
     return What.MUST_ASK if why_no_expiry else What.MUST_WAIT

@@ -14,7 +14,7 @@ def recent(times: tuple[int, ...], at_ms: int) -> int:
 
 
 def whose(spec: ClusterSpec, node: NodeState, target: NodeName, at_ms: int) -> Reason | None:
-    """Why it is a person's business to switch the node on again; None when hamail does it."""
+    """Why an administrator must switch the node on again; None if hamail does it."""
     cut, hand = node.cut, reason("remedy.fence_on", node=target)
     if cut is None or cut.since < node.joined_at:
         return reason("power.not_fenced", node=target)
@@ -40,7 +40,7 @@ def whose(spec: ClusterSpec, node: NodeState, target: NodeName, at_ms: int) -> R
 
 
 def _perhaps_asleep(spec: ClusterSpec, target: NodeName, devices: tuple[DeviceName, ...]) -> str:
-    """What may have taken a suspension for its cut. Where only a fence frees what the target has, that is ruled out."""
+    """The device that may have mistaken a suspension for its cut. Ruled out if only a fence frees the groups."""
     if evidence_rules.only_fences(spec, target):
         return ""
     used = [spec.fencing[name] for name in devices if name in spec.fencing]

@@ -130,7 +130,7 @@ class Transaction:
         rule: str = "",
     ) -> None:
         about = self.group(group) if group else self._moving(node)
-        first = not self._events or self._events[-1].index != self.index  # what it stood on is told once
+        first = not self._events or self._events[-1].index != self.index  # the facts behind it are recorded once
         self._events.append(
             Event(
                 index=self.index,

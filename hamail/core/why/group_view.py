@@ -12,7 +12,7 @@ from hamail.model.state import ClusterState, Failure, Phase, Stamp
 from hamail.model.status import FailureView
 from hamail.wording import say
 
-SHOWN_MS = 86_400_000  # who comes in the morning still finds what failed at night
+SHOWN_MS = 86_400_000  # a failure at night is still shown in the morning
 WORKS = ("up", "degraded")
 OUT_OF_ORDER = ("failed", "down", "starting", "stopping")
 
