@@ -15,7 +15,7 @@ from hamail.setup.answers import Answers, Fence
 CLUSTER = """\
 # {title}: a pair of mail servers and a witness. Written by `hamailctl init`; the same on every node.
 #
-# To change it:hamailctl config check FILE, then hamailctl config apply FILE
+# To change it: hamailctl config check FILE, then hamailctl config apply FILE
 # Durations are strings with a unit: "300ms", "1s", "10m". Every key: man 5 cluster.toml
 
 [cluster]
