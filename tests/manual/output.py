@@ -3,6 +3,7 @@
 import re
 from collections.abc import Sequence
 from difflib import SequenceMatcher
+from itertools import groupby
 
 from tests.manual.pages import CUT
 
@@ -18,6 +19,7 @@ VARYING = (
     r"[─━█▏▎▍▌▋▊▉░]+",
 )
 ADDRESS = re.compile(r"\b10\.0\.0\.(\d+)")
+STEP_OF_MOVE = re.compile(r" +\+\d")
 SIMILAR = 0.6
 
 
@@ -43,6 +45,16 @@ def pieces(shown: Sequence[str]) -> list[list[str]]:
 
 
 def matches(shown: Sequence[str], real: Sequence[str], varying: Sequence[str] = ()) -> bool:
+    return _matches(shown, real, varying) or _matches(_steps_sorted(shown), _steps_sorted(real), varying)
+
+
+def _steps_sorted(lines: Sequence[str]) -> list[str]:
+    """Resources start side by side, so the steps of a move come in any order."""
+    runs = groupby(lines, key=lambda line: bool(STEP_OF_MOVE.match(line)))
+    return [line for steps, run in runs for line in (sorted(run, key=lambda step: essence([step])) if steps else run)]
+
+
+def _matches(shown: Sequence[str], real: Sequence[str], varying: Sequence[str]) -> bool:
     pattern = ".*".join(re.escape(essence(piece, varying)).replace(r"\#", "#?") for piece in pieces(shown))
     return not shown or bool(re.fullmatch(pattern, essence(real, varying)))
 

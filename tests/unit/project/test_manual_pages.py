@@ -118,3 +118,9 @@ def test_cuts_survive_a_new_wording():
 
 def test_a_redrawn_line_counts_once():
     assert screen("\x1b[1mone\x1b[0m\r\n10 %\r\x1b[2Ktwo\r\nthree") == ["one", "two", "three"]
+
+
+def test_the_steps_of_a_move_may_swap():
+    shown = ["  +7 ms  services running", "  +9 ms  address taken over"]
+    assert output.matches(shown, ["  +5 ms  address taken over", "  +8 ms  services running"])
+    assert not output.matches(shown, ["  +8 ms  services running"])
