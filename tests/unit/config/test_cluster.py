@@ -96,13 +96,13 @@ REFUSED = {
     "missing agent": ([('agent = "hamail:dovecot"\n', "")], "groups.mail.resources.dovecot.agent", "is missing"),
     "missing nodes": ([('nodes = ["n1", "n2"]\n', "")], "groups.mail.nodes", "is missing"),
     "number for a text": ([('"10.0.0.11"', "10")], "nodes.n1.address", "is a number; expected a string"),
-    "text for a boolean": ([("= true", '= "yes"')], "nodes.n3.witness", "is a text; expected true or false"),
+    "text for a boolean": ([("= true", '= "yes"')], "nodes.n3.witness", "is a string; expected true or false"),
     "boolean for a number": (
         [("level = 1", "level = true")],
         "fencing.pdu.level",
         "is true or false; expected a number",
     ),
-    "text for a list": ([('["n1", "n2"]', '"n1"')], "groups.mail.nodes", "is a text; expected a list"),
+    "text for a list": ([('["n1", "n2"]', '"n1"')], "groups.mail.nodes", "is a string; expected a list"),
     "list of numbers": ([('["n1", "n2"]', "[1, 2]")], "groups.mail.nodes", "must be a list of strings"),
     "fraction as parameter": (
         [("snmp_version = 3", "snmp_version = 2.5")],

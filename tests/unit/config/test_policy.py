@@ -53,7 +53,7 @@ def test_one_line_each():
         ("", 'failovers = "3 in"', "groups.mail.failovers", "is not a count and a period"),
         ("", 'failovers = "3 in 10"', "groups.mail.failovers", "is not a duration"),
         ("", 'failovers = "3 in 1h,"', "groups.mail.failovers", "is not a count and a period"),
-        ("", 'failovers = "101 in 1h"', "groups.mail.failovers", "more than 100"),
+        ("", 'failovers = "101 in 1h"', "groups.mail.failovers", "at most 100"),
         ("", 'failovers = "-1 in 1h"', "groups.mail.failovers", "is not a count and a period"),
         ("", 'failovers = "1 in 31d"', "groups.mail.failovers", "between 1s and 30d"),
         ("", 'failovers = "1 in 10ms"', "groups.mail.failovers", "between 1s and 30d"),

@@ -41,7 +41,7 @@ def test_settings_are_read(lines, expected):
         ('loss = "16M"', "could be a size or a time"),
         ('loss = "little"', 'a size such as "16MiB"'),
         ('loss = "any"', "cannot wait for a copy"),
-        ("loss = 0", "text"),
+        ("loss = 0", "string"),
         ("replicated = false", "always replicated"),
         ('delay = { n9 = "1h" }', "is not a node of mail"),
         ('delay = { n2 = "1ms" }', "1s to 14d"),

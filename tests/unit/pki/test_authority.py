@@ -53,7 +53,7 @@ def test_valid_on_a_machine_whose_clock_battery_is_empty(ca, tmp_path):
 
 def test_an_authority_is_never_overwritten(ca):
     before = (ca / "ca.key").read_bytes()
-    with pytest.raises(PkiError, match=r"ca\.pem: exists already"):
+    with pytest.raises(PkiError, match=r"ca\.pem: already exists"):
         create_authority(ca, "mail")
     assert (ca / "ca.key").read_bytes() == before
 
@@ -62,7 +62,7 @@ def test_renewal_must_be_asked_for(ca, tmp_path):
     out = tmp_path / "n1"
     issue(ca, "mail", "n1", out)
     before = (out / "node.key").read_bytes()
-    with pytest.raises(PkiError, match=r"node\.pem: exists already"):
+    with pytest.raises(PkiError, match=r"node\.pem: already exists"):
         issue(ca, "mail", "n1", out)
     assert (out / "node.key").read_bytes() == before
     issue(ca, "mail", "n1", out, replace=True)
