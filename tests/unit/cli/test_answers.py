@@ -112,7 +112,7 @@ def test_every_answer_reaches_init(server: Server) -> None:
     ("old", "new", "line", "said"),
     [
         ("vip =", "vips =", "vips", "is not known here (did you mean 'vip'?)"),
-        ("apply_mail_settings = true", 'apply_mail_settings = "yes"', "apply_mail", "is a text; expected true or"),
+        ("apply_mail_settings = true", 'apply_mail_settings = "yes"', "apply_mail", "is a string; expected true or"),
         ("100/24", "100", "vip =", "has no prefix length"),
         ("10.0.0.100/24", "10.0.0.12/24", "vip =", "is the address of n2 itself"),
         ('address = "10.0.0.12"', "", "[nodes.n2]", "address: is missing"),
