@@ -79,7 +79,7 @@ def notification(
     if critical or kind in ("alert", "reminder"):
         title = f"{_label(alerts[0], repeated)}: {_headline(alerts[0], status)}{_more(alerts)}"
     elif takeovers:
-        title = f"{'DRILL' if takeovers[0].drill else 'TAKEOVER'}: {_moved(takeovers[-1])}{_more(takeovers)}"
+        title = f"{'DRILL' if takeovers[0].drill else 'MOVED'}: {_moved(takeovers[-1])}{_more(takeovers)}"
     else:
         title = line(f"RESOLVED: {', '.join(map(_named, resolved))}")
     of_alerts = [
