@@ -79,7 +79,7 @@ TABLE = [
     ("dns-ptr", {"ptr": "25.69.2.81.in-addr.arpa. 300 IN PTR o.example.org.", "o": f"o.example.org. 300 IN A {VIP}"}, WARN, "but Postfix calls itself"),
     ("dns-ttl", {"a": f"{HOST}. 86400 IN A {VIP}"}, WARN, "86400 s"),
     ("dns-spf", {"spf": ""}, WARN, "has no SPF"),
-    ("dns-spf", {"spf": f'example.org. 300 IN TXT "v=spf1 ip4:{NODE} -all"'}, FAIL, f"says fail of {VIP}"),
+    ("dns-spf", {"spf": f'example.org. 300 IN TXT "v=spf1 ip4:{NODE} -all"'}, FAIL, f"result is fail for {VIP}"),
     ("dns-spf", {"spf": 'example.org. 300 IN TXT "v=spf1 mx ?all"'}, WARN, "no sender is refused"),
     ("dns-spf", {"spf": 'example.org. 300 IN TXT "v=spf1 mx"\nexample.org. 300 IN TXT "v=spf1 -all"'}, FAIL, "2 SPF records"),
     ("dns-spf", {"spf": 'example.org. 300 IN TXT "v=spf1 include:example.org -all"'}, FAIL, "includes itself"),

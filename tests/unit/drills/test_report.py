@@ -60,7 +60,7 @@ def test_a_good_drill_passes_with_the_longest_outage_as_its_figure() -> None:
         ({"redundant_ms": None}, "failed", "not redundant"),
         ({"fault_ms": None, "fault": "drills are not allowed"}, "failed", "nothing was done: drills are not allowed"),
         ({"notes": ("it moved twice",)}, "passed", "it moved twice"),
-        ({"aborted": "the operator stopped it"}, "aborted", ""),
+        ({"aborted": "the administrator stopped it"}, "aborted", ""),
     ],
 )
 def test_verdicts(change: dict[str, object], verdict: str, says: str) -> None:

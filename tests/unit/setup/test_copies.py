@@ -261,7 +261,7 @@ def test_the_server_that_stays_boots_without_drbd(ready: Bench, monkeypatch: pyt
     [
         ("postgresql:15/b", "postgresql-2"),
         ("postgresql", "several run"),
-        ("mariadb", "none such"),
+        ("mariadb", "no such database"),
         ("db2", "replicates"),
     ],
 )
