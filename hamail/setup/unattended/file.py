@@ -223,7 +223,7 @@ def _check_nodes(answers: AnswerFile, problems: Problems) -> None:
     owners: dict[str, str] = {}
     for name, node in answers.nodes.items():
         if node.address and owners.setdefault(node.address, name) != name:
-            problems.add(("nodes", name, "address"), f"is the address of {owners[node.address]} as well")
+            problems.add(("nodes", name, "address"), f"is also the address of {owners[node.address]}")
         for key in (key for key in ("device", "meta_device") if getattr(node, key)):
             if node.witness or not answers.drbd:
                 problems.add(("nodes", name, key), "only a mail server with drbd = true has a disk of its own")
