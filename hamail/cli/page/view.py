@@ -142,9 +142,9 @@ def nodes(status: Status, local: Local) -> Html:
             for name, cell in zip(names, row, strict=True):
                 if name == "Watchdog" or (name == "Fencing it" and not status.quorum):  # only its last report is known
                     cells[name] = tag("span.dim", local(cell.plain)) if cells[name] else None
-            cells["Heard"] = tag("span.bad", _age(node.silent_ms), " ago")
+            cells["Heartbeat"] = tag("span.bad", _age(node.silent_ms), " ago")
         elif node.name != status.node:  # the milliseconds would make the columns jump
-            cells["Heard"] = tag("span.dim", "just now")
+            cells["Heartbeat"] = tag("span.dim", "just now")
         shown.append(cells.values())
     return section("Nodes", tag("div.card", table(names, shown)), note=None if status.quorum else "last known")
 
