@@ -1,7 +1,6 @@
 """What every command shares: where hamaild is, how to print, how to end."""
 
 import os
-import re
 import shlex
 import sys
 from collections.abc import Callable, Sequence
@@ -25,8 +24,6 @@ if TYPE_CHECKING:
 JSON_SCHEMA = 1  # of an output that names no other version: see `outputs`
 COLUMNS_UNKNOWN = 120  # width when the output is not a terminal
 GLANCE_TIMEOUT_MS = 2000  # output does not wait longer than this to learn what people have typed
-
-_MANUAL = re.compile(r"(?<![\w/'])docs/[a-z/-]+\.md")  # a page, which the package installs
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -146,7 +143,6 @@ class App:
             self.emit(body, "error")
         else:
             self.times.keep(*self.words)
-            error, hint, *reasons = (_MANUAL.sub(r"/usr/share/doc/hamail/\g<0>", x) for x in (error, hint, *reasons))
             click.echo(click.style(f"hamailctl: {self.times.convert(error)}", fg="red", bold=True), err=True)
             for reason in reasons:
                 click.echo(f"  - {self.times.convert(reason)}", err=True)

@@ -25,7 +25,7 @@ HEARTBEAT_MS_MAX = 250  # a pause is missed for itself and for what had passed s
 SETTLE_MS_MIN = 5000
 SETTLE_MS_USUAL = 10_000  # after a start of everything: a node that stays off must not keep mail down for longer
 GUEST_DETECTION_MS = 5000  # for nodes that a hypervisor may pause: outlasts 4 s (docs/guides/virtual-machines.md)
-GUEST_DETECTION_MS_AT = {"azure": 10_000}  # hosters whose guests stand still for longer
+GUEST_DETECTION_MS_AT = {"azure": 10_000}  # hosting providers that pause guests for longer
 GUEST_WATCHDOG_EXTRA_S = 5  # beyond `detection`: a guest's watchdog may run on while the guest stands still
 
 

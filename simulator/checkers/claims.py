@@ -15,19 +15,19 @@ from hamail.model.spec import Requirement
 
 
 class Hazard(StrEnum):
-    FENCE_LIES = "a fence device said off of a node that was on, and that nobody heard"
-    FENCE_WRONG = "a fence device hit another node than the one it was told, which was heard"
-    FENCE_LATE = "a fence device cut the power after its agent's time was over"
-    VOUCHED = "a person confirmed a fence of a node that was on"
-    BY_HAND = "a person started something of a group"
+    FENCE_LIES = "a fence device reported a running, unreachable node as off"
+    FENCE_WRONG = "a fence device switched off the wrong node, while its target was reachable"
+    FENCE_LATE = "a fence device cut the power after its agent had timed out"
+    VOUCHED = "an administrator confirmed that a running node was off"
+    BY_HAND = "someone started a resource by hand"
     PAUSED_GUEST = "a virtual machine was paused together with its clocks and its watchdog"
-    WATCHDOG_BROKEN = "an armed watchdog did not fire, or late"
-    UNSTOPPABLE = "something of a group could not be stopped, or nobody was there to stop it"
-    SLOW_STOP = "the agents' stops of a group took longer than the stop budget, so an unmount was still under way"
-    STOPPED_NODE = "a whole node was paused while its clock ran on"
-    WILD_CLOCK = "a clock ran more wrong than the timings allow for"
-    FORKED_LOG = "the log did not keep what it promises"
-    MONITOR_LIES = "a monitor said that something was well that was not"
+    WATCHDOG_BROKEN = "an armed watchdog fired late or not at all"
+    UNSTOPPABLE = "a resource could not be stopped, or no executor was running to stop it"
+    SLOW_STOP = "a stop exceeded the stop budget, so an unmount was still in progress"
+    STOPPED_NODE = "a whole node was paused while its clock kept running"
+    WILD_CLOCK = "a clock drifted more than the timings allow for"
+    FORKED_LOG = "the replicated log broke its guarantees"
+    MONITOR_LIES = "a monitor reported a failed resource as healthy"
 
 
 _TWICE = frozenset({"S1", "S2", "S4", "S5", "S7"})  # what two active nodes bring with them

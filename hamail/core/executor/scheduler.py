@@ -178,7 +178,7 @@ class Scheduler:
         except StopIteration as end:
             task.value = end.value
             self._end(task)
-        except Exception as error:  # noqa: BLE001 - passed on to whoever spawned it
+        except Exception as error:  # noqa: BLE001 - passed on to the caller that spawned it
             task.error = error
             self._end(task)
         else:

@@ -95,7 +95,7 @@ def parse(text: str, spec: ClusterSpec) -> Hypothesis:
         case Suppose.NODE_DOWN | Suppose.NODE_CUT_OFF:
             return Hypothesis(suppose=suppose, node=_known(text, value, "node", spec.nodes))
         case Suppose.STANDBY:
-            return Hypothesis(suppose=suppose, node=_known(text, value, "mail node", _mail_nodes(spec)))
+            return Hypothesis(suppose=suppose, node=_known(text, value, "mail server", _mail_nodes(spec)))
         case Suppose.LINK_DOWN:
             node, other = _link(text, value, spec)
             return Hypothesis(suppose=suppose, node=node, other=other)
@@ -103,7 +103,7 @@ def parse(text: str, spec: ClusterSpec) -> Hypothesis:
             return Hypothesis(suppose=suppose, device=_known(text, value, "fence device", spec.fencing))
     place, _, node = value.partition("@")
     if node and (node != EVERYWHERE or suppose is Suppose.SWITCHOVER):
-        _known(text, node, "mail node", _mail_nodes(spec))
+        _known(text, node, "mail server", _mail_nodes(spec))
     group, slash, resource = place.partition("/")
     _known(text, group, "group", spec.groups)
     if suppose is Suppose.RESOURCE_FAILED:

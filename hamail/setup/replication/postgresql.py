@@ -55,7 +55,7 @@ Conflicts=rescue.target emergency.target
 Before=hamail-leave.service
 
 [Service]
-# Whoever starts it gets a standby. Only hamail promotes it.
+# It always starts as a standby. Only hamail promotes it.
 ExecStartPre=/usr/bin/setpriv --reuid={user} --regid={group} --clear-groups /usr/bin/touch "{data}/standby.signal"
 # The same fast shutdown as Debian's, without an error when the agent has ended the server already.
 ExecStop=
