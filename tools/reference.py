@@ -220,7 +220,7 @@ def agents() -> list[Agent]:
 def sentence(text: str) -> str:
     text = " ".join(text.split())
     first = text.partition(" ")[0]
-    if first.isalpha() and first != "systemd":
+    if first.rstrip(",").isalpha() and first != "systemd":
         text = text[0].upper() + text[1:]
     return text if text.endswith((".", "?")) or not text else f"{text}."
 
@@ -412,8 +412,8 @@ def alerts_page() -> str:
         "`name`, `severity` and `subject`. [Monitoring](../monitoring.md) explains how to receive them.",
     ]
     for severity, words in (
-        ("critical", "a person has to act now"),
-        ("warning", "mail is served, with less to fall back on"),
+        ("critical", "act now"),
+        ("warning", "mail works, but needs attention"),
     ):
         lines += [
             "",
