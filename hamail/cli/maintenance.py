@@ -14,9 +14,9 @@ if TYPE_CHECKING:
 
 TIMEOUT_MS = 20_000
 ON = {
-    "group": "{} is in maintenance: hamail watches its resources, but does not act. If its node fails, NOBODY takes "
-    "over. Its dead-man's switch stays armed.",
-    "node": "{} is in maintenance: it gets no groups and is not fenced. If it fails, NOBODY takes over the groups "
+    "group": "{name} is in maintenance: hamail watches its resources, but does not act. If its node fails, NOBODY "
+    "takes over. Its dead-man's switch stays armed.",
+    "node": "{name} is in maintenance: it gets no groups and is not fenced. If it fails, NOBODY takes over the groups "
     "that it runs. Its dead-man's switch stays armed.",
 }
 

@@ -159,7 +159,7 @@ def test_before_the_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
 def test_a_look_that_fails_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local_facts.sys, "executable", "/bin/false")
     found = local_facts.look(SPEC)
-    assert found.machine is None and "cannot be looked at" in found.machine_problem
+    assert found.machine is None and "cannot be inspected" in found.machine_problem
 
 
 def test_a_look_at_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
