@@ -168,7 +168,7 @@ def test_power_is_given_back_only_to_a_node_that_is_known_to_be_out() -> None:
     life = Incarnation("boot-2", "x2")
     assert b.commit(c.Join(at_ms=0, node="n2", incarnation=life, after=0, cleaned={"mail": b.index})).accepted
     on = order(b, Fault.POWER_ON, node="n1", target="n2", device="pdu")
-    assert "not known to be out" in refused(b, on)
+    assert "not known to be off" in refused(b, on)
     state = b.e.state
     b.e.state = replace(state, nodes={**state.nodes, "n2": replace(state.node("n2"), incarnation=None)})
     assert b.commit(on).accepted

@@ -254,7 +254,7 @@ def test_a_start_of_which_nothing_is_known_is_stopped():
     del b.e.local.held["mail"]
     b.forget()
     b.tick()
-    assert "nothing is known" in b.take(a.StopGroup)[-1].why
+    assert "start is unknown" in b.take(a.StopGroup)[-1].why
     b.notice(a.GroupDown(group="mail", epoch=b.epoch, took_ms=1))
     assert b.take(c.Released)
 

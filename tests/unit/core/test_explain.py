@@ -34,7 +34,7 @@ def test_an_unknown_group_is_answered_with_those_that_there_are():
 
 def test_a_running_group_tells_who_could_take_over():
     lines = why(active(), facts(n2=SILENT), "mail")
-    assert lines[0] == "mail runs on n1 since 1970-01-01 00:00:00 UTC (epoch 10)."
+    assert lines[0] == "mail has been running on n1 since 1970-01-01 00:00:00 UTC (epoch 10)."
     assert "n2 could not take over: it has been silent for 2.5 s." in lines
     assert not any(line.startswith("n3") for line in lines), "a witness is not in the list of the group"
     assert any(line.startswith("n2 could take over") for line in why(active(), facts(), "mail"))

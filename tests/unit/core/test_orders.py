@@ -85,7 +85,7 @@ def test_failover_tries_a_failed_fence_again_at_once():
     assert state.node("n1").fence_attempts == 1
     assert run(state, failover(), start=30).node("n1").fence_attempts == 0
     assert state.moves[-1].trigger is Trigger.NODE_LOST
-    assert "overtaken" in say(run(state, failover(), start=30).moves[-2].detail)
+    assert "replaced it" in say(run(state, failover(), start=30).moves[-2].detail)
 
 
 # --- restart ----------------------------------------------------------------------------------------------------------
@@ -298,7 +298,7 @@ def test_the_log_has_the_last_word_about_a_scheduled_move():
     (go,) = schedule.due(state, facts(at_ms=60_000), T)
     state = run(state, c.SetStandby(at_ms=0, node="n2", standby=True), go, start=21)
     assert state.scheduled == () and state.group("mail").phase is Phase.ACTIVE
-    assert "was not made" in say(state.events[-1].sentence) and "standby" in say(state.events[-1].sentence)
+    assert "was dropped" in say(state.events[-1].sentence) and "standby" in say(state.events[-1].sentence)
 
 
 @pytest.mark.parametrize(
@@ -490,7 +490,7 @@ def test_failover_that_nothing_can_prove_names_the_next_step():
 
 
 def test_failover_elsewhere_in_its_life():
-    assert "nobody holds" in look("failover", began()).refusals[0]
+    assert "no node holds" in look("failover", began()).refusals[0]
     stopping = run(active(), MOVE, start=20)
     assert "is stopping mail" in look("failover", stopping).refusals[0]
     fencing = run(active(), failover(), start=20)
@@ -580,4 +580,4 @@ def test_restart_tells_what_else_is_interrupted():
     assert "interrupted briefly: postfix, dovecot, address" in look("restart", resource="store").checks[-1].reason
     assert "nothing depends on address" in look("restart", resource="address").checks[-1].reason
     assert "no resource nosuch" in look("restart", resource="nosuch").refusals[0]
-    assert "being restarted already" in look("restart", run(active(), restart(), start=20)).refusals[0]
+    assert "already being restarted" in look("restart", run(active(), restart(), start=20)).refusals[0]
