@@ -88,7 +88,7 @@ async def test_each_order_is_carried_out_once(w: World) -> None:
         ({"duration_ms": 10}, "a fault lasts"),
         ({"duration_ms": 10**9}, "a fault lasts"),
         ({"resource": "nosuch"}, "no service nosuch"),
-        ({"fault": Fault.STORAGE_LOSS}, "0 storages"),
+        ({"fault": Fault.STORAGE_LOSS}, "0 file systems"),
         ({"fault": Fault.POWER_OFF}, "not a fault that a node can cause itself"),
     ],
 )

@@ -150,7 +150,7 @@ async def test_a_suspended_machine_is_not_off(tmp_path, agent):
     """The hypervisor calls it off, so its `off` does nothing; resumed, it writes on."""
     host = Strip(tmp_path, agent, name="host", plugs=["mail1"], off=["mail1"])
     why = await why_not(agents(host), [feed(host, "mail1")], "n1", 1000)
-    assert "host calls n1 off" in why and "suspended" in why
+    assert "host reports n1 as off" in why and "suspended" in why
     host.on["mail1"] = True
     assert await why_not(agents(host), [feed(host, "mail1")], "n1", 1000) == ""
 
