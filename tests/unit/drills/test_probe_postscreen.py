@@ -10,7 +10,7 @@ from hamail.probe.services import Service
 
 
 @pytest.mark.parametrize(
-    ("last", "why"), [(b"220 ready\r\n250 ok\r\n", ""), (b"220 ready\r\n421 busy\r\n", "said '421 busy'")]
+    ("last", "why"), [(b"220 ready\r\n250 ok\r\n", ""), (b"220 ready\r\n421 busy\r\n", "sent '421 busy'")]
 )
 def test_what_follows_the_first_line_counts(last: bytes, why: str, monkeypatch: pytest.MonkeyPatch) -> None:
     said: list[bytes] = []
