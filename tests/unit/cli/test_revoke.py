@@ -91,7 +91,7 @@ def number(folder: Path) -> int:
 def test_revoked_and_back_again(room: Room, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     room.token(node="n2")
     refused = run("pki", "revoke", "n2", *OPTIONS, "--yes")
-    assert refused.exit_code == 3 and "cannot be seen" in refused.output and "--force" in refused.output
+    assert refused.exit_code == 3 and "state of n2 is unknown" in refused.output and "--force" in refused.output
     assert not room.keep.state.revoked
 
     done = run("pki", "revoke", "n2", *OPTIONS, "--yes", "--force", "--json")
