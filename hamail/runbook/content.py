@@ -283,6 +283,9 @@ def _start(resource: ResourceSpec) -> Iterator[Step]:
         yield Step(f"{name}: start", f"systemctl start {shlex.quote(unit)}", f"systemctl is-active {unit}: active")
     else:
         yield Step(f"{name}: its agent", _agent(resource, "start"), "0")
+        if resource.replication:
+            what = "this starts only a copy. Make it the primary with the tools of DRBD or the database"
+            yield Step(f"{name}: {what}. If this copy was old, acknowledged writes are lost", "", "it accepts writes")
 
 
 def _card(address: str) -> str:
