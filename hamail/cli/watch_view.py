@@ -25,7 +25,7 @@ MOVES_SHOWN = 2
 PHASE_WORDS = {
     Phase.STOPPING: "stopping on {source}",
     Phase.FENCING: "fencing {source}",
-    Phase.WAITING: "waiting for the lease of {} to expire",
+    Phase.WAITING: "waiting for the lease of {source} to expire",
     Phase.BLOCKED: "waiting for you",
     Phase.STARTING: "starting on {target}",
     Phase.IDLE: "waiting for a node that may run it",

@@ -95,7 +95,7 @@ def test_an_ordered_move_that_hangs_is_critical_again(run, backend):
     moving = {"phase": Phase.STOPPING, "trigger": "switchover", "actor": "root", "target": "n2"}
     backend.group_changes = {**moving, "since_ms": backend.status().at_ms - 1000}
     out = run("status")[1]
-    assert out.startswith("mail is moving to n2, as root ordered\n") and "CRITICAL" not in out
+    assert out.startswith("mail is moving to n2, as root requested\n") and "CRITICAL" not in out
     backend.group_changes = moving
     out = run("status")[1]
     assert out.startswith("mail is down: it is stopping on n1\n") and "CRITICAL" in out
