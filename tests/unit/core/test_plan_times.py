@@ -83,12 +83,12 @@ def test_a_fence_after_a_failed_stop_is_no_record_of_how_long_a_fence_takes(seen
 @pytest.mark.parametrize(
     ("supposed", "phases", "begins"),
     [
-        (["switchover=mail@n2"], "stop n1, grant n2, start n2", "the order"),
-        (["standby=n1"], "stop n1, grant n2, start n2", "the order"),
+        (["switchover=mail@n2"], "stop n1, grant n2, start n2", "the command"),
+        (["standby=n1"], "stop n1, grant n2, start n2", "the command"),
         (["resource-failed=mail/postfix"], "stop n1, grant n2, start n2", "the decision to move it"),
         (["resource-failed=mail/postfix@n2", "switchover=mail@n2"],
-         "stop n1, grant n2, failing start n2, grant n1, start n1", "the order"),
-        (["stop-fails=mail", "switchover=mail@n2"], "failing stop n1, fence n1, grant n2, start n2", "the order"),
+         "stop n1, grant n2, failing start n2, grant n1, start n1", "the command"),
+        (["stop-fails=mail", "switchover=mail@n2"], "failing stop n1, fence n1, grant n2, start n2", "the command"),
         (["node-down=n2"], "", ""),
     ],
 )  # fmt: skip

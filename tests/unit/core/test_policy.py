@@ -180,7 +180,7 @@ def test_the_history_tells_when_the_last_failover_is_used():
 @pytest.mark.parametrize("until_ms", [0, 99, 100, 100 + 30 * DAY_MS + 1])
 def test_a_ban_ends_in_the_future_and_within_30_days(until_ms):
     said = refused(active(), c.SetBan(at_ms=100, group="mail", node="n2", until_ms=until_ms))
-    assert "always ends" in said
+    assert "needs an end" in said
 
 
 def test_a_banned_node_gets_the_group_by_no_path():
