@@ -94,7 +94,7 @@ def seen(story: str, by: str = "n3") -> Status:
         ),
         pytest.param(
             "switchover mail to n2\nwait 100ms",
-            "mail is moving to n2, as anna ordered",
+            "mail is moving to n2, as anna requested",
             ["group-not-active mail"],
             id="an ordered move",
         ),
