@@ -146,7 +146,7 @@ class DrillReport(Struct, frozen=True, kw_only=True):
         if not self.mails.sent:
             found.append("no mail was sent, so mail loss was not measured (--to, --user, --password-file)")
         if self.mails.duplicated:
-            found.append(f"{self.mails.duplicated} mails were delivered twice, as SMTP allows after a lost answer")
+            found.append(f"mails delivered twice, as SMTP allows after a lost answer: {self.mails.duplicated}")
         return tuple([*found, *self.notes])
 
 

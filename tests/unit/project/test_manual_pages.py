@@ -50,7 +50,15 @@ def test_every_command_that_a_page_names_is_tested(page: Path, tested: set[str])
     assert named("\n".join([prose, *commands])) - tested == set()
 
 
-@each_page
+def test_the_commands_of_the_readme_are_those_of_the_installation():
+    typed = [command.text for part in pages.read(pages.DOCS / "install.md") for command in part.commands]
+    shown = re.findall(r"(?m)^((?:hamailctl|apt) .*?) +#", PAGES[0].read_text())
+    assert shown
+    for command in shown:
+        assert any(set(command.split()) - {"TOKEN"} <= set(text.split()) for text in typed), command
+
+
+@pytest.mark.parametrize("page", PAGES[1:], ids=pages.name_of)
 def test_commands_stand_in_console_blocks(page: Path):
     for _, language, body in re.findall(r"(?ms)^( *)```(\w*)\n(.*?)^ *```$", page.read_text()):
         assert language == "console" or not re.search(r"(?m)^ *(n\d# |hamailctl )", body), body
