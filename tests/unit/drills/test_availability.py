@@ -88,7 +88,7 @@ def test_the_command(tmp_path: Path) -> None:
     assert told["budget"]["month"]["left_ms"] == round(0.0001 * 30 * DAY_MS) - 60_000
     assert "cannot separate planned from unplanned" in told["note"] and told["planned_ms"] is None
     shown = run(tmp_path, [start(), tally(0, DAY_MS), out(1000, 601_000)])
-    assert "spent" in shown.output and "99.999 %" in shown.output
+    assert "exceeded by" in shown.output and "99.999 %" in shown.output
 
 
 def test_what_was_planned_and_is_forgotten_is_said(tmp_path: Path) -> None:

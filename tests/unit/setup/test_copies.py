@@ -260,7 +260,7 @@ def test_the_server_that_stays_boots_without_drbd(ready: Bench, monkeypatch: pyt
     ("option", "outcome"),
     [
         ("postgresql:15/b", "postgresql-2"),
-        ("postgresql", "several run"),
+        ("postgresql", "several are running"),
         ("mariadb", "no such database"),
         ("db2", "replicates"),
     ],
