@@ -46,7 +46,7 @@ class Forecast(Struct, frozen=True, kw_only=True):
     phases: tuple[PhaseTime, ...]  # of the move; empty where nothing moves
     usual_ms: int | None  # sum of what the phases usually take; None: one of them has no record yet, or nothing moves
     limit_ms: int | None  # sum of their limits; None: one of them has none here, or nothing moves
-    counted_from: str  # where the first phase begins: "the last heartbeat from n1", "the command"; "" when nothing moves
+    counted_from: str  # where the first phase begins: "the last heartbeat from n1", "the command"; "" if nothing moves
     phase: Phase  # in the end
     trigger: str  # of the last move; "" when there is none
     result: str  # of the last move
