@@ -201,6 +201,9 @@ def show(app: App, number: int | None) -> None:
     if app.json:
         app.emit({"schema": JSON_SCHEMA, "config": revision})
         return
+    if not revision.revision:
+        hint = "it needs a majority of the nodes after it has started: hamailctl status"
+        app.end(Exit.FAILED, "this node has not loaded the cluster's configuration yet", [hint])
     click.echo(revision.source, nl=not revision.source.endswith("\n"))
 
 
