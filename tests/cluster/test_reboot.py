@@ -69,6 +69,7 @@ def test_poweroff_of_the_active_server_while_its_fence_device_is_broken(world: W
     world.nodes[active].run("systemctl poweroff", check=False)
     world.until_active(other(active))
     world.until(lambda: not world.nodes[active].powered, 20, "it is off")
+    world.until(lambda: not world.view(active, by=WITNESS)["alive"], 20, "the witness has noticed")
     assert "was shut down cleanly" in world.ctl(WITNESS, "status", code=None).stdout
     world.nodes[active].on(wait=False)
     world.until_told(f"{active} has joined", 40)

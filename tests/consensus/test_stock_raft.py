@@ -374,7 +374,7 @@ def _start_without_journal(disk):
     try:
         node.start()
     except JournalError:
-        assert "operator" in node.health().problem and not node.health().journal_ok
+        assert "administrator" in node.health().problem and not node.health().journal_ok
         node.tick(10**12)
         raise
 

@@ -144,7 +144,7 @@ def test_every_step_says_why():
     assert "only a fence would prove it" in order.decision.rejected["only wait until its lease expires"]
     grant = next(s.event for s in told.steps if "goes to n2" in s.event.sentence)
     assert grant.decision.rule == "idle + granted -> starting"
-    assert "it is out" in grant.decision.rejected["n1"]
+    assert "it is offline" in grant.decision.rejected["n1"]
 
 
 def test_one_failure_away():

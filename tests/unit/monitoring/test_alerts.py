@@ -114,7 +114,7 @@ def test_a_healthy_cluster_has_none():
         ({"group": {"resources": FAILED, "policy": policy(hands_off="mail is in maintenance", maintenance=SHORT)}},
          "service-down", "mail", "postfix of mail has failed on n1, and hamail does not act: mail is in maint"),
         ({"group": {"resources": FAILED, "optional": ("postfix",), "policy": policy(hands_off="why")}},
-         "service-failed", "mail", "nothing is done about it: why"),
+         "service-failed", "mail", "hamail does not act: why"),
         ({"group": {"resources": FAILED, "troubles": GONE}}, "service-missing", "mail",
          "mail runs on n1 without postfix, which hamail keeps trying to start. postfix: fatal: bad string"),
         ({"group": {"resources": FAILED, "troubles": GONE, "optional": ("postfix",)}}, "service-failed", "mail",
