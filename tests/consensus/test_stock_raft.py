@@ -356,7 +356,7 @@ def test_wiped_disk(make):
         return
     p.node.stop()
     p.disk.wipe()
-    with pytest.raises(JournalMissing, match="operator"):
+    with pytest.raises(JournalMissing, match="administrator"):
         _start_without_journal(p.disk)
     p.disk.process_death()
 
