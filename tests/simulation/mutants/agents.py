@@ -113,7 +113,8 @@ def hunt_vip(seed):
     }
     kept = {name: getattr(VIP, name) for name in seams}
     call = SimpleNamespace(
-        text=lambda _name: "192.0.2.10/24 192.0.2.11/24", number=lambda name: {"conflict_wait_ms": 100}.get(name, 0)
+        text=lambda name: "" if name == "provider" else "192.0.2.10/24 192.0.2.11/24",
+        number=lambda name: {"conflict_wait_ms": 100}.get(name, 0),
     )
     try:
         for name, value in seams.items():
