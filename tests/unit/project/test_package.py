@@ -15,7 +15,6 @@ import pytest
 
 from tests import ROOT
 from tests.lab.image import source_hash
-from tests.turns import todays
 from tests.unit.project.test_installed_documents import broken_links
 
 TARGET = "3.11"
@@ -130,7 +129,7 @@ def test_whose_it_is_and_who_may_change_it(package: Path) -> None:
         assert mode in fitting[mode[0]], line
 
 
-@pytest.mark.skipif(not todays([True], 7), reason="builds the package again: once a week, or with ALL=1")
+@pytest.mark.slow
 def test_the_same_sources_make_the_same_package(made_of: str, package: Path, tmp_path: Path) -> None:
     again = build(tmp_path)
     if source_hash() != made_of:
