@@ -1,3 +1,3 @@
 """hamail: failover for pairs of mail servers. See ARCHITECTURE.md for the map."""
 
-__version__ = "0.2.0"
+__version__ = "0.3.0.dev0"

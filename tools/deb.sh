@@ -11,6 +11,7 @@ export PYTHON="${PYTHON:-python3}" CACHE="${CACHE:-build/package}"
 export TARGET_PYTHON="${TARGET_PYTHON:-$(/usr/bin/python3 -c 'import sys; print("%d.%d" % sys.version_info[:2])')}"
 export TARGET_ARCH="${TARGET_ARCH:-$(dpkg --print-architecture)}"
 version=$("$PYTHON" -c 'import tomllib; print(tomllib.load(open("pyproject.toml", "rb"))["project"]["version"])')
+version=$(echo "$version" | sed 's/\.dev/~dev/') # dpkg sorts only this spelling before the release
 SOURCE_DATE_EPOCH=$(date -d "$(sed -n 's/^ -- .*>  //p' packaging/deb/changelog | head -n 1)" +%s)
 export SOURCE_DATE_EPOCH
 umask 022

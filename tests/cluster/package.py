@@ -5,10 +5,11 @@ import subprocess
 import tempfile
 from pathlib import Path
 
+from hamail import __version__
 from tests.lab.image import PACKAGE_PLACE
 from tests.lab.node import Node
 
-LATER = "0.2.0+later"
+LATER = f"{__version__}+later"
 TIMEOUT_S = 120
 
 
@@ -24,7 +25,7 @@ def make_later(node: Node) -> str:
     with tempfile.TemporaryDirectory() as work:
         root = Path(work, "root")
         _run("dpkg-deb", "-R", str(installed(node)), str(root))
-        _replace(root / "DEBIAN" / "control", r"(?m)^Version: .*$", f"Version: {LATER}")
+        _replace(root / "DEBIAN" / "control", r"(?m)^Version: .*$", r"\g<0>+later")
         (code,) = root.glob("usr/lib/hamail/lib/python3*/site-packages/hamail")
         _replace(code / "__init__.py", r'__version__ = ".*"', f'__version__ = "{LATER}"')
         _run("dpkg-deb", "--root-owner-group", "-Znone", "-b", str(root), str(made))

@@ -12,6 +12,7 @@ import pytest
 import structlog
 from click.testing import CliRunner
 
+from hamail import __version__
 from hamail.cli.main import cli
 from hamail.control.port import NotProposed
 from hamail.model import commands as c
@@ -241,10 +242,10 @@ def test_timing_as_applied_and_computed(run):
 
 
 def test_version(run):
-    assert run("--version")[:2] == (0, "hamailctl 0.2.0\n")
+    assert run("--version")[:2] == (0, f"hamailctl {__version__}\n")
     assert read(run("version", "--json")[1]) == {
         "schema": "hamail/version/1",
-        "hamailctl": "0.2.0",
+        "hamailctl": __version__,
         "hamaild": "0.2.0",
         "error": "",
     }

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from hamail import __version__
 from tests import ROOT
 from tests.lab.image import source_hash
 from tests.unit.project.test_installed_documents import broken_links
@@ -153,15 +154,15 @@ def test_it_is_what_was_locked(root: Path) -> None:
     found = {line.lower().replace("_", "-") for line in run(python, "-I", "-c", ask).stdout.split()}
     lock = (ROOT / "requirements" / "run.txt").read_text()
     locked = {name.lower().replace("_", "-") for name in re.findall(r"(?m)^(\S+==\S+)", lock)}
-    assert found == locked | {f"hamail=={field(root, 'Version')}"}
+    assert found == locked | {f"hamail=={__version__}"}
     where = run(python, "-I", "-c", "import hamail, h11, cryptography.x509, psutil, sys; print(hamail.__file__)")
     assert where.stdout.startswith(str(root))
 
 
 def test_versions_agree(root: Path) -> None:
     version = field(root, "Version")
-    assert f'version = "{version}"' in (ROOT / "pyproject.toml").read_text()
-    assert f'__version__ = "{version}"' in (ROOT / "hamail" / "__init__.py").read_text()
+    assert version == __version__.replace(".dev", "~dev")
+    assert f'version = "{__version__}"' in (ROOT / "pyproject.toml").read_text()
     assert (ROOT / "packaging/deb/changelog").read_text().startswith(f"hamail ({version}) ")
 
 
