@@ -9,11 +9,10 @@ from pathlib import Path
 import pytest
 
 from simulator.script import Script
-from tests.turns import todays
 
 FOLDER = Path(__file__).parent
 STORIES = sorted(FOLDER.glob("*.txt"))
-# These five cost as much as all the others together, so they take turns.
+# These five cost as much as all the others together, so they are marked as slow.
 LONG = (
     "budget_fatal",
     "doubted_standby_is_tried",
@@ -21,10 +20,11 @@ LONG = (
     "scheduled_move_expires",
     "state_disk_full_by_turns",
 )
-RESTING = set() if os.environ.get("HAMAIL_REWRITE") else {*LONG} - {*todays(LONG, len(LONG))}
 
 
-@pytest.mark.parametrize("story", [story for story in STORIES if story.stem not in RESTING], ids=lambda p: p.stem)
+@pytest.mark.parametrize(
+    "story", [pytest.param(s, id=s.stem, marks=[pytest.mark.slow] if s.stem in LONG else []) for s in STORIES]
+)
 def test_story(story):
     text = story.read_text()
     printed = Script().run(text)

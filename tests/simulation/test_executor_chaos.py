@@ -13,10 +13,8 @@ from tests.simulation.executor.world import World
 from tests.simulation.mutants import executor as mutants
 from tests.simulation.mutants import search
 from tests.simulation.mutants.mutant import Mutant
-from tests.turns import todays
 
 pytestmark = pytest.mark.root
-SEEDS = todays(range(5000, 5025), 5)
 
 
 @pytest.fixture
@@ -29,12 +27,13 @@ def folder():
         logging.disable(logging.NOTSET)
 
 
-def test_no_seed_breaks_a_rule(folder):
+@pytest.mark.parametrize("seeds", [range(5000, 5005), pytest.param(range(5005, 5025), marks=pytest.mark.slow)], ids=str)
+def test_no_seed_breaks_a_rule(folder, seeds):
     up = passed = resets = 0
-    for seed in SEEDS:
+    for seed in seeds:
         figures = World(seed, folder).run().figures()
         up, passed, resets = up + figures["up"], passed + figures["passed"], resets + figures["resets"]
-    count = len(SEEDS)
+    count = len(seeds)
     assert up > 3 * count and passed > count / 5 and resets > count / 10, "too little happened to prove anything"
 
 

@@ -1,6 +1,4 @@
-"""Stops, changes to resources and failbacks in the middle of faults. HAMAIL_SEEDS=200 runs more of them."""
-
-import os
+"""Stops, changes to resources and failbacks in the middle of faults."""
 
 import pytest
 
@@ -30,6 +28,6 @@ def trial(seed: int) -> None:
     run(focused(settings, ORDERS + FAULTS[seed % len(FAULTS)], faults=16))
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("HAMAIL_SEEDS", "2"))))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
 def test_orders_and_faults(seed: int) -> None:
     trial(seed)

@@ -8,9 +8,7 @@ from simulator.trial.draw import focused
 from simulator.trial.run import Run
 from simulator.trial.settings import Settings
 from simulator.trial.tally import Tally
-from tests.turns import todays
 
-SEEDS = todays(range(6), 3)
 LOSSES = ("power_cut", "isolate", "switchover") * 10
 BEYOND = ("pause_guest", "pause_node", "bad_watchdog", "staying_service", "lying_agent", "kill_executor", "isolate")
 EXCUSABLE = {"S1", "S2", "S4", "S5", "S6", "S7", "S12", "O2"}
@@ -23,18 +21,19 @@ def tried(seed, requires, kinds):
 
 
 @pytest.mark.parametrize("requires", list(Requirement))
-def test_nothing_breaks_that_is_claimed(requires):
+@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 6), marks=pytest.mark.slow)], ids=str)
+def test_nothing_breaks_that_is_claimed(requires, seeds):
     total = Tally()
-    for seed in SEEDS:
+    for seed in seeds:
         total.add(tried(seed, requires, (*LOSSES, *(kind.name for kind in kinds_for(requires)))).tally)
-    assert total.failovers + total.ordered + total.returns > len(SEEDS), "nothing moved, so nothing was proven"
-    assert total.mails > 100 * len(SEEDS)
+    assert total.failovers + total.ordered + total.returns > len(seeds), "nothing moved, so nothing was proven"
+    assert total.mails > 100 * len(seeds)
 
 
 @pytest.mark.parametrize("requires", list(Requirement))
-def test_faults_beyond_the_claim_cost_only_their_declared_price(requires):
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow)])
+def test_faults_beyond_the_claim_cost_only_their_declared_price(requires, seed):
     kinds = (*BEYOND, "lying_device") if requires is Requirement.FENCING else BEYOND
-    for seed in todays(range(2), 2):
-        checker = tried(seed, requires, kinds).world.checker
-        assert checker.hazards
-        assert set(checker.excused) <= EXCUSABLE
+    checker = tried(seed, requires, kinds).world.checker
+    assert checker.hazards
+    assert set(checker.excused) <= EXCUSABLE

@@ -1,5 +1,6 @@
-"""The simulation is worth nothing unless it finds planted bugs. Those that are found fast take turns here;
-`make mutants` hunts them all.
+"""The simulation is worth nothing unless it finds planted bugs.
+
+Those with pinned seeds are hunted in every run. The others are searched for seed by seed, and are marked as slow.
 """
 
 import pytest
@@ -7,10 +8,9 @@ import pytest
 from tests.simulation.mutants import NUMBERED, UNPLANTED, every, search
 from tests.simulation.mutants.core import durable_yes_and_no_phases, voters_die
 from tests.simulation.mutants.mutant import Mutant
-from tests.turns import todays
 
 MUTANTS = every()
-QUICK = todays([m for m in MUTANTS if m.quick], 4)
+QUICK = [m for m in MUTANTS if m.quick]
 
 
 @pytest.mark.parametrize("mutant", QUICK, ids=lambda m: m.name)
@@ -18,6 +18,15 @@ def test_mutant_is_found(mutant):
     assert search(mutant, mutant.quick).seed is not None, mutant.breaks
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("mutant", [m for m in MUTANTS if not m.quick], ids=lambda m: m.name)
+def test_mutant_is_found_by_a_search(mutant):
+    seed = search(mutant, range(mutant.seeds_max)).seed
+    assert seed is not None, mutant.breaks
+    mutant.hunt(seed)  # The same seed must pass without the bug.
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("mutant", QUICK, ids=lambda m: m.name)
 def test_nothing_is_found_in_what_is_right(mutant):
     """The hunts themselves break nothing: only the planted bug does."""

@@ -1,7 +1,6 @@
 """Plans: the same seed is the same trial, and what fails is cut down to what it needs."""
 
 import itertools
-from datetime import UTC, datetime
 
 import msgspec
 import pytest
@@ -38,13 +37,11 @@ def test_fixed_seed(seed):
     assert tally.failovers + tally.returns > 0, "the faults moved nothing, so nothing was proven"
 
 
-def test_todays_seed():
-    """A failing one: `python -m simulator --from SEED --seeds 1`."""
-    seed = int(datetime.now(UTC).strftime("%Y%m%d"))
-    try:
-        Run(draw(seed)).go()
-    except Violation as violation:
-        pytest.fail(f"seed {seed}: {violation}")
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3, 7))
+def test_a_whole_trial_on_the_log_that_its_seed_draws(seed):
+    """To repeat one that fails: `python -m simulator --from SEED --seeds 1`."""
+    assert Run(draw(seed)).go().faults
 
 
 def test_at_the_rapid_pace_nearly_every_fault_is_a_failover():

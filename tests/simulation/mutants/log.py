@@ -9,9 +9,13 @@ from hamail.consensus.records import Ballot, Heard, Rejoining
 from hamail.consensus.snapshots import Snapshots
 from hamail.consensus.syncobj import SyncObjConsensus
 from hamail.core.engine.engine import Engine
-from hamail.model.commands import Outcome
+from hamail.model.commands import Annotate, Outcome
+from hamail.model.spec import Requirement
 from simulator.disk import SimulatedDisk
+from simulator.logs.raft import COMPACT_ENTRIES
 from simulator.memory_disk import _File
+from simulator.spec import cluster
+from simulator.world import World
 from tests.simulation.mutants.mutant import Mutant
 from tests.simulation.old_copy import OldCopy
 from tests.simulation.storm import KINDS, Storm
@@ -227,6 +231,27 @@ def _old_copy(seed):
     s.meet_the_third()
 
 
+def _deposed_leader_gets_a_snapshot(seed):
+    """A leader is cut off with entries that no one else has. When it returns, the others have compacted their logs."""
+    world = World(cluster(requires=Requirement.LEASE, levels=0), seed=seed, log="raft")
+    world.start_all()
+    world.run_ms(5000)
+    deposed = world.log.leader
+    other = next(node for node in world.machines if node != deposed)
+
+    def annotate(node, count):
+        for number in range(count):
+            world.log.propose(node, Annotate(at_ms=world.wall_ms, event=f"{node} {number}"), lambda result: None)
+            world.run_ms(20)
+
+    world.isolate(deposed)
+    annotate(deposed, 3)
+    world.run_ms(5000)
+    annotate(other, 3 * COMPACT_ENTRIES)
+    world.network.heal()
+    world.run_ms(5000)
+
+
 def _mutant(plant, hunt, quick=(), seeds_max=60):
     return Mutant(plant.__name__, plant.__doc__.strip(), plant, hunt, seeds_max, quick)
 
@@ -242,9 +267,7 @@ MUTANTS = [
     _mutant(sent_before_durable, _storm(*CRASHES, "slow_disk"), (0,)),
     _mutant(leader_is_believed, _storm(*CRASHES), (0,)),
     _mutant(unknown_is_tried_again, _storm("isolate", "heal", "one_way", "lossy"), (0,)),
-    _mutant(
-        commit_index_of_a_snapshot, _storm("isolate", "heal", "one_way", "mend_one", "pause", compact_entries=4), (0,)
-    ),
+    _mutant(commit_index_of_a_snapshot, _deposed_leader_gets_a_snapshot, (0,)),
     _mutant(agreeing_append_deletes, _storm("lossy", "heal", "power", "isolate", "flap"), (0,)),
     _mutant(replaced_disk_votes, _storm("replace", "isolate", "isolate", "mend_one", "mend_one", "kill"), (0,)),
     _mutant(
