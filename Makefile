@@ -7,7 +7,7 @@ export HAMAIL_LAB := $(LAB)
 ON_STORAGE = $(if $(STORAGE),--storage $(STORAGE))
 
 .DEFAULT_GOAL := help
-.PHONY: manual schemas diagrams help venv packages check test unit-test model cluster-test profiles bench-migration demo bench simulate mutants soak fuzz coverage lab exec lab-down lab-status reference pictures deb wheel install lock audit clean
+.PHONY: screens manual schemas diagrams help venv packages check test unit-test model cluster-test profiles bench-migration demo bench simulate mutants soak fuzz coverage lab exec lab-down lab-status reference pictures deb wheel install lock audit clean
 
 help: ## this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
@@ -86,6 +86,12 @@ lab-down: venv ## remove every trace of the lab
 
 pictures: packages venv ## the screens of the documentation, from a real lab; needs chromium for the drill
 	@$(BIN)/python -m tests.lab.pictures
+
+screens: venv ## regenerates the screens that tests compare and the output in tests/scenario (TESTS='tests/unit/cli': only those)
+	@files=$$($(BIN)/python -m pytest --collect-only -q -m 'syrupy_snapshot and not lab' $(TESTS) | sed -n 's/^\(tests.*\.py\): [0-9]*$$/\1/p'); \
+	files="$$files $(if $(filter tests tests/scenario%,$(or $(TESTS),tests)),tests/scenario/test_scenarios.py)"; \
+	[ "$$files" != " " ] || { echo "No test there compares a screen."; exit 1; }; \
+	HAMAIL_REWRITE_SCREENS=1 $(BIN)/python -m pytest -m 'not lab' $$files
 
 schemas: venv ## generates docs/schemas: what every command prints with --json
 	@$(BIN)/python tools/schemas.py

@@ -9,6 +9,8 @@ from hypothesis import HealthCheck, settings
 
 from tests.steady import SteadyClock
 
+pytest_plugins = ["tests.screens"]
+
 # A failed assertion in a helper module shows its values, as one in a test does.
 pytest.register_assert_rewrite("tests.unit")
 

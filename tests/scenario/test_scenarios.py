@@ -1,6 +1,6 @@
 """Every *.txt beside this file is a story about a cluster: it must go as it says.
 
-HAMAIL_REWRITE=1 writes what was truly printed into the files; read the difference before you commit it.
+`make screens` writes what was printed into the files; read the difference before you commit it.
 """
 
 import os
@@ -28,7 +28,7 @@ LONG = (
 def test_story(story):
     text = story.read_text()
     printed = Script().run(text)
-    if os.environ.get("HAMAIL_REWRITE"):
+    if os.environ.get("HAMAIL_REWRITE_SCREENS"):
         story.write_text(printed)
         return
     assert printed == text
