@@ -5,9 +5,10 @@ BIN := $(VENV)/bin
 LAB ?= lab
 export HAMAIL_LAB := $(LAB)
 ON_STORAGE = $(if $(STORAGE),--storage $(STORAGE))
+HARNESS = exec $(BIN)/python -m tests.harness $@ $(if $(KEEP),--keep) $(TESTS)
 
 .DEFAULT_GOAL := help
-.PHONY: screens manual schemas diagrams help venv packages check test unit-test model cluster-test profiles bench-migration demo bench simulate mutants soak fuzz coverage lab exec lab-down lab-status reference pictures deb wheel install lock audit clean
+.PHONY: screens manual schemas diagrams help venv packages check test test-all release-test unit-test model cluster-test profiles bench-migration demo bench simulate mutants soak fuzz coverage lab exec lab-down lab-status reference pictures deb wheel install lock audit clean
 
 help: ## this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
@@ -20,7 +21,7 @@ $(VENV)/stamp: pyproject.toml requirements/dev.txt
 	@touch $@
 
 packages: ## Debian packages that the lab needs, where they are missing
-	@tools/setup.sh packages
+	@tools/setup.sh packages lab $(if $(STORAGE),drbd)
 
 check: venv ## style, types, import contracts, sizes
 	$(BIN)/ruff check .
@@ -29,20 +30,27 @@ check: venv ## style, types, import contracts, sizes
 	$(BIN)/lint-imports --no-cache
 	$(BIN)/python tools/ratchet.py
 
-test: ## the tests; the slowest take turns by date (ALL=1: all of them); needs root for the lab
-	@tools/test.sh
+test: venv ## the quick tests, and failover, fencing and reboot on real nodes if this machine can host them
+	@$(HARNESS)
 
-unit-test: venv ## the tests that need no lab
-	@tools/test.sh quick
+unit-test: venv ## only the quick tests that need no lab
+	@$(HARNESS)
+
+release-test: venv ## the tests on real nodes that guard data and released promises; CI runs them too
+	@$(HARNESS)
+
+cluster-test: venv ## every test on real nodes; can be resumed like test-all
+	@$(HARNESS)
+
+test-all: venv ## every test; run it again to resume after an interruption (KEEP=1: after a fix, keep what has passed)
+	@$(HARNESS)
 
 model: venv ## the model of the lease protocol, every variant, as a table; needs spin and gcc
-	@tools/setup.sh tests
+	@tools/setup.sh packages slow
 	@$(BIN)/python -m tests.model.check
 
-cluster-test: packages venv ## the tests on real nodes only
-	@tools/test.sh cluster
-
 manual: packages venv ## type the manual's commands on real nodes and write their output into it (PAGES='a b'; CHECK=1: only compare)
+	@tools/setup.sh packages drbd
 	@PAGES="$(PAGES)" HAMAIL_REWRITE_MANUAL=$(if $(CHECK),,1) $(BIN)/python -m pytest -qs --tb=short tests/cluster/test_manual.py
 
 profiles: packages venv ## ordinary mail servers become pairs and go back (PROFILES='a b' SUITES=trixie JOBS=2)
@@ -85,6 +93,7 @@ lab-down: venv ## remove every trace of the lab
 	@$(BIN)/python -m tests.lab down
 
 pictures: packages venv ## the screens of the documentation, from a real lab; needs chromium for the drill
+	@tools/setup.sh packages slow
 	@$(BIN)/python -m tests.lab.pictures
 
 screens: venv ## regenerates the screens that tests compare and the output in tests/scenario (TESTS='tests/unit/cli': only those)

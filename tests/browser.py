@@ -34,7 +34,7 @@ def installed() -> str | None:
 def started(enter: Callable[[list[str]], list[str]] = list) -> Iterator["Browser"]:
     """`enter` wraps its command line, for example to run it in a lab's network."""
     program = installed()
-    assert program, "no browser is installed: tools/setup.sh tests"
+    assert program, "no browser is installed: tools/setup.sh packages slow"
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
         words = [program, *OPTIONS, ONLY_ADDRESSES, f"--user-data-dir={profile}"]
         words += ["--no-sandbox"] if os.geteuid() == 0 else []

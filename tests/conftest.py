@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, settings
 
 from tests.steady import SteadyClock
 
-pytest_plugins = ["tests.screens"]
+pytest_plugins = ["tests.screens", *(f"tests.harness.{name}" for name in ("levels", "needs", "results", "labs"))]
 
 # A failed assertion in a helper module shows its values, as one in a test does.
 pytest.register_assert_rewrite("tests.unit")

@@ -1,13 +1,14 @@
-"""Which programs a fresh machine has once tools/setup.sh has run, as a folder of links: `programs.py FOLDER`.
+"""Makes a folder of links to the programs that a fresh machine has once tools/setup.sh has run.
 
-The tests run with this folder as their PATH. So a program that they call, and that only this machine happens to have,
-is missing at once, and not first on somebody else's machine. Where there is no dpkg, nothing is made: exit code 3.
+The tests run with this folder as their PATH. If they call a program that only this machine happens to have, they fail
+here at once, and not later on somebody else's machine.
 """
 
 import re
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 
 SETUP = Path(__file__).with_name("setup.sh")
@@ -17,9 +18,10 @@ ALWAYS = ("required",)  # priority of what every Debian has, with the packages m
 FIELDS = "${Package}\t${Essential}\t${Priority}\t${Provides}\t${Pre-Depends}, ${Depends}\n"
 
 
-def listed(setup: str) -> set[str]:
-    """The packages that the two lists in setup.sh name."""
-    return set(re.findall(r"^[\w.-]+:([a-z0-9][a-z0-9.+-]+)$", setup, re.MULTILINE)) | {"debian-archive-keyring"}
+def listed(setup: str, lists: Iterable[str]) -> set[str]:
+    """Return the packages that these lists in setup.sh name."""
+    found = dict(re.findall(r'^PACKAGES_(\w+)="(.*?)"', setup, re.MULTILINE | re.DOTALL))
+    return {pair.rpartition(":")[2] for name in lists for pair in found[name].split()}
 
 
 def names(relations: str) -> set[str]:
@@ -62,13 +64,10 @@ def link(folder: Path, packages: set[str]) -> None:
             (folder / name).symlink_to(found)
 
 
-def main() -> int:
+def provide(folder: Path, lists: Iterable[str]) -> bool:
+    """Fill the folder for these lists of setup.sh. Return False, and do nothing, on a machine without dpkg."""
     if not shutil.which("dpkg-query"):
-        return 3
+        return False
     table = subprocess.run(["dpkg-query", "-W", "-f", FIELDS], capture_output=True, text=True, check=True).stdout
-    link(Path(sys.argv[1]), present(listed(SETUP.read_text()) | set(FIRST), table))
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    link(folder, present(listed(SETUP.read_text(), lists) | set(FIRST), table))
+    return True

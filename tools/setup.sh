@@ -1,13 +1,30 @@
 #!/bin/sh
 # What the make targets need on a Debian-like machine, installed only where it is missing.
-#   setup.sh packages              Debian packages of the lab (root)
-#   setup.sh tests                 Debian packages that the tests without a lab use (root)
+#   setup.sh packages LIST...      the Debian packages of these lists: tests, lab, drbd, slow (needs root)
 #   setup.sh venv PYTHON FOLDER    Python environment with the project and its development tools
 set -eu
 cd "$(dirname "$0")/.."
 
-# A program that shows that the package is there, and the package.
-LAB_PACKAGES="
+# Each line has a program or file that shows that a package is installed, and the package.
+
+# Tests without a lab try the agents on real services and file systems, in namespaces of their own.
+PACKAGES_tests="
+postfix:postfix
+dovecot:dovecot-imapd
+xmllint:libxml2-utils
+mkfs.xfs:xfsprogs
+ip:iproute2
+mke2fs:e2fsprogs
+losetup:mount
+nsenter:util-linux
+dpkg-deb:dpkg
+mandoc:mandoc
+ping:iputils-ping
+pgrep:procps
+/usr/share/zoneinfo/Europe/Berlin:tzdata
+"
+
+PACKAGES_lab="
 mmdebstrap:mmdebstrap
 systemd-nspawn:systemd-container
 nft:nftables
@@ -16,30 +33,21 @@ mke2fs:e2fsprogs
 arping:iputils-arping
 losetup:mount
 nsenter:util-linux
-qemu-system-x86_64:qemu-system-x86
-zstd:zstd
-chromium:chromium
+/usr/share/keyrings/debian-archive-keyring.gpg:debian-archive-keyring
 "
 
-# The agents are tried on real services and file systems, in namespaces of their own; the model is checked with spin,
-# and the status page with Chromium.
-TEST_PACKAGES="
-postfix:postfix
-dovecot:dovecot-imapd
-xmllint:libxml2-utils
-mkfs.xfs:xfsprogs
-ocf-tester:resource-agents
-ip:iproute2
-mke2fs:e2fsprogs
-losetup:mount
-nsenter:util-linux
+# DRBD needs a kernel of its own, which runs in an emulator.
+PACKAGES_drbd="
+qemu-system-x86_64:qemu-system-x86
+zstd:zstd
+"
+
+# Slow tests check the model with spin, the status page with Chromium, and the agents with ocf-tester.
+PACKAGES_slow="
 spin:spin
 gcc:gcc
-dpkg-deb:dpkg
-mandoc:mandoc
-ping:iputils-ping
-pgrep:procps
 chromium:chromium
+ocf-tester:resource-agents
 "
 
 say() {
@@ -59,38 +67,38 @@ apt() {
 install_packages() {
     [ -n "$1" ] || return 0
     if [ "$(id -u)" != 0 ] || ! command -v apt-get >/dev/null; then
-        say "missing packages:$1 (not root, or no apt-get: install them by hand)" >&2
-        return 0 # the feature probe of the lab names what is then lacking
+        say "these Debian packages are missing, and installing them needs root and apt-get:$1" >&2
+        return 0 # Whatever needs one of them says so.
     fi
     say "installing$1"
     # shellcheck disable=SC2086 # words
     apt install --no-install-recommends $1 || { say "updating the package lists first"; apt update && apt install --no-install-recommends $1; }
 }
 
-lacking() { # lacking LIST: sets `missing` to the packages whose program is not there
+packages() {
     missing=""
-    for pair in $1; do
-        PATH="$PATH:/usr/sbin:/sbin" command -v "${pair%%:*}" >/dev/null || missing="$missing ${pair##*:}"
+    for list in "$@"; do
+        # A machine that cannot create namespaces cannot host a lab, whatever is installed.
+        case $list in lab | drbd) unshare --mount --net true 2>/dev/null || continue ;; esac
+        eval "pairs=\$PACKAGES_$list"
+        for pair in $pairs; do
+            sign=${pair%%:*} package=${pair##*:}
+            case "$missing " in *" $package "*) continue ;; esac
+            case $sign in
+            /*) [ -e "$sign" ] ;;
+            *) PATH="$PATH:/usr/sbin:/sbin" command -v "$sign" >/dev/null ;;
+            esac || missing="$missing $package"
+        done
     done
-}
-
-tests() {
-    lacking "$TEST_PACKAGES"
-    [ -e /usr/share/zoneinfo/Europe/Berlin ] || missing="$missing tzdata"
     [ -n "$missing" ] || return 0
-    # Postfix and Dovecot are needed as programs. As services they would start to serve this machine: not wanted.
+    # Postfix and Dovecot are needed as programs. They must not start as services of this machine.
     policy=/usr/sbin/policy-rc.d
     if [ "$(id -u)" = 0 ] && [ ! -e "$policy" ]; then
         trap 'rm -f "$policy"' EXIT
+        trap 'exit 130' INT TERM HUP
         printf '#!/bin/sh\nexit 101\n' >"$policy"
         chmod 0755 "$policy"
     fi
-    install_packages "$missing"
-}
-
-packages() {
-    lacking "$LAB_PACKAGES"
-    [ -e /usr/share/keyrings/debian-archive-keyring.gpg ] || missing="$missing debian-archive-keyring"
     install_packages "$missing"
 }
 

@@ -1,65 +1,69 @@
 """Labs for the tests on real nodes.
 
-Where a machine cannot host one, those tests fail in CI (CI=true) and are skipped elsewhere, with the reason.
+Each group of tests, usually a file, gets new labs, so its result does not depend on what ran before it. When the last
+test of a group has finished, all mail that was sent to its cluster is checked and the lab is removed.
 """
 
-import os
 from collections.abc import Iterator
+from contextlib import ExitStack
+from typing import NoReturn
 
 import pytest
 
 from tests.cluster.world import BUILD, World
+from tests.harness.labs import NAME
+from tests.harness.levels import group_of, shared_lab_of
+from tests.harness.needs import lacking
 from tests.lab.lab import Lab, LabError, Missing
 
-NAME = os.environ.get("HAMAIL_TEST_LAB", "test")
 BARE_NAME = f"{NAME[:7]}0"
 SAY = {"say": lambda line: print(f"lab: {line}", flush=True)}
+MAILS_MIN = 5
+
+_shared: dict[str, object] = {}  # the lab that the current group uses, by kind
+_cleanup = ExitStack()
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "last: runs after all others on the running cluster")
-    config.addinivalue_line("markers", "alone: makes a lab of its own, and runs before the running cluster is made")
+def missing(error: Missing) -> NoReturn:
+    lacking(f"a lab ({error})")
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """The tests of the bare machines first, so that never two labs run side by side; the judge of all mail last."""
-    for item in items:
-        if "tests/cluster" in str(item.path):
-            item.add_marker(pytest.mark.lab)
-
-    def order(item: pytest.Item) -> int:
-        fixtures = getattr(item, "fixturenames", ())
-        return (
-            0
-            if "bare_lab" in fixtures or item.get_closest_marker("alone")
-            else 2
-            if item.get_closest_marker("last")
-            else 1
-        )
-
-    items.sort(key=order)
-
-
-def missing(error: Missing) -> None:
-    if os.environ.get("CI") == "true":
-        pytest.fail(str(error))
-    pytest.skip(str(error))
-
-
-@pytest.fixture(scope="session")
-def worlds() -> Iterator[list[World]]:
-    """The running lab; a second one where a test has left the first beyond repair (and has failed for it)."""
-    Lab(BARE_NAME).down()
-    lab = Lab(NAME, **SAY)
-    worlds = [World(lab)]
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Iterator[None]:
     try:
-        worlds[0].start()
-        yield worlds
-    except Missing as error:
-        missing(error)
+        return (yield)
     finally:
-        worlds[-1].stop()
-        lab.down()
+        if nextitem is None or (group_of(item), shared_lab_of(item)) != (group_of(nextitem), shared_lab_of(nextitem)):
+            _shared.clear()
+            _cleanup.close()
+
+
+def check_whole_run(world: World) -> None:
+    """Assert that no acknowledged mail was lost and that two nodes were never active, not even between two tests."""
+    world.begin()
+    world.until(lambda: world.load.progress().acknowledged >= MAILS_MIN, 30, "mail flows")
+    verdict = world.verdict()
+    print(f"{verdict.acknowledged} acknowledged, {verdict.found} found, {len(verdict.duplicated)} duplicates")
+    assert verdict.passed and verdict.acknowledged >= MAILS_MIN, verdict
+    evidence = world.check_evidence(0)
+    components = {"mount", "postfix", "dovecot", f"vip {world.lab.addresses.vip}", f"vip {world.lab.addresses.vip6}"}
+    assert set(evidence.components()) == components, "the recorder did not watch everything"
+
+
+@pytest.fixture
+def worlds() -> list[World]:
+    """The running lab. A second one is added if a test has left the first beyond repair, and has failed for that."""
+    if "running" not in _shared:
+        worlds = [World(Lab(NAME, **SAY))]
+        _cleanup.callback(worlds[0].lab.down)
+        _cleanup.callback(lambda: worlds[-1].stop())  # noqa: PLW0108 - the list may grow
+        try:
+            worlds[0].start()
+        except Missing as error:
+            missing(error)
+        _cleanup.callback(lambda: check_whole_run(worlds[-1]))
+        _shared["running"] = worlds
+    return _shared["running"]
 
 
 @pytest.fixture
@@ -79,25 +83,26 @@ def world(worlds: list[World]) -> Iterator[World]:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo) -> Iterator[None]:
     report = yield
-    world = getattr(item, "funcargs", {}).get("world")
-    if report.when == "call" and report.failed and isinstance(world, World):
+    world = (getattr(item, "funcargs", None) or {}).get("world")
+    if report.failed and isinstance(world, World) and world.lab.exists:
         file = BUILD / "cluster-logs" / f"{item.name}.txt"
         world.save_logs(file)
         report.sections.append(("logs of the nodes", str(file)))
     return report
 
 
-@pytest.fixture(scope="session")
-def bare_lab() -> Iterator[Lab]:
+@pytest.fixture
+def bare_lab() -> Lab:
     """The same machines without hamail running: for tests of the lab's own instruments, the units, the agents."""
-    lab = Lab(BARE_NAME, **SAY)
-    try:
-        lab.up(hamail=False)
-        yield lab
-    except Missing as error:
-        missing(error)
-    finally:
-        lab.down()
+    if "bare" not in _shared:
+        lab = Lab(BARE_NAME, **SAY)
+        _cleanup.callback(lab.down)
+        try:
+            lab.up(hamail=False)
+        except Missing as error:
+            missing(error)
+        _shared["bare"] = lab
+    return _shared["bare"]
 
 
 @pytest.fixture

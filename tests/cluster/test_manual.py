@@ -7,8 +7,8 @@ import pytest
 
 from tests.cluster.conftest import NAME, SAY, missing
 from tests.lab.lab import Lab, Missing
-from tests.manual.pages import Part
-from tests.manual.tour import Tour, chosen
+from tests.manual.pages import Part, name_of
+from tests.manual.tour import SHARED, Tour, chosen
 
 PARTS = chosen()
 
@@ -22,8 +22,13 @@ def tour() -> Iterator[Tour]:
         lab.down()
 
 
-@pytest.mark.alone
-@pytest.mark.parametrize("part", PARTS, ids=lambda part: part.name)
+def case(part: Part) -> object:
+    """Pages that share a cluster run in order. A part with a lab of its own can run beside them."""
+    group = "manual" if part.lab in SHARED else f"manual {name_of(part.page)}"
+    return pytest.param(part, id=part.name, marks=pytest.mark.xdist_group(group))
+
+
+@pytest.mark.parametrize("part", [case(part) for part in PARTS])
 def test_the_page_works_as_written(tour: Tour, part: Part) -> None:
     try:
         problems = tour.follow(part)

@@ -1,6 +1,5 @@
 """The ordinary mail servers in `profiles/`: what each one needs and how its users reach it."""
 
-import datetime
 import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -50,9 +49,3 @@ def names() -> list[str]:
 
 def load(name: str) -> Profile:
     return Profile(name, **tomllib.loads((PROFILES / name / "profile.toml").read_text()))
-
-
-def of_the_day(day: datetime.date) -> str:
-    """The profile that `make test` runs on that day."""
-    known = names()
-    return known[day.toordinal() % len(known)]

@@ -122,7 +122,7 @@ def table(verdicts: dict[str, Verdict]) -> str:
 
 def main(names: list[str]) -> int:
     if lacking := missing():
-        print(f"model: NOT CHECKED, missing programs: {', '.join(lacking)} (tools/setup.sh tests installs them)")
+        print(f"model: NOT CHECKED, missing programs: {', '.join(lacking)} (`make model` installs them)")
         return 1
     if names:
         chosen = [v for v in VARIANTS if v.name in names]

@@ -22,6 +22,7 @@ def main() -> int:
     parser.add_argument("--keep", action="store_true", help="leave the labs running (see `python -m tests.lab list`)")
     parser.add_argument("--dwell", action="store_true", help=f"after the switchover, wait {DWELL_S} s and check again")
     parser.add_argument("--child", help=argparse.SUPPRESS)
+    parser.add_argument("--lab", default=f"p{os.getpid()}", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.child:
         travel(options)
@@ -36,7 +37,7 @@ def main() -> int:
 
 def travel(options: argparse.Namespace) -> None:
     """Print each step that has passed."""
-    with started(f"p{os.getpid()}", profile.load(options.child), options.keep) as journey:
+    with started(options.lab, profile.load(options.child), options.keep) as journey:
         for step in STEPS:
             journey.lab.say(f"== {step}")
             getattr(journey, step)()

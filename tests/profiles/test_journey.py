@@ -1,26 +1,29 @@
-"""Today's profile, or the ones that HAMAIL_PROFILES names, on the release that HAMAIL_LAB_SUITE names."""
+"""Every profile becomes a pair and a single server again, on each Debian release."""
 
-import datetime
 import os
+import subprocess
+import sys
 
 import pytest
 
 from tests.cluster.conftest import NAME, missing
-from tests.lab import profile
-from tests.lab.lab import Missing
-from tests.profiles.journey import STEPS, started
+from tests.lab import features, profile
+from tests.lab.image import PYTHONS, SOURCE
+from tests.lab.lab import Missing, top_folder
 
-TODAY = profile.of_the_day(datetime.datetime.now(datetime.UTC).date())
-CHOSEN = os.environ.get("HAMAIL_PROFILES", TODAY).split()
+CASES = [
+    pytest.param(name, suite, marks=pytest.mark.xdist_group(f"profile {name} on {suite}"))
+    for suite in PYTHONS
+    for name in profile.names()
+]
 
 
-@pytest.mark.lab
-@pytest.mark.alone
-@pytest.mark.parametrize("name", CHOSEN)
-def test_from_one_server_to_a_pair_and_back(name: str) -> None:
-    try:
-        with started(f"{NAME[:7]}p", profile.load(name)) as journey:
-            for step in STEPS:
-                getattr(journey, step)()
-    except Missing as error:
-        missing(error)
+@pytest.mark.parametrize(("name", "suite"), CASES)
+def test_from_one_server_to_a_pair_and_back(name: str, suite: str) -> None:
+    if lacks := features.missing(top_folder()):
+        missing(Missing(features.sentence(lacks)))
+    # The lab's modules are bound to one release when they are imported, so the journey needs a process of its own.
+    command = [sys.executable, "-m", "tests.profiles", "--child", name, "--lab", f"{NAME}p"]
+    environment = {**os.environ, "HAMAIL_LAB_SUITE": suite}
+    done = subprocess.run(command, cwd=SOURCE, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, f"These steps passed: {done.stdout.split()}\n{done.stderr}"

@@ -11,11 +11,10 @@ from pathlib import Path
 import pytest
 
 from tests import ROOT
-from tests.turns import todays
 from tests.unit.agents.mail_room import dovecot_parameters, inside, mail_room, postfix_parameters
 from tests.unit.agents.support import SITE_PACKAGES, installed, loop_device, need, open_folder, sh
 
-pytestmark = [pytest.mark.root, pytest.mark.skipif(not todays([True], 4), reason="every fourth day, or with ALL=1")]
+pytestmark = [pytest.mark.privileged, pytest.mark.slow, pytest.mark.needs("ocf-tester")]
 TESTER = "/usr/sbin/ocf-tester"
 PASSED = "passed all tests"
 PYTHON = "/usr/bin/python3"

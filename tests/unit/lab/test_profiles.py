@@ -1,6 +1,5 @@
 """The checks of the profiles' journey notice what they are there for."""
 
-import datetime
 import json
 from unittest.mock import Mock
 
@@ -93,12 +92,6 @@ def test_a_busy_host_does_not_fail_the_check_of_doctor() -> None:
 def test_a_wrong_verdict_of_doctor_is_noticed(line: str, lost: str) -> None:
     with pytest.raises(AssertionError, match="doctor"):
         judge_doctor(doctor(line), lost)
-
-
-def test_every_profile_has_its_turn() -> None:
-    names = profile.names()
-    days = [datetime.date(2026, 12, 30) + datetime.timedelta(days) for days in range(len(names))]
-    assert {profile.of_the_day(day) for day in days} == set(names)
 
 
 @pytest.mark.parametrize("name", profile.names())

@@ -13,7 +13,7 @@ from tests.steady import reserve_port
 from tests.unit.control.fake import ONE_MOVE, SCENES
 from tests.unit.page.site import HOSTILE, LOCKED, OPEN, PASSWORD, basic
 
-pytestmark = pytest.mark.skipif(not browser.installed(), reason="Chromium is not installed")
+pytestmark = [pytest.mark.slow, pytest.mark.needs("chromium")]
 
 OPENED = "document.getElementById('move-103-mail')"
 BACKGROUND = "getComputedStyle(document.body).backgroundColor"

@@ -1,5 +1,6 @@
 """The folder of programs that the tests may call: what the lists of packages bring, and nothing else."""
 
+from tests.harness.levels import LEVELS
 from tools import programs
 
 TABLE = """\
@@ -16,9 +17,10 @@ def test_listed_packages_and_what_they_need_are_present_and_no_others():
     assert programs.present({"arping"}, TABLE) == {"bash", "base-files", "mawk", "libc6", "arping"}
 
 
-def test_both_lists_are_read():
-    listed = programs.listed(programs.SETUP.read_text())
-    assert {"mmdebstrap", "iputils-ping", "spin"} <= listed
+def test_make_test_installs_no_browser_and_no_emulator():
+    quick, every = (programs.listed(programs.SETUP.read_text(), LEVELS[name].packages) for name in ("test", "test-all"))
+    assert {"mmdebstrap", "iputils-ping", "tzdata"} <= quick
+    assert {"chromium", "qemu-system-x86", "spin"} <= every - quick
 
 
 def test_folder_has_only_what_the_packages_own(tmp_path):

@@ -1,0 +1,153 @@
+"""Runs one level of the tests and ends with a table and a verdict. Further arguments go to pytest."""
+
+import argparse
+import fcntl
+import hashlib
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from tests import ROOT
+from tests.harness import summary
+from tests.harness.levels import LEVELS, Level, Stage
+from tests.harness.needs import privileged
+from tools import programs
+
+NOT_SOURCES = ("build", "dist", "__pycache__")
+INTERRUPTED = 130
+# With these statuses pytest has reported every test that it was given, so the recorded results tell the whole story.
+COMPLETE = (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO_TESTS_COLLECTED)
+
+# A booting node keeps a copy of every mount that it sees, and a test beside it could then never release its device.
+OWN_MOUNTS = (
+    "unshare",
+    "--mount",
+    "sh",
+    "-c",
+    'mkdir -p /run/netns && mount -t tmpfs none /run/netns && exec "$@"',
+    "-",
+)
+
+
+def hash_of_sources(root: Path) -> str:
+    """Return a hash of the checkout's files, without hidden ones and without what builds leave behind."""
+    digest = hashlib.sha256()
+    for folder, folders, files in os.walk(root):
+        folders[:] = sorted(n for n in folders if n not in NOT_SOURCES and n[0] != "." and not n.endswith(".egg-info"))
+        for file in sorted(Path(folder, name) for name in files if name[0] != "."):
+            if file.is_file():
+                digest.update(f"{file.relative_to(root)}\0".encode() + file.read_bytes())
+    return digest.hexdigest()[:12]
+
+
+def prepare(folder: Path, level: Level, sources: str, keep: bool) -> None:
+    """Remove the results of the last run, unless this run continues it."""
+    unfinished = folder / "unfinished"
+    if keep or (level.resumable and unfinished.exists() and unfinished.read_text() == sources):
+        print(f"Continuing the last run. To start again, remove {folder}.")
+    else:
+        if level.resumable and unfinished.exists():
+            print("Starting again, because the sources have changed since the interrupted run.")
+        shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True, exist_ok=True)
+    for plan in folder.glob("*.plan"):
+        plan.unlink()
+    unfinished.write_text(sources)
+
+
+def environment(level: Level, folder: Path) -> dict[str, str]:
+    """Return the environment of the tests, in which only the programs of the level's packages are on the PATH."""
+    changed = {**os.environ, "PYTHONHASHSEED": "0"}
+    changed.pop("PYTHONDONTWRITEBYTECODE", None)  # Tests start Python thousands of times; each would compile hamail.
+    if programs.provide(folder / "programs", level.packages):
+        changed["PATH"] = str(folder / "programs")
+    return changed
+
+
+def command(stage: Stage, folder: Path, sources: str, arguments: list[str]) -> list[str]:
+    words = [sys.executable, "-m", "pytest", "-m", stage.markers, f"--numprocesses={stage.workers}", "--dist=loadgroup"]
+    words += [f"--results={folder / stage.name}", f"--sources={sources}", "--max-worker-restart=0", "--tb=short"]
+    if stage.lab:
+        return [*words, "--no-loadscope-reorder", "-vv", *arguments]
+    # The labs measure real time, so they get the processors first.
+    return [*(OWN_MOUNTS if privileged() else ()), "nice", *words, *arguments]
+
+
+def run(level: Level, folder: Path, sources: str, arguments: list[str]) -> list[int]:
+    """Run the stages and return their exit statuses. Ctrl-C reaches pytest directly, which then removes its labs."""
+    interrupts: list[int] = []
+    signal.signal(signal.SIGINT, lambda number, _frame: interrupts.append(number))
+    env = environment(level, folder)
+    processes: list[subprocess.Popen] = []
+    for stage in level.stages:
+        words = command(stage, folder, sources, arguments)
+        if level.side_by_side and processes:
+            with (folder / f"{stage.name}.log").open("w") as log:
+                processes.append(subprocess.Popen(words, cwd=ROOT, env=env, stdout=log, stderr=log))
+        elif not interrupts:
+            processes.append(subprocess.Popen(words, cwd=ROOT, env=env))
+        if not level.side_by_side:
+            processes[-1].wait()
+    statuses = [process.wait() for process in processes]
+    for stage, status in zip(level.stages, statuses):
+        log = folder / f"{stage.name}.log"
+        if status and log.exists() and not interrupts:
+            print(log.read_text())
+    return [*statuses, INTERRUPTED] if interrupts else statuses
+
+
+def report(name: str, folder: Path, statuses: list[int], seconds: float) -> int:
+    """Print the table and the verdict, and return the exit status."""
+    level = LEVELS[name]
+    rows = summary.by_row(folder / stage.name for stage in level.stages)
+    results = [result for row in rows.values() for result in row]
+    counts = Counter(result.outcome for result in results)
+    complete = not counts["not run"] and all(status in COMPLETE for status in statuses)
+    passed = complete and bool(results) and not counts["failed"] and pytest.ExitCode.TESTS_FAILED not in statuses
+    lines = [*summary.table(rows), *summary.failure_lines(results), summary.skipped_sentence(results)]
+    if counts["failed"]:
+        lines.append(f"The details of the failures are in {folder}/*.failures.")
+    if (versions := len({result.sources for result in results} - {""})) > 1:
+        lines.append(f"These results come from {versions} versions of the sources.")
+    if complete:
+        (folder / "unfinished").unlink()
+    elif level.resumable:
+        lines.append(f"The run is not complete. `make {name}` continues it.")
+    verdict = "INTERRUPTED" if INTERRUPTED in statuses else "PASSED" if passed else "FAILED"
+    lines.append(f"make {name}: {verdict} after {seconds:.0f} s")
+    lines.append(f"{counts['passed']} passed, {counts['failed']} failed, {counts['skipped']} skipped")
+    print("", *filter(None, lines), sep="\n")
+    return INTERRUPTED if INTERRUPTED in statuses else 0 if passed else 1
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.harness", description=__doc__, allow_abbrev=False)
+    parser.add_argument("level", choices=LEVELS)
+    parser.add_argument("--keep", action="store_true", help="after a fix, keep what has passed and run the rest")
+    options, arguments = parser.parse_known_args()
+    level, folder = LEVELS[options.level], ROOT / "build" / options.level
+    sys.stdout.reconfigure(line_buffering=True)
+    os.environ["PATH"] += ":/usr/sbin:/sbin"
+    folder.parent.mkdir(exist_ok=True)
+    with folder.with_suffix(".lock").open("w") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            parser.exit(1, f"`make {options.level}` is already running in {ROOT}.\n")
+        if status := subprocess.run([programs.SETUP, "packages", *level.packages], check=False).returncode:
+            return status
+        sources, started_s = hash_of_sources(ROOT), time.monotonic()
+        prepare(folder, level, sources, options.keep)
+        statuses = run(level, folder, sources, arguments)
+        return report(options.level, folder, statuses, time.monotonic() - started_s)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,96 @@
+"""Says which tests belong to which level. This module is also the pytest plugin that marks and groups them.
+
+A test that needs no lab is part of `make test` unless it has the marker `slow`. A test on real nodes is slow unless
+its file is listed here.
+"""
+
+from dataclasses import dataclass
+
+import pytest
+
+LAB_FOLDERS = ("tests/cluster/", "tests/profiles/")
+
+# `make test` runs these files of tests/cluster, one after the other in a single lab.
+QUICK_LAB_FILES = ("test_failover.py", "test_fencing_proof.py", "test_reboot.py")
+
+# These files guard users' data and the promises of released versions, so CI runs them for every commit.
+# The longest come first, which lets both labs finish at about the same time.
+RELEASE_FILES = (
+    "test_drbd.py",
+    "test_upgrade_from_releases.py",
+    "test_mariadb.py",
+    "test_postgresql.py",
+    "test_migration.py",
+    "test_pip.py",
+    "test_package.py",
+)
+
+
+@dataclass(frozen=True)
+class Stage:
+    """One call of pytest."""
+
+    name: str
+    markers: str
+    workers: int
+    lab: bool = False
+
+
+@dataclass(frozen=True)
+class Level:
+    """The stages of one `make` target, and the lists in tools/setup.sh that they need."""
+
+    stages: tuple[Stage, ...]
+    packages: tuple[str, ...]
+    side_by_side: bool = False
+    resumable: bool = False
+
+
+# Many tests without a lab wait for a process or a timer, so three workers fit on two cores. Two busy labs fill them.
+QUICK = Stage("no-lab", "not lab and not slow", workers=3)
+EVERY_LAB_TEST = Stage("lab", "lab", workers=2, lab=True)
+EVERY_PACKAGE = ("tests", "lab", "drbd", "slow")
+
+LEVELS = {
+    "unit-test": Level((QUICK,), ("tests",)),
+    "test": Level((QUICK, Stage("lab", "lab and not slow", workers=1, lab=True)), ("tests", "lab"), side_by_side=True),
+    "release-test": Level((Stage("lab", "release", workers=2, lab=True),), ("tests", "lab", "drbd")),
+    "cluster-test": Level((EVERY_LAB_TEST,), EVERY_PACKAGE, resumable=True),
+    "test-all": Level((Stage("no-lab", "not lab", workers=3), EVERY_LAB_TEST), EVERY_PACKAGE, resumable=True),
+}
+
+
+def group_of(item: pytest.Item) -> str:
+    """Return the name of the tests that run together with this one, in order and in one process."""
+    return item.get_closest_marker("xdist_group").args[0]
+
+
+def shared_lab_of(item: pytest.Item) -> str:
+    """Return which of its group's labs the test uses: "bare", "running", or "" if it makes its own."""
+    fixtures = getattr(item, "fixturenames", ())
+    return "bare" if "bare_lab" in fixtures else "running" if "worlds" in fixtures else ""
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in items:
+        group = file = item.nodeid.partition("::")[0]
+        if file.startswith(LAB_FOLDERS):
+            item.add_marker("lab")
+            if item.path.name in QUICK_LAB_FILES:
+                group = "failover, fencing and reboot"
+            else:
+                item.add_marker("slow")
+            if item.path.name in RELEASE_FILES:
+                item.add_marker("release")
+        if not item.get_closest_marker("xdist_group"):
+            item.add_marker(pytest.mark.xdist_group(group))
+
+    # Keep the tests of each lab together, so that a worker never runs two labs at once.
+    first_seen = {group: number for number, group in enumerate(dict.fromkeys(map(group_of, items)))}
+
+    def position(item: pytest.Item) -> tuple[int, int, str]:
+        rank = RELEASE_FILES.index(item.path.name) if item.get_closest_marker("release") else len(RELEASE_FILES)
+        return rank, first_seen[group_of(item)], shared_lab_of(item)
+
+    items.sort(key=position)

@@ -1,0 +1,60 @@
+"""A pytest plugin that skips the tests which this machine or user cannot run. In CI, those tests fail instead.
+
+The marker `root` asks for user ID 0, `privileged` for a root that may create namespaces and mount file systems, and
+`needs("postfix")` for installed programs. A fixture calls `require_root`, `require_privileges` or `require_programs`.
+"""
+
+import functools
+import os
+import shutil
+import subprocess
+from typing import NoReturn
+
+import pytest
+
+PREFIX = "needs "  # of the reason for a skip; the summary counts the tests by what follows
+PROBE = "mount -t tmpfs none /mnt && ip link add probe type veth && losetup --find"
+
+
+def lacking(what: str) -> NoReturn:
+    """End the current test because the machine lacks `what`, which completes the sentence "The test needs ..."."""
+    if os.environ.get("CI") == "true":
+        pytest.fail(f"This test {PREFIX}{what}, and CI may not skip it.", pytrace=False)
+    pytest.skip(PREFIX + what)
+
+
+@functools.cache
+def privileged() -> bool:
+    """True if this process may create namespaces, mounts and loop devices. An ordinary container forbids that."""
+    try:
+        probe = subprocess.run(["unshare", "--mount", "--net", "sh", "-c", PROBE], check=False, capture_output=True)
+    except OSError:
+        return False
+    return probe.returncode == 0
+
+
+def require_root() -> None:
+    if os.getuid() != 0:
+        lacking("root")
+
+
+def require_privileges() -> None:
+    require_root()
+    if not privileged():
+        lacking("the right to create namespaces, mounts and loop devices")
+
+
+def require_programs(*names: str) -> None:
+    for name in names:
+        if not shutil.which(name):
+            lacking(f"the program {name}")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("root"):
+        require_root()
+    if item.get_closest_marker("privileged") or item.get_closest_marker("lab"):
+        require_privileges()
+    for marker in item.iter_markers("needs"):
+        require_programs(*marker.args)

@@ -1,0 +1,108 @@
+"""A pytest plugin that writes down each result as soon as it is known, so that a run can be resumed and summed up.
+
+With `--results FOLDER/STAGE`, it writes the selected tests to STAGE.plan and appends their results to STAGE.results.
+A group of tests is left out if all of them already have a result. A group that was interrupted runs again as a whole,
+because its tests share a lab and the mail of that lab is checked at the end.
+"""
+
+import json
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+import pytest
+
+from tests.harness.levels import group_of
+
+OUTCOMES = ("passed", "skipped", "failed")  # the worst comes last
+
+
+@dataclass
+class Result:
+    test: str
+    outcome: str = "passed"
+    seconds: float = 0.0
+    reason: str = ""  # why the test was skipped
+    sources: str = ""  # identifies the code that was tested
+
+
+def read_plan(stage: Path) -> dict[str, str]:
+    """Return the group of each selected test."""
+    file = stage.with_suffix(".plan")
+    return json.loads(file.read_text()) if file.exists() else {}
+
+
+def read_results(stage: Path) -> dict[str, Result]:
+    """Return the result of each test. A failure stands until the test passes with other sources."""
+    file = stage.with_suffix(".results")
+    results: dict[str, Result] = {}
+    for line in file.read_text().splitlines() if file.exists() else ():
+        try:
+            result = Result(**json.loads(line))
+        except ValueError:
+            continue  # The run was killed while it wrote this line.
+        earlier = results.get(result.test)
+        if not (earlier and earlier.outcome == "failed" and earlier.sources == result.sources):
+            results[result.test] = result
+    return results
+
+
+def unfinished_groups(plan: dict[str, str], results: dict[str, Result], sources: str) -> set[str]:
+    """Return the groups in which a test has not run yet, or has failed with other sources than these."""
+    return {
+        group
+        for test, group in plan.items()
+        if test not in results or (results[test].outcome == "failed" and results[test].sources != sources)
+    }
+
+
+class Selector:
+    """Leaves out finished groups. It runs wherever pytest collects tests, and so in every worker."""
+
+    def __init__(self, stage: Path, sources: str) -> None:
+        self.stage = stage
+        self.sources = sources
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
+        plan = {item.nodeid: group_of(item) for item in items}
+        if getattr(config, "workerinput", {}).get("workerid", "gw0") == "gw0":
+            self.stage.with_suffix(".plan").write_text(json.dumps(plan))
+        unfinished = unfinished_groups(plan, read_results(self.stage), self.sources)
+        items[:] = [item for item in items if group_of(item) in unfinished]
+
+
+class Recorder:
+    """Appends the results. It runs only in the main process, which also learns of a worker that has crashed."""
+
+    def __init__(self, stage: Path, sources: str) -> None:
+        self.stage = stage
+        self.sources = sources
+        self.running: dict[str, Result] = {}
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        result = self.running.setdefault(report.nodeid, Result(report.nodeid, sources=self.sources))
+        result.seconds += report.duration
+        outcome = "passed" if report.skipped and hasattr(report, "wasxfail") else report.outcome
+        result.outcome = max(result.outcome, outcome, key=OUTCOMES.index)
+        if outcome == "skipped":
+            result.reason = report.longrepr[2].removeprefix("Skipped: ")
+        if report.failed:
+            with self.stage.with_suffix(".failures").open("a") as file:
+                print(
+                    f"==== {report.nodeid} ({report.when})", report.longreprtext, report.capstdout, sep="\n", file=file
+                )
+        if report.failed or report.when == "teardown":
+            with self.stage.with_suffix(".results").open("a") as file:
+                file.write(f"\n{json.dumps(asdict(result))}")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--results", type=Path, help="record the results under this name, and leave out finished tests")
+    parser.addoption("--sources", default="", help="identifies the tested code in the recorded results")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if stage := config.getoption("results"):
+        config.pluginmanager.register(Selector(stage, config.getoption("sources")))
+        if not hasattr(config, "workerinput"):
+            config.pluginmanager.register(Recorder(stage, config.getoption("sources")))
