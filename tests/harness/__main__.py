@@ -26,14 +26,8 @@ INTERRUPTED = 130
 COMPLETE = (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO_TESTS_COLLECTED)
 
 # A booting node keeps a copy of every mount that it sees, and a test beside it could then never release its device.
-OWN_MOUNTS = (
-    "unshare",
-    "--mount",
-    "sh",
-    "-c",
-    'mkdir -p /run/netns && mount -t tmpfs none /run/netns && exec "$@"',
-    "-",
-)
+OWN_NETNS_FOLDER = 'mkdir -p /run/netns && mount -t tmpfs none /run/netns && exec "$@"'
+OWN_MOUNTS = ("unshare", "--mount", "sh", "-c", OWN_NETNS_FOLDER, "-")
 
 
 def hash_of_sources(root: Path) -> str:

@@ -88,9 +88,7 @@ class Recorder:
             result.reason = report.longrepr[2].removeprefix("Skipped: ")
         if report.failed:
             with self.stage.with_suffix(".failures").open("a") as file:
-                print(
-                    f"==== {report.nodeid} ({report.when})", report.longreprtext, report.capstdout, sep="\n", file=file
-                )
+                file.write(f"==== {report.nodeid} ({report.when})\n{report.longreprtext}\n{report.capstdout}\n")
         if report.failed or report.when == "teardown":
             with self.stage.with_suffix(".results").open("a") as file:
                 file.write(f"\n{json.dumps(asdict(result))}")

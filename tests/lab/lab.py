@@ -154,9 +154,7 @@ class Lab:
 
     def _build_storage_machine(self) -> Path:
         if not (shutil.which("qemu-system-x86_64") and Path("/dev/net/tun").exists() and os.uname()[4] == "x86_64"):
-            raise Missing(
-                "a lab on DRBD needs an amd64 machine with /dev/net/tun and qemu-system-x86 (`make packages STORAGE=drbd`)"
-            )
+            raise Missing("a lab on DRBD needs amd64, /dev/net/tun and qemu-system-x86 (`make packages STORAGE=drbd`)")
         return Images(top_folder() / "images", self.say).storage_machine()
 
     def down(self) -> None:

@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
@@ -224,8 +225,9 @@ def test_nothing_reaches_the_next_process():
 
 
 # ---- the same again --------------------------------------------------------------------------------------------------
-@pytest.mark.skipif(os.environ.get("PYTHONHASHSEED", "random") != "random", reason="it is pinned")
-def test_no_trace_without_a_pinned_hash():
+def test_no_trace_without_a_pinned_hash(monkeypatch):
+    monkeypatch.setenv("PYTHONHASHSEED", "random")
+    monkeypatch.setattr("simulator.trace.sys", SimpleNamespace(flags=SimpleNamespace(hash_randomization=1)))
     with pytest.raises(UnpinnedHash):
         Trace()
 
