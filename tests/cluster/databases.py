@@ -5,7 +5,6 @@ The evidence is the clients': they write through the floating address, and note 
 
 import itertools
 import os
-import re
 import select
 import subprocess
 import threading
@@ -14,8 +13,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
+from hamail.executor.promotable import UPGRADING
 from tests.cluster.conftest import NAME, SAY, missing
 from tests.cluster.mail_archives import fetched, reinstall
+from tests.cluster.reasons import find
 from tests.cluster.world import BUILD, World
 from tests.lab import cluster
 from tests.lab.cluster import MAIL_NODES, WITNESS
@@ -130,7 +131,7 @@ class Pair(World):
             node.run(["systemctl", "enable", "--now", *cluster.UNITS[name == WITNESS]])
         self.until_active("n1", PATIENCE_S)
         if not database.seeds_itself:
-            self.until(lambda: "diverged" in str(self.copy("n2")), PATIENCE_S, "n2 asks for a seed")
+            self.until(lambda: self.diverged("n2"), PATIENCE_S, "n2 asks for a seed")
             self.ctl("n1", "copies seed mail n2 --yes", timeout_s=PATIENCE_S)
         self.until_whole()
 
@@ -142,6 +143,10 @@ class Pair(World):
 
     def copy(self, node: str, by: str = "") -> dict:
         return next((copy for copy in self.group(by).get("copies", ()) if copy["node"] == node), {})
+
+    def diverged(self, node: str) -> bool:
+        copy = self.copy(node)
+        return bool(find(copy, "standing.diverged") or find(copy, "veto.copy_diverged"))
 
     def until_whole(self) -> None:
         self.until(lambda: all(self.copy(name).get("current") for name in MAIL_NODES), PATIENCE_S, "current copies")
@@ -164,7 +169,7 @@ class Pair(World):
 
     def check_equal(self) -> None:
         """While nobody writes."""
-        self.until(lambda: self.rows("n1") == self.rows("n2"), PATIENCE_S, "both nodes have the same rows")
+        self.until(lambda: self.rows("n1") == self.rows("n2"), PATIENCE_S, "the rows are equal")
 
 
 @contextmanager
@@ -252,18 +257,14 @@ def apart(pair: Pair) -> None:
 def cut_off(pair: Pair) -> None:
     """Only its clients reach the primary, and nobody can fence it: commits wait, and it ends without answering them."""
     primary = pair.active
-    kept, seen = pair.kept(primary), len(pair.journal(primary, "hamail-executor"))
-
-    def stopped() -> re.Match[str] | None:
-        """A reset by the watchdog would begin another journal."""
-        return re.search(r"group mail is verified stopped.*", pair.journal(primary, "hamail-executor")[seen:])
+    kept, generation = pair.kept(primary), pair.nodes[primary].generation
 
     with pair.writers.writing():
         pair.until_written()
         pair.lab.pdu_mode = "fail"
         pair.lab.partition(primary, [other(primary), WITNESS])
-        pair.until(stopped, PATIENCE_S, "it lets go")
-        print(stopped()[0])
+        pair.until(lambda: pair.group(primary).get("held") is False, PATIENCE_S, "it verifies its stop")
+        assert pair.nodes[primary].generation == generation, "its watchdog has reset it"
         pair.lab.pdu_mode = "ok"
         pair.until_active(other(primary), PATIENCE_S)
         pair.until_written()
@@ -286,7 +287,7 @@ def upgrade(pair: Pair) -> None:
         pair.until_active(other(primary), PATIENCE_S)
         pair.until_written()
         pair.until_whole()
-    assert "while packages are being changed" in pair.told()
+    assert UPGRADING in pair.told()
     pair.check_equal()
     pair.check_nothing_lost(primary)
 
@@ -298,7 +299,7 @@ def old_copy_alone(pair: Pair) -> None:
     with pair.writers.writing():
         pair.until_written()
         pair.lab.cut(old)
-        pair.until(lambda: pair.copy(old).get("current") is False, PATIENCE_S, "the copy is recorded as old")
+        pair.until(lambda: pair.copy(old).get("current") is False, PATIENCE_S, "the copy counts as old")
         pair.until_written()
         pair.lab.cut(primary)
     count = len(pair.writers.acknowledged)
@@ -315,7 +316,7 @@ def old_copy_alone(pair: Pair) -> None:
     with pair.writers.writing():
         pair.until_written()
     pair.lab.on(primary)
-    pair.until(lambda: "diverged" in str(pair.copy(primary)), PATIENCE_S, f"{primary} says that it has diverged")
+    pair.until(lambda: pair.diverged(primary), PATIENCE_S, f"{primary} says that it has diverged")
     assert not pair.copy(primary)["current"] and pair.kept(primary) == kept
     pair.ctl(old, f"copies seed mail {primary} --yes", timeout_s=PATIENCE_S)
     pair.until_whole()

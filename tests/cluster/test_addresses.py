@@ -3,6 +3,7 @@
 import ipaddress
 import json
 
+from tests.cluster.reasons import mentions
 from tests.cluster.world import World
 from tests.lab.instruments import other
 
@@ -31,7 +32,7 @@ def test_address_added_by_hand_on_the_standby_is_removed(world: World) -> None:
     world.nodes[standby].run(f"ip addr add {vip}/24 dev eth0")
     gone_s = world.until(lambda: not has(world, standby, vip), 2, "removed")
     print(f"removed after {gone_s:.2f} s")
-    assert "does not hold it: removing" in world.journal(standby, "hamail-executor")
+    assert world.logged(standby, "hamail-executor", "warning", vip, "mail")
     assert has(world, active, vip)
 
 
@@ -44,10 +45,9 @@ def test_another_host_has_the_address(world: World) -> None:
     try:
         failed = world.ctl(active, f"switchover mail --to {standby} --yes", code=None, timeout_s=40)
         assert failed.returncode != 0
-        said = world.told()
-        assert vip in said and mac in said, f"says who has it:\n{said}"
-        world.until(lambda: world.group()["phase"] == "idle", 10, "the other node has met it as well")
-        assert "hamailctl clear mail" in world.told()
+        assert world.recorded("move.resource_error", resource="vip", detail=mentions(vip, mac)), world.told()
+        world.until(lambda: world.group()["phase"] == "idle", 10, "both starts have failed")
+        assert world.recorded("event.started_nowhere", group="mail")
     finally:
         world.lab.run("client", f"ip addr del {vip}/32 dev eth0")
         world.ctl(active, "clear mail")

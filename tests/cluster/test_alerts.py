@@ -1,5 +1,6 @@
 """Alerts on real nodes: they come, name the next step, set the exit code, reach the file for Prometheus, and go."""
 
+from tests.cluster.reasons import find
 from tests.cluster.world import World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
@@ -31,17 +32,17 @@ def test_a_lost_node_that_no_device_can_fence(world: World) -> None:
     world.lab.cut(active)
     world.until(lambda: world.view(active, WITNESS).get("fence_failure"), 15, "nobody can fence it")
     assert world.alerts(WITNESS) == {"group-not-active mail"}, "one cause, one alert"
-    shown = world.ctl(WITNESS, "status", code=1).stdout
-    assert "CRITICAL" in shown
-    assert f"next: make sure that {active} is off, then: hamailctl fence confirm {active}" in " ".join(shown.split())
+    alert = world.alert("group-not-active", WITNESS)
+    assert alert["severity"] == "critical" and find(alert, "fence.failed", node=active)
+    assert f"hamailctl fence confirm {active}" in " ".join(world.ctl(WITNESS, "status", code=1).stdout.split())
     critical = {line for line in alerts_told(world, WITNESS) if 'severity="critical"' in line}
     assert any('name="group-not-active",severity="critical",subject="mail"' in line for line in critical)
 
     world.ctl(standby, f"fence confirm {active} --i-know-it-is-off {active}")
     world.until_active(standby)
     world.until(lambda: "no-standby mail" in world.alerts(WITNESS), 5, "it is still gone")
-    shown = world.ctl(WITNESS, "status", code=0).stdout  # mail is served
-    assert f"mail has no spare: {active} has been silent for" in " ".join(shown.split())
+    (alert,) = world.ctl_json(WITNESS, "status", code=0)["alerts"]  # mail is served
+    assert alert["name"] == "no-standby" and find(alert, "candidate.refused", node=active)
 
     world.lab.pdu_mode = Mode.OK
     world.lab.on(active)

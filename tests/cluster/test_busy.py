@@ -86,7 +86,7 @@ def left_alone(world: World, name: str, *, imap_served: bool = True) -> Iterator
         assert out.ms < IMAP_MS
     assert node.run(masters).stdout == before, f"restarted: {world.story()}"
     assert (world.active, world.epoch()) == (active, epoch) and not world.moves(), world.story()
-    assert "restarted in place" not in world.told()
+    assert not world.recorded("event.restarted")
     world.until(lambda: not world.unhealthy(), OVER_S, "it is over")
 
 
@@ -94,12 +94,19 @@ def text_of(world: World, name: str) -> str:
     return " ".join(a["text"] for a in (world.status() or {"alerts": ()})["alerts"] if a["name"] == name)
 
 
+def degraded(world: World, cause: str, data: str = "") -> bool:
+    """Whether an alert reports a trouble with this cause (see hamail.ocf.trouble) that names the data."""
+    troubles = world.group().get("troubles", {}).values()
+    alert = text_of(world, "service-degraded")
+    return any(t["cause"] == cause and data in t["text"] and t["text"] in alert for t in troubles)
+
+
 def test_more_slow_clients_than_postfix_has_processes(world: World) -> None:
     script = Path(__file__).with_name("slow_clients.py")
     words = [sys.executable, str(script), world.lab.addresses.vip, str(CLIENTS), str(WAVE_S), str(PAUSE_S)]
     with left_alone(world, "wave"):
         clients = subprocess.Popen(world.lab.enter("client", words), stdout=subprocess.PIPE, text=True)
-        took_s = world.until(lambda: "process" in text_of(world, "service-degraded"), TOLD_S, "the cause is told")
+        took_s = world.until(lambda: degraded(world, "busy"), TOLD_S, "the cause is told")
         said, _ = clients.communicate(timeout=WAVE_S + 4 * PAUSE_S)
         print(f"told after {took_s:.0f} s; {said.strip()}")
         served, cut, refused = map(int, re.findall(r"=(\d+)", said))
@@ -125,8 +132,7 @@ def test_full_disk_of_the_active_server(world: World) -> None:
         small = "mount -t tmpfs -o size=64k none {0} && dd if=/dev/zero of={0}/fill 2>/dev/null"
         node.run(f"{small.format('/tmp')}; {small.format('/var/tmp')}", check=False)
         try:
-            told = "a disk of this node, is full"
-            took_s = world.until(lambda: told in text_of(world, "service-degraded"), TOLD_S, "the cause is told")
+            took_s = world.until(lambda: degraded(world, "disk-full"), TOLD_S, "the cause is told")
             print(f"told after {took_s:.0f} s: {text_of(world, 'service-degraded')}")
             time.sleep(FULL_S)
         finally:
@@ -141,27 +147,27 @@ def test_hanging_milter(world: World) -> None:
             "cp -p /etc/postfix/main.cf /root/main.cf; postconf -e smtpd_milters=inet:127.0.0.1:11332; postfix reload"
         )
         try:
-            took_s = world.until(lambda: "milter" in text_of(world, "service-degraded"), TOLD_S, "the cause is told")
+            took_s = world.until(lambda: degraded(world, "milter", "11332"), TOLD_S, "the cause is told")
             print(f"told after {took_s:.0f} s: {text_of(world, 'service-degraded')}")
         finally:
             node.run("mv /root/main.cf /etc/postfix/main.cf; postfix reload; systemctl stop hung-milter")
 
 
 @pytest.mark.parametrize(
-    ("file", "line", "told"),
+    ("file", "line", "cause", "server"),
     [
-        ("/etc/postfix/main.cf", "virtual_alias_maps = tcp:127.0.0.1:9", "the table tcp:127.0.0.1:9"),
-        ("/etc/resolv.conf", "nameserver 127.0.0.1", "no name server answers"),
+        ("/etc/postfix/main.cf", "virtual_alias_maps = tcp:127.0.0.1:9", "database", "tcp:127.0.0.1:9"),
+        ("/etc/resolv.conf", "nameserver 127.0.0.1", "resolver", "127.0.0.1"),
     ],
     ids=["database", "name server"],
 )
-def test_a_server_that_postfix_asks_is_unreachable(world: World, file: str, line: str, told: str) -> None:
+def test_a_server_that_postfix_asks_is_unreachable(world: World, file: str, line: str, cause: str, server: str) -> None:
     with left_alone(world, "unreachable") as active:
         node = world.nodes[active]
         node.run(f"cp {file} /root/before && (grep -v ^nameserver /root/before; echo '{line}') >{file}")
         try:
             node.run("postfix reload")
-            world.until(lambda: told in text_of(world, "service-degraded"), TOLD_S, "the cause is told")
+            world.until(lambda: degraded(world, cause, server), TOLD_S, "the cause is told")
         finally:
             node.run(f"cat /root/before >{file}; postfix reload")
 
@@ -173,7 +179,6 @@ def test_all_login_processes_of_dovecot_are_taken(world: World) -> None:
     world.until(lambda: not node.run("rm /run/logged-in", check=False).returncode, 30, "a user is logged in")
     with left_alone(world, "logins", imap_served=False):
         try:
-            told = "processes of imap-login are taken"
-            world.until(lambda: told in text_of(world, "service-degraded"), TOLD_S, "the cause is told")
+            world.until(lambda: degraded(world, "logins-used-up", "imap-login"), TOLD_S, "the cause is told")
         finally:
             node.run("systemctl stop imap-session; mv /root/before /etc/dovecot/dovecot.conf; doveadm reload")

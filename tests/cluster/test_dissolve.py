@@ -37,8 +37,8 @@ def mail_flows(world: World) -> None:
 def test_one_server_serves_all_mail_without_hamail(pair: World) -> None:
     keep = pair.active
     spare, command, server = other(keep), f"dissolve --keep {keep} --yes", pair.nodes[keep]
-    assert f"{spare} could still mount" in pair.ctl(keep, command, REFUSED).stderr
-    assert "leaves last" in pair.ctl(WITNESS, command, REFUSED).stderr
+    assert f"--gone {spare}" in pair.ctl(keep, command, REFUSED).stderr, "the spare has to leave first"
+    assert f"--gone {keep}" in pair.ctl(WITNESS, command, REFUSED).stderr, "the witness has to wait"
     mail_flows(pair)
     masters = server.run("pgrep -x 'master|dovecot'").stdout
     for node in (spare, keep, WITNESS):

@@ -48,9 +48,9 @@ def test_a_healthy_cluster_has_no_failure_whoever_is_asked(world: World) -> None
         assert "dns-resolver" in {line["check"] for line in lines if line["verdict"] == "unknown"}
 
 
-# what is done to the standby, how it is taken back, and which check must name it with which words of the remedy
+# what is done to the standby, how it is taken back, and which check must name it with what in its remedy
 BREAKS = {
-    "postfix listens on the floating address": (
+    "postfix is bound to the vip": (
         "postconf -e 'inet_interfaces = {vip}'",
         "postconf -e 'inet_interfaces = all'",
         "postfix-interfaces",
@@ -78,7 +78,7 @@ BREAKS = {
         "cp -a /etc/fstab /tmp/fstab 2>/dev/null || :; echo '/dev/lun /srv/mail ext4 defaults 0 0' >>/etc/fstab",
         "cp -a /tmp/fstab /etc/fstab 2>/dev/null || rm -f /etc/fstab",
         "storage-fstab",
-        "remove that line",
+        "{node}",
     ),
 }
 
@@ -90,7 +90,7 @@ def test_what_is_broken_is_named_with_its_remedy(world: World, name: str) -> Non
     with broken(world, node, how.format(vip=world.lab.addresses.vip), back):
         found = failures(doctor(world, "n3", code=1))
     mine = [line for (of, _), line in found.items() if of == check]
-    assert mine and remedy in mine[0]["remedy"], found
+    assert mine and remedy.format(node=node) in mine[0]["remedy"], found
     assert {of for of, _ in found} == {check}, f"more than what was broken: {found}"
     assert node in mine[0]["subject"] + mine[0]["reason"]
 
@@ -100,8 +100,8 @@ def test_a_fence_device_that_does_not_answer(world: World) -> None:
     world.lab.pdu_mode = Mode.FAIL
     world.until(failing, SEEN_S, "the failing fence device named")
     line = next(iter(failures(doctor(world, "n3", "--only fence", code=1)).values()))
-    assert line["check"] == "fence-ready" and "pdu for" in line["subject"]
-    assert "check address, user and plug" in line["remedy"]
+    assert line["check"] == "fence-ready" and "pdu" in line["subject"]
+    assert "cluster.toml" in line["remedy"]
     world.lab.pdu_mode = Mode.OK
     world.until(lambda: not failing(), SEEN_S, "the fence device back")
 

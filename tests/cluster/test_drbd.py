@@ -1,13 +1,13 @@
 """Mail on DRBD, under the real hamail: no acknowledged mail is lost, and an old copy is never served."""
 
 import os
-import re
 import time
 from collections.abc import Iterator
 
 import pytest
 
 from tests.cluster.conftest import BARE_NAME, SAY, missing
+from tests.cluster.reasons import find
 from tests.cluster.world import BUILD, World
 from tests.lab import drbd
 from tests.lab.cluster import WITNESS
@@ -72,7 +72,7 @@ def test_switchover_and_back_keep_both_copies_current(pair: World) -> None:
         pair.ctl(active, f"switchover mail --to {target} --yes", timeout_s=PATIENCE_S)
         assert drbd.state(pair.nodes[target]) == "Connected Primary/Secondary UpToDate/UpToDate"
         assert not pair.holds(other(target))
-    assert "is old" not in pair.told()
+    assert not pair.recorded("event.copy_old")
     assert lives == [node.generation for node in pair.nodes.values()], "nobody was fenced"
 
 
@@ -81,7 +81,7 @@ def test_without_its_link_the_primary_writes_again_only_after_the_entry_in_the_l
     pair.lab.switch.cut_replication()
     pair.nodes[active].run(WRITE.format("alone"), timeout_s=PATIENCE_S)
     assert not current(pair, other(active), by=active), "acknowledged while the log called the other copy current"
-    assert "lacks the writes made" in pair.ctl(active, "switchover mail --yes", code=None).stderr
+    assert find(pair.refusal(active, "switchover mail --yes"), "veto.copy_old", resource="disk")
     mail_flows(pair)
     assert (pair.active, pair.epoch()) == (active, epoch)
 
@@ -113,26 +113,21 @@ def test_a_power_cut_moves_mail_and_the_old_copy_alone_is_never_promoted(pair: W
     pair.until(lambda: "only-old-copy mail" in pair.alerts(WITNESS), PATIENCE_S, "the alert")
     pair.never(lambda: pair.holds(first), 3, "an old copy is served")
     assert "role( Secondary -> Primary )" not in drbd.run(pair.nodes[first], "dmesg")
-    said = " ".join(pair.ctl(WITNESS, "status", code=None).stdout.split())
-    assert "its copy of disk lacks the writes made since" in said
+    (candidate,) = (c for c in pair.group(WITNESS)["candidates"] if c["node"] == first)
+    assert find(candidate, "veto.copy_old", resource="disk")
     pair.lab.on(second)
     pair.until_active(second, PATIENCE_S)
 
 
 def test_a_frozen_owner_without_a_majority_lets_go_by_itself(pair: World) -> None:
     active, standby = pair.active, other(pair.active)
-    node, seen = pair.nodes[active], len(pair.journal(active, "hamail-executor"))
+    node, generation = pair.nodes[active], pair.nodes[active].generation
     mail_flows(pair)
     pair.lab.pdu_mode = Mode.FAIL  # nobody else can end it; its clients still reach it
     pair.lab.partition(active, [standby, WITNESS])
     assert node.run(WRITE.format("unsafe"), check=False, timeout_s=PATIENCE_S).returncode, "acknowledged"
-
-    def stopped() -> re.Match[str] | None:
-        """A reset by the watchdog would begin another journal."""
-        return re.search(r"group mail is verified stopped.*", pair.journal(active, "hamail-executor")[seen:])
-
-    pair.until(stopped, PATIENCE_S, "it lets go")
-    print(stopped()[0])
+    pair.until(lambda: slowly(pair.group(active).get("held") is False), PATIENCE_S, "it verifies its stop")
+    assert node.generation == generation, "its watchdog has reset it"
     assert not pair.holds(active) and "Primary/" not in drbd.state(node)
     pair.lab.pdu_mode = Mode.OK
     pair.until_active(standby, PATIENCE_S)

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.cluster.conftest import NAME, SAY, missing
+from tests.cluster.reasons import says
 from tests.lab import drbd, ordinary, profile
 from tests.lab.lab import Lab, Missing
 from tests.lab.ordinary import until
@@ -48,7 +49,7 @@ def users(lab: Lab) -> Iterator[Users]:
 def move_to_the_copy(lab: Lab, users: Users) -> None:
     """The first copy has begun without a command, and has every mail."""
     users.clients = ordinary.clients(lab, PROFILE, floating=True)
-    until(lambda: drbd.state(lab.nodes["n1"]) == IN_STEP, "the first copy is complete")
+    until(lambda: drbd.state(lab.nodes["n1"]) == IN_STEP, "DRBD has copied everything")
     administrator.wait_for_status(lab, "n1")
     run(lab, "n1", "hamailctl switchover mail --to n2 --reason test --yes")
     administrator.wait_for_status(lab, "n2")
@@ -84,8 +85,9 @@ def test_a_disk_with_mail_is_kept_also_when_the_first_start_fails(lab: Lab, user
     assert refused.returncode == 3 and "--shrink" in refused.stderr
 
     lab.run("n3", f"ip address add {address}")
-    with pytest.raises(AssertionError, match="hamail could not start mail"):
+    with pytest.raises(AssertionError, match="init ended with 1:") as failed:
         make_pair(lab, PROFILE, options=["--drbd", "--shrink"])
+    assert any(says(str(failed.value), code, group="mail") for code in ("move.awaits_retry", "group.start_failed"))
     assert first.run("wipefs --noheadings --output TYPE /dev/lun").stdout.split() == ["ext4"]
     users.compare()
 

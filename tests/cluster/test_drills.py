@@ -22,7 +22,7 @@ def hold(world: World, name: str) -> tuple[dict, Path]:
     """The report of a drill held on the witness, and the folder on this machine with its files."""
     node = world.nodes[WITNESS]
     node.run("echo any >/root/pw; chmod 600 /root/pw; rm -rf /root/drills")
-    world.until(lambda: at_rest(world), STILL_MS / 1000 + 5, "the group has not just moved")
+    world.until(lambda: at_rest(world), STILL_MS / 1000 + 5, "the last move is long enough ago")
     world.ctl(WITNESS, f"drill {name} mail {MAIL} -o /root/drills --yes", timeout_s=200)
     folder = BUILD / "drills" / name
     folder.mkdir(parents=True, exist_ok=True)
@@ -78,7 +78,8 @@ def test_a_drill_reports_what_clients_saw(world: World, name: str) -> None:
     assert sum(report["sessions_dropped"].values()) == sum(report["sessions_held"].values()) > 0
     page = (folder / "report.html").read_text()
     assert "<svg" in page and "http" not in page.replace("http://www.w3.org/2000/svg", ""), "it needs nothing else"
-    assert f"# Drill {name}: PASSED" in (folder / "report.md").read_text()
+    title = (folder / "report.md").read_text().splitlines()[0]
+    assert name in title and report["verdict"].upper() in title
     kept = world.ask("state")["state"]["drills"][-1]
     assert (kept["name"], kept["verdict"], kept["rto_ms"], kept["rpo"]) == (name, "passed", report["rto_ms"], 0)
     assert world.ask("state")["state"]["drill"] is None, "nothing is left behind"
@@ -87,8 +88,7 @@ def test_a_drill_reports_what_clients_saw(world: World, name: str) -> None:
 
 def test_a_drill_that_may_not_begin_changes_nothing(world: World) -> None:
     before = world.epoch()
-    refused = world.ctl(world.active, "drill node-loss --yes", code=3)
-    assert "the probe looks from outside" in refused.stderr
-    assert "no-go" in refused.stderr
+    refused = world.ctl_json(world.active, "drill node-loss --yes", code=3)
+    assert any("--prober" in reason for reason in refused["reasons"]), "the probe must not run on a mail server"
     assert world.epoch() == before
     assert not world.ask("state")["state"]["drills"] or world.ask("state")["state"]["drill"] is None

@@ -5,6 +5,7 @@ import time
 import pytest
 
 from tests.cluster.foretold import foretell
+from tests.cluster.reasons import find
 from tests.cluster.world import MASTER_PID, World
 from tests.lab.cluster import NODES, WITNESS
 from tests.lab.image import POSTFIX_UNIT
@@ -23,6 +24,10 @@ def cut_off(world: World) -> tuple[str, str]:
     return active, other(active)
 
 
+def until_fenced(world: World, node: str) -> None:
+    world.until_recorded("event.node_off", node=node, why=lambda why: find(why, "fence.done", devices=["pdu"]))
+
+
 def test_power_cut(world: World) -> None:
     active, standby = cut_off(world)
     told = foretell(world, f"node-down={active}")
@@ -34,7 +39,7 @@ def test_power_cut(world: World) -> None:
     print(f"SMTP outage {outage(probe.stop(), 'smtp', fault_ns).ms:.0f} ms")
     move = world.moves()[-1]
     assert (move["source"], move["target"], move["trigger"], move["result"]) == (active, standby, "node lost", "done")
-    world.until_told(f"{active} is off: .*(fenced.*pdu|pdu.*fenced)")
+    until_fenced(world, active)
     told.came_true(world)
     world.until(lambda: "first answer" in world.moves()[-1]["stamps"], 5, "the history has the first answer, too")
     timeline = world.ctl(standby, f"history {move['id']}").stdout
@@ -55,9 +60,9 @@ def test_switchover_and_back(world: World) -> None:
     generations = {name: node.generation for name, node in world.nodes.items()}
     for source, target in ((active, standby), (standby, active)):
         told = foretell(world, f"switchover=mail@{target}", by=source)
-        done = world.ctl(source, f"switchover mail --to {target} --reason 'kernel update' --yes")
+        done = world.ctl_json(source, f"switchover mail --to {target} --reason 'kernel update' --yes")
         told.came_true(world)
-        assert f"mail is active on {target}" in done.stdout
+        assert (done["result"], done["move"]["target"]) == ("done", target)
         assert world.active == target
         assert not world.holds(source)
     assert [m["result"] for m in world.moves()] == ["done", "done"]
@@ -73,10 +78,10 @@ def test_services_are_restarted_in_place_and_the_fourth_crash_moves_the_group(wo
 
     def crash(name: str, pid: str) -> None:
         """`pid`: the command that prints the master's."""
-        count = world.told().count(f"{name} failed")
+        count = len(world.recorded("event.restarted", resource=name))
         before = node.run(f"{pid}").stdout
         node.run(f"kill -9 {before}")
-        world.until(lambda: world.told().count(f"{name} failed") > count, 5, f"{name} is restarted")
+        world.until(lambda: len(world.recorded("event.restarted", resource=name)) > count, 5, f"{name} is restarted")
         world.until(lambda: world.group(active)["resources"][name] == "up", 5, f"{name} up")
         assert node.run(f"{pid}").stdout.strip() not in ("", "0", before.strip())
 
@@ -84,15 +89,14 @@ def test_services_are_restarted_in_place_and_the_fourth_crash_moves_the_group(wo
     for _ in range(3):
         crash("postfix", f"cat {MASTER_PID}")
         assert (world.active, world.epoch()) == (active, epoch)
-    world.until_told("postfix failed .*restarted in place")
-    world.until_told("dovecot failed .*restarted in place")
+    assert [failure["cause"]["values"]["resource"] for failure in world.failures()] == ["dovecot", *["postfix"] * 3]
     told = foretell(world, "resource-failed=mail/postfix")
     node.run(f"kill -9 $(cat {MASTER_PID})")
     world.until_active(standby)
     told.came_true(world)
     move = world.moves()[-1]
     assert (move["trigger"], move["result"]) == ("service failed", "done")
-    assert "restarted 3 times" in world.told()
+    assert world.recorded("repair.limit_reached", restarts=3)
     assert node.powered, "a clean stop needs no fence"
     world.ctl(standby, "clear mail")
 
@@ -104,7 +108,7 @@ def test_silent_partition_of_the_active_node(world: World) -> None:
     world.lab.isolate(active)
     world.until_active(standby)
     told.came_true(world)
-    world.until_told(f"{active} is off: .*(fenced.*pdu|pdu.*fenced)")
+    until_fenced(world, active)
     assert not world.nodes[active].powered
     epoch = world.epoch()
     world.lab.heal()
@@ -124,7 +128,7 @@ def test_quorum_lost_and_regained(world: World) -> None:
     world.until(lambda: not world.holds(active), LEASE_S + SLACK_S, "the dead-man's switch has stopped the group")
     assert time.monotonic() - started_s > 1, "not at the first missed heartbeat"
     assert world.nodes[active].powered, "stopped, not reset"
-    assert "dead-man's switch" in world.journal(active, "hamail-executor")
+    assert world.dead_man_acted(active)
     status = world.status(active)
     assert status is not None and not status["quorum"]
     told.stays_down(world)
@@ -139,17 +143,17 @@ def test_no_fence_no_takeover(world: World) -> None:
     told = foretell(world, "fence-fails=pdu", f"node-down={active}")
     world.lab.pdu_mode = Mode.FAIL
     world.lab.cut(active)
-    world.until_told("(?i)fencing .* with pdu failed")
+    world.until_recorded("fence.failed", node=active, devices=["pdu"])
     told.stays_down(world)
     world.never(lambda: world.holds(standby), 2, "started without a fence")
     assert world.group()["phase"] == "fencing"
-    assert "must be fenced" in world.why()
+    assert world.explains("why.fencing", owner=active)
     refused = world.ctl(standby, f"fence confirm {active} --i-know-it-is-off {standby}", code=2)
-    assert "nothing was confirmed" in refused.stderr
+    assert standby in refused.stderr and not world.recorded("fence.confirmed")
     assert not world.holds(standby)
     world.ctl(standby, f"fence confirm {active} --i-know-it-is-off {active} --reason 'cable pulled'")
     world.until_active(standby)
-    assert "an administrator" in world.told() or "confirmed" in world.told()
+    assert world.recorded("fence.confirmed", note="cable pulled")
     confirmed = [e for e in world.events() if e["actor"].startswith("root")]
     assert confirmed, "the audit trail says who"
 
@@ -170,7 +174,7 @@ def test_lying_fence_device(world: World) -> None:
     epoch = world.epoch()
     world.lab.pdu_mode = Mode.LIE
     world.lab.isolate(active)
-    world.until_told("(?i)fencing .* with pdu failed", 15)
+    world.until_recorded("fence.failed", 15, node=active, devices=["pdu"])
     assert world.nodes[active].powered
     assert not world.holds(standby)
     # The cut-off node has no lease any more and stops by itself; even so nobody takes over without a fence.
@@ -196,11 +200,11 @@ def test_target_that_cannot_start_sends_the_group_back(world: World) -> None:
     node.run("cp /etc/dovecot/dovecot.conf /root/; echo 'no such setting' >>/etc/dovecot/dovecot.conf")
     told = foretell(world, f"switchover=mail@{standby}", f"resource-failed=mail/dovecot@{standby}")
     try:
-        failed = world.ctl(active, f"switchover mail --to {standby} --yes --force", code=1)  # its test says no
+        failed = world.ctl_json(active, f"switchover mail --to {standby} --yes --force", code=1)  # its test says no
         told.came_true(world)
-        assert "rolled back" in failed.stderr
+        assert failed["result"] == "rolled back"
         assert world.active == active
-        assert "dovecot" in world.told()
+        assert world.recorded("move.resource_error", resource="dovecot")
         assert world.moves()[0]["result"] == "rolled back"
         assert not world.holds(standby)
     finally:
@@ -225,7 +229,7 @@ def test_busy_storage(world: World, holder: str) -> None:
     told.came_true(world)
     if inside:
         assert not node.powered
-        assert "mounted in another mount namespace" in world.told()
-        world.until_told("counts as still running")
+        world.until_recorded("move.still_running", group="mail")
+        assert world.recorded("group.must_fence", node=active, why=lambda why: find(why, "move.stop_error"))
     else:
         assert node.powered and node.generation == generation

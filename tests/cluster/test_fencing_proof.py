@@ -6,6 +6,7 @@ from itertools import pairwise
 
 import pytest
 
+from tests.cluster.reasons import find, mentions
 from tests.cluster.world import World
 from tests.lab.cluster import MAIL_NODES, WITNESS
 from tests.lab.instruments import other
@@ -31,15 +32,15 @@ def test_an_owner_that_nobody_could_relieve_is_not_fenced(world: World, alone: s
     """Its switch port is dark for longer than its lease."""
     world.lab.isolate(alone)
     try:
-        world.until_told(rf"It is not fenced, because no other node could take mail over \({other(alone)}: ", 5)
+        world.until_recorded("event.owner_alone", 5, node=alone, why=mentions(other(alone)))
         world.until(lambda: "group-not-active mail" in world.alerts(WITNESS), 5, "people are told")
-        assert "is not fenced" in world.ctl(WITNESS, "status", code=1).stdout
+        assert find(world.ctl_json(WITNESS, "status", code=1)["alerts"], "alone.not_heard", node=alone)
         world.never(lambda: not world.nodes[alone].powered, DARK_S, "its power is cut")
     finally:
         world.lab.heal()
     world.until_active(alone, 15)
     assert world.nodes[alone].powered
-    assert "will fence" not in world.told()
+    assert not world.recorded("event.fence_ordered")
 
 
 def test_an_owner_that_stood_still_carries_on(world: World, alone: str) -> None:
@@ -58,7 +59,7 @@ def test_an_owner_that_stood_still_carries_on(world: World, alone: str) -> None:
     back_ns = max(pairwise([woken_ns, *served]), key=lambda gap: gap[1] - gap[0])[1]
     print(f"mail is back {(back_ns - woken_ns) / 1e9:.2f} s after the node has woken")
     assert services == [world.main_pid(alone, unit) for unit in UNITS], "systemd took the pause for a hang"
-    assert "will fence" not in world.told()
+    assert not world.recorded("event.fence_ordered")
 
 
 def test_a_device_that_says_off_for_running_nodes_is_not_relied_on(world: World) -> None:
@@ -70,10 +71,10 @@ def test_a_device_that_says_off_for_running_nodes_is_not_relied_on(world: World)
 
     world.lab.isolate(active)
     world.until(lambda: world.group(WITNESS)["phase"] == "blocked", 10, "nobody relies on the device")
-    assert f"pdu reported {active} as off while {active} was running" in world.told()
+    assert world.recorded("proof.device_wrong", device="pdu", node=active)
     world.never(lambda: world.holds(other(active)), 10, "two nodes hold it")
     world.lab.heal()
-    world.until(lambda: world.active, 15, "it is heard again and says that it has stopped")
+    world.until(lambda: world.active, 15, "it is heard again and reports its stop")
 
     world.lab.pdu_mode = Mode.OK
     world.ctl("n1", "doctor", code=None)
@@ -90,7 +91,7 @@ def test_a_fenced_server_gets_its_power_back(world: World) -> None:
     try:
         world.lab.isolate(active)
         world.until_active(other(active))
-        world.until_told(rf"{active} has its power back: {other(active)} switched it on\.", 10)
+        world.until_recorded("event.powered_on", node=active, by=other(active))
         world.lab.heal()
         world.until(lambda: world.view(active, WITNESS)["joined"], 40, "it is back as standby")
         assert world.active == other(active)
@@ -105,5 +106,4 @@ def test_a_person_switches_a_server_on(world: World) -> None:
     assert f"hamailctl fence on {active}" in " ".join(world.ctl(WITNESS, "status", code=None).stdout.split())
     world.ctl(WITNESS, f"fence on {active}")
     world.until(lambda: world.view(active, WITNESS)["joined"], 40, "it is back as standby")
-    refused = world.ctl(WITNESS, f"fence on {active}", code=3)
-    assert "it is running" in refused.stdout + refused.stderr
+    assert find(world.refusal(WITNESS, f"fence on {active}"), "order.node_heard", node=active)

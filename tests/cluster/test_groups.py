@@ -7,6 +7,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from tests.cluster.reasons import find, says
 from tests.cluster.world import MASTER_PID, World
 from tests.lab.cluster import MAIL_NODES, WITNESS
 from tests.lab.instruments import other
@@ -79,7 +80,7 @@ def test_a_stopped_group_stays_stopped_until_it_is_started(world: World) -> None
     world.nodes[other(active)].run("e2fsck -fp /dev/lun; mount /dev/lun /srv/mail")  # and forgotten
     print(world.ctl(WITNESS, "start mail --yes").stdout)
     assert [node for node in MAIL_NODES if world.holds(node)] == [active]
-    assert "already running" in world.ctl(WITNESS, "start mail --yes").stdout
+    assert world.ctl_json(WITNESS, "start mail --yes")["repeated"], "it runs already, so nothing is ordered"
 
 
 def test_changes_that_interrupt_nothing_apply_at_once_and_others_wait(changing: World) -> None:
@@ -92,7 +93,7 @@ def test_changes_that_interrupt_nothing_apply_at_once_and_others_wait(changing: 
         assert "rspamd-broken" in apply(world, source + SERVICE.format("mail", "rspamd-broken"), code=1)
         assert "change-failed mail" in world.alerts(active)
         assert "broken" in apply(world, source + SERVICE.format("mail", "rspamd-broken"), code=1), "still so"
-        assert "would try it again" in " ".join(world.ctl("n1", "switchover mail --dry-run", 3).stdout.split())
+        assert find(world.ctl_json("n1", "switchover mail --dry-run", 3), "check.change_failed", group="mail")
         apply(world, grown + SERVICE.format("mail", "rspamd-a"))
         assert has(world, active, second) and sleepers(world) == {active: "1001"}
         world.lab.run("client", f"bash -c 'exec 3<>/dev/tcp/{second}/25; head -c3 <&3 | grep 220'")
@@ -100,7 +101,8 @@ def test_changes_that_interrupt_nothing_apply_at_once_and_others_wait(changing: 
         assert sleepers(world) == {active: "1001"}, "--yes alone interrupts nothing"
         print(world.ctl(WITNESS, "status").stdout, world.ctl(WITNESS, "config activate mail --yes").stdout)
         assert sleepers(world) == {active: "1002"}
-        assert "in use by mail" in apply(world, grown + LISTS + SERVICE.format("lists", "rspamd-b"), code=3)
+        refused = apply(world, grown + LISTS + SERVICE.format("lists", "rspamd-b"), code=3)
+        assert says(refused, "refused.still_in_use", group="mail", other="lists")
         for unit, flags in (("rspamd-a", ""), ("rspamd-a", "--interrupt")):
             apply(world, grown + SERVICE.format("mail", unit), flags)
             assert sleepers(world) == {active: "1001" if flags else "1002"}
@@ -145,11 +147,11 @@ def test_a_group_keeps_apart_returns_in_its_window_and_is_rolled_back(changing: 
     world.ctl(WITNESS, f"standby {spare} --yes")
     assert sleepers(world) == {active: "1001"}, "availability comes first"
     world.ctl(WITNESS, f"unstandby {spare}")
-    world.until(lambda: "outside those" in " ".join(world.ctl(WITNESS, "why lists").stdout.split()), WAIT_S, "why")
+    world.until(lambda: world.explains("failback.closed", WITNESS, "lists"), WAIT_S, "it waits for its window")
     print(world.ctl(WITNESS, "why lists").stdout, world.ctl(WITNESS, "plan").stdout)
     world.never(lambda: spare in sleepers(world), 6, "it moved outside its window")
     began_s = time.monotonic()
-    assert f"may move to {spare}" in apply(world, lists(-1))
+    assert says(apply(world, lists(-1)), "effect.failback", group="lists", node=spare)
     world.until(lambda: sleepers(world) == {spare: "1001"}, WAIT_S, "the failback")
     print(f"failback after {time.monotonic() - began_s:.0f} s")
     world.until(lambda: world.group(name="lists")["phase"] == "active", WAIT_S, "lists is active")

@@ -86,7 +86,7 @@ def test_a_copy_that_was_restarted_after_the_primary_died_is_not_promoted(pair: 
         pair.lab.cut(primary)
     copy.run("systemctl kill --signal=KILL mariadb; systemctl stop mariadb; systemctl start mariadb")
     assert set(pair.writers.acknowledged) - pair.rows(copy.name), "the restart has dropped nothing"
-    pair.until(lambda: "was restarted" in pair.why(), PATIENCE_S, "hamail has seen the restart")
+    pair.until(lambda: pair.explains("veto.copy_restarted"), PATIENCE_S, "hamail has seen the restart")
     pair.ctl(copy.name, f"fence confirm {primary} --i-know-it-is-off {primary}")
     pair.lab.pdu_mode = "ok"
     writable = lambda: copy.run("mariadb -Ne 'SELECT @@read_only'", check=False).stdout.strip() in ("0", "OFF")  # noqa: E731

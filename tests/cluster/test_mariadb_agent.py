@@ -118,7 +118,7 @@ def test_the_replication_account_needs_its_certificate_and_a_renewed_one_is_take
     plain = two.lab.run("n2", f"mariadb --skip-ssl -h {two.nodes['n1']} -u hamail_n2 -e 'DO 1'", check=False)
     assert "Access denied" in plain.stderr
     two.lab.run("n1", "cd /etc/hamail/pki; cat node.key node.pem >both; mv both node.pem; rm node.key")
-    assert "certificate" in two.python("n1", "print(mistakes({}))")
+    assert "certificate" in two.python("n1", "print(*(mistake.name for mistake in mistakes({})))")
     two.lab.run("n1", "systemctl start hamail-renew", check=False)
     assert two.python("n1", "print(mistakes({}))") == "[]"
     assert two.peer("replicate")["link"] == "in-step"

@@ -1,5 +1,6 @@
 """A running server becomes a pair although `init` is cut off at its worst moment, again and again."""
 
+import json
 import re
 import subprocess
 from collections.abc import Iterator
@@ -8,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.conftest import NAME, SAY, missing
+from tests.cluster.world import spares
 from tests.lab import ordinary, profile
 from tests.lab.clients import Client, message
 from tests.lab.lab import Lab, Missing
@@ -26,6 +28,7 @@ fi
 exec /usr/sbin/postfix.real "$@"
 """
 COMMAND_S = 300
+WAITING = re.compile(r"(?s)hamailctl join .*\n.*\bn3\b")  # after its join command, init names the witness again
 WAYS = ("HUP", "KILL", "power")
 OWN_DISK = """
 mv /home/alice/Maildir /opt/disk; mkdir /home/alice/Maildir
@@ -64,8 +67,12 @@ class Init:
         return self.log.read_text()
 
 
-def join(node: Node, told: str) -> str:
-    return node.run(re.findall(r"hamailctl join .*", told)[-1] + " --yes", timeout_s=COMMAND_S).stdout
+def join(node: Node, told: str) -> None:
+    node.run(re.findall(r"hamailctl join .*", told)[-1] + " --yes", timeout_s=COMMAND_S)
+
+
+def until_spare_is_ready(lab: Lab) -> None:
+    until(lambda: (status := lab.status("n1")) and spares(status["groups"][0]) == ["n2"], "n2 is ready")
 
 
 def deliver(client: Client, subject: str) -> None:
@@ -92,7 +99,7 @@ def fail_to_start(lab: Lab) -> None:
     """Another machine has the floating address."""
     lab.nodes["n3"].run(f"ip address add {lab.addresses.vip}/32 dev eth0")
     failed = lab.nodes["n1"].run(AGAIN, check=False, timeout_s=COMMAND_S)
-    assert failed.returncode == 1 and "Mail runs with its old settings" in failed.stderr, failed
+    assert failed.returncode == 1 and PROFILE.mount in failed.stderr, f"it has to say where the mail is: {failed}"
     lab.nodes["n3"].run(f"ip address del {lab.addresses.vip}/32 dev eth0")
 
 
@@ -106,9 +113,10 @@ def test_no_interruption_loses_mail(single: Lab, tmp_path: Path) -> None:
 
     second.run("echo 'From cron' >/var/mail/root")
     init = Init(first, ordinary.init_command(lab, PROFILE), tmp_path / "HUP")
-    until(lambda: "Waiting for n3" in init.said(), "init waits for the witness")
+    until(lambda: WAITING.search(init.said()), "init waits for the witness")
     deliver(client, "while-waiting")
-    assert "no second mail server" in first.run("hamailctl token create --node n2", check=False).stderr
+    refused = first.run("hamailctl token create --node n2", check=False)
+    assert refused.returncode == 3 and "hamailctl init" in refused.stderr, "the set-up has to be finished first"
     join(lab.nodes["n3"], init.said())
     for how in WAYS:
         interrupt(lab, init if how == "HUP" else Init(first, AGAIN, tmp_path / how), how)
@@ -118,12 +126,12 @@ def test_no_interruption_loses_mail(single: Lab, tmp_path: Path) -> None:
     deliver(client, "after-failed-start")
 
     before = client.folders("alice")
-    told = first.run(AGAIN, timeout_s=COMMAND_S).stdout
-    assert "delivered and read back" in told
-    assert "delivered and read back" in join(second, told)
+    done = json.loads(first.run([*AGAIN, "--json"], timeout_s=COMMAND_S).stdout)
+    joined = json.loads(second.run(f"{done['join']['n2']} --yes --json", timeout_s=COMMAND_S).stdout)
+    assert done["test_mail"]["result"] == joined["test_mail"]["result"] == "passed", (done, joined)
     lab.wait_healthy(PATIENCE_S)
     add_user(first, second)
-    until(lambda: "n2 could take over" in first.run("hamailctl status", check=False).stdout, "n2 is ready")
+    until_spare_is_ready(lab)
     first.run("hamailctl switchover mail --yes", timeout_s=PATIENCE_S)
     (client,) = ordinary.clients(lab, PROFILE, floating=True)
     assert lab.active() == "n2" and client.folders("alice") == before
@@ -139,19 +147,19 @@ def test_starting_over_after_a_failed_start(single: Lab, tmp_path: Path) -> None
     (client,) = ordinary.clients(lab, PROFILE, floating=False)
     witness.run(f"ip address add {lab.addresses.vip}/32 dev eth0")
     init = Init(first, ordinary.init_command(lab, PROFILE), tmp_path / "init")
-    until(lambda: "Waiting for n3" in init.said(), "init waits for the witness")
+    until(lambda: WAITING.search(init.said()), "init waits for the witness")
     join(witness, init.said())
     assert init.process.wait(COMMAND_S) == 1, init.log.read_text()
     witness.run(f"ip address del {lab.addresses.vip}/32 dev eth0")
 
     told = first.run("hamailctl init --cancel --yes", timeout_s=COMMAND_S).stdout
-    (advice,) = re.findall(r"On n3: (.*)", told)
+    (advice,) = re.findall(r"\bn3\b.*?(systemctl .*)", told)
     witness.run(advice)
     deliver(client, "after-cancel")
     before = client.folders("alice")["INBOX"]
 
     make_pair(lab, PROFILE)
-    until(lambda: "n2 could take over" in first.run("hamailctl status", check=False).stdout, "n2 is ready")
+    until_spare_is_ready(lab)
     first.run("hamailctl switchover mail --yes", timeout_s=PATIENCE_S)
     (client,) = ordinary.clients(lab, PROFILE, floating=True)
     assert lab.active() == "n2" and client.folders("alice")["INBOX"].mails == before.mails

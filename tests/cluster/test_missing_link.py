@@ -5,6 +5,7 @@ import subprocess
 
 import pytest
 
+from tests.cluster.reasons import find, mentions
 from tests.cluster.test_migration import PROFILE, single  # noqa: F401
 from tests.lab.lab import Lab
 from tests.lab.node import Node
@@ -12,6 +13,7 @@ from tests.lab.ordinary import PATIENCE_S, until
 from tests.profiles.administrator import make_pair
 
 ADOPT = "hamailctl storage adopt --yes"
+FOLDER = "/home/dave/Maildir"
 # Kills hamailctl at the moment when it has stopped mail.
 KILL = """
 mkdir -p /run/systemd/system/dovecot.service.d
@@ -23,8 +25,13 @@ systemctl daemon-reload
 """
 
 
-def status(node: Node) -> str:
-    return " ".join(node.run("hamailctl status", check=False).stdout.split())
+def status(node: Node) -> dict:
+    return json.loads(node.run("hamailctl status --json", check=False).stdout)
+
+
+def alerts(node: Node, name: str) -> str:
+    """The texts of the pending alerts of this name."""
+    return " ".join(alert["text"] for alert in status(node).get("alerts", ()) if alert["name"] == name)
 
 
 def deliver(node: Node, subject: str) -> None:
@@ -50,14 +57,15 @@ def test_hidden_mail_is_reported_and_brought_back(single: Lab) -> None:  # noqa:
     lab.wait_healthy(PATIENCE_S)
     first.run("useradd -m -u 2000 dave")
     deliver(first, "early")
-    assert "dave (2000:2000) is missing on n2" in refusal(first, ADOPT)
+    assert mentions("dave", "2000:2000", "n2")(refusal(first, ADOPT))
     second.run("useradd -m -u 2000 dave")
     first.run(f"{ADOPT} --force", timeout_s=PATIENCE_S)  # n2's report may be a moment old
-    until(lambda: "some mail would be hidden on n2" in status(first), "status warns")
-    assert "/home/dave/Maildir" in refusal(first, "hamailctl switchover mail --yes")
+    until(lambda: FOLDER in alerts(first, "mail-not-linked"), "status warns")
+    refused = json.loads(refusal(first, "hamailctl switchover mail --yes --json"))
+    assert find(refused, "check.mail_not_linked", target="n2", folders=mentions(FOLDER))
 
     lab.cut("n1")
-    until(lambda: "the mail of /home/dave/Maildir is not visible" in status(second), "status names the user")
+    until(lambda: FOLDER in alerts(second, "service-degraded"), "status names the user")
     deliver(second, "late")
     assert subjects(second) == ["late"]
 
@@ -65,8 +73,8 @@ def test_hidden_mail_is_reported_and_brought_back(single: Lab) -> None:  # noqa:
     killed = second.popen(["sh", "-c", f"echo $$ >/run/adopt.pid; exec {ADOPT}"], stdout=subprocess.DEVNULL)
     assert killed.wait(PATIENCE_S) != 0
     until(lambda: second.run("systemctl is-active hamail-adopt-guard", check=False).returncode, "the guard is done")
-    assert "maintenance is on" not in status(second)
+    assert not status(second)["groups"][0]["policy"]["hands_off"], "maintenance was left on"
     deliver(second, "later")
 
     second.run(ADOPT, timeout_s=PATIENCE_S)
-    assert subjects(second) == ["early", "late", "later"] and "/home/dave" not in status(second)
+    assert subjects(second) == ["early", "late", "later"] and FOLDER not in str(status(second)["alerts"])

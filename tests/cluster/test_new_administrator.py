@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.cluster.conftest import NAME, SAY, missing
-from tests.cluster.world import BUILD
+from tests.cluster.world import BUILD, spares
 from tests.lab import instruments, mail
 from tests.lab.cluster import NODES
 from tests.lab.lab import Lab, Missing
@@ -58,7 +58,7 @@ def init(lab: Lab) -> dict[str, str]:
     words += ["--fence", f"pdu fence_lab n1=n1 n2=n2 ip={at.v4('pdu')} username=hamail password=@/root/pdu"]
     first.run("mkfs.ext4 -q -F /dev/lun")  # as it comes from the shop
     refused = first.run(words, check=False)
-    assert refused.returncode == CODE_REFUSED and "is empty" in refused.stdout, refused
+    assert refused.returncode == CODE_REFUSED and "/dev/lun" in json.loads(refused.stdout)["error"], refused
     done = json.loads(first.run([*words, "--prepare-storage"], timeout_s=COMMAND_S).stdout)
     assert done["node"] == "n1" and done["troubles"] == []
     first.run("rm /root/pdu")
@@ -75,14 +75,14 @@ def test_from_three_bare_machines_to_a_takeover(machines: Lab) -> None:
     nodes["n3"].run(f"{commands['n3']} --yes", timeout_s=COMMAND_S)
     lab.wait_healthy(PATIENCE_S)
     wait_for_status(lab, "n1")
-    told = nodes["n3"].run("hamailctl status").stdout
-    assert "mail is active on n1; n2 could take over" in told
+    (group,) = json.loads(nodes["n3"].run("hamailctl status --json").stdout)["groups"]
+    assert (group["phase"], group["owner"], spares(group)) == ("active", "n1", ["n2"])
     before = {name: settings(nodes[name]) for name in NODES}
-    doctor = nodes["n1"].run("hamailctl doctor --no-dns", check=False)
-    assert "No failure" in doctor.stdout, doctor.stdout
+    doctor = json.loads(nodes["n1"].run("hamailctl doctor --no-dns --json", check=False).stdout)
+    assert doctor["lines"] and not [line for line in doctor["lines"] if line["verdict"] == "fail"]
 
     used = nodes["n3"].run(f"{commands['n2']} --yes", check=False)
-    assert used.returncode == CODE_REFUSED and "already set up" in used.stderr
+    assert used.returncode == CODE_REFUSED and "/etc/hamail/node.toml" in used.stderr, "it names what exists"
     assert not nodes["n3"].run("ls -A /etc/hamail/secrets", check=False).stdout, "a witness fences nobody"
     secret = lab.pdu_password_file.read_text().strip()
     assert nodes["n2"].run("cat /etc/hamail/secrets/pdu").stdout.strip() == secret

@@ -4,6 +4,7 @@ Mail clients are the evidence: a probe connects by SMTP and IMAP every 10 ms, an
 """
 
 import json
+import re
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,7 +12,9 @@ from typing import Any
 
 import pytest
 
+from hamail.core.engine.roster_duty import removed
 from tests.cluster.conftest import NAME, SAY, missing
+from tests.cluster.reasons import says
 from tests.cluster.test_new_administrator import bare, init
 from tests.cluster.world import BUILD
 from tests.lab import instruments, mail
@@ -100,7 +103,7 @@ def test_the_nodes_change_while_mail_flows(lab: Lab) -> None:
         began_ns = time.monotonic_ns()
         with no_failed_connection(probe, "add n4"):
             add_third_server(lab)
-        assert "move it first: hamailctl switchover mail" in refusal(lab, "n2", "node remove n1")
+        assert says(refusal(lab, "n2", "node remove n1"), "refused.node_has_group", node="n1", group="mail")
         nodes["n1"].run("hamailctl switchover mail --to n4 --yes --force", timeout_s=COMMAND_S)
         epoch = group(lab, "n4")["epoch"]
         with no_failed_connection(probe, "remove n1"):
@@ -124,7 +127,8 @@ def test_the_nodes_change_while_mail_flows(lab: Lab) -> None:
 
 def add_third_server(lab: Lab) -> None:
     add = f"add n4 --address {lab.addresses.v4('n4')}"
-    assert "without a fence device for n4" in refusal(lab, "n1", f"node {add}")
+    refused = refusal(lab, "n1", f"node {add}")
+    assert "n4" in refused and "unsafe_reason" in refused, "it needs a fence device"
     (join,) = order(lab, "n1", f"{add} --plug pdu=n4")["next"]
     assert voters(lab, "n1") == ["n1", "n2", "n3"]
     print(lab.nodes["n2"].run("hamailctl status; hamailctl node list", check=False).stdout)
@@ -132,20 +136,21 @@ def add_third_server(lab: Lab) -> None:
     until(lambda: voters(lab, "n2") == ["n1", "n2", "n3", "n4"], "n4 votes")
     until_standby(lab, "n1", "n4")
     assert "hamailctl node remove n4" in refusal(lab, "n2", "config rollback")
-    assert "# votes, and never runs anything" in lab.nodes["n4"].run("hamailctl config show").stdout
+    shown = lab.nodes["n4"].run("hamailctl config show").stdout
+    assert re.search(r"(?m)^witness = true +# \w", shown), "the comments that init wrote are kept"
 
 
 def remove_first_server(lab: Lab) -> None:
     nodes = lab.nodes
-    assert "certificate authority" in refusal(lab, "n2", "node remove n1")
+    assert "hamail-issuer" in refusal(lab, "n2", "node remove n1"), "the certificate authority has to move first"
     authority = nodes["n1"].run("tar -C /var/lib -c hamail-issuer | base64").stdout
     nodes["n2"].run("base64 -d | tar -C /var/lib -x && systemctl enable --now hamail-issuer.socket", input=authority)
     nodes["n2"].run("hamailctl pki renew")
     order(lab, "n2", "remove n1")
     assert voters(lab, "n4") == ["n2", "n3", "n4"]
-    until(lambda: "was removed from cluster lab" in lab.status("n1")["fault"], "n1 knows")
+    until(lambda: removed("n1", "lab") in lab.status("n1")["fault"], "n1 knows")
     nodes["n1"].run("systemctl restart hamaild")
-    assert "was removed from cluster lab" in lab.status("n1")["fault"]
+    assert removed("n1", "lab") in lab.status("n1")["fault"]
     print(nodes["n1"].run("hamailctl status", check=False).stdout)
     nodes["n4"].run("hamailctl pki rotate")  # by the authority on n2
     lab.cut("n1")
@@ -154,7 +159,7 @@ def remove_first_server(lab: Lab) -> None:
 def renumber_active_server(lab: Lab) -> None:
     n4, old = lab.nodes["n4"], lab.addresses.v4("n4")
     new = old.rpartition(".")[0] + ".24"
-    assert f"n4: the machine does not have the address {new}" in refusal(lab, "n2", f"node renumber n4 --address {new}")
+    assert new in refusal(lab, "n2", f"node renumber n4 --address {new}"), "n4 does not have that address yet"
     n4.run(f"echo 1 >/proc/sys/net/ipv4/conf/eth0/promote_secondaries; ip address add {new}/24 dev eth0")
     order(lab, "n4", f"renumber n4 --address {new} --port 7500")  # not on n2, whose file keeps the old address
     assert old not in n4.run("ss -Htn state established; ss -Htln").stdout
@@ -171,7 +176,7 @@ def renumber_active_server(lab: Lab) -> None:
 
 def replace_witness(lab: Lab) -> None:
     n3 = lab.nodes["n3"]
-    assert "n3 is running" in refusal(lab, "n2", "node replace n3")
+    assert says(refusal(lab, "n2", "node replace n3"), "nodes.still_heard", node="n3")
     n3.run("systemctl stop hamaild")
     until(lambda: voters(lab, "n2") == ["n2", "n4"], "n3 is missed")
     assert "--i-know-it-is-off n3" in refusal(lab, "n2", "node replace n3")

@@ -4,6 +4,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from tests.cluster.reasons import find
 from tests.cluster.world import World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
@@ -38,8 +39,8 @@ def test_partition_of_the_standby(world: World) -> None:
         world.until(lambda: world.view(standby, active)["suspected"], 3, "the standby is missed")
         time.sleep(HOLD_S)
         assert "no-standby mail" in world.alerts(active)
-        shown = " ".join(world.ctl(active, "status", code=0).stdout.split())
-        assert f"mail has no spare: {standby} has been silent for" in shown
+        alerts = world.ctl_json(active, "status", code=0)["alerts"]
+        assert find(alerts, "candidate.refused", node=standby, why=lambda why: find(why, "veto.not_heard"))
         cut_off = world.status(standby)
         assert cut_off is not None and not cut_off["quorum"]
         world.lab.heal()

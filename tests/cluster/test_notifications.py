@@ -122,14 +122,16 @@ def outside(world: World, tmp_path: Path) -> Iterator[Outside]:
 
 def the_witness_lacks_its_files(world: World, outside: Outside) -> None:
     world.until(lambda: "notify-failed hook" in world.alerts("n1"), 30, "the missing file is noticed without a test")
-    said = world.ctl("n1", "notify test hook", code=1).stdout
-    assert "hook from n1: sent" in said and "hook from n3: FAILED: /etc/hamail/secrets/notify-hook: No such" in said
+    attempts = {each["node"]: each for each in world.ctl_json("n1", "notify test hook", code=1)["attempts"]}
+    assert attempts["n1"]["sent"] and not attempts[WITNESS]["sent"]
+    assert "/etc/hamail/secrets/notify-hook: No such" in attempts[WITNESS]["error"]
     outside.furnish(WITNESS)
     outside.skip()
     world.ctl(WITNESS, "notify test")
     peers = sorted(hook["peer"] for hook in outside.hooks() if hook["kind"] == "test")
     assert peers == [world.lab.addresses.v4(node) for node in NODES]
-    assert sum("TEST" in subject for subject in outside.subjects()) == len(NODES)
+    titles = {hook["title"] for hook in outside.hooks() if hook["kind"] == "test"}
+    assert sum(subject in titles for subject in outside.subjects()) == len(NODES)
     assert world.nodes[WITNESS].run("cat /var/lib/hamail-notify/paged").stdout == "hamail-notify test\n"
     world.until(lambda: not world.alerts("n1"), 15, "the alert is over")
     outside.until_resolved()
@@ -163,8 +165,12 @@ def a_power_cut_is_one_message(world: World, outside: Outside) -> None:
         f"power cut to webhook and mail: {[round(got['at'] - began_s, 2) for got in outside.all()[outside.read :]]} s"
     )
     assert outside.subjects() == [hook["title"]]
-    assert f"MOVED: mail moved from {active} to {other(active)} after an outage of" in hook["title"]
-    assert f"Cause: {active} stopped answering" in hook["text"] and "Next: " in hook["text"]
+    (move,) = hook["takeovers"]
+    assert (hook["kind"], move["trigger"]) == ("takeover", "node lost") and move["outage_ms"]
+    assert (move["source"], move["target"]) == (active, other(active))
+    assert all(node in hook["title"] for node in MAIL_NODES)
+    assert active in move["cause"] and move["cause"] in hook["text"]
+    assert move["next_step"] and move["next_step"] in hook["text"]
     assert "no-standby" in [alert["name"] for alert in hook["alerts"]]
     outside.show()
 
@@ -178,7 +184,8 @@ def the_witness_is_left_while_a_channel_is_down(world: World, outside: Outside) 
     (mail,) = outside.all()[outside.read :]
     print(f"second power cut to the witness's mail: {mail['at'] - began_s:.2f} s")
     assert mail["peer"] == world.lab.addresses.v4(WITNESS)
-    assert outside.subjects() == ["[lab] CRITICAL: n3 cannot reach n1 and n2, so mail may be down"]
+    (subject,) = outside.subjects()
+    assert all(node in subject for node in NODES)
     paged = "cat /var/lib/hamail-notify/paged"
     world.until(lambda: world.nodes[WITNESS].run(paged).stdout.endswith(" alert\n"), 20, "the program has run")
     critical = world.nodes[WITNESS].run("journalctl -b -o cat -u hamaild -p crit").stdout
@@ -188,6 +195,9 @@ def the_witness_is_left_while_a_channel_is_down(world: World, outside: Outside) 
     (outside.folder / "down").unlink()
     world.until(outside.hooks, 40, "what has waited is sent")
     assert [hook["title"] for hook in outside.hooks()] == outside.subjects()
+    first = outside.hooks()[0]
+    assert (first["title"], first["severity"]) == (subject, "critical")
+    assert ("no-majority", WITNESS) in [(alert["name"], alert["subject"]) for alert in first["alerts"]]
 
     world.lab.all_on()
     world.wait_healthy(60)

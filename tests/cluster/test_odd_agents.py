@@ -1,10 +1,10 @@
 """Agents that misbehave: each hurts its own group only, and says so in a sentence."""
 
-import re
 from collections.abc import Iterator
 
 import pytest
 
+from tests.cluster.reasons import find, mentions
 from tests.cluster.world import World
 from tests.lab.cluster import MAIL_NODES
 
@@ -90,13 +90,9 @@ def test_agents_that_cannot_start(odd: World) -> None:
     world = odd
     epoch, active, source = world.epoch(), world.active, world.source()
     before_kb = memory_kb(world, active)
-    sentences = {
-        "77": "77",
-        "hang": "(did not end|no end|timed out|time)",
-        "deaf": "(did not end|no end|timed out|time)",
-        "garbage": "nonsense",
-    }
-    for mode, sentence in sentences.items():
+    # What the error has to name: the exit code, the time limit in milliseconds, or the agent's output.
+    data = {"77": "77", "hang": "2000", "deaf": "2000", "garbage": "nonsense"}
+    for mode, named in data.items():
         mark = max(e["index"] for e in world.ask("events?after=0")["events"])
         set_mode(world, mode)
         if mode == "77":
@@ -104,13 +100,15 @@ def test_agents_that_cannot_start(odd: World) -> None:
         else:
             world.ctl(active, "clear odd")
 
-        def told(mark: int = mark) -> str:
-            return "\n".join(e["sentence"] for e in world.ask(f"events?after={mark}")["events"])
+        def events(code: str, mark: int = mark) -> list[dict]:
+            since = world.ask(f"events?after={mark}")["events"]
+            return [event for event in since if find(event["cause"], code, group="odd")]
 
-        world.until(lambda: "stays down" in told(), 15, f"{mode}: tried on both nodes: {told()}")
-        said = [line for line in told().splitlines() if "could not start odd" in line]
-        assert len(said) == 2, told()
-        assert all(re.search(sentence, line) for line in said), said
+        world.until(lambda: events("event.started_nowhere"), 15, f"{mode}: tried on both nodes")
+        failed = events("group.start_failed")
+        said = [event["sentence"] for event in failed]
+        assert sorted(event["node"] for event in failed) == list(MAIL_NODES), said
+        assert all(find(event["cause"], "move.resource_error", detail=mentions(named)) for event in failed), said
         assert all(line.isprintable() for line in said), said
         print(mode, "->", said[0])
     assert (world.active, world.epoch()) == (active, epoch)
@@ -126,9 +124,10 @@ def test_group_that_somebody_has_already_started_by_hand(odd: World) -> None:
     epoch = world.epoch()
     world.nodes["n2"].run("touch /run/odd.up")
     world.apply(world.source() + GROUP)
-    world.until_told("n1 runs odd")
-    told = world.told()
-    assert told.index("n2 runs no part of odd") < told.index("odd goes to n1"), told
+    world.until_recorded("group.started", node="n1", group="odd")
+    causes = [event["cause"] for event in world.events()]
+    granted = next(at for at, cause in enumerate(causes) if find(cause, "group.granted", group="odd", node="n1"))
+    assert find(causes[:granted], "event.cleaned_up", node="n2", groups=["odd"]), world.told()
     assert world.nodes["n2"].run("test -e /run/odd.up", check=False).returncode == 1
     assert world.nodes["n1"].run("test -e /run/odd.up", check=False).returncode == 0
     assert world.epoch() == epoch, "mail is not disturbed"
@@ -142,7 +141,8 @@ def test_agent_that_prints_gigabytes_and_one_that_leaves_children(odd: World) ->
     longer = GROUP + 'start_timeout = "30s"\n'
     world.apply(source + longer)
     # It stays down only after the start has timed out on both nodes.
-    world.until(lambda: re.search(r"runs odd|odd .* stays down", world.told()), 2 * 30 + 10, "the flood is over")
+    ends = ("group.started", "event.started_nowhere")
+    world.until(lambda: any(world.recorded(code, group="odd") for code in ends), 2 * 30 + 10, "the flood is over")
     owner = world.group(name="odd")["owner"] or active
     assert memory_kb(world, owner) < before_kb + 20_000, "output is bounded"
     # Now with children that ignore TERM.

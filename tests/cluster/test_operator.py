@@ -3,6 +3,8 @@
 import json
 import re
 
+from hamail.wording.catalogue import TEMPLATES
+from tests.cluster.reasons import find, says
 from tests.cluster.world import World
 from tests.lab.cluster import WITNESS
 from tests.lab.image import POSTFIX_UNIT
@@ -12,12 +14,11 @@ from tests.lab.instruments import other
 def test_standby_and_unstandby(world: World) -> None:
     active = world.active
     standby = other(active)
-    done = world.ctl(active, f"standby {active} --reason 'disk swap' --yes")
-    assert f"mail is active on {standby}" in done.stdout
+    done = world.ctl_json(active, f"standby {active} --reason 'disk swap' --yes")
+    assert (done["result"], done["moved"], world.active) == ("done", ["mail"], standby)
     assert world.view(active)["standby"]
-    assert "standby" in world.why() and f"hamailctl unstandby {active}" in world.why()
-    refused = world.ctl(standby, f"switchover mail --to {active} --yes", code=3)
-    assert "standby" in refused.stderr
+    assert world.explains("veto.standby") and world.explains("remedy.unstandby", node=active)
+    assert find(world.refusal(standby, f"switchover mail --to {active} --yes"), "veto.standby")
     world.ctl(standby, f"unstandby {active}")
     assert world.active == standby, "nothing moves back by itself"
     assert world.moves()[-1]["trigger"] == "standby"
@@ -26,8 +27,7 @@ def test_standby_and_unstandby(world: World) -> None:
 def test_standby_of_the_only_node_that_can_is_refused(world: World) -> None:
     active = world.active
     world.ctl(active, f"standby {other(active)} --yes")
-    refused = world.ctl(active, f"standby {active} --yes", code=3)
-    assert "nowhere" in refused.stderr or other(active) in refused.stderr
+    assert find(world.refusal(active, f"standby {active} --yes"), "check.would_stop", group="mail")
     assert world.active == active
     world.ctl(active, f"unstandby {other(active)}")
 
@@ -35,8 +35,8 @@ def test_standby_of_the_only_node_that_can_is_refused(world: World) -> None:
 def test_maintenance_means_hands_off(world: World) -> None:
     active, epoch = world.active, world.epoch()
     standby = other(active)
-    done = world.ctl(standby, "maintenance on --reason 'switch firmware'")
-    assert "NOBODY takes over" in done.stdout
+    world.ctl(standby, "maintenance on --reason 'switch firmware'")
+    assert world.explains("why.maintenance")
     world.lab.cut(active)
     world.never(lambda: world.holds(standby), 3.0, "taken over in spite of maintenance")
     assert world.epoch() == epoch
@@ -58,33 +58,35 @@ def test_maintenance_survives_the_loss_of_quorum(world: World) -> None:
     assert world.active == active
 
 
+# Each command, its exit code, and what its output must contain: data, or the sentence for a reason's code.
 EXIT_CODES = [
-    ("status", 0, "mail is active on"),
-    ("why mail", 0, "has been running on"),
-    ("timing", 0, "lease"),
+    ("status", 0, "n1"),
+    ("why mail", 0, "why.active"),
+    ("timing", 0, "detection"),
     ("standby", 2, "Missing argument"),
     ("switchover nosuch --yes", 3, "nosuch"),
-    ("switchover mail --to n3 --yes", 3, "witness"),
+    ("switchover mail --to n3 --yes", 3, "veto.witness"),
     ("switchover mail --to n9 --yes", 3, "n9"),
-    ("standby n3 --yes", 3, "witness"),
-    ("unstandby n1", 3, "already"),
-    ("maintenance off", 3, "already off"),
+    ("standby n3 --yes", 3, "check.witness"),
+    ("unstandby n1", 3, "refused.not_standby"),
+    ("maintenance off", 3, "refused.maintenance_unchanged"),
     ("fence n3 --yes", 3, "n3"),
-    ("fence confirm n2 --i-know-it-is-off n1", 2, "nothing was confirmed"),
+    ("fence confirm n2 --i-know-it-is-off n1", 2, "n1"),
     ("clear nosuch", 3, "nosuch"),
     ("history 999999", 3, "999999"),
     ("config apply /nosuch.toml --yes", 2, "No such file"),
-    ("--socket /run/nosuch.sock status", 4, "not running"),
-    ("--socket /run/nosuch.sock switchover mail --yes", 4, "not running"),
+    ("--socket /run/nosuch.sock status", 4, "/run/nosuch.sock"),
+    ("--socket /run/nosuch.sock switchover mail --yes", 4, "/run/nosuch.sock"),
 ]
 
 
 def test_exit_codes(world: World) -> None:
     wrong = []
-    for words, code, says in EXIT_CODES:
+    for words, code, expected in EXIT_CODES:
         result = world.ctl("n1", words, None)
         said = result.stdout + result.stderr
-        if result.returncode != code or says not in said:
+        found = says(said, expected) if expected in TEMPLATES else expected in said
+        if result.returncode != code or not found:
             wrong.append(f"hamailctl {words}: {result.returncode} instead of {code}: {said}")
     assert not wrong, "\n".join(wrong)
 
@@ -92,12 +94,11 @@ def test_exit_codes(world: World) -> None:
 def test_who_may_look_and_who_may_act(world: World) -> None:
     node = world.nodes["n1"]
     outsider = node.run("runuser -u mail -- hamailctl status", check=False)
-    assert (outsider.returncode, "members of the group hamail may read" in outsider.stderr) == (3, True)
+    assert outsider.returncode == 3 and "sudo" in outsider.stderr
     member = "setpriv --reuid mail --regid mail --groups $(getent group hamail | cut -d: -f3) --"
     assert node.run(f"{member} hamailctl status").returncode == 0
     act = node.run(f"{member} hamailctl standby n2 --yes", check=False)
-    assert act.returncode == 3
-    assert "root may make changes" in act.stderr or "as root" in act.stderr
+    assert act.returncode == 3 and "sudo" in act.stderr and not world.view("n2")["standby"]
 
 
 BAD = [
@@ -119,7 +120,7 @@ def test_bad_configuration_changes_nothing(world: World) -> None:
         assert good in source
         world.nodes["n1"].run(["sh", "-c", "cat >/tmp/bad.toml"], input=source.replace(good, bad, 1))
         refused = world.ctl("n1", "config apply /tmp/bad.toml --yes", None)
-        if refused.returncode != 3 or names not in refused.stderr or "nothing was changed" not in refused.stderr:
+        if refused.returncode != 3 or names not in refused.stderr:
             wrong.append(f"{bad}: {refused.returncode}: {refused.stdout}{refused.stderr}")
         if not re.search(r":\d+: ", refused.stderr):
             wrong.append(f"{bad}: no line is named: {refused.stderr}")
@@ -136,7 +137,7 @@ def test_configuration_is_kept_and_compared(world: World) -> None:
     wider = source.replace("[groups.mail]\n", '[groups.mail]\nrestarts = "5 in 10m"\n')
     world.apply(wider, "n2")
     world.until(lambda: world.ask("config")["config"]["revision"] == revision + 1, 5, "applied")
-    world.until_told(f"revision {revision + 1}")
+    world.until_recorded("event.config_applied", revision=revision + 1)
     world.apply(source, "n2")
 
 

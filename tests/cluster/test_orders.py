@@ -4,6 +4,7 @@ import time
 
 from hamail.control.client import Refused
 from hamail.model.order_requests import CancelRequest, MoveRequest
+from tests.cluster.reasons import find
 from tests.cluster.world import MASTER_PID, World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
@@ -23,20 +24,19 @@ def test_failover_is_for_an_owner_that_cannot_give_mail_up(world: World) -> None
     """A healthy one is left alone. One that is lost is fenced at the operator's word, and not before that is done."""
     active, epoch = world.active, world.epoch()
     standby = other(active)
-    refused = world.ctl(standby, "failover mail --yes --force", code=3)
-    assert "is healthy" in refused.stderr and "hamailctl switchover mail" in refused.stderr
+    refused = world.refusal(standby, "failover mail --yes --force")
+    assert find(refused, "check.owner_healthy", owner=active) and find(refused, "advice.switchover", group="mail")
     assert (world.active, world.epoch()) == (active, epoch)
     world.lab.pdu_mode = Mode.FAIL
     world.lab.cut(active)
-    world.until_told("(?i)fencing .* with pdu failed", 20)
-    refused = world.ctl(WITNESS, "switchover mail --yes", code=3)
-    assert "hamailctl failover mail" in refused.stderr
-    dry = world.ctl(WITNESS, "failover mail --dry-run", code=None)
-    assert "a confirmed fence of" in dry.stdout and "acknowledged is on the shared storage" in dry.stdout
+    world.until_recorded("fence.failed", 20, node=active, devices=["pdu"])
+    assert find(world.refusal(WITNESS, "switchover mail --yes"), "advice.failover", group="mail")
+    dry = world.ctl_json(WITNESS, "failover mail --dry-run", code=None)
+    assert find(dry, "risk.proof_fence", owner=active) and find(dry, "risk.mail_kept")
     assert world.group()["phase"] == "fencing" and not world.holds(standby), "nothing starts without proof"
     world.lab.pdu_mode = Mode.OK
-    done = world.ctl(WITNESS, "failover mail --yes --force --reason 'the switch works again'")
-    assert f"{active} fenced: confirmed off" in done.stdout and f"mail is active on {standby}" in done.stdout
+    done = world.ctl_json(WITNESS, "failover mail --yes --force --reason 'the switch works again'")
+    assert (done["result"], done["move"]["target"], done["move"]["evidence"]) == ("done", standby, "fenced")
     assert world.moves()[-1]["trigger"] == "failover"
     assert constraints(world) == {}
 
@@ -44,18 +44,17 @@ def test_failover_is_for_an_owner_that_cannot_give_mail_up(world: World) -> None
 def test_restart_in_place(world: World) -> None:
     active, epoch = world.active, world.epoch()
     before = world.nodes[active].run(f"cat {MASTER_PID}").stdout.strip()
-    done = world.ctl(other(active), "restart mail postfix --yes --reason 'new certificate'")
-    assert f"postfix of mail was restarted on {active}" in done.stdout
+    done = world.ctl_json(other(active), "restart mail postfix --yes --reason 'new certificate'")
+    assert done["result"] == "done"
+    world.until_recorded("event.restart_done", node=active, resource="postfix")
     assert world.nodes[active].run(f"cat {MASTER_PID}").stdout.strip() != before
     world.ctl(active, "restart mail --yes")
     assert (world.active, world.epoch()) == (active, epoch)
-    assert "failed on" not in world.told(), "an ordered restart is no failure"
+    assert not world.failures(), "an ordered restart is no failure"
     assert constraints(world) == {}
-    unknown = world.ctl(active, "restart mail nosuch --yes", code=3)
-    assert "has no resource nosuch" in unknown.stderr
+    assert find(world.refusal(active, "restart mail nosuch --yes"), "check.unknown_resource", resource="nosuch")
     world.ctl(active, "maintenance on")
-    refused = world.ctl(active, "restart mail postfix --yes", code=3)
-    assert "in maintenance" in refused.stderr
+    assert find(world.refusal(active, "restart mail postfix --yes"), "hands_off.cluster")
     world.ctl(active, "maintenance off --yes")
 
 
@@ -73,17 +72,17 @@ def test_a_move_under_way_is_turned_back(world: World) -> None:
         control.order(CancelRequest(order=move))
         raise AssertionError("a move that is over was cancelled")
     except Refused as error:
-        assert "scheduled or under way" in error.reasons[0]
+        assert [cause.code for cause in error.causes] == ["refused.unknown_order"]
 
 
 def test_a_move_for_later_and_one_that_is_called_off(world: World) -> None:
     active = world.active
     standby = other(active)
     world.ctl(standby, "switchover mail --in 1h --yes")
-    shown = world.ctl(WITNESS, "scheduled").stdout
-    number = shown.splitlines()[1].split()[0]
-    assert "the best node" in shown
-    assert "Cancelled: the move" in world.ctl(WITNESS, f"cancel {number}").stdout
+    (later,) = world.ctl_json(WITNESS, "scheduled")["scheduled"]
+    assert not later["target"], "the node is chosen when the move is due"
+    world.ctl(WITNESS, f"cancel {later['id']}")
+    world.until_recorded("event.scheduled_cancelled", group="mail")
     world.ctl(standby, f"switchover mail --to {standby} --in 2s --yes")
     began = time.monotonic()
     world.until_active(standby, 30)

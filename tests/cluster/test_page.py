@@ -6,8 +6,11 @@ from functools import partial
 
 import pytest
 
+from hamail.cli import moves_view
+from hamail.cli.page import readings_view
+from hamail.model.state import Stamp
 from tests import browser
-from tests.cluster.world import World
+from tests.cluster.world import World, spares
 from tests.lab import status_page
 from tests.lab.cluster import MAIL_NODES, NODES, WITNESS
 from tests.lab.instruments import other
@@ -28,6 +31,16 @@ def listening(world: World, node: str) -> list[str]:
     return [line.split()[3] for line in world.nodes[node].run("ss -Hltn sport = :7463").stdout.splitlines()]
 
 
+def headline(world: World, node: str, active: str) -> str:
+    """The first line of this node's status, once it shows the group on `active`."""
+    world.until(lambda: (g := world.group(node)) and (g["phase"], g["owner"]) == ("active", active), 45, "it is active")
+    return world.summary(node).headlines[0].text
+
+
+def until_headline(world: World, tab: browser.Browser, node: str, active: str) -> None:
+    world.until(lambda: headline(world, node, active) in tab.text("#headline"), 45, "the page shows the headline")
+
+
 def check_sandbox(world: World, node: str) -> None:
     """By the kernel's word on the running process."""
     run, pid = world.nodes[node].run, world.main_pid(node, "hamail-page")
@@ -37,7 +50,8 @@ def check_sandbox(world: World, node: str) -> None:
     assert run(f"readlink /proc/{pid}/ns/net").stdout != run("readlink /proc/1/ns/net").stdout
     as_page = "setpriv --reuid hamail-page --regid hamail-page --groups hamail hamailctl"
     for words in ("clear mail", "config show"):
-        assert "may only read the status" in run(f"{as_page} {words}", check=False).stderr
+        refused = run(f"{as_page} {words}", check=False)
+        assert refused.returncode == 3 and "hamail-page" in refused.stderr
 
 
 def test_a_failover_is_seen_live_from_the_witness(world: World, tab: browser.Browser) -> None:
@@ -46,34 +60,36 @@ def test_a_failover_is_seen_live_from_the_witness(world: World, tab: browser.Bro
     world.ctl(WITNESS, "page enable")
     assert listening(world, WITNESS) == ["127.0.0.1:7463"] and not world.main_pid(WITNESS, "hamail-page")
     tab.open(status_page.enable(world.lab, WITNESS))
-    assert f"mail is active on {active}; {other(active)} could take over" in tab.text("#headline")
+    assert spares(world.group(WITNESS)) == [other(active)]
+    until_headline(world, tab, WITNESS, active)
     assert world.lab.addresses.vip in tab.text("#groups")
-    tab.until_shown("#readings", "Free mail storage")
+    tab.until_shown("#readings", readings_view.TITLES["storage_free"])
     check_sandbox(world, WITNESS)
     tab.screen(browser.PHONE)
     tab.run("window.mark = document.querySelector('#moves details'); mark.firstChild.click(); mark.scrollIntoView()")
     place = tab.run("mark.getBoundingClientRect().top")
 
     world.lab.cut(active)
-    tab.until_shown("#headline", f"mail is active on {other(active)}")
+    until_headline(world, tab, WITNESS, other(active))
     assert world.holds(other(active))
     tab.until_shown("#availability", "unplanned\n")
     assert tab.run("mark.isConnected && mark.open")
     assert tab.run("mark.getBoundingClientRect().top") == pytest.approx(place, abs=2)
     tab.run("document.querySelector('#moves summary').click()")
-    for words in (f"{active} → {other(active)}", "node lost", f"{active} was silent", f"{active} fenced"):
+    fenced = moves_view.WORDS[Stamp.FENCED].format(source=active)
+    for words in (f"{active} → {other(active)}", "node lost", f"{active} was silent", fenced):
         assert words in tab.text("#moves details")
 
     world.lab.on(active)
     world.wait_healthy(45)
     witness.run("systemctl stop hamaild")
     try:
-        tab.until_shown("#failure", f"hamaild on {WITNESS} does not answer")
+        tab.until_shown("#failure", WITNESS)
     finally:
         witness.run("systemctl start hamaild")
     tab.until("document.body.className == 'live'")
     world.ctl(WITNESS, "page disable")
-    tab.until_shown("#link", "Not live")
+    tab.until("document.body.className == 'old' && !document.querySelector('#link').hidden")
     assert not listening(world, WITNESS) and not tab.complaints
 
 
@@ -81,11 +97,11 @@ def test_on_the_floating_address_it_follows_the_group_and_hinders_no_move(world:
     active, vip = world.active, world.lab.addresses.vip
     urls = {status_page.enable(world.lab, node, vip) for node in MAIL_NODES}
     tab.open(urls.pop())
-    assert f"as seen by {active}" in tab.text("#top")
+    assert active in tab.text("#top small.end")
     pid = world.main_pid(active, "hamail-page")
     world.ctl(active, f"switchover mail --yes --force --reason {json.dumps(TYPED)}")
     assert world.nodes[active].run(f"grep -c /srv/mail /proc/{pid}/mountinfo", check=False).stdout == "0\n"
-    tab.until_shown("#top", f"as seen by {other(active)}")
+    tab.until_shown("#top small.end", other(active))
     tab.until_shown("#groups", TYPED)
     world.ctl(active, "status --html /run/status.html")
-    assert f"mail is active on {other(active)}" in world.nodes[active].run("cat /run/status.html").stdout
+    assert headline(world, active, other(active)) in world.nodes[active].run("cat /run/status.html").stdout

@@ -2,6 +2,7 @@
 
 import time
 
+from tests.cluster.reasons import mentions
 from tests.cluster.world import MASTER_PID, World
 from tests.lab.cluster import MAIL_NODES
 from tests.lab.image import POSTFIX_UNIT
@@ -41,7 +42,7 @@ def test_imap_goes_on_while_postfix_can_start_nowhere(world: World) -> None:
     finally:
         for name in MAIL_NODES:
             world.nodes[name].run("mv /root/main.cf /etc/postfix/main.cf")
-    world.until(lambda: resources(world).get("postfix") == "up", 10, "it is tried again by itself")
+    world.until(lambda: resources(world).get("postfix") == "up", 10, "Postfix comes back by itself")
     assert (world.active, world.epoch()) == (owner, epoch)
     assert "service-missing mail" not in world.alerts(owner)
 
@@ -55,20 +56,20 @@ def test_restarts_through_systemd_are_accepted(world: World) -> None:
         node.run("systemctl restart dovecot")
         assert world.main_pid(active, "dovecot") != before
     node.run(f"systemctl restart {POSTFIX_UNIT}")
-    world.until_told("postfix was restarted through systemd, not by hamail")
-    world.until_told("dovecot was restarted through systemd, not by hamail")
+    for service in ("postfix", "dovecot"):
+        world.until_recorded("trouble.remark", detail=mentions(service, "systemd"))
     world.until(lambda: set(resources(world).values()) == {"up"}, 5, "all is up")
     assert (world.active, world.epoch()) == (active, epoch)
-    assert not world.moves() and "restarted in place" not in world.told()
+    assert not world.moves() and not world.failures()
     node.run("kill -9 $(systemctl show -P MainPID dovecot)")  # a crash is one, also of the new process
-    world.until_told("dovecot failed .*restarted in place")
+    world.until_recorded("event.restarted", resource="dovecot")
 
 
 def test_what_an_administrator_has_stopped_is_started_again_and_is_no_crash(world: World) -> None:
     active, epoch = world.active, world.epoch()
     world.nodes[active].run(f"systemctl stop {POSTFIX_UNIT} dovecot.service")
     for service in ("postfix", "dovecot"):
-        world.until_told(f"{service} was started by hamail: .* was stopped outside hamail", 45)
+        world.until_recorded("repair.started_again", 45, resource=service)
     world.until(lambda: set(resources(world).values()) == {"up"}, 5, "all is up")
     assert (world.active, world.epoch()) == (active, epoch) and not world.moves()
-    assert "failed" not in world.told() and "restarted in place" not in world.told(), world.told()
+    assert not world.failures(), world.told()

@@ -33,6 +33,6 @@ def test_pauses_of_the_active_node_move_nothing(world: World) -> None:
             assert node.powered and standby.powered
             assert before == (node.generation, standby.generation, units(world, active)), f"restarted after {pause_s} s"
         assert not world.moves()
-        assert "was not renewed" not in world.journal(active, "hamail-executor")
+        assert not world.dead_man_acted(active)
     finally:
         world.apply(source)

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from tests.cluster.reasons import find
 from tests.cluster.world import MASTER_PID, World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
@@ -18,15 +19,14 @@ def test_a_ban_moves_the_group_and_ends_by_itself(world: World) -> None:
     assert "--for" in refused.stderr
     world.ctl(standby, f"ban mail {active} --for 8s --reason 'its disk is slow' --yes")
     assert world.active == standby
-    refused = world.ctl(standby, f"switchover mail --to {active} --yes", code=3)
-    assert "has banned mail from it until" in refused.stdout + refused.stderr
+    assert find(world.refusal(standby, f"switchover mail --to {active} --yes"), "veto.banned", group="mail")
     group = (world.status(WITNESS) or {})["groups"][0]
     assert group["policy"]["bans"][active]["reason"] == "its disk is slow"
 
     def free() -> bool:
         return not (world.status(standby) or {})["groups"][0]["policy"]["bans"]
 
-    world.until(free, 20, "the end of the ban")
+    world.until(free, 20, "the ban expires")
     assert world.active == standby, "nothing moves back by itself"
 
 
@@ -40,8 +40,8 @@ def test_maintenance_of_a_group_leaves_a_dead_service_alone(world: World) -> Non
     world.nodes[active].run("pkill -9 -x master")
     world.until(lambda: postfix() == "failed", 20, "the failure is seen")
     world.never(lambda: postfix() != "failed", 3.0, "repaired in spite of maintenance")
-    told = world.ctl(active, "maintenance off --group mail --dry-run")
-    assert f"postfix is failed on {active}" in told.stdout
+    preview = world.ctl_json(active, "maintenance off --group mail --dry-run")
+    assert find(preview, "preview.restart", resource="postfix", state="failed", owner=active)
     world.ctl(active, "maintenance off --group mail --yes")
     world.until(lambda: postfix() == "up", 20, "repaired after maintenance")
     assert (world.active, world.epoch()) == (active, epoch)
@@ -103,22 +103,23 @@ def test_a_node_that_flaps_is_given_nothing_until_it_is_trusted_again(world: Wor
         assert not quarantined(world, flapping), "once is what nodes are for"
         time.sleep(max(0.0, returned_s + ONE_RETURN_S - time.monotonic()))
         die_and_return(world, flapping)
-        told = world.until_told(f"{flapping} is in quarantine until [^.]*")
-        assert "it was lost and came back 2 times within 10 min" in told
-        assert quarantined(world, flapping)["reason"] in told
-        shown = world.ctl(steady, "status", code=None).stdout
-        assert f"{flapping} is in quarantine" in shown or "quarantine" in shown
-        assert f"{flapping} could not take over: it is in quarantine" in world.why()
-        refused = world.ctl(steady, f"switchover mail --to {flapping} --yes", code=3)
-        assert f"hamailctl quarantine --clear {flapping}" in refused.stdout + refused.stderr
+        why = world.until_recorded("event.quarantined", node=flapping)["why"]
+        assert find(why, "term.flapping", count=2, window_ms=600_000)
+        assert quarantined(world, flapping)["reason_cause"] == why
+        limits = world.ctl_json(steady, "status", code=None)["limits"]
+        assert ("quarantine", flapping) in [(limit["what"], limit["node"]) for limit in limits]
+        (candidate,) = world.explains("why.candidate", node=flapping, could=False)
+        assert find(candidate, "veto.quarantined")
+        refused = world.refusal(steady, f"switchover mail --to {flapping} --yes")
+        assert find(refused, "remedy.clear_quarantine", node=flapping)
         epoch = world.epoch()
         kill_postfix(world, steady)
-        world.until_told(f"postfix failed on {steady} and was restarted in place", 10)
+        world.until_recorded("event.restarted", resource="postfix", node=steady)
         assert (world.active, world.epoch()) == (steady, epoch), (
             "a failed service moves nothing to a node in quarantine"
         )
         world.ctl(WITNESS, f"quarantine --clear {flapping} --reason 'new cable'")
-        assert f"{flapping} could take over" in world.why()
+        assert world.explains("why.candidate", node=flapping, could=True)
         world.ctl(steady, f"switchover mail --to {flapping} --yes")
         assert world.active == flapping
 
@@ -129,15 +130,15 @@ def test_used_up_failovers_keep_a_failed_service_and_no_lost_node_s_group(world:
     with policy(world, failovers="1 in 15m", restarts="0 in 10m"):
         kill_postfix(world, first)
         world.until_active(second)
-        spent = "mail has used up its failovers \\(1 in 15 min, until [^)]*\\)"
-        world.until_told(f"{spent}: until then, a failed service does not move it")
-        assert re.search(f"{spent}: until then, a failed service does not move it", world.why())
+        spent = world.until_recorded("event.failovers_used_up")
+        assert find(spent, "policy.used_up", group="mail", limit=1, window_ms=900_000)
+        assert find(world.explains("why.failovers_used_up"), "policy.used_up", limit=1, window_ms=900_000)
         budget = world.group(WITNESS)["policy"]["failovers"][0]
         assert (budget["allowed"], budget["used"]) == ("1 in 15m", 1)
         epoch = world.epoch()
         kill_postfix(world, second)
-        world.until_told("mail stays on .* although postfix fails there")
-        world.until_told(f"postfix failed on {second} and was restarted in place", 10)
+        world.until_recorded("repair.held", resource="postfix", node=second)
+        world.until_recorded("event.restarted", resource="postfix", node=second)
         assert (world.active, world.epoch()) == (second, epoch), "it does not bounce"
         # A lost node is failed over at once: that Postfix has failed on the other one is another cause.
         die_and_return(world, second)

@@ -90,9 +90,9 @@ def test_half_a_cut_is_no_fence(rewired: World) -> None:
     active, standby = world.active, other(world.active)
     world.lab.pdu_mode = Mode.STUCK
     world.lab.freeze(active, pause_watchdog=True)
-    said = world.until_told(rf"Fencing {active} with pdu failed: .*", 15)
-    assert f"plug {active}-b of pdu" in said and "does not switch" in said
-    assert f"plug {active}-a of pdu is cut, but {active} may still be running on the others" in said
+    said = str(world.until_recorded("fence.failed", 15, node=active, devices=["pdu"])["detail"])
+    stuck, error, rest = said.partition("the relay does not switch")  # the device's own words
+    assert error and f"{active}-b" in stuck and f"{active}-a" in rest, said
     world.never(lambda: world.holds(standby), 5, f"{standby} holds something while {active} may write")
     assert world.nodes[active].powered
     world.lab.pdu_mode = Mode.OK
@@ -103,8 +103,7 @@ def test_half_a_cut_is_no_fence(rewired: World) -> None:
 def test_an_outlet_that_feeds_nothing_is_reported_long_before_it_matters(rewired: World) -> None:
     world = rewired
     world.apply(world.source().replace('n1 = "n1"', 'n1 = "idle"'))
-    told = world.until_told("pdu reports n1 as off, but n1 is running.*", CHECK_S)
-    print(told)
+    world.until_recorded("event.device_wrong", CHECK_S, device="pdu", node="n1")
     assert world.ctl("n2", "status", None).returncode == 1, "a critical alert is pending"
 
 
@@ -115,6 +114,6 @@ def test_a_power_supply_that_is_not_configured_is_found_out_by_the_fence(rewired
     until_ready(world, "pdu")
     active, standby = world.active, other(world.active)
     world.ctl(active, f"fence {active} --yes --no-wait --reason 'a test'")
-    world.until_told(f"pdu reports that it has cut {active} off, but {active} is still responding", 15)
+    world.until_recorded("event.heard_after_fence", 15, device="pdu", node=active)
     assert world.nodes[active].powered
     world.never(lambda: world.holds(active) and world.holds(standby), 10, "two nodes hold it")

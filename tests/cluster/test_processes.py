@@ -2,6 +2,7 @@
 
 import time
 
+from tests.cluster.reasons import mentions
 from tests.cluster.world import World
 from tests.lab.cluster import MAIL_NODES, WITNESS
 from tests.lab.instruments import other
@@ -35,7 +36,7 @@ def test_kill_of_the_executor(world: World) -> None:
     world.until(lambda: world.main_pid(active, "hamail-executor") not in (0, before), 5, "restarted by systemd")
     world.until(lambda: world.active and world.epoch() > epoch, 15, "the group is granted anew")
     assert node.powered, "the new executor fed the watchdog in time"
-    assert "leftovers" in world.journal(active, "hamail-executor")
+    assert world.logged(active, "hamail-executor", "warning", "mail"), "it reports what it has found"
 
 
 def test_stop_of_the_executor(world: World) -> None:
@@ -61,7 +62,7 @@ def test_hung_hamaild_is_stopped_by_the_dead_man_s_switch(world: World) -> None:
     node.run(f"kill -STOP {hung}")
     stopped_s = world.until(lambda: not world.holds(active), LEASE_S + SLACK_S, "stopped inside the lease")
     print(f"everything was stopped {stopped_s:.1f} s after the hang")
-    assert "dead-man's switch" in world.journal(active, "hamail-executor")
+    assert world.dead_man_acted(active)
     assert node.powered
     world.never(lambda: world.holds(other(active)), 0.5, "started elsewhere without a fence")
     world.until(lambda: world.active, 20, "systemd ends the hung hamaild, and the group starts again")
@@ -96,7 +97,7 @@ def test_loss_soon_after_a_fence_that_failed_is_fenced_at_once(world: World) -> 
     active = world.active
     world.lab.pdu_mode = Mode.FAIL
     world.lab.isolate(active)
-    world.until_told("(?i)fencing .* with pdu failed")
+    world.until_recorded("fence.failed", node=active, devices=["pdu"])
     world.until(lambda: not world.holds(active), LEASE_S + SLACK_S, "the dead-man's switch has stopped the group")
     world.lab.heal()
     world.lab.pdu_mode = Mode.OK
@@ -118,7 +119,7 @@ def test_node_that_was_paused_beyond_its_lease_and_could_not_be_fenced(world: Wo
     # The first thing that it does is to stop; where systemd ends the stalled executor, the next one does it at once.
     world.until(lambda: not world.holds(active), WATCHDOG_S + SLACK_S, "stopped, or else reset by the watchdog")
     world.until(lambda: world.active and world.epoch() > epoch, 20, "and only then the group is granted anew")
-    assert "dead-man's switch" in world.journal(active, "hamail-executor") or node.generation > generation
+    assert world.dead_man_acted(active) or node.generation > generation
 
 
 # By the name of a unit that hamail may move
@@ -143,7 +144,7 @@ def test_a_service_of_the_group_that_somebody_starts_on_the_spare_node_is_stoppe
         spare.run("systemctl start rspamd")
         took_s = world.until(lambda: spare.run("systemctl is-active rspamd", check=False).returncode, 50, "stopped")
         print(f"stopped after {took_s:.0f} s")
-        world.until_told("service sleeper of mail was found on .*, which is not its active node, and was stopped")
+        world.until_recorded("trouble.stray", what=mentions("sleeper"), node=spare.name, removed=True)
         assert world.active == active
     finally:
         world.apply(source, interrupt=True)

@@ -7,6 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from hamail.model.state import Trigger
+from tests.cluster.reasons import find
 from tests.cluster.world import World
 from tests.lab import fenced
 from tests.lab.cluster import WITNESS
@@ -38,11 +40,10 @@ def slow_firmware(world: World) -> Iterator[None]:
 
 def check_moved_in_order(world: World, former: str) -> None:
     """Once it is back."""
-    assert [(m["source"], m["trigger"]) for m in world.moves()] == [(former, "node shut down in order")]
+    assert [(m["source"], m["trigger"]) for m in world.moves()] == [(former, Trigger.LEFT)]
     assert fenced.since(world.lab, world.began_ns) == []
     assert world.active == other(former)
-    assert f"{former} has joined" in world.told()
-    assert "postfix failed" not in world.told() and "dovecot failed" not in world.told()
+    assert world.recorded("event.joined", node=former) and not world.failures()
 
 
 def test_reboot_of_the_active_server(world: World) -> None:
@@ -56,7 +57,7 @@ def test_reboot_of_the_active_server(world: World) -> None:
     world.until(lambda: world.nodes[active].generation > generation, 20, "it boots again")
     assert world.view(active)["left"]["how"] == "reboot"
     assert not any(active in alert for alert in world.alerts(WITNESS))
-    world.until_told(f"{active} has joined", 40)
+    world.until_recorded("event.joined", 40, node=active)
     check_moved_in_order(world, active)
     assert world.nodes[active].generation == generation + 1
     assert world.nodes[active].run(f"cat /root/mounted; rm {unit} /root/mounted").stdout == "", "LVM found mail mounted"
@@ -70,9 +71,10 @@ def test_poweroff_of_the_active_server_while_its_fence_device_is_broken(world: W
     world.until_active(other(active))
     world.until(lambda: not world.nodes[active].powered, 20, "it is off")
     world.until(lambda: not world.view(active, by=WITNESS)["alive"], 20, "the witness has noticed")
-    assert "was shut down cleanly" in world.ctl(WITNESS, "status", code=None).stdout
+    (view,) = (node for node in world.ctl_json(WITNESS, "status", code=None)["nodes"] if node["name"] == active)
+    assert view["left"]["how"] == "poweroff" and find(view, "leave.powered_off")
     world.nodes[active].on(wait=False)
-    world.until_told(f"{active} has joined", 40)
+    world.until_recorded("event.joined", 40, node=active)
     check_moved_in_order(world, active)
 
 
@@ -84,9 +86,9 @@ def test_reboot_of_the_spare_node_and_of_the_witness(world: World) -> None:
     world.nodes[WITNESS].run("systemctl reboot", check=False)
     world.until(lambda: world.view(WITNESS, active)["left"], 10, "the witness says that it leaves")
     world.until(lambda: world.nodes[WITNESS].generation > generation, 20, "it boots again")  # it is asked first of all
-    world.until_told(f"{WITNESS} is back", 40)
+    world.until_recorded("event.back", 40, node=WITNESS)
     world.nodes[other(active)].run("systemctl reboot", check=False)
-    world.until_told(f"{other(active)} has joined", 40)
+    world.until_recorded("event.joined", 40, node=other(active))
     assert (world.active, world.epoch(), world.moves(), fenced.since(world.lab, world.began_ns)) == (
         active,
         epoch,

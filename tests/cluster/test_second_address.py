@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.cluster.conftest import BARE_NAME, SAY, missing
+from tests.cluster.reasons import find
 from tests.cluster.world import BUILD, World
 from tests.lab import instruments
 from tests.lab.instruments import other
@@ -37,34 +38,35 @@ def cabled() -> Iterator[World]:
         world.lab.down()
 
 
-def alert(world: World, node: str) -> str:
-    return " ".join(a["text"] for a in world.status(node)["alerts"] if a["name"] == "path-down")
+def down(world: World, node: str) -> set[str]:
+    """The networks that this node reports as down."""
+    return {alert["subject"] for alert in world.status(node)["alerts"] if alert["name"] == "path-down"}
 
 
 @pytest.mark.alone
 def test_one_cut_cable_switches_nobody_off(cabled: World) -> None:
     world, switch = cabled, cabled.lab.switch
-    world.until(lambda: "second network is down" in alert(world, "n3"), PATIENCE_S, "the witness knows of it")
+    world.until(lambda: "second-network" in down(world, "n3"), PATIENCE_S, "the witness knows of it")
     ip_batch(switch.namespace_of("n1"), f"link add eth1 type veth peer name eth1 netns {switch.namespace_of('n2')}")
     for node, address in SECOND.items():
         ip_batch(switch.namespace_of(node), f"addr add {address}/24 dev eth1", "link set eth1 up")
-    world.until(lambda: not alert(world, "n3"), PATIENCE_S, "both networks work")
+    world.until(lambda: not down(world, "n3"), PATIENCE_S, "both networks work")
     world.begin()
     active, epoch, boots = world.active, world.epoch(), {name: node.init() for name, node in world.nodes.items()}
     spare = other(active)
 
     ip_batch(switch.namespace_of(active), "link set eth1 down")
-    world.until(lambda: "second network is down" in alert(world, active), PATIENCE_S, "the direct cable is missed")
+    world.until(lambda: "second-network" in down(world, active), PATIENCE_S, "the direct cable is missed")
     assert (world.active, world.epoch()) == (active, epoch)
     ip_batch(switch.namespace_of(active), "link set eth1 up")
-    world.until(lambda: not alert(world, active), PATIENCE_S, "it is back")
+    world.until(lambda: not down(world, active), PATIENCE_S, "it is back")
 
     switch.unplug(active)
     with instruments.probe(world.lab, BUILD / "cluster-probe-second-address.txt") as probe:
         assert probe.wait_until_up(("smtp", "imap"), PATIENCE_S), world.told()
     assert world.holds(spare) and not world.holds(active)
     assert world.moves()[-1]["evidence"] == "released", world.told()
-    world.until(lambda: "first network is down" in alert(world, spare), PATIENCE_S, "the main cable is missed")
+    world.until(lambda: "first-network" in down(world, spare), PATIENCE_S, "the main cable is missed")
 
     switch.plug(active)
     ip_batch(switch.namespace_of(active), f"addr replace {world.lab.addresses.v6(active)}/64 dev eth0 nodad")
@@ -76,7 +78,7 @@ def test_one_cut_cable_switches_nobody_off(cabled: World) -> None:
     with instruments.probe(world.lab, BUILD / "cluster-probe-second-address.txt") as probe:
         assert probe.wait_until_up(("smtp", "imap"), PATIENCE_S), world.why(active)
     assert world.holds(active) and not world.holds(spare)
-    assert f"{spare} has lost its first network" in world.why(active)
+    assert find(world.explains("gateway.lost", active, node=spare), "gateway.its_first_network")
     switch.heal()
     world.wait_healthy(PATIENCE_S)
     assert {name: node.init() for name, node in world.nodes.items()} == boots

@@ -60,7 +60,7 @@ def test_no_secret_of_the_cluster_is_anywhere_else(world: World) -> None:
     world.lab.cut(active)
     world.until(lambda: watcher.fence_runs, 30, "the fence agent is seen at work")
     world.lab.pdu_mode = Mode.OK
-    world.until(lambda: world.active not in ("", active), 30, "the other node has taken over after a fence")
+    world.until(lambda: world.active not in ("", active), 30, "the takeover after a fence")
     world.lab.restore()
     world.wait_healthy(60)
     watcher.ended.set()

@@ -4,7 +4,8 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from tests.cluster.world import World
+from tests.cluster.reasons import mentions
+from tests.cluster.world import World, spares
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
 
@@ -25,10 +26,6 @@ def line_added(world: World, name: str, file: str, line: str) -> Iterator[None]:
         node.run(f"mv {file}.before {file}")
 
 
-def headline(world: World) -> str:
-    return world.ctl(WITNESS, "status", None).stdout.splitlines()[0]
-
-
 def alert(world: World) -> str:
     """What is said of the missing standby; "" when there is one."""
     status = world.status(WITNESS) or {"alerts": ()}
@@ -45,7 +42,7 @@ def refused(world: World, active: str) -> str:
 def well_again(world: World, active: str, spare: str) -> None:
     world.ctl(active, "switchover mail --dry-run")
     world.until(lambda: not alert(world), 5, "it could take over again")
-    assert f"{spare} could take over" in headline(world)
+    assert spares(world.group(WITNESS)) == [spare]
 
 
 def test_a_slip_in_the_spare_node_s_configuration(world: World) -> None:
@@ -55,7 +52,7 @@ def test_a_slip_in_the_spare_node_s_configuration(world: World) -> None:
         with line_added(world, spare, file, line):
             assert quoted in refused(world, active), file
             world.until(lambda q=quoted: q in alert(world), 5, "the alert quotes the program")  # type: ignore[misc]
-            assert "no node could take over" in headline(world) and quoted in world.why(WITNESS)
+            assert not spares(world.group(WITNESS)) and quoted in world.why(WITNESS)
         well_again(world, active, spare)
 
 
@@ -66,12 +63,12 @@ def test_a_spare_node_without_its_disk_is_found_out_by_itself(world: World) -> N
     world.lab.san_off(spare)
     world.until(lambda: "/dev/lun" in alert(world), 90, "the alert names the disk")
     assert "/dev/lun" in refused(world, active)
-    plan = world.ctl(WITNESS, f"plan --if node-down={active}", 6).stdout
-    assert "would be DOWN" in plan and "/dev/lun" in plan
+    plan = world.ctl_json(WITNESS, f"plan --if node-down={active}", 6)
+    assert not plan["continues"] and plan["groups"][0]["after"] is None and "/dev/lun" in str(plan)
 
     generation, epoch = world.nodes[active].generation, world.epoch()
     world.lab.isolate(active)
-    world.until_told("It is not fenced, because no other node could take mail over")
+    world.until_recorded("event.owner_alone", node=active)
     world.never(
         lambda: world.nodes[active].generation != generation, 5, "a server is cut for a takeover that must fail"
     )
@@ -98,6 +95,6 @@ def test_a_node_that_can_serve_nobody_sends_the_group_back(world: World) -> None
     with line_added(world, other(active), MAIN_CF, "smtpd_tls_auth_only = yse"):
         said = world.ctl(active, "switchover mail --yes", None)
         assert said.returncode, said.stdout
-        world.until_told("smtpd_tls_auth_only = yse")
+        world.until_recorded("move.resource_error", detail=mentions("smtpd_tls_auth_only = yse"))
         world.until(lambda: world.active == active and world.epoch() > epoch, 60, "it is back")
     world.ctl(active, "clear mail")

@@ -1,5 +1,6 @@
 """The node's own state is damaged: it takes no part, says so in a sentence, and the rest goes on."""
 
+import re
 import time
 
 from hamail.model.order_requests import ConfigRequest
@@ -42,17 +43,15 @@ def test_damaged_then_wiped_journal_of_the_active_node(world: World) -> None:
     node.run("systemctl start hamaild", check=False)  # it may be fenced in the middle of it
     world.until_active(standby, 15)
     world.lab.on(active)
-    world.until(lambda: "is damaged" in problems(world, active), 15, "the sentence of the damaged node")
-    assert JOURNAL in problems(world, active), problems(world, active)
+    world.until(lambda: JOURNAL in problems(world, active), 15, "it names the damaged file")
+    assert world.alert("fail-stop", active)
     world.until(lambda: world.view(active, standby)["alive"] is False, 3, "it takes no part")
-    shown = world.ctl(active, "status", code=None)
-    assert "journal" in shown.stdout
+    assert JOURNAL in world.ctl(active, "status", code=None).stdout
 
     node.run(f"systemctl stop hamaild; rm {JOURNAL}; systemctl start hamaild")
     world.until(lambda: "--initialise --replaced-disk" in problems(world, active), 15, "says what to do")
     refused = node.run(INITIALISE, check=False)
-    assert refused.returncode != 0
-    assert "replaced disk" in refused.stderr + refused.stdout
+    assert refused.returncode != 0 and node.run(f"test -e {JOURNAL}", check=False).returncode, "it made a journal"
     replace_disk(world, active)
     assert world.active == standby
 
@@ -104,7 +103,7 @@ def test_full_state_disk(world: World) -> None:
 def test_missing_key(world: World) -> None:
     node = world.nodes[WITNESS]
     node.run("mv /etc/hamail/pki/node.key /root/; systemctl restart hamaild", check=False)
-    world.until(lambda: "/etc/hamail/pki/node.key: cannot be read" in world.journal(WITNESS, "hamaild"), 10)
+    world.until(lambda: "/etc/hamail/pki/node.key" in world.journal(WITNESS, "hamaild").rpartition("Starting")[2], 10)
     assert node.run("systemctl show -P ExecMainStatus hamaild").stdout.strip() == "78"
     assert world.active
     node.run("mv /root/node.key /etc/hamail/pki/; systemctl restart hamaild")
@@ -120,13 +119,15 @@ def test_certificates_of_another_cluster_and_of_another_node(world: World, tmp_p
     issue(tmp_path / "ca", "lab", WITNESS, tmp_path / "stranger")
     mine = world.lab.folder / "pki"
     try:
-        wrong_name = f"/etc/hamail/pki/node.pem: is for node {other(peer)} of cluster lab, but this is node {WITNESS}"
+        wrong_name = rf"/etc/hamail/pki/node.pem: .*\b{other(peer)}\b.*\b{WITNESS}\b"
         for folder, says in ((tmp_path / "stranger", "unknown ca"), (mine / other(peer), wrong_name)):
             for file in folder.iterdir():
                 node.run(["sh", "-c", f"cat >/etc/hamail/pki/{file.name}"], input=file.read_text())
             node.run("systemctl restart hamaild", check=False)
             world.until(
-                lambda s=says: s in world.journal(WITNESS, "hamaild").rpartition("Starting")[2], 10, f"says {says}"
+                lambda s=says: re.search(s, world.journal(WITNESS, "hamaild").rpartition("Starting")[2]),
+                10,
+                f"says {says}",
             )
             world.until(lambda: not world.view(WITNESS, peer)["alive"], 5, "it is let in by nobody")
     finally:

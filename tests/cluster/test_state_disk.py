@@ -1,5 +1,6 @@
 """The disk with hamail's state fills up on the active server: it hands over while it can still say why."""
 
+from tests.cluster.reasons import find
 from tests.cluster.world import World
 from tests.lab import fenced
 from tests.lab.instruments import other
@@ -22,10 +23,10 @@ def test_full_state_disk_of_the_active_server(world: World) -> None:
         world.wait_healthy(15)
         world.ctl(name, f"switchover mail --to {name} --yes --force")
         node.run(f"dd if=/dev/zero of={STATE}/fill bs=4k 2>/dev/null; true")
-        world.until(lambda: "is full" in world.view(name, first)["detail"], NOTICED_S, "the full disk is noticed")
+        world.until(lambda: find(world.view(name, first), "unready.disk_full"), NOTICED_S, "the full disk is noticed")
         world.until_active(first)
-        world.until_told(f"hamail requested it .the disk with hamail's state is full on {name}")
-        assert "is full" in world.view(name, first)["detail"]
+        world.until_recorded("move.ordered_by", actor="hamail", note=lambda why: find(why, "duty.disk_full", node=name))
+        assert find(world.view(name, first), "unready.disk_full")
         assert fenced.since(world.lab, world.began_ns) == []
         node.run(f"rm {STATE}/fill")
         world.until(lambda: not world.view(name, first)["detail"], NOTICED_S, "it has room again")

@@ -4,6 +4,7 @@ import time
 
 import pytest
 
+from hamail.model.state import Trigger
 from tests.cluster.world import World
 from tests.lab import fenced
 from tests.lab.cluster import MAIL_NODES, WITNESS
@@ -34,9 +35,9 @@ def test_the_active_server_hands_over(world: World, order: str) -> None:
     node.run("systemctl start hamail-executor hamaild")
     world.wait_healthy(30)
     (move,) = world.moves()
-    triggers = {"node shut down in order"}
+    triggers = {Trigger.LEFT}
     if order.split()[1] == "hamail-executor":  # systemctl asks for one unit after the other: it has a head start
-        triggers.add("executor stopped")
+        triggers.add(Trigger.EXECUTOR_STOPPED)
     assert move["source"] == active
     assert move["trigger"] in triggers
 
@@ -63,7 +64,8 @@ def test_a_restart_from_which_hamaild_would_not_come_back(world: World) -> None:
         world.until_active(other(active))
         time.sleep(MISSED_S)
         assert fenced.since(world.lab, world.began_ns) == []
-        assert "would not start again" in world.journal(active, "hamaild")
+        stopping = world.journal(active, "hamaild").rpartition("Stopping")[2].partition("Stopped")[0]  # systemd's words
+        assert "nodde" in stopping, "hamaild names the mistake before it stops"
     finally:
         node.run(f"cp /root/node.toml {file}; systemctl start hamaild")
     world.wait_healthy(30)

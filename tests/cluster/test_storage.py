@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.cluster.reasons import mentions
 from tests.cluster.world import MASTER_PID, World
 from tests.lab.cluster import MAIL_NODES
 from tests.lab.instruments import other
@@ -35,7 +36,7 @@ def test_a_stall_moves_nothing(world: World) -> None:
         world.lab.san_hang(name)
     try:
         world.never(world.moves, 10, "it moves")
-        world.until_told("has 60 s to answer again", 30)
+        world.until_recorded("trouble.degraded", 30, cause="storage-slow", detail=mentions("60 s"))
     finally:
         for name in MAIL_NODES:
             world.lab.san_resume(name)
@@ -57,5 +58,5 @@ def test_hung_lun(watched: World) -> None:
     world, active = watched, watched.active
     world.lab.san_hang(active)
     world.until_active(other(active), SEEN_S)
-    world.until_told("a synced write on /srv/mail did not end within 2 s: storage hangs")
+    world.until_recorded("move.resource_error", resource="storage", detail=mentions("/srv/mail", " 2 s"))
     assert not world.nodes[active].powered

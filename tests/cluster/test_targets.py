@@ -12,7 +12,7 @@ def test_multi_user_mode_leaves_mail_alone(world: World) -> None:
     world.never(lambda: world.epoch() != epoch, 3, "mail stays")
     assert world.main_pid(active, "dovecot") == before
     assert set(world.group()["resources"].values()) == {"up"}
-    assert "restarted" not in world.told()
+    assert not world.failures() and not world.recorded("repair.started_again") and not world.recorded("trouble.remark")
     for unit in ("hamaild", "hamail-executor", "hamail-agents", "hamail-leave"):
         world.nodes[active].run(f"systemctl is-active {unit}")
 
@@ -22,7 +22,7 @@ def test_rescue_mode_hands_over_first(world: World) -> None:
     world.nodes[active].run("systemctl --no-block isolate rescue.target")
     try:
         world.until_active(other(active))
-        world.until_told(f"{active} stops mail cleanly")
+        world.until_recorded("group.left", node=active, group="mail")
         assert fenced.since(world.lab, world.began_ns) == []
         world.until(lambda: not world.main_pid(active, "dovecot"), 10, "nothing of mail runs there")
     finally:

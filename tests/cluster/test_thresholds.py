@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from tests.cluster.reasons import mentions
 from tests.cluster.world import World
 from tests.lab.cluster import MAIL_NODES, WITNESS
 from tests.lab.instruments import other
@@ -63,7 +64,7 @@ queue_deferred = { warning = 20, for = "0s" }
             world.until(lambda: set(alerts(world)) == wanted, 60, "three causes, three alerts")
             found = alerts(world)
             print(world.ctl(WITNESS, "status").stdout, world.ctl(WITNESS, "readings").stdout)
-            assert f"on {node.name} expires in 9 d ({TLS}.pem)" in found["mail-certificate-expires"]["text"]
+            assert mentions(node.name, "9 d", f"{TLS}.pem")(found["mail-certificate-expires"]["text"])
             assert metric(world, "queue_deferred_messages") == node.run("postqueue -j").stdout.count('"deferred"')
             assert metric(world, "queue_oldest_seconds") > 0
 
@@ -75,7 +76,7 @@ queue_deferred = { warning = 20, for = "0s" }
             world.until(lambda: severities() == {"storage-low": "critical"}, 60, "one is worse, two are over")
             assert abs(metric(world, "storage_free_bytes") - free) < free / 10  # mail keeps coming
             world.ctl(WITNESS, "status", code=1)
-            assert world.epoch() == epoch and "restarted" not in world.told(), "none of this has a remedy"
+            assert world.epoch() == epoch and not world.failures(), "none of this has a remedy"
     finally:
         node.run(["sh", "-c", "cat >/etc/postfix/main.cf"], input=postconf)
         node.run(f"rm -f {FILL}* {TLS}.*; postfix reload; {DUE}")
@@ -92,7 +93,7 @@ def test_the_group_moves_only_if_the_active_node_alone_has_lost_its_gateway(worl
             heard = lambda: world.client(WITNESS).situation().heard  # noqa: E731
             world.until(lambda: all(heard()[n].gateway == "reached" for n in MAIL_NODES), 60, "both reach it")
             world.lab.switch.isolate("client")
-            world.until(lambda: f"{second} cannot reach it either" in world.why(WITNESS), 30, "both have lost it")
+            world.until(lambda: world.explains("gateway.lost_too", WITNESS, node=second), 30, "both have lost it")
             world.until(lambda: alerts(world).get("gateway-lost", {}).get("severity") == "critical", 10, "the alert")
             assert not world.moves()
 
@@ -101,9 +102,15 @@ def test_the_group_moves_only_if_the_active_node_alone_has_lost_its_gateway(worl
             world.until_active(second, 60)
             assert [(move["trigger"], move["evidence"]) for move in world.moves()] == [("gateway lost", "released")]
             assert world.nodes[first].init() == boot and not world.holds(first), "it has stopped, and was not fenced"
-            assert f"{first} has lost its gateway, and {second} still reaches it" in world.why()
-            told = f"{first} gets no answer from its gateway {router}"
-            world.until(lambda: [a["text"] for a in alerts(world).values()] == [told], 30, "one alert")
+            assert world.explains("gateway.lost", node=first, target=second)
+
+            def only_the_first_is_named() -> bool:
+                text = world.alert("gateway-lost", WITNESS).get("text", "")
+                return (
+                    set(alerts(world)) == {"gateway-lost"} and first in text and router in text and second not in text
+                )
+
+            world.until(only_the_first_is_named, 30, "one alert")
             with world.probing("gateway"):
                 pass  # the client is served again
     finally:
@@ -114,7 +121,7 @@ def test_the_group_moves_only_if_the_active_node_alone_has_lost_its_gateway(worl
 
 def test_hamail_stops_trying_and_goes_on_when_told(world: World) -> None:
     node = world.nodes[world.active]
-    starts = lambda: world.journal(node.name, "hamaild").count("postfix of mail failed")  # noqa: E731
+    starts = lambda: len(world.logged(node.name, "hamaild", "warning", "postfix", "mail"))  # noqa: E731
     world.ctl(node.name, f"standby {other(node.name)} --yes")
     try:
         with configured(world, group='give_up_after = "10s"'):
@@ -122,8 +129,9 @@ def test_hamail_stops_trying_and_goes_on_when_told(world: World) -> None:
                 "echo 'inet_protocols = ipv8' >>/etc/postfix/main.cf; kill -9 $(cat /srv/mail/queue/pid/master.pid)"
             )
             world.until(lambda: "gave-up" in alerts(world), 60, "it stops trying")
-            assert "ipv8" in alerts(world)["gave-up"]["text"] and "stopped trying" in world.why(WITNESS)
+            assert "ipv8" in alerts(world)["gave-up"]["text"] and world.explains("chain.gave_up", WITNESS)
             tries = starts()
+            assert tries, "each failed start is logged"
             node.run("sed -i /ipv8/d /etc/postfix/main.cf")
             world.never(lambda: starts() != tries, 7, "it has tried again")
             world.ctl(WITNESS, "clear mail")

@@ -57,7 +57,7 @@ def test_from_one_file_to_a_cluster(machines: Lab) -> None:  # noqa: F811
     lab, first, text = machines, machines.nodes["n1"], answers(machines)
     first.run("umask 077; cat >/root/pdu.password; mkfs.ext4 -q -F /dev/lun", input=lab.pdu_password_file.read_text())
     timid = run(lab, "n1", "init", text.replace("prepare_storage = true", ""), code=3)
-    assert "prepare_storage = true under [nodes.n1]" in timid["reasons"][-1]
+    assert "prepare_storage = true" in timid["reasons"][-1] and "[nodes.n1]" in timid["reasons"][-1]
     done = run(lab, "n1", "init", text)
     assert (done["changed"], done["waiting"]) == (True, ["n3", "n2"])
 
@@ -77,4 +77,5 @@ def test_from_one_file_to_a_cluster(machines: Lab) -> None:  # noqa: F811
 
     # A first server that was reinstalled must not take the disk that the others use.
     first.run("systemctl stop hamaild hamail-executor; rm -r /etc/hamail/* /var/lib/hamail/*", timeout_s=COMMAND_S)
-    assert "would create a second cluster" in run(lab, "n1", "init", text, code=3)["error"]
+    assert "n2" in run(lab, "n1", "init", text, code=3)["error"], "it names a node on which hamail runs"
+    assert not first.run("ls -A /etc/hamail").stdout

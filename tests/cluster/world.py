@@ -1,5 +1,6 @@
 """The running cluster as the tests see it: what hamail says, what the kernel proves, what clients see."""
 
+import json
 import re
 import subprocess
 import time
@@ -8,11 +9,16 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from hamail.control.client import ControlClient
 from hamail.model.order_requests import ClearRequest
 from hamail.model.situation import Situation
+from hamail.model.status import Status
+from hamail.monitoring.summary import Summary, summarize
 from tests.cluster import timed
 from tests.cluster.ask import SOCKET, NoAnswer, ask
+from tests.cluster.reasons import find
 from tests.lab import instruments, mail
 from tests.lab.cluster import MAIL_NODES, NODES, WITNESS
 from tests.lab.evidence import Evidence
@@ -35,6 +41,14 @@ DRAIN_S = 150.0  # after a power cut Dovecot honours a dead server's lock files 
 FORGIVEN_NS = 1_000_000_000
 SEEN_S = 2.0  # how long the recorder may take to have written what has happened
 MASTER_PID = "/srv/mail/queue/pid/master.pid"
+REFUSED = 3  # the exit status of hamailctl
+FAILURES = ("event.restarted", "repair.held", "group.failed", "group.start_failed")
+
+
+def spares(group: dict[str, Any]) -> list[str]:
+    """The nodes that could take over this group of a status."""
+    able = (c["node"] for c in group["candidates"] if (c["eligible"] or c["soon"]) and not c["doubt"])
+    return [node for node in able if node != group["owner"]]
 
 
 class World:
@@ -76,7 +90,7 @@ class World:
         # As whoever has mended a failure does: a node that has just failed is no good target.
         self.client("n1").order(ClearRequest(group="mail"))
         self.until(self.devices_ready, DEVICES_S, "the fence devices answer again")
-        self.until(self.spares_fit, SPARES_S, "no mail node says that it could not start the group")
+        self.until(self.spares_fit, SPARES_S, "every mail node passes its self-test")
         self.began_ns, self.began_at = time.monotonic_ns(), time.time()
         self.last_event = max((e["index"] for e in self.ask("events?after=0")["events"]), default=0)
         self.lab.struck.clear()
@@ -142,6 +156,15 @@ class World:
         status = self.status(node) or {"alerts": ()}
         return {f"{alert['name']} {alert['subject']}" for alert in status["alerts"]}
 
+    def alert(self, name: str, node: str = "") -> dict[str, Any]:
+        """The pending alert of this name; {} if there is none."""
+        status = self.status(node) or {"alerts": ()}
+        return next((alert for alert in status["alerts"] if alert["name"] == name), {})
+
+    def summary(self, node: str) -> Summary:
+        """The lines that the status screen and the status page of this node have to show now."""
+        return summarize(msgspec.convert(self.ask("status", node), Status))
+
     def group(self, node: str = "", name: str = "mail") -> dict[str, Any]:
         """A group as a node sees it; {} when it gives no answer."""
         status = self.status(node)
@@ -164,15 +187,28 @@ class World:
         """Of this test."""
         return self.ask(f"events?after={self.last_event}")["events"]
 
+    def recorded(self, code: str, /, **wanted: Any) -> list[dict[str, Any]]:
+        """The values of the reasons with this code in the events of this test. See `reasons.find`."""
+        return find([event["cause"] for event in self.events()], code, **wanted)
+
+    def failures(self) -> list[dict[str, Any]]:
+        """The events of this test that report a failed resource."""
+        return [event for event in self.events() if event["cause"] and event["cause"]["code"] in FAILURES]
+
     def told(self) -> str:
-        """All sentences of this test."""
+        """All sentences of this test. Look only for data in them, such as a path or another program's error."""
         return "\n".join(e["sentence"] for e in self.events())
 
     def moves(self) -> list[dict[str, Any]]:
         """Of this test, oldest first."""
         return [m for m in self.ask("history")["moves"] if m["id"] > self.last_event]
 
+    def explains(self, code: str, /, by: str = "", name: str = "mail", **wanted: Any) -> list[dict[str, Any]]:
+        """The values of the reasons with this code in what `hamailctl why` says about a group on the node `by`."""
+        return find(self.ask(f"why/{name}", by)["causes"], code, **wanted)
+
     def why(self, node: str = "") -> str:
+        """The explanation as text. As with `told`, look only for data in it."""
         return "\n".join(self.ask("why/mail", node)["sentences"])
 
     def ctl(self, node: str, words: str, code: int | None = 0, timeout_s: float = 60) -> subprocess.CompletedProcess:
@@ -181,6 +217,13 @@ class World:
         said = f"hamailctl {words}: exit code {result.returncode}\n{result.stdout}{result.stderr}"
         assert code is None or result.returncode == code, said
         return result
+
+    def ctl_json(self, node: str, words: str, code: int | None = 0, timeout_s: float = 60) -> dict[str, Any]:
+        return json.loads(self.ctl(node, f"{words} --json", code, timeout_s).stdout)
+
+    def refusal(self, node: str, words: str) -> list[dict[str, Any]]:
+        """The reasons for which hamailctl refuses this command."""
+        return self.ctl_json(node, words, REFUSED)["causes"]
 
     def unhealthy(self) -> str:
         owners = set()
@@ -242,10 +285,10 @@ class World:
     def until_active(self, node: str, seconds: float = 10) -> float:
         return self.until(lambda: self.active == node, seconds, f"the group active on {node}")
 
-    def until_told(self, pattern: str, seconds: float = 10) -> str:
-        """Wait until an event of this test says it; returns the match."""
-        self.until(lambda: re.search(pattern, self.told()), seconds, f"an event that says {pattern!r}")
-        return re.search(pattern, self.told()).group(0)
+    def until_recorded(self, code: str, seconds: float = 10, /, **wanted: Any) -> dict[str, Any]:
+        """Wait until an event of this test has this reason, and return its values."""
+        self.until(lambda: self.recorded(code, **wanted), seconds, f"an event with the reason {code} {wanted}")
+        return self.recorded(code, **wanted)[0]
 
     def never(self, condition: Callable[[], Any], seconds: float, what: str) -> None:
         """Watch for so long that it does not happen."""
@@ -340,3 +383,13 @@ class World:
     def journal(self, node: str, unit: str) -> str:
         """What a unit has written since this boot."""
         return self.nodes[node].run(f"journalctl -b --no-pager -o cat -u {unit}").stdout
+
+    def logged(self, node: str, unit: str, priority: str, *data: str) -> list[str]:
+        """The lines that a unit has logged in this test with this priority, and that name all of the data."""
+        options = f"-u {unit} -p {priority}..{priority} --since @{self.began_at:.3f}"
+        lines = self.nodes[node].run(f"journalctl -b -q --no-pager -o cat {options}").stdout.splitlines()
+        return [line for line in lines if all(re.search(rf"\b{re.escape(part)}\b", line) for part in data)]
+
+    def dead_man_acted(self, node: str) -> bool:
+        """The executor reports an expired lease as an error. A stop that hamaild has asked for is not one."""
+        return bool(self.logged(node, "hamail-executor", "err", "mail"))

@@ -54,7 +54,7 @@ def take(lab: Lab, say: Callable[[str], None]) -> None:
     lab.up()
     active = lab.wait_healthy()
     lab.cut(active)  # so that the page has a failover to show
-    until(lambda: lab.active() == other(active), "the other node is active")
+    until(lambda: lab.active() == other(active), "the takeover is complete")
     lab.on(active)
     lab.wait_healthy()
     status_page.pictures(lab, FOLDER, say)

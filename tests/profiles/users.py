@@ -116,7 +116,7 @@ class Users:
     def wait_for_queue(self, server: Node) -> None:
         """Until only the two mails from the beginning are left. One listing can miss a mail that is on the move."""
         try:
-            until(lambda: self.queue_is_done(server) and self.queue_is_done(server), "only two mails are in the queue")
+            until(lambda: self.queue_is_done(server) and self.queue_is_done(server), "only two mails remain queued")
         except LabError as error:
             error.add_note(f"the queue: {ordinary.queue(server, self.profile)}")
             raise

@@ -4,12 +4,12 @@ Each check is a function from a history to findings. Nothing here asks hamail wh
 whether it says the truth (S2, S3, S8).
 """
 
-import re
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
+from tests.cluster.reasons import find
 from tests.lab.evidence import BLIND_LIMIT_NS
 from tests.lab.intervals import NS_PER_MS, Hold, Span, intersection, overlap, total_ns, union
 from tests.lab.oracle import Found, Outcome, Sent, Verdict, final, judge
@@ -19,9 +19,6 @@ TOLERANCE_NS = 60 * NS_PER_MS  # between what a process is told and what the rec
 LATE_NS = 300 * NS_PER_MS  # from the last process' end until the kernel has cleared away what it held
 CAUSE_NS = 3_000 * NS_PER_MS  # from the cause of a power-off to the last process' end, on a busy machine
 DUEL_NS = 5_000 * NS_PER_MS
-GRANT = re.compile(r"^(\S+) goes to (\S+) \(epoch (\d+)\)")
-LEFT_ADDRESS = re.compile(r"^(\S+) must be fenced .*vip could not be stopped")
-IS_OFF = re.compile(r"^(\S+) is off: (\S+) fenced it")
 INCONCLUSIVE_LIMIT = 0.001  # of the failovers
 ADDRESS, MOUNT, SERVICES = "vip", "mount", ("postfix", "dovecot")
 
@@ -134,9 +131,9 @@ def watched_otherwise(history: History, start: int, end: int) -> bool:
 def released_first(history: History) -> Iterator[tuple[str, int, str]]:
     """What hamail takes for a fence was one; and no node holds anything before the one before it has let go."""
     for event in history.events:
-        match = IS_OFF.match(event["data"]["sentence"])
-        if match and not was_off(history, match[1], event["t"]):
-            yield "S2", event["t"], f"{match[1]} is said to be fenced, and its power was not off"
+        for off in find(event["data"]["cause"], "event.node_off", why=lambda why: find(why, "fence.done")):
+            if not was_off(history, off["node"], event["t"]):
+                yield "S2", event["t"], f"{off['node']} is said to be fenced, and its power was not off"
     evidence = history.evidence
     held = sorted((s, e, node) for node in evidence.nodes() for s, e in evidence.spans(node))
     for (_, end, node), (start, _, taker) in pairwise(held):
@@ -171,10 +168,10 @@ def epochs(history: History) -> Iterator[tuple[str, int, str]]:
     holder: dict[tuple[str, int], str] = {}
     highest: dict[str, tuple[int, int]] = {}
     for event in sorted(history.events, key=lambda e: e["data"]["index"]):
-        match = GRANT.match(event["data"]["sentence"])
-        if not match:
+        grants = find(event["data"]["cause"], "group.granted")
+        if not grants:
             continue
-        group, node, epoch, index = match[1], match[2], int(match[3]), event["data"]["index"]
+        group, node, epoch, index = grants[0]["group"], grants[0]["node"], grants[0]["epoch"], event["data"]["index"]
         if holder.setdefault((group, epoch), node) != node:
             yield "S3", event["t"], f"epoch {epoch} of {group} belongs to {holder[group, epoch]} and to {node}"
         last_index, last_epoch = highest.get(group, (-1, -1))
@@ -249,9 +246,9 @@ def excused(history: History, invariant: str, t: int, text: str) -> bool:
     """The one relaxation: hamail says at once that the address is still there, and calls for a fence."""
     if invariant != "S6" or f": {ADDRESS} " not in text or not text.endswith("outlived the store"):
         return False
-    told = (e for e in history.events if abs(e["t"] - t) < CAUSE_NS)
-    matches = (LEFT_ADDRESS.match(e["data"]["sentence"]) for e in told)
-    return any(match and match[1] == text.partition(":")[0] for match in matches)
+    causes = [e["data"]["cause"] for e in history.events if abs(e["t"] - t) < CAUSE_NS]
+    fences = find(causes, "group.must_fence", node=text.partition(":")[0])
+    return bool(find(fences, "move.stop_error", resource=ADDRESS))
 
 
 def covers(spans: list[Span], t: int) -> bool:

@@ -217,7 +217,7 @@ class Soak:
             except NoAnswer:
                 continue
             for event in events:
-                kept = {key: event[key] for key in ("index", "sentence", "actor")}
+                kept = {key: event[key] for key in ("index", "sentence", "cause", "actor")}
                 self.note("event", "daemon", name, t=event["at_ms"] * 1_000_000 - self.wall_ns, **kept)
             self._told[name] = max([self._told[name], *(e["index"] for e in events)])
 

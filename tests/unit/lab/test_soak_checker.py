@@ -2,8 +2,11 @@
 
 from collections.abc import Callable
 
+import msgspec
 import pytest
 
+from hamail.model.reason import Reason
+from hamail.wording import say
 from tests.soak import checker
 from tests.soak.history import History, Record
 
@@ -39,8 +42,17 @@ def wrote(start_ms: int, end_ms: int, node: str) -> Record:
     return record(end_ms, "wrote", "storage", node, **{"from": start_ms * MS, "count": 3})
 
 
-def event(t_ms: int, index: int, sentence: str, node: str = "n3") -> Record:
-    return record(t_ms, "event", "daemon", node, index=index, sentence=sentence, actor="")
+def event(t_ms: int, index: int, cause: Reason, node: str = "n3") -> Record:
+    told = {"sentence": say(cause), "cause": msgspec.to_builtins(cause)}
+    return record(t_ms, "event", "daemon", node, index=index, actor="", **told)
+
+
+def granted(node: str, epoch: int) -> Reason:
+    return Reason("group.granted", {"group": "mail", "node": node, "epoch": epoch, "evidence": "a test"})
+
+
+def fenced(node: str) -> Reason:
+    return Reason("event.node_off", {"node": node, "why": Reason("fence.done", {"by": "n2", "devices": ("pdu",)})})
 
 
 def pdu(t_ms: int, plug: str, asks: str, answer: str = "ok", mode: str = "ok") -> Record:
@@ -57,7 +69,7 @@ def good() -> list[Record]:
         record(0, "header", "soak", addresses={"n1": "1.1.1.1", "n2": "2.2.2.2"}),
         record(1, "power", node="n1", on=True),
         record(1, "power", node="n2", on=True),
-        event(1000, 9, "mail goes to n1 (epoch 9): nobody has held it before."),
+        event(1000, 9, granted("n1", 9)),
         *group("n1", 2000, 10_000),
         canary(3000, "n1", 9),
         canary(9000, "n1", 9),
@@ -69,8 +81,8 @@ def good() -> list[Record]:
         record(9995, "cut", "nemesis", nodes=["n1"]),
         record(10_000, "power", node="n1", on=False),
         pdu(11_000, "n1", "2.2.2.2"),
-        event(11_010, 12, "n1 is off: n2 fenced it with pdu: device pdu reports n1 off"),
-        event(11_020, 13, "mail goes to n2 (epoch 13): n1 was fenced."),
+        event(11_010, 12, fenced("n1")),
+        event(11_020, 13, granted("n2", 13)),
         *group("n2", 11_500, 20_000),
         canary(11_700, "n2", 13),
         canary(19_000, "n2", 13),
@@ -106,16 +118,16 @@ BAD: dict[str, tuple[str, list[Record]]] = {
     "began before the other had let go": ("S2", [hold("n2", "mount", 9990, 11_400)]),
     "called fenced while it was on": (
         "S2",
-        [event(16_000, 20, "n1 is off: n2 fenced it with pdu: device pdu reports n1 off")],
+        [event(16_000, 20, fenced("n1"))],
     ),
-    "two holders of an epoch": ("S3", [event(15_000, 13, "mail goes to n1 (epoch 13): n2 was fenced.", "n1")]),
-    "an epoch that goes back": ("S3", [event(15_000, 30, "mail goes to n1 (epoch 8): n2 was fenced.")]),
+    "two holders of an epoch": ("S3", [event(15_000, 13, granted("n1", 13), "n1")]),
+    "an epoch that goes back": ("S3", [event(15_000, 30, granted("n1", 8))]),
     "writes under another's epoch": ("S3", [canary(9100, "n2", 9)]),
     "an old epoch's write after a new one's": ("S4", [canary(12_000, "n1", 9)]),
     "a late write without a canary": ("S4", [wrote(13_000, 13_001, "n1")]),
     "address before the store": ("S6", [hold("n1", "vip 10.0.0.1", 1000, 1900)]),
     "service outlives the store": ("S6", [hold("n1", "postfix", 3000, 10_500)]),
-    "the nodes tell different stories": ("S8", [event(15_000, 13, "mail goes to n1 (epoch 14): other.", "n1")]),
+    "the nodes tell different stories": ("S8", [event(15_000, 13, granted("n1", 14), "n1")]),
     "fences itself": ("S12", [pdu(10_500, "n1", "1.1.1.1")]),
     "fences each other": ("S12", [pdu(11_100, "n2", "1.1.1.1"), record(11_100, "power", node="n2", on=False)]),
     "off, and nobody had named it": ("S12", [record(15_500, "power", node="n2", on=False)]),
@@ -169,7 +181,8 @@ def test_what_no_fault_explains_is_told_and_is_no_violation() -> None:
 def test_an_address_that_an_emergency_stop_could_not_remove_is_counted_apart_when_it_is_told() -> None:
     stays = hold("n1", "vip 10.0.0.1", 2200, 12_000)
     on = [r for r in good() if r["kind"] == "released" and r["node"] == "n1" and "vip" in r["data"]["component"]]
-    told = event(10_500, 11, "n1 must be fenced before mail may start elsewhere: vip could not be stopped: timed out")
+    why = Reason("move.stop_error", {"resource": "vip", "detail": "timed out"})
+    told = event(10_500, 11, Reason("group.must_fence", {"group": "mail", "node": "n1", "why": why}))
     silent = judge(stays, without=lambda r: r in on)
     assert "S6" in broken(silent) and not silent.excused
     report = judge(stays, told, without=lambda r: r in on)
