@@ -6,7 +6,9 @@ import time
 
 import pytest
 from hypothesis import HealthCheck, settings
+from msgspec.structs import replace
 
+from hamail.control.peer import peer_of
 from tests.steady import SteadyClock
 
 pytest_plugins = ["tests.screens", *(f"tests.harness.{name}" for name in ("levels", "needs", "results", "labs"))]
@@ -25,6 +27,21 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # The same examples in every run, however long they take. To try others: --hypothesis-profile=default
 settings.register_profile("steady", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("steady")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def administrator():
+    """Let the control API take the user who runs the tests for root, the only user who may change a cluster."""
+
+    def as_root(connection):
+        peer = peer_of(connection)
+        return replace(peer, uid=0) if peer.uid == os.getuid() else peer
+
+    with pytest.MonkeyPatch.context() as patch:
+        if os.getuid() != 0:
+            patch.setattr("hamail.control.actions.peer_of", as_root)
+            patch.setattr("hamail.control.audited.peer_of", as_root)
+        yield
 
 
 @pytest.fixture

@@ -19,8 +19,11 @@ losetup:mount
 nsenter:util-linux
 dpkg-deb:dpkg
 mandoc:mandoc
+systemd-analyze:systemd
+arping:iputils-arping
 ping:iputils-ping
 pgrep:procps
+nft:nftables
 /usr/share/zoneinfo/Europe/Berlin:tzdata
 "
 
@@ -42,12 +45,14 @@ qemu-system-x86_64:qemu-system-x86
 zstd:zstd
 "
 
-# Slow tests check the model with spin, the status page with Chromium, and the agents with ocf-tester.
+# Slow tests check the model with spin, the status page with Chromium, the agents with ocf-tester and the alerting
+# rules with promtool.
 PACKAGES_slow="
 spin:spin
 gcc:gcc
 chromium:chromium
 ocf-tester:resource-agents
+promtool:prometheus
 "
 
 say() {

@@ -5,7 +5,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import ModuleType
 
-from tests.unit.agents.support import PATIENCE_S, Answer, call, load, loop_device, meta, need, sh, unmounted_after
+from tests.harness.needs import require_programs
+from tests.unit.agents.support import PATIENCE_S, Answer, call, load, loop_device, meta, sh, unmounted_after
 
 MIB = 1 << 20
 
@@ -26,7 +27,7 @@ class Disk:
 
 
 def make_disk(folder: Path, fstype: str, *options: str) -> Iterator[Disk]:
-    need(f"mkfs.{fstype}")
+    require_programs(f"mkfs.{fstype}")
     image = folder / "lun.img"
     with image.open("wb") as file:
         file.truncate((64 if fstype == "ext4" else 320) * MIB)

@@ -21,6 +21,7 @@ import pytest
 from hamail.ocf import pressure, space, why_postfix
 from hamail.ocf.agent import Action, Agent
 from tests import ROOT
+from tests.harness.needs import require_privileges
 
 PATIENCE_S = 120.0  # for what is sure to happen, however busy the machine is
 AGENTS = ROOT / "agents"
@@ -94,6 +95,7 @@ def sh(*words: str | Path) -> str:
 
 @contextlib.contextmanager
 def loop_device(image: Path) -> Iterator[str]:
+    require_privileges()
     device = sh("losetup", "-f", "--show", image)
     try:
         yield device
@@ -129,11 +131,6 @@ def installed(name: str, folder: Path, python: str = "/usr/bin/python3") -> Path
     target.write_text(text.replace("#!/usr/bin/env python3", f"#!{python}", 1))
     target.chmod(0o755)
     return target
-
-
-def need(program: str) -> None:
-    """Missing tools fail, they do not skip: else nobody notices that a test has stopped running."""
-    assert shutil.which(program), f"{program} is missing: see the list of packages that tests need"
 
 
 def answering(run) -> Agent:  # type: ignore[no-untyped-def]

@@ -8,8 +8,9 @@ import pytest
 from hamail.ocf import doveconf
 from hamail.ocf.dovecot_listeners import Listener, configured
 from tests import ROOT
+from tests.harness.needs import require_programs
 from tests.unit.agents.mail_room import inside, mail_room
-from tests.unit.agents.support import load, need, open_folder
+from tests.unit.agents.support import load, open_folder
 
 # Shortened from what doveconf 2.4.1 prints.
 SERVICES = """base_dir = /run/dovecot
@@ -40,7 +41,7 @@ service pop3-login {
 
 @pytest.fixture(scope="module")
 def seen() -> dict:
-    need("dovecot")
+    require_programs("dovecot")
     with open_folder() as folder, mail_room(folder) as environ:
         done = inside(environ, sys.executable, ROOT / "tests/unit/agents/dovecot_room.py", folder)
     assert done.returncode == 0, done.stderr + done.stdout

@@ -10,7 +10,8 @@ import pytest
 
 from hamail.ocf.codes import Code
 from tests import ROOT
-from tests.unit.agents.support import AGENTS, call, load, loop_device, need, sh, unmounted_after, until
+from tests.harness.needs import require_programs
+from tests.unit.agents.support import AGENTS, call, load, loop_device, sh, unmounted_after, until
 
 pytestmark = pytest.mark.root
 SPACES = (f"ha-drill-a-{os.getpid()}", f"ha-drill-b-{os.getpid()}")
@@ -20,7 +21,7 @@ ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "PYTHONPATH": str(ROOT)}
 @pytest.fixture
 def pair() -> Iterator[tuple[str, str]]:
     """Two namespaces with a wire between them."""
-    need("nft")
+    require_programs("nft")
     a, b = SPACES
     try:
         for name in SPACES:
@@ -76,7 +77,7 @@ def test_it_is_opened_at_once_when_told(pair: tuple[str, str]) -> None:
 
 
 def test_a_lost_file_system_keeps_what_was_synced(tmp_path: Path) -> None:
-    need("mkfs.ext4")
+    require_programs("mkfs.ext4")
     image, directory = tmp_path / "disk", tmp_path / "mnt"
     directory.mkdir()
     with image.open("wb") as file:

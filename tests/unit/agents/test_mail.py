@@ -10,14 +10,15 @@ import pytest
 
 from hamail.ocf.codes import Code, Failure
 from tests import ROOT
+from tests.harness.needs import require_programs
 from tests.unit.agents.mail_room import inside, mail_room
-from tests.unit.agents.support import call, load, need, open_folder
+from tests.unit.agents.support import call, load, open_folder
 
 pytestmark = pytest.mark.root
 
 
 def told(name: str, folder: Path) -> dict[str, dict]:
-    need(name)
+    require_programs(name)
     with mail_room(folder) as environ:
         done = inside(environ, sys.executable, ROOT / "tests/unit/agents/mail_room.py", name, folder)
     assert done.returncode == 0, done.stderr + done.stdout

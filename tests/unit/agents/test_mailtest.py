@@ -7,16 +7,17 @@ import pytest
 
 from hamail.mailtest.__main__ import answer
 from tests import ROOT
+from tests.harness.needs import require_programs
 from tests.unit.agents.mail_room import inside, mail_room
-from tests.unit.agents.support import need, open_folder
+from tests.unit.agents.support import open_folder
 
 pytestmark = pytest.mark.root
 
 
 @pytest.fixture(scope="module")
 def seen():
-    need("postfix")
-    need("dovecot")
+    require_programs("postfix")
+    require_programs("dovecot")
     with open_folder() as folder, mail_room(folder) as environ:
         done = inside(environ, sys.executable, ROOT / "tests/unit/agents/mailtest_room.py", folder)
     assert done.returncode == 0, done.stderr[-3000:]

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests import ROOT
+from tests.harness.needs import require_programs
 from tests.unit.agents.mail_room import dovecot_parameters, inside, mail_room, postfix_parameters
-from tests.unit.agents.support import SITE_PACKAGES, installed, loop_device, need, open_folder, sh
+from tests.unit.agents.support import SITE_PACKAGES, installed, loop_device, open_folder, sh
 
 pytestmark = [pytest.mark.privileged, pytest.mark.slow, pytest.mark.needs("ocf-tester")]
 TESTER = "/usr/sbin/ocf-tester"
@@ -23,8 +24,8 @@ PYTHON = "/usr/bin/python3"
 @contextmanager
 def installation() -> Iterator[tuple[Path, dict[str, str]]]:
     """Agents and library where also `nobody` can read them: ocf-tester asks for the meta-data as that user."""
-    need(TESTER)
-    need("xmllint")
+    require_programs(TESTER)
+    require_programs("xmllint")
     version = sh(PYTHON, "-c", "import sys; print(sys.version_info[:2])")
     assert version == str(sys.version_info[:2]), f"{PYTHON} is {version}: the compiled libraries do not fit"
     with open_folder() as folder:

@@ -12,13 +12,14 @@ import pytest
 import tests.unit.agents.postfix_room as agents_postfix_room
 from hamail.ocf import postfix_chroot, postfix_units, units
 from hamail.ocf.postfix_listeners import Listener, chosen, lacks_dovecot, listeners
+from tests.harness.needs import require_programs
 from tests.unit.agents.mail_room import inside, mail_room
-from tests.unit.agents.support import need, open_folder
+from tests.unit.agents.support import open_folder
 
 
 @pytest.mark.root
 def test_ordinary_servers_need_no_parameters() -> None:
-    need("postfix")
+    require_programs("postfix")
     with open_folder() as folder, mail_room(folder) as environ:
         done = inside(environ, sys.executable, agents_postfix_room.__file__)
     assert done.returncode == 0, done.stderr

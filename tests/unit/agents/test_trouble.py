@@ -7,8 +7,9 @@ from collections.abc import Iterator
 import pytest
 
 from tests import ROOT
+from tests.harness.needs import require_programs
 from tests.unit.agents.mail_room import inside, mail_room
-from tests.unit.agents.support import need, open_folder
+from tests.unit.agents.support import open_folder
 
 pytestmark = pytest.mark.root
 Steps = dict[str, dict]
@@ -30,7 +31,7 @@ TROUBLE = {
 @pytest.fixture(scope="module", params=["postfix", "dovecot"])
 def told(request: pytest.FixtureRequest) -> Iterator[tuple[str, Steps]]:
     name = request.param
-    need(name)
+    require_programs(name)
     with open_folder() as folder:
         with mail_room(folder) as environ:
             done = inside(environ, sys.executable, ROOT / "tests/unit/agents/trouble_room.py", name, folder)

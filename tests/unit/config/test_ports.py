@@ -1,7 +1,6 @@
 """Drills, doctor and the first answer after a move use the ports that the services are configured with."""
 
 import asyncio
-import shutil
 import socket
 import ssl
 from concurrent.futures import ThreadPoolExecutor
@@ -23,9 +22,7 @@ from hamail.model.ports import Port, packed
 from tests.unit.doctor.support import NOW, SPEC, VIP, machine
 from tests.unit.machine.mail_server_support import DOVECOT_CONF, MASTER_CF, Server
 
-needs_programs = pytest.mark.skipif(
-    not (shutil.which("postconf") and shutil.which("doveconf")), reason="Postfix and Dovecot are not installed"
-)
+needs_programs = pytest.mark.needs("postconf", "doveconf")
 VIP6, HERE = "2001:db8::100", "127.0.0.1"
 MASTER = f"""\
 127.0.0.1:10025 inet n - y - - smtpd

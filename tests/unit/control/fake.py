@@ -4,6 +4,7 @@
 """
 
 import asyncio
+import os
 import sys
 import threading
 import time
@@ -475,14 +476,14 @@ class FakeBackend:
 
 
 @contextmanager
-def serving(backend: FakeBackend, path: Path, group: str | int = 0):
+def serving(backend: FakeBackend, path: Path, group: str | int | None = None):
     """The real server on `path`, in a thread of its own with its own loop."""
     started = threading.Event()
     failure: list[BaseException] = []
     control: dict = {}
 
     async def run():
-        server = ControlServer(backend, path, group)
+        server = ControlServer(backend, path, os.getgid() if group is None else group)
         stop = asyncio.Event()
         control.update(loop=asyncio.get_running_loop(), stop=stop, server=server)
         try:

@@ -4,7 +4,6 @@ import contextlib
 import http.client
 import json
 import os
-import pwd
 import socket
 import sys
 import threading
@@ -184,7 +183,7 @@ def test_move_is_proposed_with_actor_reason_epoch_and_chosen_target(client, back
     command = backend.submitted[0]
     assert (command.group, command.target, command.expected_epoch) == ("mail", "n2", 18)
     assert (command.request, command.reason) == ("req-0001", "kernel update")
-    assert command.actor.startswith(pwd.getpwuid(os.getuid()).pw_name)
+    assert command.actor.startswith("root")
     assert done.request == "req-0001" and done.move == done.index == 21 and not done.repeated
 
 

@@ -192,7 +192,7 @@ def test_default_gateways_are_read_from_the_routing_tables(tmp_path):
     assert ping.default_ipv6(str(tmp_path / "6")) == ["fe80::1%eth0"]
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="pings need a raw socket")
+@pytest.mark.root
 def test_only_the_reply_to_this_ping_counts():
     with closing(ping.Pinger()) as pinger:
         pinger.send(["127.0.0.1"])

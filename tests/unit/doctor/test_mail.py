@@ -1,6 +1,5 @@
 """doctor on the files that `init` leaves, and on what goes wrong with them later."""
 
-import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,9 +15,7 @@ from hamail.model.machine import Account
 from tests.unit.doctor.support import SPEC, VIP, findings, machine
 from tests.unit.machine.mail_server_support import DOVECOT_CONF, MAIN_CF, MASTER_CF, Server
 
-pytestmark = pytest.mark.skipif(
-    not (shutil.which("postconf") and shutil.which("doveconf")), reason="Postfix and Dovecot are not installed"
-)
+pytestmark = pytest.mark.needs("postconf", "doveconf")
 SYSTEM_USERS = "mail_location = maildir:~/Maildir\nuserdb {\ndriver = passwd\n}\n"
 
 

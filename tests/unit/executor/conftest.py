@@ -5,12 +5,14 @@ import os
 
 import pytest
 
+from tests.harness.needs import require_privileges
 from tests.unit.executor.world import CLONE_NEWNET, ip, root_folder
 
 
 @pytest.fixture
 def network():
     """This process, and what it forks, in a network namespace of its own with one interface `v0`."""
+    require_privileges()
     libc = ctypes.CDLL(None, use_errno=True)
     before = os.open("/proc/self/ns/net", os.O_RDONLY)
     assert libc.unshare(CLONE_NEWNET) == 0

@@ -33,6 +33,7 @@ from hamail.model.actions import (
 )
 from hamail.model.spec import GroupSpec, ResourceSpec
 from hamail.model.state import Evidence
+from tests.harness.needs import require_root
 from tests.unit.executor.process_clock import passive
 
 WAIT_S = 8.0  # of virtual time: see process_clock
@@ -164,6 +165,7 @@ def write_agent(folder: Path, provider: str, name: str, text: str | None = None)
 @contextlib.contextmanager
 def root_folder() -> Any:
     """A folder that root alone can write, which a pytest folder below /tmp is not."""
+    require_root()
     folder = Path(tempfile.mkdtemp(prefix="hamail-test-", dir="/run"))
     folder.chmod(0o755)
     try:

@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import shutil
 import signal
 import subprocess
 import time
@@ -186,7 +185,7 @@ def test_a_dead_recorder_gives_no_evidence(lab):
         recorder.stop()
 
 
-@pytest.mark.skipif(not shutil.which("arping"), reason="needs arping")
+@pytest.mark.needs("arping")
 def test_announcements_are_recorded(tmp_path):
     tag = uuid.uuid4().hex[:6]
     a, b = f"rec-{tag}-a", f"rec-{tag}-b"

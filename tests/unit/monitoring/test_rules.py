@@ -119,14 +119,16 @@ def test_the_next_step_of_an_alert_is_a_command_that_exists(name):
         )
 
 
-@pytest.mark.skipif(PROMTOOL is None, reason="promtool is not installed")
+@pytest.mark.slow
+@pytest.mark.needs("promtool")
 @pytest.mark.parametrize("words", [("check", "rules", RULES), ("test", "rules", TESTS)])
 def test_promtool_agrees(words):
     done = subprocess.run([PROMTOOL, *words], check=False, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.skipif(PROMTOOL is None, reason="promtool is not installed")
+@pytest.mark.slow
+@pytest.mark.needs("promtool")
 def test_the_metrics_are_as_prometheus_wants_them():
     text = metrics.render(STATUS)
     done = subprocess.run([PROMTOOL, "check", "metrics"], check=False, input=text, capture_output=True, text=True)

@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from hamail.ocf import detached
-from tests.unit.agents.support import Answer, call, load, loop_device, meta, need, sh, unmounted_after
+from tests.harness.needs import require_programs
+from tests.unit.agents.support import Answer, call, load, loop_device, meta, sh, unmounted_after
 
 pytestmark = pytest.mark.root
 MIB = 1 << 20
@@ -79,7 +80,7 @@ class Pair:
 @pytest.fixture(params=["ext4", "xfs"])
 def pair(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
     fstype = request.param
-    need(f"mkfs.{fstype}")
+    require_programs(f"mkfs.{fstype}")
     image = tmp_path / "lun.img"
     with image.open("wb") as file:
         file.truncate((64 if fstype == "ext4" else 320) * MIB)

@@ -14,7 +14,8 @@ from hamail.ocf.codes import Code, Failure
 from hamail.ocf.deadline import ProbeFailed, ProbeHung, run_with_deadline
 from hamail.ocf.parameters import Kind, Parameter, absolute_path, parse
 from hamail.ocf.process import Process, ancestors, find, from_pid_file, in_unit, name_of, own, send, wait_gone
-from tests.unit.agents.support import NAMES, PATIENCE_S, call, load, need
+from tests.harness.needs import require_programs
+from tests.unit.agents.support import NAMES, PATIENCE_S, call, load
 
 PARAMETERS = (
     Parameter(name="path", short="a path", required=True, check=absolute_path),
@@ -102,7 +103,7 @@ def test_timeout_comes_from_the_caller_else_from_the_meta_data() -> None:
 
 @pytest.mark.parametrize("name", NAMES)
 def test_meta_data_is_valid(name: str) -> None:
-    need("xmllint")
+    require_programs("xmllint")
     answer = call(load(name), "meta-data")
     assert answer.code == 0
     for schema in (["--valid"], ["--relaxng", "metadata.rng"]):

@@ -1,7 +1,6 @@
 """What systemd itself thinks of the units, without installing them."""
 
 import re
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -25,7 +24,7 @@ EXPOSURE_MAX = {
     "hamail-notify@": 2.4,
 }
 
-pytestmark = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")
+pytestmark = pytest.mark.needs("systemd-analyze")
 
 
 def exposure(unit: Path) -> float:

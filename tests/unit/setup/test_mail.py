@@ -1,7 +1,5 @@
 """The changes to Postfix and Dovecot: shown first, tried by the real programs, applied on demand."""
 
-import os
-import shutil
 from pathlib import Path
 
 import pytest
@@ -12,9 +10,7 @@ from hamail.setup.mail import Applied
 from hamail.setup.problem import SetupError
 from tests.unit.machine.mail_server_support import DOVECOT_CONF, MAIN, MAIN_CF, MASTER, MASTER_CF, NOW, Server
 
-pytestmark = pytest.mark.skipif(
-    not (shutil.which("postconf") and shutil.which("doveconf")), reason="Postfix and Dovecot are not installed"
-)
+pytestmark = pytest.mark.needs("postconf", "doveconf")
 VIP = "10.0.0.100"
 LMTP = "service lmtp {\n  unix_listener /var/spool/postfix/private/dovecot-lmtp {\n    mode = 0600\n  }\n}\n"
 
@@ -149,7 +145,7 @@ def test_what_cannot_be_changed_safely_blocks(server: Server, files: dict[str, s
     assert words in blocker
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="starts Dovecot")
+@pytest.mark.root
 def test_users_are_listed_while_dovecot_is_stopped(server: Server) -> None:
     server.add("/etc/users", "a@x:x:5000:5000::/data/v/x/a::\nb@x:x:5000:5000::/data/v/x/b::userdb_mail=mdbox:/big/b\n")
     database = f"{{\ndriver = passwd-file\nargs = {server.root}/etc/users\n}}\n"

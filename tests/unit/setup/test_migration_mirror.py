@@ -14,7 +14,7 @@ from hamail.setup.migration.mirror import Mirror
 from hamail.setup.problem import SetupError
 from tests.unit.setup.migration_kit import write
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="gives files to other users")
+pytestmark = pytest.mark.root
 MAIL = "anna/cur/1700000000.M1.host:2,"
 
 

@@ -1,6 +1,5 @@
 """Mail folders that do not lead to the storage: who notices, what follows for moves, and the repair."""
 
-import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -24,7 +23,7 @@ from tests.unit.setup.migration_kit import DEVICE, write
 from tests.unit.setup.migration_kit import FOLDERS as MAIL_FOLDERS
 from tests.unit.setup.migration_kit import Server as MigratingServer
 
-needs_dovecot = pytest.mark.skipif(not shutil.which("doveconf"), reason="Dovecot is not installed")
+needs_dovecot = pytest.mark.needs("doveconf")
 DISK = Storage(device=DEVICE, mount="/srv/mail", fstype="ext4")
 
 

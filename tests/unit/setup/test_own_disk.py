@@ -1,7 +1,6 @@
 """Which disks DRBD may get, with the real tools on image files."""
 
 import os
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -12,7 +11,7 @@ from hamail.setup.mirrored import disk, room
 from hamail.setup.problem import SetupError
 from tests.unit.setup.kit import DEVICE, make_bench
 
-pytestmark = pytest.mark.skipif(not shutil.which("resize2fs", path="/usr/sbin:/sbin"), reason="no e2fsprogs")
+pytestmark = pytest.mark.needs("resize2fs")
 MIB = 1 << 20
 META = "/dev/disk/by-id/wwn-2"
 

@@ -1,7 +1,6 @@
 """The folders of a new mail store: on an empty disk only. Whether one is empty is asked of a real file system."""
 
 import os
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -13,9 +12,7 @@ from hamail.setup.problem import SetupError
 from tests.unit.agents.dovecot24_program import RECORDED
 from tests.unit.setup.kit import Bench, make_bench
 
-pytestmark = pytest.mark.skipif(
-    not shutil.which("debugfs", path="/usr/sbin:/sbin"), reason="e2fsprogs is not installed"
-)
+pytestmark = pytest.mark.needs("debugfs")
 
 
 @pytest.fixture
