@@ -94,7 +94,7 @@ def is_free_from(layout: str, size: int) -> bool:
 def check(machine: Machine, device: str, size: int) -> None:
     """Before `shrink`, with the file system unmounted. It may take minutes."""
     done = machine.run(["e2fsck", "-f", "-p", str(machine.path(device))])
-    if done.returncode > REPAIRED:
+    if done.returncode not in (0, REPAIRED):  # negative if it was killed
         raise SetupError(
             f"the file system on {device} has errors, and is not shrunk: {(done.stdout + done.stderr).strip()[-300:]}",
             f"Stop mail, unmount it, and run: e2fsck -f {device}",
