@@ -258,6 +258,8 @@ def fence_node(app: App, node: str, reason: str, request: str, yes: bool, no_wai
         held = [g.name for g in view.groups if g.owner == node]
         holds = f"It runs {listed(held)}, which will be interrupted. " if held else ""
         app.confirm(f"{holds}Cut the power of {node}?", yes)
+    else:
+        app.confirm_retry(request, f"Cut the power of {node}?", yes)
     done = client.order(FenceRequest(node=node, reason=reason, request=request))
     if no_wait:
         report(app, done, "accepted")

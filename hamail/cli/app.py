@@ -161,6 +161,13 @@ class App:
         if not agreed:
             self.end(Exit.NOT_DONE, "cancelled; nothing was done")
 
+    def confirm_retry(self, request: str, question: str, yes: bool) -> None:
+        """A retry is carried out as a new command if the cluster does not know its id, so a person is asked again."""
+        if yes or self.json or not sys.stdin.isatty():
+            return
+        if all(known != request for known, _, _ in self.client.state().requests):
+            self.confirm(f"The cluster has no record of request {request}. {question}", yes)
+
 
 def silence(stream: IO[str]) -> None:
     """For a stream whose reader has gone. Not even the interpreter may write to the old pipe at exit."""

@@ -146,6 +146,8 @@ def failover(
         error = f"{group} cannot be taken from {found.source or 'nobody'} now"
         decide(app, found, error, question, yes=yes, force=force, dry_run=dry_run)
         app.say(f"{group}: {found.source} -> {found.target}, once it is proven that {found.source} has stopped")
+    else:
+        app.confirm_retry(request, f"Take {group} from its active node by force?", yes)
     done = app.client.order(FailoverRequest(group=group, to=to, reason=reason, request=request, force=force))
     _follow(app, done, group, budget, timeout_ms, no_wait=no_wait)
 

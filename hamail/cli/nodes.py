@@ -208,6 +208,8 @@ def _change(app: App, what: Any, *, name: str, file: Path | None, dry_run: bool,
             return
         app.confirm(QUESTIONS[what].format(name), yes)
         order = changed(order, expected_revision=found.revision)
+    else:
+        app.confirm_retry(order.request, QUESTIONS[what].format(name), yes)
     done = _order(app, order)
     revision = app.client.config().config.revision
     app.say(f"Done: revision {revision} of the configuration is in effect.", "bold green")

@@ -1,0 +1,245 @@
+"""For each command that asks before it acts: a situation in which it would act, and a way to see whether it has.
+
+Commands that change the machine get a folder as their machine, and end at the first step that would change it.
+"""
+
+import io
+import os
+import sys
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from hamail.cli import drill, pki, token
+from hamail.cli.questions import Questions
+from hamail.cli.setup_flow import Flow
+from hamail.config import parse_cluster
+from hamail.drills.drill import Drill
+from hamail.drills.report import Check
+from hamail.enrol.messages import MailFolders
+from hamail.model.edition import EDITION
+from hamail.model.maintenance_preview import Leaving
+from hamail.model.orders import Changes
+from hamail.model.spec import Replication, ResourceSpec
+from hamail.model.state import Maintenance, Phase, Term
+from hamail.model.status import CopyView
+from hamail.pki.keep import Keep
+from hamail.setup.dissolve import steps as dissolving
+from hamail.setup.further import FurtherPlan
+from hamail.setup.machine import Machine
+from hamail.setup.mail import Mail, MailPlan
+from hamail.setup.migration.adopt import Adoption
+from hamail.setup.migration.record import Record, Records
+from hamail.setup.migration.steps import Migration
+from hamail.setup.storage import Storage
+from tests.unit.cli.test_setup import GOOD
+from tests.unit.control.test_nodes import SOURCE
+from tests.unit.control.test_nodes import SPEC as FOUR_NODES
+from tests.unit.pki.enrol_kit import CLUSTER
+from tests.unit.setup.kit import DEVICE, layout, make_bench
+from tests.unit.setup.migration_kit import FOLDERS, MAIL, write
+
+STORAGE = Storage(device=DEVICE, mount="/srv/mail", fstype="ext4")
+INIT = (
+    "init --cluster mail --node n1=10.0.0.11 --node n2=10.0.0.12 --witness n3=10.0.0.13 --vip 10.0.0.100/24 "
+    f"--device {DEVICE} --mount /srv/mail --fstype ext4 --no-fencing test --database none"
+)
+JOIN = f"join {GOOD}"
+
+
+class Terminal(io.BytesIO):
+    """Standard input at which a person types these answers."""
+
+    def isatty(self):
+        return True
+
+
+class Answered(Questions):
+    """The options answer all questions of init but the last, and nobody wants to change an answer."""
+
+    def __init__(self, app, machine):
+        super().__init__(app, machine, yes=True)
+
+    def reconsider(self):
+        return False
+
+
+@dataclass
+class Stage:
+    backend: object
+    folder: Path
+    patch: pytest.MonkeyPatch
+    steps: list = field(default_factory=list)
+
+    def effects(self):
+        """The commands that have reached the cluster, and the steps that were begun on this machine."""
+        return [type(command).__name__ for command in self.backend.submitted] + self.steps
+
+    def ends_at(self, owner, name):
+        def step(*_, **__):
+            self.steps.append(name)
+            sys.exit(0)
+
+        self.patch.setattr(owner, name, step)
+
+    def change_state(self, **changes):
+        self.backend.st = replace(self.backend.st, **changes)
+
+    def change_group(self, **changes):
+        self.change_state(groups={"mail": replace(self.backend.st.group("mail"), **changes)})
+
+    def change_resources(self, *resources):
+        spec = self.backend.st.spec
+        self.change_state(spec=replace(spec, groups={"mail": replace(spec.groups["mail"], resources=resources)}))
+
+
+# Commands for the cluster
+
+
+def healthy(stage):
+    pass
+
+
+def stopped(stage):
+    stage.change_group(phase=Phase.IDLE, owner=None, stopped=Term(since=19, since_ms=0))
+
+
+def in_maintenance(stage):
+    stage.change_state(maintenance=Maintenance(on=True))
+    stage.backend.leave = Leaving(sentences=("n1 is fenced.",), acts=True)
+
+
+def new_configuration(stage):
+    text = 'cluster = "other"\n'
+    (stage.folder / "new.toml").write_text(text)
+    stage.patch.chdir(stage.folder)
+    stage.patch.setattr("click.edit", lambda *_, **__: text.encode())
+    stage.change_state(revisions=(replace(stage.backend.st.config, revision=2, source=text),))
+
+
+def pending_change(stage):
+    stage.change_group(changes=Changes(running=()))
+    carry_out = stage.backend.carry_out
+    stage.backend.carry_out = lambda command: stage.change_group(changes=None) or carry_out(command)
+
+
+def four_nodes(stage):
+    """n2 is off."""
+    stage.change_state(spec=FOUR_NODES, edition=EDITION, config=replace(stage.backend.st.config, source=SOURCE))
+    stage.backend.node_changes = {"n2": {"alive": False}}
+    stage.patch.setattr("hamail.cli.nodes._keeps_authority", lambda _: False)  # it would connect to the nodes
+    stage.patch.setattr(token, "KEEP", stage.folder / "keep")
+
+
+def copy_of(agent):
+    return lambda stage: stage.change_resources(ResourceSpec(name="data", agent=agent, replicated=Replication()))
+
+
+def only_an_old_copy(stage):
+    stage.change_group(phase=Phase.IDLE, owner=None)
+    lost = CopyView(resource="data", node="n1", role="unknown", current=True, since_ms=1, state="current")
+    stage.backend.group_changes = {"copies": (lost, replace(lost, node="n2", role="copy", current=False, state="old"))}
+
+
+def ready_for_a_drill(stage):
+    stage.backend.node = "n3"
+    stage.patch.chdir(stage.folder)
+    probe = SimpleNamespace(stop=lambda: None, mailbox=lambda: None, now_ms=lambda: 0)
+    stage.patch.setattr(drill, "_probe", lambda *_: (probe, ("smtp",), 20))
+    stage.patch.setattr("hamail.drills.outside.wait_steady", lambda *_: True)
+    stage.patch.setattr(Drill, "rehearse", lambda _: Check(name="rehearsal", ok=True))
+    stage.ends_at(Drill, "run")
+
+
+# Commands for this machine
+
+
+def bare_machine(stage):
+    root = stage.folder / "machine"
+    (root / "run/systemd/system").mkdir(parents=True)
+    machine = stage.machine = make_bench(root)
+    files = stage.layout = layout(root)
+    stage.patch.setattr(Machine, "is_root", staticmethod(lambda: True))
+    stage.patch.setattr("hamail.cli.setup_flow.patient_machine", lambda: machine)
+    stage.patch.setattr("hamail.setup.node.Layout", lambda: files)
+    stage.patch.setattr("hamail.setup.databases.on_offer", list)
+    stage.patch.setattr(Mail, "plan", lambda _: MailPlan())
+    stage.ends_at(Flow, "begin")
+
+
+def with_authority(stage):
+    keep = Keep(stage.folder / "keep")
+    keep.create("mail")
+    write(stage.folder / "cluster.toml", CLUSTER % "/etc/hamail/secrets")
+    write(stage.folder / "node.toml", 'node = "n1"\n')
+    stage.patch.setattr(os, "geteuid", lambda: 0)
+    stage.patch.setattr("hamail.cli.authority_sync.update", lambda *_: None)
+    for module in (token, pki):
+        stage.patch.setattr(module, "KEEP", keep.folder)
+        stage.patch.setattr(module, "CLUSTER_FILE", stage.folder / "cluster.toml")
+        stage.patch.setattr(module, "NODE_FILE", stage.folder / "node.toml")
+    stage.ends_at(Keep, "begin_change")
+    stage.ends_at(Keep, "revoke")
+
+
+def interrupted(*, first, **recorded):
+    def scene(stage):
+        bare_machine(stage)
+        write(stage.layout.etc / "cluster.toml", SOURCE)
+        Records(stage.layout.etc).save(Record(storage=STORAGE, vips=(), first=first, **recorded))
+        stage.patch.setattr("hamail.cli.setup_init.here", lambda *_: (FOUR_NODES, "n1"))
+        stage.patch.setattr(Migration, "recover", lambda *_: "")
+        for step in ("format", "switch", "remove_copies"):
+            stage.ends_at(Migration, step)
+
+    return scene
+
+
+def invited(storage=STORAGE, databases=()):
+    def scene(stage):
+        class Joining:
+            def __init__(self, *_):
+                pass
+
+            def plan(self, **_):
+                return FurtherPlan(
+                    node="n2" if storage else "n3", witness=not storage, spec=parse_cluster(SOURCE, "the test"),
+                    rejoining=False, watchdog=None, storage=storage, vips=(), told=MailFolders(), remarks=(),
+                    databases=databases,
+                )  # fmt: skip
+
+            settle = None
+
+        bare_machine(stage)
+        stage.patch.setattr("hamail.cli.setup_join.Joining", Joining)
+        stage.ends_at(Joining, "settle")
+
+    return scene
+
+
+def spare_server(stage):
+    bare_machine(stage)
+    stage.backend.node = "n2"
+    write(stage.layout.etc / "node.toml", 'node = "n2"\n')
+    stage.change_resources(ResourceSpec(name="imap", agent="hamail:dovecot"))
+    stage.patch.setattr(os, "geteuid", lambda: 0)
+    stage.patch.setattr("hamail.setup.machine.Machine", lambda: stage.machine)
+    stage.ends_at(dissolving, "disarm")
+
+
+def mail_outside_the_storage(stage):
+    bare_machine(stage)
+    root = stage.machine.root
+    write(root / MAIL, "dear anna")
+    write(root / "proc/self/mountinfo", "30 1 8:17 / /srv/mail rw - ext4 /dev/sdb1 rw\n")
+    (root / "srv/mail").mkdir(parents=True)
+    disk = ResourceSpec(name="disk", agent="hamail:filesystem", parameters={"device": DEVICE, "directory": "/srv/mail"})
+    stage.change_resources(disk, ResourceSpec(name="imap", agent="hamail:dovecot"))
+    stage.patch.setattr(Mail, "plan", lambda _: MailPlan(folders=FOLDERS[:1]))
+    stage.patch.setattr("hamail.setup.migration.services.patient_machine", lambda: stage.machine)
+    stage.patch.setattr("hamail.setup.node.ETC", stage.layout.etc)
+    stage.patch.setattr("hamail.setup.migration.peers.publish", lambda *_: stage.steps.append("publish"))
+    stage.ends_at(Adoption, "begin")
