@@ -1,0 +1,63 @@
+"""The package's removal scripts, with all their paths moved into a temporary folder."""
+
+import re
+import subprocess
+
+import pytest
+
+from tests import ROOT
+
+STATE = ("var/lib/hamail/log/journal", "var/lib/hamail-issuer/state.json", "etc/hamail/pki/node.pem")
+MAIL = "srv/mail/box/anna/cur/1"
+
+
+class System:
+    def __init__(self, root):
+        self.root = root
+        for name in (*STATE, MAIL, "run/systemd/system/unit"):
+            self.write(name, "kept")
+        self.write("bin/systemctl", f'#!/bin/sh\necho "$1" >>"{root}/systemctl.log"\n')
+
+    def write(self, name, text):
+        (self.root / name).parent.mkdir(parents=True, exist_ok=True)
+        (self.root / name).write_text(text)
+        (self.root / name).chmod(0o755)
+
+    def run(self, script, action):
+        text = (ROOT / "packaging/deb" / script).read_text()
+        text = re.sub(r"""(?<=[\s="'>])/(?!dev/null)(?=\w)""", f"{self.root}/", text)
+        environment = {"PATH": f"{self.root}/bin:/usr/bin:/bin"}
+        return subprocess.run(["sh", "-c", text, script, action], env=environment, check=False).returncode
+
+    def left(self):
+        return [name for name in (*STATE, MAIL) if (self.root / name).exists()]
+
+
+@pytest.fixture
+def system(tmp_path):
+    return System(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("action", "marker", "left"),
+    [
+        ("remove", False, [*STATE, MAIL]),
+        ("remove", True, [*STATE, MAIL]),
+        ("upgrade", True, [*STATE, MAIL]),
+        ("purge", False, [*STATE, MAIL]),
+        ("purge", True, [MAIL]),
+    ],
+)
+def test_journal_and_keys_are_deleted_only_by_a_purge_with_the_marker(system, action, marker, left):
+    if marker:
+        system.write("etc/hamail/forget-on-purge", "")
+    assert (system.run("postrm", action), system.left()) == (0, left)
+
+
+@pytest.mark.parametrize(
+    ("action", "verdict", "stops"), [("remove", 0, True), ("remove", 1, False), ("upgrade", 0, False)]
+)
+def test_hamail_is_stopped_only_for_a_removal_that_mail_survives(system, action, verdict, stops):
+    system.write("usr/lib/hamail/bin/python", f"#!/bin/sh\nexit {verdict}\n")
+    assert system.run("prerm", action) == verdict
+    assert (system.root / "systemctl.log").exists() is stops
