@@ -164,6 +164,8 @@ def bare_machine(stage):
     files = stage.layout = layout(root)
     stage.patch.setattr(Machine, "is_root", staticmethod(lambda: True))
     stage.patch.setattr("hamail.cli.setup_flow.patient_machine", lambda: machine)
+    installed = SimpleNamespace(incomplete=lambda: None)
+    stage.patch.setattr("hamail.cli.setup_flow.installation", installed, raising=False)
     stage.patch.setattr("hamail.setup.node.Layout", lambda: files)
     stage.patch.setattr("hamail.setup.databases.on_offer", list)
     stage.patch.setattr(Mail, "plan", lambda _: MailPlan())
