@@ -50,7 +50,7 @@ def test_a_healthy_cluster_has_no_failure_whoever_is_asked(world: World) -> None
 
 # what is done to the standby, how it is taken back, and which check must name it with what in its remedy
 BREAKS = {
-    "postfix is bound to the vip": (
+    "postfix binds the vip": (
         "postconf -e 'inet_interfaces = {vip}'",
         "postconf -e 'inet_interfaces = all'",
         "postfix-interfaces",

@@ -71,7 +71,7 @@ def measure(lab: Lab, size_bytes: int, lun_bytes: int) -> dict[str, float]:
             pair_s = time.monotonic() - began_s
             traffic.wait_flowing()
         lab.say(f"a pair after {pair_s:.0f} s; now every mail is compared on n2")
-        ordinary.until(lambda: not traffic.missing(), "all mail from the time of the setup is delivered")
+        ordinary.until(lambda: not traffic.missing(), "all mail sent during setup is delivered")
         administrator.run(lab, "n1", "hamailctl switchover mail --to n2 --reason benchmark --yes")
         users.clients = ordinary.clients(lab, chosen, floating=True)
         users.exchange_mail(lab.nodes["n2"], ordinary.floating_addresses(lab, chosen))
