@@ -118,8 +118,15 @@ deb: venv ## Debian package: dist/hamail_VERSION_ARCH.deb (TARGET_PYTHON=3.13 fo
 wheel: venv ## Python wheel, with agents, units and samples as data: dist/hamail-VERSION-py3-none-any.whl
 	@PYTHON="$(BIN)/python" tools/wheel.sh dist
 
-install: ## the files of the package put onto this machine, as root: where there is no dpkg
-	@tools/install.sh
+install: ## installs or upgrades this checkout on this machine, as root: pip with the locked versions, then hamailctl install
+	@set -e; umask 022; [ "$$(id -u)" = 0 ] || { echo "make install must run as root" >&2; exit 1; }; \
+	env=$$(mktemp -d /usr/lib/hamail-build.XXXXXX); trap 'rm -rf "$$env"' EXIT; chmod 0755 "$$env"; \
+	$(if $(filter file,$(origin PYTHON)),/usr/bin/python3,"$(PYTHON)") -m venv "$$env"; \
+	"$$env/bin/pip" install -qq --require-hashes -r requirements/build.txt; \
+	"$$env/bin/pip" install -qq --no-build-isolation --require-hashes -r requirements/run.txt; \
+	wheel=$$(PYTHON="$$env/bin/python" tools/wheel.sh "$$env"); \
+	"$$env/bin/pip" install -qq --no-index "$$wheel"; \
+	"$$env/bin/hamailctl" install
 
 lock: ## generates requirements/*.txt from pyproject.toml (UPGRADE=1: with the newest versions)
 	@UPGRADE="$(UPGRADE)" tools/lock.sh "$(PYTHON)"

@@ -46,6 +46,8 @@ ABOUT = {
     "incident-open": "The result of opening an incident.",
     "incident-show": "One incident with its timeline.",
     "init": "The result of setting up the first node.",
+    "install": "The files that an installation or upgrade has written, removed and kept.",
+    "uninstall": "The files that were removed and kept.",
     "join": "The result of setting up a further node.",
     "leaving": "From `maintenance off --dry-run`: what would happen when maintenance ends.",
     "maintenance": "The result of starting or ending maintenance.",

@@ -1,6 +1,5 @@
 #!/bin/sh
-# Puts everything that an installation of hamail consists of below one folder, as it will lie below /. The one builder:
-# `make deb`, `make install` and the lab's nodes all have what is staged here.
+# Puts the files of the Debian package below one folder, as they will lie below /.
 #   stage.sh DEST       an empty or missing folder
 #   PYTHON              with pip and setuptools (default python3); runs the tools here, not what is staged
 #   TARGET_PYTHON       version of the Debian Python that will run it (default: /usr/bin/python3's)
@@ -80,46 +79,12 @@ mkdir "$work/code"
 mv "$work"/own/hamail "$work"/own/hamail-*.dist-info "$work/code"
 bytecode "$work/code"
 
-# An environment of its own, made by hand: `python -m venv` would write paths of this machine into it.
 lib=$dest$home/lib/python$TARGET_PYTHON/site-packages
-mkdir -p "$lib" "$dest$home/bin" "$dest/usr/bin"
+mkdir -p "$lib"
 cp -a --no-preserve=ownership "$site/." "$work/code/." "$lib"
-ln -s "/usr/bin/python$TARGET_PYTHON" "$dest$home/bin/python"
-printf 'home = /usr/bin\ninclude-system-site-packages = false\nversion = %s\n' "$TARGET_PYTHON" >"$dest$home/pyvenv.cfg"
-for program in hamaild:daemon.__main__ hamail-executor:executor.__main__ hamailctl:cli.main; do
-    file=$dest$home/bin/${program%%:*}
-    # -I: nothing that the caller's environment or folder says changes what these run
-    # no_debug_ranges: tracebacks name lines but no columns, which saves memory
-    printf '#!%s/bin/python -IXno_debug_ranges\nfrom hamail.%s import main\n\nmain()\n' "$home" "${program##*:}" >"$file"
-    chmod 0755 "$file"
-    ln -s "../lib/hamail/bin/${program%%:*}" "$dest/usr/bin/${program%%:*}"
-done
 
-# Root runs the agents, and so may other cluster managers: under the environment that has hamail in it.
-mkdir -p "$dest/usr/lib/ocf/resource.d/hamail"
-for agent in "$data"/agents/*; do
-    sed "1s|^#!.*|#!$home/bin/python -I|" "$agent" >"$work/agent"
-    install -m 0755 "$work/agent" "$dest/usr/lib/ocf/resource.d/hamail/$(basename "$agent")"
-done
-
-units=$dest/usr/lib/systemd/system
-install -D -m 0644 -t "$units" "$data"/systemd/*.service "$data"/systemd/*.socket "$data"/systemd/*.timer
-# With these Debian's units of Postfix and Dovecot start only where their group is, and faster; see the comments in them.
-for unit in postfix.service postfix@-.service postfix@.service dovecot.service dovecot.socket; do
-    install -D -m 0644 -t "$units/$unit.d" "$data/systemd/$unit.d/hamail.conf"
-done
-install -D -m 0644 "$data/systemd/sysusers.conf" "$dest/usr/lib/sysusers.d/hamail.conf"
-install -D -m 0644 "$data/systemd/tmpfiles.conf" "$dest/usr/lib/tmpfiles.d/hamail.conf"
-install -D -m 0644 "$data/systemd/sleep.conf" "$dest/usr/lib/systemd/sleep.conf.d/hamail.conf"
-for folder in . examples prometheus grafana providers; do
-    find "$data/samples/$folder" -maxdepth 1 -type f -exec install -D -m 0644 -t "$dest/usr/share/hamail/samples/$folder" {} +
-done
-install -D -m 0644 packaging/needrestart.conf "$dest/etc/needrestart/conf.d/hamail.conf"
-install -m 0755 packaging/drbd-fence-peer "$dest$home/bin/hamail-drbd-fence-peer"
-
-# Man pages and completion come from the commands and the configuration's reader themselves.
+# Everything else comes from the list that `hamailctl install` uses too.
 libraries=
 "$PYTHON" -c 'import click, msgspec' 2>/dev/null || libraries=:$(realpath "$lib")
-PYTHONPATH="$PWD$libraries" "$PYTHON" tools/manual.py "$dest/usr/share"
-find "$dest/usr/share/man" -type f -exec gzip -9n {} +
+PYTHONPATH="$PWD$libraries" "$PYTHON" -m hamail.installation.files "$data" "$TARGET_PYTHON" "$dest"
 find "$dest" -type d -exec chmod 0755 {} +

@@ -35,6 +35,7 @@ COMMANDS = {
     "import": "hamail.cli.importer:importer",
     "incident": "hamail.cli.incident:incident",
     "init": "hamail.cli.setup:init",
+    "install": "hamail.cli.install:install",
     "join": "hamail.cli.setup:join",
     "maintenance": "hamail.cli.maintenance:maintenance",
     "metrics": "hamail.cli.metrics:metrics",
@@ -61,6 +62,7 @@ COMMANDS = {
     "timing": "hamail.cli.look:timing",
     "token": "hamail.cli.token:token",
     "unban": "hamail.cli.policy:unban",
+    "uninstall": "hamail.cli.install:uninstall",
     "unstandby": "hamail.cli.act:unstandby",
     "version": "hamail.cli.look:version",
     "why": "hamail.cli.history:why",
@@ -142,8 +144,8 @@ class _Main(click.Group):
 def cli(ctx: click.Context, socket: str) -> None:
     """Failover for pairs of mail servers: inspect the cluster and move its groups.
 
-    Members of the group hamail can view the cluster; only root can change it. The manual is in
-    /usr/share/doc/hamail/docs.
+    Members of the group hamail can view the cluster; only root can change it. The package, or
+    `hamailctl install` after pip, puts the manual in /usr/share/doc/hamail/docs.
     """
     ctx.obj = App(socket, ctx.obj)
 

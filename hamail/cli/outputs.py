@@ -214,6 +214,17 @@ class DissolveDocument(Struct, frozen=True, kw_only=True):
     left: bool
 
 
+class InstallDocument(Struct, frozen=True, kw_only=True):
+    """Of `install` and `uninstall`. With --dry-run, the lists show what would happen."""
+
+    result: str  # done | unchanged | planned
+    version: str
+    written: tuple[str, ...]  # files, and folders that are replaced as a whole
+    removed: tuple[str, ...]
+    kept: tuple[str, ...]  # configuration files that the administrator has changed
+    notes: tuple[str, ...]  # what is left to do, in sentences
+
+
 class InitDocument(Struct, frozen=True, kw_only=True):
     result: str
     node: NodeName
@@ -355,6 +366,7 @@ DOCUMENTS: dict[str, type[Struct]] = {
     **dict.fromkeys(("page-enable", "page-disable", "page-show"), PageDocument),
     "import-pacemaker": ImportDocument,
     "dissolve": DissolveDocument,
+    **dict.fromkeys(("install", "uninstall"), InstallDocument),
     "init": InitDocument,
     "join": JoinDocument,
     "storage-adopt": AdoptionDocument,

@@ -14,6 +14,7 @@ SECTIONS = {
     "Monitoring and records": ("notify", "readings", "backup", "metrics", "availability", "audit"),
     "Set up and change": (
         "init", "join", "token", "config", "node", "storage", "system-mail", "pki", "import", "dissolve",
+        "install", "uninstall",
     ),
     "About hamailctl": ("help", "version"),
 }  # fmt: skip

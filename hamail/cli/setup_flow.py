@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from hamail.cli import setup_start
 from hamail.cli.app import JSON_SCHEMA, App, Exit
+from hamail.installation import record as installation
 from hamail.model.mailtest import MailTest
 from hamail.setup import node
 from hamail.setup.machine import Machine
@@ -50,6 +51,8 @@ def as_root(app: App, command: str) -> Iterator[None]:
     """A lost terminal or a plain `kill` counts as Ctrl-C, and errors become refusals."""
     if not Machine.is_root():
         app.end(Exit.REFUSED, f"{command} must run as root; nothing was changed", hint="Run it as root")
+    if problem := installation.incomplete():
+        app.end(Exit.REFUSED, f"{problem.reason}; nothing was changed", problem.reasons, hint=problem.hint)
     heeded = [number for number in (signal.SIGHUP, signal.SIGTERM) if signal.getsignal(number) != signal.SIG_IGN]
     before = {number: signal.signal(number, signal.default_int_handler) for number in heeded}
     mask = os.umask(0o022)

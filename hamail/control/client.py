@@ -252,6 +252,10 @@ def _tame(answer: bytes) -> bytes:
 
 def _down(path: Path, error: OSError) -> str:
     if error.errno == errno.ENOENT and str(path) == api.DEFAULT_SOCKET and _not_set_up():
+        from hamail.installation import record
+
+        if problem := record.incomplete():
+            return f"hamaild is not running: {problem.reason}. {problem.hint}"
         return "hamaild is not running: this machine is not set up. Run hamailctl init, or hamailctl join TOKEN"
     if error.errno == errno.ENOENT:
         return f"hamaild is not running: there is no {path}. Try: systemctl status hamaild"

@@ -1,5 +1,6 @@
-"""What the package does around an upgrade and a removal, so that a running mail service notices neither.
+"""What the package and `hamailctl install` do around an upgrade and a removal, so that mail notices neither.
 
+    python -m hamail.daemon.upkeep checking      1 when this version would not start in place of the running one
     python -m hamail.daemon.upkeep upgraded      restart what may be restarted, and say what is left to do
     python -m hamail.daemon.upkeep removing      1 when the package must stay, and why; 0: its services may be stopped
 
@@ -18,9 +19,10 @@ from msgspec import Struct
 from hamail.config import ConfigError, load_node
 from hamail.config.node import NodeConfig
 from hamail.daemon import protocols
+from hamail.installation import record
 
 CONFIG = Path("/etc/hamail/node.toml")
-PROGRAM = "/usr/lib/hamail/bin/hamaild"
+PROGRAM = Path(sys.prefix, "bin/hamaild")  # of this version, even if that is not in its place yet
 HAMAILD, EXECUTOR = "hamaild.service", "hamail-executor.service"
 MAIL_TEST = "hamail-mailtest.socket"  # starts with the executor, but 0.1.0 did not have it
 HOLDS_NOTHING = "holding nothing;"  # how the status of an idle executor begins, in every version
@@ -118,7 +120,7 @@ def removing(now: Running) -> Plan:
                 f"hamail is not removed: this node holds {groups}, and stopping hamail would stop that. Either",
                 f"  hamailctl standby {now.node}        moves it to another node, which keeps serving; or",
                 "  hamailctl maintenance on    (whole cluster) leaves it running here, unmonitored.",
-                "Then remove the package again.",
+                "Then repeat the removal.",
             ),
         )
     return Plan(
@@ -168,7 +170,7 @@ def told() -> tuple[str, ...]:
 
 def refused_configuration() -> str:
     """Why the new hamaild would not start here; "" when it would."""
-    words = [PROGRAM, "--check", "--config", str(CONFIG)]
+    words = [sys.executable, "-I", str(PROGRAM), "--check", "--config", str(CONFIG)]
     try:
         done = subprocess.run(
             words, check=False, capture_output=True, text=True, timeout=CHECK_TIMEOUT_S, user="hamail", group="hamail"
@@ -196,7 +198,8 @@ def carry_out(plan: Plan, *, starts: bool) -> int:
     """
     if starts and (why := refused_configuration()):
         say("The new hamaild would not start here, so nothing was restarted and the old version keeps running:", why)
-        say("Correct that, then: dpkg --configure hamail")
+        again = "repeat hamailctl install" if Path(sys.prefix, record.PATH.name).exists() else "dpkg --configure hamail"
+        say(f"Correct that, then: {again}")
         return 1
     if why := restart(plan.restart):
         say(why, "For details: journalctl -u hamaild -u hamail-executor")
@@ -220,6 +223,8 @@ def main(occasion: str) -> int:
             return 0  # it was never set up here
         say(f"services of hamail run, but {CONFIG} cannot be read: {error}", "Nothing was restarted or stopped.")
         return 1
+    if occasion == "checking":
+        return carry_out(Plan(), starts=now.hamaild)
     if occasion == "upgraded":
         return carry_out(upgraded(now), starts=now.hamaild)
     return carry_out(removing(now), starts=False)

@@ -33,7 +33,7 @@ class Layout:
         except KeyError:
             raise SetupError(
                 f"there is no group {self.group}: hamail is not installed on this machine",
-                "See /usr/share/doc/hamail/docs/install.md",
+                "Complete the installation: hamailctl install",
             ) from None
 
     @property

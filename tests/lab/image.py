@@ -43,10 +43,7 @@ PACKAGED = (
     "LICENSE",
     "requirements/run.txt",
 )
-BUILDERS = tuple(
-    f"tools/{name}"
-    for name in ("deb.sh", "stage.sh", "wheel.sh", "manual.py", "reference.py", "keys.toml", "documents.py")
-)
+BUILDERS = tuple(f"tools/{name}" for name in ("deb.sh", "stage.sh", "wheel.sh"))
 PACKAGE_PLACE = "/var/cache/hamail"  # on the nodes: the package that they were made with
 BUILD_TIMEOUT_S = 900
 MAIL_PACKAGES = ("postfix", "dovecot-core", "dovecot-imapd", "dovecot-lmtpd")

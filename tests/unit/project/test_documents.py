@@ -12,6 +12,7 @@ import pytest
 
 from hamail.cli.main import cli
 from hamail.config.section import Section
+from hamail.manual import settings
 from tests import ROOT
 from tests.unit.cli.command_lines import wrong_hamailctl
 from tools import reference
@@ -27,19 +28,19 @@ def test_reference_pages_are_current():
     assert not stale, "make reference"
 
 
-@pytest.mark.parametrize("file", reference.READERS)
+@pytest.mark.parametrize("file", settings.READERS)
 def test_every_key_is_described_and_in_the_sample(file):
     sample = (ROOT / "etc" / file).read_text()
-    for _, _, keys in reference.settings(file):
+    for _, _, keys in settings.settings(file):
         for key in keys:
             assert key.meaning.endswith(".") and key.default, key
             assert re.search(rf"(?m)^(# )?({key.name} = |\[{key.name}\])", sample), key
 
 
 def test_a_key_without_a_description_is_noticed(monkeypatch):
-    monkeypatch.delitem(reference.DESCRIPTIONS["node.toml"]["allow"], "drills")
+    monkeypatch.delitem(settings.DESCRIPTIONS["node.toml"]["allow"], "drills")
     with pytest.raises(ValueError, match="drills"):
-        reference.settings("node.toml")
+        settings.settings("node.toml")
 
 
 def test_defaults_that_apply_after_reading_are_shown():
@@ -143,5 +144,5 @@ def test_the_example_of_an_agent_works(tmp_path):
 def test_the_reference_knows_every_kind_of_key():
     """What it does not know would be left out without a word."""
     readers = {name for name, member in vars(Section).items() if "key" in getattr(member, "__annotations__", {})}
-    missing = {name for name in readers if not name.startswith("_")} - vars(reference.Recorder).keys()
+    missing = {name for name in readers if not name.startswith("_")} - vars(settings.Recorder).keys()
     assert missing <= {"has", "problem", "read_duration", "references"}

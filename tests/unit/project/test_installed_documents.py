@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from hamail.manual import documents
 from tests import ROOT
-from tools import documents
 
 INSTALLED = "/usr/share/doc/hamail/"
 PAGE = re.compile(rf"({INSTALLED})?\b(docs/[\w/.-]+\.md|README\.md)")
@@ -18,7 +18,7 @@ PAGE = re.compile(rf"({INSTALLED})?\b(docs/[\w/.-]+\.md|README\.md)")
 @pytest.fixture(scope="module")
 def share(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("share")
-    documents.install(folder)
+    documents.install(ROOT, folder)
     shutil.copytree(ROOT / "etc", folder / documents.SAMPLES)
     return folder
 

@@ -79,7 +79,7 @@ def test_the_lock_does_not_say_where_packages_come_from(lock: str) -> None:
     assert "://" not in text and "--index" not in text and "--find-links" not in text and "--trusted" not in text
 
 
-@pytest.mark.parametrize(("script", "lock"), [("setup.sh", "dev"), ("stage.sh", "run"), ("install.sh", "build")])
+@pytest.mark.parametrize(("script", "lock"), [("setup.sh", "dev"), ("stage.sh", "run")])
 def test_set_up_and_installation_take_nothing_else(script: str, lock: str) -> None:
     text = (ROOT / "tools" / script).read_text().replace("\\\n", " ")
     installs = re.findall(r"pip(?:\"| -qq)? install (.*)", text)
@@ -87,6 +87,11 @@ def test_set_up_and_installation_take_nothing_else(script: str, lock: str) -> No
     locked = [line for line in installs if line not in own]
     assert len(locked) == 1 and len(own) <= 1
     assert re.search(rf"--require-hashes -r requirements/{lock}\.txt", locked[0])
+
+
+def test_make_install_takes_only_what_is_locked() -> None:
+    installs = re.findall(r'pip" install (.*)', (ROOT / "Makefile").read_text())
+    assert installs and all("--require-hashes" in line or "--no-index" in line for line in installs)
 
 
 @pytest.mark.parametrize(

@@ -173,7 +173,7 @@ def test_it_asks_for_what_it_needs(root: Path) -> None:
     assert (root / "DEBIAN" / "conffiles").read_text().split() == ["/etc/needrestart/conf.d/hamail.conf"]
 
 
-@pytest.mark.parametrize("script", ["postinst", "prerm", "postrm"])
+@pytest.mark.parametrize("script", ["preinst", "postinst", "prerm", "postrm"])
 def test_the_scripts_of_the_package_are_understood(root: Path, script: str) -> None:
     file = root / "DEBIAN" / script
     assert file.stat().st_mode & 0o777 == 0o755

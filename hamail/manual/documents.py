@@ -1,10 +1,9 @@
-"""Copies the documentation into an installation, so that its links work there. Called by manual.py."""
+"""Copies the documentation into an installation, so that its links work there."""
 
 import os
 import re
 from pathlib import Path, PurePosixPath
 
-ROOT = Path(__file__).resolve().parents[1]
 HOME = PurePosixPath("doc/hamail")  # below /usr/share, like SAMPLES
 SAMPLES = PurePosixPath("hamail/samples")
 _FENCED = r"^ *```.*?^ *```$"
@@ -12,42 +11,42 @@ _COMMENT = re.compile(rf"({_FENCED})|^ *<!--.*?-->\n", re.DOTALL | re.MULTILINE)
 _LINK = re.compile(rf"{_FENCED}|\[([^][]*)\]\(([^):#\s]+)(#[^)\s]*)?\)", re.DOTALL | re.MULTILINE)
 
 
-def sources() -> list[Path]:
-    below = (path for path in (ROOT / "docs").rglob("*") if path.is_file() and not path.name.startswith("."))
-    return sorted((*ROOT.glob("*.md"), *below))
+def sources(root: Path) -> list[Path]:
+    below = (path for path in (root / "docs").rglob("*") if path.is_file() and not path.name.startswith("."))
+    return sorted((*root.glob("*.md"), *below))
 
 
-def place(source: Path) -> PurePosixPath | None:
+def place(root: Path, source: Path) -> PurePosixPath | None:
     """Where a file or folder of the source tree is installed, relative to /usr/share."""
-    if not source.is_relative_to(ROOT):
+    if not source.is_relative_to(root):
         return None
-    path = source.relative_to(ROOT)
+    path = source.relative_to(root)
     if path.is_relative_to("etc"):
         return SAMPLES / path.relative_to("etc")
-    if path.is_relative_to("docs") or (source.parent == ROOT and source.suffix == ".md"):
+    if path.is_relative_to("docs") or (source.parent == root and source.suffix == ".md"):
         return HOME / path
     return None
 
 
-def installed_text(page: Path) -> str:
+def installed_text(root: Path, page: Path) -> str:
     """Without the comments for tests. Links to samples follow them, and links to source code become plain text."""
 
     def link(found: re.Match[str]) -> str:
         if found[2] is None:
             return found[0]
-        target = place((page.parent / found[2]).resolve())
+        target = place(root, (page.parent / found[2]).resolve())
         if target is None:
             return found[1]
-        return f"[{found[1]}]({os.path.relpath(target, (HOME / page.relative_to(ROOT)).parent)}{found[3] or ''})"
+        return f"[{found[1]}]({os.path.relpath(target, (HOME / page.relative_to(root)).parent)}{found[3] or ''})"
 
     return _LINK.sub(link, _COMMENT.sub(lambda found: found[1] or "", page.read_text(encoding="utf-8")))
 
 
-def install(share: Path) -> None:
-    for source in sources():
-        file = share / HOME / source.relative_to(ROOT)
+def install(root: Path, share: Path) -> None:
+    for source in sources(root):
+        file = share / HOME / source.relative_to(root)
         file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_bytes(installed_text(source).encode() if source.suffix == ".md" else source.read_bytes())
+        file.write_bytes(installed_text(root, source).encode() if source.suffix == ".md" else source.read_bytes())
         file.chmod(0o644)
     examples = share / HOME / "examples"
     examples.unlink(missing_ok=True)

@@ -1,26 +1,20 @@
-"""Installs the manual, and generates man pages and shell completion from the code.
-
-manual.py SHARE        writes SHARE/doc/hamail, SHARE/man/man[158] and the completion files for bash, zsh and fish
-SOURCE_DATE_EPOCH      seconds since 1970: the date on the pages (default: now)
-"""
+"""Generates the man pages and the shell completion from the code."""
 
 import datetime
+import gzip
 import os
 import re
-import sys
-import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import click
-import documents
 from click.shell_completion import BashComplete, FishComplete, ZshComplete
-from reference import PURPOSES, Key, sentence, settings, title_of
 
 from hamail import __version__
 from hamail.cli.main import EXIT_CODES, cli
 from hamail.daemon.options import main as hamaild
 from hamail.executor.options import main as hamail_executor
+from hamail.manual.settings import PURPOSES, Key, settings
 
 PAGES = ("hamailctl(1)", "hamaild(8)", "hamail-executor(8)", "cluster.toml(5)", "node.toml(5)")
 # These commands also get a page of their own, such as hamailctl-status(1).
@@ -48,6 +42,20 @@ The format is TOML. A file with an unknown key, a wrong type or conflicting sett
 Durations are strings with a unit: "300ms", "1s", "10min", "1h30m". Names have up to 32 characters from a-z, 0-9 and -.
 NAME in a heading stands for a name that you choose.
 """
+
+
+def sentence(text: str) -> str:
+    text = " ".join(text.split())
+    first = text.partition(" ")[0]
+    if first.rstrip(",").isalpha() and first != "systemd":
+        text = text[0].upper() + text[1:]
+    return text if text.endswith((".", "?")) or not text else f"{text}."
+
+
+def title_of(words: tuple[str, ...], command: click.Command) -> str:
+    """A hidden default is shown as it is typed: `hamailctl fence NODE`."""
+    arguments = (p.human_readable_name for p in command.params if isinstance(p, click.Argument))
+    return " ".join((*words[:-1], *arguments) if command.hidden else words)
 
 
 def escaped(text: str) -> str:
@@ -110,7 +118,7 @@ def described(context: click.Context) -> Iterator[str]:
 
 def page(title: str, summary: str, body: Iterable[str], related: Iterable[str] = ()) -> str:
     name, section = title[:-3], title[-2]
-    now_s = float(os.environ.get("SOURCE_DATE_EPOCH") or time.time())
+    now_s = float(os.environ.get("SOURCE_DATE_EPOCH") or Path(__file__).stat().st_mtime)
     date = datetime.datetime.fromtimestamp(now_s, datetime.UTC)
     others = sorted((p for p in (*PAGES, *related) if p != title), key=lambda p: (p[-2], p))
     lines = [
@@ -202,18 +210,9 @@ def pages() -> dict[str, str]:
     }
 
 
-def write(file: Path, text: str) -> None:
-    file.parent.mkdir(parents=True, exist_ok=True)
-    file.write_text(text)
-
-
-def main(share: Path) -> None:
-    documents.install(share)
+def files() -> Iterator[tuple[str, bytes]]:
+    """Each file with its place below /usr/share."""
     for title, text in pages().items():
-        write(share / f"man/man{title[-2]}/{title[:-3]}.{title[-2]}", text)
+        yield f"man/man{title[-2]}/{title[:-3]}.{title[-2]}.gz", gzip.compress(text.encode(), mtime=0)
     for kind, place in COMPLETIONS:
-        write(share / place, kind(cli, {}, "hamailctl", COMPLETE_VARIABLE).source())
-
-
-if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+        yield place, kind(cli, {}, "hamailctl", COMPLETE_VARIABLE).source().encode()

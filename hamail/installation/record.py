@@ -1,0 +1,73 @@
+"""What is installed on this machine, and whether the installation is complete."""
+
+import os
+import sys
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from hamail import __version__
+
+ROOT = Path("/")
+HOME = "/usr/lib/hamail"
+PATH = Path(HOME, "installed.json")  # packaging/deb/preinst looks for it too
+PACKAGE_LIST = "/var/lib/dpkg/info/hamail.list"  # exists until the Debian package is purged
+ESSENTIAL = (f"{HOME}/bin/python", f"{HOME}/bin/hamaild", "/usr/lib/systemd/system/hamaild.service", "/var/lib/hamail")
+
+
+class InstallError(Exception):
+    """`hint` is the next step. `refused` is false if something was tried and has failed."""
+
+    def __init__(self, reason: str, hint: str = "", reasons: tuple[str, ...] = (), *, refused: bool = True) -> None:
+        super().__init__(reason)
+        self.reason, self.hint, self.reasons, self.refused = reason, hint, reasons, refused
+
+
+class Record(Struct, frozen=True, kw_only=True):
+    """What `hamailctl install` has put on this machine. Later versions read it to remove what they no longer have."""
+
+    version: str
+    program: str  # the hamailctl that pip has installed
+    items: tuple[str, ...]  # files, and folders that belong to hamail as a whole
+    folders: tuple[str, ...] = ()  # had to be created for them, and are removed only when empty
+    configuration: dict[str, str] = {}  # path -> SHA-256 of the content that was installed
+    finished: bool = False
+
+
+def below(root: Path, path: str | Path) -> Path:
+    return root / Path(path).relative_to("/")
+
+
+def read(root: Path) -> Record | None:
+    """None unless `hamailctl install` has installed hamail here. Raises InstallError."""
+    try:
+        return msgspec.json.decode(below(root, PATH).read_bytes(), type=Record)
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError) as error:
+        raise InstallError(f"{PATH} cannot be read: {error}", "Delete it, then run: hamailctl install") from error
+
+
+def own_program() -> str:
+    """The running hamailctl as a user can type it. An environment of pip is usually not on the PATH."""
+    return str(Path(sys.argv[0]).absolute()) if Path(sys.argv[0]).name == "hamailctl" else "hamailctl"
+
+
+def incomplete() -> InstallError | None:
+    """Why this machine cannot become a node yet, if it cannot."""
+    hint = f"To complete it, run as root: {own_program()} install"
+    if below(ROOT, PACKAGE_LIST).exists():
+        hint = "Install the Debian package again, or purge it before you use pip"
+    # Unlike Path.exists, this does not raise for a folder that the user may not enter.
+    if missing := tuple(f"{path} is missing" for path in ESSENTIAL if not os.path.exists(below(ROOT, path))):  # noqa: PTH110
+        return InstallError("the installation of hamail is incomplete", hint, missing)
+    try:
+        record = read(ROOT)
+    except InstallError as error:
+        return error
+    if record and not record.finished:
+        return InstallError("the installation of hamail was interrupted", hint)
+    if record and record.version != __version__:
+        return InstallError(f"this is hamailctl {__version__}, but the installation has version {record.version}", hint)
+    return None

@@ -1,0 +1,1 @@
+"""Produces the installed manual: the pages, man pages and shell completion. Runs only during an installation."""
