@@ -71,6 +71,10 @@ class SteadyClock:
     def time_ns(self):
         return self._wall_ns + self.monotonic_ns()
 
+    def set_wall_ms(self, now_ms):
+        """For a test whose data has dates in it."""
+        self._wall_ns = now_ms * 1_000_000 - self.monotonic_ns()
+
     def _select(self, timeout_s):
         self._now_s += TURN_S
         if not timeout_s:

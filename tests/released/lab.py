@@ -67,8 +67,8 @@ class ReleasedLab(Lab):
         with tarfile.open(DATA) as data:
             data.extractall(node.root / "root/data", filter="data")
         script = f"""cd /root/data/{node.name}
-            cp *.toml /etc/hamail
-            cp -r log audit.jsonl /var/lib/hamail
+            cp etc/*.toml /etc/hamail
+            cp -r state/. /var/lib/hamail
             chown -R hamail: /var/lib/hamail
             chmod -R go= /var/lib/hamail
             cp -a /usr/lib/hamail /opt/old"""

@@ -13,6 +13,8 @@ from hamail.model.commands import AnyCommand
 from hamail.model.messages import AnyMessage
 from hamail.model.state import ClusterState
 
+KINDS = {"message": AnyMessage, "command": AnyCommand, "state": ClusterState, "request": AnyRequest}
+
 
 def bare(schema: Any) -> Any:
     if isinstance(schema, dict):
@@ -20,12 +22,10 @@ def bare(schema: Any) -> Any:
     return [bare(part) for part in schema] if isinstance(schema, list) else schema
 
 
-def main() -> None:
-    kinds = (AnyMessage, AnyCommand, ClusterState, AnyRequest)
-    (message, command, state, request), parts = msgspec.json.schema_components(kinds, ref_template="#/$defs/{name}")
-    own = {"message": message, "command": command, "state": state, "request": request}
-    sys.stdout.write(msgspec.json.encode(bare({"$defs": {**parts, **own}}), order="sorted").decode())
+def schema() -> dict[str, Any]:
+    own, parts = msgspec.json.schema_components(KINDS.values(), ref_template="#/$defs/{name}")
+    return bare({"$defs": parts | dict(zip(KINDS, own, strict=True))})
 
 
 if __name__ == "__main__":
-    main()
+    sys.stdout.write(msgspec.json.encode(schema(), order="sorted").decode())

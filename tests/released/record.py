@@ -14,14 +14,15 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from hamail import __version__
 from hamail.core.engine import engine
 from hamail.core.state import apply as machine
 from hamail.model import commands as c
 from hamail.model.drills import DrillRecord, Fault
+from hamail.model.edition import EDITION
 from hamail.model.state import ClusterState
 from simulator import world
 from simulator.script import Script
+from tests.released.releases import RELEASES, golden_logs
 
 ACTIVE = """
 cluster nodes=n1,n2 witness=n3
@@ -110,8 +111,10 @@ def people(recorder: Recorder) -> None:
 
 
 def main() -> None:
+    if RELEASES[-1].edition == EDITION:
+        sys.exit(f"edition {EDITION} is released, so its results must not change: raise EDITION first")
     recorder = Recorder()
-    file = Path(__file__).with_name(f"{__version__}.jsonl.xz")
+    file = golden_logs(EDITION)
     scenarios = {Path(name).stem: Path(name) for name in sys.argv[1:]}
     for log in map(msgspec.json.decode, lzma.decompress(file.read_bytes()).splitlines() if file.exists() else ()):
         if log["name"] not in scenarios:

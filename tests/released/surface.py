@@ -3,6 +3,7 @@
 At a release: python -m tests.released.surface > tests/released/VERSION-surface.json
 """
 
+import enum
 import inspect
 import json
 import re
@@ -11,12 +12,20 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 from xml.etree import ElementTree
 
 import click
+from click.testing import CliRunner
 
 from hamail.cli.main import cli
-from hamail.ocf import agent, codes, parameters
+from hamail.control import mailtest, notify
+from hamail.control.server import ControlServer
+from hamail.model.alert import Alert
+from hamail.model.notifications import Notification, Takeover
+from hamail.model.order_table import ORDERS
+from hamail.model.state import Severity
+from hamail.ocf import agent, codes, parameters, replica, trouble
 
 ROOT = Path(__file__).parents[2]
 
@@ -33,13 +42,16 @@ def command_line(command: click.Command = cli, typed: str = "hamailctl") -> Iter
             yield from command_line(subcommand, f"{typed} {name}")
 
 
+def _schemas() -> Iterator[tuple[str, dict[str, Any]]]:
+    return ((file.stem, json.loads(file.read_bytes())) for file in (ROOT / "docs/schemas").glob("*.json"))
+
+
 def json_fields() -> Iterator[str]:
     """From the published schemas. Other tests keep those, and the reference pages, equal to the code."""
-    for file in (ROOT / "docs/schemas").glob("*.json"):
-        schema = json.loads(file.read_bytes())
+    for document, schema in _schemas():
         objects: dict[str, Any] = {"": schema} | {f"#{name}": part for name, part in schema.get("$defs", {}).items()}
         for suffix, part in objects.items():
-            yield from (f"{file.stem}{suffix}.{field}" for field in part.get("properties", ()))
+            yield from (f"{document}{suffix}.{field}" for field in part.get("properties", ()))
 
 
 def _table_rows(page: str) -> Iterator[tuple[str, str]]:
@@ -70,6 +82,112 @@ def agent_sdk() -> Iterator[str]:
         yield from (f"{kind.__name__}.{member}" for member in dir(kind) if member[0] != "_")
 
 
+def replica_sdk() -> Iterator[str]:
+    """What authors of agents for replicated data import. The rest of that module serves hamail's own agents."""
+    for name in ("CopyReport", "Data", "Link", "Peer", "Role", "Terms", "report", "terms"):
+        offered, path = getattr(replica, name), f"hamail.ocf.replica.{name}"
+        yield path
+        if isinstance(offered, enum.EnumMeta):
+            yield from (f"{path}.{member.name}={member.value}" for member in offered)
+        else:
+            yield from (f"{path}({argument})" for argument in inspect.signature(offered).parameters)
+
+
+def _page(name: str, heading: str = "") -> str:
+    """A page of the manual, or its section with that heading."""
+    text = (ROOT / f"docs/{name}.md").read_text()
+    if not heading:
+        return text
+    section = re.search(rf"(?ms)^#+ {re.escape(heading)}\n(.*?)(?=^#+ |\Z)", text)
+    assert section, f"docs/{name}.md no longer has the heading {heading!r}: say here where its names are now"
+    return section[1]
+
+
+def _first_cells(text: str) -> list[str]:
+    return [name for cell in re.findall(r"(?m)^\| (`.*?) \|", text) for name in re.findall(r"`([^`]+)`", cell)]
+
+
+def agent_protocol() -> Iterator[str]:
+    """For agents in any language: the lines that they may print, their variables and actions, and the causes."""
+    plain, copies = "dev/agents", "dev/replicated-agents"
+    yield from (f"line {name}" for name in re.findall(r"(?m)^(?:\| `)?(hamail-[a-z]+):", _page(plain) + _page(copies)))
+    variables = _first_cells(_page(plain, "Extra variables") + _page(copies, "What the agent receives"))
+    yield from (f"variable OCF_RESKEY_CRM_meta_hamail_{name}" for name in variables)
+    yield from (f"action {name}" for name in _first_cells(_page(copies, "Actions")))
+    yield from (f"cause {name}" for name in trouble.CAUSES)
+
+
+def _choices(field: dict[str, Any], definitions: dict[str, Any]) -> Iterator[str]:
+    if "$ref" in field:
+        field = definitions[field["$ref"].rpartition("/")[2]]
+    yield from field.get("enum", ())
+    for part in (*field.get("anyOf", ()), field.get("items")):
+        if isinstance(part, dict):
+            yield from _choices(part, definitions)
+
+
+def json_values() -> Iterator[str]:
+    """The name in each document's `schema` field, and the values of the fields that have fixed choices."""
+    yield from re.findall(r"(?m)^\| \[`(hamail/[a-z-]+/\d+)`\]", _page("schemas/README"))
+    for document, schema in _schemas():
+        definitions = schema.get("$defs", {})
+        for part in (schema, *definitions.values()):
+            for name, field in part.get("properties", {}).items():
+                yield from (f"{document} {name}={value}" for value in _choices(field, definitions))
+
+
+def reason_codes() -> Iterator[str]:
+    yield from _first_cells(_page("reference/reasons"))
+
+
+def doctor_checks() -> Iterator[str]:
+    page = _page("reference/doctor")
+    yield from _first_cells(page)
+    yield from re.findall(r"`(--only [a-z-]+)`", page)
+
+
+def answer_keys() -> Iterator[str]:
+    """The keys that `hamailctl init --print-answers` prints, whether they are commented out or not."""
+    table = ""
+    for line in CliRunner().invoke(cli, ["init", "--print-answers"]).output.splitlines():
+        if heading := re.fullmatch(r"(?:# )?\[([a-z]+)(\.\w+)?\]", line):
+            table = f"[{heading[1]}{'.NAME' if heading[2] else ''}] "
+        elif key := re.match(r"(?:# )?([a-z_]+) = ", line):
+            yield table + key[1]
+
+
+def notifications() -> Iterator[str]:
+    """The body of a webhook, which is also the input of a program, and the environment of such a program."""
+    yield from Notification.__struct_encode_fields__
+    for name, kind in (("takeovers", Takeover), ("alerts", Alert), ("resolved", Alert)):
+        yield from (f"{name}[].{field}" for field in kind.__struct_encode_fields__)
+    yield from (f"severity={severity.value}" for severity in Severity)
+    page = _page("reference/notifications")
+    (kinds,) = re.findall(r"(?m)^\| `kind` \|(.*)", page)
+    yield from (f"kind={kind}" for kind in re.findall(r"`(\w+)`", kinds))
+    yield from re.findall(r"HAMAIL_[A-Z_]+", page)
+
+
+def api_routes() -> Iterator[str]:
+    """With the fields of their requests, because a request with an unknown field is refused."""
+    for route in (*ControlServer(Mock(), Path("unused"))._routes, mailtest.route(Mock()), notify.route(Mock())):
+        yield f"{route.methods[0]} {re.sub(r'{[a-z_]+}', '{}', route.path)}"
+    for order in ORDERS:
+        yield from (f"POST /v1/{order.path} {field}" for field in order.request.__struct_encode_fields__)
+
+
+def units_and_rules() -> Iterator[str]:
+    """The units that the manual tells people to use, and the Prometheus rules that their alert routes may name."""
+    pages = {*(ROOT / "docs").rglob("*.md")} - {*(ROOT / "docs/dev").rglob("*.md")}
+    manual = "\n".join(page.read_text() for page in pages)
+    typed = {word for line in re.findall(r"systemctl [^`\n]*", manual) for word in line.split()}
+    for unit in (ROOT / "systemd").glob("hamail*"):
+        if typed & {unit.name, unit.name.removesuffix(".service")}:
+            yield f"unit {unit.name}"
+    rules = (ROOT / "etc/prometheus/hamail.rules.yml").read_text()
+    yield from (f"rule {name}" for name in re.findall(r"alert: (\w+)", rules))
+
+
 AREAS: dict[str, Callable[[], Iterator[str]]] = {
     "commands": command_line,
     "json": json_fields,
@@ -77,6 +195,15 @@ AREAS: dict[str, Callable[[], Iterator[str]]] = {
     "agents": agent_parameters,
     "told": alerts_and_metrics,
     "kit": agent_sdk,
+    "replica kit": replica_sdk,
+    "agent protocol": agent_protocol,
+    "documents": json_values,
+    "reasons": reason_codes,
+    "doctor": doctor_checks,
+    "answers": answer_keys,
+    "notifications": notifications,
+    "api": api_routes,
+    "installed": units_and_rules,
 }
 
 if __name__ == "__main__":

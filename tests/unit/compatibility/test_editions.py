@@ -1,80 +1,31 @@
-"""While a node still runs hamail 0.1.0: it can read all that it is told, and the cluster works as well as it did."""
+"""While a node still runs hamail 0.1.0, what is new is held back, and the cluster works as well as it did."""
 
-import json
-import lzma
-from collections.abc import Iterator
 from functools import partial
-from typing import Any
 
-import jsonschema
-import msgspec
 import pytest
 from msgspec.structs import replace
 
-from hamail.consensus.codec import REGULAR, Proposal, encode_command
 from hamail.core.decide import no_successor
 from hamail.core.engine import editions, engine
 from hamail.core.engine.engine import Engine
-from hamail.core.node import effects
 from hamail.core.state.apply import empty_state
-from hamail.daemon.shell import EngineMachine
-from hamail.executor import wire
-from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.spec import ResourceSpec
-from hamail.transport import frames
 from simulator import daemon, world
 from simulator.checkers.checker import Checker
 from simulator.script import Script
-from tests import ROOT
-
-READS = ROOT / "tests" / "released" / "0.1.0-reads.json.xz"
+from tests.released.releases import FIRST
 
 
 def test_all_that_0_1_0_does_not_know_is_held_back() -> None:
     """A new command belongs into NEWER, a new field of an old one into NEWER_FIELDS."""
-    parts = json.loads(lzma.decompress(READS.read_bytes()))["$defs"]
+    parts = FIRST.reads()["$defs"]
     kinds = {kind: set(kind.__struct_fields__) for kind in c.AnyCommand.__args__}
     known = {kind: set(parts[kind.__name__]["properties"]) for kind in kinds if kind.__name__ in parts}
     assert kinds.keys() - known.keys() == {*editions.NEWER, c.Adopt}
     newer = {kind: kinds[kind] - fields for kind, fields in known.items() if kinds[kind] - fields}
     del newer[c.ApplyConfig]  # says it only to a new cluster
     assert newer == {kind: set(fields) for kind, fields in editions.NEWER_FIELDS.items()}
-
-
-class Listener:
-    """A node of 0.1.0: fails at the first thing that it cannot read. Each shape of a thing is read once."""
-
-    def __init__(self) -> None:
-        parts = json.loads(lzma.decompress(READS.read_bytes()))
-        self._checks = {
-            kind: jsonschema.Draft202012Validator({**parts, "$ref": f"#/$defs/{kind}"})
-            for kind in ("message", "command", "state", "request")
-        }
-        self.shapes: set[tuple[str, frozenset[str]]] = set()
-
-    def read(self, kind: str, data: bytes) -> None:
-        value = msgspec.msgpack.decode(data)
-        shape = (kind, frozenset(_keys(value, "")))
-        if shape not in self.shapes:
-            self._checks[kind].validate(value)
-            self.shapes.add(shape)
-
-    def hear(self, effect: effects.Effect) -> None:
-        match effect:
-            case effects.Send(message=message):
-                self.read("message", frames.encode(message)[frames.HEADER_BYTES :])
-            case effects.Propose(command=command):
-                entry = encode_command(Proposal("n1", 1, 1, command)).removeprefix(REGULAR)
-                self.read("command", msgspec.msgpack.encode(msgspec.msgpack.decode(entry)[3]))
-            case effects.Ask(request=request):
-                self.read("request", wire.encode(request)[4:])
-
-
-def _keys(value: Any, path: str) -> Iterator[str]:
-    yield f"{path}:{value}" if path.endswith((".kind", ".type")) else path
-    for key, part in value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ():
-        yield from _keys(part, f"{path}.{key}")
 
 
 @pytest.fixture
@@ -86,60 +37,18 @@ def rules(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(editions, "EDITION", 0)
 
 
-@pytest.fixture
-def old(rules: None, monkeypatch: pytest.MonkeyPatch) -> Listener:
-    """They have the executors of 0.1.0, too, and a listener reads all that is said."""
-    listener = Listener()
-    perform = daemon.Daemon._perform
-
-    def heard(self: daemon.Daemon, effect: effects.Effect) -> None:
-        listener.hear(effect)
-        perform(self, effect)
-
-    monkeypatch.setattr(daemon.Daemon, "_perform", heard)
-    notice = daemon.Daemon.notice
-
-    def told(self: daemon.Daemon, said: a.AnyNotice) -> None:
-        notice(self, replace(said, outlets=False) if isinstance(said, a.Welcome) else said)
-
-    monkeypatch.setattr(daemon.Daemon, "notice", told)
-    return listener
-
-
 START = """cluster nodes=n1,n2 witness=n3 power=back
 start
 run until mail active on n1
-{more}
 wait 1s
 """
-
-
-@pytest.mark.parametrize(
-    "story",
-    [
-        "cut n1\nexpect mail active on n2 within 5s\npower on n1\nwait 20s",
-        "reboot of n1, back after 20s\nexpect mail active on n2 within 5s\nexpect mail stays active on n2 for 40s",
-        "switchover mail to n2\nexpect mail active on n2 within 2s\nstandby n2\nexpect mail active on n1 within 2s",
-        "service of mail dies on n1\nwait 5s\nmaintenance on\nwait 5s\nmaintenance off\nwait 5s",
-        "executor on n1 dies, back after 2s\nwait 20s\nhamaild on n2 dies, back after 1s\nwait 10s",
-        "standby n2\nwait 1s\ncut n1\nwait 10s\nunstandby n2\nexpect mail active on n2 within 20s",
-    ],
-)
-def test_what_0_1_0_is_told_it_can_read(old: Listener, story: str) -> None:
-    for more in ("", "config detection=300ms"):
-        script = Script()
-        script.run(START.format(more=more) + story)
-        state = script.world.machines["n3"].daemon.engine.state  # type: ignore[union-attr]
-        assert state.edition == 0
-        old.read("state", EngineMachine(script.world.machines["n3"].daemon.engine, lambda: None).snapshot())  # type: ignore[union-attr]
-    assert {kind for kind, _ in old.shapes} == {"message", "command", "request", "state"}
 
 
 def test_the_cluster_goes_over_when_every_node_is_known_to_know_the_rules(
     rules: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     script = Script()
-    script.run(START.format(more=""))
+    script.run(START)
     nodes = script.world.machines.values()
     epoch = script.world.state.group("mail").epoch
     monkeypatch.undo()
@@ -154,7 +63,7 @@ def test_the_cluster_goes_over_when_every_node_is_known_to_know_the_rules(
 
 def test_what_0_1_0_does_not_know_is_refused_with_the_reason(rules: None) -> None:
     script = Script()
-    script.run(START.format(more=""))
+    script.run(START)
     state = script.world.state
     anywhere = ResourceSpec(name="vip", agent="hamail:vip", parameters={"address": "10.0.0.100/24"})
     named = replace(anywhere, parameters={**anywhere.parameters, "interface": "eth0"})

@@ -2,10 +2,8 @@
 
 import asyncio
 import json
-import lzma
 import subprocess
 import sys
-from pathlib import Path
 from typing import Any
 
 import jsonschema
@@ -13,7 +11,6 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-import tests.released
 from hamail.consensus import codec
 from hamail.control.old_client import for_0_1_0
 from hamail.core.engine import editions
@@ -30,8 +27,9 @@ from hamail.model.spec import Replication
 from hamail.model.state import ClusterState, GroupState, Trigger
 from hamail.transport import frames
 from simulator.spec import cluster, replicated
+from tests.released.releases import FIRST, RELEASES, Release
 
-READS = json.loads(lzma.decompress(Path(tests.released.__file__).with_name("0.1.0-reads.json.xz").read_bytes()))
+READS = FIRST.reads()
 EXCHANGED = (AnyMessage, c.AnyCommand, ClusterState, a.AnyRequest, a.AnyNotice)
 BEAT = Heartbeat(sequence=1, incarnation=None, silent_ms={}, applied=0, ready=True, version="0.2.0")
 
@@ -51,9 +49,11 @@ def test_only_fences_and_what_users_type_refuse_unknown_fields() -> None:
     assert strict == {"RunFence", "SwitchPower", "Outlets", "MailTestRequest"}
 
 
-def test_every_field_added_since_0_1_0_has_a_default() -> None:
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_every_field_added_since_a_release_has_a_default(release: Release) -> None:
+    then = release.reads()["$defs"]
     for name, part in structs(*EXCHANGED).items():
-        assert set(part["required"]) <= set(READS["$defs"].get(name, part)["required"]), name
+        assert set(part["required"]) <= set(then.get(name, part)["required"]), name
 
 
 def test_unknown_fields_of_a_peer_are_ignored() -> None:

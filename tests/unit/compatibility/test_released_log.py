@@ -12,11 +12,9 @@ from hamail.core.state.apply import HANDLERS, apply, empty_state
 from hamail.model.commands import Adopt, AnyCommand
 from hamail.model.edition import EDITION
 from hamail.model.state import ClusterState
-from tests import ROOT
 from tests.released.record import without_old_history
+from tests.released.releases import golden_logs
 
-RELEASED = ROOT / "tests" / "released"
-VERSIONS = ("0.1.0", "0.2.0")  # by edition
 WORDS = {"sentence", "detail", "reason", "fence_failure"}  # only shown: nothing is decided by them
 
 
@@ -39,7 +37,7 @@ def edition(request: pytest.FixtureRequest) -> int:
 
 @pytest.fixture(scope="module")
 def logs(edition: int) -> list[Log]:
-    lines = lzma.decompress((RELEASED / f"{VERSIONS[edition]}.jsonl.xz").read_bytes()).splitlines()
+    lines = lzma.decompress(golden_logs(edition).read_bytes()).splitlines()
     return [msgspec.json.decode(line, type=Log) for line in lines]
 
 

@@ -1,0 +1,88 @@
+"""The released versions of hamail. Every test of compatibility takes them from this table.
+
+To add a release, add its row and these files:
+
+    VERSION-surface.json     the names that it offers; see surface.py
+    VERSION-reads.json.xz    what its hamaild and its executor can read; see reads.py
+    VERSION-nodes.tar.xz     the stored data of one of its clusters; see pack.py
+    VERSION.jsonl.xz         logs with their results, if it has a new edition; see record.py
+"""
+
+import json
+import lzma
+import tarfile
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from hamail import __version__
+
+FOLDER = Path(__file__).parent
+
+
+@dataclass(frozen=True)
+class Stored:
+    """What the stored data holds beyond the status.json and situation.json in it."""
+
+    last_entry: int
+    maintenance_since: int  # the data is always saved during maintenance
+    events: int  # up to the last entry
+    revoked: tuple[str, ...] = ()  # nodes whose certificates the CA has revoked
+    waiting: tuple[str, ...] = ()  # notification channels that have messages waiting
+
+
+@dataclass(frozen=True)
+class Release:
+    version: str
+    commit: str
+    edition: int
+    stored: Stored
+    changes_running_groups: bool = True  # its executor applies a changed resource without a restart of the group
+    held_back: tuple[str, ...] = ()  # what it cannot read and is never sent; for 0.1.0 see hamail.core.engine.editions
+
+    def __str__(self) -> str:
+        return self.version
+
+    def surface(self) -> dict[str, list[str]]:
+        return json.loads((FOLDER / f"{self.version}-surface.json").read_bytes())
+
+    def reads(self) -> dict[str, Any]:
+        return json.loads(lzma.decompress((FOLDER / f"{self.version}-reads.json.xz").read_bytes()))
+
+    @property
+    def archive(self) -> Path:
+        return FOLDER / f"{self.version}-nodes.tar.xz"
+
+    def unpack(self, folder: Path) -> None:
+        """Each node's /etc/hamail goes to NODE/etc, and its /var/lib/hamail to NODE/state."""
+        with tarfile.open(self.archive) as archive:
+            archive.extractall(folder, filter="data")
+
+    def reported(self, document: str) -> dict[str, Any]:
+        """The "status" or the "situation" of the stored cluster, as one of its nodes reported it."""
+        with tarfile.open(self.archive) as archive:
+            return json.load(archive.extractfile(f"{document}.json"))
+
+
+RELEASES = (
+    Release(
+        "0.1.0",
+        commit="3d0bdfb",
+        edition=0,
+        stored=Stored(last_entry=28, maintenance_since=25, events=18),
+        changes_running_groups=False,
+    ),
+    Release(
+        "0.2.0",
+        commit="060f09be",
+        edition=1,
+        stored=Stored(last_entry=2066, maintenance_since=2063, events=72, revoked=("n5",), waiting=("chat",)),
+    ),
+)
+FIRST = RELEASES[0]  # the only one that refuses unknown fields, so it has some tests of its own
+
+
+def golden_logs(edition: int) -> Path:
+    """They are named after the first release with that edition, or after the coming release if there is none."""
+    version = next((r.version for r in RELEASES if r.edition == edition), __version__.partition(".dev")[0])
+    return FOLDER / f"{version}.jsonl.xz"
