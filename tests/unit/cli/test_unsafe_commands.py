@@ -96,7 +96,7 @@ def test_join_sets_databases_aside_only_with_a_consent_of_its_own(stage, outcome
 def test_dissolve_is_refused_out_of_turn(stage, outcome):
     scenes.spare_server(stage)
     stage.backend.node = "n3"
-    assert outcome("dissolve --keep n1 --yes") == (REFUSED, [])
+    assert outcome("dissolve --keep n1 --yes") == outcome("dissolve --keep n1 --dry-run") == (REFUSED, [])
 
 
 def test_dissolve_does_not_carry_out_a_plan_that_has_changed_during_the_question(stage, outcome):
@@ -162,7 +162,7 @@ class TestChangesOfTheNodes:
         scenes.four_nodes(stage)
         stage.backend.config_effects = lambda spec: ((), config_effects.effects(stage.backend.st, spec))
         line = "node replace n2 --i-know-it-is-off n2 --plug pdu=2 --yes"
-        assert outcome(f"{line} {retry}") == (REFUSED, [])
+        assert outcome(f"{line} {retry}") == outcome(f"{line} --dry-run") == (REFUSED, [])
         assert outcome(f"{line} --force") == (0, ["ChangeNodes"])
 
 

@@ -7,6 +7,7 @@ from hamail.core.state.apply import apply
 from hamail.model import commands as c
 from hamail.model.copies import ChangeCopy
 from hamail.model.drills import Fault
+from hamail.model.edition import EDITION
 from hamail.model.power import Cut, Refuted
 from hamail.model.spec import Replication
 from hamail.model.state import FenceOrder, Phase, Term
@@ -107,3 +108,21 @@ def test_a_drill_that_cuts_power(state, node, code):
 def test_a_machine_is_forgotten_only_if_it_can_hold_nothing(state, node, code):
     command = c.ChangeNodes(at_ms=0, what="replace", node=node, spec=SPEC, source="", expected_revision=1)
     assert refusal(state(), command) == code
+
+
+@pytest.mark.parametrize(
+    ("phase", "spare_in_standby", "code"),
+    [
+        (Phase.FENCING, False, ""),
+        (Phase.ACTIVE, False, "refused.nothing_to_take"),
+        (Phase.FENCING, True, "refused.fence_pointless"),
+    ],
+)
+def test_the_coordinator_cuts_power_only_to_move_a_lost_group(phase, spare_in_standby, code):
+    state = replace(with_node("n2", standby=spare_in_standby), groups=with_group(phase=phase).groups, edition=EDITION)
+    assert refusal(state, c.OrderFence(at_ms=0, target="n1", device=DEVICE, by="n2")) == code
+
+
+@pytest.mark.parametrize(("phase", "code"), [(Phase.FENCING, ""), (Phase.ACTIVE, "refused.not_lost")])
+def test_a_node_is_declared_off_only_once_the_cluster_has_lost_it(phase, code):
+    assert refusal(with_group(phase=phase), c.FenceConfirmed(at_ms=0, target="n1", actor="root")) == code
