@@ -174,3 +174,11 @@ def test_a_running_group_is_stopped_and_removed_only_with_a_consent_of_its_own(s
     assert outcome("config apply new.toml", "y\ny\n") == (REFUSED, [])
     assert outcome("config apply new.toml", Terminal(b"y\nn\n")) == (REFUSED, [])
     assert outcome("config apply new.toml --yes --interrupt") == (0, ["RequestStop", "ApplyConfig"])
+
+
+def test_a_server_that_still_runs_mail_does_not_leave_even_if_the_other_is_declared_gone(stage, outcome):
+    scenes.spare_server(stage)
+    stage.backend.node_changes, stage.backend.group_changes = {"n1": {"alive": False}}, {"held": True}
+    assert outcome("dissolve --keep n1 --gone n1 --dry-run") == (REFUSED, [])
+    stage.backend.group_changes = {}
+    assert outcome("dissolve --keep n1 --gone n1 --dry-run") == (0, [])

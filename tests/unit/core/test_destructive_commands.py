@@ -126,3 +126,8 @@ def test_the_coordinator_cuts_power_only_to_move_a_lost_group(phase, spare_in_st
 @pytest.mark.parametrize(("phase", "code"), [(Phase.FENCING, ""), (Phase.ACTIVE, "refused.not_lost")])
 def test_a_node_is_declared_off_only_once_the_cluster_has_lost_it(phase, code):
     assert refusal(with_group(phase=phase), c.FenceConfirmed(at_ms=0, target="n1", actor="root")) == code
+
+
+def test_a_node_that_was_left_to_serve_alone_is_not_declared_off():
+    state = with_group(alone=Term(since=10**6, since_ms=0))
+    assert refusal(state, c.FenceConfirmed(at_ms=0, target="n1", actor="root")) == "refused.owner_alone"

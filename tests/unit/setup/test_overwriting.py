@@ -5,14 +5,17 @@ import os
 import pytest
 
 from hamail.ocf import claim
-from hamail.setup import system_mail
+from hamail.pki.files import PkiError
+from hamail.pki.keep import Keep
+from hamail.setup import node, system_mail
 from hamail.setup.migration import links
 from hamail.setup.migration.adopt import Adoption, plan_adoption
 from hamail.setup.mirrored import disk, drbd
 from hamail.setup.mirrored.disk import OwnDisk
+from hamail.setup.place import File, Placement
 from hamail.setup.problem import SetupError
 from hamail.setup.storage import Storage
-from tests.unit.setup.kit import DEVICE
+from tests.unit.setup.kit import DEVICE, layout
 from tests.unit.setup.migration_kit import FOLDERS, MAIL, write
 from tests.unit.setup.test_copies import MIB, NODES, VERSION
 
@@ -130,3 +133,30 @@ def test_system_mail_is_not_taken_down_while_mail_waits_in_its_queue(tmp_path, m
     waiting.unlink()
     system_mail.disable()
     assert not system_mail.CONFIG.exists()
+
+
+@pytest.mark.parametrize("file", ["etc/hamail/cluster.toml", "etc/hamail/pki/node.pem", "var/lib/hamail/log/journal"])
+def test_a_node_is_not_set_up_a_second_time(bench, file):
+    node.require_bare(layout(bench.root), bench)
+    write(bench.root / file, "in use")
+    with pytest.raises(SetupError):
+        node.require_bare(layout(bench.root), bench)
+
+
+def test_undoing_a_set_up_cannot_delete_a_file_that_was_there_before(tmp_path):
+    write(secret := tmp_path / "pdu.password", "in use")
+    placement = Placement(tmp_path)
+    with pytest.raises(SetupError):
+        placement.begin([File(path=secret, content=b"new", mode=0o600)], [])
+    placement.take_back()
+    assert secret.read_text() == "in use"
+
+
+def test_a_certificate_authority_is_not_created_over_another(tmp_path):
+    keep = Keep(tmp_path / "keep")
+    keep.create("mail")
+    keep.joined("n2")
+    (tmp_path / "keep/1").rename(tmp_path / "keep/saved")  # its record alone must protect it
+    with pytest.raises(PkiError):
+        keep.create("mail")
+    assert keep.state.joined == ("n2",)
