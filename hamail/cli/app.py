@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from hamail.model.reason import Reason
 
 JSON_SCHEMA = 1  # of an output that names no other version: see `outputs`
+EXAMPLE_HEADING, EXAMPLES_HEADING = "Example:", "Examples:"
 COLUMNS_UNKNOWN = 120  # width when the output is not a terminal
 GLANCE_TIMEOUT_MS = 2000  # output does not wait longer than this to learn what people have typed
 
@@ -220,7 +221,8 @@ yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask for conf
 
 
 def examples(*lines: str) -> str:
-    return "\b\n" + "\n".join(["Examples:" if len(lines) > 1 else "Example:", *(f"  {line}" for line in lines)])
+    heading = EXAMPLES_HEADING if len(lines) > 1 else EXAMPLE_HEADING
+    return "\b\n" + "\n".join([heading, *(f"  {line}" for line in lines)])
 
 
 def end_with(app: App, error: "ControlError") -> NoReturn:

@@ -68,8 +68,7 @@ COMMANDS = {
     "why": "hamail.cli.history:why",
 }
 COLLECT_AFTER = 100_000  # new objects; imports alone make tens of thousands, and no garbage
-EXIT_CODES = """\b
-Exit codes:
+EXIT_CODES = """\
   0 done, 1 failed, 2 wrong usage, 3 refused (with reasons), 4 certainly not done,
   5 outcome unknown (the printed request id makes a retry safe),
   6 the answer is no (plan: service would stop)
@@ -133,8 +132,7 @@ class _Main(click.Group):
     commands=_LazyCommands(COMMANDS),
     context_settings={"help_option_names": ["-h", "--help"]},
     epilog=examples("hamailctl status", "hamailctl switchover mail --to n2", "hamailctl why mail")
-    + "\n\n"
-    + EXIT_CODES,
+    + f"\n\n\b\nExit codes:\n{EXIT_CODES}",
 )
 @click.option(
     "--socket", metavar="PATH", envvar="HAMAIL_SOCKET", default=DEFAULT_SOCKET, show_default=True, show_envvar=True

@@ -21,7 +21,7 @@ from hamail.setup.problem import SetupError
 
 MOUNT = "/srv/mail"
 STORAGE, OWN_DISK, FENCING = "Shared storage", "Disk for mail", "Fence device"
-KIND = "Kind of storage"
+KIND, MOUNT_POINT = "Kind of storage", "Mounted at"
 NO_FENCE = "Without one, mail stays down after a crash until you have switched the server off. Why is that acceptable"
 T = TypeVar("T")
 
@@ -205,11 +205,11 @@ class Questions:
 
     def _mount(self, device: str) -> str:
         def read(text: str) -> str:
-            typed = "Mounted at" in self._typed
+            typed = MOUNT_POINT in self._typed
             return reading.mount(text, device, self._machine) if typed else text.rstrip("/") or "/"
 
         proposal = (self._asking and self._machine.mounted_at(device)) or MOUNT
-        return self._answer("Mounted at", "", self._given["mount"], proposal, read)
+        return self._answer(MOUNT_POINT, "", self._given["mount"], proposal, read)
 
     def _fence_options(self, nodes: dict[str, str]) -> tuple[Fence, ...]:
         """An answer file gives the devices themselves."""

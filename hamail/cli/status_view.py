@@ -1,6 +1,7 @@
 """The tables of `hamailctl status`: the nodes, and for -v each group in detail."""
 
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from hamail.cli import copies_view, policy_view
 from hamail.cli.layout import Block, Table, Text
@@ -11,6 +12,19 @@ from hamail.model.status import GroupView, NodeView, Status
 GOOD, POOR, BAD, DIM = "green", "yellow", "bold red", "dim"
 PHASE_STYLE = {Phase.ACTIVE: f"bold {GOOD}", Phase.STARTING: f"bold {POOR}", Phase.STOPPING: f"bold {POOR}"}
 RESOURCE_STYLE = {"up": GOOD, "degraded": POOR, "starting": POOR, "stopping": POOR, "failed": BAD, "unknown": BAD}
+NOT_APPLICABLE = "-"
+NODE_HEADINGS = ("node", "role", "state", "watchdog", "fencing it", "heartbeat")  # in the order of NodeRow
+
+
+class NodeRow(NamedTuple):
+    """One line in the table of nodes."""
+
+    node: Text
+    role: Text
+    state: Text
+    watchdog: Text
+    fencing: Text
+    heartbeat: Text
 
 
 def groups(status: Status) -> Iterator[Block]:
@@ -110,12 +124,21 @@ def _state_in_short(node: NodeView, now_ms: int) -> Text:
 
 def nodes(status: Status) -> Table:
     table = Table(wrapped=(2, 4))
-    table.add_row(*(Text(title, DIM) for title in ("node", "role", "state", "watchdog", "fencing it", "heartbeat")))
+    table.add_row(*(Text(title, DIM) for title in NODE_HEADINGS))
     for node in status.nodes:
-        name, role = Text(node.name, "bold"), Text(_role(node, status))
-        heard = Text("here", style=DIM) if node.name == status.node else _heard(node)
-        table.add_row(name, role, _state(node, status.at_ms), _watchdog(node), _fencing(node), heard)
+        table.add_row(*node_row(node, status))
     return table
+
+
+def node_row(node: NodeView, status: Status) -> NodeRow:
+    return NodeRow(
+        node=Text(node.name, "bold"),
+        role=Text(_role(node, status)),
+        state=_state(node, status.at_ms),
+        watchdog=_watchdog(node),
+        fencing=_fencing(node),
+        heartbeat=Text("here", style=DIM) if node.name == status.node else _heard(node),
+    )
 
 
 def _role(node: NodeView, status: Status) -> str:
@@ -129,8 +152,9 @@ def _role(node: NodeView, status: Status) -> str:
     if any(group.held or not here for group in own):
         return "may be active"
     if not status.quorum:
-        return "-" if here else "unknown"
-    return "spare" if any(c.node == node.name and c.could for g in status.groups for c in g.candidates) else "-"
+        return NOT_APPLICABLE if here else "unknown"
+    could_take_over = any(c.node == node.name and c.could for g in status.groups for c in g.candidates)
+    return "spare" if could_take_over else NOT_APPLICABLE
 
 
 def _heard(node: NodeView) -> Text:
@@ -162,13 +186,13 @@ def _state(node: NodeView, now_ms: int) -> Text:
 
 def _watchdog(node: NodeView) -> Text:
     if node.witness:
-        return Text("-", style=DIM)
+        return Text(NOT_APPLICABLE, style=DIM)
     return Text(node.watchdog, style=GOOD if node.watchdog == "armed" else POOR)
 
 
 def _fencing(node: NodeView) -> Text:
     if node.witness:
-        return Text("-", style=DIM)
+        return Text(NOT_APPLICABLE, style=DIM)
     cell = Text()
     for device, failure in node.fence_devices.items():
         cell.append("\n" if cell else "").append(f"{device}: " if failure else f"{device} ")

@@ -9,6 +9,7 @@ import sys
 import time
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from hamail import journal
 from hamail.config import ConfigError, load_node
@@ -19,8 +20,12 @@ from hamail.daemon.upkeep import CONFIG, EXECUTOR, HAMAILD, refused_configuratio
 TARGETS = ("reboot", "poweroff", "halt", "kexec", "soft-reboot", "exit", "rescue", "emergency")
 ASK_LIMIT_S = 7.0  # an overloaded machine answers late; below TimeoutStopSec= of hamaild.service
 PAUSE_S = 0.2
-HANDED_OVER = "handed over in order"
 RESTART_S = 10.0  # hamaild may just be restarting, e.g. as an upgrade was followed by a reboot
+
+
+class Outcome(NamedTuple):
+    handed_over: bool
+    message: str
 
 
 def ending(jobs: str | None) -> str:
@@ -62,8 +67,8 @@ def control_socket(config: Path = CONFIG) -> Path:
         return Path(DEFAULT_SOCKET)
 
 
-def hand_over(client: ControlClient, how: str) -> str:
-    """Returns in words how it ended. What is still held is then stopped by the executor, before the network goes."""
+def hand_over(client: ControlClient, how: str) -> Outcome:
+    """Waits until hamaild has moved its groups away. The executor stops whatever is left, before the network goes."""
     began_s = heard_s = time.monotonic()
     waits_for = ""
     while time.monotonic() - began_s < DEPARTURE_LIMIT_S:
@@ -72,24 +77,24 @@ def hand_over(client: ControlClient, how: str) -> str:
             heard_s = time.monotonic()
         except DaemonDown:
             if time.monotonic() - heard_s >= RESTART_S:
-                return "hamaild is not running, so the other nodes are not informed"
+                return Outcome(False, "hamaild is not running, so the other nodes are not informed")
             time.sleep(PAUSE_S)
             continue
         except Refused as error:  # an older hamaild that an upgrade has left running
-            return f"not handed over: {error.error}"
+            return Outcome(False, f"not handed over: {error.error}")
         except ControlError as error:
             waits_for = error.error
             time.sleep(PAUSE_S)
             continue
         if not waits_for:
-            return f"{HANDED_OVER}, in {time.monotonic() - began_s:.2f} s"
-    return f"not handed over within {DEPARTURE_LIMIT_S:.0f} s: {waits_for}"
+            return Outcome(True, f"handed over in order, in {time.monotonic() - began_s:.2f} s")
+    return Outcome(False, f"not handed over within {DEPARTURE_LIMIT_S:.0f} s: {waits_for}")
 
 
 def main() -> int:
     if how := ending(queued_jobs()):
-        result = hand_over(ControlClient(control_socket()), how)
-        journal.write("info" if result.startswith(HANDED_OVER) else "warning", f"hamail: {result}")
+        outcome = hand_over(ControlClient(control_socket()), how)
+        journal.write("info" if outcome.handed_over else "warning", f"hamail: {outcome.message}")
     return 0
 
 

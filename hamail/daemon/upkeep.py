@@ -19,13 +19,13 @@ from msgspec import Struct
 from hamail.config import ConfigError, load_node
 from hamail.config.node import NodeConfig
 from hamail.daemon import protocols
+from hamail.executor.wire import IDLE_STATUS
 from hamail.installation import record
 
 CONFIG = Path("/etc/hamail/node.toml")
 PROGRAM = Path(sys.prefix, "bin/hamaild")  # of this version, even if that is not in its place yet
 HAMAILD, EXECUTOR = "hamaild.service", "hamail-executor.service"
 MAIL_TEST = "hamail-mailtest.socket"  # starts with the executor, but 0.1.0 did not have it
-HOLDS_NOTHING = "holding nothing;"  # how the status of an idle executor begins, in every version
 UNKNOWN = "groups that its ledger does not list"
 INACTIVE = (3, 4)  # the exit codes of systemctl for that and for no such unit; 1: it could not ask systemd
 CHECK_TIMEOUT_S = 60.0
@@ -165,7 +165,7 @@ def told() -> tuple[str, ...]:
         said = subprocess.run(words, check=False, capture_output=True, text=True, timeout=CHECK_TIMEOUT_S).stdout
     except subprocess.TimeoutExpired:
         said = ""
-    return () if said.startswith(HOLDS_NOTHING) else (UNKNOWN,)
+    return () if said.startswith(IDLE_STATUS) else (UNKNOWN,)
 
 
 def refused_configuration() -> str:

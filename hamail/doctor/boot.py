@@ -2,7 +2,7 @@
 
 from hamail.doctor.check import Opinions, fail, ok, unknown, warn
 from hamail.doctor.findings import Findings
-from hamail.model.machine import MachineFacts
+from hamail.model.machine import UNIT_UNKNOWN, MachineFacts
 
 STARTS = ("enabled", "enabled-runtime", "linked", "alias")
 HAMAIL = ("hamaild.service", "hamail-executor.service")
@@ -17,7 +17,7 @@ def services(f: Findings) -> Opinions:
             text = f"{unit} is started at boot, even where the group does not run"
             yield fail(f"{unit} on {node}", text, f"on {node}: systemctl disable {unit}")
         for unit, state in machine.units.items():
-            if unit not in HAMAIL and state.startswith("unknown"):
+            if unit not in HAMAIL and state.startswith(UNIT_UNKNOWN):
                 yield unknown(f"{unit} on {node}", state)
         known = [unit for unit in machine.units if unit not in HAMAIL and unit not in wrong]
         if not wrong and known:

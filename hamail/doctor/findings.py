@@ -24,6 +24,7 @@ class Served(Struct, frozen=True, kw_only=True):
 
     der: bytes | None = None
     why: str = ""
+    use: str = "SMTP"  # the key of the configured certificate in MachineFacts.certificates
 
 
 class Findings(Struct, frozen=True, kw_only=True):

@@ -208,11 +208,7 @@ def tlsa(f: Findings) -> Opinions:
     for node, machine in f.machines().items():
         if "SMTP" in machine.certificates and machine.certificates["SMTP"].der:
             shown[f"the certificate of {node}"] = machine.certificates["SMTP"].der
-    shown |= {
-        f"the certificate served by {place}": s.der
-        for place, s in f.served.items()
-        if place.startswith("SMTP") and s.der
-    }
+    shown |= {f"the certificate served by {place}": s.der for place, s in f.served.items() if s.use == "SMTP" and s.der}
     for host in own_hosts(f, dns):
         name = f"_25._tcp.{host}"
         answer = dns.get(name, "TLSA")

@@ -4,6 +4,7 @@ import ssl
 from datetime import UTC, datetime
 
 from cryptography import x509
+from msgspec.structs import replace
 
 from hamail.doctor.check import Opinions, fail, ok, unknown, warn
 from hamail.doctor.findings import Findings, Served
@@ -26,7 +27,9 @@ def look(f: Findings) -> dict[str, Served]:
             for address in addresses(group):
                 if here := [port for port in choices if port.address == address]:
                     port = ports.usable(here)
-                    found[_place(port or here[0])] = fetch(port) if port else Served(why=ports.UNTRUSTED)
+                    served = fetch(port) if port else Served(why=ports.UNTRUSTED)
+                    port = port or here[0]
+                    found[_place(port)] = replace(served, use="SMTP" if port.service in TAKES_MAIL else "IMAP")
     return found
 
 
@@ -87,13 +90,12 @@ def shown(f: Findings) -> Opinions:
         names = dns_names(certificate)
         until = certificate.not_valid_after_utc
         hostname = f.dns.hostname if f.dns else ""
-        use = "SMTP" if place.startswith("SMTP") else "IMAP"
         if until <= datetime.fromtimestamp(f.at_ms / 1000, UTC):
             yield fail(place, f"its certificate expired on {until:%Y-%m-%d}", "renew it, on both nodes, and reload")
         elif hostname and not any(_covers(name, hostname) for name in names):
             text = f"its certificate is for {', '.join(names) or 'no name'}, not for {hostname}"
             yield warn(place, text, f"get one that names {hostname}")
-        elif use in configured and configured[use] != served.der:
+        elif served.use in configured and configured[served.use] != served.der:
             yield warn(place, "does not serve the configured certificate", "reload the service; see what renewed it")
         else:
             yield ok(place, f"serves the certificate for {', '.join(names[:3]) or 'no name'}")

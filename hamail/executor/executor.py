@@ -28,6 +28,7 @@ from hamail.executor.processes import Processes
 from hamail.executor.resource import Tools
 from hamail.executor.stray_cleanup import TICK_S, AddressEvents, MountEvents, StrayCleanup
 from hamail.executor.watchdog import Watchdog
+from hamail.executor.wire import IDLE_STATUS
 from hamail.model import actions as a
 from hamail.model.spare import CheckSpare
 from hamail.model.spec import GroupSpec
@@ -144,9 +145,9 @@ class Executor:
     def sentence(self) -> str:
         """What it does, in one line."""
         held = [f"{name} {group.state} (epoch {group.epoch})" for name, group in self._core.held.items()]
-        state = "holding " + ", ".join(held) if held else "holding nothing"
+        state = f"holding {', '.join(held)};" if held else IDLE_STATUS
         guarded = "watchdog armed" if self.watchdog.status().armed else "no armed watchdog"
-        return f"{state}; {guarded}{'; maintenance' if self._core.memory.maintenance else ''}"
+        return f"{state} {guarded}{'; maintenance' if self._core.memory.maintenance else ''}"
 
     # -- requests --------------------------------------------------------------------------------------------------
 

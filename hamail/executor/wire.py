@@ -8,6 +8,9 @@ import msgspec
 from hamail.model.actions import AnyNotice, AnyRequest
 
 PROTOCOL = "1"  # a new field with a default needs no new number
+# The status that an idle executor gives to systemd begins with this in every version. An upgrade reads it from the old
+# executor before it restarts it, so it is part of the protocol and must not be reworded.
+IDLE_STATUS = "holding nothing;"
 MAX_FRAME_BYTES = 1 << 20
 _LENGTH_BYTES = 4
 

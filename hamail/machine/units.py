@@ -2,6 +2,7 @@
 
 from hamail.machine import postfix
 from hamail.machine.run import Failed, NotInstalled, output
+from hamail.model.machine import UNIT_UNKNOWN
 from hamail.model.spec import GroupSpec
 
 OF_AGENT = {
@@ -39,7 +40,7 @@ def at_boot(groups: tuple[GroupSpec, ...]) -> dict[str, str]:
         except NotInstalled:
             raise
         except Failed as error:
-            state = f"unknown: {error}"
+            state = f"{UNIT_UNKNOWN}{error}"
         if state == "enabled-runtime" and name.startswith("postfix@"):
             continue  # Debian 12 ties it to postfix.service, which is judged itself
         if state and state not in ("not-found", "static", "indirect", "generated", "transient"):

@@ -11,6 +11,7 @@ import click
 from click.shell_completion import BashComplete, FishComplete, ZshComplete
 
 from hamail import __version__
+from hamail.cli.app import EXAMPLE_HEADING, EXAMPLES_HEADING
 from hamail.cli.main import EXIT_CODES, cli
 from hamail.daemon.options import main as hamaild
 from hamail.executor.options import main as hamail_executor
@@ -162,8 +163,8 @@ def command_page(name: str) -> str:
     sections = {
         "OPTIONS": options(top),
         "COMMANDS": subsections(below),
-        "EXAMPLES": paragraphs(re.sub(r"(?m)^Examples?:\n", "", command.epilog or "")),
-        "EXIT STATUS": paragraphs(EXIT_CODES.replace("Exit codes:\n", "")),
+        "EXAMPLES": paragraphs(re.sub(rf"(?m)^({EXAMPLE_HEADING}|{EXAMPLES_HEADING})\n", "", command.epilog or "")),
+        "EXIT STATUS": paragraphs(f"\b\n{EXIT_CODES}"),
     }
     for title, parts in sections.items():
         if lines := list(parts):

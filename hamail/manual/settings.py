@@ -122,9 +122,9 @@ class Recorder(Section):
 
     def peek(self, key: str) -> None:
         if self.path == ("thresholds",):
-            limits = thresholds.in_words({}, None)["thresholds"][key]  # type: ignore[index]
+            limits = thresholds.in_words({key: MEASURES[key].default}, None)["thresholds"][key]  # type: ignore[index]
             shown = ", ".join(f'{part} "{text}"' for part, text in limits.items() if text not in ("off", "0s"))
-            self._note(key, UNITS[MEASURES[key].unit], shown.replace(" from the first backup on", ""))
+            self._note(key, UNITS[MEASURES[key].unit], shown)
         elif self.path == ("gateway",):
             self._note(key, '"default", or a list of addresses', "required")
 

@@ -15,6 +15,9 @@ CERTIFICATE_BYTES_MAX = 6000
 FACTS_BYTES_MAX = 40 << 10  # of all of it, on the wire: it shares the links with heartbeats, and must not hold them up
 REPLICATING = ("hamail:drbd", "hamail:postgresql", "hamail:mariadb")
 STATE_FOLDER = "/var/lib/hamail"
+# In MachineFacts.units, this marks a unit about which systemd could not be asked. The error follows it. Nodes of every
+# version send it, so it must not be reworded.
+UNIT_UNKNOWN = "unknown: "
 
 
 def mirrors_beneath(group: GroupSpec, name: str) -> set[str]:

@@ -17,3 +17,11 @@ class Trouble(Struct, frozen=True, kw_only=True):
 def mail_outside(troubles: dict[str, dict[str, Trouble]]) -> dict[str, str]:
     """By group, from a node's troubles by group and resource."""
     return {group: t.text for group, each in troubles.items() for t in each.values() if t.cause == OUTSIDE}
+
+
+def without_resource_name(text: str, resource: str) -> str:
+    """Drops the label "RESOURCE: " from an error, for a display that already names the resource.
+
+    Errors arrive from other nodes and from the log as finished text, with or without this label. It decides nothing.
+    """
+    return text.removeprefix(f"{resource}: ")

@@ -8,6 +8,7 @@ from hamail.model.alert import Alert, alert
 from hamail.model.spare import OUTSIDE
 from hamail.model.state import Severity
 from hamail.model.status import GroupView
+from hamail.model.trouble import without_resource_name
 
 FULL = "storage-full"  # a cause, and the alert that it is
 ELSEWHERE = "address-elsewhere"  # likewise
@@ -21,13 +22,13 @@ def missing(group: GroupView) -> list[str]:
 def of_group(group: GroupView, owner: str) -> Iterator[Alert]:
     """Call for a group that is active on an owner that is heard. At most one alert of each kind."""
     if left := [name for name, trouble in group.troubles.items() if trouble.given_up]:
-        said = "; ".join(f"{name}: {group.troubles[name].text.removeprefix(f'{name}: ')}" for name in left)
+        said = "; ".join(f"{name}: {without_resource_name(group.troubles[name].text, name)}" for name in left)
         text = f"hamail has stopped trying to start {' and '.join(left)} of {group.name} on {owner}. {said}"
         found = alert("gave-up", group.name, text, node=owner)
         yield replace(found, severity=Severity.WARNING) if set(left) <= set(group.optional) else found
     if lost := [name for name in missing(group) if name not in left]:
         # a failed restart says of which resource it speaks: it may be one below
-        said = "; ".join(f"{name}: {group.troubles[name].text.removeprefix(f'{name}: ')}" for name in lost)
+        said = "; ".join(f"{name}: {without_resource_name(group.troubles[name].text, name)}" for name in lost)
         text = f"{group.name} runs on {owner} without {' and '.join(lost)}, which hamail keeps trying to start. {said}"
         yield alert("service-missing", group.name, text, node=owner, resource=lost[0])
     ailing = {name: t for name, t in group.troubles.items() if not t.down}

@@ -30,7 +30,8 @@ WAITS_FOR_WAL = ("RecoveryRetrieveRetryInterval", "RecoveryWalStream")
 REWIND_WRITES = "need to copy"  # pg_rewind says so before it changes anything
 CANNOT_REWIND = ("WAL record", "common ancestor", "wal_log_hints", "full_page_writes", "not compatible")
 FILLING = "it is being copied from the primary, or that was interrupted"
-CATCHING_UP = "it has been copied from the primary, and needs the WAL that was written meanwhile"
+# Released versions store this sentence in the file "condition" and recognise it there, so it must not be reworded.
+STORED_CATCHING_UP = "it has been copied from the primary, and needs the WAL that was written meanwhile"
 PRIMARY = """
 SELECT json_build_object(
     'system', (SELECT system_identifier::text FROM pg_control_system()),
@@ -115,7 +116,7 @@ class Follower:
     def start(self) -> None:
         data, why = settings.condition(self.cluster)
         if data is Data.PARTIAL:
-            if why == CATCHING_UP and self.primary:  # a further copy would fare no better, and fill the disk
+            if why == STORED_CATCHING_UP and self.primary:  # a further copy would fare no better, and fill the disk
                 servers.shut_down(self.call, self.cluster)
                 self._open_copied()
             else:
@@ -141,7 +142,7 @@ class Follower:
             return False
         data, why = settings.condition(self.cluster)
         if data is Data.PARTIAL:
-            if why != CATCHING_UP or not server.answers():
+            if why != STORED_CATCHING_UP or not server.answers():
                 return True
             settings.set_condition(self.cluster, Data.WHOLE)
         if self._streams(server) and data in (Data.WHOLE, Data.PARTIAL):
@@ -219,7 +220,7 @@ class Follower:
 
     def _open_copied(self) -> None:
         """Copied files are consistent only after the WAL of that time has been replayed. Then the server answers."""
-        settings.set_condition(self.cluster, Data.PARTIAL, CATCHING_UP)
+        settings.set_condition(self.cluster, Data.PARTIAL, STORED_CATCHING_UP)
         settings.write_role(self.cluster, self._role(0))
         server = servers.launch(self.call, self.cluster)
         try:

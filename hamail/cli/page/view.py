@@ -8,7 +8,7 @@ from hamail.cli.page.markup import Content, Html, badge, facts, section, table, 
 from hamail.cli.words import counted, moment, roughly, took
 from hamail.model.reason import code_of
 from hamail.model.state import Phase
-from hamail.model.status import CopyView, GroupView, Status
+from hamail.model.status import CopyView, GroupView, NodeView, Status
 from hamail.monitoring.summary import Level, Line, Summary
 
 Local = Callable[[str], str]  # converts the times in a sentence to the node's zone
@@ -132,21 +132,27 @@ def _group(group: GroupView, line: Line, status: Status, local: Local, *, told: 
 
 def nodes(status: Status, local: Local) -> Html:
     """The table of `hamailctl status -v`, with the addresses added."""
-    titles, *rows = status_view.nodes(status).rows
-    names = [title.plain.capitalize() for title in titles]
-    shown = []
-    for node, row in zip(status.nodes, rows, strict=True):
-        cells = {name: _coloured(cell, local) for name, cell in zip(names, row, strict=True)}
-        cells["Node"] = tag("b", node.name), " ", tag("small", node.address)
-        if not node.alive:
-            for name, cell in zip(names, row, strict=True):
-                if name == "Watchdog" or (name == "Fencing it" and not status.quorum):  # only its last report is known
-                    cells[name] = tag("span.dim", local(cell.plain)) if cells[name] else None
-            cells["Heartbeat"] = tag("span.bad", _age(node.silent_ms), " ago")
-        elif node.name != status.node:  # the milliseconds would make the columns jump
-            cells["Heartbeat"] = tag("span.dim", "just now")
-        shown.append(cells.values())
-    return section("Nodes", tag("div.card", table(names, shown)), note=None if status.quorum else "last known")
+    headings = [heading.capitalize() for heading in status_view.NODE_HEADINGS]
+    card = tag("div.card", table(headings, [_node_cells(node, status, local) for node in status.nodes]))
+    return section("Nodes", card, note=None if status.quorum else "last known")
+
+
+def _node_cells(node: NodeView, status: Status, local: Local) -> list[Content]:
+    """Cells are dimmed where only the last report of a silent node is known."""
+    row = status_view.node_row(node, status)
+    heartbeat = _coloured(row.heartbeat, local)
+    if not node.alive:
+        heartbeat = tag("span.bad", _age(node.silent_ms), " ago")
+    elif node.name != status.node:  # the milliseconds would make the columns jump
+        heartbeat = tag("span.dim", "just now")
+    return [
+        (tag("b", node.name), " ", tag("small", node.address)),
+        _coloured(row.role, local),
+        _coloured(row.state, local),
+        _coloured(row.watchdog, local, dimmed=not node.alive),
+        _coloured(row.fencing, local, dimmed=not node.alive and not status.quorum),
+        heartbeat,
+    ]
 
 
 def _age(ms: int) -> Html:
@@ -154,9 +160,11 @@ def _age(ms: int) -> Html:
     return tag("span", roughly(max(1000, ms)), data_ms=max(1000, ms))
 
 
-def _coloured(cell: Text, local: Local) -> Content:
-    if cell.plain == "-":
+def _coloured(cell: Text, local: Local, *, dimmed: bool = False) -> Content:
+    if cell.plain == status_view.NOT_APPLICABLE:
         return None
+    if dimmed:
+        return tag("span.dim", local(cell.plain))
     return [
         tag(f"span.{STYLE_TONES[style]}", local(text)) if style in STYLE_TONES else local(text)
         for text, style in cell.pieces

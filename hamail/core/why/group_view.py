@@ -10,6 +10,7 @@ from hamail.model.reason import Reason, Text
 from hamail.model.spec import GroupSpec
 from hamail.model.state import ClusterState, Failure, Phase, Stamp
 from hamail.model.status import FailureView
+from hamail.model.trouble import without_resource_name
 from hamail.wording import say
 
 SHOWN_MS = 86_400_000  # a failure at night is still shown in the morning
@@ -75,7 +76,7 @@ def _restarted(state: ClusterState, group: GroupName, at_ms: int) -> Iterator[Fa
 
 
 def _view(failure: Failure, why: Text, restarts: int = 0) -> FailureView:
-    error = say(_own_words(why)).removeprefix(f"{failure.resource}: ")
+    error = without_resource_name(say(_own_words(why)), failure.resource)
     return FailureView(
         resource=failure.resource, node=failure.node, at_ms=failure.at_ms, error=error, restarts=restarts
     )

@@ -70,13 +70,13 @@ class Hamaild:
 
 def test_it_waits_until_nothing_holds_the_machine_up() -> None:
     hamaild = Hamaild("mail is being stopped", "")
-    assert farewell.hand_over(hamaild, "reboot").startswith("handed over in order")
+    assert farewell.hand_over(hamaild, "reboot").handed_over
     assert hamaild.asked == [("departure", "reboot")] * 2
 
 
 def test_a_hamaild_that_is_just_being_restarted_is_waited_for() -> None:
     hamaild = Hamaild(DaemonDown("no socket"), DaemonDown("no socket"), "mail is being stopped", "")
-    assert farewell.hand_over(hamaild, "reboot").startswith("handed over in order")
+    assert farewell.hand_over(hamaild, "reboot").handed_over
 
 
 def test_hamaild_is_asked_where_it_listens(tmp_path: Path) -> None:
@@ -122,14 +122,17 @@ def test_no_answer_from_systemd_is_not_taken_for_no_jobs(monkeypatch: pytest.Mon
 
 
 def test_a_hamaild_that_does_not_run_holds_nothing_up() -> None:
-    assert "not running" in farewell.hand_over(Hamaild(DaemonDown("no socket")), "reboot")
+    outcome = farewell.hand_over(Hamaild(DaemonDown("no socket")), "reboot")
+    assert not outcome.handed_over and f"{farewell.DEPARTURE_LIMIT_S:.0f} s" not in outcome.message
 
 
 def test_a_hamaild_that_cannot_hand_over_is_asked_once() -> None:
     hamaild = Hamaild(Refused("there is no departure"))
-    assert farewell.hand_over(hamaild, "stop") == "not handed over: there is no departure"
+    outcome = farewell.hand_over(hamaild, "stop")
+    assert not outcome.handed_over and "there is no departure" in outcome.message
     assert len(hamaild.asked) == 1
 
 
 def test_its_time_is_limited() -> None:
-    assert farewell.hand_over(Hamaild(SurelyNotDone("too many clients")), "reboot").endswith("too many clients")
+    outcome = farewell.hand_over(Hamaild(SurelyNotDone("too many clients")), "reboot")
+    assert not outcome.handed_over and "too many clients" in outcome.message
