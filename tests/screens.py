@@ -26,6 +26,7 @@ PERSONAL_VARIABLES = ("COLUMNS", "LINES", "FORCE_COLOR", "NO_COLOR", "HAMAIL_ASC
 COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 # The kernel chooses free ports from 32768 upwards.
 FREE_PORT = re.compile(r"(127\.\d+\.\d+\.\d+:|localhost:|\[::1\]:|\bport )[3-6]\d{4}\b")
+REQUEST_ID = re.compile(r"\bctl-[0-9a-f]{16}\b")
 
 
 def pytest_configure(config):
@@ -39,7 +40,7 @@ def normalised(text, temporary, replace):
     text = COLOUR.sub("", text).replace("\r\n", "\n")
     for pattern, replacement in replace.items():
         text = re.sub(pattern, replacement, text)
-    text = FREE_PORT.sub(r"\1PORT", text)
+    text = REQUEST_ID.sub("REQUEST", FREE_PORT.sub(r"\1PORT", text))
     folders = rf"{re.escape(str(temporary))}/[\w.-]+|{re.escape(tempfile.gettempdir())}/tmp\w{{8}}"
     without_paths = re.sub(folders, "TMP", text).replace(f"{ROOT}/", "ROOT/")
     if without_paths != text:
@@ -66,3 +67,11 @@ def screen(snapshot, tmp_path_factory, monkeypatch):
         assert text == (snapshot(name=name) if name else snapshot), "if the new text is right, run: make screens"
 
     return compare
+
+
+def mentions(text, *values):
+    """True if the text contains each of these names, paths, numbers or commands, wherever its lines break."""
+    words = " ".join(str(text).split())
+    # A value must not be just a part of a longer name or number.
+    patterns = (rf"(?!(?<=\w)\w){re.escape(' '.join(str(value).split()))}(?!(?<=\w)\w)" for value in values)
+    return all(re.search(pattern, words) for pattern in patterns)

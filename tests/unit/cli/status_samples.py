@@ -3,6 +3,7 @@
 from msgspec.structs import replace
 
 from hamail.model.status import Status
+from hamail.monitoring.summary import summarize
 from tests.unit.control.fake import FakeBackend
 
 
@@ -10,3 +11,8 @@ def status(nodes: dict | None = None, group: dict | None = None, **changes) -> S
     backend = FakeBackend()
     backend.node_changes, backend.group_changes, backend.status_changes = nodes or {}, group or {}, changes
     return replace(backend.status(), alerts=())
+
+
+def headline_of(backend: FakeBackend) -> str:
+    """The first line that every view of this cluster must show."""
+    return summarize(backend.status()).headlines[0].text

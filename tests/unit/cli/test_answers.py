@@ -24,6 +24,7 @@ from hamail.setup.machine import Machine
 from hamail.setup.problem import SetupError
 from hamail.setup.unattended.file import CONSENTS, AnswerFile
 from hamail.setup.unattended.template import TEMPLATE
+from tests.screens import mentions
 from tests.unit.cli.test_setup import GOOD
 
 
@@ -96,7 +97,8 @@ def test_every_answer_reaches_init(server: Server) -> None:
         server.change(f"\n{key} = false", f"\n{key} = true")
     server.change('n2 = "2" }', 'n2 = [2, "web 3"] }')
     refused = json.loads(server.run("init", "--json").output)
-    assert refused["reasons"] == ["prepare_storage = true under [nodes.n1]"]
+    (consent,) = refused["reasons"]
+    assert mentions(consent, "prepare_storage = true", "[nodes.n1]")
     ((answers, choices),) = server.planned
     assert (answers.cluster, answers.witness, answers.vips) == ("mail", {"n3": "10.0.0.13"}, ("203.0.113.10/32",))
     assert (answers.drbd, answers.device, answers.meta_device) == (True, "/dev/vg/mail", "/dev/vg/meta")
@@ -109,56 +111,63 @@ def test_every_answer_reaches_init(server: Server) -> None:
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "line", "said"),
+    ("old", "new", "line", "named"),
     [
-        ("vip =", "vips =", "vips", "is not known here (did you mean 'vip'?)"),
-        ("apply_mail_settings = true", 'apply_mail_settings = "yes"', "apply_mail", "is a string; expected true or"),
-        ("100/24", "100", "vip =", "has no prefix length"),
-        ("10.0.0.100/24", "10.0.0.12/24", "vip =", "is the address of n2 itself"),
-        ('address = "10.0.0.12"', "", "[nodes.n2]", "address: is missing"),
-        ('"10.0.0.12"', '"mx2.example.org"', "mx2", "is not an IP address"),
-        ('"10.0.0.12"', '"10.0.0.11" # again', "again", "is also the address of n1"),
-        ("witness = true ", "", "", "a witness is needed"),
-        ('\ndevice = "/dev/disk', '\n# "', "", "device: is missing"),
-        ('n2 = "2"', 'n4 = "2"', "targets =", "n4"),
-        ("ssh = true", 'password = "canary"', "parameters =", "password is a secret"),
-        ('{ password = "', '{ password = "canary', "secret_files", "must be the full path"),
-        ("pdu.password", "absent", "secret_files", "absent: cannot be read"),
-        ("# first", f'token = "{GOOD}"\n#', "token =", "is a secret"),
-        ("# first", f'token_file = "{GOOD}"\n#', "hamail1", "must be the full path"),
-        ("# first", "shrink = true\n#", "shrink = true", "belongs under the [nodes.NAME]"),
-        ("# together", "drbd = true\n#", "drbd = true", "move it above the first [table]"),
-        ("# [provider]", '[provider]\nname = "ovh"\nservers = { n1 = "a" }', "servers = {", "has no entry for n2"),
-        ("[fencing.pdu]", '[nodes.n4]\naddress = "10.0.0.14"\nwitness = true\n[fencing.pdu]', "", "nodes: "),
-        ("# no_fencing", "no_fencing", "no_fencing", "contradicts [fencing.pdu]"),
-        ('# device = "/dev/vg', 'device = "/dev/vg', "/dev/vg/mail", "only a mail server with drbd = true"),
-        ('cluster = "mail"', "cluster = mail", "cluster =", "put the value in quotes"),
+        ("vip =", "vips =", "vips", ("'vip'",)),
+        ("apply_mail_settings = true", 'apply_mail_settings = "yes"', "apply_mail", ()),
+        ("100/24", "100", "vip =", ()),
+        ("10.0.0.100/24", "10.0.0.12/24", "vip =", ("n2",)),
+        ('address = "10.0.0.12"', "", "[nodes.n2]", ()),
+        ('"10.0.0.12"', '"mx2.example.org"', "mx2", ()),
+        ('"10.0.0.12"', '"10.0.0.11" # again', "again", ("n1",)),
+        ("witness = true ", "", "", ()),
+        ('\ndevice = "/dev/disk', '\n# "', "", ()),
+        ('n2 = "2"', 'n4 = "2"', "targets =", ("'n4'",)),
+        ("ssh = true", 'password = "canary"', "parameters =", ()),
+        ('{ password = "', '{ password = "canary', "secret_files", ()),
+        ("pdu.password", "absent", "secret_files", ()),
+        ("# first", f'token = "{GOOD}"\n#', "token =", ()),
+        ("# first", f'token_file = "{GOOD}"\n#', "hamail1", ()),
+        ("# first", "shrink = true\n#", "shrink = true", ("[nodes.NAME]",)),
+        ("# together", "drbd = true\n#", "drbd = true", ("[table]",)),
+        ("# [provider]", '[provider]\nname = "ovh"\nservers = { n1 = "a" }', "servers = {", ("n2",)),
+        ("[fencing.pdu]", '[nodes.n4]\naddress = "10.0.0.14"\nwitness = true\n[fencing.pdu]', "", ()),
+        ("# no_fencing", "no_fencing", "no_fencing", ("[fencing.pdu]",)),
+        ('# device = "/dev/vg', 'device = "/dev/vg', "/dev/vg/mail", ()),
+        ('cluster = "mail"', "cluster = mail", "cluster =", ()),
     ],
 )
-def test_a_wrong_file_is_refused_with_line_and_cause(server: Server, old: str, new: str, line: str, said: str) -> None:
+def test_a_wrong_file_is_refused_with_line_and_cause(server: Server, old, new, line, named, screen) -> None:
     server.change(old, new)
     number = next(n for n, text in enumerate(server.text.split("\n"), 1) if line in text)
     done = server.run("init")
     place = f"{server.file}:{number}: " if line else f"{server.file}: "
-    assert done.exit_code == 2 and any(place in told and said in told for told in done.output.splitlines()), done.output
+    assert done.exit_code == 2 and any(mentions(told, place, *named) for told in done.output.splitlines()), done.output
+    screen(done.output, replace={r"toml:\d+": "toml:LINE"})
     assert not server.planned and not (server.folder / "etc").exists()
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
-    [(("init", "--drbd"), "--drbd cannot be combined"), (("join", GOOD), "can see arguments"), (("join",), "a token")],
+    ("words", "named"),
+    [(("init", "--drbd"), "--drbd"), (("join", GOOD), "token_file"), (("join",), "token_file")],
+    ids=["an option", "a token as an argument", "no token"],
 )
-def test_a_wrong_command_line(server: Server, words: tuple[str, ...], said: str) -> None:
+def test_a_wrong_command_line(server: Server, words: tuple[str, ...], named: str, screen) -> None:
     done = server.run(*words)
-    assert done.exit_code == 2 and said in done.output
+    assert done.exit_code == 2 and named in done.output
+    screen(done.output)
 
 
-def test_the_same_file_never_founds_a_second_cluster(server: Server) -> None:
+def test_the_same_file_never_founds_a_second_cluster(server: Server, screen) -> None:
     server.has("10.0.0.12")
-    assert "only n1 may run init" in server.run("init").output
+    done = server.run("init")
+    assert done.exit_code == 3 and "n1" in done.output
+    screen(done.output, name="not the first node")
     server.has("10.0.0.11")
     server.patch.setattr(setup_answers, "listens", lambda other: other.name == "n2")
-    assert "hamail already runs on n2" in server.run("init").output
+    done = server.run("init")
+    assert done.exit_code == 3 and "n2" in done.output
+    screen(done.output, name="another node runs")
     assert not server.planned
 
 
@@ -182,11 +191,11 @@ def test_join_gets_the_consents_of_its_own_node_only(server: Server) -> None:
     server.run("join", "--node", "n3")
     assert joined == [("mail", "n2", False, True, False), ("mail", "n3", True, False, False)]
     server.change('cluster = "mail"', 'cluster = "post"')
-    assert "is 'post', but the cluster has 'mail'" in server.run("join").output and len(joined) == 2
+    assert mentions(server.run("join").output, "'post'", "'mail'") and len(joined) == 2
 
 
 @pytest.mark.parametrize("command", ["init", "join"])
-def test_a_second_run_changes_nothing(server: Server, command: str) -> None:
+def test_a_second_run_changes_nothing(server: Server, command: str, screen) -> None:
     server.set_up()
     done = server.run(command, "--json")
     told = json.loads(done.output)
@@ -194,26 +203,28 @@ def test_a_second_run_changes_nothing(server: Server, command: str) -> None:
     assert (done.exit_code, told["changed"], told["result"], server.planned) == (0, False, "unchanged", [])
     server.running = False
     stopped = server.run(command)
-    assert stopped.exit_code == 1 and "hamail does not run here" in stopped.output
+    assert stopped.exit_code == 1 and not server.planned
+    screen(stopped.output)
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "said"),
+    ("old", "new", "named"),
     [
-        ("10.0.0.100", "10.0.0.101", "vip: is '10.0.0.101/24', but the cluster has '10.0.0.100/24'"),
-        ('"10.0.0.13"', '"10.0.0.14"', "nodes.n3.address: is '10.0.0.14'"),
-        ("wwn-0x5", "wwn-0x6", "device: is '/dev/disk/by-id/wwn-0x6"),
-        ("# drbd = false", "drbd = true", "drbd: is true, but the cluster has false"),
-        ('# mount = "/srv/mail"', 'mount = "/data"', "mount: is '/data'"),
-        ("# database", "database", "does not replicate postgresql"),
-        ("# watchdog", "watchdog", "but the cluster has 'none'"),
-        ('n2 = "2"', 'n2 = "5"', "targets.n2: is '5', but the cluster has '2'"),
-        ("10.0.0.250", "10.0.0.251", "parameters.ip: is '10.0.0.251'"),
-        ("pdu.password", "etc/node.toml", "has a different password from"),
+        ("10.0.0.100", "10.0.0.101", ("vip:", "'10.0.0.101/24'", "'10.0.0.100/24'")),
+        ('"10.0.0.13"', '"10.0.0.14"', ("nodes.n3.address", "'10.0.0.14'")),
+        ("wwn-0x5", "wwn-0x6", ("device:", "'/dev/disk/by-id/")),
+        ("# drbd = false", "drbd = true", ("drbd:", "true", "false")),
+        ('# mount = "/srv/mail"', 'mount = "/data"', ("'/data'",)),
+        ("# database", "database", ("postgresql",)),
+        ("# watchdog", "watchdog", ("'none'",)),
+        ('n2 = "2"', 'n2 = "5"', ("targets.n2", "'5'", "'2'")),
+        ("10.0.0.250", "10.0.0.251", ("parameters.ip", "'10.0.0.251'")),
+        ("pdu.password", "etc/node.toml", ("secret_files", "etc/node.toml")),
     ],
 )
-def test_a_file_that_disagrees_is_reported(server: Server, old: str, new: str, said: str) -> None:
+def test_a_file_that_disagrees_is_reported(server: Server, old: str, new: str, named: tuple[str, ...], screen) -> None:
     server.set_up()
     server.change(old, new)
     done = server.run("init")
-    assert done.exit_code == 3 and said in done.output and re.search(r"answers.toml:\d+: ", done.output), done.output
+    assert done.exit_code == 3 and mentions(done.output, *named) and re.search(r"answers.toml:\d+: ", done.output)
+    screen(done.output, replace={r"toml:\d+": "toml:LINE"})

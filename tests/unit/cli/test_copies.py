@@ -11,6 +11,7 @@ from hamail.control.client import ControlClient, Refused
 from hamail.daemon.backend import DaemonBackend
 from hamail.model.order_requests import CopyRequest
 from simulator.script import Script
+from tests.screens import mentions
 
 BEGIN = "cluster copies=database\nstart\nrun until mail active on n1\nwait 15s"
 ONLY_OLD = "cut n2\nwait 3s\ncut n1\npower on n2\nwait 20s"
@@ -55,46 +56,50 @@ def alerts(backend):
     return {f"{alert.name} {alert.subject}": alert for alert in backend.status().alerts}
 
 
-def test_the_table_shows_role_lag_and_state(run, backend):
+def test_the_table_shows_role_lag_and_state(run, backend, screen):
     backend.play("replication link of mail breaks\nwait 20s")
     code, out, _ = run("copies")
     assert code == 0
     assert [line.split()[:3] for line in out.splitlines()[2:]] == [["data", "n1", "primary"], ["data", "n2", "copy"]]
     assert "KiB, 1" in out
-    assert "old: it lacks the writes made since" in out
+    screen(out)
     (primary, copy) = json.loads(run("copies", "--json")[1])["groups"]["mail"]
     assert (primary["current"], copy["current"], copy["cause"]["code"]) == (True, False, "standing.old")
     assert set(alerts(backend)) == {"no-standby mail", "copy-old mail/data@n2"}
     assert 'hamail_copy_current{cluster="simulated",group="mail",resource="data",node="n2"} 0' in run("metrics")[1]
 
 
-def test_a_healthy_pair_has_no_alert_and_survives_either_node(run, backend):
+def test_a_healthy_pair_has_no_alert_and_survives_either_node(run, backend, screen):
     assert not alerts(backend)
     assert run("plan", "--if", "node-down=n1")[0] == 0
-    assert "The copy of data on n2 is now marked as old" in run("plan", "--if", "node-down=n2")[1]
+    code, out, _ = run("plan", "--if", "node-down=n2")
+    assert code == 0
+    screen(out)
 
 
-def test_plan_knows_that_an_old_copy_takes_nothing_over(run, backend):
+def test_plan_knows_that_an_old_copy_takes_nothing_over(run, backend, screen):
     backend.play("replication link of mail breaks\nwait 5s")
     code, out, _ = run("plan", "--if", "node-down=n1", columns=400)
     assert code == 6
-    assert "its copy of data lacks the writes made since" in out
+    screen(out)
 
 
-def test_status_says_what_is_missing_when_only_an_old_copy_is_left(run, backend):
+def test_status_says_what_is_missing_when_only_an_old_copy_is_left(run, backend, screen):
     backend.play(ONLY_OLD)
     code, out, _ = run("status", columns=400)
     assert code == 1
-    assert out.startswith("mail is down: the current data is on n1; n2 is not used, because its copy of data lacks the")
+    assert mentions(out.splitlines()[0], alerts(backend)["only-old-copy mail"].text, "n1", "n2")
+    screen(out)
     step = alerts(backend)["only-old-copy mail"].next_step
-    assert step == "bring n1 back; or accept the loss: hamailctl copies use mail n2"
+    assert mentions(step, "n1", "hamailctl copies use mail n2")
 
 
-def test_use_tells_the_loss_and_asks(run, backend):
+def test_use_tells_the_loss_and_asks(run, backend, screen):
     backend.play(ONLY_OLD)
     code, out, _ = run("copies", "use", "mail", "n2", typed="n\n")
     assert code == 4
-    assert "everything written since 2026-01-01 10:00:1" in out
+    assert "2026-01-01 10:00:1" in out
+    screen(out, name="the loss")
     assert backend.script.world.active_on("mail") is None
     assert run("copies", "use", "mail", "n2", "--yes")[0] == 0
     assert backend.script.world.active_on("mail") == "n2"
@@ -103,33 +108,37 @@ def test_use_tells_the_loss_and_asks(run, backend):
     assert "hamailctl copies seed mail n1 data" in alerts(backend)["copy-diverged mail/data@n1"].next_step
     code, out, _ = run("copies", "seed", "mail", "n1", "--yes")
     assert code == 0
-    assert "The copy of data on n1 was seeded" in out
+    screen(out, name="seeded")
     assert not alerts(backend)
 
 
-def test_use_waits_until_a_silent_owner_counts_as_lost(run, backend, path, monkeypatch):
+def test_use_waits_until_a_silent_owner_counts_as_lost(run, backend, path, monkeypatch, screen):
     """A node that has just started gives the others ten seconds to be heard."""
     backend.play("cut n2\nwait 3s\ncut n1\npower on n2\nwait 4s")
     with pytest.raises(Refused) as refused:
         ControlClient(path).order(CopyRequest(what="use", group="mail", node="n2"))
     assert [cause.code for cause in refused.value.causes] == ["order.owner_not_lost_yet"]
-    assert run("status")[1].startswith("mail was active on n1, which has been silent for")
+    screen(run("status")[1].splitlines()[0], name="status")
     monkeypatch.setattr("hamail.cli.copies.time", SimpleNamespace(sleep=lambda _: backend.play("wait 1s")))
     code, out, _ = run("copies", "use", "mail", "n2", "--yes")
-    assert code == 0 and "does not count as lost yet" in out
+    assert code == 0
+    screen(out, name="use")
     assert backend.script.world.active_on("mail") == "n2"
 
 
-def test_use_is_refused_while_the_current_data_is_there(run, backend):
+def test_use_is_refused_while_the_current_data_is_there(run, backend, screen):
     backend.play("replication link of mail breaks\nwait 5s\nstandby n1\nwait 5s")
     code, _, err = run("copies", "use", "mail", "n2", "--yes", columns=400)
     assert code == 3
-    assert "n1 is up and has the current data" in err
+    assert "n1" in err and backend.script.world.active_on("mail") != "n2"
+    screen(err)
 
 
-def test_the_former_primary_can_be_used_when_the_group_does_not_start_on_its_successor(run, backend):
+def test_the_former_primary_can_be_used_when_the_group_does_not_start_on_its_successor(run, backend, screen):
     backend.play("store cannot start on n2\ncut n1\nwait 5s\npower on n1\nwait 20s\nexpect mail idle within 5s")
-    assert "repair n2" in alerts(backend)["only-old-copy mail"].next_step
+    step = alerts(backend)["only-old-copy mail"].next_step
+    assert mentions(step, "n2", "hamailctl copies use mail n1")
+    screen(step)
     assert run("copies", "use", "mail", "n1", "--yes")[0] == 0
     assert backend.script.world.active_on("mail") == "n1"
 
@@ -138,7 +147,7 @@ def test_a_seed_that_fails_is_told(run, backend, monkeypatch):
     monkeypatch.setattr(backend.script.world.stores["mail", "data"], "_seed", lambda *_: "no room")
     code, _, err = run("copies", "seed", "mail", "n2", "--yes")
     assert code == 1
-    assert "could not be seeded: no room" in err
+    assert "no room" in err
 
 
 def test_suspend_and_resume(run, backend):
@@ -149,19 +158,20 @@ def test_suspend_and_resume(run, backend):
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "named"),
     [
-        ("seed mail n1 --yes", "n1 has the primary of data"),
-        ("suspend mail n2 postfix", "no record of a copy of postfix"),
-        ("suspend mail n3", "no record of a copy of mail on n3"),
-        ("resume mail n2", "no copy on n2 is suspended"),
+        ("seed mail n1 --yes", "n1"),
+        ("suspend mail n2 postfix", "postfix"),
+        ("suspend mail n3", "n3"),
+        ("resume mail n2", "n2"),
         ("suspend post n2", "post"),
     ],
 )
-def test_wrong_orders_are_refused(run, words, said):
+def test_wrong_orders_are_refused(run, words, named, screen):
     code, _, err = run("copies", *words.split(), columns=400)
     assert code in (2, 3)
-    assert said in err
+    assert named in err
+    screen(err)
 
 
 def test_sizes():

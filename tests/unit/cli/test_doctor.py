@@ -15,6 +15,7 @@ from hamail.doctor import document, local_facts
 from hamail.doctor import served as served_module
 from hamail.model.machine import MachineFacts
 from tests import ROOT
+from tests.screens import mentions
 from tests.steady import PATIENCE_S
 from tests.unit.control.fake import FakeBackend, serving
 from tests.unit.doctor.dns_zone import serving as serving_names
@@ -63,19 +64,21 @@ def run(backend: Backend, tmp_path: Path):
         yield run_it
 
 
-def test_a_healthy_pair(run) -> None:
+def test_a_healthy_pair(run, screen) -> None:
     result = run("--no-dns")
     assert result.exit_code == 0, result.output
-    assert "Nodes and links" in result.output and "FAIL" not in result.output and "No failure." in result.output
+    assert "FAIL" not in result.output
+    screen(result.output.splitlines()[-1])
     assert max(map(len, result.output.splitlines())) <= 80
 
 
-def test_a_failure_is_named_with_its_remedy_and_the_exit_code(run, backend: Backend) -> None:
+def test_a_failure_is_named_with_its_remedy_and_the_exit_code(run, backend: Backend, screen) -> None:
     backend.found["n2"] = report("n2", machine("n2", **with_storage("n2", bare="open")))
     result = run("--no-dns", "--only", "storage")
     assert result.exit_code == 1
     assert "FAIL" in result.output and "chattr +i /srv/mail" in " ".join(result.output.split())
-    assert "1 failure" in result.output and "Postfix\n" not in result.output
+    assert "Postfix\n" not in result.output
+    screen(result.output)
 
 
 def test_a_silent_node_is_unknown_and_no_failure(run, backend: Backend) -> None:
@@ -98,7 +101,7 @@ def test_json(run, backend: Backend) -> None:
 def test_names_are_asked_of_the_given_server(run) -> None:
     with serving_names(f"{HOST}. 300 IN A {VIP}", f"example.org. 300 IN MX 10 {HOST}.") as (port, server):
         result = run("--only", "dns", "--nameserver", f"127.0.0.1#{port}", "--selector", "s1")
-    assert result.exit_code == 1 and "s1._domainkey.example.org: is not published" in " ".join(result.output.split())
+    assert result.exit_code == 1 and "s1._domainkey.example.org" in result.output
     assert f"{HOST}. A" in server.asked
 
 
@@ -114,8 +117,8 @@ def test_node_toml_says_what_to_ask(run, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [
-        (("--only", "nothing"), 2, "is not one of"),
-        (("--only", "dns", "--nameserver", "ns.example.org"), 2, "does not appear to be an IPv4 or IPv6 address"),
+        (("--only", "nothing"), 2, "'nothing'"),
+        (("--only", "dns", "--nameserver", "ns.example.org"), 2, "'ns.example.org'"),
         (("--before-start", "--config", "/nonexistent"), 3, "/nonexistent"),
     ],
 )
@@ -124,10 +127,11 @@ def test_refused(run, words: tuple[str, ...], code: int, said: str) -> None:
     assert result.exit_code == code and said in result.output, result.output
 
 
-def test_a_broken_node_toml_is_named(run, tmp_path: Path) -> None:
+def test_a_broken_node_toml_is_named(run, tmp_path: Path, screen) -> None:
     (tmp_path / "none").write_text("node = 1")
     result = run("--no-dns")
-    assert result.exit_code == 3 and "expected a string" in result.output
+    assert result.exit_code == 3 and f"{tmp_path / 'none'}:1: node" in result.output
+    screen(result.output)
 
 
 def test_without_hamaild_it_says_how_to_go_on(tmp_path: Path) -> None:
@@ -135,7 +139,7 @@ def test_without_hamaild_it_says_how_to_go_on(tmp_path: Path) -> None:
     assert result.exit_code == 4 and "hamailctl doctor --before-start" in result.output
 
 
-def test_before_the_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_before_the_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, screen) -> None:
     """On this very machine, as n1 of a cluster on loopback addresses."""
     source = (ROOT / "etc/cluster.toml").read_text()
     for number in (1, 2, 3):
@@ -151,15 +155,17 @@ def test_before_the_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     body = json.loads(result.stdout)
     assert body["before_start"]
     lines = {(line["check"], line["subject"]): line for line in body["lines"]}
-    assert "hamaild does not run there yet" in lines["nodes-links", "to n2"]["reason"]
+    (link,) = [line for (check, subject), line in lines.items() if check == "nodes-links" and "n2" in subject]
+    screen(link["verdict"], link["reason"])
     assert lines["nodes-looked-at", "n2"]["verdict"] == "unknown"
-    assert ("storage-device", "mail/storage on n1") in lines
+    assert any(check == "storage-device" and mentions(subject, "mail/storage", "n1") for check, subject in lines)
 
 
-def test_a_look_that_fails_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_look_that_fails_is_told(monkeypatch: pytest.MonkeyPatch, screen) -> None:
     monkeypatch.setattr(local_facts.sys, "executable", "/bin/false")
     found = local_facts.look(SPEC)
-    assert found.machine is None and "cannot be inspected" in found.machine_problem
+    assert found.machine is None
+    screen(found.machine_problem)
 
 
 def test_a_look_at_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:

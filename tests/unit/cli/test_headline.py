@@ -4,7 +4,7 @@ would be none."""
 import pytest
 
 from hamail.model.status import Candidate
-from hamail.monitoring.summary import headline
+from hamail.monitoring.summary import Level, headline
 from tests.unit.control.fake import FakeBackend
 
 OWNER = Candidate(node="n1", eligible=True, reason="")
@@ -14,20 +14,20 @@ GONE = Candidate(node="n2", eligible=False, reason="it is out")
 
 
 @pytest.mark.parametrize(
-    ("changes", "says"),
+    ("changes", "level", "named"),
     [
-        ({"candidates": (OWNER, WELL)}, "n2 could take over"),
-        ({"candidates": (OWNER, UNFIT)}, "no node could take over: n2 could not start it"),
-        ({"candidates": (OWNER, GONE)}, "no node could take over"),
-        (
-            {"candidates": (OWNER, WELL), "unprovable": "pdu: login denied"},
-            "n2 could take over, but only with your help: nothing could fence n1 (pdu: login denied)",
-        ),
-        ({"candidates": (OWNER, UNFIT), "unprovable": "pdu: x"}, "no node could take over: n2 could not start it"),
+        ({"candidates": (OWNER, WELL)}, Level.GOOD, {"n2"}),
+        ({"candidates": (OWNER, UNFIT)}, Level.WARNING, {"n2"}),
+        ({"candidates": (OWNER, GONE)}, Level.WARNING, set()),
+        ({"candidates": (OWNER, WELL), "unprovable": "pdu: login denied"}, Level.WARNING, {"n2", "pdu"}),
+        ({"candidates": (OWNER, UNFIT), "unprovable": "pdu: login denied"}, Level.WARNING, {"n2"}),
     ],
+    ids=["a spare", "an unfit spare", "no spare", "no fence", "an unfit spare and no fence"],
 )
-def test_who_could_take_over(changes: dict, says: str) -> None:
+def test_who_could_take_over(changes: dict, level: Level, named: set[str], screen) -> None:
     backend = FakeBackend()
     backend.group_changes = changes
     status = backend.status()
-    assert headline(status.groups[0], status).text == f"mail is active on n1; {says}"
+    line = headline(status.groups[0], status)
+    assert line.level is level and {name for name in ("n2", "pdu") if name in line.text} == named
+    screen(line.text)

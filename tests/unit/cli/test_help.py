@@ -19,7 +19,7 @@ def test_every_command_is_in_one_section():
 
 def test_help_begins_with_status_and_cuts_no_line_short(run):
     out = run("--help", columns=80)[1]
-    assert "See what is going on:\n  status " in out and "...\n" not in out.partition("\n")[2]
+    assert f"{next(iter(sections.SECTIONS))}:\n  status " in out and "...\n" not in out.partition("\n")[2]
     assert run("help", columns=80)[1] == out
     assert run("help", "config", "edit")[1] == run("config", "edit", "--help")[1]
     assert run("help", "config", "nosuch")[0] == 2
@@ -28,7 +28,7 @@ def test_help_begins_with_status_and_cuts_no_line_short(run):
 def test_words_of_other_tools_lead_to_ours(run):
     assert set(sections.CALLED_HERE.values()) <= set(COMMANDS) and not set(sections.CALLED_HERE) & set(COMMANDS)
     code, _, err = run("cleanup", "mail")
-    assert code == 2 and "Use: hamailctl clear" in err
+    assert code == 2 and "hamailctl clear" in err
 
 
 def test_the_newest_events(run):
@@ -41,7 +41,7 @@ def test_a_machine_that_is_not_set_up_says_so(run, monkeypatch, tmp_path):
     socket = str(tmp_path / "none")
     monkeypatch.setattr("hamail.control.api.DEFAULT_SOCKET", socket)
     monkeypatch.setattr("hamail.control.client.NODE_FILE", tmp_path / "node.toml")
-    assert "this machine is not set up. Run hamailctl init" in run("--socket", socket, "status")[2]
+    assert "hamailctl init" in run("--socket", socket, "status")[2]
     (tmp_path / "node.toml").touch()
     assert "systemctl status hamaild" in run("--socket", socket, "status")[2]
 

@@ -10,6 +10,7 @@ from rich.console import Console
 from hamail.cli import moves_view
 from hamail.cli.moves_view import Point
 from hamail.model.state import Decision, Event, Evidence, Past
+from tests.screens import mentions
 from tests.unit.control.fake import ONE_MOVE
 
 
@@ -19,40 +20,17 @@ def read(text):
     return body
 
 
-def trimmed(text):
-    return "\n".join(line.rstrip() for line in text.split("\n"))
-
-
 def test_history_lists_moves(run):
     code, out, _ = run("history")
     assert code == 0
-    assert "17  2026-11-18 11:06:39 UTC  mail   n2 -> n1  done    905 ms  node lost" in out
+    assert mentions(out, "17 2026-11-18 11:06:39 UTC mail n2 -> n1 done 905 ms node lost")
 
 
-TIMELINE = """\
-move 17 of mail: n2 -> n1, done, 905 ms
-node lost
-2026-11-18 11:06:39 UTC
-outage about 905 ms
-
-clock        since start    step
-11:06:39.000       +0 ms   +0 ms detected                   ▏
-11:06:39.012      +12 ms  +12 ms decided                    ▎
-11:06:39.360     +360 ms +348 ms n2 fenced: confirmed off   ███████▎
-11:06:39.378     +378 ms  +18 ms granted to n1                     ▍
-11:06:39.499     +499 ms +121 ms storage mounted                   ██▌
-11:06:39.508     +508 ms   +9 ms address taken over                   ▎
-11:06:39.890     +890 ms +382 ms services running                     ████████
-11:06:39.905     +905 ms  +15 ms first answer to a client                     ▍
-11:06:39.910     +910 ms   +5 ms done: every resource is up                   ▏
-
-Reasons: hamailctl why 17
-"""
-
-
-def test_history_of_one_move_is_a_timeline(run):
+def test_history_of_one_move_is_a_timeline(run, screen):
     code, out, _ = run("history", "17", columns=80)
-    assert (code, trimmed(out)) == (0, TIMELINE)
+    assert code == 0 and "hamailctl why 17" in out
+    assert re.findall(r"(?m)^11:06:39\.(\d+)", out) == ["000", "012", "360", "378", "499", "508", "890", "905", "910"]
+    screen(out)
     assert max(map(len, out.splitlines())) <= 80
 
 
@@ -77,7 +55,7 @@ def test_history_draws_with_plain_characters_where_there_are_no_others(run, monk
     monkeypatch.setenv("HAMAIL_ASCII", "1")
     out = run("history", "17", columns=80)[1]
     assert out.isascii()
-    assert "n2 fenced: confirmed off   #######" in out
+    assert re.search(r"\+348 ms .* #######", out)
 
 
 def test_history_fits_into_80_columns_with_whole_cells(run):
@@ -86,13 +64,12 @@ def test_history_fits_into_80_columns_with_whole_cells(run):
     assert "17  node lost" in out
 
 
-def test_outage_counts_the_silence_before_the_detection(run, backend):
+def test_outage_counts_the_silence_before_the_detection(run, backend, screen):
     lost = msgspec.structs.replace(ONE_MOVE, silent_ms=1100, evidence=Evidence.FENCED)
     backend.st = msgspec.structs.replace(backend.st, moves=(lost,))
     out = run("history", "17", columns=80)[1]
-    assert "outage about 2.00 s, of which 1.10 s silent before it was detected" in out
-    assert "proof that no other node had it: fenced" in out
-    assert "n2 was silent" in out
+    assert mentions(out, "2.00 s", "1.10 s")
+    screen(out)
     assert read(run("history", "17", "--json")[1])["move"]["outage_ms"] == 2005
 
 
@@ -110,10 +87,11 @@ def test_history_bears_unknown_stamps_and_equal_times(run, backend):
     odd = msgspec.structs.replace(ONE_MOVE, stamps={"done": 5, "decided": 5, "tea break": 4}, result="failed")
     backend.st = msgspec.structs.replace(backend.st, moves=(odd,))
     out = run("history", "17")[1]
-    assert out.index("tea break") < out.index("decided") < out.index("done: every")
+    steps = [moves_view.words(odd, Point(point, 0)) for point in ("tea break", "decided", "done")]
+    assert [out.rindex(step) for step in steps] == sorted(out.rindex(step) for step in steps)
 
 
-def test_history_shows_the_attempt_that_failed_between_the_stop_and_the_last_grant(run, backend):
+def test_history_shows_the_attempt_that_failed_between_the_stop_and_the_last_grant(run, backend, screen):
     tried = msgspec.structs.replace(
         ONE_MOVE, source="n1", target="n1", result="rolled back", started_at_ms=1000,
         stamps={"decided": 1000, "stopped": 1300, "granted": 3200, "done": 3600},
@@ -121,9 +99,13 @@ def test_history_shows_the_attempt_that_failed_between_the_stop_and_the_last_gra
     )  # fmt: skip
     backend.st = msgspec.structs.replace(backend.st, moves=(tried,))
     out = run("history", "17")[1]
-    rows = ["stopped on n1, verified", "granted to n2", "n2 could not start it", "granted to n1", "done: every"]
-    assert [row for row in rows if row in out] == rows == sorted(rows, key=out.index)
-    assert "+2200 ms" in next(line for line in out.splitlines() if "n2 could not start it" in line)
+    assert re.findall(r"(?m)^\S+ +\+(\d+) ms +\+\d+ ms .*?(n\d)", out) == [
+        ("300", "n1"),
+        ("300", "n2"),
+        ("2200", "n2"),
+        ("2200", "n1"),
+    ]
+    screen(out)
     steps = read(run("history", "17", "--json")[1])["move"]["timeline"]
     assert [(s["point"], s["node"]) for s in steps if s["node"]] == [("granted", "n2"), ("could not start it", "n2")]
 
@@ -148,10 +130,10 @@ def test_events_are_filtered(run, backend):
     assert run("events", "--since", "2026-11-18")[1].count("\n") == 3
     assert run("events", "--since", "last week")[0] == 2
     code, _, err = run("events", "--group", "nix")
-    assert code == 3 and "groups: mail" in err
+    assert code == 3 and mentions(err, "'nix'", ": mail")
 
 
-def test_why_of_an_event_tells_what_it_stood_on(run, backend):
+def test_why_of_an_event_tells_what_it_stood_on(run, backend, screen):
     decision = Decision(
         rule="order_fence", trigger="node lost", move=17, by="n3",
         facts={"n2": "silent for 1.0 s", "ipmi by n1": "ready"},
@@ -161,18 +143,20 @@ def test_why_of_an_event_tells_what_it_stood_on(run, backend):
     backend.st = msgspec.structs.replace(backend.st, events=(event,))
     for number in ("18", "17"):  # the event, and the move that it belongs to
         out = run("why", number)[1]
-        assert "facts as n3 saw them" in out and "ipmi by n1: ready" in out
-        assert "rule    order_fence: An unresponsive node is fenced" in out
+        assert mentions(out, "n3", "ipmi by n1: ready", "order_fence")
+        screen(out, name=number)
         assert "only wait until its lease expires: only a fence would prove it" in out
         assert read(run("why", number, "--json")[1])["events"][0]["decision"]["rule"] == "order_fence"
     code, _, err = run("why", "99")
-    assert code == 3 and "the history has no entry 99" in err
+    assert code == 3 and mentions(err, "99", "hamailctl events")
 
 
-def test_a_node_that_a_person_vouched_for_was_not_fenced():
-    assert moves_view.words(ONE_MOVE, Point("fenced", 0)) == "n2 fenced: confirmed off"
+def test_a_node_that_a_person_vouched_for_was_not_fenced(screen):
+    fenced = moves_view.words(ONE_MOVE, Point("fenced", 0))
     confirmed = msgspec.structs.replace(ONE_MOVE, evidence=Evidence.CONFIRMED)
-    assert moves_view.words(confirmed, Point("fenced", 0)) == "n2 is off: confirmed by hand"
+    by_hand = moves_view.words(confirmed, Point("fenced", 0))
+    assert fenced != by_hand and "n2" in fenced and "n2" in by_hand
+    screen(fenced, by_hand)
 
 
 def test_a_move_that_came_back_tells_where_it_was_tried_and_for_how_long_mail_was_away():

@@ -23,7 +23,7 @@ def test_one_zone_on_every_screen(run):
         shown = run(*command.split())
         assert REASON in shown and "until 2026-11-19 00:06:40 AEDT" in shown, command
         assert set(re.findall(r"\d\d:\d\d:[\d.]+ ?(\w*)", shown.replace(REASON, ""))) == {"AEDT"}, command
-    assert "until 2026-11-18 13:06:40 UTC" in run("events", "--json")
+    assert "2026-11-18 13:06:40 UTC" in run("events", "--json")
 
 
 def test_each_time_gets_the_offset_of_its_own_date():

@@ -17,6 +17,8 @@ from hamail.model import commands as c
 from hamail.model.preflight import Check, PhaseBudget, Verdict
 from hamail.model.reason import reason
 from hamail.model.state import Move, Stamp, Trigger
+from hamail.wording import say
+from tests.screens import mentions
 from tests.unit.control.fake import T0
 
 WARNING = Check(
@@ -35,32 +37,21 @@ def run(run):
 
 # --- preflight --------------------------------------------------------------------------------------------------------
 
-SHOWN = """\
-switchover of mail: n1 -> n2
-ok  checks  1 passed; --dry-run lists them
-    costs   open client sessions end, and clients connect again; nothing that
-            was acknowledged is lost
-    time    stop: usually 310 ms; start: usually 490 ms, times out after 1 min
-"""
 
-
-def trimmed(text):
-    return "".join(line.rstrip() + "\n" for line in text.splitlines())
-
-
-def test_the_preflight_is_shown_before_the_question(run, backend):
+def test_the_preflight_is_shown_before_the_question(run, backend, screen):
     code, out, err = run("switchover", "mail", typed="n\n")
-    assert (code, trimmed(out)) == (4, SHOWN)
-    assert "Stop mail on n1 and start it on n2?" in err
+    assert code == 4 and mentions(out, "n1 -> n2", "310 ms", "490 ms") and "[y/N]" in err
+    screen(out, err)
     assert backend.submitted == []
 
 
 @pytest.mark.parametrize(
     "words", [("switchover", "mail"), ("failover", "mail"), ("restart", "mail", "postfix"), ("standby", "n1")]
 )
-def test_dry_run_shows_and_does_nothing(run, backend, words):
+def test_dry_run_shows_and_does_nothing(run, backend, words, screen):
     code, out, _ = run(*words, "--dry-run")
-    assert code == 0 and "n2 is online, has joined and is ready" in out and "Nothing was done (--dry-run)" in out
+    assert code == 0 and "--dry-run" in out
+    screen(out)
     shown = json.loads(run(*words, "--dry-run", "--json")[1])
     assert shown["would_be_refused"] is False and shown["preflight"]["order"] == words[0]
     backend.checks = (BAD,)
@@ -77,7 +68,7 @@ def test_dry_run_shows_and_does_nothing(run, backend, words):
 def test_force_goes_on_in_spite_of_warnings_and_never_of_more(run, backend, words):
     backend.checks = (WARNING,)
     code, out, err = run(*words, "--yes")
-    assert code == 3 and "WARNING" in out and "--force overrides them" in err and "postfix of mail failed on n2" in err
+    assert code == 3 and "WARNING" in out and mentions(err, "--force", WARNING.reason)
     assert backend.submitted == []
     assert run(*words, "--yes", "--force")[0] == 0
     assert len(backend.submitted) == 1
@@ -90,20 +81,19 @@ def test_force_goes_on_in_spite_of_warnings_and_never_of_more(run, backend, word
 # --- failover, restart ------------------------------------------------------------------------------------------------
 
 
-def test_failover_says_what_may_be_lost_and_what_proof_is_needed(run, backend):
+def test_failover_says_what_may_be_lost_and_what_proof_is_needed(run, backend, screen):
     backend.loss = ("open client sessions drop", "mail that was acknowledged is on the shared storage and is kept")
     code, out, err = run("failover", "mail", typed="y\n")
     assert code == 0
-    assert "costs   open client sessions drop" in out and "is kept" in out
-    assert "proof   needed: a confirmed fence of n1 (ipmi)" in out
-    assert "Take mail from n1 by force and start it on n2?" in err
-    assert out.splitlines()[-1].startswith("mail is active on n2 after")
+    assert mentions(out, *backend.loss, "ipmi") and "[y/N]" in err
+    screen(out, err)
     assert isinstance(backend.submitted[0], c.RequestFailover) and backend.submitted[0].target == "n2"
 
 
-def test_restart_waits_for_its_end(run, backend):
+def test_restart_waits_for_its_end(run, backend, screen):
     code, out, _ = run("restart", "mail", "postfix", "--yes")
-    assert code == 0 and out.splitlines()[-1] == "postfix of mail was restarted on n1"
+    assert code == 0 and mentions(out.splitlines()[-1], "postfix", "n1")
+    screen(out.splitlines()[-1], name="done")
     assert backend.submitted[0].resource == "postfix"
     backend.restart_end = "n1 has not restarted postfix of mail: it exited with code 1."
     code, _, err = run("restart", "mail", "postfix", "--yes")
@@ -111,63 +101,67 @@ def test_restart_waits_for_its_end(run, backend):
     assert json.loads(run("restart", "mail", "--yes", "--json")[1])["exit_code"] == 1
     backend.hold_steps = True
     code, _, err = run("restart", "mail", "--yes", "--timeout", "200ms")
-    assert code == 5 and "the restart of every resource of mail was accepted and is still in progress" in err
+    assert code == 5
+    screen(err, name="in progress")
 
 
 # --- later, and back --------------------------------------------------------------------------------------------------
 
 
-def test_a_move_for_later_is_listed_and_called_off(run, backend):
+def test_a_move_for_later_is_listed_and_called_off(run, backend, screen):
     code, out, _ = run("switchover", "mail", "--to", "n2", "--in", "2h", "--yes", "--reason", "new kernel")
-    assert code == 0 and "Scheduled: mail moves to n2 in 2 h (number 21)." in out and "hamailctl cancel 21" in out
+    assert code == 0 and mentions(out, "n2", "2 h", "hamailctl cancel 21")
+    screen(out, name="scheduled")
     assert backend.submitted[0].due_ms == T0 + 7_200_000
     code, out, _ = run("scheduled")
     assert code == 0 and "21" in out and "2026-11-18 13:06:40 UTC" in out and "new kernel" in out and "2 h" in out
     assert json.loads(run("scheduled", "--json")[1])["scheduled"][0]["target"] == "n2"
     shown = run("status", columns=120)[1]
-    assert "scheduled" in shown and "2026-11-18 13:06:40 UTC" in shown
+    assert "2026-11-18 13:06:40 UTC" in shown
     code, out, _ = run("cancel", "21")
-    assert code == 0 and "Cancelled: the move of mail" in out
-    assert run("scheduled")[1] == "no move is scheduled\n"
+    assert code == 0 and not backend.st.scheduled
+    screen(out, run("scheduled")[1], name="cancelled")
 
 
-def test_a_refusal_of_today_does_not_keep_a_move_from_being_scheduled(run, backend):
+def test_a_refusal_of_today_does_not_keep_a_move_from_being_scheduled(run, backend, screen):
     backend.checks = (BAD,)
     code, out, err = run("switchover", "mail", "--in", "2h", typed="y\n")
-    assert code == 0 and "Right now the move would be refused." in err and "n1 is healthy" in out
+    assert code == 0 and BAD.reason in out
+    screen(err)
     assert len(backend.submitted) == 1
 
 
 @pytest.mark.parametrize(
-    ("checks", "more", "code", "says"),
+    ("checks", "more", "code"),
     [
-        ((), (), 0, "the command would be accepted"),
-        ((BAD,), (), 3, "could not be moved right now"),
-        ((WARNING,), (), 3, "--force overrides them"),
-        ((WARNING,), ("--force",), 0, "the command would be accepted"),
-        ((), ("--request", "r-1"), 0, "the command would be accepted"),
+        ((), (), 0),
+        ((BAD,), (), 3),
+        ((WARNING,), (), 3),
+        ((WARNING,), ("--force",), 0),
+        ((), ("--request", "r-1"), 0),
     ],
 )
-def test_a_dry_run_for_later_ends_as_it_would_today_and_schedules_nothing(run, backend, checks, more, code, says):
+def test_a_dry_run_for_later_ends_as_it_would_today_and_schedules_nothing(run, backend, checks, more, code, screen):
     backend.checks = checks
     ended, out, err = run("switchover", "mail", "--in", "2h", "--dry-run", *more)
-    assert (ended, backend.submitted) == (code, []) and says in out + err
+    assert (ended, backend.submitted) == (code, []) and mentions(out + err, *(check.reason for check in checks))
+    screen(out, err)
     shown = json.loads(run("switchover", "mail", "--in", "2h", "--dry-run", "--json", *more)[1])
     assert shown["would_be_refused"] is (code == 3)
 
 
 def test_at_and_in_exclude_each_other(run, backend):
     code, _, err = run("switchover", "mail", "--in", "2h", "--at", "03:00", "--yes")
-    assert code == 2 and "cannot be combined" in err
+    assert code == 2 and mentions(err, "--in", "--at")
     code, _, err = run("switchover", "mail", "--at", "tomorrow", "--yes")
-    assert code == 2 and 'write it as "2026-11-24 03:00"' in err
+    assert code == 2 and mentions(err, "'tomorrow'", '"2026-11-24 03:00"')
     assert backend.submitted == []
 
 
 def test_cancel_follows_the_move_back(run, backend):
     backend.hold_steps = True
     code, _, err = run("switchover", "mail", "--yes", "--timeout", "100ms")
-    assert code == 5 and "Turn it back: hamailctl cancel 21" in err
+    assert code == 5 and "hamailctl cancel 21" in err
     backend.move_result, backend.move_detail = "cancelled", "mail was turned back to n1: root cancelled the move."
     carry_out = backend.carry_out
 
@@ -178,13 +172,14 @@ def test_cancel_follows_the_move_back(run, backend):
     backend.carry_out = go_on_after
     code, out, err = run("cancel", "21")
     assert code == 0, err
-    assert "mail was turned back to n1: root cancelled the move after" in out
+    assert backend.move_detail.rstrip(".") in out
 
 
-def test_a_switchover_that_was_cancelled_by_another_is_no_success(run, backend):
+def test_a_switchover_that_was_cancelled_by_another_is_no_success(run, backend, screen):
     backend.move_result, backend.move_detail = "cancelled", "mail was turned back to n1: anna cancelled the move."
     code, _, err = run("switchover", "mail", "--yes")
-    assert code == 1 and "mail was turned back to n1: anna cancelled the move; it is active on n1" in err
+    assert code == 1 and backend.move_detail.rstrip(".") in err
+    screen(err)
 
 
 def test_a_move_that_ended_elsewhere_than_asked_is_no_success(run, backend):
@@ -193,13 +188,14 @@ def test_a_move_that_ended_elsewhere_than_asked_is_no_success(run, backend):
     assert code == 1 and "mail runs on n4 and not on n2" in err
 
 
-def test_ctrl_c_leaves_the_move_running(run, backend, monkeypatch):
+def test_ctrl_c_leaves_the_move_running(run, backend, monkeypatch, screen):
     def interrupt(*_):
         raise KeyboardInterrupt
 
     monkeypatch.setattr(follow, "changes", interrupt)
     code, _, err = run("switchover", "mail", "--yes")
-    assert code == 5 and "move 21 of mail was accepted and is still in progress" in err
+    assert code == 5 and len(backend.submitted) == 1
+    screen(err)
     assert "hamailctl history 21" in err and "hamailctl cancel 21" in err
 
 
@@ -215,20 +211,21 @@ def move(**changes):
 
 
 @pytest.mark.parametrize(
-    ("changes", "phase", "words"),
+    ("changes", "phase", "named"),
     [
-        ({}, "stop", "n1 stops it"),
-        ({"trigger": Trigger.FAILOVER}, "fence", "waiting for proof that n1 has stopped"),
-        ({"stamps": {"stopped": 1}}, "start", "n1 has stopped; choosing the next node"),
-        ({"stamps": {"granted": 1}}, "start", "n2 starts it"),
-        ({"stamps": {"granted": 1}, "failures": {"n2": "could not start it"}}, "start", "n2 could not start it"),
-        ({"cancelled": "anna cancelled the move."}, "stop", "the move is turned back"),
-        ({"result": "done"}, "", "waiting for the first answer"),
+        ({}, "stop", ("n1",)),
+        ({"trigger": Trigger.FAILOVER}, "fence", ("n1",)),
+        ({"stamps": {"stopped": 1}}, "start", ("n1",)),
+        ({"stamps": {"granted": 1}}, "start", ("n2",)),
+        ({"stamps": {"granted": 1}, "failures": {"n2": "could not start it"}}, "start", ("n2",)),
+        ({"cancelled": "anna cancelled the move."}, "stop", ()),
+        ({"result": "done"}, "", ()),
     ],
 )
-def test_phases(changes, phase, words):
+def test_phases(changes, phase, named, screen):
     name, said = phase_of(move(**changes))
-    assert name == phase and words in said
+    assert name == phase and mentions(said, *named)
+    screen(said)
 
 
 def test_the_line_shows_phase_elapsed_and_budget():
@@ -240,12 +237,12 @@ def test_the_line_shows_phase_elapsed_and_budget():
     console = Console(width=100, force_terminal=False)
     with console.capture() as shown:
         console.print(progress.line())
-    assert "n1 stops it" in shown.get() and "1.50 s, usually 400 ms, at most 1 min" in shown.get()
+    assert mentions(shown.get(), "n1 stops it", "1.50 s", "400 ms", "1 min")
     progress.phase("start", "n2 starts it")
     clock[0] = 2000
     with console.capture() as shown:
         console.print(progress.line())
-    assert "n2 starts it 500 ms; 2.00 s in total" in shown.get()
+    assert mentions(shown.get(), "n2 starts it 500 ms", "2.00 s")
 
 
 def test_on_a_terminal_the_line_lives_at_the_bottom():
@@ -280,4 +277,4 @@ def test_the_command_ends_right_after_the_first_answer_although_that_is_no_event
 def test_a_refusal_has_its_code_in_json(run, backend):
     backend.checks = (check("target", Verdict.BAD, reason("veto.standby")),)
     shown = json.loads(run("switchover", "mail", "--yes", "--json")[1])
-    assert (shown["reasons"], shown["causes"]) == (["it is in standby"], [{"code": "veto.standby"}])
+    assert (shown["reasons"], shown["causes"]) == ([say(reason("veto.standby"))], [{"code": "veto.standby"}])

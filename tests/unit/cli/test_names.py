@@ -22,6 +22,6 @@ def test_commands_suggest_the_name(tmp_path):
             for name, commands in COMMANDS.items()
             for command in commands
             for said in [CliRunner().invoke(cli, command.split(), env={"HAMAIL_SOCKET": str(path)}).stderr]
-            if f"did you mean '{name}'" not in said
+            if f"'{name}'?" not in said
         ]
     assert not without and not backend.submitted

@@ -23,7 +23,9 @@ from hamail.model.drills import DrillRecord, Incident
 from hamail.model.orders import ScheduledMove
 from hamail.model.state import Event, Phase, Term
 from tests import ROOT
+from tests.screens import mentions
 from tests.steady import PATIENCE_S
+from tests.unit.cli.status_samples import headline_of
 from tests.unit.control.fake import ONE_MOVE, T0, serving
 
 
@@ -35,44 +37,36 @@ def run(run):
 # --- plan -------------------------------------------------------------------------------------------------------------
 
 
-def test_plan_says_what_would_be_done_and_why(run, backend):
+def test_plan_says_what_would_be_done_and_why(run, backend, screen):
     before = backend.st
     code, out, _ = run("plan", "--if", "node-down=n1")
     assert code == 0
-    for words in (
-        "supposed: node-down=n1",
-        "n1 must be fenced before mail may start elsewhere",
-        "instead of only wait until its lease expires: only a fence would",
-        "n2 will fence n1 with ipmi",
-        "mail would come back on n2; how fast is not measured yet",
-        "n3  could not take over: a witness votes and never runs a group",
-        "time, counted from the last heartbeat from n1:",
-        "start n2   usually 527 ms (1 move)",
-        "detect n1  no record yet",
-    ):
-        assert words in out
-    assert out.startswith("mail would come back on n2"), "the answer comes first"
+    assert mentions(out, "node-down=n1", "ipmi", "527 ms")
+    assert mentions(out.splitlines()[0], "mail", "n2"), "the answer comes first"
+    screen(out)
     assert max(map(len, out.splitlines())) <= 80
     assert backend.st == before and not backend.submitted, "nothing is done"
 
 
-def test_plan_ends_with_6_when_service_would_not_go_on(run):
+def test_plan_ends_with_6_when_service_would_not_go_on(run, screen):
     code, out, _ = run("plan", "--if", "node-down=n1", "--if", "fence-fails=ipmi")
     assert code == 6
-    assert "mail would be DOWN, and stay down" in out
+    screen(out)
     assert "hamailctl fence confirm n1" in " ".join(out.split())
     body = json.loads(run("plan", "--if", "node-down=n1", "--if", "fence-fails=ipmi", "--json")[1])
     assert (body["schema"], body["continues"]) == ("hamail/plan/1", False)
 
 
-def test_plan_without_a_supposition_tells_what_comes_next(run):
+def test_plan_without_a_supposition_tells_what_comes_next(run, screen):
     code, out, _ = run("plan")
-    assert code == 0 and "nothing would be done" in out and "mail stays on n1, without interruption" in out
+    assert code == 0 and json.loads(run("plan", "--json")[1])["continues"]
+    screen(out)
 
 
-def test_facts_are_shown_on_demand(run):
-    assert "ipmi by n2: ready" not in run("plan", "--if", "node-down=n1")[1]
-    assert "ipmi by n2: ready" in run("plan", "--if", "node-down=n1", "--facts")[1]
+def test_facts_are_shown_on_demand(run, screen):
+    short, full = (run("plan", "--if", "node-down=n1", *more)[1] for more in ((), ("--facts",)))
+    assert set(short.splitlines()) < set(full.splitlines()) and full.count("ipmi") > short.count("ipmi")
+    screen(full)
 
 
 @pytest.mark.parametrize("saver", [("plan", "--save-state"), ("status", "--save")])
@@ -86,21 +80,15 @@ def test_a_saved_state_gives_the_same_plan(run, tmp_path, saver):
 
 
 @pytest.mark.parametrize(
-    ("content", "says"),
-    [
-        (None, "No such file or directory"),
-        (b"", "is not a saved state"),
-        (b"{}", "is not a saved state: Object missing required field"),
-        (b"[" * 100_000, "is not a saved state"),
-        (b"\xff\xfe", "is not a saved state"),
-    ],
+    "content", [None, b"", b"{}", b"[" * 100_000, b"\xff\xfe"], ids=["missing", "empty", "no fields", "deep", "binary"]
 )
-def test_what_is_no_saved_state_is_said(run, tmp_path, content, says):
+def test_what_is_no_saved_state_is_said(run, tmp_path, content, screen):
     file = tmp_path / "state.json"
     if content is not None:
         file.write_bytes(content)
     code, _, err = run("plan", "--state", str(file))
-    assert code == 2 and says in err
+    assert code == 2 and str(file) in err
+    screen(err)
 
 
 def test_a_saved_state_of_another_kind(run, tmp_path):
@@ -108,30 +96,30 @@ def test_a_saved_state_of_another_kind(run, tmp_path):
     run("plan", "--save-state", str(file))
     file.write_text(file.read_text().replace("hamail/situation/1", "hamail/situation/9"))
     code, _, err = run("plan", "--state", str(file))
-    assert code == 2 and "has the format hamail/situation/9" in err
+    assert code == 2 and "hamail/situation/9" in err
 
 
 def test_suppositions_are_checked(run):
     code, _, err = run("plan", "--if", "node-down=n9")
-    assert code == 2 and "there is no node 'n9'; there is n1, n2, n3" in err and "hamailctl plan --help" in err
+    assert code == 2 and mentions(err, "'n9'", "n1, n2, n3", "hamailctl plan --help")
     assert run("plan", *["--if=node-down=n1"] * 17)[0] == 2
 
 
 # --- status -----------------------------------------------------------------------------------------------------------
 
 
-def test_status_tells_which_single_failure_ends_in_an_outage(run, backend):
+def test_status_tells_which_single_failure_ends_in_an_outage(run, backend, screen):
     backend.node_changes["n2"] = {"alive": False, "suspected": True, "silent_ms": 9000, "ready": False}
     out = run("status", "-v")[1]
-    assert "one more failure would cause an outage:\n - n1 loses power\n" in out
-    assert out.count("fails permanently") == 1, "one line for all resources"
-    assert "n1 keeps running, but is cut off from the network" not in out, "its loss was told"
+    risks = [line for line in out.splitlines() if line.startswith(" - ")]
+    assert len(risks) == 4 and mentions(risks[-1], "vip", "storage", "postfix", "dovecot"), "one line for all resources"
+    screen(out)
     body = json.loads(run("status", "--json")[1])
     assert not body["risks"][0]["continues"]
     assert body["schema"] == "hamail/status/2"
 
 
-def test_status_tells_of_drills_incidents_schedules_and_limits(run, backend):
+def test_status_tells_of_drills_incidents_schedules_and_limits(run, backend, screen):
     term = Term(since=3, since_ms=T0, until_ms=T0 + 7_200_000, actor="root", reason="noisy disk")
     group = msgspec.structs.replace(backend.st.group("mail"), bans={"n2": term})
     drill = DrillRecord(id="d1", name="switchover", group="mail", at_ms=T0, verdict="passed", rto_ms=1800, rpo=0)
@@ -141,26 +129,24 @@ def test_status_tells_of_drills_incidents_schedules_and_limits(run, backend):
         scheduled=(ScheduledMove(id=9, group="mail", target="n2", due_ms=T0 + 3_600_000, actor="root"),),
     )  # fmt: skip
     out = run("status", "-v", columns=160)[1]
-    assert "last drill: switchover of mail 1 h ago, passed, service back after 1.80 s" in out
-    assert "incident 4 has been open since" in out
-    assert "mail is scheduled to move to n2 at" in out
-    assert "n2 is banned from mail for another 1 h, until" in out and "noisy disk" in out
+    assert mentions(out, "1.80 s", "slow mail", "2026-11-18 12:06:40 UTC", "2026-11-18 13:06:40 UTC", "noisy disk")
+    screen(out)
     body = json.loads(run("status", "--json")[1])
     assert (body["last_drill"]["id"], body["limits"][0]["what"], body["scheduled"][0]["id"]) == ("d1", "ban", 9)
 
 
 def test_status_of_a_group_that_is_down_does_not_list_what_could_take_it_down(run, backend):
     backend.node_changes["n2"] = {"alive": False, "suspected": True, "silent_ms": 9000, "ready": False}
-    assert "one more failure" in run("status", "-v")[1]
+    assert "\n - n1 " in run("status", "-v")[1]
     backend.group_changes = {"phase": Phase.IDLE, "owner": None}
-    _, out, _ = run("status", "-v")
-    assert out.startswith("mail is down") and "one more failure" not in out
+    code, out, _ = run("status", "-v")
+    assert code == 1 and "\n - " not in out
 
 
 # --- the live screen --------------------------------------------------------------------------------------------------
 
 
-def screen(backend, columns=80, lines=24, events=None):
+def live_screen(backend, columns=80, lines=24, events=None):
     console = Console(
         file=io.StringIO(), width=columns, height=lines, force_terminal=True, color_system=None, legacy_windows=False
     )
@@ -179,21 +165,20 @@ def test_the_screen_fits(backend, columns, lines, bad):
         backend.st = msgspec.structs.replace(backend.st, incidents=tuple(
             Incident(id=n, title="words " * 20, opened_ms=T0, actor="root", since=n) for n in range(9)
         ))  # fmt: skip
-    shown = screen(backend, columns, lines)
+    shown = live_screen(backend, columns, lines)
     assert len(shown) <= lines
     assert max(map(len, shown)) <= columns
-    assert "mail is active on n1" in shown[0]
+    assert headline_of(backend)[:30] in shown[0]
     assert any("event 49" in line for line in shown), "the newest event is always there"
 
 
 def test_the_screen_shows_the_nodes_when_one_of_them_is_lost(backend):
     """What one more failure would do took up all the lines of a terminal with 24, and the table of nodes had none."""
     backend.node_changes["n2"] = {"alive": False, "suspected": True, "silent_ms": 9000, "ready": False}
-    shown = "\n".join(screen(backend))
-    assert "silent for 9 s" in shown
+    assert any(line.startswith("n2 ") and "9 s" in line for line in live_screen(backend))
 
 
-def test_the_screen_shows_how_far_a_move_is(backend):
+def test_the_screen_shows_how_far_a_move_is(backend, screen):
     move = msgspec.structs.replace(
         ONE_MOVE, id=30, result="running", source="n1", target="n2", started_at_ms=T0 + 3_599_000,
         stamps={"detected": T0 + 3_599_000, "decided": T0 + 3_599_010},
@@ -202,9 +187,9 @@ def test_the_screen_shows_how_far_a_move_is(backend):
         backend.st.group("mail"), phase=Phase.FENCING, move=30, since_ms=T0 + 3_599_000
     )  # fmt: skip
     backend.st = msgspec.structs.replace(backend.st, moves=(ONE_MOVE, move), groups={"mail": fencing})
-    text = "\n".join(screen(backend))
-    assert "move 30 of mail n1 -> n2 (node lost)" in text
-    assert "fencing n1, 1.00 s of about 2.00 s" in text
+    text = "\n".join(live_screen(backend))
+    assert mentions(text, "30", "n1 -> n2 (node lost)", "1.00 s", "2.00 s")
+    screen(text)
 
 
 @pytest.mark.parametrize("key", [b"q", None])
@@ -224,7 +209,7 @@ def test_the_live_view_leaves_the_terminal_as_it_was(backend, path, key):
                     seen += os.read(master, 65536)
                 except OSError:  # it has ended, and all its output has been read
                     break
-            if b"mail is active on n1" in seen and not interrupted:
+            if headline_of(backend).encode() in seen and not interrupted:
                 interrupted = True
                 os.write(master, key) if key else process.send_signal(signal.SIGINT)
         assert process.wait(PATIENCE_S) == (0 if key else 130)

@@ -10,6 +10,7 @@ from hamail.model.maintenance_preview import Leaving
 from hamail.model.preflight import Check, Verdict
 from hamail.model.state import Term
 from hamail.model.status import BudgetView, PolicyView
+from tests.screens import mentions
 from tests.unit.control.fake import T0
 
 HOUR_MS = 3_600_000
@@ -25,53 +26,55 @@ def sent(backend, kind):
 def test_a_ban_of_the_standby_asks_nothing_and_says_until_when(run, backend):
     code, out, _ = run("ban", "mail", "n2", "--for", "2h", "--reason", "bad memory")
     assert code == 0
-    assert "mail is banned from n2 until 2026-11-18 13:06:40 UTC" in out
+    assert mentions(out, "mail", "n2", "2026-11-18 13:06:40 UTC")
     (told,) = sent(backend, c.SetBan)
     assert (told.until_ms, told.reason) == (T0 + 2 * HOUR_MS, "bad memory")
 
 
-def test_a_ban_of_the_owner_asks(run, backend):
+def test_a_ban_of_the_owner_asks(run, backend, screen):
     code, _, err = run("ban", "mail", "n1", "--for", "30m", "--no-wait", typed="n\n")
     assert code == 4
-    assert "n1 runs mail. Move it away, and keep it away for 30 min?" in err
+    assert mentions(err, "n1", "30 min", "[y/N]")
+    screen(err)
     assert run("ban", "mail", "n1", "--for", "30m", "--no-wait", "--yes")[0] == 0
     assert [x.node for x in sent(backend, c.SetBan)] == ["n1"]
 
 
 @pytest.mark.parametrize(
-    ("words", "code", "said"),
+    ("words", "code", "named"),
     [
-        (["ban", "mail", "n2"], 2, "a ban needs a duration, such as --for"),
-        (["ban", "mail", "n2", "--for", "0s"], 2, "would end immediately"),
-        (["ban", "mail", "n2", "--for", "31d"], 2, "30 days at most"),
-        (["ban", "mail", "n2", "--for", "soon"], 2, "is not a duration"),
-        (["ban", "mail", "n9", "--for", "1h"], 3, "no node 'n9' in this cluster; nodes: n1, n2, n3"),
-        (["ban", "web", "n2", "--for", "1h"], 3, "no group 'web' in this cluster"),
-        (["unban", "mail", "n2"], 3, "mail is not banned from n2; hamailctl status shows the bans"),
+        (["ban", "mail", "n2"], 2, ("--for",)),
+        (["ban", "mail", "n2", "--for", "0s"], 2, ()),
+        (["ban", "mail", "n2", "--for", "31d"], 2, ("30",)),
+        (["ban", "mail", "n2", "--for", "soon"], 2, ()),
+        (["ban", "mail", "n9", "--for", "1h"], 3, ("'n9'", "n1", "n2", "n3")),
+        (["ban", "web", "n2", "--for", "1h"], 3, ("'web'",)),
+        (["unban", "mail", "n2"], 3, ("n2", "hamailctl status")),
         (
             ["quarantine", "--clear", "n2"],
             3,
-            "n2 is not in quarantine; hamailctl quarantine lists the nodes in quarantine",
+            ("n2", "hamailctl quarantine"),
         ),
-        (["quarantine", "--clear", "n9"], 3, "no node 'n9'"),
-        (["quarantine", "--reason", "x"], 2, "go with --clear"),
-        (["maintenance", "on", "--group", "mail", "--node", "n1"], 2, "cannot be given together"),
-        (["maintenance", "off", "--for", "1h"], 2, "use it with `on`"),
-        (["maintenance", "on", "--dry-run"], 2, "use it with `off`"),
-        (["maintenance", "on", "--node", "n3"], 3, "n3 is a witness"),
+        (["quarantine", "--clear", "n9"], 3, ("'n9'",)),
+        (["quarantine", "--reason", "x"], 2, ("--clear",)),
+        (["maintenance", "on", "--group", "mail", "--node", "n1"], 2, ()),
+        (["maintenance", "off", "--for", "1h"], 2, ("`on`",)),
+        (["maintenance", "on", "--dry-run"], 2, ("`off`",)),
+        (["maintenance", "on", "--node", "n3"], 3, ("n3",)),
         (
             ["maintenance", "off", "--group", "mail"],
             3,
-            "mail is not in maintenance; hamailctl status shows what is in maintenance",
+            ("hamailctl status",),
         ),
-        (["maintenance", "on", "--for", "31d"], 2, "30 days"),
-        (["standby", "n2", "--for", "31d", "--yes"], 2, "30 days"),
+        (["maintenance", "on", "--for", "31d"], 2, ("30",)),
+        (["standby", "n2", "--for", "31d", "--yes"], 2, ("30",)),
     ],
 )
-def test_what_is_refused(run, backend, words, code, said):
+def test_what_is_refused(run, backend, words, code, named, screen):
     before = backend.st
     got, out, err = run(*words)
-    assert (got, said in err) == (code, True), out + err
+    assert got == code and mentions(err, *named), out + err
+    screen(err)
     assert msgspec.structs.replace(backend.st, applied=0, requests=(), events=()) == msgspec.structs.replace(
         before, applied=0, requests=(), events=()
     )
@@ -85,9 +88,11 @@ def test_a_ban_that_leaves_nobody_needs_force(run, backend):
     assert run("ban", "mail", "n2", "--for", "1h", "--yes", "--force")[0] == 0
 
 
-def test_unban(run, backend):
+def test_unban(run, backend, screen):
     run("ban", "mail", "n2", "--for", "2h")
-    assert "may run mail again" in run("unban", "mail", "n2")[1]
+    code, out, _ = run("unban", "mail", "n2")
+    assert code == 0
+    screen(out)
     assert not backend.st.group("mail").bans
 
 
@@ -108,13 +113,12 @@ def quarantined(backend):
     backend.node_changes["n2"] = {"quarantine": term, "returns": 3}
 
 
-def test_quarantine_is_listed_and_lifted(run, backend):
+def test_quarantine_is_listed_and_lifted(run, backend, screen):
     quarantined(backend)
     code, out, _ = run("quarantine")
     assert code == 0
-    assert "n1: not in quarantine; came back 0 times recently" in out
-    assert "n2: IN QUARANTINE for another 42 min, until 2026-11-18 12:48:40 UTC: it came back 3 times" in out
-    assert "Rule: 3 in 10m" in out
+    assert mentions(out, "42 min", "2026-11-18 12:48:40 UTC", "it came back 3 times", "3 in 10m")
+    screen(out)
     told = json.loads(run("quarantine", "--json")[1])
     assert told["schema"] == "hamail/quarantine-list/1" and told["nodes"][1]["returns"] == 3
     assert run("quarantine", "--clear", "n2")[0] == 0
@@ -124,14 +128,15 @@ def test_quarantine_is_listed_and_lifted(run, backend):
 # --- maintenance and standby ------------------------------------------------------------------------------------------
 
 
-def test_maintenance_of_a_group(run, backend):
+def test_maintenance_of_a_group(run, backend, screen):
     code, out, _ = run("maintenance", "on", "--group", "mail", "--for", "30m")
-    assert code == 0 and "mail is in maintenance" in out and "It ends automatically at 2026-11-18 11:36:40 UTC" in out
+    assert code == 0 and "2026-11-18 11:36:40 UTC" in out
+    screen(out)
     assert run("maintenance", "off", "--group", "mail")[0] == 0
     assert [x.on for x in sent(backend, c.HandsOff)] == [True, False]
 
 
-def test_maintenance_stays_on_for_the_server_that_dissolve_has_kept(run, backend):
+def test_maintenance_stays_on_for_the_server_that_dissolve_has_kept(run, backend, screen):
     command = "hamailctl dissolve --keep n1"
     run("maintenance", "on", "--node", "n1", "--reason", command)
     left = {"maintenance": backend.st.node("n1").maintenance}
@@ -144,10 +149,11 @@ def test_maintenance_stays_on_for_the_server_that_dissolve_has_kept(run, backend
         "fence confirm n1 --i-know-it-is-off n1",
     ):
         code, _, err = run(*order.split())
-        assert code == 3 and "would be fenced" in err and command in err, order
+        assert code == 3 and command in err, order
+        screen(err, name=order)
     assert len(backend.submitted) == 1
     backend.group_changes = {"policy": PolicyView(hands_off="maintenance", restarts="3 in 10m")}
-    assert f"next: {command}" in run("status")[1]
+    assert command in run("status")[1]
     backend.node_changes = {"n1": left}
     assert run("maintenance", "off", "--node", "n1", "--yes")[0] == 0
 
@@ -156,7 +162,7 @@ def test_leaving_shows_what_would_follow_and_asks(run, backend):
     run("maintenance", "on", "--node", "n1")
     backend.leave = Leaving(sentences=("mail: n2 fences n1 with ipmi.",), acts=True)
     code, out, err = run("maintenance", "off", "--node", "n1", typed="n\n")
-    assert code == 4 and "n2 fences n1 with ipmi" in out and "End it?" in err
+    assert code == 4 and backend.leave.sentences[0] in out and "[y/N]" in err
     assert backend.st.node("n1").maintenance is not None
     code, out, _ = run("maintenance", "off", "--node", "n1", "--dry-run", "--json")
     assert code == 0 and json.loads(out)["leaving"]["acts"] is True
@@ -173,14 +179,14 @@ def test_maintenance_of_the_cluster_with_an_end(run, backend):
 
 def test_standby_with_an_end(run, backend):
     code, out, _ = run("standby", "n2", "--for", "90m")
-    assert code == 0 and "n2 is in standby for 1 h 30 min." in out
+    assert code == 0 and mentions(out, "n2", "1 h 30 min")
     assert [x.until_ms for x in sent(backend, c.SetStandby)] == [T0 + 5_400_000]
 
 
 # --- status -----------------------------------------------------------------------------------------------------------
 
 
-def test_status_shows_counts_and_who_is_kept_away(run, backend):
+def test_status_shows_counts_and_who_is_kept_away(run, backend, screen):
     quarantined(backend)
     ban = Term(since=3, since_ms=T0, until_ms=T0 + 2 * HOUR_MS, actor="root@pts/0", reason="bad memory")
     backend.group_changes = {
@@ -193,7 +199,6 @@ def test_status_shows_counts_and_who_is_kept_away(run, backend):
         )
     }
     out = run("status", "-v")[1]
-    assert "failovers 1 of 1 in 15m; restarts at most 3 in 10m (so far postfix 2)" in out
-    assert "banned from n2 for another 1 h, until 2026-11-18 13:06:40 UTC by root@pts/0: bad memory" in out
-    assert "hamail does not act: mail is in maintenance" in out
-    assert "in quarantine for another" in " ".join(out.split())
+    assert mentions(out, "1 in 15m", "3 in 10m", "postfix 2", "mail is in maintenance")
+    assert mentions(out, "2026-11-18 13:06:40 UTC", "root@pts/0", "bad memory", "2026-11-18 12:48:40 UTC")
+    screen(out)

@@ -13,6 +13,7 @@ from click.testing import CliRunner
 from hamail.cli.main import COMMANDS, cli
 from tests import ROOT
 from tests.steady import PATIENCE_S
+from tests.unit.cli.status_samples import headline_of
 from tests.unit.control.fake import T0, serving
 
 
@@ -40,7 +41,7 @@ def test_status_loads_no_other_command_and_no_large_library(backend, path):
         command = [sys.executable, "-c", code, "--socket", str(path), "status"]
         done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, check=True)
     loaded = set(done.stderr.split())
-    assert "mail is active" in done.stdout
+    assert headline_of(backend) in done.stdout
     assert [name for name, place in COMMANDS.items() if place.partition(":")[0] in loaded] == ["status"]
     assert not loaded & {"http.client", "ssl", "asyncio", "cryptography", "rich", "hamail.config"}
 
@@ -99,7 +100,7 @@ def test_silent_daemon_does_not_hang_the_cli(path, monkeypatch):
     listener.listen()
     result = CliRunner().invoke(cli, ["--socket", str(path), "status"])
     listener.close()
-    assert result.exit_code == 1 and "did not answer within 0.2 s" in result.stderr
+    assert result.exit_code == 1 and "0.2 s" in result.stderr
 
 
 def test_fake_clock_is_what_the_golden_texts_assume():

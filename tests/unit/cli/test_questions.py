@@ -15,6 +15,7 @@ from hamail.setup.databases import Database
 from hamail.setup.draft import cluster_toml
 from hamail.setup.fence_trial import Trial
 from hamail.setup.problem import SetupError
+from tests.screens import mentions
 from tests.unit.setup.kit import DEVICE, Bench, make_bench
 
 NOTHING = {
@@ -50,7 +51,7 @@ def trials(monkeypatch: pytest.MonkeyPatch) -> list[Trial]:
     return found
 
 
-def test_a_wrong_answer_is_asked_for_again_and_the_others_are_kept(bench: Bench) -> None:
+def test_a_wrong_answer_is_asked_for_again_and_the_others_are_kept(bench: Bench, screen) -> None:
     typed = [
         *("Mail One", "mail"),
         *("mx1.example.org=10.0.0.11", "10.0.0.11"),
@@ -64,9 +65,8 @@ def test_a_wrong_answer_is_asked_for_again_and_the_others_are_kept(bench: Bench)
     assert answers.nodes == {"n1": "10.0.0.11", "n2": "10.0.0.12"} and answers.witness == {"n3": "10.0.0.13"}
     assert (answers.cluster, answers.vips, answers.interface) == ("mail", ("10.0.0.100/24",), "")
     assert (answers.device, answers.unsafe_reason, answers.fences) == (DEVICE, "a test", ())
-    for words in ("use 'mx1'", "already used for another", "'mail2' is not an IP address", "has no prefix"):
-        assert words in said
-    assert "may be another disk after the next boot" in said
+    assert mentions(said, "'mx1'", "'mail2'")
+    screen(said)
 
 
 def test_a_strip_in_parts_with_two_power_supplies(bench: Bench, trials: list[Trial]) -> None:
@@ -75,7 +75,7 @@ def test_a_strip_in_parts_with_two_power_supplies(bench: Bench, trials: list[Tri
     (fence,) = answers.fences
     assert fence.targets == {"n1": ("1", "3"), "n2": ("2", "4")} and fence.typed == {"password": "canary"}
     assert fence.parameters["snmp_version"] == "3", "without it the agent ignores user and password"
-    assert "Perhaps: fence_apc_snmp" in said and "canary" not in said + repr(answers)
+    assert "fence_apc_snmp" in said.partition("fence_apc_smnp")[2] and "canary" not in said + repr(answers)
     spec = parse_cluster(cluster_toml(answers), "made")
     assert spec.fencing["pdu"].plugs("n1") == ("1", "3")
     assert spec.fencing["pdu"].secret_files == {"password": "/etc/hamail/secrets/pdu"}
@@ -99,22 +99,23 @@ def test_each_board_has_an_address_of_its_own(bench: Bench, trials: list[Trial])
     assert set(parse_cluster(cluster_toml(answers), "made").fencing) == {"board-n1", "board-n2"}
 
 
-def test_a_device_that_does_not_work_is_asked_about_again(bench: Bench, trials: list[Trial]) -> None:
+def test_a_device_that_does_not_work_is_asked_about_again(bench: Bench, trials: list[Trial], screen) -> None:
     """The second answer is that of an outlet which feeds nothing: this machine is running."""
     trials += [Trial(why="login denied"), Trial(off={"n1": ("7",)})]
     strip = ["apc_snmp", "10.0.0.250", "hamail", "wrong", "7", "2", ""]
     again = ["y", "", "", "right", "", "", "", "y", "", "", "", "1", "", "", "n"]
     answers, said = asked(bench, *SERVERS, *strip, *again)
-    assert "login denied" in said and "it reports that plug 7 is off, but n1 is running" in said
+    assert "login denied" in said and any(mentions(line, " 7 ", "n1") for line in said.splitlines())
+    screen(said)
     (fence,) = answers.fences
     assert fence.targets == {"n1": ("1",), "n2": ("2",)} and fence.typed == {"password": "right"}
     assert fence.parameters["ip"] == "10.0.0.250", "kept from the first round"
 
 
-def test_whether_machines_are_ever_suspended_is_asked_of_hypervisors(bench: Bench, trials: list[Trial]) -> None:
+def test_whether_machines_are_ever_suspended_is_asked_of_hypervisors(bench: Bench, trials: list[Trial], screen) -> None:
     host = ["pve", "10.0.0.5", "root", "x", "mail1", "mail2", "", "y"]
     answers, said = asked(bench, *SERVERS, *host)
-    assert "it goes on writing to the storage" in said
+    screen(said)
     assert parse_cluster(cluster_toml(answers), "made").fencing["fence"].never_suspended
 
 
@@ -126,28 +127,33 @@ def test_enter_takes_the_suggestion(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize(
-    ("position", "wrong", "words"),
+    ("position", "wrong", "named"),
     [
-        (0, "mail\x1b[D", "U+001B"),
-        (1, "10.0.0.99", "not an address of this machine"),
-        (2, "FD00:0::11", "another address of this machine"),
-        (4, "10.0.0.11/24", "first give the server a new address"),
-        (4, "10.0.0.255/24", "broadcast"),
-        (4, "10.0.0.100/24, fd00::100/64", "different interfaces"),
-        (5, "nas:/export/mail", "NFS"),
-        (5, "/dev/sda1", "needs for itself"),
-        (5, "7", "neither a number from the list"),
-        (6, "/var/vmail/", "would hide 'anna'"),
-        (6, "/opt/mail", "not allowed to mount"),
+        (0, "mail\x1b[D", ("U+001B",)),
+        (1, "10.0.0.99", ()),
+        (2, "FD00:0::11", ()),
+        (4, "10.0.0.11/24", ()),
+        (4, "10.0.0.255/24", ()),
+        (4, "10.0.0.100/24, fd00::100/64", ()),
+        (5, "nas:/export/mail", ("NFS",)),
+        (5, "/dev/sda1", ()),
+        (5, "7", ()),
+        (6, "/var/vmail/", ("'anna'",)),
+        (6, "/opt/mail", ()),
     ],
 )
-def test_each_answer_is_checked_at_once(bench: Bench, position: int, wrong: str, words: str) -> None:
+def test_each_answer_is_checked_at_once(
+    bench: Bench, position: int, wrong: str, named: tuple[str, ...], screen
+) -> None:
     bench.path("/var/vmail/anna").mkdir(parents=True)
     answers, said = asked(bench, *SERVERS[:position], wrong, *SERVERS[position:], no_fencing="a test")
-    assert words in said and answers == asked(bench, *SERVERS, no_fencing="a test")[0]
+    expected, usual = asked(bench, *SERVERS, no_fencing="a test")
+    complaint = [line for line in said.splitlines() if line not in usual.splitlines()]
+    assert answers == expected and mentions(said, *named)
+    screen(*complaint)
 
 
-def test_disks_are_listed_and_a_mounted_one_stays_where_it_is(bench: Bench) -> None:
+def test_disks_are_listed_and_a_mounted_one_stays_where_it_is(bench: Bench, screen) -> None:
     for name in ("sda1", "sdc"):
         bench.path(f"/dev/{name}").touch()
         bench.path(f"/dev/disk/by-uuid/of-{name}").symlink_to(f"../../{name}")
@@ -158,8 +164,9 @@ def test_disks_are_listed_and_a_mounted_one_stays_where_it_is(bench: Bench) -> N
     bench.said["debugfs",] = (0, "/2/040755/0/0/.//\n/11/040700/0/0/lost+found//\n")
     bench.said["blkid", "-o", "value", "-s", "LABEL"] = (0, "")
     answers, said = asked(bench, *SERVERS[:5], "2", "", no_fencing="a test")
-    assert "1  sdb1, 200.0 GiB, ext4, empty" in said and "sda1" not in said
-    assert "2  sdc, 200.0 GiB, ext4, mounted at /var/vmail, contains acme.test" in said
+    assert "1  sdb1, 200.0 GiB, ext4" in said and "sda1" not in said
+    assert any(mentions(line, "2 sdc, 200.0 GiB, ext4", "/var/vmail", "acme.test") for line in said.splitlines())
+    screen(said)
     assert (answers.device, answers.mount) == ("/dev/disk/by-uuid/of-sdc", "/var/vmail")
 
 
@@ -180,18 +187,19 @@ def test_a_host_name_in_an_option_gets_one_suggestion(bench: Bench) -> None:
     options = {"cluster": "mail", "nodes": ("MX2.example.org=10.0.0.12", "n1=10.0.0.11"), "witness": "n3=10.0.0.13"}
     options |= {"vips": ("10.0.0.100/24",), "device": DEVICE, "mount": "/srv/mail", "no_fencing": "a test"}
     assert list(asked(bench, "", **options)[0].nodes) == ["mx2", "n1"]
-    with pytest.raises(SetupError, match=r"use 'mx2'$"):
+    with pytest.raises(SetupError, match=r"'mx2'$"):
         Questions(App("/nowhere"), bench, yes=True).ask(NOTHING | options)
 
 
-def test_a_failing_option_and_a_wrong_agent_can_be_replaced(bench: Bench, trials: list[Trial]) -> None:
+def test_a_failing_option_and_a_wrong_agent_can_be_replaced(bench: Bench, trials: list[Trial], screen) -> None:
     trials += [Trial(why="login denied"), Trial(why="no answer")]
     board = ["y", "ipmilan", "10.1.0.11", "root", "x", "", "n", "n"]
     strip = ["apc_snmp", "https://pdu/", "pdu", "", "", "1", "1", "2", "--ssl", "snmp_priv_passwd=s", "n"]
     answers, said = asked(bench, *SERVERS, *board, *strip, fences=("pdu fence_pve n1=1 n2=2",))
     (fence,) = answers.fences
     assert (fence.parameters, fence.typed) == ({"ip": "pdu"}, {"snmp_priv_passwd": "s"})
-    assert "1 already belongs to n1" in said and "'--ssl' is not of the form" in said
+    assert "'--ssl'" in said
+    screen(said)
 
 
 def test_the_nodes_may_have_a_network_of_their_own(bench: Bench) -> None:

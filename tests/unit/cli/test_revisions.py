@@ -1,6 +1,7 @@
 """hamailctl config diff, history, rollback, edit."""
 
 import json
+import re
 
 import jsonschema
 import pytest
@@ -9,6 +10,7 @@ from msgspec.structs import replace
 from hamail.cli.outputs import schema
 from hamail.model import commands as c
 from hamail.model.state import ConfigRevision
+from tests.screens import mentions
 from tests.unit.control.fake import FakeBackend
 
 OLD = '[cluster]\nname = "mail-pair"\n'
@@ -39,9 +41,10 @@ def applied(backend):
     return [x.source for x in backend.submitted if isinstance(x, c.ApplyConfig)]
 
 
-def test_diff_of_the_last_change(run):
+def test_diff_of_the_last_change(run, screen):
     code, out, _ = run("diff")
-    assert code == 0 and '-detection = "2s"' in out and '+detection = "3s"' in out and "--- revision 2" in out
+    assert code == 0 and '-detection = "2s"' in out and '+detection = "3s"' in out
+    screen(out)
 
 
 def test_diff_of_two_revisions_and_of_a_file(run, tmp_path):
@@ -52,31 +55,35 @@ def test_diff_of_two_revisions_and_of_a_file(run, tmp_path):
     assert json.loads(run("diff", "2", "3", "--json")[1])["new"] == "revision 3"
 
 
-def test_history(run):
+def test_history(run, screen):
     code, out, _ = run("history")
-    assert code == 0 and "3 (in effect)" in out and "slower" in out and "anna" in out
+    assert code == 0 and "slower" in out and "anna" in out
+    screen(out)
 
 
-def test_show_of_an_earlier_one(run):
+def test_show_of_an_earlier_one(run, screen):
     assert run("show", "--revision", "1")[1] == OLD
     code, _, err = run("show", "--revision", "9")
-    assert code == 3 and "revision 9 is not kept" in err
+    assert code == 3 and " 9 " in err
+    screen(err)
 
 
-def test_rollback_applies_the_old_text_as_a_new_revision(run, backend):
+def test_rollback_applies_the_old_text_as_a_new_revision(run, backend, screen):
     code, out, _ = run("rollback", "--yes")
-    assert code == 0 and "Applied as revision 4" in out and "nothing is stopped, moved or fenced" in out
-    assert applied(backend) == [OLD + 'detection = "2s"\n'] and backend.submitted[-1].reason == "back to revision 2"
+    assert code == 0 and backend.st.config.revision == 4
+    assert applied(backend) == [OLD + 'detection = "2s"\n'] and backend.submitted[-1].reason.endswith(" 2")
+    screen(out)
 
 
 def test_rollback_asks_and_takes_no_for_an_answer(run, backend):
     code, _, err = run("rollback", "1", typed="n\n")
-    assert code == 4 and "nothing was done" in err and not applied(backend)
+    assert code == 4 and "[y/N]" in err and not applied(backend)
 
 
-def test_rollback_to_what_is_not_kept(run, backend):
+def test_rollback_to_what_is_not_kept(run, backend, screen):
     code, _, err = run("rollback", "7", "--yes")
-    assert code == 3 and "revisions 1 to 3 are kept" in err and not applied(backend)
+    assert code == 3 and mentions(err, "7", "1", "3") and not applied(backend)
+    screen(err)
 
 
 def test_what_the_cluster_would_refuse_now_is_not_sent(run, backend):
@@ -86,21 +93,22 @@ def test_what_the_cluster_would_refuse_now_is_not_sent(run, backend):
 
 
 def test_edit(run, backend):
-    code, out, _ = run("edit", "--yes", editor="sed -i s/3s/5s/")
-    assert code == 0 and "Applied as revision 4" in out and applied(backend) == [OLD + 'detection = "5s"\n']
+    assert run("edit", "--yes", editor="sed -i s/3s/5s/")[0] == 0
+    assert backend.st.config.revision == 4 and applied(backend) == [OLD + 'detection = "5s"\n']
 
 
 def test_edit_with_an_editor_that_adds_a_byte_order_mark_or_uses_a_code_page(run, backend, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     code, _, err = run("edit", "--yes", editor=r"sed -i 's/3s/\xe4/'")
-    assert code == 3 and "line 3, column 14" in err and b"\xe4" in next(tmp_path.glob("*.edited")).read_bytes()
+    assert code == 3 and re.search(r" 3, \w+ 14\b", err) and b"\xe4" in next(tmp_path.glob("*.edited")).read_bytes()
     assert run("edit", "--yes", editor=r"sed -i '1s/^/\xef\xbb\xbf/; s/$/\r/; s/3s/5s/'")[0] == 0
     assert applied(backend) == [OLD + 'detection = "5s"\n']
 
 
-def test_edit_without_a_change(run, backend):
+def test_edit_without_a_change(run, backend, screen):
     code, out, _ = run("edit", editor="true")
-    assert code == 0 and "Nothing was changed" in out and not applied(backend)
+    assert code == 0 and not applied(backend)
+    screen(out)
 
 
 def test_edit_with_problems_loses_nothing(run, backend, tmp_path, monkeypatch):

@@ -23,9 +23,11 @@ from hamail.model.preflight import Verdict
 from hamail.model.serials import number_of
 from hamail.model.state import Phase
 from hamail.setup import renew as renew_module
+from tests.screens import mentions
 from tests.unit.control.fake import FakeBackend, serving
 from tests.unit.pki.enrol_kit import Room
 
+VARYING = {r"\d{4}-\d\d-\d\d \S+ UTC": "TIME", r"\b[0-9a-f]{20,}\b": "SERIAL"}
 OPTIONS = ["--reason", "the server was stolen"]
 
 
@@ -88,10 +90,11 @@ def number(folder: Path) -> int:
     return number_of(x509.load_pem_x509_certificate((folder / "node.pem").read_bytes()).serial_number)
 
 
-def test_revoked_and_back_again(room: Room, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_revoked_and_back_again(room: Room, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, screen) -> None:
     room.token(node="n2")
     refused = run("pki", "revoke", "n2", *OPTIONS, "--yes")
-    assert refused.exit_code == 3 and "state of n2 is unknown" in refused.output and "--force" in refused.output
+    assert refused.exit_code == 3 and "--force" in refused.output
+    screen(refused.output, name="state unknown")
     assert not room.keep.state.revoked
 
     done = run("pki", "revoke", "n2", *OPTIONS, "--yes", "--force", "--json")
@@ -106,8 +109,10 @@ def test_revoked_and_back_again(room: Room, tmp_path: Path, monkeypatch: pytest.
     before = number(tmp_path / "n2")
     on(monkeypatch, tmp_path, "n2")
     thief = run("pki", "renew", "--force")
-    assert thief.exit_code == 3 and "was revoked" in thief.output and number(tmp_path / "n2") == before
-    assert "someone uses a revoked certificate of n2" in room.told()
+    assert thief.exit_code == 3 and number(tmp_path / "n2") == before
+    noted = json.loads(room.told().splitlines()[-1])
+    assert (noted["node"], noted["host"]) == ("n2", "127.0.0.1")
+    screen(thief.output, noted["what"], name="thief", replace=VARYING)
     assert "REVOKED" not in run("pki", "status", "--json").output
     (tmp_path / "n2" / "revoked").write_text(room.keep.state.statement)  # as hamaild keeps what another node has told
     assert "REVOKED" in run("pki", "status", "--json").output
@@ -121,31 +126,36 @@ def test_revoked_and_back_again(room: Room, tmp_path: Path, monkeypatch: pytest.
     assert run("pki", "renew").exit_code == 0 == run("pki", "renew", "--force").exit_code
     on(monkeypatch, tmp_path, "n1")
     status = json.loads(run("pki", "status", "--json").output)["authority"]
-    assert status["lines"]["n2"]["serial"] and "it has had a new one since" in run("pki", "status").output
+    assert status["lines"]["n2"]["serial"]
+    screen(*(line for line in run("pki", "status").output.splitlines() if "stolen" in line), replace=VARYING)
 
 
-def test_the_status_tells_of_an_old_certificate(room: Room, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_status_tells_of_an_old_certificate(
+    room: Room, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, screen
+) -> None:
     assert run("pki", "status").exit_code == 0
     on(monkeypatch, tmp_path, "n2")
     old = (tmp_path / "n2" / "node.pem").read_bytes()
     assert run("pki", "renew", "--force").exit_code == 0 == run("pki", "renew").exit_code
     (tmp_path / "n2" / "node.pem").write_bytes(old)
-    assert "this is an old certificate of n2" in run("pki", "renew").output
+    refused = run("pki", "renew")
+    assert refused.exit_code == 3 and (tmp_path / "n2" / "node.pem").read_bytes() == old
+    screen(refused.output, name="renew", replace=VARYING)
     on(monkeypatch, tmp_path, "n1")
     status = run("pki", "status")
-    assert status.exit_code == 1 and "Someone at 127.0.0.1 used one of its old certificates" in status.output
+    assert status.exit_code == 1 and "127.0.0.1" in status.output
 
 
-@pytest.mark.parametrize(
-    ("node", "said"),
-    [("n9", "no node is called 'n9'"), ("n1", "n1 has the certificate authority, and cannot revoke itself")],
-)
-def test_nobody_to_revoke(room: Room, node: str, said: str) -> None:
+@pytest.mark.parametrize("node", ["n9", "n1"])
+def test_nobody_to_revoke(room: Room, node: str, screen) -> None:
     done = run("pki", "revoke", node, *OPTIONS, "--yes", "--force")
-    assert done.exit_code == 3 and said in done.output and not room.keep.state.revoked
+    assert done.exit_code == 3 and node in done.output and not room.keep.state.revoked
+    screen(done.output)
 
 
-def test_who_is_active_is_revoked_by_force_only(room: Room, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_who_is_active_is_revoked_by_force_only(
+    room: Room, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, screen
+) -> None:
     backend = FakeBackend()
     owner = backend.status().groups[0].owner
     assert owner is not None
@@ -153,7 +163,8 @@ def test_who_is_active_is_revoked_by_force_only(room: Room, tmp_path: Path, monk
     with serving(backend, tmp_path / "c.sock"):
         socket = str(tmp_path / "c.sock")
         refused = run("pki", "revoke", owner, *OPTIONS, "--yes", socket=socket)
-        assert refused.exit_code == 3 and f"{owner} is active for mail: it will lose its lease" in refused.output
+        assert refused.exit_code == 3
+        screen(refused.output)
         assert "hamailctl switchover mail" in refused.output and "--force" in refused.output
         dry = run("pki", "revoke", owner, *OPTIONS, "--force", "--dry-run", "--json", socket=socket)
         assert dry.exit_code == 0 and json.loads(dry.output)["preflight"]["order"] == "revocation"
@@ -169,7 +180,7 @@ def test_it_is_revoked_also_when_nobody_reads_what_it_would_do(room: Room, monke
     assert "n2" in room.keep.state.revoked
 
 
-def test_what_it_would_do() -> None:
+def test_what_it_would_do(screen) -> None:
     status = FakeBackend().status()
     group = replace(status.groups[0], owner="n2", phase=Phase.ACTIVE)
     nodes = tuple(replace(n, alive=True) for n in status.nodes)
@@ -177,16 +188,17 @@ def test_what_it_would_do() -> None:
     assert not [c for c in _checks(calm, "n2") if c.verdict is Verdict.WARNING]
     active = replace(calm, groups=(group,))
     (warning,) = [c for c in _checks(active, "n2") if c.verdict is Verdict.WARNING]
-    assert "n2 is active for mail" in warning.reason and warning.next_step == "move it first: hamailctl switchover mail"
+    assert mentions(warning.reason, "n2", "mail") and "hamailctl switchover mail" in warning.next_step
+    screen(warning.name, warning.reason, name="active")
     alone = replace(calm, nodes=tuple(replace(n, alive=n.name == calm.node) for n in nodes))
     (warning,) = [c for c in _checks(alone, "n2") if c.verdict is Verdict.WARNING]
-    assert "no majority" in warning.reason
+    screen(warning.name, warning.reason, name="alone")
     blind = replace(calm, quorum=False)
     (warning,) = [c for c in _checks(blind, "n2") if c.verdict is Verdict.WARNING]
-    assert "may not know the state of n2" in warning.reason
+    screen(warning.name, warning.reason, name="without a majority")
 
 
-def test_a_used_token_is_no_way_back(room: Room) -> None:
+def test_a_used_token_is_no_way_back(room: Room, screen) -> None:
     """Its request would be answered again, with a certificate that counts."""
     from hamail.enrol.client import AskError
     from hamail.pki.request import new_request
@@ -197,7 +209,8 @@ def test_a_used_token_is_no_way_back(room: Room) -> None:
     join(for_any, "n3", witness=True, request=request)
     for node in ("n2", "n3"):
         assert run("pki", "revoke", node, *OPTIONS, "--yes", "--force").exit_code == 0
-    with pytest.raises(AskError, match="not open"):
+    with pytest.raises(AskError) as used:
         join(for_any, "n3", witness=True, request=request)
-    with pytest.raises(AskError, match="not open"):
+    with pytest.raises(AskError) as closed:
         join(for_n2, "n2")
+    screen(used.value, closed.value)

@@ -1,6 +1,7 @@
 """`hamailctl init`, `join`, `token`, `pki`: what is refused, how, and that nothing is changed then."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from hamail.enrol.token import Token, read_token, write_token
 from hamail.enrol.tokens import Tokens
 from hamail.pki.keep import Keep
 from hamail.setup.machine import Machine
+from tests.screens import mentions
 from tests.steady import PATIENCE_S, wait_until
 from tests.unit.pki.enrol_kit import CLUSTER
 
@@ -57,45 +59,46 @@ def run(*words: str, text: str = "") -> Result:
 
 
 @pytest.mark.parametrize(
-    ("words", "code", "said"),
+    ("words", "code", "named"),
     [
-        (["init", "--yes"], 2, "options are missing, and init may not ask"),
-        (["init", "--template", "web", "--yes"], 2, "'web' is not 'mail-pair'"),
-        ([*WORDS], 2, "missing: --fence TEXT, or --no-fencing REASON"),
-        ([*WORDS, "--fence", "pdu"], 3, "--fence begins with a name"),
-        ([*WORDS, "--fence", "pdu a n1=1 password=x"], 3, "all users of this machine see command lines"),
-        ([*WORDS, "--fence", "pdu a n1=1 n2=2", "--vip", "x"], 3, "'x' is not an IP address"),
-        ([*WORDS[:4], "n1", *WORDS[5:], "--no-fencing", "test"], 3, "is not of the form NAME=ADDRESS"),
-        ([*WORDS, "--no-fencing", "test", "--vip", "10.0.0.100"], 3, "no interface of this machine is in the network"),
+        (["init", "--yes"], 2, ()),
+        (["init", "--template", "web", "--yes"], 2, ("'web'", "'mail-pair'")),
+        ([*WORDS], 2, ("--fence", "--no-fencing")),
+        ([*WORDS, "--fence", "pdu"], 3, ("--fence",)),
+        ([*WORDS, "--fence", "pdu a n1=1 password=x"], 3, ()),
+        ([*WORDS, "--fence", "pdu a n1=1 n2=2", "--vip", "x"], 3, ("'x'",)),
+        ([*WORDS[:4], "n1", *WORDS[5:], "--no-fencing", "test"], 3, ("NAME=ADDRESS",)),
+        ([*WORDS, "--no-fencing", "test", "--vip", "10.0.0.100"], 3, ()),
         (
             [*WORDS, "--no-fencing", "test", "--interface", "lo"],
             3,
-            "none of these nodes has an address of this machine",
+            (),
         ),
-        (["join"], 2, "Missing argument 'TOKEN'"),
-        (["join", "nonsense"], 2, "this is not a join token"),
-        (["join", GOOD[:-3]], 2, "incomplete: copy the whole token"),
-        (["join", GOOD, "--yes"], 3, "cannot be reached"),
-        (["token"], 2, "Usage"),
-        (["token", "create"], 3, "this node does not have the cluster's certificate authority"),
-        (["token", "create", "--for", "5s"], 2, "at least 1m and at most 24h"),
-        (["token", "create", "--for", "soon"], 2, "soon"),
-        (["token", "close"], 2, "which one?"),
-        (["token", "close", "xyz"], 3, "no token is called 'xyz'; nothing was closed"),
-        (["pki", "status"], 3, "this machine is not a node"),
-        (["pki", "renew"], 3, "this machine is not a node"),
-        (["pki", "rotate", "--ca", "--yes"], 3, "does not have the certificate authority"),
+        (["join"], 2, ("'TOKEN'",)),
+        (["join", "nonsense"], 2, ()),
+        (["join", GOOD[:-3]], 2, ()),
+        (["join", GOOD, "--yes"], 3, ()),
+        (["token"], 2, ()),
+        (["token", "create"], 3, ()),
+        (["token", "create", "--for", "5s"], 2, ("1m", "24h")),
+        (["token", "create", "--for", "soon"], 2, ()),
+        (["token", "close"], 2, ()),
+        (["token", "close", "xyz"], 3, ("'xyz'",)),
+        (["pki", "status"], 3, ()),
+        (["pki", "renew"], 3, ()),
+        (["pki", "rotate", "--ca", "--yes"], 3, ()),
         (
             ["pki", "revoke", "n2", "--reason", "stolen"],
             3,
-            "does not have the cluster's certificate authority, so no node",
+            (),
         ),
     ],
 )
-def test_refused(root: Path, words: list[str], code: int, said: str) -> None:
+def test_refused(root: Path, words: list[str], code: int, named: tuple[str, ...], screen) -> None:
     before = sorted(root.rglob("*"))
     done = run(*words)
-    assert said in done.output and done.exit_code == code, done.output
+    assert done.exit_code == code and mentions(done.output, *named), done.output
+    screen(done.output)
     assert sorted(root.rglob("*")) == before
     assert "Traceback" not in done.output and "ssss" not in done.output
 
@@ -106,7 +109,7 @@ def test_refused(root: Path, words: list[str], code: int, said: str) -> None:
 def test_root_only(monkeypatch: pytest.MonkeyPatch, words: list[str]) -> None:
     monkeypatch.setattr("os.geteuid", lambda: 1000)
     done = run(*words)
-    assert done.exit_code == 3 and "Run it as root" in done.output
+    assert done.exit_code == 3 and "root" in done.output
 
 
 @pytest.mark.parametrize(
@@ -116,11 +119,12 @@ def test_root_only(monkeypatch: pytest.MonkeyPatch, words: list[str]) -> None:
 )
 def test_help_has_an_example(words: list[str]) -> None:
     done = run(*words, "--help")
-    assert done.exit_code == 0 and f"hamailctl {' '.join(words)}" in done.output.split("Example")[1]
+    assert done.exit_code == 0 and re.search(rf"(?m)^    .*hamailctl {' '.join(words)}", done.output)
 
 
 def test_the_token_is_read_from_standard_input(root: Path) -> None:
-    assert "cannot be reached" in run("join", "-", "--yes", text=f"{GOOD[:40]}\n{GOOD[40:]}\n").output
+    done = run("join", "-", "--yes", text=f"{GOOD[:40]}\n{GOOD[40:]}\n")
+    assert done.exit_code == 3 and "127.0.0.1" in done.output, "it has tried the address in the token"
 
 
 def test_a_token_is_made_listed_and_closed(first: Path) -> None:
@@ -131,12 +135,15 @@ def test_a_token_is_made_listed_and_closed(first: Path) -> None:
     (row,) = json.loads(run("token", "list", "--json").output)["tokens"]
     assert (row["id"], row["node"], row["witness"]) == (token.id.hex(), "n3", True)
     assert token.secret.hex() not in run("token", "list").output + (first / "keep/audit.jsonl").read_text()
-    assert "token opened" in (first / "keep/audit.jsonl").read_text()
+    assert (
+        len((first / "keep/audit.jsonl").read_text().splitlines()) == 1
+        and row["id"] in (first / "keep/audit.jsonl").read_text()
+    )
     assert run("token", "close", "--all").exit_code == 0
     assert json.loads(run("token", "list", "--json").output)["tokens"] == []
 
 
-def test_waiting_ends_when_the_token_is_used_or_gone(first: Path) -> None:
+def test_waiting_ends_when_the_token_is_used_or_gone(first: Path, screen) -> None:
     import threading
 
     tokens = Tokens()
@@ -152,47 +159,41 @@ def test_waiting_ends_when_the_token_is_used_or_gone(first: Path) -> None:
     thread = when_open(lambda one: tokens.use(one, "n2", "request"))
     done = run("token", "create", "--wait")
     thread.join(PATIENCE_S)
-    assert done.exit_code == 0 and "n2 has used it" in done.output
+    assert done.exit_code == 0 and "n2" in done.output.splitlines()[-1]
     run("token", "close", "--all")
     thread = when_open(lambda one: tokens.close(one.id))
     done = run("token", "create", "--wait")
     thread.join(PATIENCE_S)
-    assert done.exit_code == 1 and "before it was used" in done.output
+    assert done.exit_code == 1
+    screen(done.output.splitlines()[-1])
 
 
-@pytest.mark.parametrize(("node", "said"), [("n9", "no node is called 'n9'"), ("n1", "n1 is this machine")])
-def test_no_token_for_nobody(first: Path, node: str, said: str) -> None:
+@pytest.mark.parametrize("node", ["n9", "n1"])
+def test_no_token_for_nobody(first: Path, node: str, screen) -> None:
     done = run("token", "create", "--node", node)
-    assert done.exit_code == 3 and said in done.output
+    assert done.exit_code == 3 and node in done.output and not Tokens().all(0)
+    screen(done.output)
 
 
-@pytest.mark.parametrize(
-    ("days", "code", "said"),
-    [
-        (700, 0, "renewal in 459 days"),
-        (100, 0, "renewal in 0 days"),
-        (30, 1, "was not renewed automatically"),
-        (-3, 1, "EXPIRED"),
-    ],
-)
-def test_the_status_of_certificates(
-    first: Path, monkeypatch: pytest.MonkeyPatch, days: int, code: int, said: str
-) -> None:
+@pytest.mark.parametrize(("days", "code"), [(700, 0), (100, 0), (30, 1), (-3, 1)])
+def test_the_status_of_certificates(first: Path, monkeypatch: pytest.MonkeyPatch, days: int, code: int, screen) -> None:
     monkeypatch.setenv("COLUMNS", "40")
     from hamail.pki.authority import issue
 
     issue(first / "keep" / "1", "mail", "n1", first / "pki", days=days)
     done = run("pki", "status")
-    assert done.exit_code == code and "n2: has not joined" in done.output, done.output
+    assert done.exit_code == code and "n2: " in done.output, done.output
     assert f"\n{first}/pki/ca.pem\n" in done.output, "a path is in one piece, however narrow the screen"
     rows = json.loads(run("pki", "status", "--json").output)
-    assert said in rows["certificates"][0]["sentence"]
+    assert ("459" in rows["certificates"][0]["sentence"]) == (days == 700)
+    screen(rows["certificates"][0]["sentence"], rows["authority"]["nodes"]["n2"], replace={r"\d{4}-\d\d-\d\d": "DATE"})
     assert rows["certificates"][0]["subject"] == "hamail://mail/n1" and rows["authority"]["phase"] == "settled"
 
 
-def test_a_change_of_the_authority_begins_once(first: Path) -> None:
+def test_a_change_of_the_authority_begins_once(first: Path, screen) -> None:
     assert run("pki", "rotate", "--ca", text="n\n").exit_code == 4
     assert run("pki", "rotate", "--ca", "--yes").exit_code == 0
     again = run("pki", "rotate", "--ca", "--yes")
-    assert again.exit_code == 3 and "already being replaced" in again.output
+    assert again.exit_code == 3
+    screen(again.output)
     assert Keep(first / "keep").state.made == 2

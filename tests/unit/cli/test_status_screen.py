@@ -16,7 +16,8 @@ from hamail.model.order_table import ORDER_OF, Permission
 from hamail.model.state import GroupState, Phase
 from hamail.model.status import FailureView
 from hamail.monitoring import steps
-from tests.unit.cli.status_samples import status
+from tests.screens import mentions
+from tests.unit.cli.status_samples import headline_of, status
 from tests.unit.control.fake import SCENES, T0
 
 INCIDENTS = tuple(Incident(id=n, title="words " * 20, opened_ms=T0, actor="root", since=n) for n in range(1, 31))
@@ -37,24 +38,29 @@ def test_the_worst_comes_first_and_all_fits(backend, rows, groups, down):
     backend.st = replace(backend.st, incidents=INCIDENTS)
     lines = [line.plain for line in status_screen.short(backend.status(), 80, rows, str)]
     assert len(lines) <= rows and max(map(len, lines)) <= 80
-    assert lines[0].startswith(f"{down[0]} is down" if down else "mail is active")
-    left_out = re.fullmatch(r"and (?:(\d+) more groups? and )?(\d+) more causes.*: hamailctl status -v", lines[-1])
-    assert int(left_out[1] or 0) + sum(bool(re.match(r"(mail|g\d+) is ", line)) for line in lines) == groups + 1
-    assert int(left_out[2]) + sum(line.startswith("!") for line in lines) == len(INCIDENTS)
+    assert lines[0].startswith(f"{down[0] if down else 'mail'} ") and lines[0] == headline_of(backend)
+    assert lines[-1].endswith("hamailctl status -v")
+    numbers = [int(number) for number in re.findall(r"\d+", lines[-1])]
+    hidden_groups = groups + 1 - sum(bool(re.match(r"(mail|g\d+) ", line)) for line in lines)
+    hidden_causes = len(INCIDENTS) - sum(line.startswith("!") for line in lines)
+    expected = [hidden_groups, hidden_causes] if hidden_groups else [hidden_causes]
+    assert numbers[: len(expected)] == expected
 
 
 def test_many_groups_do_not_hide_their_cause(backend):
     add_groups(backend, 40)
     backend.quorum, backend.node_changes = False, {"n2": {"alive": False}, "n3": {"alive": False}}
-    assert "next: switch on n2 or n3" in layout.joined(status_screen.short(backend.status(), 80, 22, str))
+    (cause,) = backend.status().alerts
+    assert cause.name == "no-majority"
+    assert mentions(layout.joined(status_screen.short(backend.status(), 80, 22, str)), cause.next_step)
 
 
 def test_a_pipe_and_verbose_hide_nothing_and_end_with_the_headline(run, backend):
     backend.st = replace(backend.st, incidents=INCIDENTS)
     for words in (["status"], ["status", "-v"]):
         lines = run(*words)[1].splitlines()
-        assert lines[0] == lines[-1] == "mail is active on n1; n2 could take over"
-        assert sum("has been open since" in line for line in lines) == len(INCIDENTS)
+        assert lines[0] == lines[-1] == headline_of(backend)
+        assert sum(line.startswith("!") and "words" in line for line in lines) == len(INCIDENTS)
 
 
 @pytest.mark.parametrize("more", [(), ("--json",)])
@@ -64,11 +70,12 @@ def test_strict_fails_for_warnings(run, backend, more):
     assert (run("status", *more)[0], run("status", "--strict", *more)[0]) == (0, 1)
 
 
-def test_strict_fails_for_a_spare_on_which_a_service_has_failed(run, backend):
+def test_strict_fails_for_a_spare_on_which_a_service_has_failed(run, backend, screen):
     backend.group_changes = {"failures": (FailureView(resource="postfix", node="n2", at_ms=T0, error="fatal: x"),)}
     code, out, _ = run("status", "--strict")
     assert (code, run("status")[0]) == (1, 0)
-    assert "!  postfix of mail failed on n2" in out and "no alert" not in out
+    assert any(line.startswith("!") and mentions(line, "postfix", "n2") for line in out.splitlines())
+    screen(out)
 
 
 def test_one_group_of_several(run, backend):
@@ -78,27 +85,30 @@ def test_one_group_of_several(run, backend):
     assert run("status", "g0")[0] == run("status")[0] == 1
     assert [group["name"] for group in json.loads(run("status", "g0", "--json")[1])["groups"]] == ["g0"]
     code, _, err = run("status", "mial")
-    assert code == 2 and "there is no group 'mial'" in err
+    assert code == 2 and "'mial'" in err
 
 
 def test_only_the_name_of_the_only_group_may_be_left_out(run, backend):
     assert run("why")[1] == run("why", "mail")[1]
     assert run("clear")[0] == 0 and backend.submitted[-1].group == "mail"
-    assert run("restart", "postfix", "--dry-run")[1].startswith("restart of postfix of mail on n1")
+    assert run("restart", "postfix", "--dry-run")[:2] == run("restart", "mail", "postfix", "--dry-run")[:2]
+    assert run("restart", "postfix", "--yes")[0] == 0 and backend.submitted[-1].resource == "postfix"
     add_groups(backend, 1)
     for command in ("why", "clear", "switchover", "failover", "restart"):
         code, _, err = run(command)
-        assert code == 2 and "Missing argument 'GROUP'. Groups: mail, g0." in err
+        assert code == 2 and mentions(err, "'GROUP'", "mail, g0")
 
 
-def test_an_ordered_move_that_hangs_is_critical_again(run, backend):
+def test_an_ordered_move_that_hangs_is_critical_again(run, backend, screen):
     moving = {"phase": Phase.STOPPING, "trigger": "switchover", "actor": "root", "target": "n2"}
     backend.group_changes = {**moving, "since_ms": backend.status().at_ms - 1000}
     out = run("status")[1]
-    assert out.startswith("mail is moving to n2, as root requested\n") and "CRITICAL" not in out
+    assert mentions(out.splitlines()[0], "n2", "root") and "CRITICAL" not in out
+    screen(out.splitlines()[0], name="just ordered")
     backend.group_changes = moving
     out = run("status")[1]
-    assert out.startswith("mail is down: it is stopping on n1\n") and "CRITICAL" in out
+    assert "n1" in out.splitlines()[0] and "CRITICAL" in out
+    screen(out.splitlines()[0], name="hanging")
 
 
 class Names(dict):
@@ -125,10 +135,12 @@ def test_a_command_is_not_broken_across_lines():
         assert any("hamailctl fence confirm n1" in line.plain for line in layout.lines([text], width))
 
 
-def test_a_witness_says_where_to_type_what_it_refuses():
+def test_a_witness_says_where_to_type_what_it_refuses(screen):
     found = alert("fence-failed", "n1", "")
     on_witness = steps.placed(found, status(node="n3", nodes={"n1": {"alive": False}}))
-    assert on_witness.next_step == f"{found.next_step} (on n2, not on the witness)"
+    added = on_witness.next_step.removeprefix(found.next_step)
+    assert "n2" in added and "n1" not in added
+    screen(on_witness.next_step)
     assert steps.placed(found, status(node="n2")) == found
     for order in ORDER_OF.values():
         lines = [f"hamailctl {order.name} {word}" for word in ("use", "add")]

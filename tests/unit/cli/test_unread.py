@@ -37,12 +37,13 @@ def unread(socket: Path, *words: str, deaf: bool = False) -> subprocess.Complete
     [("config", "apply", str(CONFIG), "--yes"), ("standby", "n2", "--yes", "--json"), ("clear", "mail")],
     ids=lambda words: words[0],
 )
-def test_an_order_is_carried_out(tmp_path, words, deaf):
+def test_an_order_is_carried_out(tmp_path, words, deaf, screen):
     backend = FakeBackend()
     with serving(backend, tmp_path / "c"):
         done = unread(tmp_path / "c", *words, deaf=deaf)
     assert done.returncode == 0 and len(backend.submitted) == 1
-    assert deaf or "the output was closed; the command is carried out anyway" in done.stderr
+    if not deaf:
+        screen(done.stderr)
 
 
 def test_what_only_looks_ends_without_a_word(tmp_path):

@@ -8,6 +8,8 @@ from click.testing import CliRunner
 from hamail.cli.main import cli
 from hamail.config import ConfigError, parse_cluster
 from hamail.daemon.backend import GIVEN
+from hamail.setup.machine import Machine
+from tests.screens import mentions
 from tests.unit.cli.wrong_inputs import BASE, COMMAND_LINE, CONFIGURATION
 from tests.unit.control.fake import FakeBackend, serving
 
@@ -47,24 +49,27 @@ def test_there_are_enough_of_them():
     assert len(CONFIGURATION) + len(COMMAND_LINE) >= 200
 
 
-@pytest.mark.parametrize(("old", "new", "said"), CONFIGURATION, ids=[repr(new)[:40] for _, new, _ in CONFIGURATION])
-def test_wrong_configuration(call, backend, tmp_path, old, new, said):
+@pytest.mark.parametrize(("old", "new", "place"), CONFIGURATION, ids=[repr(new)[:40] for _, new, _ in CONFIGURATION])
+def test_wrong_configuration(call, backend, tmp_path, old, new, place, screen):
     assert BASE.count(old) >= 1
     file = tmp_path / "cluster.toml"
     file.write_text(BASE.replace(old, new, 1))
     before, sent = backend.st, len(backend.submitted)
-    for words in (("config", "check", str(file)), ("config", "apply", str(file), "--yes")):
-        code, told = call(*words)
-        assert code == REFUSED and said in told and "nothing was changed" in told, told
+    code, told = call("config", "check", str(file))
+    assert code == REFUSED and place in told, told
+    screen(told)
+    assert call("config", "apply", str(file), "--yes") == (code, told)
     assert backend.st is before and len(backend.submitted) == sent
 
 
-@pytest.mark.parametrize(("line", "code", "said"), COMMAND_LINE, ids=[line for line, _, _ in COMMAND_LINE])
-def test_wrong_command_line(call, backend, line, code, said):
+@pytest.mark.parametrize(("line", "code", "named"), COMMAND_LINE, ids=[line for line, _, _ in COMMAND_LINE])
+def test_wrong_command_line(call, backend, line, code, named, screen, monkeypatch):
+    monkeypatch.setattr(Machine, "is_root", staticmethod(lambda: True))
     backend.st = before = FakeBackend().st
     sent = len(backend.submitted)
     found, told = call(*shlex.split(line))
-    assert found == code and said in told, told
+    assert found == code and mentions(told, *named), told
+    screen(told)
     groups = (backend.st.groups, backend.st.nodes, backend.st.config, backend.st.maintenance, backend.st.scheduled)
     assert groups == (before.groups, before.nodes, before.config, before.maintenance, before.scheduled)
     assert len(backend.submitted) == sent, "nothing was ordered"

@@ -8,12 +8,14 @@ import os
 import sys
 import threading
 import time
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 
 from hamail.control.api import Why
+from hamail.control.peer import Peer
 from hamail.control.port import NotProposed
 from hamail.control.server import ControlServer
 from hamail.core.state.apply import apply
@@ -477,13 +479,27 @@ class FakeBackend:
 
 @contextmanager
 def serving(backend: FakeBackend, path: Path, group: str | int | None = None):
-    """The real server on `path`, in a thread of its own with its own loop."""
+    """The real server on `path`, in a thread of its own with its own loop.
+
+    Without `group`, every client counts as root without a terminal, so it does not matter who runs the tests. With it,
+    the server asks the kernel who the client is.
+    """
+    with ExitStack() as stack:
+        if group is None:
+            root = Peer(pid=0, uid=0, gids=frozenset({0}))
+            for module in ("actions", "audited"):
+                stack.enter_context(mock.patch(f"hamail.control.{module}.peer_of", lambda _: root))
+        yield stack.enter_context(_server(backend, path, os.getgid() if group is None else group))
+
+
+@contextmanager
+def _server(backend: FakeBackend, path: Path, group: str | int):
     started = threading.Event()
     failure: list[BaseException] = []
     control: dict = {}
 
     async def run():
-        server = ControlServer(backend, path, os.getgid() if group is None else group)
+        server = ControlServer(backend, path, group)
         stop = asyncio.Event()
         control.update(loop=asyncio.get_running_loop(), stop=stop, server=server)
         try:

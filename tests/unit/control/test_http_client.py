@@ -34,15 +34,11 @@ def test_an_answer_without_a_length_ends_with_the_connection(read):
 
 
 @pytest.mark.parametrize(
-    ("answer", "words"),
-    [
-        (b"", "closed"),
-        (b"SSH-2.0-x\r\n", "not HTTP"),
-        (b"HTTP/1.1 200 OK\r\nServer: x", "no end"),
-        (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc", "3 of 9 bytes"),
-    ],
+    "answer",
+    [b"", b"SSH-2.0-x\r\n", b"HTTP/1.1 200 OK\r\nServer: x", b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc"],
     ids=["empty", "foreign", "headers", "body"],
 )
-def test_half_an_answer_is_an_error(read, answer, words):
-    with pytest.raises(ConnectionError, match=words):
+def test_half_an_answer_is_an_error(read, answer, screen):
+    with pytest.raises(ConnectionError) as caught:
         read(answer)
+    screen(caught.value)

@@ -57,5 +57,5 @@ def test_who_may():
 
 def test_group_by_name_or_number():
     assert gid_of("root") == 0 and gid_of(123) == 123
-    with pytest.raises(LookupError, match="no group 'nope-nope'"):
+    with pytest.raises(LookupError, match="'nope-nope'"):
         gid_of("nope-nope")

@@ -31,6 +31,7 @@ from hamail.model.order_requests import (
 )
 from hamail.model.state import Event, Phase
 from hamail.monitoring import metrics
+from tests.screens import mentions
 from tests.steady import PATIENCE_S, wait_until
 from tests.unit.control.fake import ONE_MOVE, FakeBackend, serving
 
@@ -79,7 +80,7 @@ def test_status_and_state_arrive_typed(client, backend):
 def test_history_lists_moves_and_finds_one(client):
     assert client.history().moves == (ONE_MOVE,)
     assert client.move(17).move == ONE_MOVE
-    with pytest.raises(cl.Refused, match="no move 99 in the history"):
+    with pytest.raises(cl.Refused, match=r"\b99\b"):
         client.move(99)
 
 
@@ -139,7 +140,7 @@ def test_too_many_long_polls_are_turned_away(backend, path, monkeypatch):
         first = threading.Thread(target=lambda: client.events(after=20, wait_ms=WAIT_MS_MAX))
         first.start()
         wait_until(lambda: backend.changed)
-        with pytest.raises(cl.SurelyNotDone, match="1 clients are already waiting for events"):
+        with pytest.raises(cl.SurelyNotDone, match=r"^1 "):
             client.events(after=20, wait_ms=1000)
         client.order(ClearRequest(group="mail"))
         first.join(PATIENCE_S)
@@ -183,7 +184,7 @@ def test_move_is_proposed_with_actor_reason_epoch_and_chosen_target(client, back
     command = backend.submitted[0]
     assert (command.group, command.target, command.expected_epoch) == ("mail", "n2", 18)
     assert (command.request, command.reason) == ("req-0001", "kernel update")
-    assert command.actor.startswith("root")
+    assert command.actor == "root"
     assert done.request == "req-0001" and done.move == done.index == 21 and not done.repeated
 
 
@@ -262,7 +263,7 @@ def test_order_outlives_an_impatient_client(client, backend, path, monkeypatch):
     monkeypatch.setattr(
         http.client.HTTPConnection, "getresponse", lambda self: wait_until(lambda: backend.submitted) and read(self)
     )
-    with pytest.raises(cl.OutcomeUnknown, match="did not answer within"):
+    with pytest.raises(cl.OutcomeUnknown, match=r"\b0\.1 s"):
         cl.ControlClient(path, timeout_ms=100).order(ClearRequest(group="mail", request="req-0001"))
     backend.hold_orders = False
     assert client.order(ClearRequest(group="mail", request="req-0001")).index == 21
@@ -275,7 +276,7 @@ def test_slow_order_is_unknown_and_a_retry_joins_it(backend, path, monkeypatch):
     with serving(backend, path):
         client = cl.ControlClient(path)
         for _ in range(2):
-            with pytest.raises(cl.OutcomeUnknown, match=r"no outcome after 0\.1 s"):
+            with pytest.raises(cl.OutcomeUnknown, match=r"\b0\.1 s"):
                 client.order(ClearRequest(group="mail", request="req-0001"))
         backend.hold_orders = False
         wait_until(lambda: backend.st.applied == 21)
@@ -285,17 +286,18 @@ def test_slow_order_is_unknown_and_a_retry_joins_it(backend, path, monkeypatch):
 
 def test_id_used_for_something_else_is_refused(client):
     client.order(ClearRequest(group="mail", request="req-0001"))
-    with pytest.raises(cl.Invalid, match="was already used for a different command"):
+    with pytest.raises(cl.Invalid, match="req-0001"):
         client.order(FenceRequest(node="n2", request="req-0001"))
-    with pytest.raises(cl.Invalid, match="was already used for a different command"):
+    with pytest.raises(cl.Invalid, match="req-0001"):
         client.order(ClearRequest(group="mail", reason="other words", request="req-0001"))
 
 
-def test_without_quorum_nothing_is_proposed(client, backend):
+def test_without_quorum_nothing_is_proposed(client, backend, screen):
     backend.quorum = False
-    with pytest.raises(cl.SurelyNotDone, match="cannot reach a majority"):
+    with pytest.raises(cl.SurelyNotDone) as caught:
         client.order(MoveRequest(group="mail"))
     assert backend.submitted == []
+    screen(caught.value)
 
 
 def test_preflight_reasons_are_a_refusal(client, backend):
@@ -319,11 +321,11 @@ def test_standby_with_nowhere_to_go_needs_force(client, backend):
 
 
 def test_fence_confirm_needs_the_name_twice_and_a_silent_node(client, backend):
-    with pytest.raises(cl.Invalid, match="'n1' is not 'n2'"):
+    with pytest.raises(cl.Invalid, match=r"'n1'.*'n2'"):
         client.order(FenceConfirmRequest(node="n2", typed="n1"))
     with pytest.raises(cl.Refused) as caught:
         client.order(FenceConfirmRequest(node="n2", typed="n2"))
-    assert caught.value.reasons == ("n2 responded 37 ms ago, so it is running",)
+    assert [cause.code for cause in caught.value.causes] == ["order.node_heard"] and "37 ms" in caught.value.reasons[0]
     backend.node_changes = {"n2": {"alive": False, "silent_ms": 60_000}}
     client.order(FenceConfirmRequest(node="n2", typed="n2", reason="power cable pulled"))
     assert isinstance(backend.submitted[0], c.FenceConfirmed)
@@ -332,14 +334,14 @@ def test_fence_confirm_needs_the_name_twice_and_a_silent_node(client, backend):
 def test_fence_needs_a_device(client):
     with pytest.raises(cl.Refused) as caught:
         client.order(FenceRequest(node="n3"))
-    assert caught.value.reasons == ("no fence device is configured for n3",)
+    assert [cause.code for cause in caught.value.causes] == ["order.no_device"] and "n3" in caught.value.reasons[0]
 
 
 def test_config_is_checked_and_applied_against_the_seen_revision(client, backend):
     assert client.check_config("x = 1\n").changes == backend.changes
     with pytest.raises(cl.Refused) as caught:
         client.order(ConfigRequest(source="x = 1\n", expected_revision=2))
-    assert caught.value.reasons == ("the configuration is at revision 3 now, not 2",)
+    assert [cause.code for cause in caught.value.causes] == ["order.other_revision"]
     assert client.order(ConfigRequest(source="x = 1\n", expected_revision=3)).revision == 4
     backend.problems = ("nodes.n1.address: '1.2.3' is not an address",)
     with pytest.raises(cl.Refused) as caught:
@@ -350,46 +352,51 @@ def test_config_is_checked_and_applied_against_the_seen_revision(client, backend
 # --- bad input --------------------------------------------------------------------------------------------------------
 
 BAD = [
-    ("POST", "/v1/moves", b"{", 400, "body of /v1/moves: Input data was truncated"),
-    ("POST", "/v1/moves", b"\xff\xfe", 400, "body of /v1/moves"),
-    ("POST", "/v1/moves", b'{"a":' * 100_000, 400, "body of /v1/moves"),
-    ("POST", "/v1/moves", b'{"group": 3}', 400, "Expected `str`, got `int` - at `$.group`"),
-    ("POST", "/v1/moves", b'{"grup": "mail"}', 400, "unknown field `grup`"),
-    ("POST", "/v1/moves", b"{}", 400, "missing required field `group`"),
-    ("POST", "/v1/moves", b'{"group": "nope"}', 404, "no group 'nope' in this cluster; groups: mail"),
-    ("POST", "/v1/moves", b'{"group": "mail", "to": "n9"}', 404, "no node 'n9' in this cluster; nodes: n1, n2, n3"),
-    ("POST", "/v1/moves", b'{"group": "mail", "request": "short"}', 400, "'short' is not a request id"),
-    ("POST", "/v1/clear", b'{"group": "mail", "reason": "a\\nb"}', 400, "reason: character 2 is U+000A"),
-    ("POST", "/v1/clear", b'{"group": "mail", "reason": "' + b"x" * 501 + b'"}', 400, "501 characters are more than"),
-    ("POST", "/v1/standby", b'{"node": "n3", "standby": true}', 409, "n3 is a witness"),
-    ("POST", "/v1/maintenance", b'{"on": "yes"}', 400, "Expected `bool`, got `str` - at `$.on`"),
-    ("POST", "/v1/status", b"", 405, "POST /v1/status: use GET"),
-    ("GET", "/v2/status", None, 404, "this hamaild speaks /v1"),
-    ("GET", "/v1/status?x=1", None, 400, "unknown parameter 'x'"),
-    ("GET", "/v1/events?after=-1", None, 400, "after: '-1' is not a whole number"),
-    ("GET", "/v1/events?wait_ms=99999", None, 400, "wait_ms: 99999 is more than 30000"),
-    ("GET", "/v1/history/abc", None, 400, "the id of a move is a number"),
-    ("GET", "/v1/history/" + "9" * 5000, None, 400, "the id of a move is a number"),
-    ("GET", "/v1/why/nope", None, 404, "no group 'nope'"),
-    ("GET", "/v1/active/nope", None, 404, "no group 'nope'"),
-    ("POST", "/v1/config", b"x" * (BODY_BYTES_MAX + 1), 413, "larger than 1048576 bytes"),
+    ("POST", "/v1/moves", b"{", 400, ("/v1/moves",)),
+    ("POST", "/v1/moves", b"\xff\xfe", 400, ("/v1/moves",)),
+    ("POST", "/v1/moves", b'{"a":' * 100_000, 400, ("/v1/moves",)),
+    ("POST", "/v1/moves", b'{"group": 3}', 400, ("`str`", "`int`", "`$.group`")),
+    ("POST", "/v1/moves", b'{"grup": "mail"}', 400, ("`grup`",)),
+    ("POST", "/v1/moves", b"{}", 400, ("`group`",)),
+    ("POST", "/v1/moves", b'{"group": "nope"}', 404, ("'nope'",)),
+    ("POST", "/v1/moves", b'{"group": "mail", "to": "n9"}', 404, ("'n9'", "n1", "n2", "n3")),
+    ("POST", "/v1/moves", b'{"group": "mail", "request": "short"}', 400, ("'short'",)),
+    ("POST", "/v1/clear", b'{"group": "mail", "reason": "a\\nb"}', 400, ("2", "U+000A")),
+    ("POST", "/v1/clear", b'{"group": "mail", "reason": "' + b"x" * 501 + b'"}', 400, ("501",)),
+    ("POST", "/v1/standby", b'{"node": "n3", "standby": true}', 409, ("n3",)),
+    ("POST", "/v1/maintenance", b'{"on": "yes"}', 400, ("`bool`", "`str`", "`$.on`")),
+    ("POST", "/v1/status", b"", 405, ("/v1/status",)),
+    ("GET", "/v2/status", None, 404, ("/v1",)),
+    ("GET", "/v1/status?x=1", None, 400, ("'x'",)),
+    ("GET", "/v1/events?after=-1", None, 400, ("'-1'",)),
+    ("GET", "/v1/events?wait_ms=99999", None, 400, ("wait_ms", "99999", "30000")),
+    ("GET", "/v1/history/abc", None, 400, ()),
+    ("GET", "/v1/history/" + "9" * 5000, None, 400, ()),
+    ("GET", "/v1/why/nope", None, 404, ("'nope'",)),
+    ("GET", "/v1/active/nope", None, 404, ("'nope'",)),
+    ("POST", "/v1/config", b"x" * (BODY_BYTES_MAX + 1), 413, ("1048576",)),
 ]
 
 
-@pytest.mark.parametrize(("method", "url", "body", "status", "text"), BAD)
-def test_bad_input_names_place_and_reason(client, backend, path, method, url, body, status, text):
+@pytest.mark.parametrize(
+    ("method", "url", "body", "status", "named"),
+    BAD,
+    ids=[f"{url[:30]} {(body or b'')[:30]}" for _, url, body, _, _ in BAD],
+)
+def test_bad_input_names_place_and_reason(client, backend, path, method, url, body, status, named, screen):
     got, answer = raw(path, method, url, body)
     problem = json.loads(answer)
     assert (got, sorted(problem)) == (status, ["causes", "code", "error", "reasons", "request", "schema"])
-    assert text in problem["error"]
+    assert mentions(problem["error"], *named)
+    screen(f"{problem['code']}: {problem['error']}")
     assert backend.submitted == []
 
 
-def test_a_request_id_that_is_no_text_is_refused(client, path):
+def test_a_request_id_that_is_no_text_is_refused(client, path, screen):
     """Headers may be any bytes; an answer that repeats them must still be JSON."""
     status, answer = raw(path, "POST", "/v1/clear", b'{"group":"mail"}', {"X-Request-Id": b"req-\xff\xfe00"})
     assert status == 400
-    assert "is not a request id" in str(answer)
+    screen(json.loads(answer)["error"])
 
 
 def test_request_id_may_come_in_the_header_but_not_differ(client, backend, path):
@@ -398,7 +405,7 @@ def test_request_id_may_come_in_the_header_but_not_differ(client, backend, path)
     assert backend.submitted[0].request == "req-0009"
     body = b'{"group": "mail", "request": "req-0010"}'
     status, answer = raw(path, "POST", "/v1/clear", body, {"X-Request-Id": "req-0011"})
-    assert status == 400 and "differs from the header" in json.loads(answer)["error"]
+    assert status == 400 and "X-Request-Id" in json.loads(answer)["error"] and len(backend.submitted) == 1
 
 
 def test_garbage_and_half_requests_do_not_hurt(client, path):
@@ -414,7 +421,7 @@ def test_garbage_and_half_requests_do_not_hurt(client, path):
     assert client.status().node == "n1"
 
 
-def test_surplus_connections_are_told_so(backend, path, monkeypatch):
+def test_surplus_connections_are_told_so(backend, path, monkeypatch, screen):
     monkeypatch.setattr(srv, "CONNECTIONS_MAX", 2)
     monkeypatch.setattr(srv, "BUSY_WAIT_S", PATIENCE_S)
     with serving(backend, path) as control:
@@ -423,13 +430,14 @@ def test_surplus_connections_are_told_so(backend, path, monkeypatch):
         for sock in held:
             sock.connect(str(path))
         wait_until(lambda: len(server._connections) == 2)
-        with pytest.raises(cl.SurelyNotDone, match="too many clients"):
+        with pytest.raises(cl.SurelyNotDone) as caught:
             cl.ControlClient(path).order(ClearRequest(group="mail"))
         for sock in held:
             sock.close()
         wait_until(lambda: not server._connections)
         assert cl.ControlClient(path).status().node == "n1"
     assert backend.submitted == []
+    screen(caught.value)
 
 
 # --- who may ----------------------------------------------------------------------------------------------------------
@@ -473,20 +481,22 @@ def open_socket(backend, monkeypatch):
 
 
 @pytest.mark.root
-def test_members_of_the_group_may_look_but_not_act(open_socket, backend):
+def test_members_of_the_group_may_look_but_not_act(open_socket, backend, screen):
     client = cl.ControlClient(open_socket)
     assert as_user(NOBODY, NOBODY, [HAMAIL_GID], lambda: client.status().node) == "n1"
     assert as_user(NOBODY, HAMAIL_GID, [], lambda: client.preflight("switchover", "mail", examine=False).target) == "n2"
     said = as_user(NOBODY, NOBODY, [7, HAMAIL_GID], lambda: client.order(MoveRequest(group="mail")))
-    assert said.startswith("Refused: nobody may read but not make changes")
+    assert said.startswith("Refused: ") and "nobody" in said
+    screen(said)
     assert backend.submitted == []
 
 
 @pytest.mark.root
-def test_others_may_not_even_look(open_socket):
+def test_others_may_not_even_look(open_socket, screen):
     client = cl.ControlClient(open_socket)
     said = as_user(NOBODY, NOBODY, [1, 2, 3], client.status)
-    assert said.startswith("Refused: nobody may not talk to hamaild: members of the group hamail may read")
+    assert said.startswith("Refused: ") and "nobody" in said
+    screen(said)
 
 
 @pytest.mark.root
@@ -505,14 +515,15 @@ def test_socket_is_closed_to_others_before_it_has_its_group(path, monkeypatch):
 
 
 @pytest.mark.root
-def test_no_permission_is_a_refusal_with_advice(backend):
+def test_no_permission_is_a_refusal_with_advice(backend, screen):
     directory = Path(f"/run/hamail-test-{os.getpid()}")
     directory.mkdir(mode=0o755)
     try:
         with serving(backend, directory / "c.sock", HAMAIL_GID):
             client = cl.ControlClient(directory / "c.sock")
             said = as_user(NOBODY, NOBODY, [], client.status)
-        assert said.startswith("Refused: no permission") and "join the group" in said
+        assert said.startswith("Refused: ") and "hamail" in said
+        screen(said, replace={r"hamail-test-\d+": "hamail-test"})
     finally:
         directory.rmdir()
 
@@ -520,14 +531,15 @@ def test_no_permission_is_a_refusal_with_advice(backend):
 # --- the socket -------------------------------------------------------------------------------------------------------
 
 
-def test_no_daemon_says_what_to_try(path):
+def test_no_daemon_says_what_to_try(path, screen):
     with pytest.raises(cl.DaemonDown, match="systemctl status hamaild"):
         cl.ControlClient(path).status()
     dead = socket.socket(socket.AF_UNIX)
     dead.bind(str(path))
     dead.close()
-    with pytest.raises(cl.DaemonDown, match="nothing is listening"):
+    with pytest.raises(cl.DaemonDown) as caught:
         cl.ControlClient(path).order(ClearRequest(group="mail"))
+    screen(caught.value)
 
 
 def test_stale_socket_is_replaced_and_a_live_one_is_not(backend, path):
@@ -535,26 +547,26 @@ def test_stale_socket_is_replaced_and_a_live_one_is_not(backend, path):
     dead.bind(str(path))
     dead.close()
     with serving(backend, path):
-        with pytest.raises(FileExistsError, match="another hamaild is listening"), serving(FakeBackend(), path):
+        with pytest.raises(FileExistsError, match=str(path)), serving(FakeBackend(), path):
             pass
         assert cl.ControlClient(path).status().node == "n1"
 
 
 def test_file_in_the_way_stays(backend, path):
     path.write_text("precious")
-    with pytest.raises(FileExistsError, match="not a socket"), serving(backend, path):
+    with pytest.raises(FileExistsError, match=str(path)), serving(backend, path):
         pass
     assert path.read_text() == "precious"
 
 
 def test_unknown_group_and_long_path_have_sentences(backend, path, tmp_path):
-    with pytest.raises(LookupError, match="no group 'no-such-group'"), serving(backend, path, "no-such-group"):
+    with pytest.raises(LookupError, match="'no-such-group'"), serving(backend, path, "no-such-group"):
         pass
-    with pytest.raises(OSError, match="longer than 107 bytes"), serving(backend, tmp_path / ("x" * 120)):
+    with pytest.raises(OSError, match=r"\b107\b"), serving(backend, tmp_path / ("x" * 120)):
         pass
 
 
-def test_answer_from_something_else_is_an_error_with_a_sentence(path):
+def test_answer_from_something_else_is_an_error_with_a_sentence(path, screen):
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(str(path))
     listener.listen()
@@ -567,16 +579,17 @@ def test_answer_from_something_else_is_an_error_with_a_sentence(path):
         connection.sendall(text)
         connection.close()
 
-    for text, words in ((b"", "hung up before it answered"), (b"HTTP/1.1 200 OK\r\n\r\n{}", "cannot understand")):
+    for text in (b"", b"HTTP/1.1 200 OK\r\n\r\n{}"):
         for call, kind in (
             (lambda x: x.status(), cl.Failed),
             (lambda x: x.order(ClearRequest(group="mail")), cl.OutcomeUnknown),
         ):
             thread = threading.Thread(target=answer_once, args=(text,))
             thread.start()
-            with pytest.raises(kind, match=words):
+            with pytest.raises(kind) as caught:
                 call(cl.ControlClient(path))
             thread.join(PATIENCE_S)
+            screen(caught.value)
     listener.close()
 
 

@@ -80,15 +80,17 @@ def run(tmp_path: Path, lines: list[r.AnyLine], *more: str):
     return CliRunner().invoke(cli, ["--socket", str(tmp_path / "no"), "availability", str(file), *more])
 
 
-def test_the_command(tmp_path: Path) -> None:
+def test_the_command(tmp_path: Path, screen) -> None:
     result = run(tmp_path, [start(), tally(0, 10 * DAY_MS), out(1000, 61_000)], "--json", "--objective", "99.99%")
     assert result.exit_code == 0, result.output
     told = json.loads(result.output)
     assert told["down_ms"] == 60_000 and told["objective_percent"] == "99.99"
     assert told["budget"]["month"]["left_ms"] == round(0.0001 * 30 * DAY_MS) - 60_000
-    assert "cannot separate planned from unplanned" in told["note"] and told["planned_ms"] is None
+    assert told["planned_ms"] is None
+    screen(told["note"], name="without hamaild")
     shown = run(tmp_path, [start(), tally(0, DAY_MS), out(1000, 601_000)])
-    assert "exceeded by" in shown.output and "99.999 %" in shown.output
+    assert "99.999 %" in shown.output
+    screen(shown.output, name="over the budget")
 
 
 def test_what_was_planned_and_is_forgotten_is_said(tmp_path: Path) -> None:
@@ -104,20 +106,21 @@ def test_what_was_planned_and_is_forgotten_is_said(tmp_path: Path) -> None:
             backend.st = msgspec.structs.replace(backend.st, moves=(oldest,) * kept)
             words = ["--socket", str(path), "availability", str(file), "--json"]
             said.append(json.loads(CliRunner().invoke(cli, words).output)["note"])
-    assert "only goes back to 1970-01-06" in said[0] and said[1] == ""
+    assert "1970-01-06" in said[0] and said[1] == ""
 
 
 @pytest.mark.parametrize(
     ("lines", "words", "code", "says"),
     [
-        ([start()], (), 3, "no probe results"),
+        ([start()], (), 3, ".jsonl"),
         ([start(), tally(0, 1)], ("--objective", "most"), 2, "99.999%"),
-        ([start(), tally(0, 1)], ("--objective", "100%"), 2, "below 100 %"),
-        ([start(), tally(0, 1)], ("--objective", "NaN"), 2, "99.999%|above 0"),
+        ([start(), tally(0, 1)], ("--objective", "100%"), 2, "100 %"),
+        ([start(), tally(0, 1)], ("--objective", "NaN"), 2, "--objective"),
         ([start(), tally(0, 1)], ("/nosuch.jsonl",), 2, "No such file"),
     ],
 )
-def test_wrong_usage(tmp_path: Path, lines, words, code: int, says: str) -> None:
+def test_wrong_usage(tmp_path: Path, lines, words, code: int, says: str, screen) -> None:
     result = run(tmp_path, lines, *words)
     assert result.exit_code == code
-    assert any(part in result.output for part in says.split("|"))
+    assert says in result.output
+    screen(result.output)

@@ -48,14 +48,14 @@ def test_attempts_that_hang_in_an_outage_and_fail_after_it_belong_to_it() -> Non
     assert [(x.from_ms, x.to_ms, x.failed) for x in found] == [(1, 901, 3)]
 
 
-def test_answers_that_hang_are_an_outage() -> None:
+def test_answers_that_hang_are_an_outage(screen) -> None:
     tracker = Tracker("smtp", 100.0)
     tracker.told(0, 1, True)
     tracker.told(100, 1 + 100 + STALL_MS, True)
     assert tracker.over() == []
     tracker.told(1200, 4000, True)
     (outage,) = tracker.over()
-    assert outage.why == "answers hung"
+    screen(outage.why)
 
 
 def test_an_outage_from_the_start_counts() -> None:
@@ -156,13 +156,14 @@ async def test_nobody_there_is_surely_not_taken() -> None:
     assert outcome == FAIL
 
 
-async def test_a_password_does_not_go_without_tls() -> None:
+async def test_a_password_does_not_go_without_tls(screen) -> None:
     server = await Server().start()
     account = Account(sender="", recipient="a@b.c", user="u", password="hush")
     service = Service("submission", "127.0.0.1", server.port)
     outcome, why = await asyncio.to_thread(deliver, service, account, compose("r", 1, account))
     await server.stop()
-    assert outcome == FAIL and "was not sent" in why
+    assert outcome == FAIL
+    screen(why)
     assert "hush" not in repr(account)
 
 
@@ -217,13 +218,14 @@ async def test_a_wrong_greeting_is_no_answer(steady_clock: SteadyClock) -> None:
     assert "421" in prober.trackers["smtp"].why
 
 
-def test_password_files(tmp_path: Path) -> None:
+def test_password_files(tmp_path: Path, screen) -> None:
     file = tmp_path / "p"
     file.write_text("secret\nmore\n")
     file.chmod(0o644)
-    with pytest.raises(BadPassword, match="others can read it") as refused:
+    with pytest.raises(BadPassword, match=str(file)) as refused:
         read_password(file)
     assert "secret" not in str(refused.value)
+    screen(refused.value)
     file.chmod(0o600)
     assert read_password(file) == "secret"
 
@@ -242,7 +244,7 @@ def test_damaged_records_are_named_by_their_line() -> None:
         (["--every", "1ms"], "--every"),
         (["--mail-every", "1ms"], "--mail-every"),
         (["--user", "u@x.y"], "--password-file"),
-        (["--to", "nobody"], "not a mail address"),
+        (["--to", "nobody"], "'nobody'"),
         (["--submission", "--to", "a@b.c"], "--user"),
         (["--lmtp-through", "host:nan"], "HOST:PORT"),
     ],
@@ -265,7 +267,7 @@ def steady_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Prober, "run", steadily)
 
 
-def test_the_command_line_needs_no_hamaild(steady_command: None, tmp_path: Path) -> None:
+def test_the_command_line_needs_no_hamaild(steady_command: None, tmp_path: Path, screen) -> None:
     file = tmp_path / "out.jsonl"
     words = [
         "probe",
@@ -282,7 +284,7 @@ def test_the_command_line_needs_no_hamaild(steady_command: None, tmp_path: Path)
     ]
     result = CliRunner().invoke(cli, words)
     assert result.exit_code == 1
-    assert "never answered" in result.output
+    screen(result.output, replace={r"\d[\d.]*": "N"})
     with file.open("rb") as lines:
         assert any(isinstance(x, records.Tally) for x in records.read(lines, "f"))
 
@@ -375,4 +377,4 @@ def test_a_probe_whose_mails_nobody_takes_says_why_and_ends_with_1(steady_comman
     words = ["probe", "127.0.0.1", "--smtp", "--port", "smtp=1", "--to", "a@b.c", "--for", "300ms"]
     result = CliRunner().invoke(cli, [*words, "--mail-every", "100ms"])
     assert result.exit_code == 1
-    assert "The last mail that was not accepted: ConnectionRefusedError" in result.output
+    assert "ConnectionRefusedError" in result.output

@@ -28,6 +28,7 @@ from hamail.model.state import ClusterState, Move, Stamp, Trigger
 from hamail.model.status import Status
 from hamail.probe.records import Check, End, Mail
 from simulator.spec import cluster
+from tests.screens import mentions
 
 EXPECTED = Expectation(rto_ms=1000, limit_ms=3000, basis="stop 400 ms + start 600 ms", steps=("a step <b>",))
 GOOD = DrillReport(
@@ -46,27 +47,28 @@ def test_a_good_drill_passes_with_the_longest_outage_as_its_figure() -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "verdict", "says"),
+    ("change", "verdict", "named"),
     [
-        ({"gaps": (Gap(service="smtp", from_ms=0.0, to_ms=4000.0),)}, "failed", "longer than 3000 ms"),
-        ({"gaps": (Gap(service="smtp", from_ms=0.0, to_ms=None),)}, "failed", "did not come back: smtp"),
-        ({"gaps": (Gap(service="smtp", from_ms=0.0, to_ms=2000.0),)}, "passed", "about 1000 ms were expected"),
-        ({"gaps": ()}, "failed", "did not come back: no service"),
-        ({"mails": Mails(sent=2, acknowledged=2, found=1, lost=("x",), read=True)}, "failed", "1 acknowledged mails"),
-        ({"mails": Mails(sent=2, acknowledged=2, corrupt=1, read=True)}, "failed", "damaged"),
-        ({"mails": Mails(sent=2, acknowledged=2, problem="timed out")}, "failed", "mail was lost: timed out"),
-        ({"mails": Mails(sent=2, acknowledged=2)}, "passed", "the mailbox was not read (--user"),
-        ({"mails": Mails()}, "passed", "no mail was sent"),
-        ({"redundant_ms": None}, "failed", "not redundant"),
-        ({"fault_ms": None, "fault": "drills are not allowed"}, "failed", "nothing was done: drills are not allowed"),
-        ({"notes": ("it moved twice",)}, "passed", "it moved twice"),
-        ({"aborted": "the administrator stopped it"}, "aborted", ""),
+        ({"gaps": (Gap(service="smtp", from_ms=0.0, to_ms=4000.0),)}, "failed", ("3000 ms",)),
+        ({"gaps": (Gap(service="smtp", from_ms=0.0, to_ms=None),)}, "failed", ()),
+        ({"gaps": (Gap(service="smtp", from_ms=0.0, to_ms=2000.0),)}, "passed", ("1000 ms",)),
+        ({"gaps": ()}, "failed", ()),
+        ({"mails": Mails(sent=2, acknowledged=2, found=1, lost=("x",), read=True)}, "failed", ("1",)),
+        ({"mails": Mails(sent=2, acknowledged=2, corrupt=1, read=True)}, "failed", ()),
+        ({"mails": Mails(sent=2, acknowledged=2, problem="timed out")}, "failed", ()),
+        ({"mails": Mails(sent=2, acknowledged=2)}, "passed", ("--user",)),
+        ({"mails": Mails()}, "passed", ()),
+        ({"redundant_ms": None}, "failed", ()),
+        ({"fault_ms": None, "fault": "drills are not allowed"}, "failed", ("drills are not allowed",)),
+        ({"notes": ("it moved twice",)}, "passed", ("it moved twice",)),
+        ({"aborted": "the administrator stopped it"}, "aborted", ()),
     ],
 )
-def test_verdicts(change: dict[str, object], verdict: str, says: str) -> None:
+def test_verdicts(change: dict[str, object], verdict: str, named: tuple[str, ...], screen) -> None:
     report = replace(GOOD, **change)
     assert report.verdict == verdict
-    assert any(says in text for text in report.deviations()) or not says
+    assert verdict == "aborted" or any(mentions(text, *named) for text in report.deviations())
+    screen(verdict, *report.deviations())
 
 
 def test_the_objective_is_the_limit_where_there_is_one() -> None:
@@ -100,41 +102,44 @@ def test_service_is_back_only_when_nothing_fails_for_a_while() -> None:
     assert not steady(told, ("smtp",), 6000.0, 5500.0), "what answered before the fault says nothing"
 
 
-def test_phases_follow_the_stamps() -> None:
+def test_phases_follow_the_stamps(screen) -> None:
     stamps = {Stamp.DECIDED: 100, Stamp.STOPPED: 500, Stamp.GRANTED: 510, Stamp.SERVICES: 900, Stamp.STORAGE: 700}
     move = Move(
         id=1, group="mail", source="n1", target="n2", trigger=Trigger.SWITCHOVER, actor="", reason="",
         started_at_ms=100, stamps={s.value: at for s, at in stamps.items()},
     )  # fmt: skip
-    assert [(s.name, s.from_ms, s.to_ms) for s in spans(move)] == [
-        ("stopping", 100, 500), ("granting", 500, 510), ("mounting", 510, 700), ("starting services", 700, 900),
-    ]  # fmt: skip
+    assert [(s.from_ms, s.to_ms) for s in spans(move)] == [(100, 500), (500, 510), (510, 700), (700, 900)]
+    screen(*(span.name for span in spans(move)))
 
 
-def test_papers_and_picture() -> None:
+def test_papers_and_picture(screen) -> None:
     picture = draw(replace(GOOD, gaps=gaps(lines(), ("smtp", "imap"), 1999.0)), lines())
     words = "".join(ET.fromstring(picture).itertext())
     assert "1000 ms" in words and "fault" in words and "mail" in words
     page = paper.html(GOOD, picture)
     assert "a step &lt;b&gt;" in page and "<svg" in page and "src=" not in page
     text = paper.markdown(GOOD)
-    for wanted in ("PASSED", "**RTO**: 1000 ms", "**RPO**: 0 mails", "5 of 5", "unknown: odd: not known", "-10 ms"):
-        assert wanted in text, wanted
+    assert mentions(text, "PASSED", "**RTO**: 1000 ms", "**RPO**: 0 ", "odd: not known", "-10 ms")
+    screen(text)
     assert draw(replace(GOOD, fault_ms=None), []) == ""
-    assert "Nothing was done" in paper.html(replace(GOOD, fault_ms=None), "")
+    screen(paper.markdown(replace(GOOD, fault_ms=None)), name="without a fault")
+    assert "<svg" not in paper.html(replace(GOOD, fault_ms=None), "")
 
 
 @pytest.mark.parametrize("name", plan.NAMES)
 @pytest.mark.parametrize("requires", [Requirement.FENCING, Requirement.LEASE, Requirement.WATCHDOG])
-def test_every_drill_has_a_plan_that_says_what_will_happen(name: str, requires: Requirement) -> None:
+def test_every_drill_has_a_plan_that_says_what_will_happen(name: str, requires: Requirement, screen) -> None:
     spec = cluster(requires=requires)
     state, _ = apply(empty_state(), 1, c.ApplyConfig(at_ms=0, spec=spec, source="", expected_revision=0))
     state = replace(state, groups={"mail": replace(state.group("mail"), owner="n1", epoch=5)})
     made = plan.make(state, derive(1000, 5), name, "mail", 5000, "", None)
     assert made.expected.rto_ms > 0 and made.expected.limit_ms > made.expected.rto_ms
     assert len(made.expected.steps) >= 2
-    cuts = name == "node-loss" or (name == "network-loss" and requires is Requirement.FENCING)
-    assert any("power of" in step.lower() for step in made.expected.steps) is cuts, "nobody loses power unawares"
+    if name == "network-loss" and requires is Requirement.FENCING:
+        without_fencing = replace(state, spec=cluster(requires=Requirement.LEASE))
+        other = plan.make(without_fencing, derive(1000, 5), name, "mail", 5000, "", None)
+        assert made.expected.steps != other.expected.steps, "nobody loses power unawares"
+    screen(*made.expected.steps)
     if name == "network-loss" and requires is Requirement.LEASE:
         assert made.expected.rto_ms > derive(1000, 5).wait_ms
 
@@ -185,14 +190,14 @@ def test_a_drill_that_somebody_ended_has_not_passed(monkeypatch: pytest.MonkeyPa
     said: list[str] = []
     run = Drill(there, plan_, Blind(), ("smtp",), said.append, lambda: False)
     run.run()
-    assert run.aborted == "somebody ended it (hamailctl drill --abort)"
+    assert "hamailctl drill --abort" in run.aborted
     assert there.ordered == ["drills/order"]
-    assert any("somebody ended it" in line for line in said)
+    assert any(run.aborted in line for line in said)
 
 
 def test_no_drill_without_a_hamaild(tmp_path: Path) -> None:
     result = CliRunner().invoke(cli, ["--socket", str(tmp_path / "no"), "drill", "switchover", "--json"])
     assert result.exit_code == 4
-    assert "not running" in json.loads(result.output)["error"]
+    assert str(tmp_path / "no") in json.loads(result.output)["error"]
     result = CliRunner().invoke(cli, ["--socket", str(tmp_path / "no"), "drill"])
-    assert result.exit_code == 2 and "which drill?" in result.output
+    assert result.exit_code == 2 and mentions(result.output, *plan.NAMES)

@@ -16,9 +16,10 @@ from hamail.model.reason import Reason
 from hamail.model.state import Departure, Maintenance, Phase, Severity, Term
 from hamail.model.status import BudgetView, Candidate, CopyView, DeadPath, PolicyView
 from hamail.model.trouble import Trouble
-from hamail.monitoring.alerts import CERTIFICATE_MS, DAY_MS, MAINTENANCE_LONG_MS, pending
+from hamail.monitoring.alerts import AFTER_REFUTED_FENCE, CERTIFICATE_MS, DAY_MS, MAINTENANCE_LONG_MS, pending
 from hamail.monitoring.board import Board
 from hamail.monitoring.standbys import FORGOTTEN_MS
+from tests.screens import mentions
 from tests.unit.cli.status_samples import status
 from tests.unit.control.fake import T0, FakeBackend
 from tests.unit.monitoring import reading_samples
@@ -72,94 +73,96 @@ def test_a_healthy_cluster_has_none():
 
 
 @pytest.mark.parametrize(
-    ("seen", "name", "subject", "text"),
+    ("seen", "name", "subject", "named"),
     [
-        ({"nodes": {"n2": SILENT}}, "node-not-heard", "n2", "n2 has been silent for 2.5 s"),
-        ({"nodes": {"n2": {"alive": False, "silent_ms": 734_000}}}, "node-not-heard", "n2", "been silent for 12 min"),
-        ({"nodes": {"n3": SILENT}}, "witness-lost", "n3", "witness n3 has been silent for 2.5 s"),
-        ({"nodes": {"n2": {"ready": False, "detail": "full"}}}, "node-not-ready", "n2", "n2 is not ready: full"),
+        ({"nodes": {"n2": SILENT}}, "node-not-heard", "n2", ("n2", "2.5 s")),
+        ({"nodes": {"n2": {"alive": False, "silent_ms": 734_000}}}, "node-not-heard", "n2", ("12 min",)),
+        ({"nodes": {"n3": SILENT}}, "witness-lost", "n3", ("n3", "2.5 s")),
+        ({"nodes": {"n2": {"ready": False, "detail": "full"}}}, "node-not-ready", "n2", ("n2", "full")),
         ({"nodes": {"n2": {"fence_devices": {"pdu": "no answer", "ipmi": ""}}}}, "fence-not-ready", "n2",
-         "pdu does not work for n2 (no answer)"),
-        ({"nodes": {"n2": {"watchdog": "not armed"}}}, "watchdog-not-armed", "n2", "would not reset n2 in time"),
+         ("pdu", "n2")),
+        ({"nodes": {"n2": {"watchdog": "not armed"}}}, "watchdog-not-armed", "n2", ("n2",)),
         *reading_samples.ALONE,
-        ({"nodes": {"n2": {"quarantine": replace(LONG, until_ms=T0)}}}, "quarantined", "n2", "quarantine until"),
-        ({"nodes": {"n2": {"ran_on": "n2 ran on although a fence"}}}, "fence-refuted", "n2", "n2 ran on although"),
+        ({"nodes": {"n2": {"quarantine": replace(LONG, until_ms=T0)}}}, "quarantined", "n2", ()),
+        ({"nodes": {"n2": {"ran_on": "n2 ran on although a fence"}}}, "fence-refuted", "n2", ("n2 ran on although",)),
         ({"nodes": {"n2": {"fence_devices": {"pdu": "why"}, "wrong_devices": {"pdu": "it said off"}}}}, "fence-wrong",
-         "n2", "no failover from n2 relies on pdu: it said off"),
+         "n2", ("n2", "pdu")),
         ({"group": {"left_alone": "n1 is not responding"}}, "group-not-active", "mail",
-         "probably down: n1 is not responding"),
-        ({"nodes": {"n1": {"fence_failure": "pdu: off"}}}, "fence-failed", "n1", "n1 could not be fenced, and hamail"),
+         ("n1",)),
+        ({"nodes": {"n1": {"fence_failure": "pdu: off"}}}, "fence-failed", "n1", ("n1",)),
         ({"nodes": {"n2": {"certificate_expires_ms": NOW + CERTIFICATE_MS - 1}}}, "certificate-expires", "n2",
-         "expires in 59 days"),
-        ({"nodes": {"n2": {"certificate_expires_ms": NOW - 1}}}, "certificate-expired", "n2", "EXPIRED on"),
+         ("59",)),
+        ({"nodes": {"n2": {"certificate_expires_ms": NOW - 1}}}, "certificate-expired", "n2", ()),
         ({"nodes": {"n2": {"certificate_revoked": True}}}, "certificate-revoked", "n2",
-         "the other nodes refuse its connections"),
+         ()),
         ({"group": {"candidates": NOBODY}}, "no-standby", "mail",
-         "mail has no spare: n2 could not take over (not heard); if n1 fails, mail stops"),
+         ("n2", "n1")),
         ({"nodes": {"n2": {"quarantine": LONG}}, "group": {"candidates": NOBODY, "last_resorts": ("n2",)}},
-         "no-standby", "mail", ": new disk; if n1 fails, n2 is used anyway"),
+         "no-standby", "mail", ("n1", "n2")),
         ({"group": {"candidates": UNFIT}}, "no-standby", "mail",
-         "mail has no spare: n2 could not start it (postfix: bad value: ipv8)"),
+         ("n2", "postfix", "ipv8")),
         ({"group": {"candidates": (*UNFIT, WELL)}}, "standby-unfit", "mail",
-         "mail has one spare fewer: n2 could not start it (postfix: bad value: ipv8)"),
+         ("n2", "postfix", "ipv8")),
         ({"group": {"candidates": (Candidate(node="n2", eligible=True, reason="", unlinked="no link"),)}},
-         "mail-not-linked", "mail", "a failover to n2 would hide mail: no link"),
-        ({"group": {"phase": Phase.BLOCKED}}, "group-blocked", "mail", "only you can confirm that n1 is off"),
-        ({"group": {"phase": Phase.IDLE, "owner": None}}, "group-not-active", "mail", "mail is down: no node runs it"),
+         "mail-not-linked", "mail", ("n2",)),
+        ({"group": {"phase": Phase.BLOCKED}}, "group-blocked", "mail", ("n1",)),
+        ({"group": {"phase": Phase.IDLE, "owner": None}}, "group-not-active", "mail", ()),
         ({"group": {"phase": Phase.IDLE, "owner": None, "retry": "mail waits; next try"}}, "group-not-active", "mail",
-         "mail waits; next try"),
-        ({"group": {"phase": Phase.FENCING}}, "group-not-active", "mail", "n1 may still hold it and is being fenced"),
-        ({"group": {"denied": True}}, "group-gone", "mail", "does not run on n1 any more"),
-        ({"group": {"resources": FAILED}}, "service-failed", "mail", "postfix of mail has failed on n1, and hamail is"),
+         ()),
+        ({"group": {"phase": Phase.FENCING}}, "group-not-active", "mail", ("n1",)),
+        ({"group": {"denied": True}}, "group-gone", "mail", ("n1",)),
+        ({"group": {"resources": FAILED}}, "service-failed", "mail", ("postfix", "n1")),
         ({"group": {"resources": FAILED, "policy": policy(hands_off="mail is in maintenance", maintenance=SHORT)}},
-         "service-down", "mail", "postfix of mail has failed on n1, and hamail does not act: mail is in maint"),
+         "service-down", "mail", ("postfix", "n1")),
         ({"group": {"resources": FAILED, "optional": ("postfix",), "policy": policy(hands_off="why")}},
-         "service-failed", "mail", "hamail does not act: why"),
+         "service-failed", "mail", ()),
         ({"group": {"resources": FAILED, "troubles": GONE}}, "service-missing", "mail",
-         "mail runs on n1 without postfix, which hamail keeps trying to start. postfix: fatal: bad string"),
+         ("n1", "postfix")),
         ({"group": {"resources": FAILED, "troubles": GONE, "optional": ("postfix",)}}, "service-failed", "mail",
-         "postfix of mail has failed on n1"),
+         ("postfix", "n1")),
         ({"group": {"troubles": {"postfix": FULL, "storage": FULL}}}, "storage-full", "mail",
-         "mail on n1: /srv/mail has no room left"),
+         ("n1", "/srv/mail")),
         ({"group": {"troubles": {"vip": Trouble(text="it goes to n2", cause="address-elsewhere")}}},
-         "address-elsewhere", "mail", "it goes to n2"),
+         "address-elsewhere", "mail", ("n2",)),
         ({"group": {"troubles": {"postfix": BUSY}}}, "service-degraded", "mail",
-         "postfix of mail on n1: 100 of 100 processes serve clients"),
-        ({"group": copy("old")}, "copy-old", "mail/disk@n2", "the copy of disk on n2 is old: it lacks the"),
-        ({"group": copy("diverged")}, "copy-diverged", "mail/disk@n2", "is kept as it is"),
-        ({"group": copy("suspended")}, "copy-suspended", "mail/disk@n2", "is suspended"),
-        ({"group": copy("catching_up")}, "copy-catching-up", "mail/disk@n2", "is catching up"),
-        ({"group": copy("current", replay_ms=31_000)}, "copy-slow", "mail/disk@n2", "applies them more than 30 s"),
-        ({"group": copy("current", waiting=True)}, "writes-wait", "mail/disk@n2", "wait for a copy"),
+         ("postfix", "n1", "100")),
+        ({"group": copy("old")}, "copy-old", "mail/disk@n2", ("n2",)),
+        ({"group": copy("diverged")}, "copy-diverged", "mail/disk@n2", ()),
+        ({"group": copy("suspended")}, "copy-suspended", "mail/disk@n2", ()),
+        ({"group": copy("catching_up")}, "copy-catching-up", "mail/disk@n2", ()),
+        ({"group": copy("current", replay_ms=31_000)}, "copy-slow", "mail/disk@n2", ("30 s",)),
+        ({"group": copy("current", waiting=True)}, "writes-wait", "mail/disk@n2", ()),
         ({"group": {**copy("old"), "left_alone": "n1 is not responding", "candidates": OLD}}, "only-old-copy", "mail",
-         "the current data is on n1; n2 is not used, because its copy of disk lacks the writes made since"),
-        ({"dead_paths": (DeadPath(network="second", nodes=("n1", "n2")),)}, "path-down", "second-network", "n1 and n2"),
-        ({"broken_links": (("n1", "n2"),)}, "link-broken", "n1-n2", "the link between n1 and n2 is broken"),
-        ({"broken_links": (("n1", "n2"),), "nodes": {"n2": SILENT}}, "link-broken", "n1-n2", "both are running"),
+         ("n1", "n2")),
+        ({"dead_paths": (DeadPath(network="second", nodes=("n1", "n2")),)}, "path-down", "second-network",
+         ("n1", "n2")),
+        ({"broken_links": (("n1", "n2"),)}, "link-broken", "n1-n2", ("n1", "n2")),
+        ({"broken_links": (("n1", "n2"),), "nodes": {"n2": SILENT}}, "link-broken", "n1-n2", ()),
         ({"group": {"policy": policy(used_up="mail has used up", failovers=(budget(1, 1),))}}, "failovers-used-up",
-         "mail", "mail has used up: a failed service does not move it"),
-        ({"maintenance": Maintenance(on=True, since_ms=LONG.since_ms)}, "maintenance-on-long", "mail-pair", "since"),
-        ({"group": {"policy": policy(maintenance=LONG)}}, "maintenance-on-long", "mail", "by root (new disk)"),
-        ({"nodes": {"n2": {"maintenance": LONG}}}, "maintenance-on-long", "n2", "by root (new disk)"),
-        ({"maintenance": Maintenance(suspended=("n2",))}, "deadman-suspended", "n2", "may still be suspended"),
-        ({"fault": "its journal is damaged"}, "fail-stop", "n1", "n1 has stopped taking part: its journal is damaged"),
+         "mail", ()),
+        ({"maintenance": Maintenance(on=True, since_ms=LONG.since_ms)}, "maintenance-on-long", "mail-pair", ()),
+        ({"group": {"policy": policy(maintenance=LONG)}}, "maintenance-on-long", "mail", ()),
+        ({"nodes": {"n2": {"maintenance": LONG}}}, "maintenance-on-long", "n2", ()),
+        ({"maintenance": Maintenance(suspended=("n2",))}, "deadman-suspended", "n2", ()),
+        ({"fault": "its journal is damaged"}, "fail-stop", "n1", ("n1",)),
         ({"notify": NotifyView(channels=(ChannelView(name="chat", kind="webhook", nodes={"n3": "no file"}),))},
-         "notify-failed", "chat", "notifications through chat fail on n3: no file"),
-        ({"group": {"phase": Phase.IDLE, "owner": None, "stopped": LONG}}, "group-stopped-long", "mail", "is STOPPED"),
+         "notify-failed", "chat", ("n3",)),
+        ({"group": {"phase": Phase.IDLE, "owner": None, "stopped": LONG}}, "group-stopped-long", "mail", ()),
         ({"group": {"changes_cause": Reason("change.pending", {**NOT_APPLIED.values, "problem": "", "since_ms": 1})}},
-         "change-pending-long", "mail", "does not run as configured"),
-        ({"group": {"changes_cause": NOT_APPLIED}}, "change-failed", "mail", "no such unit"),
-        ({"quorum": False}, "no-coordinator", "n1", "nothing is decided: n1 knows of no coordinator"),
-        ({"nodes": {"n2": SILENT, "n3": SILENT}}, "no-majority", "n1", "n1 has no majority"),
+         "change-pending-long", "mail", ()),
+        ({"group": {"changes_cause": NOT_APPLIED}}, "change-failed", "mail", ()),
+        ({"quorum": False}, "no-coordinator", "n1", ("n1",)),
+        ({"nodes": {"n2": SILENT, "n3": SILENT}}, "no-majority", "n1", ("n1",)),
         ({"incidents": (Incident(id=4, title="slow", opened_ms=T0, actor="root", since=4),)}, "incident-open", "4",
-         "incident 4 has been open since 2026-11-18 11:06:40 UTC: slow"),
+         ("4", "2026-11-18", "11:06:40")),
     ],
 )  # fmt: skip
-def test_each_is_told_alone_with_what_to_do_next(seen, name, subject, text):
+def test_each_is_told_alone_with_what_to_do_next(seen, name, subject, named, screen):
     found = pending(status(**seen))
     assert told(found) == [(name, subject)]
-    assert text in found[0].text and found[0].severity is KINDS[name].severity
+    assert mentions(found[0].text, *named) and found[0].severity is KINDS[name].severity
     assert found[0].next_step and "{" not in found[0].next_step
+    screen(found[0].text, found[0].next_step)
 
 
 @pytest.mark.parametrize(
@@ -227,46 +230,50 @@ def test_the_worst_comes_first():
     assert ranks == sorted(ranks, key=[Severity.CRITICAL, Severity.WARNING].index)
 
 
-def test_one_cause_is_one_alert():
+def test_one_cause_is_one_alert(screen):
     """What ails a node is told with the group that suffers from it, and its next step goes along."""
     (lost,) = pending(status(nodes={"n2": SILENT}, group={"candidates": NOBODY}))
-    assert lost.text == "mail has no spare: n2 has been silent for 2.5 s; if n1 fails, mail stops"
+    assert lost.name == "no-standby" and mentions(lost.text, "n2", "2.5 s")
     assert lost.next_step == KINDS["node-not-heard"].step.format(subject="n2")
     broken = {"fence_devices": {"pdu": "no answer"}}
     failing = {"n1": {**SILENT, **broken, "fence_failure": "pdu: no answer"}, "n2": broken}
     (down,) = pending(status(node="n2", nodes=failing, group={"phase": Phase.FENCING}))
-    assert down.text == "mail is down: n1 could not be fenced, and hamail keeps trying (pdu: no answer)"
-    assert down.next_step == "make sure that n1 is off, then: hamailctl fence confirm n1"
+    assert down.name == "group-not-active" and mentions(down.text, "n1", "pdu: no answer")
+    assert "hamailctl fence confirm n1" in down.next_step
+    screen(lost.text, down.text, down.next_step)
     other = {**failing, "n2": {"fence_devices": {"pdu": "no answer", "ipmi": "login denied"}}}
     found = pending(status(node="n2", nodes=other, group={"phase": Phase.FENCING}))
     assert told(found) == [("group-not-active", "mail"), ("fence-not-ready", "n2")], "that is another cause"
     assert "ipmi" in found[1].text and "pdu" not in found[1].text
 
 
-def test_a_device_that_ails_for_several_nodes_is_told_once():
+def test_a_device_that_ails_for_several_nodes_is_told_once(screen):
     silent = {"fence_devices": {"pdu": "no answer"}}
     (one,) = pending(status(nodes={"n1": silent, "n2": silent}))
     assert (one.name, one.subject) == ("fence-not-ready", "n1-n2")
-    assert one.text == "pdu does not work for n1 and n2 (no answer)"
+    assert mentions(one.text, "pdu", "n1", "n2") and one.text.count("no answer") == 1
     (wrong,) = pending(status(nodes={n: {"wrong_devices": {"pdu": f"it said off of {n}"}} for n in ("n1", "n2")}))
-    assert (wrong.name, wrong.subject) == ("fence-wrong", "n1-n2") and "n1 and n2" in wrong.next_step
-    assert wrong.text == "no failover from n1 or n2 relies on pdu: it said off of n1; it said off of n2"
+    assert (wrong.name, wrong.subject) == ("fence-wrong", "n1-n2") and mentions(wrong.next_step, "n1", "n2")
+    assert mentions(wrong.text, "pdu", "it said off of n1", "it said off of n2")
+    screen(one.text, wrong.text)
 
 
 @pytest.mark.parametrize(
-    ("seen", "first"),
+    ("seen", "switch_off"),
     [
-        ({"joined": False}, "switch n2 off at once; then check the mailboxes"),
-        ({"joined": True}, "check the mailboxes"),
-        ({"joined": False, "cut": Cut(since=3, at_ms=NOW, devices=("ipmi",))}, "check the mailboxes"),
+        ({"joined": False}, True),
+        ({"joined": True}, False),
+        ({"joined": False, "cut": Cut(since=3, at_ms=NOW, devices=("ipmi",))}, False),
     ],
     ids=["it still runs", "it has joined again", "it was cut off since"],
 )
-def test_a_node_that_outlived_its_fence_is_switched_off_first(seen, first):
+def test_a_node_that_outlived_its_fence_is_switched_off_first(seen, switch_off, screen):
     refuted = Refuted(since=2, at_ms=NOW, cut_at_ms=NOW, devices=("pdu",))
     node = {"ran_on": "n2 ran on although", "refuted": refuted, "cut": Cut(since=1, at_ms=NOW, devices=("pdu",))}
     found = next(x for x in pending(status(nodes={"n2": node | seen})) if x.name == "fence-refuted")
-    assert found.next_step.startswith(first)
+    step = KINDS["fence-refuted"].step if switch_off else AFTER_REFUTED_FENCE
+    assert found.next_step == step.format(subject="n2")
+    screen(found.next_step)
 
 
 def test_a_device_that_a_refuted_fence_names_is_not_told_again():
@@ -281,13 +288,13 @@ def test_a_device_that_a_refuted_fence_names_is_not_told_again():
 @pytest.mark.parametrize(
     ("nodes", "group", "step"),
     [
-        ({"left": Departure(since=1, since_ms=0, how="reboot")}, {}, "switch n2 on"),
+        ({"left": Departure(since=1, since_ms=0, how="reboot")}, {}, "n2"),
         ({"standby": True, "standby_term": LONG}, {}, "hamailctl unstandby n2"),
         ({"maintenance": SHORT}, {}, "hamailctl maintenance off --node n2"),
         ({}, {"policy": policy(bans={"n2": LONG})}, "hamailctl unban mail n2"),
     ],
 )
-def test_what_follows_from_an_order_is_told_once_the_order_looks_forgotten(nodes, group, step):
+def test_what_follows_from_an_order_is_told_once_the_order_looks_forgotten(nodes, group, step, screen):
     def at(since_ms: int) -> tuple[Alert, ...]:
         def moved(given: dict) -> dict:
             return {
@@ -300,7 +307,8 @@ def test_what_follows_from_an_order_is_told_once_the_order_looks_forgotten(nodes
 
     assert at(NOW - FORGOTTEN_MS) == ()
     (late,) = at(NOW - FORGOTTEN_MS - 1)
-    assert late.name == "no-standby" and late.next_step.startswith(step) and "if n1 fails, mail stops" in late.text
+    assert late.name == "no-standby" and step in late.next_step
+    screen(late.text, late.next_step)
 
 
 def test_every_kind_comes_up_in_a_test():

@@ -174,7 +174,7 @@ def test_without_hamaild_the_file_says_so_and_nothing_else(tmp_path):
     file = tmp_path / "hamail.prom"
     file.write_text("hamail_quorate 1\n")
     done = metrics_command("--file", file, socket=tmp_path / "none.sock")
-    assert done.exit_code == 4 and "hamaild is not running" in done.stderr
+    assert done.exit_code == 4 and "none.sock" in done.stderr
     assert [line for line in file.read_text().splitlines() if not line.startswith("#")] == ["hamail_up 0"]
 
 

@@ -11,6 +11,7 @@ from hamail.model.trouble import Trouble
 from hamail.monitoring import levels
 from hamail.monitoring.alerts import pending
 from simulator.spec import cluster
+from tests.screens import mentions
 from tests.unit.cli.status_samples import status
 from tests.unit.monitoring.reading_samples import CERTIFICATE, CPU, DATABASE, GATEWAY, QUEUE, SLOW, STATE, STORE
 
@@ -109,10 +110,11 @@ def test_one_cause_gives_one_alert(readings, seen, name):
     assert [alert.name for alert in pending(status(readings=readings, **seen))] == [name]
 
 
-def test_one_certificate_for_both_services_on_both_nodes_is_told_once():
+def test_one_certificate_for_both_services_on_both_nodes_is_told_once(screen):
     each = tuple(replace(CERTIFICATE, node=n, resource=r) for n in ("n1", "n2") for r in ("postfix", "dovecot"))
     (found,) = pending(status(readings=each))
-    assert found.text == "the mail certificate on n1 and n2 expires in 9 d (/etc/ssl/mail.pem)"
+    assert mentions(found.text, "n1", "n2", "9 d") and found.text.count("/etc/ssl/mail.pem") == 1
+    screen(found.text)
 
 
 def test_what_is_critical_comes_first():

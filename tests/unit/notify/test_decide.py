@@ -9,6 +9,7 @@ from hamail.model.notifications import Ledger, NotifierState
 from hamail.model.state import Phase, Trigger
 from hamail.notify import ledger
 from hamail.notify.decide import Decider, senders
+from tests.screens import mentions
 from tests.unit.cli.status_samples import status
 from tests.unit.control.fake import ONE_MOVE, FakeBackend
 
@@ -64,23 +65,24 @@ def night():
     return Night()
 
 
-def test_a_takeover_and_what_follows_from_it_is_one_message(night):
+def test_a_takeover_and_what_follows_from_it_is_one_message(night, screen):
     lost = {"base": status({"n2": OFF}), "nodes": ("n1", "n3")}
     assert not night.run(3, DOWN, **lost)
     night.move()
     waits = alert("writes-wait", "mail/disk@n1", "writes wait", node="n1")
     (told,) = night.run(2, NO_STANDBY, waits, **lost)
-    assert "MOVED: mail moved from n2 to n1 after an outage of" in told.title
-    assert "Cause: n2 stopped answering" in told.text and "Next: Find out why n2 failed" in told.text
+    assert mentions(told.title, "n2", "n1")
+    screen(told.title, told.text)
     assert NO_STANDBY in told.alerts
     assert not night.run(200, NO_STANDBY, **lost)
     assert [n.resolved for n in night.run(100)] == [(NO_STANDBY,)]
     assert not ledger.waiting(night.ledger, "pager"), "mail was served again by itself"
 
 
-def test_a_slow_takeover_is_reported_as_an_outage_first(night):
+def test_a_slow_takeover_is_reported_as_an_outage_first(night, screen):
     (first,) = night.run(8, DOWN, base=status({"n2": OFF}, {"owner": "n2", "phase": Phase.FENCING}))
-    assert first.title.endswith("CRITICAL: n2 stopped answering; mail is down")
+    assert mentions(first.title, "CRITICAL", "n2", DOWN.text)
+    screen(first.title)
     night.move()
     (told,) = night.run(100)
     assert (told.kind, told.resolved) == ("takeover", (DOWN,))
@@ -109,7 +111,7 @@ def test_critical_alerts_are_repeated_and_a_new_coordinator_goes_on(night):
     night.now_ms += 3_500_000
     (again,) = night.run(60, FULL, NO_STANDBY)
     assert (again.kind, again.node, again.alerts) == ("reminder", "n2", (FULL,))
-    assert "STILL CRITICAL" in again.title and "Still open: no-standby (mail)" in again.text
+    assert "CRITICAL" in again.title and "no-standby (mail)" in again.text
     assert [n.resolved for n in night.run(10, NO_STANDBY)] == [(FULL,)]
 
 
@@ -159,9 +161,10 @@ def test_an_alert_that_flaps_is_reported_but_only_a_few_times(night):
     assert night.kinds(30) == ["resolved"]
 
 
-def test_the_witness_reports_when_it_is_alone(night):
+def test_the_witness_reports_when_it_is_alone(night, screen):
     (told,) = night.run(30, ALONE, base=status({"n1": OFF, "n2": OFF}), nodes=("n3",))
-    assert told.title.endswith("CRITICAL: n3 cannot reach n1 and n2, so mail may be down")
+    assert mentions(told.title, "CRITICAL", "n1", "n2", "n3")
+    screen(told.title)
     assert night.kinds(30) == ["resolved"]
 
 

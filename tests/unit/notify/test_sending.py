@@ -21,6 +21,7 @@ TYPED = "=?utf-8?q?a=0ABcc:_x@y?=\r\nBcc: x@y.test <!channel> @all ``` *Müll* $
 NOTE = compose.notification("1", status(), new=[compose.short(alert("incident-open", "1", TYPED))])
 TOKEN = "T0K3N-canary"
 HOOK = c.WebhookChannel(name="hook", url_file="/notify-hook")
+OPENSSL = {"self.signed": "self-signed"}  # its versions spell this differently
 
 
 @pytest.fixture
@@ -73,14 +74,17 @@ def test_a_mail_goes_over_tls_and_typed_text_makes_no_header(mail, relay, tls, h
     assert message.get_content().splitlines() == NOTE.text.splitlines()
 
 
-def test_what_a_relay_refuses_is_said_without_the_password(mail, relay):
+def test_what_a_relay_refuses_is_said_without_the_password(mail, relay, screen):
     error = mail(password="wrong-canary ").error
-    assert "refused the login of hamail: 535 5.7.8 wrong: PLAIN (secret)" in error and "canary" not in error
-    assert "certificate is not trusted" in mail(ca_file="").error
+    assert "535 5.7.8 wrong: PLAIN (secret)" in error and "canary" not in error
+    untrusted = mail(ca_file="")
+    assert not untrusted.sent
     partly = mail(to=("nobody@b.test", "anna@b.test"))
-    assert partly.sent and "refused nobody@b.test: 550" in partly.error
+    assert partly.sent and "nobody@b.test: 550" in partly.error
     relay.starttls = None
-    assert "does not offer STARTTLS" in mail().error
+    plain = mail()
+    assert not plain.sent and "STARTTLS" in plain.error
+    screen(error, untrusted.error, plain.error, replace=OPENSSL)
     assert len(relay.got) == 1
 
 
@@ -127,39 +131,41 @@ def test_a_long_text_is_cut_to_the_limit_of_the_service():
         (404, "<p>Cannot POST {path}</p>", "404 Not Found"),
         (400, '{{"description": "no chat at {path}"}}', "400 Bad Request: no chat at /hooks/(secret)"),
         (403, "invalid_token", "403 Forbidden: invalid_token"),
-        (307, "", "307 Temporary Redirect: redirects are not followed; use the final URL"),
+        (307, "", "307 Temporary Redirect"),
     ],
 )
-def test_a_refusal_does_not_repeat_the_url(web, status_code, said, words):
+def test_a_refusal_does_not_repeat_the_url(web, status_code, said, words, screen):
     web.answer = lambda path: (status_code, said.format(path=path))
     result = post(web)
-    assert (result.sent, result.error, result.obstacle) == (
-        False,
-        f"the server answered {words}",
-        "message" if status_code == 400 else "address",
-    )
+    assert (result.sent, result.obstacle) == (False, "message" if status_code == 400 else "address")
+    assert words in result.error and TOKEN not in result.error
+    screen(result.error)
 
 
 @pytest.mark.parametrize("url", ['"http://{host}/{token}"', "{token}", "http://{host}/{token} x", "http://h:{token}/"])
-def test_a_file_without_a_plain_url(web, url):
-    assert post(web, url=url).error.startswith("/notify-hook must contain only the URL")
+def test_a_file_without_a_plain_url(web, url, screen):
+    error = post(web, url=url).error
+    assert error.startswith("/notify-hook ") and TOKEN not in error and not web.got
+    screen(error)
 
 
-def test_https_with_a_login_or_a_token(web, tls, tmp_path):
+def test_https_with_a_login_or_a_token(web, tls, tmp_path, screen):
     web.tls, ca_file = tls, str(tmp_path / "ca.pem")
-    assert "certificate is not trusted" in post(web, None, "https://{host}/").error
+    screen(post(web, None, "https://{host}/").error, replace=OPENSSL)
     assert post(web, url="https://anna:p%40ss@{host}/", ca_file=ca_file).sent
     assert post(web, url="https://{host}/", token="tk_1", ca_file=ca_file).sent
     assert [got["headers"]["Authorization"] for got in web.got] == ["Basic YW5uYTpwQHNz", "Bearer tk_1"]
 
 
-def test_only_files_that_root_has_meant_for_notifications_are_used(tmp_path):
+def test_only_files_that_root_has_meant_for_notifications_are_used(tmp_path, screen):
     for file in (str(tmp_path / "pdu"), f"{c.SECRET_PREFIX}x/../other"):
-        with pytest.raises(Failure, match="its name must begin like this"):
+        with pytest.raises(Failure, match=re.escape(c.SECRET_PREFIX)):
             attempt.read_secrets(replace(HOOK, url_file=file))
     for program in ("/bin/true", f"{c.COMMAND_FOLDER}/../../../bin/true"):
         order = SendOrder(channel=c.CommandChannel(name="x", program=program), notification=NOTE)
-        assert "must be a program in" in attempt.run(order, {}).error
+        result = attempt.run(order, {})
+        assert not result.sent and c.COMMAND_FOLDER in result.error
+        screen(result.error)
 
 
 def test_a_program_gets_the_text_as_data(tmp_path, monkeypatch):
@@ -173,4 +179,4 @@ def test_a_program_gets_the_text_as_data(tmp_path, monkeypatch):
     assert attempt.run(order, {}).sent
     assert ((tmp_path / "title").read_text(), json.loads((tmp_path / "in").read_text())["id"]) == (NOTE.title, "1")
     program.write_text('#!/bin/sh\necho "bad key $(cat "$HAMAIL_SECRET_FILE")" >&2; exit 3\n')
-    assert attempt.run(order, {"secret_file": TOKEN}).error.endswith("ended with exit code 3: bad key (secret)")
+    assert attempt.run(order, {"secret_file": TOKEN}).error.endswith(" 3: bad key (secret)")

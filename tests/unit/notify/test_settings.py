@@ -15,6 +15,7 @@ from hamail.doctor.findings import Findings
 from hamail.model.channels import ChannelView, NotifyView
 from hamail.model.commands import ApplyConfig
 from hamail.monitoring.alerts import pending
+from tests.screens import mentions
 from tests.unit.cli.status_samples import status
 from tests.unit.config.samples import GOOD
 from tests.unit.control.fake import FakeBackend
@@ -34,39 +35,42 @@ def test_each_kind_of_channel_is_read():
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "named"),
     [
-        (
-            '\n[notify.webhook.chat]\nurl = "https://h.test/canary"',
-            "chat.url: is a secret and must not be written here",
-        ),
-        ('\n[notify.webhook.chat]\nurl_file = "https://h.test/canary"', "url_file: must be the path of a file"),
+        ('\n[notify.webhook.chat]\nurl = "https://h.test/canary"', "chat.url:"),
+        ('\n[notify.webhook.chat]\nurl_file = "https://h.test/canary"', "chat.url_file:"),
         (HOOK.replace("notify-chat", "pdu"), "/etc/hamail/secrets/notify-NAME"),
-        (HOOK + 'format = "Slack"', "did you mean 'slack'"),
-        (HOOK + 'format = "telegram"', "chat_id: is missing"),
-        (HOOK + MAIL.replace("admins", "chat"), "already a mail channel with this name"),
-        (MAIL + 'password = "canary"', "password: is a secret"),
-        (MAIL + 'username = "h"', "needs both"),
-        (MAIL + 'username = "h"\npassword_file = "/etc/hamail/secrets/notify-x"\ntls = "none"', "only sent over TLS"),
-        (MAIL + "port = 465", 'set tls = "tls"'),
-        (MAIL.replace(".net", ".net:587", 1), "without port"),
-        (MAIL.replace("anna@example.net", "Anna <anna@example.net>"), "not a plain mail address"),
-        (MAIL.replace("anna@", "anna\\r\\nBcc: x@"), "carriage return"),
-        ('\n[notify.command.sms]\nprogram = "/bin/sh -c true"', "must be a program in /etc/hamail/notify.d"),
+        (HOOK + 'format = "Slack"', "'slack'"),
+        (HOOK + 'format = "telegram"', "chat.chat_id:"),
+        (HOOK + MAIL.replace("admins", "chat"), ".chat:"),
+        (MAIL + 'password = "canary"', "admins.password:"),
+        (MAIL + 'username = "h"', "password_file"),
+        (MAIL + 'username = "h"\npassword_file = "/etc/hamail/secrets/notify-x"\ntls = "none"', "TLS"),
+        (MAIL + "port = 465", 'tls = "tls"'),
+        (MAIL.replace(".net", ".net:587", 1), "admins.relay:"),
+        (MAIL.replace("anna@example.net", "Anna <anna@example.net>"), "admins.to:"),
+        (MAIL.replace("anna@", "anna\\r\\nBcc: x@"), "U+000D"),
+        ('\n[notify.command.sms]\nprogram = "/bin/sh -c true"', "/etc/hamail/notify.d"),
     ],
+    ids=lambda value: value.split("\n")[-1],
 )
-def test_mistakes_are_named_without_repeating_a_secret(text, words):
+def test_mistakes_are_named_without_repeating_a_secret(text, named, screen):
     with pytest.raises(ConfigError) as refused:
         read(text)
-    assert words in str(refused.value) and "canary" not in str(refused.value)
+    assert named in str(refused.value) and "canary" not in str(refused.value)
+    screen(refused.value, replace={r"toml:\d+": "toml:LINE"})
 
 
-def test_a_relay_in_the_cluster_gets_a_warning():
-    assert "which is this cluster" in warnings(read(MAIL.replace("smtp.example.net", "10.0.0.100")))[0]
+def test_a_relay_in_the_cluster_gets_a_warning(screen):
+    (warning,) = warnings(read(MAIL.replace("smtp.example.net", "10.0.0.100")))
+    assert "10.0.0.100" in warning
+    screen(warning)
 
 
-def test_diff_uses_the_words_of_the_file():
-    assert diff(read(""), read(HOOK)) == ["notify.webhook.chat: added"]
+def test_diff_uses_the_words_of_the_file(screen):
+    (added,) = diff(read(""), read(HOOK))
+    assert added.startswith("notify.webhook.chat: ")
+    screen(added)
     assert diff(read(MAIL), read('\n[notify]\nrepeat = "2h"' + MAIL.replace("h@", "i@"))) == [
         "notify.repeat: 1h -> 2h",
         "notify.mail.admins.from: 'h@example.org' -> 'i@example.org'",
@@ -82,16 +86,19 @@ def test_the_previous_version_never_sees_the_settings():
     assert refusals[0] is None and refusals[1] is not None
 
 
-def test_a_failing_channel_is_an_alert_and_a_line_of_doctor():
+def test_a_failing_channel_is_an_alert_and_a_line_of_doctor(screen):
     def lines(spec, seen=None):
         found = Findings(spec=spec, timings=derive(1000, 5), me="n1", at_ms=0, status=seen)
         return [(line.verdict, line.reason) for line in judged(found, ("notify",))]
 
     view = ChannelView(name="chat", kind="webhook", waiting=2, nodes={"n1": "", "n3": "no file"})
     seen = status(notify=NotifyView(channels=(view,)))
-    assert [a.text for a in pending(seen)] == ["notifications through chat fail (2 waiting) on n3: no file"]
+    (failed,) = pending(seen)
+    assert (failed.name, failed.subject) == ("notify-failed", "chat") and mentions(failed.text, "2", "n3: no file")
     assert [verdict for verdict, _ in lines(read(HOOK), seen)] == ["warn", "ok", "unknown"]
-    assert lines(read("")) == [("warn", "no notifications are set up: nobody is notified of a failure")]
+    ((verdict, reason),) = lines(read(""))
+    assert verdict == "warn"
+    screen(failed.text, reason)
 
 
 def test_priorities_are_written_to_the_journal_only(tmp_path, monkeypatch):

@@ -92,13 +92,13 @@ def test_the_figure_is_never_rounded_up(down_ms, shown):
     assert Account(DAY, down_ms, 0).percent == shown
 
 
-def test_only_covered_periods_and_days_are_shown():
+def test_only_covered_periods_and_days_are_shown(screen):
     now = status(at_ms=T0 + 3 * DAY)
     shown = Parsed(history_view.availability(now, [FIRST, move(DAY, 2000)], (), "99.9"))
-    assert "Last 24 hours100 %" in shown.text and "Whole history (3 d)99.999 %2.00 s unplanned" in shown.text
-    assert "Last 7 days" not in shown.text
+    assert shown.text.count("100 %") == shown.text.count("(3 d)99.999 %2.00 s") == 1
+    screen(shown.text)
     days = [day["class"] for day in shown.all("i") if "title" in day]
     assert days == ["none"] * 26 + ["good", "warn", "good", "good"]
     unsure = Parsed(history_view.availability(replace(now, quorum=False), [FIRST], (), ""))
-    assert unsure.text.index("has no majority") < unsure.text.index("100 %")
+    screen(unsure.text, name="without a majority")
     assert [day["class"] for day in unsure.all("i") if "title" in day][-2:] == ["good", "none"]

@@ -82,50 +82,53 @@ def test_a_password_file_from_any_editor(page, tmp_path, data):
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    "words",
     [
-        ("--listen mail.example.org", "not an IP address"),
-        ("--listen 127.0.0.1:", "the port must be"),
-        ("--listen 127.0.0.1:25", "the port must be"),
-        ("--listen [::1]:70000", "the port must be"),
-        ("--listen 4190", "ManageSieve"),
-        ("--listen 10025", "mail filter"),
-        ("--listen fe80::1%eth0", "link-local"),
-        ("--listen 203.0.113.77", "neither an address of this machine nor a floating address"),
-        ("--url admin.example.org", "not a URL"),
-        ("--url https://me:secret@example.org/", "not a URL"),
-        ("--url https://example.org:x/", "not a URL"),
-        ("--password-file /dev/null", "at least 8 characters"),
-        ("--password-file /nowhere", "cannot be read"),
-        ("--new-password --no-password", "only one of"),
+        "--listen mail.example.org",
+        "--listen 127.0.0.1:",
+        "--listen 127.0.0.1:25",
+        "--listen [::1]:70000",
+        "--listen 4190",
+        "--listen 10025",
+        "--listen fe80::1%eth0",
+        "--listen 203.0.113.77",
+        "--url admin.example.org",
+        "--url https://me:secret@example.org/",
+        "--url https://example.org:x/",
+        "--password-file /dev/null",
+        "--password-file /nowhere",
+        "--new-password --no-password",
     ],
 )
-def test_wrong_input_changes_nothing(page, machine, words, said):
+def test_wrong_input_changes_nothing(page, machine, words, screen):
     told = page("enable", *words.split())
-    assert told["exit_code"] == 2 and said in told["error"]
+    assert told["exit_code"] == 2
+    screen(told["error"])
     assert not machine.on and not settings.FILE.exists()
 
 
-def test_it_uses_the_control_socket_of_the_node_or_says_that_it_cannot(page):
+def test_it_uses_the_control_socket_of_the_node_or_says_that_it_cannot(page, screen):
     command.NODE_FILE.write_text('node = "n3"\ncontrol_socket = "/run/hamail/other.sock"\n')
     assert page("enable", "--listen", "localhost")["enabled"]
     assert settings.load(settings.FILE).control_socket == "/run/hamail/other.sock"
     command.NODE_FILE.write_text('node = "n3"\ncontrol_socket = "/srv/other.sock"\n')
-    assert "could not reach hamaild" in page("enable")["error"]
+    error = page("enable")["error"]
+    assert settings.load(settings.FILE).control_socket == "/run/hamail/other.sock"
+    screen(error)
 
 
-def test_show_warns_of_an_address_that_is_gone(page, path, monkeypatch):
+def test_show_warns_of_an_address_that_is_gone(page, path, monkeypatch, screen):
     page("enable", "--listen", "localhost")
     monkeypatch.setattr(install, "is_local", lambda _: False)
     shown = CliRunner().invoke(cli, ["page", "show"], env={"HAMAIL_SOCKET": str(path)}).stdout
-    assert "127.0.0.1 is not an address of this machine now" in shown
+    screen(shown, replace={rf"\b{settings.DEFAULT_PORT}\b": "PORT"})
 
 
-def test_a_change_that_fails_leaves_the_page_as_it_was(page, machine):
+def test_a_change_that_fails_leaves_the_page_as_it_was(page, machine, screen):
     page("enable", "--listen", "localhost", "--no-password")
     before = settings.FILE.read_bytes(), install.DROP_IN.read_bytes()
     with socket.create_server(("127.0.0.1", 0)) as other:
-        assert "another program listens" in page("enable", "--listen", other.getsockname()[1])["error"]
+        screen(page("enable", "--listen", other.getsockname()[1])["error"])
     machine.failing.append("start")
     assert "start failed" in page("enable", "--listen", reserve_port(), "--new-password")["error"]
     assert machine.on and (settings.FILE.read_bytes(), install.DROP_IN.read_bytes()) == before
@@ -134,5 +137,5 @@ def test_a_change_that_fails_leaves_the_page_as_it_was(page, machine):
 @pytest.mark.parametrize("text", ["", "{}", '{"pasword": null}', "\udcff"])
 def test_damaged_settings_do_not_open_the_page(tmp_path, text):
     (tmp_path / "page.json").write_text(text, errors="surrogateescape")
-    with pytest.raises(ValueError, match="is damaged"):
+    with pytest.raises(ValueError, match=r"page\.json"):
         settings.load(tmp_path / "page.json")

@@ -6,8 +6,10 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
+from hamail.cli import moves_view
 from hamail.cli.main import cli
-from hamail.cli.page import document, readings_view
+from hamail.cli.moves_view import Point
+from hamail.cli.page import document, readings_view, view
 from hamail.cli.page.reader import Reader, merged
 from hamail.model.drills import TEXT_CHARS_MAX, Incident
 from hamail.model.limits import GROUPS_MAX
@@ -15,7 +17,8 @@ from hamail.model.situation import MOVES_TOLD
 from hamail.model.state import EARLIER_KEPT, MOVES_KEPT, Maintenance, Past, Phase, Term
 from hamail.model.status import CopyView
 from hamail.model.thresholds import MEASURES, Reading
-from hamail.monitoring.summary import summarize
+from hamail.monitoring.summary import Level, summarize
+from tests.unit.cli.status_samples import headline_of
 from tests.unit.control.fake import ONE_MOVE, SCENES, T0
 from tests.unit.page.site import HOSTILE, Parsed
 
@@ -40,7 +43,14 @@ def test_it_says_what_status_says(hamaild, backend, path, scene):
     summary, shown = summarize(backend.status()), Parsed(page(path)).text
     for line in (*summary.headlines, *summary.causes):
         assert line.text in shown and line.step in shown
-    for words in ("192.0.2.13", "n2 → n1", "outage 905 ms", "n2 fenced: confirmed off", "348 ms", "hamailctl why 17"):
+    for words in (
+        "192.0.2.13",
+        "n2 → n1",
+        "905 ms",
+        moves_view.words(ONE_MOVE, Point("fenced", 0)),
+        "348 ms",
+        "hamailctl why 17",
+    ):
         assert words in shown
 
 
@@ -55,10 +65,9 @@ def test_the_worst_reading_of_a_measure_stands_out(hamaild, backend, path):
     low = replace(free, value=2 << 30, resource="small", level="critical", limit="3%")
     backend.status_changes["readings"] = (free, low, Reading(measure="cpu_pressure", value=7, node="n2"))
     shown = Parsed(page(path))
-    assert "Free mail storage2.0 GiB (2%)mail/small on n1, limit 3%" in shown.text and {"class": "bad"} in shown.all(
-        "b"
-    )
-    assert "mail/big on n1: 50.0 GiB (50%)" in shown.text and "CPU pressuren2: 7%" in shown.text
+    assert f"{readings_view.TITLES['storage_free']}2.0 GiB (2%)mail/small" in shown.text and "3%" in shown.text
+    assert {"class": "bad"} in shown.all("b") and "n1: 50.0 GiB (50%)" in shown.text
+    assert f"{readings_view.TITLES['cpu_pressure']}n2: 7%" in shown.text
     assert readings_view.TITLES.keys() >= MEASURES.keys()
 
 
@@ -66,20 +75,21 @@ def test_a_stopped_group_does_not_look_fine(hamaild, backend, path):
     term = Term(since=1, since_ms=backend.status().at_ms, actor="root", reason="restore")
     backend.group_changes.update(phase=Phase.IDLE, owner=None, stopped=term)
     shown = Parsed(page(path)).text
-    assert shown.startswith("\nPlanned work") and "mail is STOPPED" in shown and "Next: hamailctl start mail" in shown
+    assert shown.startswith(f"\n{view.TITLES[Level.NOTE]}")
+    assert headline_of(backend) in shown and "hamailctl start mail" in shown
 
 
 def test_what_people_typed_stays_text(hamaild, backend, path):
     backend.st = replace(
         backend.st,
         spec=replace(backend.st.spec, name=HOSTILE),
-        moves=(replace(ONE_MOVE, reason=HOSTILE, actor=HOSTILE, detail=HOSTILE, group=HOSTILE),),
+        moves=(replace(ONE_MOVE, reason=HOSTILE, actor=f"anna {HOSTILE}", detail=HOSTILE, group=HOSTILE),),
         maintenance=Maintenance(on=True, actor="root", reason=f"work {HOSTILE}", since_ms=backend.now + 3_600_000),
         incidents=(Incident(id=3, title=f"title {HOSTILE}", opened_ms=T0, actor="root", since=1),),
     )
     backend.node_changes["n2"] = {"ready": False, "detail": f"disk {HOSTILE}"}
     shown = Parsed(page(path))
-    assert all(f"{word} {HOSTILE}" in shown.text for word in ("work", "title", "disk", "by"))
+    assert all(f"{word} {HOSTILE}" in shown.text for word in ("work", "title", "disk", "anna"))
     assert not shown.all("img") and len(shown.all("script")) == 1
     assert not [name for _, attributes in shown.tags for name in attributes if name.startswith("on") or name == "a"]
 
@@ -111,7 +121,7 @@ def test_it_stays_under_100_kb(hamaild, backend, path, groups):
     html = page(path)
     listed = [details["id"] for details in Parsed(html).all("details") if details["id"] != "all-readings"]
     assert len(html.encode()) < 100_000 and all(f'"group-{name}"' in html for name in names)
-    assert listed[0] == "move-299-mail" and f"{MOVES_KEPT - len(listed)} older moves" in html
+    assert listed[0] == "move-299-mail" and f'<p class="note">{MOVES_KEPT - len(listed)} ' in html
 
 
 def test_the_whole_history_is_fetched_only_if_the_newest_moves_do_not_join_it():
@@ -123,7 +133,7 @@ def test_the_whole_history_is_fetched_only_if_the_newest_moves_do_not_join_it():
     assert merged((replace(ONE_MOVE, group="web", result="running"), *known[1:]), newest) is None
 
 
-def test_a_file_is_replaced_in_one_step_and_keeps_its_mode(hamaild, path, tmp_path):
+def test_a_file_is_replaced_in_one_step_and_keeps_its_mode(hamaild, backend, path, tmp_path):
     file = tmp_path / "www" / "status.html"
     file.parent.mkdir()
     file.write_text("before")
@@ -131,7 +141,7 @@ def test_a_file_is_replaced_in_one_step_and_keeps_its_mode(hamaild, path, tmp_pa
     with file.open() as reader:
         assert ctl(path, "--html", file).exit_code == 0
         assert reader.read() == "before"
-    assert "mail is active on n1" in file.read_text() and "data-tick" not in file.read_text()
+    assert headline_of(backend) in file.read_text() and "data-tick" not in file.read_text()
     assert file.stat().st_mode & 0o777 == 0o640 and os.listdir(file.parent) == ["status.html"]
     assert ctl(path, "--html", "-").stdout == file.read_text()
 
@@ -142,15 +152,16 @@ def test_a_file_never_shows_an_old_state_as_the_present(hamaild, backend, path, 
     assert ctl(path, "--html", file).exit_code == 1 and "<title>CRITICAL" in file.read_text()
     hamaild.close()
     assert ctl(path, "--html", file).exit_code == 4
-    assert "hamaild does not answer" in file.read_text() and "mail-pair" not in file.read_text()
+    assert "data-failed" in Parsed(file.read_text()).all("main")[0] and "mail-pair" not in file.read_text()
 
 
-def test_what_is_not_a_regular_file_is_left_alone(hamaild, path, tmp_path):
+def test_what_is_not_a_regular_file_is_left_alone(hamaild, path, tmp_path, screen):
     (tmp_path / "precious").write_text("precious")
     (tmp_path / "link").symlink_to("precious")
     os.mkfifo(tmp_path / "pipe")
-    for name, said in (("link", "symbolic link"), ("pipe", "special file"), (".", "folder"), ("no/x", "No such file")):
+    for name in ("link", "pipe", ".", "no/x"):
         result = ctl(path, "--html", tmp_path / name)
-        assert result.exit_code == 2 and said in result.stderr
+        assert result.exit_code == 2 and str(tmp_path / name) in result.stderr
+        screen(result.stderr)
     assert (tmp_path / "link").read_text() == "precious" and (tmp_path / "pipe").is_fifo()
     assert ctl(path, "--html", tmp_path / "x", "--watch").exit_code == 2 and not (tmp_path / "x").exists()

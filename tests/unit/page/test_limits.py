@@ -28,12 +28,13 @@ def as_page(backend, path, monkeypatch):
         yield ControlClient(path)
 
 
-def test_it_can_read_the_status_and_nothing_else(as_page, backend):
+def test_it_can_read_the_status_and_nothing_else(as_page, backend, screen):
     assert as_page.status().cluster == as_page.situation().cluster and as_page.history().moves
     others = (as_page.reports, as_page.config, lambda: as_page.check_config(""))
     for call in (*others, lambda: as_page.order(ClearRequest(group="mail"))):
-        with pytest.raises(Refused, match="may only read the status"):
+        with pytest.raises(Refused) as refused:
             call()
+        screen(refused.value)
     assert not backend.submitted
 
 
@@ -48,7 +49,7 @@ def test_it_cannot_take_all_connections(as_page, path):
         assert held[0].recv(12) == b"HTTP/1.1 200"
 
 
-def test_who_waits_for_a_change_does_not_delay_a_restart(hamaild, path):
+def test_who_waits_for_a_change_does_not_delay_a_restart(hamaild, path, screen):
     client = ControlClient(path)
     mark = client.get("changes?wait_ms=30000", StatusChange).mark
     with ThreadPoolExecutor() as pool:
@@ -56,8 +57,9 @@ def test_who_waits_for_a_change_does_not_delay_a_restart(hamaild, path):
         wait_until(lambda: hamaild.changes._waiting)
         hamaild.look()  # nothing has changed
         hamaild.close()
-        with pytest.raises(SurelyNotDone, match="stopping or restarting"):
+        with pytest.raises(SurelyNotDone) as refused:
             waiting.result()
+        screen(refused.value)
 
 
 async def test_large_answers_come_no_faster_than_its_allowance(monkeypatch):

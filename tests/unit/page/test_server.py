@@ -9,7 +9,9 @@ from msgspec.structs import replace
 
 from hamail.cli.page import access, feed, server
 from hamail.cli.page.access import Access, Denied
+from tests.screens import mentions
 from tests.steady import PATIENCE_S, wait_until
+from tests.unit.cli.status_samples import headline_of
 from tests.unit.control.fake import serving
 from tests.unit.page.site import LOCKED, OPEN, PASSWORD, Parsed, basic
 
@@ -28,7 +30,7 @@ def test_nothing_is_shown_or_fetched_without_the_password(site, hamaild, backend
             assert answer.status == 401 and "Basic" in answer.headers["WWW-Authenticate"]
             assert "mail-pair" not in answer.text
     assert not calls
-    assert "mail is active on n1" in page.get(Authorization=basic(PASSWORD)).text
+    assert headline_of(backend) in page.get(Authorization=basic(PASSWORD)).text
     assert page.get(Authorization=basic("wrong")).status == 401
 
 
@@ -73,9 +75,9 @@ def test_guessing_is_limited_and_locks_nobody_else_out(caplog):
     assert many.count(401) == access.WRONG_IN_ALL_MAX - access.WRONG_MAX
     assert refusal(guard, "192.0.2.1", password=PASSWORD) == 429
     guard.check("192.0.2.1", "localhost", basic(PASSWORD), f"other=é; {guard.cookie}")
-    with pytest.raises(Denied, match="Log in"):
+    with pytest.raises(Denied) as denied:
         guard.check("192.0.2.1", "localhost", basic("guess"), guard.cookie)
-    assert "wrong password from 2001:db8::/64" in caplog.text
+    assert denied.value.status == 401 and "2001:db8::/64" in caplog.text
     now[0] = access.WINDOW_S
     assert refusal(guard, "2001:db8::99", password=PASSWORD) is None
 
@@ -138,13 +140,13 @@ def test_an_open_page_hears_from_the_server_while_nothing_changes(site, hamaild,
 
 def test_it_says_when_hamaild_is_gone_and_when_it_is_back(site, hamaild, backend, path):
     page = site(OPEN)
-    assert "does not answer" not in Parsed(page.get().text).text
+    assert "data-failed" not in Parsed(page.get().text).all("main")[0]
     tick = Parsed(page.get().text).all("main")[0]["data-tick"]
     wait_until(lambda: hamaild.changes._waiting)
     hamaild.close()
     shown = Parsed(page.get(f"/?after={tick}").text)
-    assert "hamaild on n1 does not answer" in shown.text
-    assert "data-failed" in shown.all("main")[0] and "its last report, from 20" in shown.text
+    assert "data-failed" in shown.all("main")[0] and {"class": "hero bad", "role": "alert"} in shown.all("div")
+    assert mentions(shown.text, "n1", "2026-11-18 12:06:40 UTC", "hamailctl status")
     with serving(backend, path):
         wait_until(lambda: "data-failed" not in Parsed(page.get().text).all("main")[0])
 

@@ -76,7 +76,7 @@ def commands(state) -> list[str]:
 
 
 def test_manual_takeover_has_this_cluster_s_commands_in_the_order_of_the_start(state) -> None:
-    by_hand, back = (s for s in book(state).sections if "manual failover of mail" in s.title.lower())
+    by_hand, back = (s for s in book(state).sections if any("ip address" in step.command for step in s.steps))
     said = [step.command for step in (*by_hand.steps, *back.steps)]
     assert not any("umount" in step.command for step in by_hand.steps), "the way back is a list of its own"
 
@@ -108,13 +108,14 @@ def test_the_fence_command_takes_its_password_from_the_file(state, tmp_path) -> 
     ]  # fmt: skip
 
 
-def test_every_power_supply_is_switched_off_by_hand_as_well(state) -> None:
+def test_every_power_supply_is_switched_off_by_hand_as_well(state, screen) -> None:
     """Whoever cuts one of two and goes on has two servers that write."""
     spec = parse_cluster(SOURCE.replace('n1 = "1"', 'n1 = ["1", "3"]'), "x")
     state, _ = apply(empty_state(), 1, c.ApplyConfig(at_ms=0, spec=spec, source=SOURCE, expected_revision=0))
     steps = [step for section in book(state).sections for step in section.steps if "fence_apc" in step.command]
     assert ["plug=1" in steps[0].command, "plug=3" in steps[1].command] == [True, True]
-    assert "1 of 2: it is off only when all are cut" in steps[0].text
+    assert steps[0].text != steps[1].text
+    screen(steps[0].text, steps[1].text)
 
 
 def test_every_hamailctl_command_in_it_exists(state) -> None:
@@ -150,11 +151,11 @@ def test_the_page_needs_nothing_else_and_the_picture_is_one(state) -> None:
     assert not re.search(r"(?:src|href)=", page)
     root = ET.fromstring(topology.draw(state))
     words = "".join(root.itertext())
-    for name in ("n1", "n2", "w", "witness", "/dev/sdb1", "fence device pdu", "192.0.2.100"):
+    for name in ("n1", "n2", "w", "/dev/sdb1", "pdu", "192.0.2.100"):
         assert name in words
 
 
-def test_a_bare_cluster_has_a_runbook_too() -> None:
+def test_a_bare_cluster_has_a_runbook_too(screen) -> None:
     source = (
         SOURCE[: SOURCE.index("[fencing.pdu]")] + SOURCE[SOURCE.index("[groups.mail]") : SOURCE.index("[objectives]")]
     )
@@ -162,8 +163,8 @@ def test_a_bare_cluster_has_a_runbook_too() -> None:
     spec = parse_cluster(source, "x")
     state, _ = apply(empty_state(), 1, c.ApplyConfig(at_ms=0, spec=spec, source=source, expected_revision=0))
     text = paper.markdown(book(state), topology.draw(state))
-    assert "pull its power cords; no device can switch it" in text
-    assert "None is configured" in text and "No drill has been run" in text
+    assert "fence_" not in text
+    screen(text)
 
 
 def test_contacts_stay_text_in_markdown(state) -> None:
