@@ -1,0 +1,48 @@
+"""After an upgrade, services are restarted only if the new hamaild is known to start, and a failure is reported."""
+
+import subprocess
+from types import SimpleNamespace
+
+import pytest
+
+from hamail.daemon import upkeep
+
+UNITS = (upkeep.EXECUTOR, upkeep.HAMAILD)
+
+
+@pytest.fixture
+def machine(monkeypatch):
+    """`check` is the exit code of `hamaild --check`, or what the attempt to run it raises."""
+    fake = SimpleNamespace(check=0, broken="", restarted=[])
+
+    def run(words, **_):
+        if "--check" in words:
+            if isinstance(fake.check, Exception):
+                raise fake.check
+            return subprocess.CompletedProcess(words, fake.check, "", "")
+        assert words[:2] == ["systemctl", "restart"]
+        fake.restarted.append(words[2])
+        return subprocess.CompletedProcess(words, int(words[2] == fake.broken), "", "")
+
+    monkeypatch.setattr(subprocess, "run", run)
+    return fake
+
+
+def upgrade():
+    return upkeep.carry_out(upkeep.Plan(restart=UNITS), starts=True)
+
+
+def test_all_services_are_restarted_in_order(machine):
+    assert (upgrade(), machine.restarted) == (0, [*UNITS])
+
+
+@pytest.mark.parametrize("check", [1, -9, FileNotFoundError(), subprocess.TimeoutExpired("hamaild", 60)])
+def test_nothing_is_restarted_unless_the_new_daemon_accepts_its_configuration(machine, check):
+    machine.check = check
+    assert (upgrade(), machine.restarted) == (1, [])
+
+
+@pytest.mark.parametrize("position", [0, 1])
+def test_a_failed_restart_fails_the_upgrade_and_spares_the_remaining_services(machine, position):
+    machine.broken = UNITS[position]
+    assert (upgrade(), machine.restarted) == (1, [*UNITS[: position + 1]])

@@ -1,0 +1,55 @@
+"""The checks of the mail storage and of a node's own disks, with disks that misbehave."""
+
+import errno
+import os
+
+import pytest
+
+from hamail.ocf import space, stored
+from hamail.ocf.deadline import ProbeFailed
+from hamail.ocf.mounts import parse_line
+
+PLENTY = 1 << 40
+
+
+@pytest.fixture
+def probe(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "O_DIRECT", 0)  # not every temporary folder supports it
+    return lambda: stored._write_and_read(str(tmp_path))
+
+
+def test_storage_that_silently_drops_writes_fails_the_probe(probe, monkeypatch):
+    probe()
+    monkeypatch.setattr(os, "pwrite", lambda _handle, data, _offset: len(data))
+    with pytest.raises(ProbeFailed):
+        probe()
+
+
+def test_full_storage_passes_the_probe_but_broken_storage_does_not(probe, monkeypatch):
+    def write(*_):
+        raise OSError(errors.pop(0), "")
+
+    errors = [errno.ENOSPC, errno.EIO]
+    monkeypatch.setattr(os, "pwrite", write)
+    probe()
+    with pytest.raises(OSError) as raised:
+        probe()
+    assert raised.value.errno == errno.EIO
+
+
+@pytest.mark.parametrize(
+    ("mode", "found", "code"),
+    [
+        ("rw", space.Space(PLENTY, PLENTY, PLENTY, PLENTY), ""),
+        ("rw", space.Space(0, PLENTY, PLENTY, PLENTY), "disk-full"),
+        ("rw", space.Space(PLENTY, PLENTY, 0, PLENTY), "disk-full"),
+        ("rw", space.Space(PLENTY, PLENTY, 0, 0), ""),  # it has no fixed number of inodes
+        ("rw", space.Space(0, 0, 0, 0), ""),  # it reports no size
+        ("ro", space.Space(0, PLENTY, 0, PLENTY), ""),
+    ],
+)
+def test_only_a_writable_disk_with_a_known_size_counts_as_full(monkeypatch, mode, found, code):
+    monkeypatch.setattr(space, "run_with_deadline", lambda work, _seconds: work())
+    monkeypatch.setattr(space, "space_of", lambda _: found)
+    monkeypatch.setattr(space, "mount_of", lambda _: parse_line(f"1 0 7:0 / / {mode} - ext4 /dev/x {mode}"))
+    assert space.full_disk()[0] == code
