@@ -8,7 +8,7 @@ ON_STORAGE = $(if $(STORAGE),--storage $(STORAGE))
 HARNESS = exec $(BIN)/python -m tests.harness $@ $(if $(KEEP),--keep) $(TESTS)
 
 .DEFAULT_GOAL := help
-.PHONY: screens manual schemas diagrams help venv packages check test test-all release-test unit-test model cluster-test profiles bench-migration demo bench simulate mutants soak fuzz coverage lab exec lab-down lab-status reference pictures deb wheel install lock audit clean
+.PHONY: screens manual schemas diagrams help venv packages check test test-all release-test unit-test model cluster-test profiles bench-migration demo bench simulate mutants random-faults soak fuzz coverage lab exec lab-down lab-status reference pictures deb wheel install lock audit clean
 
 help: ## this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
@@ -70,6 +70,9 @@ simulate: venv ## whole clusters under faults, simulated (SEEDS=n HOURS=h FAILOV
 
 mutants: venv ## every planted bug must be found (NAMES='a b' JOBS=2)
 	@$(BIN)/python -m tests.simulation.mutants --jobs $(or $(JOBS),2) $(NAMES)
+
+random-faults: venv ## which share of random one-line faults in HEAD the tests catch; needs root (SEED=1 COUNT=150)
+	@$(BIN)/python tools/random_faults.py --seed $(or $(SEED),1) --count $(or $(COUNT),150)
 
 fuzz: venv ## any bytes to every reader (SECONDS=30 each, or INPUTS=n each; TARGET=a,b JOBS=2 SEED=1 ENGINE=plain)
 	@$(BIN)/python -m tests.fuzz $(if $(INPUTS),--inputs $(INPUTS),--seconds $(or $(SECONDS),30)) $(if $(TARGET),--target $(TARGET)) --jobs $(or $(JOBS),2) --seed $(or $(SEED),1) --engine $(or $(ENGINE),atheris)
