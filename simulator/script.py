@@ -35,14 +35,18 @@ DEFAULT_LIMIT_MS = 15_000
 
 
 class ScriptError(AssertionError):
-    """The scenario did not go as it says, or cannot be read."""
+    """The scenario did not go as it says."""
+
+
+class UnreadableScript(ValueError):
+    """The text of the scenario is wrong. This says nothing about hamail."""
 
 
 def duration_ms(text: str) -> float:
-    """Raises ScriptError for anything but a number with ms or s."""
+    """Raises UnreadableScript for anything but a number with ms or s."""
     found = re.fullmatch(r"([0-9.]+)(ms|s)", text)
     if found is None:
-        raise ScriptError(f"{text!r} is no duration (300ms, 2s)")
+        raise UnreadableScript(f"{text!r} is no duration (300ms, 2s)")
     return float(found[1]) * (1000 if found[2] == "s" else 1)
 
 
@@ -120,13 +124,13 @@ class Script:
     @property
     def world(self) -> World:
         if self._world is None:
-            raise ScriptError("a scenario begins with `cluster`")
+            raise UnreadableScript("a scenario begins with `cluster`")
         return self._world
 
     def run(self, text: str) -> str:
         """Run the scenario. The result is the text with what was truly printed; equal when all went as it says.
 
-        Raises ScriptError, with the line, when an expectation fails.
+        Raises ScriptError, with the line, when an expectation fails, and UnreadableScript when a line is wrong.
         """
         result: list[str] = []
         for number, line in enumerate(text.splitlines(), start=1):
@@ -137,7 +141,7 @@ class Script:
             if command and not command.startswith("#"):
                 try:
                     result += [f"  | {x}" for x in self.perform(command)]
-                except AssertionError as e:
+                except (AssertionError, UnreadableScript) as e:
                     raise type(e)(f"line {number}: {command}\n{e}") from e
         return "\n".join(result) + "\n"
 
@@ -149,7 +153,7 @@ class Script:
             if found is not None:
                 handler(*found.groups())
                 return self._printed
-        raise ScriptError("no such command")
+        raise UnreadableScript("no such command")
 
     # ---- building -----------------------------------------------------------------------------------------------
 
@@ -177,7 +181,7 @@ class Script:
         outside = frozenset(x for x in given.pop("outside", "").split(",") if x)
         real_log = given.pop("log", "") == "raft"
         if given:
-            raise ScriptError(f"unknown words: {', '.join(given)}")
+            raise UnreadableScript(f"unknown words: {', '.join(given)}")
         self._world = World(spec, seed=seed, watchdogs=dogs, outside=outside, log="raft" if real_log else "perfect")
 
     def _start(self, names: str | None) -> None:
@@ -186,7 +190,7 @@ class Script:
 
     def _machine(self, name: NodeName) -> Machine:
         if name not in self.world.machines:
-            raise ScriptError(f"there is no {name}")
+            raise UnreadableScript(f"there is no {name}")
         return self.world.machines[name]
 
     # ---- what happens -------------------------------------------------------------------------------------------

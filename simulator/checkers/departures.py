@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING
 
+from hamail.core.quorum import membership
 from hamail.model import commands as c
 from hamail.model.ids import LogIndex, NodeName
 from hamail.model.state import ClusterState, Trigger
@@ -16,6 +17,7 @@ class Departures:
         self._c = checker
         self._gone: set[NodeName] = set()  # had said so, and had nothing left, when their power went
         self._asked: set[NodeName] = set()  # a person wants them fenced anyway
+        self._unheard: set[NodeName] = set()  # had no way to report their stop before their power went
 
     def ends(self, machine: "Machine", *, overdue: bool) -> None:
         """Its shutdown has come to the point where the power goes: nothing holds it up any more."""
@@ -26,13 +28,17 @@ class Departures:
         known = self._c.world.state.node(machine.name).left is not None
         if known and not machine.premises.things:
             self._gone.add(machine.name)
+            if not _can_report(machine):
+                self._unheard.add(machine.name)
 
     def committed(self, before: ClusterState, command: c.AnyCommand, index: LogIndex, state: ClusterState) -> None:
         match command:
             case c.RequestFence(target=target):
                 self._asked.add(target)
             case c.OrderFence(target=target) if target in self._gone - self._asked:
-                self._c.found("S15", "", f"{target} is to be fenced, but it has been shut down in order")
+                still_owner = any(g.owner == target for g in before.groups.values())
+                if not (still_owner and target in self._unheard):  # Otherwise only a fence can prove the stop.
+                    self._c.found("S15", "", f"{target} is to be fenced, but it has been shut down in order")
             case c.Grant(group=group):
                 left = before.group(group).trigger is Trigger.LEFT
                 if left and len(state.group(group).failovers) > len(before.group(group).failovers):
@@ -43,5 +49,15 @@ class Departures:
                 if node in self._gone and not fenced and state.node(node).returns != before.node(node).returns:
                     self._c.found("S15", "", f"{node} was shut down in order; its return counts as that of a lost node")
                 self._gone.discard(node)
+                self._unheard.discard(node)
             case _:
                 pass
+
+
+def _can_report(machine: "Machine") -> bool:
+    """Does its hamaild work and hear a majority? Then it must wait until the log knows of its stop."""
+    if machine.daemon is None or not machine.votes or machine.daemon.engine.problem:
+        return False
+    e = machine.daemon.engine
+    heard = [name for name in e.members.voters if not membership.missed(e.members, name, e.now_ns, e.timings)]
+    return len(heard) >= e.members.majority

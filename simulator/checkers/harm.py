@@ -25,6 +25,10 @@ class Harm:
         match notice:
             case a.ResourceFailed(group=group, resource=resource):
                 self._failed[machine.name, group, resource] = None
+            case a.Welcome(groups=groups):  # This is how a new hamaild learns what has failed before it started.
+                for group, status in groups.items():
+                    failed = (name for name, state in status.resources.items() if state == "failed")
+                    self._failed |= {(machine.name, group, name): None for name in failed}
             case a.ResourceUp(group=group, resource=resource):
                 self._well((machine.name, group, resource))
             case a.ResourceRestarted(group=group, resource=resource, ok=ok):

@@ -5,19 +5,22 @@ Much of it happens inside of the log, which would catch an exception; so finding
 
 from typing import TYPE_CHECKING
 
-from hamail.consensus.journal import Journal, LogEntry
+from hamail.consensus.appends import BrokenInvariant
+from hamail.consensus.journal import Journal, JournalError, LogEntry
 from hamail.consensus.port import ConsensusHealth
+from hamail.consensus.snapshots import MachineFailed
 from hamail.core.engine.engine import Engine
 from hamail.core.timing import derive
 from hamail.model.commands import AnyCommand
 from hamail.model.ids import LogIndex, NodeName
 from hamail.model.state import ClusterState
-from simulator.checkers.violation import Violation
+from simulator.checkers.violation import Crash, Violation
 
 if TYPE_CHECKING:
     from simulator.world import World
 
 STATES_KEPT = 5000
+DECLARED_ERRORS = (OSError, JournalError, MachineFailed, BrokenInvariant)  # the log raises these on purpose
 DISK_WORDS = ("cannot write the journal", "cannot open the journal", "is damaged", "takes no part until an operator")
 
 
@@ -37,9 +40,13 @@ class LogChecker:
         self._entry_terms: dict[LogIndex, int] = {}
         self._held: dict[NodeName, LogIndex] = {}  # the newest committed entry that was durable there
         self._found = ""
+        self._crash: tuple[NodeName, BaseException] | None = None
 
     def report(self) -> None:
-        """Raises Violation."""
+        """Raises Violation or Crash."""
+        if self._crash is not None:
+            name, error = self._crash
+            raise Crash(f"at {self._world.now_ns / 1e9:.3f} s: {error!r} in the log of {name}") from error
         if self._found:
             raise Violation(f"at {self._world.now_ns / 1e9:.3f} s: {self._found}\n{self._world.recent()}")
 
@@ -164,10 +171,16 @@ class LogChecker:
     def problem(self, name: NodeName, problem: str) -> None:
         """`name` has stopped taking part. Only its disk may be a reason."""
         if not any(word in problem for word in DISK_WORDS):
-            self.unforeseen(name, problem)
+            self._violation(f"the log of {name}: {problem}")
 
-    def unforeseen(self, name: NodeName, what: str) -> None:
-        self._violation(f"the log of {name}: {what}")
+    def caught(self, name: NodeName, error: BaseException) -> None:
+        """The log of `name` has caught this exception. What follows from an unexpected one is no finding."""
+        while error.__cause__ is not None:
+            error = error.__cause__
+        if isinstance(error, AssertionError):
+            self._violation(f"the log of {name}: {error!r}")
+        elif not isinstance(error, DECLARED_ERRORS) and not self._found:
+            self._crash = self._crash or (name, error)
 
     # ---- at the end -----------------------------------------------------------------------------------------------
 

@@ -3,6 +3,7 @@
 A seat drives the adapter as the shell of hamaild does.
 """
 
+import sys
 from random import Random
 from typing import TYPE_CHECKING
 
@@ -101,7 +102,11 @@ class WatchedMachine(EngineMachine):
         return outcome
 
     def restore(self, data: bytes) -> None:
-        super().restore(data)
+        try:
+            super().restore(data)
+        except Exception as error:
+            self._checker.caught(self._name, error)  # The log keeps only its text.
+            raise
         self._checker.restored(self._name, self._engine)
 
 
@@ -143,11 +148,24 @@ class RaftSeat:
         try:
             consensus.start()
         except JournalError as error:
+            self.log.checker.caught(name, error)
+            self.log.checker.report()
             self._consensus = None
             self.engine.fail(str(error))
             return
+        self._watch_halts(consensus)
         self.log.checker.opened(name, consensus._journal.term, consensus._journal.vote)
         self._watch(consensus._journal)
+
+    def _watch_halts(self, consensus: SyncObjConsensus) -> None:
+        halt = consensus._halt
+
+        def halt_after_exception(problem: str) -> None:
+            if (error := sys.exception()) is not None:
+                self.log.checker.caught(self.m.name, error)
+            halt(problem)
+
+        consensus._halt = halt_after_exception  # type: ignore[method-assign]
 
     def _watch(self, journal: Journal) -> None:
         right = journal.deleteEntriesFrom
@@ -267,7 +285,7 @@ class RaftSeat:
         try:
             done(result)
         except Exception as error:  # noqa: BLE001 - the adapter would log it and go on
-            self.log.checker.unforeseen(self.m.name, f"a proposer's callback raised {error!r}")
+            self.log.checker.caught(self.m.name, error)
         self._news = True
         self.wake()
 

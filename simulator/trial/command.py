@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Struct
 
 from hamail.model.spec import Requirement
-from simulator.checkers.violation import Violation
+from simulator.checkers.violation import Crash, Violation
 from simulator.logs.build import LogKind
 from simulator.logs.quiet import quiet
 from simulator.trial.copies import with_copies
@@ -98,7 +98,7 @@ def trial(choice: Choice, seed: int) -> Result:
     run = Run(choice.plan(seed))
     try:
         return Result(seed, run.go())
-    except Violation as violation:
+    except (Violation, Crash) as violation:
         return Result(seed, run.tally, str(violation))
 
 

@@ -9,7 +9,7 @@ from hamail.model.ids import NodeName
 from simulator.agenda import MS
 from simulator.checkers.liveness import served
 from simulator.checkers.mail import audit
-from simulator.checkers.violation import Violation
+from simulator.checkers.violation import Crash, Violation
 from simulator.faults import EVERY_KIND, Fault
 from simulator.trial.copies import not_current
 from simulator.trial.plan import Plan
@@ -19,6 +19,7 @@ from simulator.trial.tally import Moves, Tally
 
 LAST_ORDERS_MS = 9000  # what was proposed late is committed by then
 AUDIT_TAKEOVERS = 10
+HUNG_OWNER_MS = 60_000  # ADR 10: an owner whose state disk hangs keeps its group for this long
 OPERATORS_LOOK_MS = 3000
 LOOK_MOVES_EVERY = 20  # faults
 AUDIT_EVERY = 200  # faults: each audit reads every mail that there is
@@ -38,16 +39,17 @@ class Run:
         self._struck = 0
 
     def go(self) -> Tally:
-        """Raises Violation. `tally` tells how far it came, also then."""
+        """Raises Violation or Crash. `tally` tells how far it came, also then."""
         began_s = time.process_time()
         try:
             self._phases()
-        except Violation:
+        except (Violation, Crash):
             self.tally.violations = 1
             raise
         except Exception as error:
             self.tally.violations = 1
-            raise Violation(f"at {self.world.now_ns / 1e9:.3f} s: {error!r}\n{traceback.format_exc()}") from error
+            failure = Violation if isinstance(error, AssertionError) else Crash
+            raise failure(f"at {self.world.now_ns / 1e9:.3f} s: {error!r}\n{traceback.format_exc()}") from error
         finally:
             self._moves.look(self.world.state)
             self.tally.simulated_ms = self.world.now_ns // MS
@@ -137,12 +139,28 @@ class Run:
         began_ns = world.now_ns
         t = derive(world.state.detection_ms_max or world.spec.detection_ms, world.spec.watchdog_timeout_s)
         limit_ms = LAST_ORDERS_MS + recovery_ms(self.plan.settings.requires, t)
-        if not world.run_until(self._well, limit_ms):
+        waits_for_a_disk = False
+
+        def well() -> bool:
+            nonlocal waits_for_a_disk
+            waits_for_a_disk = waits_for_a_disk or self._waits_for_a_disk()
+            return self._well()
+
+        if not world.run_until(well, limit_ms) and waits_for_a_disk:
+            limit_ms += HUNG_OWNER_MS
+            world.run_until(self._well, HUNG_OWNER_MS)
+        if not self._well():
             phases = ", ".join(f"{name} is {world.state.group(name).phase}" for name in sorted(world.groups))
             words = f"at {world.now_ns / 1e9:.3f} s: {complaint} after {limit_ms / 1000:g} s: {phases}"
             raise NoProgress(f"{words}\n{world.recent()}")
         self.tally.recovered_ms.append((world.now_ns - began_ns) // MS)
         self._moves.look(world.state)
+
+    def _waits_for_a_disk(self) -> bool:
+        """Is a group down on an owner that is online, but whose state disk hangs?"""
+        world = self.world
+        owners = ((name, world.machines.get(g.owner or "")) for name, g in world.state.groups.items())
+        return any(m is not None and m.powered and m.disk_hangs and not served(world, name) for name, m in owners)
 
     def _audit(self) -> None:
         """What was late has come, nobody is missing, and nothing moves any more."""
@@ -188,5 +206,5 @@ class Run:
 
 
 def run(plan: Plan) -> Tally:
-    """Raises Violation."""
+    """Raises Violation or Crash."""
     return Run(plan).go()

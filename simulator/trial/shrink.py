@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from simulator.checkers.violation import Violation
+from simulator.checkers.violation import Crash, Violation
 from simulator.faults import Fault
 from simulator.trial.plan import Plan, Regression
 from simulator.trial.run import Run
@@ -22,7 +22,7 @@ def judge(plan: Plan) -> str:
     """What the plan violates; empty when nothing."""
     try:
         Run(plan).go()
-    except Violation as violation:
+    except (Violation, Crash) as violation:
         return str(violation)
     return ""
 
@@ -71,7 +71,7 @@ class Shrinker:
         struck = Run(self.plan)
         try:
             struck.go()
-        except Violation:
+        except (Violation, Crash):
             kept = self.plan.faults[: sum(struck.tally.faults.values())]
             self.accepts(replace(self.plan, faults=kept))
         self.accepts(replace(self.plan, broken={}))
@@ -150,7 +150,7 @@ def timeline(plan: Plan, found: Regression) -> str:
     ended = ""
     try:
         run.go()
-    except Violation as violation:
+    except (Violation, Crash) as violation:
         ended = str(violation).splitlines()[0]
     s = plan.settings
     head = [

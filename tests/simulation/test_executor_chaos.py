@@ -3,15 +3,14 @@
 A seed that fails here fails again, alone: `python -m tests.simulation.executor --first SEED --seeds 1 --stop`.
 """
 
-import logging
-
 import pytest
 
+from hamail.core.executor.group import Group
 from hamail.core.executor.holder import Holder
 from tests.simulation.executor.__main__ import agent_folder
 from tests.simulation.executor.world import World
+from tests.simulation.mutants import HuntError, search
 from tests.simulation.mutants import executor as mutants
-from tests.simulation.mutants import search
 from tests.simulation.mutants.mutant import Mutant
 
 pytestmark = pytest.mark.root
@@ -19,12 +18,8 @@ pytestmark = pytest.mark.root
 
 @pytest.fixture
 def folder():
-    logging.disable(logging.CRITICAL)
-    try:
-        with agent_folder() as made:
-            yield made
-    finally:
-        logging.disable(logging.NOTSET)
+    with agent_folder() as made:
+        yield made
 
 
 @pytest.mark.parametrize("seeds", [range(5000, 5005), pytest.param(range(5005, 5025), marks=pytest.mark.slow)], ids=str)
@@ -50,14 +45,13 @@ def test_groups_without_faults_are_not_held_up_by_others(folder):
         World(seed, folder, isolation=True).run()
 
 
-def test_a_planted_bug_that_makes_the_executor_raise_is_found():
-    """It must not end the hunt, which would leave the mutants after it unhunted."""
+@pytest.mark.parametrize(("owner", "method"), [(Holder, "_extend"), (Group, "_stop_ended")])
+def test_an_exception_in_the_executor_is_an_error_of_the_hunt(owner, method):
+    """The executor catches what a stop raises, and the judge would then see a stop that failed."""
 
-    def raises(monkeypatch):
-        def extend(_self, _request):
-            raise KeyError("planted")
+    def plant(monkeypatch):
+        monkeypatch.setattr(owner, method, lambda: None)
 
-        monkeypatch.setattr(Holder, "_extend", extend)
-
-    found = search(Mutant("raises", "Every request is answered.", raises, mutants.hunt), range(5))
-    assert found.seed is not None, "the executor's own failure goes unseen"
+    with pytest.raises(HuntError) as caught:
+        search(Mutant("stale", "The patch no longer fits.", plant, mutants.hunt), range(5))
+    assert isinstance(caught.value.__cause__, TypeError)

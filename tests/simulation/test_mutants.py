@@ -5,9 +5,20 @@ Those with pinned seeds are hunted in every run. The others are searched for see
 
 import pytest
 
-from tests.simulation.mutants import NUMBERED, UNPLANTED, every, search
+from hamail.consensus.journal import Journal
+from hamail.consensus.syncobj import SyncObjConsensus
+from hamail.core.node.group_duty import GroupDuty
+from hamail.daemon.revoked_epochs import RevokedEpochsFile
+from hamail.daemon.shell import EngineMachine
+from hamail.model.spec import Requirement
+from simulator.checkers.violation import Violation
+from simulator.script import Script, UnreadableScript
+from tests.simulation.mutants import NUMBERED, UNPLANTED, HuntError, every, search
 from tests.simulation.mutants.core import durable_yes_and_no_phases, voters_die
+from tests.simulation.mutants.disk import hunt_barred, method_edited
+from tests.simulation.mutants.hunts import hunted
 from tests.simulation.mutants.mutant import Mutant
+from tests.simulation.storm import Storm
 
 MUTANTS = every()
 QUICK = [m for m in MUTANTS if m.quick]
@@ -53,9 +64,44 @@ def test_what_a_mutant_is_made_of_is_looked_at():
             Mutant(**{"name": "x", "breaks": "a rule", "plant": print, "hunt": print, **given})
 
 
-def test_a_hunt_that_ends_in_any_exception_has_found_its_mutant():
+@pytest.mark.parametrize("finding", [Violation("two nodes are active"), AssertionError("two nodes are active")])
+def test_a_violation_or_a_failed_assertion_finds_the_bug(finding):
     def hunt(seed):
-        raise KeyError("mail")
+        if seed == 1:
+            raise finding
 
-    found = search(Mutant("x", "a rule", lambda patch: None, hunt), range(3))
-    assert (found.seed, found.what) == (0, "KeyError: 'mail'")
+    assert search(Mutant("x", "a rule", lambda patch: None, hunt), range(3)).seed == 1
+
+
+def stale(owner, method):
+    """A patch whose signature no longer fits, so that calling it raises TypeError."""
+    return lambda patch: patch.setattr(owner, method, lambda: None)
+
+
+def storm(seed):
+    Storm(seed, ("isolate", "heal", "kill"), compact_entries=4).run()
+
+
+BROKEN_HUNTS = {
+    "in the hunt": (lambda patch: None, lambda seed: {}["mail"], KeyError),
+    "in a trial": (stale(GroupDuty, "start"), hunted(Requirement.FENCING, "power_cut"), TypeError),
+    "in a story": (stale(GroupDuty, "start"), lambda seed: Script().run("cluster seed=1\nstart\nwait 5s"), TypeError),
+    "in the text of a story": (lambda patch: None, lambda seed: Script().run("no such line"), UnreadableScript),
+    "caught by the log": (stale(SyncObjConsensus, "_handle_ack"), storm, TypeError),
+    "caught while applying": (stale(EngineMachine, "apply"), storm, TypeError),
+    "caught while restoring": (stale(EngineMachine, "restore"), storm, TypeError),
+    "caught by the journal": (stale(Journal, "_append"), storm, TypeError),
+    "after a simulated crash": (stale(RevokedEpochsFile, "load"), hunt_barred, TypeError),
+    "a patch of something that is gone": (stale(GroupDuty, "no_such_method"), storm, AttributeError),
+    "an edit of a line that is gone": (method_edited(GroupDuty, "start", "no such line", ""), storm, AssertionError),
+}
+
+
+@pytest.mark.parametrize(("plant", "hunt", "cause"), BROKEN_HUNTS.values(), ids=BROKEN_HUNTS)
+def test_any_other_exception_is_an_error_of_the_hunt(plant, hunt, cause):
+    with pytest.raises(HuntError) as caught:
+        search(Mutant("x", "a rule", plant, hunt), range(3))
+    error = caught.value
+    while error.__cause__ is not None:
+        error = error.__cause__
+    assert type(error) is cause

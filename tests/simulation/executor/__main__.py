@@ -2,7 +2,6 @@
 
 import argparse
 import contextlib
-import logging
 import shutil
 import tempfile
 import time
@@ -32,7 +31,6 @@ def main():
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--stop", action="store_true", help="stop at the first violation")
     options = parser.parse_args()
-    logging.disable(logging.CRITICAL)
     sums, faults, bad = Counter(), Counter(), []
     began = time.process_time()
     with agent_folder() as folder:

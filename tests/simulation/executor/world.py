@@ -1,10 +1,13 @@
 """One seeded run: a machine in memory, the real executor on it through its lives, and everything that goes wrong."""
 
 import asyncio
+import contextlib
 import hashlib
+import logging
 import random
 from collections import Counter, deque
 from pathlib import Path
+from unittest import mock
 
 from hamail.executor import verify
 from hamail.executor.executor import Executor, Settings
@@ -85,6 +88,18 @@ class Truth:
         if kind.lower() == "filesystem":
             return parameter("device") in self._kernel.mounts
         return bool(self.services(owner))
+
+
+@contextlib.contextmanager
+def _logged_exceptions(complain):
+    """The executor logs its own bugs and goes on. Here they end the run, and nothing else is logged."""
+
+    def log(_logger, _level, _text, _args, exc_info=None, **_more):
+        if isinstance(exc_info, BaseException):
+            complain(exc_info)
+
+    with mock.patch.object(logging.Logger, "_log", log):
+        yield
 
 
 class World:
@@ -345,7 +360,7 @@ class World:
 
     def run(self):
         try:
-            with borders(self):
+            with borders(self), _logged_exceptions(self.complaint):
                 self._schedule()
                 for _life in range(LIVES_MAX):
                     if self._live() == "end":

@@ -8,6 +8,8 @@ from dataclasses import replace
 
 import pytest
 
+from hamail.consensus.journal import JournalError
+from hamail.daemon.revoked_epochs import RevokedEpochsError
 from tests.simulation.mutants.mutant import Mutant, Search
 
 # The faults that every harness for such a cluster should find, as the reliability plan numbers them.
@@ -57,21 +59,41 @@ def every() -> list[Mutant]:
     ]
 
 
-def said(found: Exception) -> str:
+class HuntError(Exception):
+    """The bug could not be planted, or the hunt broke. Neither shows that the simulation can find the bug."""
+
+
+def said(found: BaseException) -> str:
     """Its first line; by name when it is not a checker that has spoken."""
     words = str(found).splitlines()[0] if str(found) else ""
     return words if words and isinstance(found, AssertionError) else f"{type(found).__name__}: {words}".strip(": ")
 
 
+def _is_finding(error: BaseException | None) -> bool:
+    """Is it a violation or a failed assertion, and not just another exception in the guise of one?
+
+    A reader that refuses a damaged file raises its own error. A hunt may assert that this does not happen.
+    """
+    if not isinstance(error, AssertionError):
+        return False
+    cause = error.__cause__
+    return cause is None or isinstance(cause, JournalError | RevokedEpochsError) or _is_finding(cause)
+
+
 def search(mutant: Mutant, seeds: Iterable[int]) -> Search:
-    """Plant it, and hunt it seed by seed until one finds it."""
+    """Plant it, and hunt it seed by seed until one finds it. Raises HuntError."""
     began, tried = time.process_time(), 0
     with pytest.MonkeyPatch.context() as patch:
-        mutant.plant(patch)
+        try:
+            mutant.plant(patch)
+        except Exception as error:
+            raise HuntError(f"{mutant.name} cannot be planted: {said(error)}") from error
         for seed in seeds:
             tried += 1
             try:
                 mutant.hunt(seed)
-            except Exception as found:
-                return Search(mutant.name, mutant.breaks, seed, tried, time.process_time() - began, said(found))
+            except Exception as error:
+                if not _is_finding(error):
+                    raise HuntError(f"the hunt for {mutant.name} broke at seed {seed}: {said(error)}") from error
+                return Search(mutant.name, mutant.breaks, seed, tried, time.process_time() - began, said(error))
     return Search(mutant.name, mutant.breaks, None, tried, time.process_time() - began)

@@ -1,6 +1,6 @@
-"""`make mutants`: hunts every planted bug and says what came of it. Ends with 1 if one survives.
+"""`make mutants`: hunts every planted bug and says what came of it. Ends with 1 if one is not found.
 
-A find counts only if the same seed passes without the bug.
+A find counts only if it is a violation or a failed assertion, and the same seed passes without the bug.
 NAMES on the command line choose some of them. `--jobs N`: so many processes; the result is the same for any N.
 `--clean`: plant nothing; then no hunt may find anything.
 """
@@ -14,7 +14,7 @@ import time
 from dataclasses import replace
 from functools import partial
 
-from tests.simulation.mutants import every, said, search
+from tests.simulation.mutants import HuntError, every, said, search
 from tests.simulation.mutants.mutant import Search
 
 CLEAN_SEEDS_MAX = 10
@@ -22,7 +22,10 @@ CLEAN_SEEDS_MAX = 10
 
 def hunt(index: int) -> Search:
     mutant = every()[index]
-    found = search(mutant, range(mutant.seeds_max))
+    try:
+        found = search(mutant, range(mutant.seeds_max))
+    except HuntError as error:
+        return Search(mutant.name, mutant.breaks, None, 0, 0.0, str(error))
     if found.seed is not None:
         try:
             mutant.hunt(found.seed)
@@ -42,7 +45,7 @@ def hunt_nothing(seeds: int, index: int) -> tuple[str, int | None, str]:
 
 
 def line(found: Search) -> str:
-    verdict = f"found by seed {found.seed}" if found.seed is not None else "SURVIVED"
+    verdict = f"found by seed {found.seed}" if found.seed is not None else "NOT FOUND"
     head = f"{found.name:38} {verdict:17} {found.tried:4} tried {found.cpu_s:7.1f} CPU s  {found.breaks}"
     return f"{head}\n{'':38} -> {found.what[:130]}" if found.what else head
 
@@ -58,7 +61,7 @@ def hunt_all(indices: list[int], jobs: int) -> int:
     median = f"median {statistics.median(spent):.1f} CPU s, longest {spent[-1]:.1f} CPU s" if spent else ""
     print(f"mutants: {len(results)} planted, {len(results) - len(survived)} found; {median}")
     if survived:
-        print(f"mutants: SURVIVED: {', '.join(survived)}")
+        print(f"mutants: NOT FOUND: {', '.join(survived)}")
     return 1 if survived else 0
 
 

@@ -176,10 +176,10 @@ def epoch_started_twice(monkeypatch):
     """The owner starts an epoch again after it has reported its end."""
     right = GroupDuty.start
 
-    def start(self, step):
+    def start(self, step, copies):
         self._begun.discard((step.group, step.epoch))
         self.reports._open = {}
-        right(self, step)
+        right(self, step, copies)
 
     monkeypatch.setattr(GroupDuty, "start", start)
     monkeypatch.setattr(Holder, "_may_not_start", lambda self, r: "held" if r.group.name in self.held else "")

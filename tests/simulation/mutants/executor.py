@@ -1,7 +1,6 @@
 """Planted in the executor, hunted by its chaos in virtual time (tests/simulation/executor)."""
 
 import asyncio
-import logging
 
 from hamail.core import ordering
 from hamail.core.executor import deadman
@@ -47,17 +46,8 @@ def hunt_overdue(seed):
 
 
 def _run(seed, **how):
-    before = logging.root.manager.disable
-    logging.disable(logging.CRITICAL)
-    try:
-        with agent_folder() as folder:
-            World(seed, folder, **how).run()
-    except AssertionError:
-        raise
-    except Exception as error:  # a plant can make the executor itself fail: that is found as well
-        raise AssertionError(f"the executor fails: {error!r}") from error
-    finally:
-        logging.disable(before)
+    with agent_folder() as folder:
+        World(seed, folder, **how).run()
 
 
 def wrong_clock(m):

@@ -10,8 +10,8 @@ import pytest
 class Mutant:
     """Every module of this package exports `MUTANTS: list[Mutant]`.
 
-    `hunt(seed)` runs one seed of something that would notice, and raises Violation or AssertionError when it does; any
-    other exception is a find as well: what is right raises none.
+    `hunt(seed)` runs one seed of something that would notice, and raises Violation or AssertionError when it does.
+    Any other exception is an error of the hunt.
     Without the plant no seed of it may find anything.
     """
 
