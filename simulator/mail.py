@@ -88,7 +88,7 @@ class Clients:
         world = self._w
         holders = [n for n, m in world.machines.items() if m.powered and self._has(m, Kind.ADDRESS)]
         node = world.switch.resolve(self.group, holders, world.now_ns / 1e6)
-        if node not in holders or world.machines[node].paused:
+        if node not in holders or world.machines[node].paused or not world.uplinks.reaches_clients(node):
             return None
         return self._serving(world.machines[node])
 

@@ -47,6 +47,9 @@ class Network:
         self.loss: dict[Pair, float] = {}  # share of packets that get lost on their way
         self.flap_ms: dict[Pair, float] = {}  # the connection breaks again and again, on average after so long
         self._blocked: set[Pair] = set()
+        self.with_second: frozenset[NodeName] = frozenset()  # nodes that have a second address
+        self.first_cut: set[NodeName] = set()  # nodes whose first network is silent
+        self.second_cut: set[NodeName] = set()
         self._links: defaultdict[NodeName, defaultdict[NodeName, Link]] = defaultdict(lambda: defaultdict(Link))
 
     # ---- faults -------------------------------------------------------------------------------------------------
@@ -70,6 +73,8 @@ class Network:
 
     def heal(self) -> None:
         self._blocked.clear()
+        self.first_cut.clear()
+        self.second_cut.clear()
         for faults in (self.slow_ms, self.jitter_ms, self.loss, self.flap_ms):
             faults.clear()
         for links in self._links.values():
@@ -79,7 +84,14 @@ class Network:
     # ---- what goes over it --------------------------------------------------------------------------------------
 
     def open(self, sender: NodeName, receiver: NodeName) -> bool:
+        if self.first_cut and sender != receiver and not self.paths(sender, receiver):
+            return False
         return not self._blocked or sender == receiver or (sender, receiver) not in self._blocked
+
+    def paths(self, a: NodeName, b: NodeName) -> set[str]:
+        """The networks to which both nodes are connected now. Every message travels on all of them."""
+        first = {"first"} if self.first_cut.isdisjoint((a, b)) else set()
+        return first | {"second"} if {a, b} <= self.with_second - self.second_cut else first
 
     def both_ways(self, a: NodeName, b: NodeName) -> bool:
         return self.open(a, b) and self.open(b, a)

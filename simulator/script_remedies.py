@@ -5,7 +5,6 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from hamail.core.node.gateway_duty import ROUND_MS
 from hamail.model import commands as c
 from hamail.model.thresholds import Gateway
 from hamail.text.durations import parse_duration
@@ -17,7 +16,6 @@ if TYPE_CHECKING:
 class RemedyLines:
     def __init__(self, script: "Script") -> None:
         self._s = script
-        self._answers: dict[str, bool | None] = {}
         self.commands: tuple[tuple[str, Callable[..., None]], ...] = (
             (r"the gateway is checked(, without moves)?", self._check),
             (r"the gateway (answers|does not answer|cannot be pinged from) (\S+)", self._gateway),
@@ -31,18 +29,16 @@ class RemedyLines:
 
     def _check(self, without_moves: str | None) -> None:
         self._configure(gateway=Gateway(move=not without_moves))
-        if not self._answers:
-            self._answers = dict.fromkeys(self._s.world.machines, True)
-            self._ping()
-
-    def _ping(self) -> None:
-        for name, machine in self._s.world.machines.items():
-            if machine.daemon is not None:
-                machine.daemon.engine.local.gateway.pinged(self._answers.get(name))
-        self._s.world.agenda.after_ms(ROUND_MS, self._ping)
+        self._s.world.uplinks.begin()
 
     def _gateway(self, what: str, nodes: str) -> None:
-        self._answers |= dict.fromkeys(nodes.split(","), {"answers": True, "does not answer": False}.get(what))
+        uplinks, names = self._s.world.uplinks, set(nodes.split(","))
+        uplinks.gateway_lost -= names
+        uplinks.cannot_ping -= names
+        if what == "does not answer":
+            uplinks.gateway_lost |= names
+        elif what == "cannot be pinged from":
+            uplinks.cannot_ping |= names
 
     def _give_up(self, duration: str) -> None:
         groups = self._s.world.state.spec.groups

@@ -24,6 +24,7 @@ from simulator.roster import new_machine, only, teller
 from simulator.storage import Lun
 from simulator.switch import Switch
 from simulator.trace import Trace
+from simulator.uplinks import Uplinks
 
 WALL_START_MS = 1_767_261_600_000  # 2026-01-01 10:00:00 UTC, for display only
 NOTES_KEPT = 200
@@ -67,6 +68,9 @@ class World:
         self._notes: list[tuple[int, NodeName, str, str]] = []
         self._rng = random.Random(seed)  # noqa: S311 - reproducible on purpose
         self.network = Network(self.agenda, random.Random(seed + 1), self._deliver, self._life)  # noqa: S311
+        self.network.with_second = frozenset(name for name, node in spec.nodes.items() if node.second)
+        self.uplinks = Uplinks(self)
+        self.outside = outside
         self.machines = {
             name: Machine(
                 self,
@@ -88,6 +92,8 @@ class World:
         for group in spec.groups.values():
             for resource in (r for r in group.resources if r.replication is not None):
                 self.store(group, resource.name)
+        if spec.gateway or self.network.with_second:
+            self.uplinks.begin()
 
     @property
     def now_ns(self) -> int:

@@ -19,6 +19,7 @@ from simulator.checkers.departures import Departures
 from simulator.checkers.doubt import Doubt
 from simulator.checkers.fences import Fences
 from simulator.checkers.gate import Gate
+from simulator.checkers.gateway import GatewayMoves
 from simulator.checkers.grants import Grants
 from simulator.checkers.hands_off import HandsOff
 from simulator.checkers.harm import Harm
@@ -54,6 +55,7 @@ class Checker:
         self.status = Status(self)
         self.departures = Departures(self)
         self.harm = Harm(self)
+        self.gateway = GatewayMoves(self)
         self.terms = Terms(self)
         self.outages = Outages(self)
         self.copies = Copies(self)
@@ -123,6 +125,7 @@ class Checker:
     def proposed(self, machine: "Machine", command: c.AnyCommand) -> None:
         """A hamaild wants this in the log."""
         self.doubt.proposed(machine, command)
+        self.gateway.proposed(machine, command)
         if isinstance(command, c.FenceDone) and command.ok:
             self.fences.proposed(machine.name, command)
 

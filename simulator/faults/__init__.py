@@ -17,6 +17,7 @@ from simulator.faults.policies import policies
 from simulator.faults.power import power
 from simulator.faults.processes import processes
 from simulator.faults.storage import storage
+from simulator.faults.uplinks import gateway, second_addresses
 
 TOPICS = (
     power,
@@ -34,7 +35,8 @@ TOPICS = (
 )
 KINDS: dict[str, Kind] = {kind.name: kind for topic in TOPICS for kind in topic.kinds}
 assert len(KINDS) == sum(len(topic.kinds) for topic in TOPICS), "two kinds of one name"
-EVERY_KIND = KINDS | {kind.name: kind for kind in (*copies.kinds, *nodes.kinds, *groups.kinds)}
+FURTHER_TOPICS = (copies, nodes, groups, gateway, second_addresses)  # not drawn unless a trial asks for them
+EVERY_KIND = KINDS | {kind.name: kind for topic in FURTHER_TOPICS for kind in topic.kinds}
 
 
 def kinds_for(requires: Requirement) -> list[Kind]:

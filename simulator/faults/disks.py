@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from simulator.world import World
 
 disks = Catalogue()
+VOTERS_MIN = 3
 
 
 @disks.kind(24, draw=lambda d: {"node": d.node(), "for_ms": d.spell_ms()})
@@ -50,6 +51,14 @@ def renew(m: "Machine") -> None:
         m.end_daemon()
         m.replace_disk()
         m.start_daemon()
+
+
+def may_forget(world: "World", name: NodeName) -> bool:
+    """No log survives if a majority needs a voter that has lost its disk. That can happen where the nodes change."""
+    others = (m.daemon for other, m in world.machines.items() if other != name and other in world.members.voters())
+    return not world.outside or (
+        len(world.members.voters()) >= VOTERS_MIN and not any(d is not None and d.engine.rejoining for d in others)
+    )
 
 
 def _fails(world: "World", m: "Machine", why: str, fault: Callable[[], None], back_ms: float) -> None:
@@ -92,7 +101,7 @@ def disk_read_only(world: "World", node: NodeName, back_ms: float) -> None:
 def flip_bit(world: "World", node: NodeName, file: str, back_ms: float) -> None:
     """While hamaild is down one bit of a file changes: it must be noticed, and never trusted."""
     m = machine(world, node)
-    if m.daemon is None:
+    if m.daemon is None or not may_forget(world, m.name):
         return
     m.end_daemon()
     files = [BARRED] if file == "barred" else [p for p in m.disk.files() if p.parent == LOG_DIR]
@@ -113,7 +122,7 @@ def old_disk(world: "World", node: NodeName, age_ms: float) -> None:
     copy = m.disk.copy()
 
     def back() -> None:
-        if m.daemon is None:
+        if m.daemon is None or not may_forget(world, m.name):
             return
         world.remark(f"the disk of {m.name} is put back to {age_ms / 1000:g} s ago")
         m.end_daemon()
@@ -127,7 +136,7 @@ def old_disk(world: "World", node: NodeName, age_ms: float) -> None:
 def new_disk(world: "World", node: NodeName) -> None:
     """The disk is replaced by an empty one, set up as the documentation says."""
     m = machine(world, node)
-    if m.daemon is not None:
+    if m.daemon is not None and may_forget(world, m.name):
         world.remark(f"the disk of {m.name} is replaced")
         m.end_daemon()
         m.replace_disk()

@@ -1,6 +1,7 @@
 """The command behind `make simulate`: runs seeds in order, adds up what they show, and cuts down what fails."""
 
 import argparse
+import math
 import multiprocessing
 import platform
 import signal
@@ -17,19 +18,17 @@ from msgspec import Struct
 
 from hamail.model.spec import Requirement
 from simulator.checkers.violation import Crash, Violation
-from simulator.logs.build import LogKind
 from simulator.logs.quiet import quiet
-from simulator.trial.copies import with_copies
-from simulator.trial.draw import draw
-from simulator.trial.nodes import with_node_changes
-from simulator.trial.pace import PACES, Pace, pace_of, plan
+from simulator.trial.choice import NODE_FAULTS, Choice
+from simulator.trial.pace import PACES
 from simulator.trial.plan import Plan, load
 from simulator.trial.report import progress, table
 from simulator.trial.run import Run
-from simulator.trial.shrink import shrink, timeline
+from simulator.trial.shrink import replay, shrink
 from simulator.trial.tally import Tally
 
 PROGRESS_S = 10.0
+SEEDS = 200  # of a run that has no other goal
 SEEDS_MAX = 100_000_000
 SHRUNK_MAX = 3  # of the failing seeds of one batch
 INTERRUPTED = 130  # exit code
@@ -52,32 +51,6 @@ class Goal(Struct, frozen=True):
     def reached(self, total: Tally) -> bool:
         long_enough = total.simulated_ms >= self.hours * 3_600_000
         return long_enough and total.seeds >= self.seeds and total.failovers >= self.failovers
-
-
-class Choice(Struct, frozen=True):
-    """What is not left to the seed."""
-
-    only: tuple[str, ...] = ()
-    log: str = ""
-    requires: str = ""
-    pace: str = ""
-    copies: bool = False
-    nodes: bool = False
-
-    def plan(self, seed: int) -> Plan:
-        if self.nodes:
-            return with_node_changes(
-                draw(seed, self.only, requires=Requirement(self.requires) if self.requires else None)
-            )
-        return with_copies(self._plain(seed)) if self.copies else self._plain(seed)
-
-    def _plain(self, seed: int) -> Plan:
-        log: LogKind | None = self.log or None  # type: ignore[assignment]  # argparse has checked it
-        requires = Requirement(self.requires) if self.requires else None
-        if self.only:
-            return draw(seed, self.only, log, requires)
-        pace: Pace = self.pace or pace_of(seed)  # type: ignore[assignment]  # argparse has checked it
-        return plan(seed, pace, log, requires)
 
 
 def say(words: str) -> None:
@@ -145,36 +118,86 @@ def simulate(choice: Choice, first: int, goal: Goal, jobs: int) -> tuple[Tally, 
 def explain(plan: Plan, name: str) -> None:
     """Cut it down, tell it, and keep it."""
     shrunk, found = shrink(plan, say=lambda words: say(f"  {words}"))
-    say(timeline(shrunk, found))
+    say(replay(shrunk, found)[0])
     path = BUILD / "regressions" / f"{name}.json"
     found.save(path)
     say(f"simulate: kept as {path}; move it to tests/simulation/regressions when it is fixed")
 
 
+def positive(text: str) -> int:
+    if int(text) <= 0:
+        raise argparse.ArgumentTypeError(f"{text} is not greater than 0")
+    return int(text)
+
+
+def hours(text: str) -> float:
+    if not 0 < float(text) < math.inf:
+        raise argparse.ArgumentTypeError(f"{text} is not a number of hours greater than 0")
+    return float(text)
+
+
+def command_line() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="python -m simulator",
+        description="Runs one simulated cluster under random faults for each seed, while clients send mail. "
+        "A failing seed is reduced to the faults that it needs and saved under build/regressions. "
+        "The exit status is 1 if a seed fails.",
+    )
+    add = parser.add_argument_group("length of the run", "It ends when all the given goals are reached.").add_argument
+    add("--seeds", type=positive, help=f"this many seeds (default: {SEEDS}, if there is no other goal)")
+    add("--hours", type=hours, help="this many simulated hours")
+    add("--failovers", type=positive, help="this many failovers")
+    add = parser.add_argument_group("kind of trial", "These combine. What is not given, each seed draws.").add_argument
+    add("--log", choices=("perfect", "raft", "malicious"), help="an ideal log, the real one, or one that forks")
+    add("--requires", type=Requirement, choices=list(Requirement), help="the proof that a takeover needs")
+    add("--pace", choices=PACES, help="any mixture, one takeover after another, minutes apart, or as fast as possible")
+    add("--only", nargs="+", metavar="KIND", help="only these kinds of faults, plus those that the options below add")
+    add(
+        "--faults",
+        type=positive,
+        help="at most this many faults for each seed, plus those that the options below add "
+        f"(default: no limit, but {NODE_FAULTS} with --nodes on the real log)",
+    )
+    add("--copies", action="store_true", help="give each group a replicated disk or database, and add their faults")
+    add("--nodes", action="store_true", help="add, remove, replace and renumber nodes between the faults")
+    add("--gateway", action="store_true", help="check a gateway, which gets lost, flaps or ignores pings")
+    add("--second-addresses", action="store_true", help="give nodes a second network, and cut either network")
+    add = parser.add_argument
+    add("--from", type=int, default=1, dest="first", metavar="SEED", help="the first seed (default: 1)")
+    add("--jobs", type=positive, default=2, help="number of processes; it does not change the result (default: 2)")
+    add("--json", type=Path, default=BUILD / "simulate.json", help="where the totals go (default: %(default)s)")
+    add("--no-shrink", action="store_true", help="do not reduce and save failing seeds")
+    add("--plan", type=Path, help="replay a saved plan and print what happens; it takes no other option")
+    return parser
+
+
+def replay_file(parser: argparse.ArgumentParser, path: Path, arguments: list[str]) -> int:
+    alone = argparse.ArgumentParser()
+    alone.add_argument("--plan")
+    if others := alone.parse_known_args(arguments)[1]:
+        parser.error(f"--plan cannot be combined with {others[0]}: the file holds the whole trial")
+    try:
+        regression = load(path)
+    except (OSError, msgspec.DecodeError) as error:
+        parser.error(f"--plan {path}: {error}")
+    story, failure = replay(regression.plan, regression)
+    say(story)
+    return 1 if failure else 0
+
+
 def main(arguments: list[str]) -> int:
-    parser = argparse.ArgumentParser(prog="make simulate", description=__doc__)
-    parser.add_argument("--seeds", type=int, default=200)
-    parser.add_argument("--hours", type=float, default=0.0, help="simulated hours, instead of a number of seeds")
-    parser.add_argument("--failovers", type=int, default=0, help="like --hours; with both, both must be reached")
-    parser.add_argument("--from", type=int, default=1, dest="first", help="the first seed")
-    parser.add_argument("--jobs", type=int, default=2)
-    parser.add_argument("--json", type=Path, default=BUILD / "simulate.json")
-    parser.add_argument("--log", choices=("perfect", "raft", "malicious"), default="")
-    parser.add_argument("--requires", choices=[str(r) for r in Requirement], default="")
-    parser.add_argument("--pace", choices=PACES, default="", help="how fast faults follow each other; mixed by default")
-    parser.add_argument("--only", nargs="*", default=(), help="these kinds of faults only")
-    parser.add_argument("--copies", action="store_true", help="with a replicated disk or database in each group")
-    parser.add_argument("--nodes", action="store_true", help="nodes are added, removed and replaced meanwhile")
-    parser.add_argument("--no-shrink", action="store_true")
-    parser.add_argument("--plan", type=Path, help="run the plan in this file instead, and tell it")
+    parser = command_line()
     given = parser.parse_args(arguments)
     quiet()
     if given.plan:
-        regression = load(given.plan)
-        say(timeline(regression.plan, regression))
-        return 0
-    choice = Choice(tuple(given.only), given.log, given.requires, given.pace, given.copies, given.nodes)
-    goal = Goal(hours=given.hours, failovers=given.failovers) if given.hours or given.failovers else Goal(given.seeds)
+        return replay_file(parser, given.plan, arguments)
+    given.only = tuple(given.only or ())
+    try:
+        choice = Choice(**{name: getattr(given, name) for name in Choice.__struct_fields__})
+    except ValueError as error:
+        parser.error(str(error))
+    goal = Goal(given.seeds or 0, given.hours or 0.0, given.failovers or 0)
+    goal = Goal(SEEDS) if goal == Goal() else goal
     code = {"commit": commit(), "python": f"{platform.python_implementation()} {platform.python_version()}"}
     say(f"simulate: commit {code['commit']}, {code['python']}, seeds from {given.first}")
     began_s = time.monotonic()

@@ -4,6 +4,7 @@ Every eighth seed is part of a systematic sweep instead: all ordered pairs of th
 """
 
 import random
+from collections.abc import Sequence
 
 from hamail.model.ids import NodeName
 from hamail.model.spec import Requirement
@@ -17,7 +18,8 @@ from simulator.trial.settings import Settings, takeover_ms
 
 R = Requirement
 FAULTS = (120, 240, 400)
-BLOWS = (  # what takes a group from its owner, and lets it come back as a spare before the next one
+# These take a group from its owner, and let it come back as a spare before the next one.
+BLOWS: tuple[tuple[str, Parameters], ...] = (
     ("power_cut", {"node": "owner", "back_ms": 1000}),
     ("power_cut", {"node": "owner", "back_ms": 200}),
     ("isolate", {"node": "owner", "for_ms": 0}),
@@ -93,6 +95,15 @@ def focused(settings: Settings, only: tuple[str, ...], faults: int = 12, **given
     return Plan(settings=settings, faults=tuple(series), chaos_ms=int(at_ms), helped_ms=5000)
 
 
+def mixed_in(faults: tuple[Fault, ...], dice: Dice, kinds: Sequence[Kind], share: float) -> tuple[Fault, ...]:
+    """This share of the faults, and at least one, gets a fault of these kinds shortly before or after it."""
+    more = []
+    for fault in [fault for fault in faults if dice.share(share)] or faults[:1]:
+        kind = dice.of(*kinds)
+        more.append(Fault(max(0, fault.at_ms + int(dice.rng.uniform(-3000, 300))), kind.name, kind.draw(dice)))
+    return tuple(sorted((*faults, *more), key=lambda f: f.at_ms))
+
+
 def _in_sweep(seed: int) -> bool:
     return seed % SWEEP_EVERY == 0
 
@@ -131,23 +142,27 @@ def _settings(seed: int, rng: random.Random, log: LogKind | None, requires: Requ
     )
 
 
+def needs_devices(kind: Kind) -> bool:
+    return 33 in kind.rows or 34 in kind.rows or kind.name == "device_out_of_reach"
+
+
 def _swarm(dice: Dice, settings: Settings, only: tuple[str, ...]) -> tuple[Fault, ...]:
     able = kinds_for(settings.requires) if dice.share(1 - BEYOND_SHARE) else list(KINDS.values())
     if not dice.devices:
-        able = [k for k in able if 33 not in k.rows and 34 not in k.rows and k.name != "device_out_of_reach"]
+        able = [k for k in able if not needs_devices(k)]
     if only:
         used = [EVERY_KIND[name] for name in only]
     else:
         share = dice.rng.uniform(0.15, 0.8)
         used = [k for k in able if dice.rng.random() < share] or able
     weights = [dice.rng.choice((1, 2, 4)) for _ in used]
-    return _series(dice, settings, used, weights)
+    return _series(dice, settings, used, weights, busy=not only)
 
 
-def _series(dice: Dice, settings: Settings, used: list[Kind], weights: list[int]) -> tuple[Fault, ...]:
+def _series(dice: Dice, settings: Settings, used: list[Kind], weights: list[int], *, busy: bool) -> tuple[Fault, ...]:
     gap_ms = takeover_ms(settings.requires, dice.t)
     able = {kind.name for kind in kinds_for(settings.requires)}
-    blows = [(name, given) for name, given in BLOWS if name in able] if dice.share(BUSY_SHARE) else []
+    blows = [(name, given) for name, given in BLOWS if name in able] if dice.share(BUSY_SHARE) and busy else []
     faults, at_ms = [], 0.0
     for number in range(dice.of(*FAULTS)):
         if blows and number % 2:

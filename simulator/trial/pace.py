@@ -12,8 +12,9 @@ from typing import Literal
 import msgspec
 
 from hamail.model.spec import Requirement
-from simulator.faults import Fault, kinds_for
+from simulator.faults import EVERY_KIND, Fault, Kind, kinds_for
 from simulator.faults.dice import Dice
+from simulator.faults.fault import Parameters
 from simulator.logs.build import LogKind
 from simulator.trial.draw import BLOWS, draw
 from simulator.trial.plan import Plan
@@ -38,12 +39,14 @@ def pace_of(seed: int) -> Pace:
     return random.Random(f"pace {seed}").choices(PACES, SHARES)[0]  # noqa: S311 - reproducible on purpose
 
 
-def plan(seed: int, pace: Pace, log: LogKind | None = None, requires: Requirement | None = None) -> Plan:
-    """`log`, `requires`: instead of what would be drawn."""
+def plan(
+    seed: int, pace: Pace, log: LogKind | None = None, requires: Requirement | None = None, only: tuple[str, ...] = ()
+) -> Plan:
+    """`log`, `requires`, and the kinds of faults in `only`: instead of what would be drawn."""
     if pace == "swarm":
-        drawn = draw(seed, (), log, requires)
+        drawn = draw(seed, only, log, requires)
     elif pace == "rapid":
-        drawn = _rapid(draw(seed, (), log or "perfect", requires or Requirement.FENCING))
+        drawn = _rapid(draw(seed, (), log or "perfect", requires or Requirement.FENCING), only)
     else:
         drawn = draw(seed, (), log or "perfect", requires)
         rng = random.Random(f"{pace} {seed}")  # noqa: S311
@@ -52,7 +55,9 @@ def plan(seed: int, pace: Pace, log: LogKind | None = None, requires: Requiremen
         settings = msgspec.structs.replace(drawn.settings, detection_ms=detection_ms, limited=limited)
         dice = Dice(rng, settings.spec())
         gap_ms = takeover_ms(settings.requires, dice.t)
-        faults = _dense(dice, settings.requires, gap_ms) if pace == "dense" else _sparse(dice, settings.requires)
+        kinds = [EVERY_KIND[name] for name in only] or kinds_for(settings.requires)
+        blows = [] if only else [(name, given) for name, given in BLOWS if EVERY_KIND[name] in kinds]
+        faults = _dense(dice, kinds, blows, gap_ms) if pace == "dense" else _sparse(dice, kinds)
         drawn = msgspec.structs.replace(
             drawn, settings=settings, faults=faults, chaos_ms=faults[-1].at_ms + gap_ms, helped_ms=dice.of(2000, 5000)
         )
@@ -60,7 +65,7 @@ def plan(seed: int, pace: Pace, log: LogKind | None = None, requires: Requiremen
     return msgspec.structs.replace(drawn, settings=settings)
 
 
-def _rapid(drawn: Plan) -> Plan:
+def _rapid(drawn: Plan, only: tuple[str, ...]) -> Plan:
     s = drawn.settings
     settings = msgspec.structs.replace(
         s,
@@ -77,20 +82,22 @@ def _rapid(drawn: Plan) -> Plan:
     blows = [(name, key, given) for name, given in BLOWS for key in given if key.endswith("_ms") and name in able]
     faults, at_ms = [], 0.0
     for _ in range(DENSE_FAULTS):
-        name, lasts, given = dice.of(*blows)
-        faults.append(Fault(int(at_ms), name, {**given, lasts: RAPID_BLOW_MS + wait_ms}))
+        if only:
+            kind = EVERY_KIND[dice.of(*only)]
+            faults.append(Fault(int(at_ms), kind.name, kind.draw(dice)))
+        else:
+            name, lasts, given = dice.of(*blows)
+            faults.append(Fault(int(at_ms), name, {**given, lasts: RAPID_BLOW_MS + wait_ms}))
         at_ms += wait_ms + dice.between(*RAPID_GAP_MS)
     return msgspec.structs.replace(drawn, settings=settings, faults=tuple(faults), chaos_ms=int(at_ms), helped_ms=2000)
 
 
-def _dense(dice: Dice, requires: Requirement, gap_ms: int) -> tuple[Fault, ...]:
-    able = kinds_for(requires)
-    names = {kind.name for kind in able}
-    blows = [(name, given) for name, given in BLOWS if name in names]
+def _dense(dice: Dice, able: list[Kind], blows: list[tuple[str, Parameters]], gap_ms: int) -> tuple[Fault, ...]:
+    """Without blows, the faults of `able` take their place."""
     faults: list[Fault] = []
     at_ms = 0.0
     for _ in range(DENSE_FAULTS):
-        name, given = dice.of(*blows)
+        name, given = dice.of(*blows) if blows else ((kind := dice.of(*able)).name, kind.draw(dice))
         if given.get("for_ms") == 0:
             given = {**given, "for_ms": int(gap_ms * dice.of(0.7, 1.0, 1.3))}
         faults.append(Fault(int(at_ms), name, given))
@@ -101,8 +108,7 @@ def _dense(dice: Dice, requires: Requirement, gap_ms: int) -> tuple[Fault, ...]:
     return tuple(sorted((f for f in faults if f.at_ms >= 0), key=lambda f: f.at_ms))
 
 
-def _sparse(dice: Dice, requires: Requirement) -> tuple[Fault, ...]:
-    able = kinds_for(requires)
+def _sparse(dice: Dice, able: list[Kind]) -> tuple[Fault, ...]:
     faults: list[Fault] = []
     at_ms = 0.0
     for _ in range(SPARSE_FAULTS):

@@ -1,6 +1,7 @@
 """A whole trial as data: the cluster, its faults, what stays broken. It can be run again, cut down, and kept."""
 
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 from msgspec import Struct
@@ -9,6 +10,8 @@ from hamail.model.ids import NodeName
 from simulator.faults import Fault
 from simulator.trial.settings import Settings
 
+Loss = Literal["gateway", "gateway of all", "first network", "second network"]
+
 
 class Plan(Struct, frozen=True, kw_only=True):
     settings: Settings
@@ -16,6 +19,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     chaos_ms: int = 0
     helped_ms: int = 0  # so often during the chaos somebody does what the cluster asks for; 0 = nobody
     broken: dict[NodeName, str] = {}  # a minority that stays broken while the others must serve, and how
+    last_loss: Loss | None = None  # what an owner loses at the very end, when everything else works
 
     def to_json(self) -> bytes:
         return msgspec.json.format(msgspec.json.encode(self, order="deterministic"), indent=1)

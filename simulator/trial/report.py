@@ -1,6 +1,6 @@
 """What a batch of trials has shown, for people."""
 
-from simulator.faults import KINDS
+from simulator.faults import EVERY_KIND, KINDS
 from simulator.trial.tally import Tally
 
 
@@ -32,6 +32,9 @@ def table(total: Tally, first: int, wall_s: float) -> str:
         ("mails acknowledged", f"{total.mails}"),
         ("came back in place", f"{total.returns}"),
         ("ordered moves", f"{total.ordered}"),
+        ("changes of the voters", f"{total.voter_changes}"),
+        ("moves for a lost gateway", f"{total.gateway_moves}"),
+        ("known outages on a lost network", ", ".join(f"{n} ({why})" for why, n in total.held_back.items()) or "0"),
         (
             "a healed core served",
             f"p50 {share(total.recovered_ms, 0.5):.1f} s, p99 {share(total.recovered_ms, 0.99):.1f} s",
@@ -42,7 +45,8 @@ def table(total: Tally, first: int, wall_s: float) -> str:
         ("simulated hours per CPU minute", f"{per_cpu_minute(total, hours):.1f}"),
         ("failovers per CPU minute", f"{per_cpu_minute(total, total.failovers):.0f}"),
     )
-    kinds = sorted(KINDS.values(), key=lambda k: (k.rows, k.name))
+    drawn = (kind for name, kind in EVERY_KIND.items() if name in KINDS or name in total.faults)
+    kinds = sorted(drawn, key=lambda k: (k.rows, k.name))
     by_kind = [
         f"  {','.join(map(str, kind.rows)):>8}  {kind.name:32} {total.faults.get(kind.name, 0):8}" for kind in kinds
     ]

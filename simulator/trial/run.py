@@ -12,6 +12,7 @@ from simulator.checkers.mail import audit
 from simulator.checkers.violation import Crash, Violation
 from simulator.faults import EVERY_KIND, Fault
 from simulator.trial.copies import not_current
+from simulator.trial.last_loss import lose
 from simulator.trial.plan import Plan
 from simulator.trial.repair import Operators, break_for_good, mend_links, repair_devices, repair_machine
 from simulator.trial.settings import recovery_ms, takeover_ms
@@ -55,6 +56,7 @@ class Run:
             self.tally.simulated_ms = self.world.now_ns // MS
             self.tally.events = self.world.agenda.happened
             self.tally.excused = int(bool(self.world.checker.excused))
+            self.tally.voter_changes = self.world.checker.members.changes
             self.tally.cpu_s = time.process_time() - began_s
         return self.tally
 
@@ -75,6 +77,7 @@ class Run:
         world.peace = True
         for store in world.stores.values():
             store.link_cut = False
+        world.uplinks.heal()
         world.failpoints.clear()
         world.log.late_share = 0.0
         if self.plan.settings.log == "malicious":
@@ -179,6 +182,11 @@ class Run:
         self._no_order_forgotten()
         if old := not_current(world):
             raise NoProgress(f"the copy of {', '.join(old)} has not become current\n{world.recent()}")
+        if self.plan.last_loss:
+            if brake := lose(world, self.plan.last_loss):
+                self.tally.held_back[brake] = 1
+            world.uplinks.heal()
+            self._expect_service("it does not serve after the last loss")
         for clients in world.clients.values():
             clients.stop()
         world.run_ms(LAST_MAIL_MS)

@@ -1,10 +1,12 @@
 """What kind of cluster a trial runs on."""
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from hamail.core.timing import derive, stretched, watchdog_extra_ms
 from hamail.model.ids import GroupName, NodeName
 from hamail.model.spec import DEFAULT_FAILOVERS, DEFAULT_QUARANTINE, ClusterSpec, Replication, Requirement
+from hamail.model.thresholds import Gateway
 from hamail.model.timings import Timings
 from simulator.logs.build import LogKind
 from simulator.replicas import Mixture
@@ -36,6 +38,9 @@ class Settings(Struct, frozen=True, kw_only=True):
     mail_every_ms: int = 0  # each client's pause between two steps of a mail; 0 = no clients
     copies: Mixture | None = None  # the replicated stores of each group
     replication: Replication = Replication()
+    gateway: Gateway | None = None
+    pings_ignored: bool = False  # the gateway never answers a ping
+    second: tuple[NodeName, ...] = ()  # the nodes that have a second address
 
     def spec(self) -> ClusterSpec:
         spec = cluster(
@@ -50,6 +55,11 @@ class Settings(Struct, frozen=True, kw_only=True):
             strips=self.strips and self.requires is Requirement.FENCING,
             power_on=self.power_on,
         )
+        nodes = {
+            name: replace(node, second_address=f"198.51.100.{number}") if name in self.second else node
+            for number, (name, node) in enumerate(spec.nodes.items(), start=1)
+        }
+        spec = replace(spec, nodes=nodes, gateway=self.gateway)
         return replicated(spec, self.copies, self.replication) if self.copies else spec
 
     def world(self) -> World:
@@ -59,6 +69,7 @@ class Settings(Struct, frozen=True, kw_only=True):
             self.spec(), seed=self.seed, watchdogs=dogs, rates_ppm=self.rates_ppm, log=self.log, outside=outside
         )
         world.log.late_share = self.late_share
+        world.uplinks.never_answers = self.pings_ignored
         for name, machine in world.machines.items():
             machine.returns_ms = self.returns_ms.get(name, 3000)
             machine.start_ms = self.start_ms.get(name, 100)

@@ -76,6 +76,8 @@ class Shrinker:
             self.accepts(replace(self.plan, faults=kept))
         self.accepts(replace(self.plan, broken={}))
         self.accepts(replace(self.plan, helped_ms=0))
+        if self.plan.last_loss:
+            self.accepts(replace(self.plan, last_loss=None))
 
     def _fewer(self) -> None:
         """Leave out halves, quarters, ... down to single faults."""
@@ -144,8 +146,8 @@ def shrink(plan: Plan, judge: Judge = judge, say: Say = lambda _words: None) -> 
     return shrinker.plan, Regression(found=shrinker.verdict.splitlines()[0], plan=shrinker.plan)
 
 
-def timeline(plan: Plan, found: Regression) -> str:
-    """The faults that are left, and what the world did and hamail said."""
+def replay(plan: Plan, found: Regression) -> tuple[str, str]:
+    """Runs the plan. Returns its story (the faults, and what the world did and hamail said), and its failure if any."""
     run = Run(plan)
     ended = ""
     try:
@@ -157,8 +159,10 @@ def timeline(plan: Plan, found: Regression) -> str:
         f"found: {found.found}",
         f"cluster: {', '.join(s.mail)} and {', '.join(s.witnesses) or 'no witness'}; requires {s.requires}, "
         f"detection {s.detection_ms} ms, log {s.log}, groups {', '.join(s.groups)}, seed {s.seed}",
+        f"not nodes at first: {', '.join(s.outside) or 'none'}; copies: {s.copies or 'none'}; "
+        f"second addresses: {', '.join(s.second) or 'none'}; gateway: {s.gateway}; last loss: {plan.last_loss}",
         f"{len(plan.faults)} faults, {plan.chaos_ms} ms of chaos, stays broken: {plan.broken or 'nothing'}",
         *(f"  {fault.words()}" for fault in plan.faults),
         "what happened:",
     ]
-    return "\n".join([*head, run.world.recent(), f"ended: {ended or 'without a violation'}"])
+    return "\n".join([*head, run.world.recent(), f"ended: {ended or 'without a violation'}"]), ended

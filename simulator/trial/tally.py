@@ -20,6 +20,9 @@ class Tally(Struct, kw_only=True):
     recovered_ms: list[int] = field(default_factory=list)  # a healthy core served again, since it was healed
     violations: int = 0
     excused: int = 0  # seeds in which a rule broke under a fault that `requires` does not claim to survive
+    voter_changes: int = 0
+    gateway_moves: int = 0
+    held_back: dict[str, int] = field(default_factory=dict)  # outages on a lost first network, by the brake to blame
     cpu_s: float = 0.0
 
     def add(self, other: "Tally") -> None:
@@ -35,6 +38,10 @@ class Tally(Struct, kw_only=True):
         self.recovered_ms += other.recovered_ms
         self.violations += other.violations
         self.excused += other.excused
+        self.voter_changes += other.voter_changes
+        self.gateway_moves += other.gateway_moves
+        for brake, count in other.held_back.items():
+            self.held_back[brake] = self.held_back.get(brake, 0) + count
         self.cpu_s += other.cpu_s
 
 
@@ -51,6 +58,7 @@ class Moves:
             if move.result != "done" or key in self._seen:
                 continue
             self._seen.add(key)
+            self._tally.gateway_moves += move.trigger is Trigger.GATEWAY_LOST
             if move.trigger in ORDERED:
                 self._tally.ordered += move.trigger is not Trigger.FIRST_START
             elif move.source in (None, move.target):

@@ -22,7 +22,7 @@ def folder():
         yield made
 
 
-@pytest.mark.parametrize("seeds", [range(5000, 5005), pytest.param(range(5005, 5025), marks=pytest.mark.slow)], ids=str)
+@pytest.mark.parametrize("seeds", [range(5000, 5002), pytest.param(range(5002, 5025), marks=pytest.mark.slow)], ids=str)
 def test_no_seed_breaks_a_rule(folder, seeds):
     up = passed = resets = 0
     for seed in seeds:
@@ -32,6 +32,7 @@ def test_no_seed_breaks_a_rule(folder, seeds):
     assert up > 3 * count and passed > count / 5 and resets > count / 10, "too little happened to prove anything"
 
 
+@pytest.mark.slow
 def test_one_seed_is_one_history(folder):
     def trace(seed):
         return World(seed, folder).run().trace()
@@ -40,6 +41,7 @@ def test_one_seed_is_one_history(folder):
     assert trace(3) != trace(4)
 
 
+@pytest.mark.slow
 def test_groups_without_faults_are_not_held_up_by_others(folder):
     for seed in range(6000, 6004):
         World(seed, folder, isolation=True).run()

@@ -82,7 +82,7 @@ def test_an_outsider_can_do_nothing(requires):
     assert recovers(world)
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, SEEDS))])
 def test_a_hostile_witness_cannot_make_two_active(seed):
     """With `requires = fencing`: only the word of the node itself, or of whoever was to fence it, sets a group free."""
     world = world_of(seed, Requirement.FENCING)

@@ -60,7 +60,7 @@ def test_start_power_cut_switchover(log):
 
 
 # ---- the real log ----------------------------------------------------------------------------------------------------
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2))])
 def test_storm(seed):
     storm = Storm(seed).run()
     assert storm.world.log.checker.newest > 20, "it must have done something"

@@ -31,7 +31,8 @@ def test_nothing_breaks_that_is_claimed(requires, seeds):
 
 
 @pytest.mark.parametrize("requires", list(Requirement))
-@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
 def test_faults_beyond_the_claim_cost_only_their_declared_price(requires, seed):
     kinds = (*BEYOND, "lying_device") if requires is Requirement.FENCING else BEYOND
     checker = tried(seed, requires, kinds).world.checker

@@ -9,12 +9,13 @@ from hamail.model.spec import Requirement
 from simulator.checkers.violation import Violation
 from simulator.faults import KINDS, Fault
 from simulator.trial import command
-from simulator.trial.command import Choice, Goal, Result, simulate
+from simulator.trial.choice import Choice
+from simulator.trial.command import Goal, Result, simulate
 from simulator.trial.draw import CORE, SWEEP_EVERY, draw
 from simulator.trial.plan import Plan, Regression, load
 from simulator.trial.run import Run
 from simulator.trial.settings import Settings
-from simulator.trial.shrink import shrink, timeline
+from simulator.trial.shrink import replay, shrink
 from simulator.trial.tally import Tally
 from tests.simulation.mutants.core import no_fence_at_all
 
@@ -31,6 +32,7 @@ NOT_IN_THE_WORLD = {  # rows of the fault table which this simulator has nothing
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", FIXED)
 def test_fixed_seed(seed):
     tally = Run(draw(seed, log="perfect")).go()
@@ -72,7 +74,13 @@ def test_the_number_of_processes_changes_nothing(monkeypatch):
 
 @pytest.mark.parametrize(
     ("goal", "seeds", "code"),
-    [("--hours 2 --failovers 25", 3, 0), ("--hours 4 --failovers 5", 4, 0), ("--seeds 2", 2, 0), ("--hours 9", 5, 130)],
+    [
+        ("--hours 2 --failovers 25", 3, 0),
+        ("--hours 4 --failovers 5", 4, 0),
+        ("--seeds 2", 2, 0),
+        ("--seeds 4 --hours 1", 4, 0),
+        ("--hours 9", 5, 130),
+    ],
 )
 def test_a_run_gives_its_totals_at_its_goal_or_when_interrupted(goal, seeds, code, monkeypatch, tmp_path, capsys):
     def trial(choice, seed):
@@ -130,7 +138,7 @@ def test_a_planted_bug_is_cut_down_to_the_one_fault_that_shows_it(monkeypatch, t
     assert again == found
     with pytest.raises(Violation):
         Run(again.plan).go()
-    told = timeline(shrunk, found)
+    told, _ = replay(shrunk, found)
     assert "is isolated" in told and "S2" in told
 
 

@@ -1,0 +1,83 @@
+"""The options that shape the trials of a run. They all combine, or the combination is refused."""
+
+import random
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from hamail.model.spec import Requirement
+from simulator.faults import EVERY_KIND, uplinks
+from simulator.faults.copies import copies
+from simulator.faults.nodes import nodes
+from simulator.logs.build import LogKind
+from simulator.trial.copies import with_copies
+from simulator.trial.draw import needs_devices
+from simulator.trial.nodes import with_node_changes
+from simulator.trial.pace import Pace, pace_of, plan
+from simulator.trial.plan import Plan
+from simulator.trial.uplinks import with_uplinks
+
+NODE_FAULTS = 40  # with node changes on the real log, which is slow: many short trials reach more than a few long ones
+AFTER_THE_LAST_MS = 5000
+
+
+class Choice(Struct, frozen=True, kw_only=True):
+    """What is not left to the seed. Raises ValueError for a combination that cannot work."""
+
+    only: tuple[str, ...] = ()
+    log: LogKind | None = None
+    requires: Requirement | None = None
+    pace: Pace | None = None
+    faults: int | None = None
+    copies: bool = False
+    nodes: bool = False
+    gateway: bool = False
+    second_addresses: bool = False
+
+    def __post_init__(self) -> None:
+        if unknown := [name for name in self.only if name not in EVERY_KIND]:
+            raise ValueError(f"--only {unknown[0]}: there is no such fault. The kinds are {', '.join(EVERY_KIND)}")
+        for option, given, topic in (
+            ("--copies", self.copies, copies),
+            ("--nodes", self.nodes, nodes),
+            ("--gateway", self.gateway, uplinks.gateway),
+            ("--second-addresses", self.second_addresses, uplinks.second_addresses),
+        ):
+            if not given and (named := [kind.name for kind in topic.kinds if kind.name in self.only]):
+                raise ValueError(f"--only {named[0]} needs {option}")
+        if (of_devices := self._faults_of_devices()) and self.requires not in (None, Requirement.FENCING):
+            raise ValueError(f"--only {of_devices[0]} needs fence devices, and --requires {self.requires} has none")
+        if self.log == "malicious" and (self.copies or self.nodes):
+            option, what = ("--copies", "which copy is current") if self.copies else ("--nodes", "who votes")
+            raise ValueError(f"{option} cannot be combined with --log malicious: only the log knows {what}")
+
+    def plan(self, seed: int) -> Plan:
+        pace = self.pace or pace_of(seed)
+        requires = Requirement.FENCING if self._faults_of_devices() else self.requires
+        drawn = plan(seed, pace, self._log(seed, pace), requires, self.only)
+        if most := self.faults or (NODE_FAULTS if self.nodes and drawn.settings.log == "raft" else None):
+            drawn = _shortened(drawn, most)
+        if self.nodes:
+            drawn = with_node_changes(drawn)
+        if self.copies:
+            drawn = with_copies(drawn)
+        if self.gateway or self.second_addresses:
+            drawn = with_uplinks(drawn, gateway=self.gateway, second_addresses=self.second_addresses)
+        return drawn
+
+    def _faults_of_devices(self) -> list[str]:
+        return [name for name in self.only if needs_devices(EVERY_KIND[name])]
+
+    def _log(self, seed: int, pace: Pace) -> LogKind | None:
+        """Node changes matter most on the real log, but it is too slow for the hours of the sparse pace."""
+        if self.log or not self.nodes or pace == "sparse":
+            return self.log
+        logs: tuple[LogKind, ...] = ("raft", "raft", "perfect")
+        return random.Random(f"log {seed}").choice(logs)  # noqa: S311 - reproducible on purpose
+
+
+def _shortened(drawn: Plan, most: int) -> Plan:
+    faults = drawn.faults[:most]
+    if faults == drawn.faults:
+        return drawn
+    return replace(drawn, faults=faults, chaos_ms=min(drawn.chaos_ms, faults[-1].at_ms + AFTER_THE_LAST_MS))

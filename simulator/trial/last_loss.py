@@ -1,0 +1,82 @@
+"""The last step of a trial with a gateway or second addresses: one lasting loss in a cluster that is otherwise well.
+
+In the middle of other faults, nobody can say whether a group must move. Here it is known.
+"""
+
+from hamail.core.decide import gateway
+from hamail.model.ids import GroupName, NodeName
+from hamail.model.reason import Reason
+from simulator.checkers import liveness
+from simulator.checkers.gateway import FIRST_NETWORK_LOST_MS
+from simulator.checkers.violation import Violation
+from simulator.trial.plan import Loss
+from simulator.world import World
+
+# These keep a group on an owner whose gateway does not answer, which is intended: a ping proves little.
+BRAKES = frozenset(
+    {"gateway.move_off", "gateway.pause", "policy.used_up", "candidate.recent_failure", "veto.quarantined"}
+)
+NEVER_ANSWERED = "gateway never answered"
+
+
+def lose(world: World, loss: Loss) -> str:
+    """The owner of the first group suffers the loss. Raises Violation if the cluster does the wrong thing.
+
+    hamail has a known fault here. The brakes also keep a group on an owner that has lost its first network, where the
+    outage is certain. If that happens, the result names the brake. Otherwise it is empty.
+    """
+    group = min(world.groups)
+    owner, check = world.active_on(group), world.state.spec.gateway
+    assert owner is not None
+    lost_after_ms = check.lost_after_ms if check else FIRST_NETWORK_LOST_MS
+    world.run_ms(lost_after_ms)  # By then, every node that has just started is sure of its gateway.
+    limit_ms = lost_after_ms + liveness.takeover_ms(world, group)
+    fences = _fences(world)
+    world.remark(f"the last loss, with {group} on {owner}: {loss}")
+    brake = ""
+    if loss == "second network":
+        world.network.second_cut.add(owner)
+        liveness.stays(world, group, limit_ms)
+    elif loss == "gateway of all":
+        world.uplinks.gateway_lost.update(world.machines)
+        liveness.stays(world, group, limit_ms)
+    else:
+        (world.uplinks.gateway_lost if loss == "gateway" else world.network.first_cut).add(owner)
+        brake = _moves(world, group, owner, limit_ms)
+    heard_by_all = loss != "first network" or world.members.nodes.keys() <= world.network.with_second
+    if heard_by_all and _fences(world) != fences:
+        raise _violation(world, "S16", f"a node was fenced although {owner} had only lost its {loss}")
+    return brake if loss == "first network" else ""
+
+
+def _moves(world: World, group: GroupName, owner: NodeName, limit_ms: int) -> str:
+    """The group must be served elsewhere in time, unless a brake keeps it running where it is. Returns that brake."""
+    epoch = world.state.group(group).epoch
+    if world.run_until(lambda: liveness.served(world, group) and world.active_on(group) != owner, limit_ms):
+        return ""
+    untouched = liveness.served(world, group) and world.state.group(group).epoch == epoch
+    brake = _brake(world, group, owner) if untouched else ""
+    if brake not in {*BRAKES, NEVER_ANSWERED}:
+        raise _violation(world, "L1", f"clients have not reached {group} for {limit_ms / 1000:g} s ({brake})")
+    return brake
+
+
+def _brake(world: World, group: GroupName, owner: NodeName) -> str:
+    """The owner's reason for keeping the group. Of the objections to the other nodes, one brake is enough."""
+    daemon = world.machines[owner].daemon
+    assert daemon is not None
+    verdict = gateway.verdict(daemon.engine.state, daemon.engine.facts(), group)
+    if verdict is None:
+        return NEVER_ANSWERED if world.uplinks.never_answers else "the owner has not noticed"
+    whys = verdict.why.values.get("whys")
+    objections = [why for why in whys if isinstance(why, Reason)] if isinstance(whys, tuple) else [verdict.why]
+    codes = [cause.code if isinstance(cause := why.values.get("why"), Reason) else why.code for why in objections]
+    return next((code for code in codes if code in BRAKES), ", ".join(codes))
+
+
+def _fences(world: World) -> list[int]:
+    return [world.state.node(name).fenced_at for name in world.machines]
+
+
+def _violation(world: World, mark: str, what: str) -> Violation:
+    return Violation(f"at {world.now_ns / 1e9:.3f} s: {mark}: {what}\n{world.recent()}")

@@ -1,0 +1,89 @@
+"""Each node's way to the clients: its first network and its gateway, and the rounds in which hamaild checks them."""
+
+from typing import TYPE_CHECKING
+
+from hamail.core.node.gateway_duty import ROUND_MS
+from hamail.daemon.path_watch import PathWatch
+from hamail.model.ids import NodeName
+from hamail.transport.links import LinkStatus
+
+if TYPE_CHECKING:
+    from simulator.daemon import Daemon
+    from simulator.world import World
+
+
+class Uplinks:
+    def __init__(self, world: "World") -> None:
+        self._world = world
+        self.gateway_lost: set[NodeName] = set()  # neither pings nor clients get through
+        self.pings_ignored: set[NodeName] = set()  # clients still get through
+        self.cannot_ping: set[NodeName] = set()  # the ping service does not work
+        self.never_answers = False  # the gateway ignores all pings, from the beginning and for ever
+        self._answered_once: set[NodeName] = set()  # hamaild keeps this on its disk
+        self._watches: dict[NodeName, tuple[Daemon, PathWatch]] = {}
+        self._begun = False
+
+    def begin(self) -> None:
+        """From now on, every hamaild gets the result of one round each second."""
+        if not self._begun:
+            self._begun = True
+            self._round()
+
+    def heal(self) -> None:
+        network = self._world.network
+        for nodes in (self.gateway_lost, self.pings_ignored, self.cannot_ping, network.first_cut, network.second_cut):
+            nodes.clear()
+
+    def reaches_clients(self, node: NodeName) -> bool:
+        return node not in self.gateway_lost and node not in self._world.network.first_cut
+
+    def _round(self) -> None:
+        self._world.agenda.after_ms(ROUND_MS, self._round)
+        for name, machine in self._world.machines.items():
+            daemon = machine.daemon
+            if daemon is None or daemon.hung or machine.paused:
+                continue
+            if daemon.engine.spec.gateway is not None:
+                answered = self._ping(name)
+                daemon.engine.local.gateway.pinged(answered)
+            else:
+                links = self._links(daemon).values()
+                answered = any(link.up and link.dead_path != "first" for link in links)
+                self._watch(daemon).judge()
+            self._world.checker.gateway.round_ended(name, answered=bool(answered))
+
+    def _ping(self, node: NodeName) -> bool | None:
+        """As in hamaild, a gateway that has never answered cannot be lost."""
+        answered = self.reaches_clients(node) and node not in self.pings_ignored and not self.never_answers
+        if answered:
+            self._answered_once.add(node)
+        return answered if node in self._answered_once and node not in self.cannot_ping else None
+
+    def _watch(self, daemon: "Daemon") -> PathWatch:
+        """The real one. It belongs to one life of hamaild."""
+        name = daemon.m.name
+        if name not in self._watches or self._watches[name][0] is not daemon:
+            self._watches[name] = daemon, PathWatch(daemon.engine, lambda: self._links(daemon), lambda _to, _what: True)
+        return self._watches[name][1]
+
+    def _links(self, daemon: "Daemon") -> dict[NodeName, LinkStatus]:
+        """What the transport would report."""
+        world, me = self._world, daemon.m.name
+        links = {}
+        for peer, machine in world.machines.items():
+            if peer != me and peer in daemon.engine.spec.nodes:
+                up = machine.daemon is not None and world.network.both_ways(me, peer)
+                dead = {"first", "second"} - world.network.paths(me, peer)
+                links[peer] = LinkStatus(
+                    up=up,
+                    hears=up,
+                    dead_path=dead.pop() if up and dead and {me, peer} <= world.network.with_second else "",
+                    why="",
+                    since_ns=0,
+                    sent=0,
+                    queued_bytes=0,
+                    hears_since_ns=0,
+                    received=0,
+                    last_heard_ns=0,
+                )
+        return links
