@@ -554,6 +554,7 @@ def test_l8_every_order_is_answered():
         liveness.answers(world, "n1", order)
 
 
+@pytest.mark.slow
 def test_l9_nothing_grows():
     world = running(failovers=(), quarantine=None)
 

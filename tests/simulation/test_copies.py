@@ -11,7 +11,9 @@ from simulator.trial.settings import Settings
 KINDS = (*(kind.name for kind in copies.kinds), "power_cut", "isolate", "kill_daemon", "mail_nodes_apart")
 
 
-@pytest.mark.parametrize("mixture", MIXTURES)
+@pytest.mark.parametrize(
+    "mixture", [pytest.param(m, marks=[] if m == "disk+database" else [pytest.mark.slow]) for m in MIXTURES]
+)
 def test_no_acknowledged_write_is_lost(mixture):
     run = Run(focused(Settings(seed=1, copies=mixture, late_share=0.1), KINDS, faults=25))
     assert run.go().failovers

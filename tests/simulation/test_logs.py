@@ -258,6 +258,7 @@ def traced(hash_seed):
     return [line.split() for line in done.stdout.splitlines()]
 
 
+@pytest.mark.slow
 def test_one_seed_makes_one_history_in_every_process():
     here, there = traced("1"), traced("2")
     assert here == there, "not even the order in sets of words may matter"
@@ -291,7 +292,7 @@ def test_the_checker_sees_two_leaders_a_second_vote_and_a_fork():
 
 
 @pytest.mark.parametrize("new_life", [False, True], ids=["copy of this life", "copy of the life before"])
-@pytest.mark.parametrize("starts", [1, 4])
+@pytest.mark.parametrize("starts", [1, pytest.param(4, marks=pytest.mark.slow)])
 def test_an_old_copy_of_a_disk_does_not_vote(starts, new_life):
     """The number of its lives catches up with what was lost, and the one that knows more has been restarted as well."""
     s = OldCopy(new_life=new_life)

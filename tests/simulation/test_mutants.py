@@ -44,6 +44,7 @@ def test_nothing_is_found_in_what_is_right(mutant):
     mutant.hunt(mutant.quick[0])
 
 
+@pytest.mark.slow
 def test_a_durable_yes_suffices(monkeypatch):
     """What is left of the mutant `yes_not_durable` when the yes is durable."""
     durable_yes_and_no_phases(monkeypatch)

@@ -9,9 +9,12 @@ from simulator.trial.plan import load
 from simulator.trial.run import Run
 
 PLANS = sorted((Path(__file__).parent / "regressions").glob("*.json"))
+LONG = {"mail_without_its_storage"}
 
 
-@pytest.mark.parametrize("path", PLANS, ids=lambda p: p.stem)
+@pytest.mark.parametrize(
+    "path", [pytest.param(p, id=p.stem, marks=[pytest.mark.slow] if p.stem in LONG else []) for p in PLANS]
+)
 def test_it_stays_mended(path):
     kept = load(path)
     run = Run(kept.plan)

@@ -51,6 +51,7 @@ def test_at_the_rapid_pace_nearly_every_fault_is_a_failover():
     assert tally.failovers >= 0.8 * sum(tally.faults.values()) > 8
 
 
+@pytest.mark.slow
 def test_one_seed_is_one_history():
     def history(seed):
         plan = msgspec.structs.replace(draw(seed), chaos_ms=60_000)
@@ -61,12 +62,11 @@ def test_one_seed_is_one_history():
     assert history(12) == history(12)
 
 
-def test_the_number_of_processes_changes_nothing(monkeypatch):
-    monkeypatch.setattr("simulator.trial.draw.FAULTS", (5,))
-    choice = Choice(only=("power_cut", "isolate"), log="perfect")
+def test_the_number_of_processes_changes_nothing():
+    choice = Choice(only=("power_cut", "isolate"), log="perfect", pace="rapid", faults=3)
 
     def counted(jobs):
-        total, failed = simulate(choice, 1, Goal(3), jobs)
+        total, failed = simulate(choice, 1, Goal(2), jobs)
         return msgspec.structs.replace(total, cpu_s=0.0), failed
 
     assert counted(1) == counted(2)

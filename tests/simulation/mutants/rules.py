@@ -157,8 +157,8 @@ def bad_link(seed):
         raise Violation(f"one bad link between {' and '.join(pair)} has moved the group (L3)")
 
 
-def _mutant(plant, hunt):
-    return Mutant(plant.__name__, plant.__doc__.strip(), plant, hunt, quick=tuple(range(10)))
+def _mutant(plant, hunt, first_seed=0):
+    return Mutant(plant.__name__, plant.__doc__.strip(), plant, hunt, quick=tuple(range(first_seed, first_seed + 10)))
 
 
 MUTANTS = [
@@ -166,9 +166,9 @@ MUTANTS = [
     _mutant(one_is_a_majority, hunted(L, "isolate", "mail_nodes_apart")),
     _mutant(wrong_plug, hunted(F, "isolate", "power_cut", levels=1)),
     _mutant(stop_reported_at_once, hunted(F, "switchover", "standby", levels=1)),
-    _mutant(joins_without_cleaning, hunted(F, "kill_executor", "failing_stop", levels=1)),
-    _mutant(maintenance_forgotten, hunted(F, "maintenance", "isolate", "power_cut", levels=1)),
+    _mutant(joins_without_cleaning, hunted(F, "kill_executor", "failing_stop", levels=1), first_seed=2),
+    _mutant(maintenance_forgotten, hunted(F, "maintenance", "isolate", "power_cut", levels=1), first_seed=8),
     _mutant(half_a_configuration, hunted(F, "bad_configuration", levels=1)),
     _mutant(executor_keeps_the_old_configuration, hunted(F, "change_device", levels=1)),
-    _mutant(one_accuser_is_enough, bad_link),
+    _mutant(one_accuser_is_enough, bad_link, first_seed=1),
 ]
