@@ -11,7 +11,11 @@ from msgspec.structs import replace
 from hamail.control.peer import peer_of
 from tests.steady import SteadyClock
 
-pytest_plugins = ["tests.screens", *(f"tests.harness.{name}" for name in ("levels", "needs", "results", "labs"))]
+pytest_plugins = [
+    "tests.screens",
+    "tests.messages",
+    *(f"tests.harness.{name}" for name in ("levels", "needs", "results", "labs")),
+]
 
 # A failed assertion in a helper module shows its values, as one in a test does.
 pytest.register_assert_rewrite("tests.unit")

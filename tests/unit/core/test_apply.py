@@ -13,9 +13,9 @@ from hamail.model import commands as c
 from hamail.model.reason import Reason
 from hamail.model.spec import Requirement
 from hamail.model.state import ClusterState, Evidence, Incarnation, Phase, Trigger
-from hamail.wording import say
 from simulator.spec import cluster
 from tests.unit.core.states import EXPIRED, LOST, active, began, fitting, grant, run
+from tests.unit.reasons import because
 
 NODES = st.sampled_from(["n1", "n2", "n3", "n9"])
 GROUPS = st.sampled_from(["mail", "lists", "none"])
@@ -275,7 +275,7 @@ def test_a_word_that_comes_late_says_nothing_of_a_later_life():
     later, outcome = apply(state, 30, c.FenceConfirmed(at_ms=0, target="n1", life=life - 1))
     assert (
         not outcome.accepted
-        and "joined again" in say(outcome.reasons[0])
+        and outcome.reasons[0] == because("refused.stale_confirmation")
         and later.group("mail") == state.group("mail")
     )
 
@@ -320,14 +320,14 @@ def test_diagram_has_every_phase_and_event():
 
 
 @pytest.mark.parametrize(
-    ("state", "command", "why"),
+    ("state", "command", "expected"),
     [
-        (began(), grant("n9"), "there is no node n9"),
-        (run(active(), c.SetMaintenance(at_ms=0, on=True), start=20), LOST, "in maintenance"),
+        (began(), grant("n9"), because("refused.unknown_node", node="n9")),
+        (run(active(), c.SetMaintenance(at_ms=0, on=True), start=20), LOST, because("hands_off.cluster")),
         (
             run(active(), c.SetMaintenance(at_ms=0, on=True), start=20),
             c.Failed(at_ms=0, group="mail", node="n1", epoch=10, resource="postfix", detail="x"),
-            "in maintenance",
+            because("hands_off.cluster"),
         ),
         (
             run(
@@ -337,13 +337,13 @@ def test_diagram_has_every_phase_and_event():
                 c.SetMaintenance(at_ms=0, on=True),
             ),
             c.Retry(at_ms=0, group="mail", expected_epoch=10),
-            "in maintenance",
+            because("hands_off.cluster"),
         ),
     ],
 )
-def test_what_is_rejected_and_why(state, command, why):
+def test_what_is_rejected_and_why(state, command, expected):
     after, outcome = apply(state, 50, command)
-    assert not outcome.accepted and why in say(outcome.reasons[0])
+    assert not outcome.accepted and outcome.reasons[0] == expected
     assert after == replace(state, applied=50)
 
 

@@ -4,8 +4,8 @@ import msgspec
 
 from hamail.core.decide import past_durations
 from hamail.model import commands as c
+from hamail.model.reason import code_of
 from hamail.model.state import EARLIER_KEPT, ClusterState, Evidence, Move
-from hamail.wording import say
 from tests.unit.core.states import active, run
 
 ORDER = c.RequestMove(at_ms=1000, group="mail", target="n2", expected_epoch=10, actor="anna")
@@ -35,7 +35,7 @@ def moving() -> ClusterState:
 
 
 def told(move: Move) -> list[tuple[str, str, int]]:
-    return [(say(p.point), p.node, p.at_ms) for p in move.earlier]
+    return [(code_of(p.point) or p.point, p.node, p.at_ms) for p in move.earlier]
 
 
 def test_the_attempt_that_failed_stays_in_the_history():
@@ -43,7 +43,7 @@ def test_the_attempt_that_failed_stays_in_the_history():
     move = state.moves[-1]
     assert move.result == "rolled back"
     assert move.stamps == {"detected": 1000, "decided": 1000, "stopped": 1300, "granted": 3210, "done": 3600}
-    assert told(move) == [("granted", "n2", 1310), ("could not start it", "n2", 3200)]
+    assert told(move) == [("granted", "n2", 1310), ("move.not_started", "n2", 3200)]
 
 
 def test_what_takes_the_group_from_an_attempt_is_not_taken_for_the_end_of_the_source():
@@ -53,14 +53,14 @@ def test_what_takes_the_group_from_an_attempt_is_not_taken_for_the_end_of_the_so
     state = run(state, granted("n1", 3910, 22, Evidence.FENCED), started("n1", 26, 4300), start=26)
     move = state.moves[-1]
     assert move.stamps == {"detected": 1000, "decided": 1000, "stopped": 1300, "granted": 3910, "done": 4300}
-    assert told(move) == [("granted", "n2", 1310), ("could not start it", "n2", 3200), ("fenced", "n2", 3900)]
+    assert told(move) == [("granted", "n2", 1310), ("move.not_started", "n2", 3200), ("fenced", "n2", 3900)]
 
 
 def test_a_target_that_is_lost_while_it_starts_makes_the_silence_no_part_of_the_time_before():
     lost = c.OwnerLost(at_ms=2500, group="mail", node="n2", epoch=22, silent_ms=1000, voters=("n1", "n3"))
     move = run(moving(), lost, start=23).moves[-1]
     assert move.silent_ms == 0 and move.stamps["detected"] == 1000
-    assert told(move) == [("was lost", "n2", 2500)]
+    assert told(move) == [("move.node_lost", "n2", 2500)]
 
 
 def test_a_move_that_is_turned_back_keeps_the_stop_of_its_source():

@@ -11,6 +11,7 @@ from hamail.model.drills import DrillRecord, Fault
 from hamail.model.messages import Heartbeat, LeaseRequest, ReleaseAnswer, ReleaseRequest
 from hamail.model.power import PowerOn
 from hamail.model.state import Evidence, FenceOrder, Incarnation, NodeState
+from hamail.wording import say
 from simulator.spec import cluster
 
 SPEC = cluster(levels=2)
@@ -110,15 +111,16 @@ ONLY_WHERE_MAIL_RUNS = [
 
 
 @pytest.mark.parametrize("command", ABOUT_N1, ids=lambda x: type(x).__name__)
-def test_a_report_comes_from_the_node_that_it_is_about(command):
+def test_a_report_comes_from_the_node_that_it_is_about(command, expect_message):
     assert refusal(state(), "n1", command) == ""
-    assert "cannot speak for n1" in refusal(state(), "n2", command)
-    assert "cannot speak for n1" in refusal(state(), "n3", command)
+    expect_message(refusal(state(), "n2", command), "n1")
+    expect_message(refusal(state(), "n3", command), "n1")
 
 
 @pytest.mark.parametrize("command", COORDINATORS, ids=lambda x: type(x).__name__)
-def test_nobody_decides_in_the_place_of_the_leader(command):
-    assert all("only the coordinator" in refusal(state(), node, command) for node in ("n1", "n2", "n3"))
+def test_nobody_decides_in_the_place_of_the_leader(command, expect_message):
+    expect_message([refusal(state(), node, command) for node in ("n1", "n2", "n3")])
+    assert all(refusal(state(), node, command) for node in ("n1", "n2", "n3"))
 
 
 @pytest.mark.parametrize("command", OF_OPERATORS, ids=lambda x: type(x).__name__)
@@ -129,28 +131,28 @@ def test_an_operator_may_order_anywhere(command):
 @pytest.mark.parametrize("command", ONLY_WHERE_MAIL_RUNS, ids=lambda x: type(x).__name__)
 def test_what_could_make_two_active_is_not_taken_from_a_witness(command):
     assert refusal(state(), "n2", command) == "" and operator_refusal(state(), "n2", command) is None
-    assert "is a witness" in refusal(state(), "n3", command)
+    assert refusal(state(), "n3", command) == say(operator_refusal(state(), "n3", command))
     assert operator_refusal(state(), "n3", command).code == "order.on_witness"
 
 
 @pytest.mark.parametrize("ok", [True, False])
-def test_a_fence_is_reported_by_the_node_that_was_to_do_it(ok):
+def test_a_fence_is_reported_by_the_node_that_was_to_do_it(ok, expect_message):
     order = FenceOrder(id=9, target="n1", device="pdu", by="n2", attempt=1, reason="", ordered_at_ms=0)
     ordered = state(n1=NodeState(fence=order))
     done = c.FenceDone(at_ms=0, target="n1", order=9, ok=ok, detail="")
     assert refusal(ordered, "n2", done) == ""
-    assert "is not n3's" in refusal(ordered, "n3", done)
-    assert "is not n2's" in refusal(ordered, "n2", c.FenceDone(at_ms=0, target="n1", order=8, ok=ok, detail=""))
-    assert "is not n2's" in refusal(state(), "n2", done)
+    expect_message(refusal(ordered, "n3", done), "n3")
+    expect_message(refusal(ordered, "n2", c.FenceDone(at_ms=0, target="n1", order=8, ok=ok, detail="")), "n2")
+    expect_message(refusal(state(), "n2", done), "n2")
 
 
-def test_that_a_node_was_switched_on_is_told_by_who_was_to_do_it():
+def test_that_a_node_was_switched_on_is_told_by_who_was_to_do_it(expect_message):
     order = PowerOn(since=3, at_ms=0, order=9, by="n2", devices=("pdu",))
     ordered = state(n1=NodeState(power_on=order))
     done = c.PowerOnDone(at_ms=0, node="n2", target="n1", order=9, ok=True)
     assert refusal(ordered, "n2", done) == ""
-    assert "is not n3's" in refusal(ordered, "n3", done)
-    assert "is not n2's" in refusal(state(), "n2", done)
+    expect_message(refusal(ordered, "n3", done), "n3")
+    expect_message(refusal(state(), "n2", done), "n2")
 
 
 def test_every_command_is_judged():

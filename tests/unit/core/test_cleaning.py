@@ -11,6 +11,7 @@ from hamail.wording import say
 from simulator.spec import mail_group
 from tests.unit.core.bench import LIFE, Bench
 from tests.unit.core.states import began
+from tests.unit.reasons import because
 
 
 def added(bench):
@@ -51,7 +52,7 @@ def test_a_restarted_hamaild_searches_again():
     b.notice(a.Cleaned(ok=False, config=config, groups=("mail",), detail="web: still mounted"))
     b.tick()
     assert say(b.e.local.why_passive()) == "", "it can still take mail"
-    assert "still mounted" in say(b.take(c.Annotate)[-1].sentence)
+    assert b.take(c.Annotate)[-1].sentence == because("duty.cleaning_failed", detail="web: still mounted")
     b.forget()
     b.tick(RETRY_MS)
     assert b.take(a.CleanUp)
@@ -79,7 +80,7 @@ def test_apply_grants_nothing_that_a_node_may_still_run():
     grant = c.Grant(at_ms=0, group="web", node="n1", expected_epoch=0, evidence=Evidence.NEVER_OWNED)
     mail = replace(grant, group="mail", expected_epoch=state.group("mail").epoch)
     assert apply(state, 21, mail)[1].accepted, "mail has not changed"
-    assert "n1 and n2 may still run" in say(apply(state, 21, grant)[1].reasons[0])
+    assert apply(state, 21, grant)[1].reasons[0] == because("refused.not_cleaned", nodes=("n1", "n2"))
     for index, name in ((21, "n1"), (22, "n2")):
         life = state.node(name).incarnation
         stranger = c.CleanedUp(at_ms=0, node=name, incarnation=replace(LIFE, executor_id="z"), cleaned={"web": 20})
@@ -97,9 +98,9 @@ def test_a_node_whose_executor_refuses_the_configuration_is_not_ready_and_says_w
     b.tick()
     assert say(b.e.local.why_passive()) == ""
     b.notice(a.Refused(id=b.take(a.Configure)[-1].id, why="65 groups are more than 64"))
-    assert say(b.e.local.why_passive()) == "its executor refuses the configuration: 65 groups are more than 64"
+    assert b.e.local.why_passive() == because("unready.config_refused", detail="65 groups are more than 64")
     b.notice(a.Cleaned(ok=True, config=1, groups=("mail",)))  # of the groups that it has known before
-    assert "65 groups" in say(b.e.local.why_passive())
+    assert b.e.local.why_passive() == because("unready.config_refused", detail="65 groups are more than 64")
     b.forget()
     b.tick()
     assert not b.take(a.CleanUp), "it does not know what to look for"

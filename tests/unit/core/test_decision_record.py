@@ -12,6 +12,7 @@ from hamail.model.state import Evidence, Incarnation, Severity
 from hamail.wording import say
 from simulator.spec import cluster
 from simulator.world import World
+from tests.unit.reasons import because
 
 WITHOUT_RULE = {"barrier", "annotate", "ack_maintenance", "report_audit"}  # they decide nothing
 BY_ROW = {"started", "failed", "start_failed", "stop_failed", "released"}  # the row of the table is the rule
@@ -43,14 +44,14 @@ def test_every_event_names_its_rule_and_the_first_of_an_entry_its_facts():
         if event.index in seen:
             assert not event.decision.facts
         seen.add(event.index)
-    lost = next(e for e in state.events if "must be fenced" in say(e.sentence))
+    lost = next(e for e in state.events if e.sentence == because("group.must_fence"))
     assert lost.decision.rule == "active + must fence -> fencing"
     assert lost.decision.trigger == "node lost"
     assert say(lost.decision.facts["voters"]) == "n2, n3"
-    assert "missed by n2, n3" in say(lost.decision.facts["n1"])
+    assert lost.decision.facts["n1"] == because("fact.missed", voters=("n2", "n3"))
     assert lost.severity is Severity.WARNING
     order = next(e for e in state.events if e.kind == "fence")
-    assert (order.decision.rule, say(order.decision.facts["pdu by n2"])) == ("order_fence", "ready")
+    assert (order.decision.rule, order.decision.facts["pdu by n2"]) == ("order_fence", because("fact.fence_ready"))
     assert order.decision.by in ("n2", "n3")
     move = state.moves[-1]
     assert (move.evidence, move.epoch) == (Evidence.FENCED, state.group("mail").epoch)
@@ -58,17 +59,11 @@ def test_every_event_names_its_rule_and_the_first_of_an_entry_its_facts():
     assert all(e.decision.move == move.id for e in state.events if e.index >= move.id and e.group)
 
 
-def test_the_witness_explains_a_failover_from_its_log_alone():
+def test_the_witness_explains_a_failover_from_its_log_alone(expect_message):
     world = failed_over()
     state = world.machines["n3"].daemon.engine.state
     move = state.moves[-1]
-    text = "\n".join(explain_event.of_entry(state, move.id))
-    for words in (
-        "Move", "from n1 to n2: done", "Triggered by node lost", "held mail any more: fenced",
-        "rule    order_fence: An unresponsive node is fenced", "missed by n2, n3",
-        "only wait until its lease expires: only a fence would prove it", "idle + granted -> starting",
-    ):  # fmt: skip
-        assert words in text, text
+    expect_message(explain_event.of_entry(state, move.id), "n1", "n2, n3", "order_fence", "idle + granted -> starting")
     one = next(e for e in state.events if e.kind == "fence")
     assert explain_event.of_entry(state, one.index)[0].endswith(say(one.sentence))
     assert explain_event.of_entry(state, 999_999) == ()
@@ -82,8 +77,10 @@ def test_every_node_keeps_the_same():
 
 def test_a_refused_order_is_told_as_it_was_typed_with_a_next_step():
     order = c.SetStandby(at_ms=5, node="n1", standby=False, request="order-1", actor="anna")
-    sentence = say(apply(began(), 10, order)[0].events[-1].sentence)
-    assert sentence.startswith("anna asked for unstandby n1; refused: n1 is already out of standby; hamailctl status")
+    sentence = apply(began(), 10, order)[0].events[-1].sentence
+    assert sentence == because(
+        "event.refused", "refused.not_standby", "remedy.see_readiness", actor="anna", order="unstandby n1", node="n1"
+    )
 
 
 def test_a_refused_order_is_kept_and_changes_nothing_else():
@@ -93,7 +90,9 @@ def test_a_refused_order_is_kept_and_changes_nothing_else():
     assert not outcome.accepted
     event = after.events[-1]
     assert (event.kind, event.actor, event.reason, event.node) == ("refused", "anna", "disk swap", "n3")
-    assert say(event.sentence).startswith("anna asked for standby n3; refused: n3 is a witness")
+    assert event.sentence == because(
+        "event.refused", "refused.witness_standby", actor="anna", order="standby n3", node="n3"
+    )
     assert event.decision.rule == "refused"
     assert replace(after, events=state.events, requests=(), applied=3) == replace(state, applied=3)
     again, _ = apply(after, 11, replace(order, request="order-2"))
@@ -158,6 +157,6 @@ def test_times_are_told_as_times_and_durations_as_durations():
     ban = c.SetBan(at_ms=0, group="mail", node="n1", until_ms=1_795_000_000_000)
     assert say(decision_record.facts(1, ban)["until"]) == "2026-11-18 11:06:40 UTC"
     lost = c.OwnerLost(at_ms=0, group="mail", node="n1", epoch=1, silent_ms=1100, voters=())
-    assert say(decision_record.facts(1, lost)["silent"]) == "1.1 s"
+    assert decision_record.facts(1, lost)["silent"] == because("fact.duration", duration_ms=1100)
     monstrous = c.SetBan(at_ms=0, group="mail", node="n1", until_ms=2**62)
     assert say(decision_record.facts(1, monstrous)["until"])

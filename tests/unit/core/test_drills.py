@@ -17,8 +17,8 @@ from hamail.model.drills import (
     Fault,
 )
 from hamail.model.state import ClusterState, Incarnation, Phase
-from hamail.wording import say
 from tests.unit.core.bench import Bench
+from tests.unit.reasons import because
 
 
 def up() -> Bench:
@@ -30,10 +30,10 @@ def order(b: Bench, fault: Fault = Fault.SERVICE_KILL, **given: object) -> c.Ord
     return c.OrderDrill(fault=fault, **fields)
 
 
-def refused(b: Bench, command: c.AnyCommand) -> str:
+def refused(b: Bench, command: c.AnyCommand) -> tuple:
     outcome = b.commit(command)
     assert not outcome.accepted
-    return "; ".join(map(say, outcome.reasons))
+    return outcome.reasons
 
 
 def test_the_owner_does_what_is_ordered_once_and_tells() -> None:
@@ -67,7 +67,7 @@ def test_ending_a_drill_undoes_it() -> None:
     b.forget()
     b.tick()
     assert not b.take(a.EndPractice)
-    assert refused(b, c.EndDrill(at_ms=0)) == "no drill is under way"
+    assert refused(b, c.EndDrill(at_ms=0)) == because("refused.no_drill")
 
 
 def test_a_refusal_of_the_executor_is_told() -> None:
@@ -91,7 +91,7 @@ def test_an_order_that_comes_late_does_nothing() -> None:
 
 def test_an_order_for_an_earlier_grant_does_nothing() -> None:
     b = up()
-    assert "epoch" in refused(b, order(b, epoch=b.epoch - 1))
+    assert refused(b, order(b, epoch=b.epoch - 1)) == because("refused.moved_meanwhile")
     b.index += 1
     b.e.apply(b.index, order(b))
     b.e.state = replace(b.e.state, groups={"mail": replace(b.e.state.group("mail"), epoch=b.epoch + 1)})
@@ -100,32 +100,35 @@ def test_an_order_for_an_earlier_grant_does_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "says"),
+    ("given", "expected"),
     [
-        ({"group": "none"}, "there is no group"),
-        ({"node": "n2"}, "n2 does not run mail"),
-        ({"node": "n9"}, "n9"),
-        ({"duration_ms": DRILL_MS_MAX + 1}, "a fault lasts"),
-        ({"fault": Fault.POWER_OFF, "node": "n2", "target": "n1", "device": "none"}, "cannot switch n1"),
-        ({"fault": Fault.POWER_OFF, "node": "n1", "target": "n1", "device": "pdu"}, "may not run"),
-        ({"fault": Fault.POWER_OFF, "node": "n1", "target": "n2", "device": "pdu"}, "does not own"),
-        ({"fault": Fault.POWER_ON, "node": "n2", "target": "n1", "device": "pdu"}, "may still hold"),
+        ({"group": "none"}, because("refused.unknown_group")),
+        ({"node": "n2"}, because("refused.not_running_there", node="n2", group="mail")),
+        ({"node": "n9"}, because("refused.unknown_node", node="n9")),
+        ({"duration_ms": DRILL_MS_MAX + 1}, because("refused.drill_duration")),
+        (
+            {"fault": Fault.POWER_OFF, "node": "n2", "target": "n1", "device": "none"},
+            because("refused.device_cannot_switch", node="n1"),
+        ),
+        ({"fault": Fault.POWER_OFF, "node": "n1", "target": "n1", "device": "pdu"}, because("refused.may_not_switch")),
+        ({"fault": Fault.POWER_OFF, "node": "n1", "target": "n2", "device": "pdu"}, because("refused.not_owner")),
+        ({"fault": Fault.POWER_ON, "node": "n2", "target": "n1", "device": "pdu"}, because("refused.may_hold_group")),
     ],
 )
-def test_what_is_refused(given: dict[str, object], says: str) -> None:
+def test_what_is_refused(given: dict[str, object], expected) -> None:
     b = up()
     before = b.e.state
-    assert says in refused(b, order(b, **given))
+    assert refused(b, order(b, **given)) == expected
     assert replace(b.e.state, applied=0) == replace(before, applied=0)
 
 
 def test_one_order_at_a_time_and_none_in_maintenance() -> None:
     b = up()
     assert b.commit(order(b)).accepted
-    assert "has not answered" in refused(b, order(b))
+    assert refused(b, order(b)) == because("refused.drill_unanswered")
     b.commit(c.EndDrill(at_ms=0))
     b.commit(c.SetMaintenance(at_ms=0, on=True))
-    assert "maintenance" in refused(b, order(b))
+    assert refused(b, order(b)) == because("hands_off.cluster")
 
 
 @pytest.mark.parametrize("part", [{"group": "mail"}, {"node": "n1"}])
@@ -134,7 +137,7 @@ def test_none_in_the_maintenance_of_a_part_either(part: dict[str, str]) -> None:
     b = up()
     assert b.commit(c.HandsOff(at_ms=0, on=True, **part)).accepted
     for fault, more in ((Fault.NETWORK_LOSS, {}), (Fault.POWER_OFF, {"node": "n2", "target": "n1", "device": "pdu"})):
-        assert "nothing would be taken over" in refused(b, order(b, fault, **more))
+        assert refused(b, order(b, fault, **more)) == because("refused.drill_in_maintenance")
     assert b.commit(c.HandsOff(at_ms=0, on=False, **part)).accepted
     assert b.commit(order(b)).accepted
 
@@ -168,7 +171,7 @@ def test_power_is_given_back_only_to_a_node_that_is_known_to_be_out() -> None:
     life = Incarnation("boot-2", "x2")
     assert b.commit(c.Join(at_ms=0, node="n2", incarnation=life, after=0, cleaned={"mail": b.index})).accepted
     on = order(b, Fault.POWER_ON, node="n1", target="n2", device="pdu")
-    assert "not known to be off" in refused(b, on)
+    assert refused(b, on) == because("refused.not_out")
     state = b.e.state
     b.e.state = replace(state, nodes={**state.nodes, "n2": replace(state.node("n2"), incarnation=None)})
     assert b.commit(on).accepted
@@ -203,20 +206,28 @@ def test_incidents() -> None:
     number = b.index
     for _ in range(NOTES_KEPT):
         assert b.commit(c.ChangeIncident(at_ms=6, what="note", incident=number, text="looked", actor="eve")).accepted
-    assert "notes already" in refused(b, c.ChangeIncident(at_ms=6, what="note", incident=number, text="more"))
-    assert "there is no incident" in refused(b, c.ChangeIncident(at_ms=6, what="close", incident=number + 99))
+    assert refused(b, c.ChangeIncident(at_ms=6, what="note", incident=number, text="more")) == because(
+        "refused.too_many_notes"
+    )
+    assert refused(b, c.ChangeIncident(at_ms=6, what="close", incident=number + 99)) == because(
+        "refused.unknown_incident"
+    )
     assert b.commit(c.ChangeIncident(at_ms=9, what="close", incident=number)).accepted
     (kept,) = b.e.state.incidents
     assert (kept.title, kept.since, kept.closed_ms, kept.until) == ("mail is slow", 3, 9, b.index)
-    assert "is closed" in refused(b, c.ChangeIncident(at_ms=9, what="note", incident=number, text="x"))
+    assert refused(b, c.ChangeIncident(at_ms=9, what="note", incident=number, text="x")) == because(
+        "refused.incident_closed"
+    )
 
 
 def test_an_audit_trail_only_grows() -> None:
     b = up()
     assert b.commit(c.ReportAudit(at_ms=0, node="n1", sequence=9, digest="a")).accepted
-    assert "had 9 entries, now 8" in refused(b, c.ReportAudit(at_ms=0, node="n1", sequence=8, digest="b"))
+    assert refused(b, c.ReportAudit(at_ms=0, node="n1", sequence=8, digest="b")) == because(
+        "refused.audit_shrunk", before=9, sequence=8
+    )
     assert b.commit(c.ReportAudit(at_ms=0, node="n1", sequence=1, digest="b", anew=True)).accepted
-    assert "starts again" in say(b.e.state.events[-1].sentence)
+    assert b.e.state.events[-1].sentence == because("event.audit_restarted")
 
 
 def test_nothing_of_it_touches_who_owns_what() -> None:

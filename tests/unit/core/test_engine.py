@@ -10,11 +10,13 @@ from hamail.core.state.apply import empty_state
 from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.messages import LeaseAnswer, LeaseRequest, Raft, ReleaseAnswer, ReleaseRequest
+from hamail.model.reason import reason
 from hamail.model.spec import Requirement
 from hamail.model.state import Evidence, Incarnation
 from hamail.wording import say
 from simulator.spec import cluster
 from tests.unit.core.bench import LIFE, MS, Bench
+from tests.unit.reasons import because
 
 
 def test_a_group_starts_only_with_a_lease():
@@ -111,7 +113,7 @@ def test_a_silent_executor_counts_as_a_failed_stop():
     b.tick(b.e.timings.lease_ms - 100)
     assert not b.take(c.StopFailed)
     b.tick(300)
-    assert "executor" in say(b.take(c.StopFailed)[-1].detail)
+    assert b.take(c.StopFailed)[-1].detail == because("stop.no_executor")
 
 
 def test_a_lost_report_of_a_failed_stop_is_made_up_for():
@@ -254,7 +256,7 @@ def test_a_start_of_which_nothing_is_known_is_stopped():
     del b.e.local.held["mail"]
     b.forget()
     b.tick()
-    assert "start is unknown" in b.take(a.StopGroup)[-1].why
+    assert b.take(a.StopGroup)[-1].why == say(reason("stop.start_unknown"))
     b.notice(a.GroupDown(group="mail", epoch=b.epoch, took_ms=1))
     assert b.take(c.Released)
 
@@ -291,14 +293,11 @@ def notes(b):
     return [x.text for x in b.did if isinstance(x, fx.Note)]
 
 
-@pytest.mark.parametrize(
-    ("removed", "said"),
-    [(True, "192.0.2.9 of mail was found here"), (False, "192.0.2.9 of mail was found here, and stays")],
-)
-def test_what_was_found_where_it_should_not_be_is_told(removed, said):
+@pytest.mark.parametrize("removed", [True, False])
+def test_what_was_found_where_it_should_not_be_is_told(removed, expect_message):
     b = Bench().joined()
     b.notice(a.Stray(group="mail", what="192.0.2.9", removed=removed))
-    assert said in notes(b)
+    expect_message(notes(b)[-1], "192.0.2.9", "mail")
 
 
 def test_why_a_watchdog_is_not_armed_is_told():
@@ -309,9 +308,10 @@ def test_why_a_watchdog_is_not_armed_is_told():
     assert "/dev/watchdog is busy" in notes(b)
 
 
-def test_messages_of_the_log_are_not_for_the_engine():
-    with pytest.raises(AssertionError, match="consensus adapter"):
+def test_messages_of_the_log_are_not_for_the_engine(expect_message):
+    with pytest.raises(AssertionError) as raised:
         Bench().hear("n2", Raft(payload=b""))
+    expect_message(raised.value)
 
 
 @pytest.mark.parametrize("replayed", [False, True])

@@ -131,20 +131,20 @@ def test_the_first_lease_is_asked_for_more_often():
 
 
 @pytest.mark.parametrize(
-    ("voter", "state", "sender", "request_", "why"),
+    ("voter", "state", "sender", "request_", "data"),
     [
-        (replace(READY, past_barrier=False), HELD, "n1", ASK, "just started"),
-        (READY, HELD, "n2", ASK, "not n2's"),
-        (READY, HELD, "n1", replace(ASK, epoch=9), "not n1's"),
-        (READY, HELD, "n1", replace(ASK, group="none"), "not n1's"),
-        (READY, WAITING, "n1", ASK, "being taken"),
-        (replace(READY, revoked_epochs={"mail": 10}), HELD, "n1", ASK, "over"),
+        (replace(READY, past_barrier=False), HELD, "n1", ASK, ()),
+        (READY, HELD, "n2", ASK, ("n2",)),
+        (READY, HELD, "n1", replace(ASK, epoch=9), ("n1",)),
+        (READY, HELD, "n1", replace(ASK, group="none"), ("n1",)),
+        (READY, WAITING, "n1", ASK, ()),
+        (replace(READY, revoked_epochs={"mail": 10}), HELD, "n1", ASK, ()),
     ],
 )
-def test_when_a_voter_promises_nothing(voter, state, sender, request_, why):
+def test_when_a_voter_promises_nothing(voter, state, sender, request_, data, expect_message):
     after, answer = lease.consider(voter, state, sender, request_, LATER, T)
     assert not answer.promised
-    assert why in answer.why
+    expect_message(answer.why, *data)
     assert after == voter
 
 

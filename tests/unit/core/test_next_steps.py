@@ -10,8 +10,8 @@ from hamail.model import actions as a
 from hamail.model.reason import reason
 from hamail.model.spec import Requirement
 from hamail.model.state import ClusterState, ConfigRevision, GroupState, Maintenance, Phase
-from hamail.wording import say
 from simulator.spec import cluster, mail_group
+from tests.unit.reasons import because
 
 MS = 1_000_000
 T = derive(1000, 5)
@@ -101,7 +101,7 @@ def repair(recent, fatal=False, elsewhere=True):
 def test_a_failed_resource_is_restarted_so_often_and_then_the_group_moves():
     assert repair(0) == next_steps.Repair(False, reason("repair.restart", count=1, limit=3))
     assert repair(2) == next_steps.Repair(False, reason("repair.restart", count=3, limit=3))
-    assert repair(3).move and "restarted 3 times" in say(repair(3).why)
+    assert repair(3).move and repair(3).why == because("repair.limit_reached", restarts=3)
     assert repair(0, fatal=True) == next_steps.Repair(True, reason("repair.fatal"))
 
 

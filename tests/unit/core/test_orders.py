@@ -19,11 +19,13 @@ from hamail.model.spec import Requirement
 from hamail.model.state import ClusterState, Evidence, Failure, GroupState, Move, Phase, Trigger
 from hamail.wording import say
 from simulator.spec import cluster
+from tests.messages import mentions
 from tests.unit.core.bench import up
 from tests.unit.core.facts import CAN_FENCE as GOOD
 from tests.unit.core.facts import T
 from tests.unit.core.facts import facts_with_fencing as facts
 from tests.unit.core.states import active, began, grant, run
+from tests.unit.reasons import because
 
 SICK = NodeFacts(alive=True, ready=False, detail="its executor is not running")
 EPOCH = 10
@@ -37,7 +39,7 @@ def refusal(state, command, index=20):
     after, told = apply(state, index, command)
     assert not told.accepted
     assert after.group("mail") == state.group("mail") and after.scheduled == state.scheduled
-    return say(told.reasons[0])
+    return told.reasons[0]
 
 
 # --- failover ---------------------------------------------------------------------------------------------------------
@@ -48,34 +50,44 @@ def test_failover_weakens_no_proof():
     g = state.group("mail")
     assert (g.phase, g.owner, g.target, g.trigger) == (Phase.FENCING, "n1", "n2", Trigger.FAILOVER)
     for evidence in Evidence:
-        assert "may still hold" in refusal(state, grant("n2", EPOCH, evidence, ("n2", "n3")), 21)
-    assert "not trusted" in refusal(state, c.OwnerBack(at_ms=0, group="mail", node="n1", epoch=EPOCH), 21)
+        code = "refused.expiry_no_proof" if evidence is Evidence.EXPIRED else "refused.still_held"
+        assert refusal(state, grant("n2", EPOCH, evidence, ("n2", "n3")), 21) == because(code, owner="n1")
+    assert refusal(state, c.OwnerBack(at_ms=0, group="mail", node="n1", epoch=EPOCH), 21) == because(
+        "refused.owner_not_trusted"
+    )
 
 
 def test_failover_without_a_fence_device_waits_or_is_refused():
     lease = active(cluster(levels=0, requires=Requirement.LEASE))
     assert run(lease, failover(), start=20).group("mail").phase is Phase.WAITING
-    assert "fence confirm n1" in refusal(active(cluster(levels=0)), failover())
+    assert refusal(active(cluster(levels=0)), failover()) == because("refused.unprovable", owner="n1")
 
 
 @pytest.mark.parametrize(
-    ("command", "why"),
+    ("command", "expected"),
     [
-        (failover("n1"), "already runs"),
-        (failover("n3"), "may not run"),
-        (failover("n9"), "no node n9"),
-        (failover(epoch=9), "has moved since then"),
-        (c.RequestFailover(at_ms=0, group="news", target="n2", expected_epoch=0), "no group news"),
+        (failover("n1"), because("refused.already_owner")),
+        (failover("n3"), because("refused.not_listed")),
+        (failover("n9"), because("refused.unknown_node", node="n9")),
+        (failover(epoch=9), because("refused.moved_meanwhile")),
+        (
+            c.RequestFailover(at_ms=0, group="news", target="n2", expected_epoch=0),
+            because("refused.unknown_group", group="news"),
+        ),
     ],
 )
-def test_failover_is_refused(command, why):
-    assert why in refusal(active(), command)
+def test_failover_is_refused(command, expected):
+    assert refusal(active(), command) == expected
 
 
 def test_failover_of_what_nobody_holds_is_refused():
-    assert "hamailctl switchover mail" in refusal(began(), failover(epoch=0))
-    assert "in maintenance" in refusal(run(active(), c.SetMaintenance(at_ms=0, on=True), start=20), failover(), 21)
-    assert "standby" in refusal(run(active(), c.SetStandby(at_ms=0, node="n2", standby=True), start=20), failover(), 21)
+    assert refusal(began(), failover(epoch=0)) == because("refused.no_owner", group="mail")
+    assert refusal(run(active(), c.SetMaintenance(at_ms=0, on=True), start=20), failover(), 21) == because(
+        "hands_off.cluster"
+    )
+    assert refusal(run(active(), c.SetStandby(at_ms=0, node="n2", standby=True), start=20), failover(), 21) == because(
+        "refused.standby"
+    )
 
 
 def test_failover_tries_a_failed_fence_again_at_once():
@@ -85,7 +97,7 @@ def test_failover_tries_a_failed_fence_again_at_once():
     assert state.node("n1").fence_attempts == 1
     assert run(state, failover(), start=30).node("n1").fence_attempts == 0
     assert state.moves[-1].trigger is Trigger.NODE_LOST
-    assert "replaced it" in say(run(state, failover(), start=30).moves[-2].detail)
+    assert run(state, failover(), start=30).moves[-2].detail == because("move.overtaken")
 
 
 # --- restart ----------------------------------------------------------------------------------------------------------
@@ -98,13 +110,13 @@ def restart(resource="postfix", epoch=EPOCH, at_ms=0):
 def test_a_restart_is_open_until_its_owner_has_told_and_one_at_a_time():
     state = run(active(), restart(), start=20)
     assert state.group("mail").restart.id == 20
-    assert "already being restarted (command 20)" in refusal(state, restart("dovecot"), 21)
+    assert refusal(state, restart("dovecot"), 21) == because("refused.already_restarting", order=20)
     ended = c.RestartEnded(at_ms=0, group="mail", node="n1", order=20, ok=True)
-    assert "is not open" in refusal(state, replace(ended, order=19), 21)
-    assert "is not open" in refusal(state, replace(ended, node="n2"), 21)
+    assert refusal(state, replace(ended, order=19), 21) == because("refused.restart_not_open")
+    assert refusal(state, replace(ended, node="n2"), 21) == because("refused.restart_not_open")
     state = run(state, ended, start=22)
     assert state.group("mail").restart is None
-    assert say(state.events[-1].sentence) == "n1 has restarted postfix of mail."
+    assert state.events[-1].sentence == because("event.restart_done", node="n1", resource="postfix", group="mail")
     state = run(state, restart(), replace(ended, order=23, ok=False, detail="it exited with 1"), start=23)
     assert state.events[-1].kind == "restart failed"
 
@@ -121,15 +133,18 @@ def test_a_restart_is_void_when_the_group_leaves():
 
 
 @pytest.mark.parametrize(
-    ("command", "why"),
+    ("command", "expected"),
     [
-        (restart("nosuch"), "no resource nosuch"),
-        (restart(epoch=9), "has moved since then"),
-        (c.RequestRestart(at_ms=0, group="news", resource="", expected_epoch=0), "no group news"),
+        (restart("nosuch"), because("refused.unknown_resource", resource="nosuch")),
+        (restart(epoch=9), because("refused.moved_meanwhile")),
+        (
+            c.RequestRestart(at_ms=0, group="news", resource="", expected_epoch=0),
+            because("refused.unknown_group", group="news"),
+        ),
     ],
 )
-def test_restart_is_refused(command, why):
-    assert why in refusal(active(), command)
+def test_restart_is_refused(command, expected):
+    assert refusal(active(), command) == expected
 
 
 def ordered(b, resource="postfix"):
@@ -188,7 +203,7 @@ def test_maintenance_that_begins_meanwhile_leaves_the_rest_alone():
     assert b.commit(on).accepted
     restarted(b, "store")
     (told,) = b.take(c.RestartEnded)
-    assert asked(b) == [] and not told.ok and "mail is in maintenance" in say(told.detail)
+    assert asked(b) == [] and not told.ok and told.detail == because("hands_off.group", group="mail")
 
 
 def test_what_cannot_start_again_is_told_and_is_then_a_failure():
@@ -231,7 +246,7 @@ def test_orders_of_an_earlier_life_are_not_carried_out_again():
     b.forget()
     b.tick()
     (told,) = b.take(c.RestartEnded)
-    assert not told.ok and "does not know the result" in say(told.detail) and asked(b) == []
+    assert not told.ok and told.detail == because("duty.restart_forgotten") and asked(b) == []
 
 
 def test_an_executor_that_was_away_has_forgotten():
@@ -239,7 +254,7 @@ def test_an_executor_that_was_away_has_forgotten():
     b.forget()
     held = a.GroupStatus(epoch=b.epoch, state="up", resources={"postfix": "up"})
     b.welcome(groups={"mail": held})
-    assert "the executor was interrupted" in say(b.take(c.RestartEnded)[0].detail)
+    assert b.take(c.RestartEnded)[0].detail == because("duty.restart_disconnected")
 
 
 def test_what_is_being_repaired_is_not_restarted_beside_that():
@@ -247,7 +262,7 @@ def test_what_is_being_repaired_is_not_restarted_beside_that():
     b.notice(a.ResourceFailed(group="mail", epoch=b.epoch, resource="postfix", detail="x"))
     assert asked(b) == ["postfix"]
     ordered(b)
-    assert "had failed and is already being restarted" in say(b.take(c.RestartEnded)[0].detail) and asked(b) == []
+    assert b.take(c.RestartEnded)[0].detail == because("duty.restart_under_way") and asked(b) == []
 
 
 # --- for later --------------------------------------------------------------------------------------------------------
@@ -262,35 +277,35 @@ def test_due_when_the_coordinators_clock_says_so():
     assert schedule.due(state, facts(at_ms=59_999), T) == ()
     (go,) = schedule.due(state, facts(at_ms=60_000), T)
     assert (go.order, go.target, say(go.refusal)) == (20, "n2", "")
-    assert "not due before" in refusal(state, replace(go, at_ms=59_999), 21)
+    assert refusal(state, replace(go, at_ms=59_999), 21) == because("refused.not_due")
     state = run(state, go, start=21)
     g = state.group("mail")
     assert state.scheduled == () and (g.phase, g.target, g.actor) == (Phase.STOPPING, "n2", "anna")
-    assert "any more" in refusal(state, go, 22)
+    assert refusal(state, go, 22) == because("refused.not_scheduled")
 
 
 def test_a_coordinator_that_has_just_begun_to_listen_waits_but_not_beyond_the_window():
     state = run(active(), later(), start=20)
     assert schedule.due(state, facts(at_ms=61_000, settled=False), T) == ()
     (gone,) = schedule.due(state, facts(at_ms=60_001 + schedule.WINDOW_MS, settled=False), T)
-    assert "within 15 min" in say(gone.refusal)
+    assert gone.refusal == because("schedule.too_late", window_ms=900000)
     state = run(state, gone, start=21)
     assert state.scheduled == () and state.group("mail").phase is Phase.ACTIVE
-    assert "was dropped: there was no coordinator" in say(state.events[-1].sentence)
+    assert state.events[-1].sentence == because("event.scheduled_not_made", "schedule.too_late")
 
 
 def test_what_has_changed_meanwhile_is_looked_at_when_it_is_time():
     state = run(active(), later(), start=20)
     (run_,) = schedule.due(state, facts(at_ms=60_000, n2=SICK), T)
-    assert "not ready" in say(run_.refusal)
+    assert run_.refusal == because("veto.not_ready")
     warned = replace(
         state, groups={"mail": replace(state.group("mail"), failures=(Failure(at_ms=0, node="n2", resource="store"),))}
     )
-    assert "failed on n2" in say(schedule.due(warned, facts(at_ms=60_000), T)[0].refusal)
+    assert schedule.due(warned, facts(at_ms=60_000), T)[0].refusal == because("candidate.recent_failure", node="n2")
     forced = replace(warned, scheduled=(replace(state.scheduled[0], force=True),))
     assert say(schedule.due(forced, facts(at_ms=60_000), T)[0].refusal) == ""
     gone = replace(state, scheduled=(replace(state.scheduled[0], group="news"),))
-    assert "no group news" in say(schedule.due(gone, facts(at_ms=60_000), T)[0].refusal)
+    assert schedule.due(gone, facts(at_ms=60_000), T)[0].refusal == because("schedule.group_removed", group="news")
 
 
 def test_the_log_has_the_last_word_about_a_scheduled_move():
@@ -298,27 +313,27 @@ def test_the_log_has_the_last_word_about_a_scheduled_move():
     (go,) = schedule.due(state, facts(at_ms=60_000), T)
     state = run(state, c.SetStandby(at_ms=0, node="n2", standby=True), go, start=21)
     assert state.scheduled == () and state.group("mail").phase is Phase.ACTIVE
-    assert "was dropped" in say(state.events[-1].sentence) and "standby" in say(state.events[-1].sentence)
+    assert state.events[-1].sentence == because("event.scheduled_not_made", "refused.standby")
 
 
 @pytest.mark.parametrize(
-    ("command", "why"),
+    ("command", "expected"),
     [
-        (later(0), "is not within"),
-        (later(91 * 86_400_000), "is not within the next 90 days"),
-        (later(target="n3"), "may not run"),
-        (later(target="n9"), "may not run"),
-        (c.ScheduleMove(at_ms=0, group="news", target=None, due_ms=9), "no group news"),
-        (c.Cancel(at_ms=0, order=7), "nothing with the number 7"),
+        (later(0), because("refused.time_out_of_range")),
+        (later(91 * 86_400_000), because("refused.time_out_of_range", days=90)),
+        (later(target="n3"), because("refused.may_not_own")),
+        (later(target="n9"), because("refused.may_not_own")),
+        (c.ScheduleMove(at_ms=0, group="news", target=None, due_ms=9), because("refused.unknown_group", group="news")),
+        (c.Cancel(at_ms=0, order=7), because("refused.unknown_order")),
     ],
 )
-def test_scheduling_is_refused(command, why):
-    assert why in refusal(active(), command)
+def test_scheduling_is_refused(command, expected):
+    assert refusal(active(), command) == expected
 
 
 def test_not_more_than_a_few_wait():
     state = run(active(), *(later(60_000 + n) for n in range(20)), start=20)
-    assert "20 moves are scheduled already" in refusal(state, later(), 50)
+    assert refusal(state, later(), 50) == because("refused.too_many_scheduled", count=20)
     assert len(run(state, c.Cancel(at_ms=0, order=25), start=50).scheduled) == 19
 
 
@@ -343,23 +358,21 @@ def test_a_cancelled_move_says_so_and_leaves_nothing_behind():
     back = grant("n1", EPOCH, Evidence.RELEASED)
     state = run(active(), MOVE, CANCEL, RELEASED, back, c.Started(at_ms=0, group="mail", node="n1", epoch=23), start=20)
     move, g = state.moves[-1], state.group("mail")
-    assert (move.result, say(move.detail)) == (
-        "cancelled",
-        "mail was turned back to n1: anna cancelled the move (wrong night).",
-    )
+    assert move.result == "cancelled"
+    assert move.detail == because("move.turned_back", "move.cancelled_by", node="n1", actor="anna", note="wrong night")
     assert (g.target, g.failed_on, g.move) == (None, (), 0)
 
 
 def test_what_cannot_be_cancelled():
-    assert "already being cancelled" in refusal(run(active(), MOVE, CANCEL, start=20), CANCEL, 30)
+    assert refusal(run(active(), MOVE, CANCEL, start=20), CANCEL, 30) == because("refused.already_cancelled")
     away = c.SetStandby(at_ms=0, node="n1", standby=True)
-    assert "standby" in refusal(run(active(), away, start=20), CANCEL, 30)
-    assert "cannot be cancelled" in refusal(run(active(), failover(), start=20), CANCEL, 30)
-    assert "cannot be cancelled" in refusal(run(active(), restart(), start=20), CANCEL, 30)
+    assert refusal(run(active(), away, start=20), CANCEL, 30) == because("refused.standby")
+    assert refusal(run(active(), failover(), start=20), CANCEL, 30) == because("refused.takeover_irrevocable")
+    assert refusal(run(active(), restart(), start=20), CANCEL, 30) == because("refused.restart_irrevocable")
     lost = c.OwnerLost(at_ms=0, group="mail", node="n1", epoch=EPOCH, silent_ms=1000, voters=("n2", "n3"))
-    assert "was not requested" in refusal(run(active(), lost, start=20), CANCEL, 30)
+    assert refusal(run(active(), lost, start=20), CANCEL, 30) == because("refused.move_not_ordered")
     back = (MOVE, RELEASED, grant("n1", EPOCH, Evidence.RELEASED))
-    assert "on its way back to n1 already" in refusal(run(active(), *back, start=20), CANCEL, 30)
+    assert refusal(run(active(), *back, start=20), CANCEL, 30) == because("refused.already_returning", node="n1")
 
 
 def test_after_every_way_a_switchover_may_end_nothing_would_steer_later_placement():
@@ -400,21 +413,41 @@ FAILED = {"n2": "could not start it (postfix: x)"}
 
 
 @pytest.mark.parametrize(
-    ("changes", "node", "result", "words"),
+    ("changes", "node", "result", "expected"),
     [
         ({}, "n2", "done", ""),
-        ({"failures": FAILED}, "n1", "rolled back", "mail was rolled back to n1 because n2 could not start it"),
-        ({"failures": FAILED}, "n4", "done", "mail runs on n4 and not on n2, because n2 could not start it"),
-        ({"cancelled": "anna cancelled the move."}, "n1", "cancelled", "turned back to n1: anna cancelled"),
+        (
+            {"failures": FAILED},
+            "n1",
+            "rolled back",
+            because("move.rolled_back", "move.failure", group="mail", node="n1", why=FAILED["n2"]),
+        ),
+        (
+            {"failures": FAILED},
+            "n4",
+            "done",
+            because("move.ended_elsewhere", "move.failure", group="mail", node="n4", asked="n2", why=FAILED["n2"]),
+        ),
+        (
+            {"cancelled": "anna cancelled the move."},
+            "n1",
+            "cancelled",
+            because("move.turned_back", node="n1", why="anna cancelled the move."),
+        ),
         ({"cancelled": "anna cancelled the move."}, "n2", "done", ""),
-        ({"trigger": Trigger.STANDBY, "asked": None}, "n1", "done", "No other node could take mail"),
-        ({"trigger": Trigger.STANDBY, "asked": None, "failures": FAILED}, "n1", "rolled back", "because n2"),
+        ({"trigger": Trigger.STANDBY, "asked": None}, "n1", "done", because("move.no_other_node", group="mail")),
+        (
+            {"trigger": Trigger.STANDBY, "asked": None, "failures": FAILED},
+            "n1",
+            "rolled back",
+            because("move.rolled_back", "move.failure", node="n2"),
+        ),
         ({"trigger": Trigger.NODE_LOST, "failures": FAILED}, "n1", "done", ""),
     ],
 )
-def test_how_a_move_ended(changes, node, result, words):
+def test_how_a_move_ended(changes, node, result, expected):
     found, detail = move_outcome.ended(move(**changes), "mail", node)
-    assert found == result and words in say(detail) and bool(words) == bool(detail)
+    assert found == result and detail == expected
 
 
 def test_status_does_not_say_that_a_group_is_where_it_is_since_it_was_ordered_away():
@@ -422,13 +455,16 @@ def test_status_does_not_say_that_a_group_is_where_it_is_since_it_was_ordered_aw
     d = Transaction(state, 9, c.Barrier(at_ms=0, node="n1"))
     d.set_group("mail", move=7, reason="kernel")
     d.close_move("mail", "n1")
-    assert say(d.group("mail").reason).startswith("mail was rolled back to n1 because n2 could not start it")
+    assert d.group("mail").reason == because(
+        "move.rolled_back", "move.failure", group="mail", node="n1", why=FAILED["n2"]
+    )
 
 
 @pytest.mark.parametrize("why", ["Why: it ran out.", Reason("move.released_because", {"why": "it ran out"})])
 def test_the_reason_of_a_move_stands_by_itself(why):
     state = run(active(), c.Released(at_ms=0, group="mail", node="n1", epoch=10, reason=why), start=20)
-    assert say(state.group("mail").reason) == say(state.moves[-1].reason) == "it ran out."
+    assert state.group("mail").reason == state.moves[-1].reason
+    assert say(state.moves[-1].reason) == "it ran out."
 
 
 def test_a_state_of_before_can_be_read():
@@ -451,6 +487,14 @@ def look(order, state=None, known=None, report=None, **fields):
     return preflight.look(state or active(), known or facts(), T, ask, report)
 
 
+def refused_for(*given, **named):
+    return look(*given, **named).causes(force=True)[0]
+
+
+def warned_of(*given, **named):
+    return next(check.cause for check in look(*given, **named).checks if check.verdict is Verdict.WARNING)
+
+
 def verdict(found, name):
     return {x.name: x.verdict for x in found.checks}[name]
 
@@ -464,10 +508,11 @@ def test_all_is_well():
 
 
 def test_a_healthy_owner_is_not_failed_over():
+    assert look("failover").causes()[0] == because("check.owner_healthy")
     assert "switchover mail" in look("failover").refusals[0]
     sick = look("failover", known=facts(n1=SICK))
-    assert sick.refusals == () and "a confirmed fence of n1 (pdu)" in sick.proof
-    assert any("acknowledged" in words for words in sick.loss)
+    assert sick.refusals == () and sick.proof_cause == because("risk.proof_fence", owner="n1", devices=("pdu",))
+    assert because("risk.sessions_drop") in sick.loss_causes
     assert [x.phase for x in sick.budget] == ["fence", "start"]
     hung = replace(facts(), behind_ms={"n1": 60_000})
     assert look("failover", known=hung).refusals == ()
@@ -476,11 +521,12 @@ def test_a_healthy_owner_is_not_failed_over():
 
 def test_failover_that_nothing_can_prove_names_the_next_step():
     bare = active(cluster(levels=0))
-    (why,) = look("failover", bare, facts(n1=SICK)).refusals
-    assert "nothing can prove" in why and "hamailctl fence confirm n1" in why
+    found = look("failover", bare, facts(n1=SICK))
+    assert found.causes(force=True) == (because("check.owner_no_device", owner="n1"),)
+    assert "hamailctl fence confirm n1" in found.refusals[0]
     nobody = replace(GOOD, fence_ready={})
     alone = look("failover", known=facts(n1=SICK, n2=replace(nobody, ready=False)))
-    assert any("no reachable node could fence it" in x for x in alone.refusals)
+    assert because("check.nobody_can_fence") in alone.causes(force=True)
     broken = look("failover", known=facts(n1=SICK, n2=replace(GOOD, fence_ready={"pdu": "timed out"})))
     assert broken.refusals == () and "timed out" in broken.warnings[0]
     lease = active(cluster(levels=0, requires=Requirement.LEASE))
@@ -490,9 +536,9 @@ def test_failover_that_nothing_can_prove_names_the_next_step():
 
 
 def test_failover_elsewhere_in_its_life():
-    assert "no node holds" in look("failover", began()).refusals[0]
+    assert refused_for("failover", began()) == because("check.no_owner")
     stopping = run(active(), MOVE, start=20)
-    assert "is stopping mail" in look("failover", stopping).refusals[0]
+    assert refused_for("failover", stopping) == because("check.owner_stopping", group="mail")
     fencing = run(active(), failover(), start=20)
     assert verdict(look("failover", fencing), "source") is Verdict.GOOD
     assert "failover mail" in look("switchover", fencing).refusals[0]
@@ -502,7 +548,7 @@ def test_failover_elsewhere_in_its_life():
 def test_without_shared_storage_a_failover_says_what_is_lost():
     spec = cluster()
     spec = replace(spec, groups={"mail": replace(spec.groups["mail"], shared_storage=False)})
-    assert any("WITHOUT shared storage" in words for words in look("failover", active(spec), facts(n1=SICK)).loss)
+    assert because("risk.unreplicated_mail") in look("failover", active(spec), facts(n1=SICK)).loss_causes
 
 
 def report(present=True, offset_us=0, problem=""):
@@ -535,8 +581,9 @@ def test_a_recent_failure_on_the_target_is_a_warning_and_an_old_one_is_none():
     state = active()
     failed = replace(state.group("mail"), failures=(Failure(at_ms=1000, node="n2", resource="postfix"),))
     state = replace(state, groups={"mail": failed})
-    (why,) = look("switchover", state, facts(at_ms=60_000)).warnings
-    assert "postfix of mail failed on n2" in why and "--force" in why
+    found = look("switchover", state, facts(at_ms=60_000))
+    assert found.causes() == (because("candidate.recent_failure", group="mail", node="n2"),)
+    assert "--force" in found.warnings[0]
     assert look("switchover", state, facts(at_ms=2 * 3_600_000)).warnings == ()
 
 
@@ -550,34 +597,41 @@ def test_a_node_that_was_lost_and_is_back_may_have_the_group():
 
 def test_the_fence_device_of_the_target():
     blind = facts(n1=replace(GOOD, fence_ready={"pdu": "timed out"}))
-    assert "could not be fenced once it is active" in look("switchover", known=blind).warnings[0]
+    assert warned_of("switchover", known=blind) == because("check.target_devices_failing", target="n2")
     assert verdict(look("switchover", known=facts(n1=replace(GOOD, fence_ready={}))), "fence device") is Verdict.UNKNOWN
     assert verdict(look("switchover", active(cluster(levels=0))), "fence device") is Verdict.NOTE
 
 
 def test_targets_that_cannot():
-    assert "already runs mail (name n2; hamailctl status shows which" in look("switchover", to="n1").refusals[0]
-    assert "n2: it is not ready" in look("switchover", known=facts(n2=SICK)).refusals[0]
-    refused = look("switchover", to="n3").refusals[0]
-    assert "witness" in refused and "(name n1 or n2; hamailctl status shows which nodes could take mail)" in refused
+    assert refused_for("switchover", to="n1") == because("check.already_owner", target="n1", group="mail")
+    assert mentions(look("switchover", to="n1").refusals[0], "n2")
+    assert refused_for("switchover", known=facts(n2=SICK)) == because("candidate.refused", "veto.not_ready", node="n2")
+    assert refused_for("switchover", to="n3") == because("veto.witness")
+    assert all(mentions(look("switchover", to="n3").refusals[0], word) for word in ("n1", "n2", "hamailctl status"))
     off = run(active(), c.SetMaintenance(at_ms=0, on=True), start=20)
     for order in ("switchover", "failover", "restart"):
-        assert "in maintenance" in look(order, off).refusals[0]
+        assert refused_for(order, off) == because("hands_off.cluster")
     starting = run(began(), grant())
-    assert "still being started" in look("switchover", starting).warnings[0]
-    assert "only an active group" in look("restart", starting).refusals[0]
+    assert warned_of("switchover", starting) == because("check.still_starting")
+    assert refused_for("restart", starting) == because("check.not_active")
 
 
 def test_standby_of_the_only_node_that_can_needs_force():
     found = look("standby", known=facts(n2=SICK))
-    assert found.refusals == () and "mail would stop" in found.warnings[0]
-    assert "witness" in look("standby", node="n3").refusals[0]
-    assert any("runs no group" in x.reason for x in look("standby", node="n2").checks)
-    assert any("no node could take mail over from n1" in x.reason for x in look("standby", node="n2").checks)
+    assert found.refusals == ()
+    assert warned_of("standby", known=facts(n2=SICK)) == because("check.would_stop", group="mail")
+    assert refused_for("standby", node="n3") == because("check.witness")
+    assert any(x.cause == because("check.owns_nothing") for x in look("standby", node="n2").checks)
+    assert any(
+        x.cause == because("check.no_spare_in_standby", group="mail", remaining="n1")
+        for x in look("standby", node="n2").checks
+    )
 
 
 def test_restart_tells_what_else_is_interrupted():
-    assert "interrupted briefly: postfix, dovecot, address" in look("restart", resource="store").checks[-1].reason
-    assert "nothing depends on address" in look("restart", resource="address").checks[-1].reason
-    assert "no resource nosuch" in look("restart", resource="nosuch").refusals[0]
-    assert "already being restarted" in look("restart", run(active(), restart(), start=20)).refusals[0]
+    assert look("restart", resource="store").checks[-1].cause == because(
+        "check.dependents", resources=("postfix", "dovecot", "address")
+    )
+    assert look("restart", resource="address").checks[-1].cause == because("check.no_dependents", resource="address")
+    assert refused_for("restart", resource="nosuch") == because("check.unknown_resource", resource="nosuch")
+    assert refused_for("restart", run(active(), restart(), start=20)) == because("check.already_restarting", order=20)

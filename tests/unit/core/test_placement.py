@@ -16,6 +16,7 @@ from simulator.spec import cluster
 from tests.unit.core.facts import READY as GOOD
 from tests.unit.core.facts import facts
 from tests.unit.core.states import active, began, run
+from tests.unit.reasons import because
 
 
 def test_the_first_of_the_list_comes_first():
@@ -28,27 +29,27 @@ def test_an_ordered_target_comes_first():
 
 
 @pytest.mark.parametrize(
-    ("heard", "why"),
+    ("heard", "expected"),
     [
-        (NodeFacts(silent_ms=1500), "been silent for 1.5 s"),
-        (replace(GOOD, suspected=True), "been silent"),
-        (replace(GOOD, restarting=True), "restarting"),
-        (NodeFacts(alive=True, detail="its disk is full"), "its disk is full"),
+        (NodeFacts(silent_ms=1500), because("veto.not_heard", silent_ms=1500)),
+        (replace(GOOD, suspected=True), because("veto.not_heard")),
+        (replace(GOOD, restarting=True), because("veto.restarting")),
+        (NodeFacts(alive=True, detail="its disk is full"), because("veto.not_ready", why="its disk is full")),
     ],
 )
-def test_health_is_a_veto_with_a_reason(heard, why):
+def test_health_is_a_veto_with_a_reason(heard, expected):
     found = placement.candidates(began(), facts(n1=heard), "mail")
     assert found[0].node == "n2"
-    assert why in next(say(x.cause) for x in found if x.node == "n1")
+    assert next(x.cause for x in found if x.node == "n1") == expected
 
 
 def test_what_the_log_knows_is_a_veto_with_a_reason():
     state = run(began(), c.SetStandby(at_ms=0, node="n1", standby=True))
-    assert "standby" in say(placement.refusal(state, facts(), "mail", "n1"))
-    assert "witness" in say(placement.refusal(state, facts(), "mail", "n3"))
-    assert "not a node" in say(placement.refusal(state, facts(), "mail", "n9"))
+    assert placement.refusal(state, facts(), "mail", "n1") == because("veto.standby")
+    assert placement.refusal(state, facts(), "mail", "n3") == because("veto.witness")
+    assert placement.refusal(state, facts(), "mail", "n9") == because("veto.unknown_node")
     failed = c.Failed(at_ms=0, group="mail", node="n1", epoch=10, resource="postfix", detail="x")
-    assert "failed there" in say(placement.refusal(run(active(), failed, start=20), facts(), "mail", "n1"))
+    assert placement.refusal(run(active(), failed, start=20), facts(), "mail", "n1") == because("veto.failed_there")
 
 
 UNFIT = replace(GOOD, spare={"mail": "postfix: bad value: ipv8"})
@@ -59,7 +60,7 @@ def test_a_node_that_failed_its_test_is_taken_only_if_nobody_better_is_there():
     assert placement.choose(began(), facts(n1=UNFIT, n2=NodeFacts()), "mail") == "n1"
     found = placement.candidates(began(), facts(n1=UNFIT), "mail")
     assert [(x.node, x.eligible, x.could) for x in found[:2]] == [("n2", True, True), ("n1", True, False)]
-    assert "could not start mail (postfix: bad value: ipv8)" in say(found[1].cause)
+    assert found[1].cause == because("candidate.test_failed", group="mail", detail="postfix: bad value: ipv8")
 
 
 def test_who_was_asked_for_is_taken_whatever_its_test_said():
@@ -114,15 +115,16 @@ def test_everything_starts_after_what_it_needs_and_stops_before_it(found):
         stopped |= {r.name for r in ready}
 
 
-def test_a_cycle_is_named():
+def test_a_cycle_is_named(expect_message):
     a = ResourceSpec(name="a", agent="x", after=("b",))
     b = ResourceSpec(name="b", agent="x", after=("a",))
-    with pytest.raises(ValueError, match="a, b"):
+    with pytest.raises(ValueError) as raised:
         ordering.waves((a, b, ResourceSpec(name="free", agent="x")))
+    expect_message(raised.value, "a")
 
 
 def test_a_mail_node_that_is_not_listed_for_the_group_may_not_have_it():
     spec = cluster(("n1", "n2", "n4"))
     state = began(replace(spec, groups={"mail": replace(spec.groups["mail"], nodes=("n1", "n2"))}))
-    assert say(placement.refusal(state, facts(n4=GOOD), "mail", "n4")) == "it is not listed in the nodes of mail"
+    assert placement.refusal(state, facts(n4=GOOD), "mail", "n4") == because("veto.not_listed", group="mail")
     assert placement.refusal(state, facts(), "mail", "n2") is None

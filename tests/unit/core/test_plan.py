@@ -14,6 +14,7 @@ from hamail.core.node.spare_duty import EVERY_MS
 from hamail.core.orders import preflight_source
 from hamail.model import commands as c
 from hamail.model.plan import Service
+from hamail.model.reason import reason
 from hamail.model.situation import Situation
 from hamail.model.state import Evidence, Trigger
 from hamail.wording import say
@@ -34,6 +35,7 @@ from tests.unit.core.forecasts import (
     running,
     situation,
 )
+from tests.unit.reasons import because
 
 STORIES_AT = ROOT / "tests" / "scenario"
 SETTLED_MS = 25_000
@@ -140,17 +142,17 @@ def test_every_step_says_why():
     told = foretold(situation(running()), "node-down=n1")
     order = next(s.event for s in told.steps if s.event.kind == "fence")
     assert order.decision.rule == "order_fence"
-    assert order.decision.facts["pdu by n2"] == "ready"
-    assert "only a fence would prove it" in order.decision.rejected["only wait until its lease expires"]
-    grant = next(s.event for s in told.steps if "goes to n2" in s.event.sentence)
+    assert order.decision.facts_causes["pdu by n2"] == because("fact.fence_ready")
+    assert order.decision.rejected_causes[say(reason("option.wait"))] == because("proof.needs_fence")
+    grant = next(s.event for s in told.steps if s.event.cause == because("group.granted", node="n2"))
     assert grant.decision.rule == "idle + granted -> starting"
-    assert "it is offline" in grant.decision.rejected["n1"]
+    assert grant.decision.rejected_causes["n1"] == because("veto.not_joined")
 
 
 def test_one_failure_away():
     risks = {r.supposed: r for r in plan.risks(situation(running()))}
     assert all(r.continues for r in risks.values())
-    assert "without it the loss of n1 would be an outage" in risks["fence-fails=pdu",].why
+    assert risks["fence-fails=pdu",].causes == because("plan.device_needed", owner="n1")
     world = running()
     world.power_off("n2")
     world.run_ms(3000)
@@ -194,12 +196,12 @@ def risk(world: World, text: str):
 def test_in_maintenance_of_a_group_nothing_is_said_to_be_restarted():
     world = running()
     world.order(c.HandsOff(at_ms=world.wall_ms, group="mail", on=True, actor="anna", request="r-1"))
-    why = risk(world, "resource-failed=mail/postfix").why
-    assert "hamail keeps" not in why and "hamailctl maintenance off --group mail ends it" in why
-    assert "n1: has it, but does not serve it" in why and "(active)" not in why
+    causes = risk(world, "resource-failed=mail/postfix").causes
+    assert causes != because("plan.restarting") and causes == because("remedy.end_group_maintenance", group="mail")
+    assert causes == because("list.item", "plan.not_serving", name="n1") and causes == because("plan.down", phase="")
     told = foretold(situation(world), "resource-failed=mail/postfix")
     assert not told.steps and not told.continues and told.groups[0].phase == "active"
-    assert told.groups[0].nodes["n2"] == "could take over, but hamail does not act now"
+    assert told.groups[0].node_causes["n2"] == because("plan.able_after_maintenance")
 
 
 def test_nobody_takes_over_during_maintenance_however_short_it_is():
@@ -208,7 +210,7 @@ def test_nobody_takes_over_during_maintenance_however_short_it_is():
     world.order(c.SetMaintenance(at_ms=world.wall_ms, on=True, until_ms=until_ms, actor="anna", request="r-1"))
     found = risk(world, "node-down=n1")
     assert not found.continues and found.outage_ms is None
-    assert "hamail does not act: hamailctl maintenance off" in found.why
+    assert found.causes == because("plan.cluster_maintenance")
 
 
 def test_a_plan_goes_on_when_maintenance_ends():
@@ -232,8 +234,7 @@ def test_a_node_that_has_just_failed_the_group_is_no_standby():
     found = risk(world, "node-down=n1")
     assert not found.continues
     assert found.supposed == ("node-down=n1", "resource-failed=mail/postfix@n2")
-    assert "mail would be down if postfix failed on n2 again, as it did" in found.why
-    assert "hamailctl clear mail" in found.why
+    assert found.causes == because("plan.fails_again", group="mail", resource="postfix", node="n2")
     assert risk(world, "node-down=n3").continues and risk(world, "node-down=n2").continues
     world.machines["n2"].start_fails.clear()
     for target in ("n2", "n1"):
@@ -248,7 +249,9 @@ def test_a_node_that_failed_its_test_is_no_standby_but_is_tried():
     world.machines["n2"].spare_faults["postfix"] = "bad value: ipv8"
     world.run_ms(EVERY_MS)
     told = foretold(situation(world), "node-down=n1").groups[0]
-    assert told.service is Service.DOWN and told.nodes["n2"] == "could not start it: postfix: bad value: ipv8"
+    assert told.service is Service.DOWN and told.node_causes["n2"] == because(
+        "plan.test_failed", why="postfix: bad value: ipv8"
+    )
     found = risk(world, "node-down=n1")
     assert not found.continues and "bad value: ipv8" in found.why
     strike(world, "node-down=n1")  # the test is wrong
@@ -276,25 +279,26 @@ def test_a_change_of_the_configuration_is_no_outage():
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "data"),
     [
-        ("nonsense", "unknown scenario 'nonsense'"),
-        ("node-down", "write it as node-down=NODE"),
-        ("node-down=n9", "there is no node 'n9'; there is n1, n2, n3"),
-        ("standby=n3", "there is no mail server 'n3'"),
-        ("link-down=n1", "write it as link-down=NODE-NODE"),
-        ("link-down=n1-n1", "write it as link-down=NODE-NODE"),
-        ("resource-failed=mail", "there is no resource of mail ''"),
-        ("resource-failed=list/x", "there is no group 'list'"),
-        ("resource-failed=mail/postfix@n3", "there is no mail server 'n3'"),
-        ("fence-fails=ups", "there is no fence device 'ups'; there is pdu"),
-        ("switchover=mail", "write it as switchover=GROUP@NODE"),
-        ("stop-fails=mail/store", "write it as stop-fails=GROUP"),
+        ("nonsense", ("'nonsense'",)),
+        ("node-down", ("node-down=NODE",)),
+        ("node-down=n9", ("'n9'", "n1, n2, n3")),
+        ("standby=n3", ("'n3'",)),
+        ("link-down=n1", ("link-down=NODE-NODE",)),
+        ("link-down=n1-n1", ("link-down=NODE-NODE",)),
+        ("resource-failed=mail", ("mail", "''")),
+        ("resource-failed=list/x", ("'list'",)),
+        ("resource-failed=mail/postfix@n3", ("'n3'",)),
+        ("fence-fails=ups", ("'ups'", "pdu")),
+        ("switchover=mail", ("switchover=GROUP@NODE",)),
+        ("stop-fails=mail/store", ("stop-fails=GROUP",)),
     ],
 )
-def test_what_cannot_be_supposed_is_said(text, says):
-    with pytest.raises(ValueError, match=says.replace("*", ".")):
+def test_what_cannot_be_supposed_is_said(text, data, expect_message):
+    with pytest.raises(ValueError) as raised:
         hypotheses.parse(text, cluster())
+    expect_message(raised.value, *data)
 
 
 @pytest.mark.parametrize("text", [t for s in STORIES for t in s[1:]])
@@ -327,10 +331,10 @@ def test_whether_only_a_person_could_prove_that_the_owner_is_out():
     def unprovable(**fence_ready: str) -> str:
         heard = {n: replace(h, fence_ready=fence_ready) for n, h in seen.heard.items()}
         facts = Facts(now_ns=0, at_ms=seen.at_ms, me="n3", nodes=heard, settled=True)
-        return say(preflight_source.unprovable(seen.state, facts, "mail"))
+        return preflight_source.unprovable(seen.state, facts, "mail")
 
-    assert unprovable(pdu="") == unprovable() == "", "also when nobody has asked it yet"
-    assert unprovable(pdu="login denied") == "pdu: login denied"
+    assert unprovable(pdu="") is None and unprovable() is None, "also when nobody has asked it yet"
+    assert unprovable(pdu="login denied") == because("list.item", name="pdu", why="login denied")
 
 
 def calls(function, *arguments) -> int:

@@ -4,6 +4,7 @@ from msgspec.structs import replace
 
 from hamail.core.forecast import plan
 from tests.unit.core.forecasts import foretold, running, situation
+from tests.unit.reasons import because
 
 
 def two_strips():
@@ -20,12 +21,15 @@ def test_a_server_that_is_half_cut_stays_the_owner():
     for strip in ("pdu", "strip-b"):
         found = foretold(seen, f"fence-fails={strip}", "node-down=n1")
         assert not found.continues
-        assert f"{strip} is assumed to cut nothing, so n1 loses only part of its power" in str(found)
+        assert found.groups[0].after is None
+        assert any(
+            step.event.cause == because("fence.failed", node="n1") and strip in step.event.sentence
+            for step in found.steps
+        )
 
 
 def test_the_risk_names_the_strip_that_would_be_left():
     risks = {r.supposed: r for r in plan.risks(two_strips())}
-    assert (
-        "without it the loss of n1 would be an outage: pdu would cut one power supply only, and n1 might keep running"
-        in risks["fence-fails=strip-b",].why
+    assert risks["fence-fails=strip-b",].causes == because(
+        "plan.device_needed", "plan.one_supply", owner="n1", others=("pdu",)
     )

@@ -54,13 +54,14 @@ def test_without_a_record_there_is_no_usual_time_but_a_limit(seen):
     assert told.limit_ms == sum(p.limit_ms for p in told.phases)
 
 
-def test_usual_times_are_medians_of_the_records_and_say_of_how_many(seen):
+def test_usual_times_are_medians_of_the_records_and_say_of_how_many(seen, expect_message):
     moves = (lost(0, fenced=300), lost(9000), lost(18_000, silent_ms=1300), lost(27_000, result="failed", fenced=9))
     told = foretold(with_moves(seen, *moves), "node-down=n1").groups[0]
     assert times(told) == [("detect", 1100, 3), ("fence", 400, 3), ("grant", 20, 3), ("start", 680, 3)]
     assert told.usual_ms == told.outage_ms == 1100 + 400 + 20 + 680 and not told.assumed
     assert told.phases[-1].parts == {"storage": 180, "services": 400, "first answer": 100}
-    assert (told.counted_from, told.phases[0].node) == ("the last heartbeat from n1", "n1")
+    assert told.phases[0].node == "n1"
+    expect_message(told.counted_from, "n1")
 
 
 def test_only_the_newest_records_count(seen):
@@ -81,21 +82,24 @@ def test_a_fence_after_a_failed_stop_is_no_record_of_how_long_a_fence_takes(seen
 
 
 @pytest.mark.parametrize(
-    ("supposed", "phases", "begins"),
+    ("supposed", "phases"),
     [
-        (["switchover=mail@n2"], "stop n1, grant n2, start n2", "the command"),
-        (["standby=n1"], "stop n1, grant n2, start n2", "the command"),
-        (["resource-failed=mail/postfix"], "stop n1, grant n2, start n2", "the decision to move it"),
+        (["switchover=mail@n2"], "stop n1, grant n2, start n2"),
+        (["standby=n1"], "stop n1, grant n2, start n2"),
+        (["resource-failed=mail/postfix"], "stop n1, grant n2, start n2"),
         (["resource-failed=mail/postfix@n2", "switchover=mail@n2"],
-         "stop n1, grant n2, failing start n2, grant n1, start n1", "the command"),
-        (["stop-fails=mail", "switchover=mail@n2"], "failing stop n1, fence n1, grant n2, start n2", "the command"),
-        (["node-down=n2"], "", ""),
+         "stop n1, grant n2, failing start n2, grant n1, start n1"),
+        (["stop-fails=mail", "switchover=mail@n2"], "failing stop n1, fence n1, grant n2, start n2"),
+        (["node-down=n2"], ""),
     ],
 )  # fmt: skip
-def test_the_phases_are_those_of_the_move(seen, supposed, phases, begins):
+def test_the_phases_are_those_of_the_move(seen, supposed, phases, expect_message):
     told = foretold(seen, *supposed).groups[0]
     assert ", ".join(f"{p.phase} {p.node}" for p in told.phases) == phases
-    assert told.counted_from == begins
+    if phases:
+        expect_message(told.counted_from)
+    else:
+        assert told.counted_from == ""
 
 
 def test_without_a_fence_the_promises_run_out():

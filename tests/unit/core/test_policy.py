@@ -19,6 +19,7 @@ from hamail.wording import say
 from simulator.spec import cluster
 from tests.unit.core.facts import facts
 from tests.unit.core.states import active, began, run
+from tests.unit.reasons import because
 
 MIN_MS = 60_000
 HOUR_MS = 60 * MIN_MS
@@ -33,7 +34,7 @@ def refused(state, command, at=None):
     assert replace(after, applied=0, events=()) == replace(state, applied=0, events=()), (
         "a refused order changes nothing"
     )
-    return say(outcome.reasons[0])
+    return outcome.reasons[0]
 
 
 def taken(state, *commands):
@@ -99,8 +100,8 @@ def test_a_failover_is_counted_and_a_switchover_is_not():
 def test_a_failed_service_moves_only_to_a_better_node():
     spec = cluster().groups["mail"]
     g = replace(began().group("mail"), failures=(Failure(at_ms=0, node="n2", resource="postfix"),))
-    said = say(failure_policy.stays("mail", spec, g, "n2", "postfix", MIN_MS, fatal=True))
-    assert said == "n2 is no better: postfix failed there, too, 1 min ago"
+    said = failure_policy.stays("mail", spec, g, "n2", "postfix", MIN_MS, fatal=True)
+    assert said == because("policy.no_better", "policy.failed_there", node="n2", resource="postfix", ago_ms=60000)
     assert failure_policy.stays("mail", spec, g, "n2", "dovecot", MIN_MS, fatal=False) is None
     assert failure_policy.stays("mail", spec, g, "n2", "postfix", HOUR_MS, fatal=False) is None, "long ago"
 
@@ -108,12 +109,12 @@ def test_a_failed_service_moves_only_to_a_better_node():
 def test_a_used_up_budget_keeps_what_can_be_restarted_and_what_has_failed_elsewhere():
     spec = cluster(failovers=TWO).groups["mail"]
     g = replace(began().group("mail"), failovers=(0,))
-    assert "used up its failovers (1 in 15 min" in say(
-        failure_policy.stays("mail", spec, g, "n2", "postfix", 1, fatal=False)
+    assert failure_policy.stays("mail", spec, g, "n2", "postfix", 1, fatal=False) == because(
+        "policy.used_up", limit=1, window_ms=900000
     )
     assert failure_policy.stays("mail", spec, g, "n2", "postfix", 1, fatal=True) is None, "no restart can help here"
     g = replace(g, failures=(Failure(at_ms=0, node="n2"),))
-    assert "used up" in say(failure_policy.stays("mail", spec, g, "n2", "postfix", 1, fatal=True))
+    assert failure_policy.stays("mail", spec, g, "n2", "postfix", 1, fatal=True) == because("policy.used_up")
 
 
 def test_the_only_node_left_never_waits_for_a_limit():
@@ -171,7 +172,7 @@ def test_restarts_in_a_drill_are_forgotten_when_it_ends():
 
 def test_the_history_tells_when_the_last_failover_is_used():
     state = fails_over(active(cluster(failovers=TWO)), 1000)
-    assert any("has used up its failovers (1 in 15 min" in say(e.sentence) for e in state.events)
+    assert any(e.sentence == because("policy.used_up", limit=1, window_ms=900000) for e in state.events)
 
 
 # --- bans -------------------------------------------------------------------------------------------------------------
@@ -180,14 +181,16 @@ def test_the_history_tells_when_the_last_failover_is_used():
 @pytest.mark.parametrize("until_ms", [0, 99, 100, 100 + 30 * DAY_MS + 1])
 def test_a_ban_ends_in_the_future_and_within_30_days(until_ms):
     said = refused(active(), c.SetBan(at_ms=100, group="mail", node="n2", until_ms=until_ms))
-    assert "needs an end" in said
+    assert said == because("refused.ban_end")
 
 
 def test_a_banned_node_gets_the_group_by_no_path():
     state = taken(began(), c.SetBan(at_ms=0, group="mail", node="n1", until_ms=HOUR_MS))
     grant = c.Grant(at_ms=0, group="mail", node="n1", expected_epoch=0, evidence="never owned")
-    assert "is banned from n1" in refused(state, grant)
-    assert "is banned from n1" in refused(state, c.RequestMove(at_ms=0, group="mail", target="n1", expected_epoch=0))
+    assert refused(state, grant) == because("refused.banned", node="n1")
+    assert refused(state, c.RequestMove(at_ms=0, group="mail", target="n1", expected_epoch=0)) == because(
+        "refused.banned", node="n1"
+    )
     assert placement.choose(state, facts(), "mail") == "n2"
 
 
@@ -204,9 +207,9 @@ def test_only_the_ban_that_is_meant_expires():
     state = taken(active(), first)
     since = state.group("mail").bans["n2"].since
     end = c.Expire(at_ms=HOUR_MS, lapse=c.Lapse.BAN, since=since, group="mail", node="n2")
-    assert "lasts until" in refused(state, replace(end, at_ms=HOUR_MS - 1))
+    assert refused(state, replace(end, at_ms=HOUR_MS - 1)) == because("refused.term_not_over")
     anew = taken(state, replace(first, until_ms=2 * HOUR_MS))
-    assert "set again" in refused(anew, end)
+    assert refused(anew, end) == because("refused.other_term")
     assert taken(state, end).group("mail").bans == {}
     assert expiry.due(state, HOUR_MS - 1) == ()
     assert [x.lapse for x in expiry.due(state, HOUR_MS)] == [c.Lapse.BAN]
@@ -248,10 +251,12 @@ def test_the_third_return_within_ten_minutes_is_one_too_many():
         assert state.node("n2").quarantine is None
         state = comes_back(state, at_ms, number)
     term = state.node("n2").quarantine
-    assert term.until_ms == 8 * MIN_MS + HOUR_MS and "3 times within 10 min" in say(term.reason)
-    assert "quarantine --clear n2" in say(placement.refusal(state, facts(), "mail", "n2"))
+    assert term.until_ms == 8 * MIN_MS + HOUR_MS and term.reason == because("term.flapping", count=3, window_ms=600000)
+    assert placement.refusal(state, facts(), "mail", "n2") == because("remedy.clear_quarantine", node="n2")
     epoch = state.group("mail").epoch
-    assert "quarantine" in refused(state, c.RequestMove(at_ms=0, group="mail", target="n2", expected_epoch=epoch))
+    assert refused(state, c.RequestMove(at_ms=0, group="mail", target="n2", expected_epoch=epoch)) == because(
+        "refused.quarantined"
+    )
     assert taken(state, c.LiftQuarantine(at_ms=0, node="n2")).node("n2").returns == ()
 
 
@@ -326,7 +331,7 @@ def test_nothing_is_decided_about_what_is_left_alone():
         assert coordinator.decide(state, lost, T) == ()
         assert maintenance_scopes.from_group(state, "mail")
         told = maintenance_end.preview(state, lost, T, {}, **scope)
-        assert told.acts and any("treated as lost" in x for x in told.sentences)
+        assert told.acts and because("preview.owner_lost") in told.causes
         epoch = state.group("mail").epoch
         for order in (
             c.OwnerLost(at_ms=0, group="mail", node="n1", epoch=epoch, silent_ms=9, voters=("n2", "n3")),
@@ -336,7 +341,10 @@ def test_nothing_is_decided_about_what_is_left_alone():
             c.SetStandby(at_ms=0, node="n1", standby=True),
             c.SetBan(at_ms=0, group="mail", node="n1", until_ms=10),
         ):
-            assert "maintenance" in refused(state, order), order
+            assert refused(state, order) in (
+                because("hands_off.group"),
+                because("hands_off.owner"),
+            ), order
 
 
 def test_maintenance_waits_for_the_end_of_a_move():
@@ -344,35 +352,38 @@ def test_maintenance_waits_for_the_end_of_a_move():
     epoch = state.group("mail").epoch
     moving = taken(state, c.RequestMove(at_ms=0, group="mail", target="n2", expected_epoch=epoch))
     for scope in ({"group": "mail"}, {"node": "n1"}):
-        assert "wait" in refused(moving, c.HandsOff(at_ms=0, on=True, **scope))
+        assert refused(moving, c.HandsOff(at_ms=0, on=True, **scope)) in (
+            because("refused.group_busy"),
+            because("refused.group_busy_on_node"),
+        )
 
 
 @pytest.mark.parametrize(
-    ("fields", "why"),
+    ("fields", "expected"),
     [
-        ({}, "either a group or a node"),
-        ({"group": "mail", "node": "n1"}, "either a group or a node"),
-        ({"group": "web"}, "no group web"),
-        ({"node": "n9"}, "no node n9"),
-        ({"node": "n3"}, "witness"),
-        ({"node": "n1", "until_ms": 5}, "not in the future"),
+        ({}, because("refused.group_or_node")),
+        ({"group": "mail", "node": "n1"}, because("refused.group_or_node")),
+        ({"group": "web"}, because("refused.unknown_group", group="web")),
+        ({"node": "n9"}, because("refused.unknown_node", node="n9")),
+        ({"node": "n3"}, because("refused.witness_maintenance")),
+        ({"node": "n1", "until_ms": 5}, because("refused.end_in_past")),
     ],
 )
-def test_hands_off_of_what(fields, why):
-    assert why in refused(active(), c.HandsOff(at_ms=5, on=True, **fields))
+def test_hands_off_of_what(fields, expected):
+    assert refused(active(), c.HandsOff(at_ms=5, on=True, **fields)) == expected
 
 
 def test_leaving_says_so_when_nothing_follows():
     state = taken(active(), c.HandsOff(at_ms=0, on=True, group="mail"))
     resources = {"mail": {r.name: "up" for r in state.spec.groups["mail"].resources}}
     told = maintenance_end.preview(state, facts(), T, resources, group="mail")
-    assert told.sentences == ("mail stays active on n1: nothing has to be done.",) and not told.acts
+    assert told.causes == (because("preview.unchanged", group="mail", phase="active", owner="n1"),) and not told.acts
     resources["mail"]["postfix"] = "failed"
     told = maintenance_end.preview(state, facts(), T, resources, group="mail")
-    assert "postfix is failed on n1" in told.sentences[0] and told.acts
+    assert told.causes[0] == because("preview.restart", resource="postfix", state="failed", owner="n1") and told.acts
     both = taken(state, c.HandsOff(at_ms=0, on=True, node="n1"))
-    assert (
-        "hamail still does not act" in maintenance_end.preview(both, facts(), T, resources, group="mail").sentences[0]
+    assert maintenance_end.preview(both, facts(), T, resources, group="mail").causes[0] == because(
+        "preview.still_in_maintenance"
     )
 
 
@@ -382,7 +393,7 @@ def test_maintenance_of_the_cluster_changes_its_end_without_new_answers():
     state = taken(state, c.SetMaintenance(at_ms=10, on=True, until_ms=90))
     assert (state.maintenance.since, state.maintenance.until_ms) == (since, 90)
     end = c.Expire(at_ms=90, lapse=c.Lapse.MAINTENANCE, since=since)
-    assert "lasts until" in refused(state, replace(end, at_ms=60))
+    assert refused(state, replace(end, at_ms=60)) == because("refused.term_not_over")
     over = taken(state, end).maintenance
     assert not over.on and over.suspended == ("n1", "n2"), "each switch is in force only when its node has said so"
 
@@ -398,7 +409,7 @@ def test_the_view_counts():
     seen = policy_view.view(taken(state, restart, restart), "mail", 3000)
     assert seen.restarts == "3 in 10m" and seen.restarted == {"postfix": 2}
     assert [(b.allowed, b.used) for b in seen.failovers] == [("1 in 15m", 1), ("3 in 24h", 1)]
-    assert "used up" in seen.used_up
+    assert seen.used_up_cause == because("policy.used_up")
 
 
 def test_a_snapshot_of_an_earlier_version_loads():
@@ -447,11 +458,11 @@ def test_a_configuration_whose_groups_name_no_nodes_of_the_cluster_is_refused(no
     """No parser lets it through; forged by a member it made apply raise on every node, for instance in ScheduleMove."""
     spec = cluster()
     spec = replace(spec, groups={"mail": replace(spec.groups["mail"], nodes=nodes)})
-    assert "not nodes of the cluster" in refused(
-        began(), c.ApplyConfig(at_ms=0, spec=spec, source="", expected_revision=1)
+    assert refused(began(), c.ApplyConfig(at_ms=0, spec=spec, source="", expected_revision=1)) == because(
+        "refused.bad_group_nodes"
     )
     state = replace(began(), spec=spec)
     assert refused(state, c.ScheduleMove(at_ms=0, group="mail", target="ghost", due_ms=1)) in (
-        "there is no node ghost",
-        "ghost may not run mail",
+        because("refused.unknown_node", node="ghost"),
+        because("refused.may_not_own", node="ghost"),
     )

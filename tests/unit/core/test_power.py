@@ -9,8 +9,8 @@ from hamail.model import commands as c
 from hamail.model.power import Cut
 from hamail.model.spec import Requirement
 from hamail.model.state import Evidence, NodeState
-from hamail.wording import say
 from tests.unit.core.testimony_world import World, behind
+from tests.unit.reasons import because
 
 
 def whose(agent="fence_x", requires=Requirement.FENCING, never_suspended=False, **cut):
@@ -19,23 +19,23 @@ def whose(agent="fence_x", requires=Requirement.FENCING, never_suspended=False, 
     pdu = replace(spec.fencing["pdu"], agent=agent, never_suspended=never_suspended)
     spec = replace(spec, groups=groups, fencing=spec.fencing | {"pdu": pdu}, power_on_after_fence=True)
     node = NodeState(cut=Cut(since=5, at_ms=0, devices=("pdu",), **cut))
-    return say(power_back.whose(spec, node, "n2", 0))
+    return power_back.whose(spec, node, "n2", 0)
 
 
 def test_hamail_gives_back_what_it_has_cut():
-    assert whose() == ""
-    assert whose("fence_ipmilan", was_off=True) == "", "a server without power is not suspended"
-    assert "was being shut down" in whose(shut_down=True)
+    assert whose() is None
+    assert whose("fence_ipmilan", was_off=True) is None, "a server without power is not suspended"
+    assert whose(shut_down=True) == because("power.shut_down")
 
 
 @pytest.mark.parametrize("agent", ["fence_pve", "fence_vmware_soap"])
 def test_what_may_only_be_suspended_is_not_resumed_beside_the_new_owner(agent):
     """Such a fence is certain only where the machine could be switched on and off again before the takeover."""
-    assert whose(agent) == ""
+    assert whose(agent) is None
     why = whose(agent, Requirement.LEASE)
-    assert "suspended" in why and "hamailctl fence on n2" in why
-    assert whose(agent, Requirement.LEASE, never_suspended=True) == ""
-    assert whose("fence_vmware_rest", Requirement.LEASE) == ""
+    assert why == because("power.maybe_suspended", "remedy.fence_on", node="n2")
+    assert whose(agent, Requirement.LEASE, never_suspended=True) is None
+    assert whose("fence_vmware_rest", Requirement.LEASE) is None
 
 
 def test_who_was_off_already_is_left_to_a_person():
@@ -52,6 +52,6 @@ def test_who_was_off_already_is_left_to_a_person():
     w.notice(a.FenceResult(order=order, target="n2", ok=True, detail="off", took_ms=5, was_off=True))
     w.tick(1000)  # it is silent
     assert w.commit(w.take(c.FenceDone)[-1]).accepted and w.e.state.group("mail").owner is None, "it is taken over"
-    words = say(power_back.words(w.e.state, "n2", 0))
-    assert "n2" in words and "was off already when hamail fenced it with pdu" in words
-    assert "it stays off" in words and "suspended" in words and "hamailctl fence on n2" in words
+    words = power_back.words(w.e.state, "n2", 0)
+    assert words == because("remedy.fence_on", "power.was_off", node="n2", devices=("pdu",))
+    assert words == because("power.stays_off", "power.off_or_suspended", "remedy.fence_on", node="n2")

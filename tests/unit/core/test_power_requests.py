@@ -39,9 +39,10 @@ def test_one_plug_is_asked_for_as_ever():
 
 
 @pytest.mark.parametrize("strip", ["strip-a", "strip-b"])
-def test_devices_that_cut_together_are_as_good_as_the_worst(strip):
+def test_devices_that_cut_together_are_as_good_as_the_worst(strip, expect_message):
     answers = {"strip-a": "", "strip-b": ""}
     assert power_requests.joint(SPEC, answers) == answers
     found = power_requests.joint(SPEC, answers | {strip: "login denied"})
     (other,) = answers.keys() - {strip}
-    assert found == {strip: "login denied", other: f"{strip}, which has to cut as well: login denied"}
+    assert set(found) == {strip, other} and found[strip] == "login denied"
+    expect_message(found[other], strip, "login denied")

@@ -23,6 +23,7 @@ from tests.unit.core.facts import T
 from tests.unit.core.facts import facts_with_fencing as facts
 from tests.unit.core.forecasts import foretold, running, situation
 from tests.unit.core.states import active, run
+from tests.unit.reasons import because
 
 NOTE = "disk swap; do not touch the cables"
 BAN = c.SetBan(at_ms=1, group="mail", node="n2", until_ms=10**6, actor="root", reason=NOTE)
@@ -61,7 +62,8 @@ def test_the_reason_of_a_ban_is_not_cut_at_a_semicolon():
     state = run(active(), BAN, start=20)
     (found,) = [x for x in preflight.switchover(state, facts(), T, "mail", "n2").checks if x.name == "target"]
     assert found.reason.endswith(NOTE)
-    assert found.next_step == "hamailctl unban mail n2 lifts it"
+    assert found.cause.remedy == because("remedy.unban", group="mail", node="n2")
+    assert "hamailctl unban mail n2" in found.next_step and NOTE not in found.next_step
 
 
 def test_plan_shows_a_wait_if_expiry_frees_the_group_before_a_fence_does():

@@ -9,13 +9,14 @@ from hamail.control.history_cache import HistoryCache
 from hamail.control.views import answer
 from hamail.core.state.apply import apply
 from hamail.model import commands as c
-from hamail.model.reason import Reason
+from hamail.model.reason import Reason, reason
 from hamail.model.state import ClusterState, Evidence
 from hamail.wording import say, shown
 from hamail.wording.catalogue import TEMPLATES
 from simulator.script import Script
 from tests import ROOT
 from tests.unit.core.states import LOST, active, run
+from tests.unit.reasons import because
 
 TESTS = ROOT / "tests"
 STORY = """cluster nodes=n1,n2 witness=n3 power=back
@@ -62,12 +63,15 @@ def test_a_snapshot_is_shown_like_the_state_it_was_made_of(state):
 def test_clients_get_the_code_next_to_the_sentence(state):
     document = msgspec.to_builtins(shown(state))
     lost = next(event for event in document["events"] if event["cause"]["code"] == "group.must_fence")
-    assert lost["sentence"].startswith("n2 must be fenced before mail may start elsewhere: n1 and n3 have not heard")
-    option = "only wait until its lease expires"
-    assert lost["decision"]["rejected"][option] == "only a fence would prove it"
+    stored = next(event for event in state.events if event.sentence == because("group.must_fence"))
+    assert stored.sentence == because("group.must_fence", "move.owner_silent", node="n2", voters=("n1", "n3"))
+    assert lost["sentence"] == say(stored.sentence)
+    option = say(reason("option.wait"))
+    assert lost["decision"]["rejected"][option] == say(reason("proof.needs_fence"))
     assert lost["decision"]["rejected_causes"][option] == {"code": "proof.needs_fence"}
     move = document["moves"][-1]
-    assert (move["failures"], move["reason_cause"]["code"]) == ({"n2": "was lost"}, "move.owner_silent")
+    assert move["failures"] == {"n2": say(reason("move.node_lost"))}
+    assert move["reason_cause"]["code"] == "move.owner_silent"
     assert shown(shown(state)) == shown(state)
 
 
@@ -102,7 +106,7 @@ def test_history_quotes_the_whole_reason_why_the_target_was_passed_over():
         c.Grant(at_ms=0, group="mail", node="n1", expected_epoch=10, evidence=Evidence.RELEASED, sentence=choice),
         start=20,
     )
-    assert say(after.moves[-1].failures["n2"]) == "could not take it (new.veto (note: disk swap; mind the cables))"
+    assert after.moves[-1].failures["n2"] == because("move.not_taken")
 
 
 def test_a_huge_reason_from_a_peer_is_cut():

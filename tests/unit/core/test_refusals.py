@@ -6,13 +6,13 @@ from hamail.model.spec import Requirement
 from tests.unit.core.bench import Bench
 
 
-def test_a_fence_device_that_could_not_be_asked_is_asked_again_soon():
+def test_a_fence_device_that_could_not_be_asked_is_asked_again_soon(expect_message):
     b = Bench(Requirement.FENCING, levels=1).joined()
     b.tick()
     first = b.take(a.CheckFence)[-1]
     b.forget()
     b.notice(a.Refused(id=first.id, why="16 fence agents are running already"))
-    assert "16 fence agents" in b.e.local.fences.ready[first.device]
+    expect_message(b.e.local.fences.ready[first.device], "16")
     b.tick(REFUSED_MS // 2)
     assert first.device not in [r.device for r in b.take(a.CheckFence)]
     b.forget()

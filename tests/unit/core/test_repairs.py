@@ -10,6 +10,7 @@ from hamail.model.messages import Heartbeat
 from hamail.model.state import Failure, Incarnation
 from hamail.wording import say
 from tests.unit.core.bench import LIFE, Bench, n2_joins, up
+from tests.unit.reasons import because
 
 
 def fails(b, detail="it ended by signal 9", resource="postfix", fatal=False):
@@ -46,8 +47,8 @@ def test_a_restart_that_fails_keeps_the_first_cause():
     b.forget()
     restarted(b, ok=False, detail="it exited with code 2")
     b.tick(PAUSE_MS)
-    assert (
-        say(b.e.local.repairs._why["mail", "postfix"]) == "it ended by signal 9; restart failed: it exited with code 2"
+    assert b.e.local.repairs._why["mail", "postfix"] == because(
+        "repair.restart_failed", first="it ended by signal 9", detail="it exited with code 2"
     )
 
 
@@ -75,7 +76,7 @@ def test_the_group_moves_after_the_allowed_restarts():
     fails(b)
     assert asked(b) == []
     (failed,) = b.take(c.Failed)
-    assert failed.node == "n1" and "restarted 3 times" in say(failed.detail)
+    assert failed.node == "n1" and failed.detail == because("repair.limit_reached", restarts=3)
 
 
 def test_it_does_not_move_at_once_to_a_node_that_was_tested_and_could_not_start_it():
@@ -144,13 +145,13 @@ def test_a_late_word_about_another_epoch_means_nothing():
     assert asked(b) == []
 
 
-def test_a_failure_that_an_earlier_hamaild_was_told_of_is_still_one():
+def test_a_failure_that_an_earlier_hamaild_was_told_of_is_still_one(expect_message):
     b = up()
     found = a.GroupStatus(epoch=b.epoch, state="up", resources={"postfix": "failed"}, soft_ns=0, hard_ns=0)
     b.welcome(LIFE, groups={"mail": found})
     assert asked(b) == ["postfix"]
     restarted(b, ok=True)
-    assert say(b.take(c.Restarted)[-1].detail) == "it had failed before hamaild was restarted"
+    expect_message(say(b.take(c.Restarted)[-1].detail))
 
 
 def test_a_refused_restart_counts_as_a_failed_one():
@@ -161,7 +162,9 @@ def test_a_refused_restart_counts_as_a_failed_one():
     b.notice(a.Refused(id=request.id, why="the group is being stopped"))
     b.tick(PAUSE_MS)
     assert asked(b) == ["postfix"]
-    assert say(b.e.local.repairs._why["mail", "postfix"]).endswith("the group is being stopped")
+    assert b.e.local.repairs._why["mail", "postfix"] == because(
+        "repair.restart_failed", detail="the group is being stopped"
+    )
 
 
 def test_what_fails_of_a_group_that_has_left_the_configuration_is_not_repaired():
@@ -226,7 +229,7 @@ def test_a_cause_that_every_node_shares_moves_nothing():
     assert asked(b) == ["postfix"] and not b.take(c.Failed)
     assert trouble(b).down and trouble(b).cause == "storage-full"
     (told,) = b.take(c.Annotate)
-    assert "every node has the same problem" in say(told.sentence)
+    assert told.sentence == because("stay.shared")
 
 
 def test_a_service_that_cannot_start_anywhere_does_not_take_the_others_along():
@@ -299,7 +302,7 @@ def test_what_others_have_stopped_is_started_and_not_counted():
         restarted(b, ok=True)
     assert not b.take(c.Failed) and not b.take(c.Restarted)
     b.tick(LATER_MS)
-    assert "postfix was started by hamail" in say(b.take(c.Annotate)[0].sentence)
+    assert b.take(c.Annotate)[0].sentence == because("repair.started_again", resource="postfix")
 
 
 def test_after_crashes_an_ordered_stop_is_still_none():
@@ -332,7 +335,7 @@ def test_crashes_that_systemd_has_mended_count_like_any_other():
         assert not b.take(c.Failed) and asked(b) == []
     crashes(b)
     (failed,) = b.take(c.Failed)
-    assert "restarted 3 times" in say(failed.detail) and asked(b) == []
+    assert failed.detail == because("repair.limit_reached", restarts=3) and asked(b) == []
 
 
 def test_where_nobody_else_could_take_the_group_they_are_told_and_it_runs_on():

@@ -84,14 +84,14 @@ def test_a_vote_that_was_meant_for_the_machine_before_is_refused() -> None:
     assert refused(run(state, change(state, "replace", "n4")), late) == "refused.not_joining"
 
 
-def test_the_owner_confirms_each_change_before_the_next() -> None:
+def test_the_owner_confirms_each_change_before_the_next(expect_message) -> None:
     state = running(*ALL.nodes)
     state = run(state, change(state, "remove", "n5"))
     first = c.VotersSeen(at_ms=0, node="n1", since=state.applied)
     assert refused(state, change(state, "remove", "n3")) == "refused.voters_unsettled"
     state = run(state, first, change(state, "remove", "n3"))
     assert refused(state, first) == "refused.other_voters"
-    assert refusal(state, "n3", c.Barrier(at_ms=0, node="n3")) == "n3 is not a node of this cluster"
+    expect_message(refusal(state, "n3", c.Barrier(at_ms=0, node="n3")), "n3")
 
 
 def test_releases_from_before_a_change_prove_nothing() -> None:

@@ -5,9 +5,9 @@ from msgspec.structs import replace
 from hamail.core.state.apply import apply
 from hamail.model import commands as c
 from hamail.model.state import Evidence, Incarnation, Phase, Trigger
-from hamail.wording import say
 from simulator.spec import cluster
 from tests.unit.core.states import began
+from tests.unit.reasons import because
 
 LIFE = Incarnation("another boot", "another executor")
 
@@ -38,7 +38,7 @@ def test_what_it_holds_is_stopped_and_moves_as_if_ordered():
     grant = c.Grant(at_ms=9, group="mail", node="n1", expected_epoch=50, evidence=Evidence.RELEASED)
     state, (back, on) = run(state, grant, replace(grant, node="n2"), at=102)
     assert not back.accepted
-    assert "n1 was restarted cleanly" in say(back.reasons[0])
+    assert back.reasons[0] == because("refused.left", "leave.restarted", node="n1")
     assert on.accepted
     assert state.group("mail").failovers == state.group("mail").failures == ()
 

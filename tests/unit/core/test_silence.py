@@ -9,8 +9,8 @@ from hamail.model import commands as c
 from hamail.model.messages import Heartbeat
 from hamail.model.spec import Requirement
 from hamail.model.state import Evidence, Incarnation, Phase
-from hamail.wording import say
 from tests.unit.core.bench import Bench
+from tests.unit.reasons import because
 
 LIFE, NEXT = Incarnation("boot-a", "x1"), Incarnation("boot-b", "x2")
 
@@ -88,7 +88,7 @@ def test_a_node_that_falls_silent_is_off():
 
 
 @pytest.mark.parametrize("only_by_the_witness", [False, True])
-def test_a_node_that_is_heard_on_was_not_cut_off(only_by_the_witness):
+def test_a_node_that_is_heard_on_was_not_cut_off(only_by_the_witness, expect_message):
     w = World(levels=2)
     w.heard(5)
     if only_by_the_witness:
@@ -100,12 +100,12 @@ def test_a_node_that_is_heard_on_was_not_cut_off(only_by_the_witness):
     assert w.commit(w.take(c.DeviceSaid)[-1]).accepted
     assert w.told() == [False]
     done = w.take(c.FenceDone)[-1]
-    assert "n2 is still responding" in done.detail
+    expect_message(done.detail, "n2")
     assert w.commit(done).accepted
     assert w.e.state.group("mail").phase is Phase.FENCING
     assert w.e.state.node("n2").fence_attempts == 0, "the first of the other ways is next"
     again = c.OrderFence(at_ms=0, target="n2", device="pdu", by="n1")
-    assert "n2 kept running after a fence with pdu" in say(w.commit(again).reasons[0])
+    assert w.commit(again).reasons[0] == because("proof.ran_on", node="n2", device="pdu")
     for on in (True, False):  # a check says nothing new of a device whose cuts prove nothing
         assert not w.commit(c.DeviceSaid(at_ms=0, node="n1", device="pdu", target="n2", on=on)).accepted
     assert w.commit(c.TrustFence(at_ms=0, target="n2")).accepted

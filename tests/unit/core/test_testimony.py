@@ -8,8 +8,8 @@ from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.spec import Requirement
 from hamail.model.state import Evidence, Phase
-from hamail.wording import say
 from tests.unit.core.testimony_world import LIFE, NEXT, World, behind
+from tests.unit.reasons import because
 
 
 def test_a_hypervisor_that_says_off_of_a_node_that_goes_on_is_wrong_until_it_says_on():
@@ -22,9 +22,7 @@ def test_a_hypervisor_that_says_off_of_a_node_that_goes_on_is_wrong_until_it_say
     (found,) = {(x.device, x.target, x.life) for x in w.accused()}
     assert found == ("pdu", "n2", "x1")
     assert w.commit(w.accused()[-1]).accepted
-    assert "reported n2 as off while n2 was running" in say(
-        evidence_rules.no_device(w.e.state.spec, w.e.state.node, "n2")
-    )
+    assert evidence_rules.no_device(w.e.state.spec, w.e.state.node, "n2") == because("proof.device_wrong", node="n2")
     w.ask()
     w.say(on=True)
     w.tick(20_000)  # the same was proposed before, and nobody has answered that here
@@ -111,7 +109,7 @@ def test_the_word_of_a_device_found_wrong_during_the_fence_proves_nothing():
     assert w.e.state.group("mail").phase is Phase.BLOCKED
     assert w.commit(c.FenceDone(at_ms=0, target="n2", order=order, ok=True, detail="off")).accepted
     assert w.e.state.group("mail").owner == "n2" and w.e.state.group("mail").phase is Phase.BLOCKED
-    assert "proves nothing" in say(w.e.state.events[-1].sentence)
+    assert w.e.state.events[-1].sentence == because("fence.proves_nothing")
 
 
 @pytest.mark.parametrize("requires", [Requirement.FENCING, Requirement.LEASE])
@@ -177,13 +175,13 @@ def test_one_plug_of_two_that_is_off_is_named():
         w.notice(a.FenceChecked(device="pdu", ok=True, detail="", off={"n2": off}))
         w.heard(times=9)
         assert w.commit(w.accused()[-1]).accepted
-        return say(w.e.state.events[-1].sentence), say(evidence_rules.no_device(spec, w.e.state.node, "n2"))
+        return w.e.state.events[-1].sentence, evidence_rules.no_device(spec, w.e.state.node, "n2")
 
     told, why = found("3")
-    assert told.startswith("pdu reports plug 3 as off while n2 is running") and "Switch on every plug of n2" in told
-    assert why == "pdu reported plug 3 as off while n2 was running"
-    assert found("1")[1] == "pdu reported plug 1 as off while n2 was running"
-    assert found("1", "3")[1] == "pdu reported n2 as off while n2 was running"
+    assert told == because("event.plugs_off", device="pdu", plugs=("3",), node="n2")
+    assert why == because("proof.plugs_off", device="pdu", plugs=("3",), node="n2")
+    assert found("1")[1] == because("proof.plugs_off", device="pdu", plugs=("1",), node="n2")
+    assert found("1", "3")[1] == because("proof.device_wrong", device="pdu", node="n2")
 
 
 def test_a_node_that_serves_mail_is_not_cut_off_from_its_storage():

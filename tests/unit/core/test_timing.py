@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from hamail.core import timing
-from hamail.wording import say
+from tests.unit.reasons import because
 
 DETECTIONS = st.integers(timing.DETECTION_MS_MIN, timing.DETECTION_MS_MAX)
 DOGS = st.integers(timing.WATCHDOG_S_MIN, timing.WATCHDOG_S_MAX)
@@ -30,8 +30,8 @@ def test_whatever_may_be_set_is_consistent(detection_ms, dog_s):
 
 
 def test_what_may_not_be_set_is_refused_with_a_reason():
-    assert "between" in say(timing.problems(100, 5)["detection"])
-    assert "between" in say(timing.problems(1000, 1)["watchdog_timeout"])
+    assert timing.problems(100, 5)["detection"] == because("refused.detection")
+    assert timing.problems(1000, 1)["watchdog_timeout"] == because("refused.watchdog_timeout")
     assert len(timing.problems(10**6, 10**6)) == 2
 
 

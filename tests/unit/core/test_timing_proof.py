@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from hamail.core import timing
 from hamail.core.timing import MARGIN_MS, RATE_ERROR_PERCENT, RESET_LATENCY_MS
 from hamail.model.timings import Timings
-from hamail.wording import say
 
 Z3_TIMEOUT_MS = 60_000
 
@@ -209,9 +208,9 @@ def test_settings_are_refused_exactly_when_they_are_out_of_range(detection_ms: i
         timing.DETECTION_MS_MIN <= detection_ms <= timing.DETECTION_MS_MAX
         and timing.WATCHDOG_S_MIN <= dog_s <= timing.WATCHDOG_S_MAX
     )
-    found = tuple(map(say, timing.problems(detection_ms, dog_s).values()))
+    found = tuple(timing.problems(detection_ms, dog_s).values())
     assert (not found) == allowed, found
-    assert all("must be between" in sentence for sentence in found)
+    assert {why.code for why in found} <= {"refused.detection", "refused.watchdog_timeout"}
 
 
 def test_every_allowed_detection_is_consistent_and_its_symbols_mean_the_same() -> None:

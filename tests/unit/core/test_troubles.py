@@ -8,8 +8,8 @@ from hamail.model import actions as a
 from hamail.model import commands as c
 from hamail.model.messages import Heartbeat
 from hamail.model.trouble import Trouble
-from hamail.wording import say
 from tests.unit.core.bench import LIFE, Bench, n2_joins, up
+from tests.unit.reasons import because
 
 BUSY = Trouble(text="100 of 100 processes are taken", cause="busy", shared=True, since_ms=5)
 
@@ -18,9 +18,9 @@ def ails(b, trouble):
     b.notice(a.ResourceDegraded(group="mail", epoch=b.epoch, resource="postfix", trouble=trouble))
 
 
-def sentences(b):
+def notes(b):
     b.tick(LATER_MS)
-    told = [say(note.sentence) for note in b.take(c.Annotate)]
+    told = [note.sentence for note in b.take(c.Annotate)]
     b.forget()
     return told
 
@@ -32,19 +32,19 @@ def test_it_is_told_and_nothing_is_done_about_it():
     b.tick()
     assert b.take(Heartbeat)[-1].troubles == {"mail": {"postfix": BUSY}}
     assert not b.take(a.RestartResource) and not b.take(c.Failed)
-    assert sentences(b) == ["postfix of mail runs on n1, but has a problem: 100 of 100 processes are taken."]
+    assert notes(b) == [because("trouble.degraded", resource="postfix", group="mail", node="n1", detail=BUSY.text)]
     ails(b, replace(BUSY, text="99 of 100 processes are taken", since_ms=9))
-    assert b.e.local.troubles.of("mail", b.epoch, "postfix").since_ms == 5 and sentences(b) == []
+    assert b.e.local.troubles.of("mail", b.epoch, "postfix").since_ms == 5 and notes(b) == []
     ails(b, None)
     assert b.e.local.held["mail"].resources["postfix"] == "up" and b.e.local.troubles.known() == {}
-    assert sentences(b) == ["postfix of mail on n1 is healthy again."]
+    assert notes(b) == [because("trouble.over", resource="postfix", group="mail", node="n1")]
 
 
 def test_a_long_start_is_not_called_running():
     b = up()
     ails(b, Trouble(text="42%", cause="starting"))
     assert b.e.local.held["mail"].resources["postfix"] == "starting"
-    assert sentences(b) == ["postfix of mail is still starting on n1: 42%."]
+    assert notes(b) == [because("trouble.slow_start", resource="postfix", group="mail", node="n1", detail="42%")]
 
 
 def test_what_comes_and_goes_is_told_to_the_history_once_in_a_while():
@@ -52,17 +52,17 @@ def test_what_comes_and_goes_is_told_to_the_history_once_in_a_while():
     for _ in range(5):
         ails(b, BUSY)
         ails(b, None)
-    assert len(sentences(b)) == 2
+    assert len(notes(b)) == 2
     b.tick(TOLD_AGAIN_MS)
     ails(b, BUSY)
-    assert len(sentences(b)) == 1
+    assert len(notes(b)) == 1
 
 
 def test_a_word_about_another_grant_says_nothing():
     b = up()
     b.notice(a.ResourceDegraded(group="mail", epoch=b.epoch - 1, resource="postfix", trouble=BUSY))
     ails(b, None)
-    assert b.e.local.troubles.known() == {} and sentences(b) == []
+    assert b.e.local.troubles.known() == {} and notes(b) == []
 
 
 def test_another_hamaild_finds_it_at_the_executor():
@@ -82,7 +82,7 @@ def test_a_remark_goes_into_the_history_also_when_the_group_has_gone():
     assert not b.take(c.Annotate), "the log has better to do while a group moves"
     b.tick(LATER_MS)
     (told,) = b.take(c.Annotate)
-    assert (say(told.sentence), told.event, told.node) == (f"{words}.", "trouble", "n1")
+    assert (told.sentence, told.event, told.node) == (because("trouble.remark", detail=words), "trouble", "n1")
 
 
 def test_a_group_may_run_in_part_only_where_no_other_node_could_run_all():

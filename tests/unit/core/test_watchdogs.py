@@ -4,8 +4,8 @@ import pytest
 
 from hamail.model import actions as a
 from hamail.model.state import Phase
-from hamail.wording import say
 from simulator.script import Script
+from tests.unit.reasons import because
 
 RUNNING = """cluster nodes=n1,n2 witness=n3 devices=0 requires=watchdog watchdogs={dogs}
 start
@@ -48,7 +48,7 @@ def test_a_watchdog_that_has_fallen_silent_proves_nothing():
     case.run("wait 1s\nstops fail on n1\nisolate n1\nwait 120s\n")
     assert not case.state().node("n1").watchdog_armed
     assert case.state().group("mail").phase is Phase.BLOCKED
-    assert "n1 has no armed watchdog" in say(case.state().group("mail").sentence)
+    assert case.state().group("mail").sentence == because("proof.no_watchdog", owner="n1")
 
 
 def test_the_last_word_of_a_lost_node_counts():

@@ -1,0 +1,54 @@
+"""The `expect_message` fixture checks a message that has no code, without quoting its wording.
+
+    with pytest.raises(SetupError) as raised:
+        format_disk("/dev/sdb")
+    expect_message(raised.value, "/dev/sdb", "ext4")
+
+The data (names, paths, numbers, commands) is asserted. The whole text tells this message from others. It is
+compared with a file by the fixture in tests/screens.py, and `make screens` regenerates that file.
+"""
+
+import re
+import zlib
+
+import pytest
+
+# Tests of the executor and the agents make folders of their own, because root does not trust anything below tmp_path.
+OWN_FOLDERS = {r"/(run|tmp)/hamail-[a-z]+-\w{8}": "TMP"}
+# These messages come from Python and its libraries, and differ between their versions.
+FOREIGN = dict.fromkeys(
+    (
+        r"error parsing asn1 value: ParseError \{.*\}",
+        r"Expecting [^:]+: line \d+ column \d+ \(char \d+\)",
+        r"Exceeds the limit \(\d+ digits\).*",
+        r"day is out of range for month|(day \d+|hour) must be in [^;]*",
+    ),
+    "LIBRARY ERROR",
+)
+
+
+def mentions(text, datum):
+    """True if the text contains the datum, and not just as a part of a longer name or number."""
+    pattern = re.sub(r"^(?=\w)", r"(?<!\\w)", re.escape(str(datum))) + (r"(?!\w)" if str(datum)[-1].isalnum() else "")
+    return re.search(pattern, text) is not None
+
+
+@pytest.fixture
+def expect_message(screen):
+    """expect_message(message, *data) takes a text, an exception or a list of them. `replace` is passed to `screen`."""
+
+    def expect(message, *data, replace=None):
+        __tracebackhide__ = True
+        text = "\n".join(map(str, message)) if isinstance(message, list | tuple) else str(message)
+        missing = [datum for datum in data if not mentions(text, datum)]
+        assert not missing, f"{missing} is missing from: {text}"
+        screen(text, replace={**OWN_FOLDERS, **FOREIGN, **(replace or {})})
+
+    return expect
+
+
+def short_id(value):
+    """For `ids=` of parametrize. The id names a section of the file, so a long text is replaced by its checksum."""
+    if isinstance(value, str | bytes) and len(value) > 60:
+        return f"{zlib.crc32(ascii(value).encode()):08x}"
+    return None
