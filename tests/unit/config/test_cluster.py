@@ -79,80 +79,80 @@ def test_accepted(text):
 
 
 REFUSED = {
-    # name: (changes, key, part of the reason)
-    "no cluster": ([("[cluster]", "[klaster]")], "cluster", "is missing"),
-    "unknown table": ([("[cluster]", "[klaster]")], "klaster", "is not known here (did you mean 'cluster'?)"),
-    "unknown key": ([("detection", "detektion")], "cluster.detektion", "(did you mean 'detection'?)"),
-    "unknown key of a node": ([("witness", "wittness")], "nodes.n3.wittness", "did you mean 'witness'?"),
-    "unknown key of a device": ([("\ntimeout = ", "\ntimeuot = ")], "fencing.pdu.timeuot", "did you mean 'timeout'?"),
-    "unknown key of a group": ([("restarts", "restart")], "groups.mail.restart", "did you mean 'restarts'?"),
+    # name: (changes, key, the data that the reason names)
+    "no cluster": ([("[cluster]", "[klaster]")], "cluster", ()),
+    "unknown table": ([("[cluster]", "[klaster]")], "klaster", ("'cluster'",)),
+    "unknown key": ([("detection", "detektion")], "cluster.detektion", ("'detection'",)),
+    "unknown key of a node": ([("witness", "wittness")], "nodes.n3.wittness", ("'witness'",)),
+    "unknown key of a device": ([("\ntimeout = ", "\ntimeuot = ")], "fencing.pdu.timeuot", ("'timeout'",)),
+    "unknown key of a group": ([("restarts", "restart")], "groups.mail.restart", ("'restarts'",)),
     "unknown key of a resource": (
         [("monitor_interval", "interval")],
         "groups.mail.resources.dovecot.interval",
-        "is not known here",
+        (),
     ),
-    "missing key": ([('name = "mail"\n', "")], "cluster.name", "is missing"),
-    "missing address": ([('address = "10.0.0.12"\n', "")], "nodes.n2.address", "is missing"),
-    "missing agent": ([('agent = "hamail:dovecot"\n', "")], "groups.mail.resources.dovecot.agent", "is missing"),
-    "missing nodes": ([('nodes = ["n1", "n2"]\n', "")], "groups.mail.nodes", "is missing"),
-    "number for a text": ([('"10.0.0.11"', "10")], "nodes.n1.address", "is a number; expected a string"),
-    "text for a boolean": ([("= true", '= "yes"')], "nodes.n3.witness", "is a string; expected true or false"),
+    "missing key": ([('name = "mail"\n', "")], "cluster.name", ()),
+    "missing address": ([('address = "10.0.0.12"\n', "")], "nodes.n2.address", ()),
+    "missing agent": ([('agent = "hamail:dovecot"\n', "")], "groups.mail.resources.dovecot.agent", ()),
+    "missing nodes": ([('nodes = ["n1", "n2"]\n', "")], "groups.mail.nodes", ()),
+    "number for a text": ([('"10.0.0.11"', "10")], "nodes.n1.address", ()),
+    "text for a boolean": ([("= true", '= "yes"')], "nodes.n3.witness", ()),
     "boolean for a number": (
         [("level = 1", "level = true")],
         "fencing.pdu.level",
-        "is true or false; expected a number",
+        (),
     ),
-    "text for a list": ([('["n1", "n2"]', '"n1"')], "groups.mail.nodes", "is a string; expected a list"),
-    "list of numbers": ([('["n1", "n2"]', "[1, 2]")], "groups.mail.nodes", "must be a list of strings"),
+    "text for a list": ([('["n1", "n2"]', '"n1"')], "groups.mail.nodes", ()),
+    "list of numbers": ([('["n1", "n2"]', "[1, 2]")], "groups.mail.nodes", ()),
     "fraction as parameter": (
         [("snmp_version = 3", "snmp_version = 2.5")],
         "fencing.pdu.parameters.snmp_version",
-        "is a number with a fraction; expected a string",
+        (),
     ),
     "resources as a list": (
         [("[groups.mail.resources.dovecot]\n", "[[groups.post.resources]]\n")],
         "groups.post.resources",
-        "is a list; expected a table, or tables as in [groups.post.resources.NAME]",
+        ("[groups.post.resources.NAME]",),
     ),
-    "text for a table": ([("[nodes.n1]\naddress", "[nodes]\nn1")], "nodes.n1", "must be a table, as in [nodes.n1]"),
+    "text for a table": ([("[nodes.n1]\naddress", "[nodes]\nn1")], "nodes.n1", ("[nodes.n1]",)),
     "line break in a parameter": (
         [('"10.0.0.250"', '"10.0.0.250\\naction=on"')],
         "fencing.pdu.parameters.ip",
-        "character 11 is U+000A",
+        ("11", "U+000A"),
     ),
     "odd name of a parameter": (
         [("{ ip =", '{ "i p" = "x", ip =')],
         "fencing.pdu.parameters",
-        "'i p' cannot be the name of a parameter",
+        ("'i p'",),
     ),
-    "duration without unit": ([('"20s"', "20")], "fencing.pdu.timeout", 'without a unit; write it as in "20s"'),
-    "duration with an unknown unit": ([('"20s"', '"20sek"')], "fencing.pdu.timeout", "'20sek' is not a duration"),
-    "negative duration": ([('"20s"', '"-20s"')], "fencing.pdu.timeout", "'-20s' is not a duration"),
-    "duration out of bounds": ([('"20s"', '"20h"')], "fencing.pdu.timeout", "it must be between 1s and 10m"),
-    "bad restarts": ([('"2 in 5m"', '"often"')], "groups.mail.restarts", "'often' is not a count and a period"),
-    "restarts in no time": ([('"2 in 5m"', '"2 in 0s"')], "groups.mail.restarts", "in a time above zero"),
-    "odd name of the cluster": ([('name = "mail"', 'name = "Mail"')], "cluster.name", "only a-z, 0-9 and -"),
-    "odd name of a node": ([("[nodes.n2]", "[nodes.N_2]")], "nodes.N_2", "'N_2' is not a name"),
-    "long name": ([("[nodes.n2]", f"[nodes.{'n' * 33}]")], f"nodes.{'n' * 33}", "at most 32 characters"),
-    "odd name of a group": ([(GROUP, '[groups."a b"]\n')], "groups.a b", "'a b' is not a name"),
+    "duration without unit": ([('"20s"', "20")], "fencing.pdu.timeout", ('"20s"',)),
+    "duration with an unknown unit": ([('"20s"', '"20sek"')], "fencing.pdu.timeout", ("'20sek'",)),
+    "negative duration": ([('"20s"', '"-20s"')], "fencing.pdu.timeout", ("'-20s'",)),
+    "duration out of bounds": ([('"20s"', '"20h"')], "fencing.pdu.timeout", ("1s", "10m")),
+    "bad restarts": ([('"2 in 5m"', '"often"')], "groups.mail.restarts", ("'often'",)),
+    "restarts in no time": ([('"2 in 5m"', '"2 in 0s"')], "groups.mail.restarts", ()),
+    "odd name of the cluster": ([('name = "mail"', 'name = "Mail"')], "cluster.name", ("0-9",)),
+    "odd name of a node": ([("[nodes.n2]", "[nodes.N_2]")], "nodes.N_2", ("'N_2'",)),
+    "long name": ([("[nodes.n2]", f"[nodes.{'n' * 33}]")], f"nodes.{'n' * 33}", ("32",)),
+    "odd name of a group": ([(GROUP, '[groups."a b"]\n')], "groups.a b", ("'a b'",)),
     "odd name of a resource": (
         [("[groups.mail.resources.vip]", "[groups.mail.resources.Vip]")],
         "groups.mail.resources.Vip",
-        "'Vip' is not a name",
+        ("'Vip'",),
     ),
     "one voter": (
         [('[nodes.n2]\naddress = "10.0.0.12"\n', ""), (WITNESS, "")],
         "nodes",
-        "1 node: the loss of one would leave no majority",
+        ("1",),
     ),
-    "two voters": ([(WITNESS, "")], "nodes", "2 nodes: the loss of one would leave no majority; add a witness"),
-    "nine voters": ([(WITNESS, more_nodes(4, 5, 6, 7, 8, 9))], "nodes", "9 nodes: at most 7"),
-    "host name for an address": ([("10.0.0.12", "n2.example.org")], "nodes.n2.address", "is not a numeric IP address"),
-    "one address twice": ([("10.0.0.12", "10.0.0.11")], "nodes.n2.address", "10.0.0.11 is also the address of n1"),
+    "two voters": ([(WITNESS, "")], "nodes", ("2",)),
+    "nine voters": ([(WITNESS, more_nodes(4, 5, 6, 7, 8, 9))], "nodes", ("9", "7")),
+    "host name for an address": ([("10.0.0.12", "n2.example.org")], "nodes.n2.address", ()),
+    "one address twice": ([("10.0.0.12", "10.0.0.11")], "nodes.n2.address", ("10.0.0.11", "n1")),
     "second address of another node": (
         [("witness", 'second_address = "10.0.0.11"\nwitness')],
         "nodes.n3.second_address",
-        "10.0.0.11 is also the address of n1",
+        ("10.0.0.11", "n1"),
     ),
     "second addresses of two families": (
         [
@@ -160,151 +160,151 @@ REFUSED = {
             ('"10.0.0.12"', '"10.0.0.12"\nsecond_address = "10.1.0.2"'),
         ],
         "nodes.n3.second_address",
-        "is an IPv6 address, but that of n2 is not",
+        ("IPv6", "n2"),
     ),
     "one IPv6 address twice": (
         [("10.0.0.11", "fd00::11"), ("10.0.0.12", "FD00:0:0::0011")],
         "nodes.n2.address",
-        "is also the address of n1",
+        ("n1",),
     ),
-    "no address of a machine": ([("10.0.0.12", "0.0.0.0")], "nodes.n2.address", "is not the address of one machine"),
-    "port out of range": ([("witness", "port = 70000\nwitness")], "nodes.n3.port", "it must be between 1 and 65535"),
+    "no address of a machine": ([("10.0.0.12", "0.0.0.0")], "nodes.n2.address", ()),
+    "port out of range": ([("witness", "port = 70000\nwitness")], "nodes.n3.port", ("1", "65535")),
     "relative watchdog": (
         [("witness", 'watchdog_device = "watchdog"\nwitness')],
         "nodes.n3.watchdog_device",
-        "is a relative path",
+        (),
     ),
-    "detection too short": ([('"1s"', '"199ms"')], "cluster.detection", "must be between 200 ms and 30000 ms"),
-    "detection too long": ([('"1s"', '"31s"')], "cluster.detection", "must be between 200 ms and 30000 ms"),
-    "watchdog too short": ([('"5s"', '"1s"')], "cluster.watchdog_timeout", "must be between 2 s and 60 s"),
-    "watchdog in fractions": ([('"5s"', '"5500ms"')], "cluster.watchdog_timeout", "counts in whole seconds"),
-    "no fence agent": ([("fence_apc_snmp", "apc")], "fencing.pdu.agent", "'apc' is not a fence agent"),
-    "relative fence agent": ([("fence_apc_snmp", "bin/fence_apc")], "fencing.pdu.agent", "is a relative path"),
+    "detection too short": ([('"1s"', '"199ms"')], "cluster.detection", ("200", "30000")),
+    "detection too long": ([('"1s"', '"31s"')], "cluster.detection", ("200", "30000")),
+    "watchdog too short": ([('"5s"', '"1s"')], "cluster.watchdog_timeout", ("2", "60")),
+    "watchdog in fractions": ([('"5s"', '"5500ms"')], "cluster.watchdog_timeout", ()),
+    "no fence agent": ([("fence_apc_snmp", "apc")], "fencing.pdu.agent", ("'apc'",)),
+    "relative fence agent": ([("fence_apc_snmp", "bin/fence_apc")], "fencing.pdu.agent", ()),
     "fence agent that goes back": (
         [("fence_apc_snmp", "/usr/sbin/../../tmp/fence_apc")],
         "fencing.pdu.agent",
-        "contains '..'",
+        (),
     ),
-    "no target": ([('{ n1 = "1", n2 = "2" }', "{ }")], "fencing.pdu.targets", "names no node"),
-    "unknown target": ([("n2 = ", "n7 = ")], "fencing.pdu.targets.n7", "no node is called 'n7'"),
-    "witness as target": ([("n2 = ", "n3 = ")], "fencing.pdu.targets.n3", "n3 is a witness"),
-    "one plug twice": ([('n2 = "2"', 'n2 = "1"')], "fencing.pdu.targets.n2", "plug '1' also belongs to n1"),
-    "level out of range": ([("level = 1", "level = 0")], "fencing.pdu.level", "it must be between 1 and 9"),
+    "no target": ([('{ n1 = "1", n2 = "2" }', "{ }")], "fencing.pdu.targets", ()),
+    "unknown target": ([("n2 = ", "n7 = ")], "fencing.pdu.targets.n7", ("'n7'",)),
+    "witness as target": ([("n2 = ", "n3 = ")], "fencing.pdu.targets.n3", ("n3",)),
+    "one plug twice": ([('n2 = "2"', 'n2 = "1"')], "fencing.pdu.targets.n2", ("'1'", "n1")),
+    "level out of range": ([("level = 1", "level = 0")], "fencing.pdu.level", ("1", "9")),
     "password in the open": (
         [("verbose = false", 'password = "x"')],
         "fencing.pdu.parameters.password",
-        "a secret must not be written here; use secret_files = { password = FILE }",
+        ("secret_files =", "password = FILE"),
     ),
-    "passwd in the open": ([("verbose = false", 'passwd = "x"')], "fencing.pdu.parameters.passwd", "a secret must not"),
+    "passwd in the open": ([("verbose = false", 'passwd = "x"')], "fencing.pdu.parameters.passwd", ()),
     "snmp password in the open": (
         [("verbose = false", 'snmp_priv_passwd = "x"')],
         "fencing.pdu.parameters.snmp_priv_passwd",
-        "a secret must not",
+        (),
     ),
     "password of a resource in the open": (
         [('interface = "eth0"', 'interface = "eth0", password = "x"')],
         "groups.mail.resources.vip.parameters.password",
-        "a secret must not be written here",
+        (),
     ),
     "fixed plug": (
         [("verbose = false", 'plug = "1"')],
         "fencing.pdu.parameters.plug",
-        "is set by hamail in every call",
+        (),
     ),
-    "fixed action": ([("verbose = false", 'action = "on"')], "fencing.pdu.parameters.action", "is set by hamail"),
+    "fixed action": ([("verbose = false", 'action = "on"')], "fencing.pdu.parameters.action", ()),
     "relative secret file": (
         [("/etc/hamail/secrets/pdu", "pdu")],
         "fencing.pdu.secret_files.password",
-        "relative path",
+        (),
     ),
     "secret given twice": (
         [("{ password =", "{ ip ="), ("/etc/hamail/secrets/pdu", "/x")],
         "fencing.pdu.secret_files.ip",
-        "is given in `parameters` as well",
+        ("`parameters`",),
     ),
-    "group on a witness": ([('["n1", "n2"]', '["n1", "n3"]')], "groups.mail.nodes", "n3 is a witness"),
-    "group on an unknown node": ([('["n1", "n2"]', '["n1", "n22"]')], "groups.mail.nodes", "(did you mean 'n2'?)"),
-    "group on a node twice": ([('["n1", "n2"]', '["n1", "n1"]')], "groups.mail.nodes", "names 'n1' twice"),
-    "group on no node": ([('["n1", "n2"]', "[]")], "groups.mail.nodes", "names no node that may run the group"),
+    "group on a witness": ([('["n1", "n2"]', '["n1", "n3"]')], "groups.mail.nodes", ("n3",)),
+    "group on an unknown node": ([('["n1", "n2"]', '["n1", "n22"]')], "groups.mail.nodes", ("'n2'",)),
+    "group on a node twice": ([('["n1", "n2"]', '["n1", "n1"]')], "groups.mail.nodes", ("'n1'",)),
+    "group on no node": ([('["n1", "n2"]', "[]")], "groups.mail.nodes", ()),
     "agent without provider": (
         [("hamail:dovecot", "dovecot")],
         "groups.mail.resources.dovecot.agent",
-        "'dovecot' is not of the form provider:type",
+        ("'dovecot'", "provider:type"),
     ),
     "agent with Pacemaker's prefix": (
         [("hamail:dovecot", "ocf:heartbeat:dovecot")],
         "groups.mail.resources.dovecot.agent",
-        "(did you mean 'heartbeat:dovecot'?)",
+        ("'heartbeat:dovecot'",),
     ),
     "agent with a path": (
         [("hamail:dovecot", "hamail:../dovecot")],
         "groups.mail.resources.dovecot.agent",
-        "is not of the form",
+        (),
     ),
     "unknown dependency": (
         [('after = ["storage"]', 'after = ["storge"]')],
         "groups.mail.resources.dovecot.after",
-        "no resource of this group is called 'storge' (did you mean 'storage'?)",
+        ("'storge'", "'storage'"),
     ),
     "dependency on itself": (
         [('after = ["storage"]', 'after = ["dovecot"]')],
         "groups.mail.resources.dovecot.after",
-        "dovecot cannot wait for itself",
+        ("dovecot",),
     ),
     "dependency cycle": (
         [('after = ["storage"]', 'after = ["vip"]')],
         "groups.mail.resources",
-        "these resources wait for each other: dovecot, vip; none of them could ever start",
+        ("dovecot", "vip"),
     ),
     "monitor too often": (
         [('monitor_interval = "10s"', 'monitor_interval = "10ms"')],
         "groups.mail.resources.dovecot.monitor_interval",
-        "it must be between 200ms and 1h",
+        ("200ms", "1h"),
     ),
     "relative device": (
         [("/dev/disk/by-id/lun", "lun")],
         "groups.mail.resources.storage.parameters.device",
-        "'lun' is a relative path",
+        ("'lun'",),
     ),
     "relative mount point": (
         [("/srv/mail", "srv/mail")],
         "groups.mail.resources.storage.parameters.directory",
-        "is a relative path",
+        (),
     ),
     "unknown requirement": (
         [(GROUP, GROUP + 'requires = "fence"\n')],
         "groups.mail.requires",
-        "expected one of fencing, watchdog, lease (did you mean 'fencing'?)",
+        ("fencing", "watchdog", "lease", "'fencing'"),
     ),
     "shared storage without a fence device": (
         [(FENCING, "")],
         "groups.mail.requires",
-        "shared storage without a fence device for n1, n2",
+        ("n1", "n2"),
     ),
     "shared storage with one node not fenced": (
         [(', n2 = "2"', "")],
         "groups.mail.requires",
-        "shared storage without a fence device for n2",
+        ("n2",),
     ),
     "fencing without devices and without shared storage": (
         [(FENCING, ""), (GROUP, GROUP + "shared_storage = false\n")],
         "groups.mail.requires",
-        'choose requires = "lease"',
+        ('requires = "lease"',),
     ),
     "lease for shared storage": (
         [(GROUP, GROUP + 'requires = "lease"\n')],
         "groups.mail.requires",
-        "'lease' does not prove that a lost node has stopped writing",
+        ("'lease'",),
     ),
     "watchdog for shared storage": (
         [(GROUP, GROUP + 'requires = "watchdog"\n')],
         "groups.mail.requires",
-        "'watchdog' does not prove that a lost node has stopped writing",
+        ("'watchdog'",),
     ),
     "empty reason": (
         [(GROUP, GROUP + 'requires = "lease"\nunsafe_reason = " "\n')],
         "groups.mail.unsafe_reason",
-        "is empty",
+        (),
     ),
     "watchdog for shared storage on a guest, whatever the reason": (
         [
@@ -313,7 +313,7 @@ REFUSED = {
             (GROUP, GROUP + 'requires = "watchdog"\nunsafe_reason = "we never pause"\n'),
         ],
         "groups.mail.requires",
-        "'watchdog' is not enough for shared storage on virtual machines (n1)",
+        ("'watchdog'", "n1"),
     ),
     "lease for shared storage on a guest, whatever the reason": (
         [
@@ -321,7 +321,7 @@ REFUSED = {
             (GROUP, GROUP + 'requires = "lease"\nunsafe_reason = "we never pause"\n'),
         ],
         "groups.mail.requires",
-        "'lease' is not enough for shared storage on virtual machines (n2)",
+        ("'lease'", "n2"),
     ),
     "watchdog on a node without one": (
         [
@@ -329,78 +329,79 @@ REFUSED = {
             (GROUP, GROUP + 'requires = "watchdog"\nunsafe_reason = "no PDU yet"\n'),
         ],
         "groups.mail.requires",
-        "n2 has no watchdog_device",
+        ("n2", "watchdog_device"),
     ),
     "floating address without prefix": (
         [("10.0.0.100/24", "10.0.0.100")],
         "groups.mail.resources.vip.parameters.address",
-        "'10.0.0.100' has no prefix length",
+        ("'10.0.0.100'",),
     ),
     "floating address that is none": (
         [("10.0.0.100/24", "10.0.0.300/24")],
         "groups.mail.resources.vip.parameters.address",
-        "'10.0.0.300/24' is not an address with a prefix length",
+        ("'10.0.0.300/24'",),
     ),
-    "no floating address": ([(VIP + ", ", "")], "groups.mail.resources.vip.parameters.address", "is missing"),
+    "no floating address": ([(VIP + ", ", "")], "groups.mail.resources.vip.parameters.address", ()),
     "floating address of a node": (
         [("10.0.0.100/24", "10.0.0.12/24")],
         "groups.mail.resources.vip.parameters.address",
-        "10.0.0.12 is the address of n2 itself",
+        ("10.0.0.12", "n2"),
     ),
     "floating address of the witness": (
         [("10.0.0.100/24", "10.0.0.13/24")],
         "groups.mail.resources.vip.parameters.address",
-        "10.0.0.13 is the address of n3 itself",
+        ("10.0.0.13", "n3"),
     ),
     "floating address of a node, network check off": (
         [("10.0.0.100/24", "10.0.0.12/24"), ('interface = "eth0" }', 'interface = "eth0" }\nnetwork_check = "off"')],
         "groups.mail.resources.vip.parameters.address",
-        "10.0.0.12 is the address of n2 itself",
+        ("10.0.0.12", "n2"),
     ),
     "second floating address of a node": (
         [("10.0.0.100/24", "10.0.0.100/24 10.0.0.11/24")],
         "groups.mail.resources.vip.parameters.address",
-        "10.0.0.11 is the address of n1 itself",
+        ("10.0.0.11", "n1"),
     ),
     "floating address outside the nodes' network": (
         [("10.0.0.100/24", "10.0.9.100/24")],
         "groups.mail.resources.vip.parameters.address",
-        "10.0.9.100/24 does not contain 10.0.0.11, the address of n1",
+        ("10.0.9.100/24", "10.0.0.11", "n1"),
     ),
     "floating address with a prefix too long": (
         [("10.0.0.100/24", "10.0.0.100/28")],
         "groups.mail.resources.vip.parameters.address",
-        "10.0.0.100/28 does not contain 10.0.0.11",
+        ("10.0.0.100/28", "10.0.0.11"),
     ),
     "network as floating address": (
         [("10.0.0.100/24", "10.0.0.0/24")],
         "groups.mail.resources.vip.parameters.address",
-        "is the address of the network 10.0.0.0/24 itself",
+        ("10.0.0.0/24",),
     ),
     "broadcast as floating address": (
         [("10.0.0.100/24", "10.0.0.255/24")],
         "groups.mail.resources.vip.parameters.address",
-        "is the broadcast address",
+        (),
     ),
     "loopback as floating address": (
         [("10.0.0.100/24", "127.0.0.5/8")],
         "groups.mail.resources.vip.parameters.address",
-        "cannot be assigned to a single machine",
+        (),
     ),
     "odd network check": (
         [('interface = "eth0" }', 'interface = "eth0" }\nnetwork_check = "no"')],
         "groups.mail.resources.vip.network_check",
-        "expected one of on, off",
+        (),
     ),
 }
 
 
-@pytest.mark.parametrize(("changes", "key", "reason"), REFUSED.values(), ids=REFUSED.keys())
-def test_refused(changes, key, reason):
+@pytest.mark.parametrize(("changes", "key", "data"), REFUSED.values(), ids=REFUSED.keys())
+def test_refused(changes, key, data, expect_message):
     found = refused(changed(*changes))
-    matching = [(place, why) for place, why in found if place.split(": ", 1)[-1] == key and reason in why]
-    assert len(matching) == 1, found
-    assert matching[0][0].startswith("c.toml"), found
+    matching = [(place, why) for place, why in found if place.split(": ", 1)[-1] == key]
+    assert matching and all(place.startswith("c.toml") for place, _ in matching), found
+    assert len(set(matching)) == len(matching)
+    expect_message([why for _, why in matching], *data)
 
 
 SHARED = {
@@ -411,9 +412,10 @@ SHARED = {
 
 
 @pytest.mark.parametrize(("old", "new", "key"), SHARED.values(), ids=SHARED.keys())
-def test_two_groups_do_not_share(old, new, key):
+def test_two_groups_do_not_share(old, new, key, expect_message):
     found = refused(GOOD + SECOND.replace(old, new))
-    assert len(found) == 1 and found[0][0].endswith(f": {key}") and "of groups.mail.resources." in found[0][1]
+    assert len(found) == 1 and found[0][0].endswith(f": {key}")
+    expect_message(found[0][1], "groups.mail.resources")
 
 
 def test_all_problems_come_at_once_in_the_order_of_lines_with_their_lines():
@@ -446,32 +448,31 @@ def test_secrets_are_not_repeated_in_messages():
     assert not any("s3cret-value" in place + why for place, why in refused(text))
 
 
-def test_what_is_not_toml_has_its_line():
+def test_what_is_not_toml_has_its_line(expect_message):
     (problem,) = refused(changed(('name = "mail"', "name = mail")))
-    assert problem[0] == "c.toml:2" and problem[1].startswith("is not TOML: Invalid value")
+    assert problem[0] == "c.toml:2"
+    expect_message(problem[1])
 
 
-def test_a_key_given_twice_is_refused():
+def test_a_key_given_twice_is_refused(expect_message):
     (problem,) = refused(changed(('name = "mail"', 'name = "mail"\nname = "post"')))
-    assert "is not TOML: Cannot overwrite a value" in problem[1]
+    expect_message(problem[1])
 
 
-def test_files_that_cannot_be_read(tmp_path):
+def test_files_that_cannot_be_read(tmp_path, expect_message):
     missing, binary, large = tmp_path / "missing.toml", tmp_path / "binary.toml", tmp_path / "large.toml"
     binary.write_bytes(b'[cluster]\nname = "\xff"\n')
     large.write_bytes(b"#" * (FILE_BYTES_MAX + 1))
-    for path, place, reason in (
-        (missing, f"{missing}", "cannot be read: No such file or directory"),
-        (
-            binary,
-            f"{binary}",
-            "is not UTF-8 text: line 2, column 9 has the byte 0xFF ('ÿ' in Windows-1252); save the file as UTF-8",
-        ),
-        (large, f"{large}", f"is over {FILE_BYTES_MAX} bytes"),
+    for path, data in (
+        (missing, ("No such file or directory",)),
+        (binary, ("2", "9", "0xFF", "'ÿ'", "UTF-8")),
+        (large, (FILE_BYTES_MAX,)),
     ):
         with pytest.raises(ConfigError) as refusal:
             load_cluster(path)
-        assert [(p.place, p.reason) for p in refusal.value.problems] == [(place, reason)]
+        (problem,) = refusal.value.problems
+        assert problem.place == str(path)
+        expect_message(problem.reason, *data)
 
 
 def test_the_sample_is_good_and_only_lacks_notifications():
@@ -504,23 +505,23 @@ def test_the_sample_s_suggestions_are_good_as_well():
 
 
 WARNINGS = {
-    "single": (changed(('["n1", "n2"]', '["n1"]')), "group mail may run on n1 only"),
-    "risk": (ACCEPTED["no fencing with a reason"], "group mail accepts a risk: test bench"),
-    "bare": (ACCEPTED["no fencing with a reason"], "no fence device for n1, n2; a failover waits for an administrator"),
-    "witness": (changed(("witness = true\n", "")), "no node is a witness"),
-    "level": (GOOD + FENCING.replace("pdu]", "two]"), "n1: some of its fence devices share a level"),
-    "local": (ACCEPTED["no shared storage with a lease"], "has shared_storage = false: is that device local?"),
-    "empty": (GOOD[: GOOD.index(GROUP)], "there is no group yet"),
+    "single": (changed(('["n1", "n2"]', '["n1"]')), ("mail", "n1")),
+    "risk": (ACCEPTED["no fencing with a reason"], ("mail", "test bench")),
+    "bare": (ACCEPTED["no fencing with a reason"], ("n1", "n2")),
+    "witness": (changed(("witness = true\n", "")), ()),
+    "level": (GOOD + FENCING.replace("pdu]", "two]"), ("n1",)),
+    "local": (ACCEPTED["no shared storage with a lease"], ("shared_storage =",)),
+    "empty": (GOOD[: GOOD.index(GROUP)], ()),
     "same service": (
         GOOD + SECOND + '[groups.post.resources.imap]\nagent = "hamail:dovecot"\n',
-        "imap of group post is the same service as dovecot of group mail",
+        ("imap", "post", "dovecot"),
     ),
 }
 
 
-@pytest.mark.parametrize(("text", "warning"), WARNINGS.values(), ids=WARNINGS.keys())
-def test_warnings(text, warning):
-    assert any(warning in found for found in warnings(parse_cluster(text, "c.toml")))
+@pytest.mark.parametrize(("text", "data"), WARNINGS.values(), ids=WARNINGS.keys())
+def test_warnings(text, data, expect_message):
+    expect_message(warnings(parse_cluster(text, "c.toml")), *data)
 
 
 @settings(max_examples=150, deadline=None)

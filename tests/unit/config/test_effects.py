@@ -11,6 +11,7 @@ from hamail.model.state import REVISIONS_CHARACTERS_MAX, REVISIONS_KEPT
 from hamail.wording import say
 from simulator.spec import cluster
 from tests.unit.core.states import LOST, active, run
+from tests.unit.reasons import because
 
 SPEC = active().spec
 CALM = "nothing is stopped, moved or fenced by this"
@@ -26,40 +27,37 @@ def with_resource(name, **parameters):
     return replace(SPEC, groups={"mail": replace(group, resources=changed)})
 
 
-def test_what_runs_goes_on_and_the_operator_is_told_how_the_change_takes_effect():
+def test_what_runs_goes_on_and_the_operator_is_told_how_the_change_takes_effect(expect_message):
     told = effects(active(), with_resource("store", device="/dev/other"))
-    assert told == (
-        "! store of mail: must be restarted on n1",
-        "! address, dovecot and postfix of mail: restarted as well, because of the storage below",
-        "nothing is interrupted unless you agree, or give --interrupt",
-    )
+    assert [line.startswith("! ") for line in told] == [True, True, False]
+    expect_message(told, "store", "n1", "address", "dovecot", "postfix", "--interrupt")
 
 
-def test_less_safety_is_said_first():
+def test_less_safety_is_said_first(expect_message):
     told = effects(active(), replace(SPEC, fencing={}))
-    assert told[0] == "! nothing could fence n1 any more: its loss would wait for an administrator"
+    expect_message(told[0], "n1")
     weaker = replace(SPEC, groups={"mail": replace(SPEC.groups["mail"], requires=Requirement.LEASE)})
-    assert effects(active(), weaker)[0].startswith("! mail would move without a fence, on lease alone")
+    expect_message(effects(active(), weaker)[0], "mail")
 
 
-def test_groups_come_and_go():
+def test_groups_come_and_go(expect_message):
     two = cluster(groups=("lists", "mail"))
-    assert effects(active(), two)[0].startswith("lists is started as soon as every node has made sure")
-    assert effects(active(two), SPEC)[0] == "lists is no longer managed; no part of it is running"
+    expect_message(effects(active(), two)[0], "lists")
+    expect_message(effects(active(two), SPEC)[0], "lists")
 
 
-def test_detection_and_devices():
+def test_detection_and_devices(expect_message):
     told = effects(active(), replace(SPEC, detection_ms=3000))
-    assert told[0].startswith("a node counts as lost after 3 s of silence instead of 1 s")
+    expect_message(told[0], "3", "1")
     slower = {name: replace(d, timeout_ms=d.timeout_ms + 1) for name, d in SPEC.fencing.items()}
-    assert "will be tested within a minute" in effects(active(), replace(SPEC, fencing=slower))[0]
+    expect_message(effects(active(), replace(SPEC, fencing=slower))[0])
 
 
 def test_what_the_cluster_would_refuse_is_said_before():
     changed = with_resource("store", device="/dev/other")
     assert refusals(active(), changed) == ()
     moving = run(active(), LOST, start=20)
-    assert [say(why) for why in refusals(moving, changed)] == ["mail is fencing: wait until that is over"]
+    assert refusals(moving, changed) == (because("refused.group_busy", group="mail", phase="fencing"),)
     assert apply(moving, 99, c.ApplyConfig(at_ms=0, spec=changed, source="", expected_revision=1))[1].accepted is False
 
 

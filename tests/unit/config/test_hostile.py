@@ -15,7 +15,7 @@ SAMPLE = (ROOT / "etc" / "cluster.toml").read_text()
     "hostile",
     ["a" + ".a" * 5000 + " = 1", "[a" + " . 'a..b'" * 5000 + "]", 'x = {b = """\n# """, c' + ".a" * 5000 + " = 1}"],
 )
-def test_keys_of_thousands_of_parts_are_refused_unread(hostile):
+def test_keys_of_thousands_of_parts_are_refused_unread(hostile, expect_message):
     """Reading these took memory by the square of their length."""
     tracemalloc.start()
     try:
@@ -25,7 +25,7 @@ def test_keys_of_thousands_of_parts_are_refused_unread(hostile):
     finally:
         tracemalloc.stop()
     (problem,) = refusal.value.problems
-    assert problem.reason == f"has more than {LINE_DOTS_MAX} dots in one line"
+    expect_message(problem.reason, LINE_DOTS_MAX)
 
 
 def test_a_line_of_dots_is_a_good_comment():

@@ -33,12 +33,12 @@ def test_which_card(floating, here, found):
     assert interface_for([ip_interface(word) for word in floating.split()], cards(here)) == found
 
 
-def test_a_node_fits_if_any_card_is_in_the_network():
+def test_a_node_fits_if_any_card_is_in_the_network(expect_message):
     assert check_local(SPEC, cards({"ens18": "10.0.0.12/24"}), "n2") == ()
     (problem,) = check_local(SPEC, cards({"ens18": "10.0.0.12/16"}), "n2")
-    assert "no interface of n2 is in the network of 10.0.0.100/24; it has 10.0.0.0/16 on ens18" in problem.reason
+    expect_message(problem.reason, "n2", "10.0.0.100/24", "10.0.0.0/16", "ens18")
     (problem,) = check_local(parse_cluster(GOOD, "c.toml"), cards({"ens18": "10.0.0.12/24"}), "n2")
-    assert "without `interface` it would use ens18" in problem.reason
+    expect_message(problem.reason, "`interface`", "ens18")
 
 
 def test_doctor_looks_at_the_manager_of_that_card(monkeypatch):

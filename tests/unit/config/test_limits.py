@@ -24,12 +24,10 @@ def problems_of(groups: int, resources: int = 1) -> list[str]:
 
 @pytest.mark.parametrize(("groups", "resources"), [(GROUPS_MAX, 1), (1, RESOURCES_MAX)])
 def test_as_many_as_an_executor_takes(groups: int, resources: int) -> None:
-    assert not [p for p in problems_of(groups, resources) if "more than" in p]
+    assert not [p for p in problems_of(groups, resources) if ": groups: " in p or ".resources: " in p]
 
 
-def test_one_more_is_refused_with_its_number() -> None:
-    assert any(
-        f"groups: {GROUPS_MAX + 1} groups are more than the {GROUPS_MAX}" in p for p in problems_of(GROUPS_MAX + 1)
-    )
-    said = problems_of(1, RESOURCES_MAX + 1)
-    assert any(f"groups.g0.resources: {RESOURCES_MAX + 1} resources are more than" in p for p in said), said
+def test_one_more_is_refused_with_its_number(expect_message) -> None:
+    expect_message([p for p in problems_of(GROUPS_MAX + 1) if ": groups: " in p], GROUPS_MAX + 1, GROUPS_MAX)
+    said = [p for p in problems_of(1, RESOURCES_MAX + 1) if ": groups.g0.resources: " in p]
+    expect_message(said, RESOURCES_MAX + 1, RESOURCES_MAX)

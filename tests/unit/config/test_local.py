@@ -1,5 +1,6 @@
 """What only this machine can tell: its own settings and its interfaces; and what changes between two configurations."""
 
+from fnmatch import fnmatchcase
 from ipaddress import ip_interface
 from pathlib import Path
 
@@ -56,27 +57,28 @@ def test_the_sample_node_is_good_with_its_suggestions(tmp_path):
 
 
 NODE_REFUSED = {
-    "no name": ("", "node", "is missing"),
-    "odd name": ('node = "N1"', "node", "'N1' is not a name"),
-    "unknown key": ('node = "n1"\nstatedir = "/x"', "statedir", "did you mean 'state_dir'?"),
-    "relative path": ('node = "n1"\nstate_dir = "x"', "state_dir", "is a relative path"),
-    "wrong type": ('node = "n1"\nstate_dir = 1', "state_dir", "is a number; expected a string"),
-    "relative agent folder": ('node = "n1"\nagent_dirs = ["agents"]', "agent_dirs", "is a relative path"),
-    "no agent folder": ('node = "n1"\nagent_dirs = []', "agent_dirs", "names no folder"),
-    "host name": ('node = "n1"\nbind_address = "localhost"', "bind_address", "is not a numeric IP address"),
-    "log level": ('node = "n1"\nlog_level = "loud"', "log_level", "expected one of debug, info"),
-    "name server": ('node = "n1"\n[doctor]\nnameserver = "ns"', "doctor.nameserver", "not a numeric IP address"),
-    "watchdog without unit": ('node = "n1"\nwatchdog_timeout = 5', "watchdog_timeout", "without a unit"),
+    "no name": ("", "node", ()),
+    "odd name": ('node = "N1"', "node", ("'N1'",)),
+    "unknown key": ('node = "n1"\nstatedir = "/x"', "statedir", ("'state_dir'",)),
+    "relative path": ('node = "n1"\nstate_dir = "x"', "state_dir", ()),
+    "wrong type": ('node = "n1"\nstate_dir = 1', "state_dir", ()),
+    "relative agent folder": ('node = "n1"\nagent_dirs = ["agents"]', "agent_dirs", ()),
+    "no agent folder": ('node = "n1"\nagent_dirs = []', "agent_dirs", ()),
+    "host name": ('node = "n1"\nbind_address = "localhost"', "bind_address", ()),
+    "log level": ('node = "n1"\nlog_level = "loud"', "log_level", ()),
+    "name server": ('node = "n1"\n[doctor]\nnameserver = "ns"', "doctor.nameserver", ()),
+    "watchdog without unit": ('node = "n1"\nwatchdog_timeout = 5', "watchdog_timeout", ()),
 }
 
 
-@pytest.mark.parametrize(("text", "key", "reason"), NODE_REFUSED.values(), ids=NODE_REFUSED.keys())
-def test_node_refused(tmp_path, text, key, reason):
+@pytest.mark.parametrize(("text", "key", "data"), NODE_REFUSED.values(), ids=NODE_REFUSED.keys())
+def test_node_refused(tmp_path, text, key, data, expect_message):
     path = node(tmp_path, text)
     with pytest.raises(ConfigError) as refusal:
         load_node(path)
     (problem,) = refusal.value.problems
-    assert problem.place.startswith(str(path)) and problem.place.endswith(f": {key}") and reason in problem.reason
+    assert problem.place.startswith(str(path)) and problem.place.endswith(f": {key}")
+    expect_message(problem.reason, *data)
 
 
 def problems(spec, interfaces=INTERFACES, me="n1"):
@@ -95,26 +97,26 @@ def test_a_floating_address_in_the_interface_s_network_fits():
 ADDRESS = "groups.mail.resources.vip.parameters.address"
 
 
-def test_a_floating_address_outside_the_interface_s_network_is_refused():
+def test_a_floating_address_outside_the_interface_s_network_is_refused(expect_message):
     ((place, reason),) = problems(floating("10.0.0.100/24", "eth1"))
     assert place == ADDRESS
-    assert reason.startswith("10.0.0.100/24 is not in the network of eth1 on n1, which has 192.168.7.0/24")
+    expect_message(reason, "10.0.0.100/24", "eth1", "n1", "192.168.7.0/24")
 
 
-def test_another_prefix_than_the_interface_s_is_refused():
+def test_another_prefix_than_the_interface_s_is_refused(expect_message):
     ((_, reason),) = problems(floating("10.0.0.100/16"))
-    assert "10.0.0.100/16 is not in the network of eth0 on n1, which has 10.0.0.0/24" in reason
+    expect_message(reason, "10.0.0.100/16", "eth0", "n1", "10.0.0.0/24")
 
 
-def test_a_family_that_the_interface_does_not_have_is_refused():
+def test_a_family_that_the_interface_does_not_have_is_refused(expect_message):
     ((_, reason),) = problems(floating("10.0.0.100/24 fd00::100/64"))
-    assert "fd00::100/64 is not in the network of eth0 on n1, which has no IPv6 network" in reason
+    expect_message(reason, "fd00::100/64", "eth0", "n1", "IPv6")
 
 
-def test_an_unknown_interface_is_refused():
-    assert problems(floating("10.0.0.100/24", "eht0")) == [
-        ("groups.mail.resources.vip.parameters.interface", "n1 has no network interface 'eht0' (did you mean 'eth0'?)")
-    ]
+def test_an_unknown_interface_is_refused(expect_message):
+    ((place, why),) = problems(floating("10.0.0.100/24", "eht0"))
+    assert place == "groups.mail.resources.vip.parameters.interface"
+    expect_message(why, "n1", "'eht0'", "'eth0'")
 
 
 def test_an_acknowledged_network_is_not_checked():
@@ -141,15 +143,16 @@ def test_local_interfaces_are_read_with_their_networks():
 WATCHDOG = parse_cluster(changed(('"10.0.0.11"', '"10.0.0.11"\nwatchdog_device = "/dev/watchdog"')), "c.toml")
 
 
-def test_the_node_must_agree_with_what_the_cluster_believes_of_it():
+def test_the_node_must_agree_with_what_the_cluster_believes_of_it(expect_message):
     assert check_node(SPEC, NodeConfig(node="n1")) == ()
     assert check_node(WATCHDOG, NodeConfig(node="n1", watchdog_device="/dev/watchdog")) == ()
     (stranger,) = check_node(SPEC, NodeConfig(node="n9"))
-    assert stranger.reason == "'n9' is not among the nodes of cluster mail: n1, n2, n3"
+    expect_message(stranger.reason, "'n9'", "n1", "n2", "n3")
     (missing,) = check_node(WATCHDOG, NodeConfig(node="n1"))
-    assert missing.reason == "is not set, but the cluster relies on /dev/watchdog of n1"
+    expect_message(missing.reason, "/dev/watchdog", "n1")
     (other,) = check_node(WATCHDOG, NodeConfig(node="n1", watchdog_device="/dev/watchdog", watchdog_timeout_s=30))
-    assert (other.place, other.reason) == ("watchdog_timeout", "is 30s, but the other nodes expect 5s")
+    assert other.place == "watchdog_timeout"
+    expect_message(other.reason, "30s", "5s")
 
 
 DIFFERENCES = {
@@ -160,19 +163,19 @@ DIFFERENCES = {
     "address": (changed(("10.0.0.12", "10.0.0.22")), ["nodes.n2.address: '10.0.0.12' -> '10.0.0.22'"]),
     "watchdog device": (
         changed(('"10.0.0.12"', '"10.0.0.12"\nwatchdog_device = "/dev/wd"')),
-        ["nodes.n2.watchdog_device: not set -> '/dev/wd'"],
+        ["nodes.n2.watchdog_device: * -> '/dev/wd'"],
     ),
     "order of nodes": (changed(('["n1", "n2"]', '["n2", "n1"]')), ["groups.mail.nodes: n1, n2 -> n2, n1"]),
     "parameter": (changed(("10.0.0.250", "10.0.0.251")), ["fencing.pdu.parameters.ip: '10.0.0.250' -> '10.0.0.251'"]),
     "parameter removed": (
         changed((", verbose = false", "")),
-        ["fencing.pdu.parameters.verbose: removed (was 'false')"],
+        ["fencing.pdu.parameters.verbose: *'false'*"],
     ),
     "requirement": (
         changed(("[groups.mail]\n", '[groups.mail]\nrequires = "lease"\nunsafe_reason = "bench"\n')),
-        ["groups.mail.requires: fencing -> lease", "groups.mail.unsafe_reason: not set -> 'bench'"],
+        ["groups.mail.requires: fencing -> lease", "groups.mail.unsafe_reason: * -> 'bench'"],
     ),
-    "group added": (GOOD + SECOND, ["groups.post: added"]),
+    "group added": (GOOD + SECOND, ["groups.post: *"]),
     "interval": (
         changed(('monitor_interval = "10s"', 'monitor_interval = "1500ms"')),
         ["groups.mail.resources.dovecot.monitor_interval: 10s -> 1500ms"],
@@ -181,12 +184,18 @@ DIFFERENCES = {
 
 
 @pytest.mark.parametrize(("text", "lines"), DIFFERENCES.values(), ids=DIFFERENCES.keys())
-def test_differences(text, lines):
-    assert diff(SPEC, parse_cluster(text, "c.toml")) == lines
+def test_differences(text, lines, expect_message):
+    found = diff(SPEC, parse_cluster(text, "c.toml"))
+    assert len(found) == len(lines)
+    for line, pattern in zip(found, lines, strict=True):
+        assert fnmatchcase(line, pattern)
+    if found:
+        expect_message(found)
 
 
-def test_removed_is_said():
-    assert diff(parse_cluster(GOOD + SECOND, "c.toml"), SPEC) == ["groups.post: removed"]
+def test_removed_is_said(expect_message):
+    (line,) = diff(parse_cluster(GOOD + SECOND, "c.toml"), SPEC)
+    expect_message(line, "groups.post:")
 
 
 def test_lines_of_keys():

@@ -81,19 +81,21 @@ def test_a_device_of_the_removed_node_alone_goes_with_it() -> None:
     assert set(tomllib.loads(after(after(EXAMPLE + own, **ADD), what="remove", node="n1"))["fencing"]) == {"pdu"}
 
 
-def test_the_last_executor_of_a_device_is_not_removed() -> None:
+def test_the_last_executor_of_a_device_is_not_removed(expect_message) -> None:
     own = '\n[fencing.ipmi-n2]\nagent = "fence_ipmilan"\ntargets = { n2 = "n2" }\nexecutors = ["n1"]\n'
-    with pytest.raises(ConfigError, match="n1 is the only node that may run this device"):
+    with pytest.raises(ConfigError) as raised:
         after(after(EXAMPLE + own, **ADD), what="remove", node="n1")
+    expect_message(raised.value, "n1")
 
 
-def test_one_of_two_power_supplies_is_not_enough() -> None:
+def test_one_of_two_power_supplies_is_not_enough(expect_message) -> None:
     strips = "".join(
         f'\n[fencing.{name}]\nagent = "fence_apc"\ntargets = {{ n1 = "1", n2 = "2" }}\ntogether = "both"\n'
         for name in "ab"
     )
-    with pytest.raises(ConfigError, match="a only works together with b"):
+    with pytest.raises(ConfigError) as raised:
         after(EXAMPLE + strips, **{**ADD, "plugs": {"a": ("4",)}})
+    expect_message(raised.value)
 
 
 def test_what_a_user_types_stays_a_value() -> None:

@@ -43,21 +43,22 @@ def test_a_window_goes_by_the_clocks_of_its_zone(window, local, is_open):
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "data"),
     [
-        ('failback = "02:00-04:00"', "must end with UTC or the name of a time zone"),
-        ('failback = "02:00-04:00 CET"', "must end with UTC or the name of a time zone"),
-        ('failback = "02:00-04:00 Europe/Berlim"', "'Europe/Berlim' is not known"),
-        ('failback = "Mo-Fr 02:00-04:00 UTC"', "'Mo' is not a day"),
-        ('failback = "02:00-25:00 UTC"', "25:00 is not a time of day"),
-        ('failback = "02:00-02:00 UTC"', "no clear length"),
-        ('failback = "yes"', 'write "never", "always", or a window'),
-        ('avoid = ["list"]', "no group is called 'list'"),
-        ('never_with = ["mail"]', "apart from itself"),
+        ('failback = "02:00-04:00"', ("UTC",)),
+        ('failback = "02:00-04:00 CET"', ("UTC",)),
+        ('failback = "02:00-04:00 Europe/Berlim"', ("'Europe/Berlim'",)),
+        ('failback = "Mo-Fr 02:00-04:00 UTC"', ("'Mo'",)),
+        ('failback = "02:00-25:00 UTC"', ("25:00",)),
+        ('failback = "02:00-02:00 UTC"', ()),
+        ('failback = "yes"', ('"never"', '"always"')),
+        ('avoid = ["list"]', ("'list'",)),
+        ('never_with = ["mail"]', ()),
     ],
 )
-def test_mistakes_are_named(line, said):
+def test_mistakes_are_named(line, data, expect_message):
     with pytest.raises(ConfigError) as raised:
         parsed(line)
     (problem,) = raised.value.problems
-    assert said in problem.reason and f"groups.mail.{line.split()[0]}" in str(problem)
+    assert f"groups.mail.{line.split()[0]}" in str(problem)
+    expect_message(problem.reason, *data)

@@ -45,33 +45,33 @@ def test_one_line_each():
 
 
 @pytest.mark.parametrize(
-    ("cluster", "group", "place", "why"),
+    ("cluster", "group", "place", "data"),
     [
-        ("", 'failovers = "often"', "groups.mail.failovers", "is not a count and a period"),
-        ("", "failovers = 3", "groups.mail.failovers", "expected a string"),
-        ("", 'failovers = ""', "groups.mail.failovers", "is empty"),
-        ("", 'failovers = "3 in"', "groups.mail.failovers", "is not a count and a period"),
-        ("", 'failovers = "3 in 10"', "groups.mail.failovers", "is not a duration"),
-        ("", 'failovers = "3 in 1h,"', "groups.mail.failovers", "is not a count and a period"),
-        ("", 'failovers = "101 in 1h"', "groups.mail.failovers", "at most 100"),
-        ("", 'failovers = "-1 in 1h"', "groups.mail.failovers", "is not a count and a period"),
-        ("", 'failovers = "1 in 31d"', "groups.mail.failovers", "between 1s and 30d"),
-        ("", 'failovers = "1 in 10ms"', "groups.mail.failovers", "between 1s and 30d"),
-        ("", 'failovers = "3 in 15m, 1 in 24h"', "groups.mail.failovers", "can never be used up before"),
-        ("", 'failovers = "1 in 15m, 2 in 15m, 1 in 15m"', "groups.mail.failovers", "can never be used up before"),
-        ("", 'failovers = "1 in 1m, 2 in 2m, 3 in 3m, 4 in 4m, 5 in 5m"', "groups.mail.failovers", "at most 4"),
-        ('quarantine = "1 in 10m"', "", "cluster.quarantine", "at least 2"),
-        ('quarantine = "never"', "", "cluster.quarantine", 'or "off"'),
-        ("quarantine = true", "", "cluster.quarantine", "expected a string"),
-        ('quarantine_for = "10s"', "", "cluster.quarantine_for", "between 1m and 30d"),
-        ('quarantine_for = "31d"', "", "cluster.quarantine_for", "between 1m and 30d"),
-        ('failovers = "1 in 1h"', "", "cluster.failovers", "is not known here"),
+        ("", 'failovers = "often"', "groups.mail.failovers", ()),
+        ("", "failovers = 3", "groups.mail.failovers", ()),
+        ("", 'failovers = ""', "groups.mail.failovers", ()),
+        ("", 'failovers = "3 in"', "groups.mail.failovers", ()),
+        ("", 'failovers = "3 in 10"', "groups.mail.failovers", ()),
+        ("", 'failovers = "3 in 1h,"', "groups.mail.failovers", ()),
+        ("", 'failovers = "101 in 1h"', "groups.mail.failovers", ("100",)),
+        ("", 'failovers = "-1 in 1h"', "groups.mail.failovers", ()),
+        ("", 'failovers = "1 in 31d"', "groups.mail.failovers", ("1s", "30d")),
+        ("", 'failovers = "1 in 10ms"', "groups.mail.failovers", ("1s", "30d")),
+        ("", 'failovers = "3 in 15m, 1 in 24h"', "groups.mail.failovers", ()),
+        ("", 'failovers = "1 in 15m, 2 in 15m, 1 in 15m"', "groups.mail.failovers", ()),
+        ("", 'failovers = "1 in 1m, 2 in 2m, 3 in 3m, 4 in 4m, 5 in 5m"', "groups.mail.failovers", ("4",)),
+        ('quarantine = "1 in 10m"', "", "cluster.quarantine", ("2",)),
+        ('quarantine = "never"', "", "cluster.quarantine", ('"off"',)),
+        ("quarantine = true", "", "cluster.quarantine", ()),
+        ('quarantine_for = "10s"', "", "cluster.quarantine_for", ("1m", "30d")),
+        ('quarantine_for = "31d"', "", "cluster.quarantine_for", ("1m", "30d")),
+        ('failovers = "1 in 1h"', "", "cluster.failovers", ()),
     ],
 )
-def test_wrong_policies_are_refused_with_place_and_reason(cluster, group, place, why):
+def test_wrong_policies_are_refused_with_place_and_reason(cluster, group, place, data, expect_message):
     with pytest.raises(ConfigError) as error:
         read(cluster, group)
-    assert any(place in p.place and why in p.reason for p in error.value.problems), error.value.problems
+    expect_message([p.reason for p in error.value.problems if place in p.place], *data)
 
 
 def test_a_change_is_shown_as_it_is_written():

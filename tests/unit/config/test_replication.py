@@ -36,28 +36,28 @@ def test_settings_are_read(lines, expected):
 
 
 @pytest.mark.parametrize(
-    ("lines", "words"),
+    ("lines", "data"),
     [
-        ('loss = "16M"', "could be a size or a time"),
-        ('loss = "little"', 'a size such as "16MiB"'),
-        ('loss = "any"', "cannot wait for a copy"),
-        ("loss = 0", "string"),
-        ("replicated = false", "always replicated"),
-        ('delay = { n9 = "1h" }', "is not a node of mail"),
-        ('delay = { n2 = "1ms" }', "1s to 14d"),
-        ('after = ["storage"]', "remove `after`"),
-        ("critical = false", "always critical"),
+        ('loss = "16M"', ()),
+        ('loss = "little"', ('"16MiB"',)),
+        ('loss = "any"', ()),
+        ("loss = 0", ()),
+        ("replicated = false", ()),
+        ('delay = { n9 = "1h" }', ("mail",)),
+        ('delay = { n2 = "1ms" }', ("1s", "14d")),
+        ('after = ["storage"]', ("`after`",)),
+        ("critical = false", ()),
     ],
 )
-def test_wrong_settings_are_refused_with_place_and_cause(lines, words):
+def test_wrong_settings_are_refused_with_place_and_cause(lines, data, expect_message):
     ((place, why),) = refused(GOOD + DATABASE + lines)
     assert "groups.mail.resources.data" in place
-    assert words in why
+    expect_message(why, *data)
 
 
-def test_loss_needs_a_replicated_resource():
+def test_loss_needs_a_replicated_resource(expect_message):
     ((_, why),) = refused(GOOD + 'loss = "10s"')
-    assert "only for replicated resources" in why
+    expect_message(why)
 
 
 def test_a_changed_limit_is_shown():
@@ -68,9 +68,9 @@ def test_a_changed_limit_is_shown():
 @pytest.mark.parametrize(
     "text", [on_drbd("/dev/drbd0"), on_drbd("/dev/drbd/by-res/r0/0"), on_drbd("/dev/drbd1", 'after = ["disk"]')]
 )
-def test_a_file_system_on_unmanaged_drbd_is_refused(text):
+def test_a_file_system_on_unmanaged_drbd_is_refused(text, expect_message):
     ((_, why),) = refused(text)
-    assert "is a DRBD device" in why
+    expect_message(why)
 
 
 @pytest.mark.parametrize("device", ["/dev/drbd0", "/dev/drbd/by-res/r0/0"])

@@ -38,33 +38,33 @@ def test_what_is_left_out_keeps_its_default():
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "data"),
     [
-        ('[thresholds]\nstorage_fre = "off"', "did you mean 'storage_free'"),
-        ('[thresholds]\nstorage_free = "10%"', 'write "off", or the limits as in { warning = "10%'),
-        ("[thresholds]\nstorage_free = { warning = 10 }", "write a percentage or a size"),
-        ('[thresholds]\nstorage_free = { warning = "100%" }', "less than 100%"),
-        ('[thresholds]\nstorage_free = { warning = "2%" }', "warning (2%) must be above critical (3%, at most 20GiB"),
-        ("[thresholds]\nqueue_length = { warning = 20000 }", "must be below critical (10000, the default)"),
-        ("[thresholds]\nqueue_length = { warning = -1 }", "more than zero"),
-        ("[thresholds]\nqueue_length = { warning = true }", "is true or false"),
-        ("[thresholds]\nqueue_length = { warn = 1 }", "did you mean 'warning'"),
-        ("[thresholds]\nqueue_age = { warning = 5 }", "'5' is not a duration"),
-        ("[gateway]", "ping: is missing"),
-        ("[gateway]\nping = []", "between 1 and 8"),
-        ('[gateway]\nping = "router.example.org"', "not an IP address"),
-        ('[gateway]\nping = ["127.0.0.1"]', "not the address of another machine"),
-        ('[gateway]\nping = ["10.0.0.100"]', "belongs to this cluster"),
-        ('[gateway]\nping = ["10.0.0.11"]', "belongs to this cluster"),
-        ('[gateway]\nping = ["fe80::1"]', "add the interface"),
-        ('[gateway]\nping = "default"\nlost_after = "2s"', "between 5s and 1h"),
+        ('[thresholds]\nstorage_fre = "off"', ("'storage_free'",)),
+        ('[thresholds]\nstorage_free = "10%"', ('"off"', 'warning = "10%')),
+        ("[thresholds]\nstorage_free = { warning = 10 }", ()),
+        ('[thresholds]\nstorage_free = { warning = "100%" }', ("100%",)),
+        ('[thresholds]\nstorage_free = { warning = "2%" }', ("warning", "2%", "3%", "20GiB")),
+        ("[thresholds]\nqueue_length = { warning = 20000 }", ("10000",)),
+        ("[thresholds]\nqueue_length = { warning = -1 }", ()),
+        ("[thresholds]\nqueue_length = { warning = true }", ()),
+        ("[thresholds]\nqueue_length = { warn = 1 }", ("'warning'",)),
+        ("[thresholds]\nqueue_age = { warning = 5 }", ("'5'",)),
+        ("[gateway]", ("ping",)),
+        ("[gateway]\nping = []", ("1", "8")),
+        ('[gateway]\nping = "router.example.org"', ()),
+        ('[gateway]\nping = ["127.0.0.1"]', ()),
+        ('[gateway]\nping = ["10.0.0.100"]', ()),
+        ('[gateway]\nping = ["10.0.0.11"]', ()),
+        ('[gateway]\nping = ["fe80::1"]', ()),
+        ('[gateway]\nping = "default"\nlost_after = "2s"', ("5s", "1h")),
     ],
 )
-def test_mistakes_are_named(text, words):
+def test_mistakes_are_named(text, data, expect_message):
     with pytest.raises(ConfigError) as caught:
         spec(text)
     (problem,) = caught.value.problems
-    assert words in f"{problem.place}: {problem.reason}"
+    expect_message(f"{problem.place}: {problem.reason}", *data)
 
 
 @pytest.mark.parametrize(

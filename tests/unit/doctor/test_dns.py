@@ -66,61 +66,62 @@ def test_a_well_kept_domain() -> None:
 
 # check, records that are different, verdict, words
 TABLE = [
-    ("dns-address", {"a": ""}, OK, VIP6),
-    ("dns-address", {"a": "", "aaaa": ""}, FAIL, "has no address"),
-    ("dns-address", {"a": f"{HOST}. 300 IN A {NODE}"}, FAIL, "does not move with the group"),
-    ("dns-mx", {"mx": ""}, FAIL, "has no MX"),
-    ("dns-mx", {"mx": "example.org. 300 IN MX 10 alias.example.org.", "c": f"alias.example.org. 300 IN CNAME {HOST}."}, FAIL, "is an alias"),
-    ("dns-mx", {"mx": "example.org. 300 IN MX 10 none.example.org."}, FAIL, "has no address"),
-    ("dns-mx", {"mx": "example.org. 300 IN MX 10 o.example.org.", "o": f"o.example.org. 300 IN A {NODE}"}, WARN, "none of its MX"),
-    ("dns-mx", {"a": f"{HOST}. 300 IN A {VIP}\n{HOST}. 300 IN A {NODE}"}, WARN, "also resolves to"),
-    ("dns-ptr", {"ptr": ""}, FAIL, "has no PTR"),
-    ("dns-ptr", {"ptr": "25.69.2.81.in-addr.arpa. 300 IN PTR other.example.org."}, FAIL, "does not resolve back"),
-    ("dns-ptr", {"ptr": "25.69.2.81.in-addr.arpa. 300 IN PTR o.example.org.", "o": f"o.example.org. 300 IN A {VIP}"}, WARN, "but Postfix calls itself"),
-    ("dns-ttl", {"a": f"{HOST}. 86400 IN A {VIP}"}, WARN, "86400 s"),
-    ("dns-spf", {"spf": ""}, WARN, "has no SPF"),
-    ("dns-spf", {"spf": f'example.org. 300 IN TXT "v=spf1 ip4:{NODE} -all"'}, FAIL, f"result is fail for {VIP}"),
-    ("dns-spf", {"spf": 'example.org. 300 IN TXT "v=spf1 mx ?all"'}, WARN, "no sender is refused"),
-    ("dns-spf", {"spf": 'example.org. 300 IN TXT "v=spf1 mx"\nexample.org. 300 IN TXT "v=spf1 -all"'}, FAIL, "2 SPF records"),
-    ("dns-spf", {"spf": 'example.org. 300 IN TXT "v=spf1 include:example.org -all"'}, FAIL, "includes itself"),
-    ("dns-spf", {"spf": 'example.org. 300 IN TXT "v=spf1 ' + "a:mta-sts.example.org " * 11 + '-all"'}, FAIL, "more than 10 look-ups"),
-    ("dns-spf", {"spf": 'example.org. 300 IN TXT "v=spf1 nonsense -all"'}, FAIL, "not an SPF mechanism"),
-    ("dns-dkim", {"dkim": ""}, FAIL, "is not published"),
-    ("dns-dkim", {"dkim": 's1._domainkey.example.org. 300 IN TXT "v=DKIM1; p="'}, FAIL, "is revoked"),
-    ("dns-dkim", {"dkim": 's1._domainkey.example.org. 300 IN TXT "v=DKIM1; p=WFla"'}, FAIL, "is not the key"),
-    ("dns-dmarc", {"dmarc": ""}, WARN, "has no DMARC"),
-    ("dns-dmarc", {"dmarc": '_dmarc.example.org. 300 IN TXT "v=DMARC1; p=maybe"'}, FAIL, "no valid p="),
-    ("dns-dmarc", {"dmarc": GOOD["dmarc"] + '\n_dmarc.example.org. 300 IN TXT "v=DMARC1; p=none"'}, FAIL, "more than one"),
-    ("dns-mta-sts", {"sts": ""}, OK, "optional"),
-    ("dns-tlsa", {"tlsa": ""}, OK, "optional"),
-    ("dns-tlsa", {"tlsa": f"_25._tcp.{HOST}. 300 IN TLSA 3 1 1 {'0' * 64}"}, FAIL, "does not match"),
-    ("dns-tlsa", {"tlsa": f"_25._tcp.{HOST}. 300 IN TLSA 2 1 1 {TLSA}"}, UNKNOWN, "names a CA"),
-    ("dns-tlsa", {"tlsa": f"_25._tcp.{HOST}. 300 IN TLSA 3 0 1 {hashlib.sha256(CERTIFICATE).hexdigest()}"}, OK, "fits"),
+    ("dns-address", {"a": ""}, OK, (VIP6,)),
+    ("dns-address", {"a": "", "aaaa": ""}, FAIL, ()),
+    ("dns-address", {"a": f"{HOST}. 300 IN A {NODE}"}, FAIL, ()),
+    ("dns-mx", {"mx": ""}, FAIL, ()),
+    ("dns-mx", {"mx": "example.org. 300 IN MX 10 alias.example.org.", "c": f"alias.example.org. 300 IN CNAME {HOST}."}, FAIL, ()),
+    ("dns-mx", {"mx": "example.org. 300 IN MX 10 none.example.org."}, FAIL, ()),
+    ("dns-mx", {"mx": "example.org. 300 IN MX 10 o.example.org.", "o": f"o.example.org. 300 IN A {NODE}"}, WARN, ()),
+    ("dns-mx", {"a": f"{HOST}. 300 IN A {VIP}\n{HOST}. 300 IN A {NODE}"}, WARN, ()),
+    ("dns-ptr", {"ptr": ""}, FAIL, ()),
+    ("dns-ptr", {"ptr": "25.69.2.81.in-addr.arpa. 300 IN PTR other.example.org."}, FAIL, ()),
+    ("dns-ptr", {"ptr": "25.69.2.81.in-addr.arpa. 300 IN PTR o.example.org.", "o": f"o.example.org. 300 IN A {VIP}"}, WARN, ()),
+    ("dns-ttl", {"a": f"{HOST}. 86400 IN A {VIP}"}, WARN, ("86400",)),
+    ("dns-spf", {"spf": ""}, WARN, ()),
+    ("dns-spf", {"spf": f'example.org. 300 IN TXT "v=spf1 ip4:{NODE} -all"'}, FAIL, (VIP,)),
+    ("dns-spf", {"spf": 'example.org. 300 IN TXT "v=spf1 mx ?all"'}, WARN, ()),
+    ("dns-spf", {"spf": 'example.org. 300 IN TXT "v=spf1 mx"\nexample.org. 300 IN TXT "v=spf1 -all"'}, FAIL, ("2 SPF",)),
+    ("dns-spf", {"spf": 'example.org. 300 IN TXT "v=spf1 include:example.org -all"'}, FAIL, ()),
+    ("dns-spf", {"spf": 'example.org. 300 IN TXT "v=spf1 ' + "a:mta-sts.example.org " * 11 + '-all"'}, FAIL, ("10",)),
+    ("dns-spf", {"spf": 'example.org. 300 IN TXT "v=spf1 nonsense -all"'}, FAIL, ()),
+    ("dns-dkim", {"dkim": ""}, FAIL, ()),
+    ("dns-dkim", {"dkim": 's1._domainkey.example.org. 300 IN TXT "v=DKIM1; p="'}, FAIL, ()),
+    ("dns-dkim", {"dkim": 's1._domainkey.example.org. 300 IN TXT "v=DKIM1; p=WFla"'}, FAIL, ()),
+    ("dns-dmarc", {"dmarc": ""}, WARN, ()),
+    ("dns-dmarc", {"dmarc": '_dmarc.example.org. 300 IN TXT "v=DMARC1; p=maybe"'}, FAIL, ("p=",)),
+    ("dns-dmarc", {"dmarc": GOOD["dmarc"] + '\n_dmarc.example.org. 300 IN TXT "v=DMARC1; p=none"'}, FAIL, ()),
+    ("dns-mta-sts", {"sts": ""}, OK, ()),
+    ("dns-tlsa", {"tlsa": ""}, OK, ()),
+    ("dns-tlsa", {"tlsa": f"_25._tcp.{HOST}. 300 IN TLSA 3 1 1 {'0' * 64}"}, FAIL, ()),
+    ("dns-tlsa", {"tlsa": f"_25._tcp.{HOST}. 300 IN TLSA 2 1 1 {TLSA}"}, UNKNOWN, ()),
+    ("dns-tlsa", {"tlsa": f"_25._tcp.{HOST}. 300 IN TLSA 3 0 1 {hashlib.sha256(CERTIFICATE).hexdigest()}"}, OK, ()),
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("name", "changed", "verdict", "words"), TABLE, ids=range(len(TABLE)))
-def test_judge(name: str, changed: dict[str, str], verdict: Verdict, words: str) -> None:
+@pytest.mark.parametrize(("name", "changed", "verdict", "data"), TABLE, ids=range(len(TABLE)))
+def test_judge(name: str, changed: dict[str, str], verdict: Verdict, data, expect_message) -> None:
     found = opinions(name, asked({**GOOD, **changed}))
     said = [f"{o.reason} {o.remedy}" for o in found if o.verdict is verdict]
-    assert any(words in text for text in said), found
+    expect_message(said, *data)
     assert all(o.remedy for o in found if o.verdict in (FAIL, WARN))
 
 
 @pytest.mark.parametrize(
-    ("policy", "verdict", "words"),
+    ("policy", "verdict", "data"),
     [
-        (POLICY, OK, "mode enforce"),
-        (POLICY.replace(HOST, "*.example.org"), OK, "covers"),
-        (POLICY.replace(HOST, "old.example.org"), FAIL, "does not cover the MX"),
-        (POLICY.replace(HOST, "old.example.org").replace("enforce", "testing"), WARN, "enforce would stop"),
-        ("version: STSv1\nmode: odd\n", FAIL, "no valid version or mode"),
-        (OSError("connection refused"), FAIL, "connection refused"),
+        (POLICY, OK, ("enforce",)),
+        (POLICY.replace(HOST, "*.example.org"), OK, ()),
+        (POLICY.replace(HOST, "old.example.org"), FAIL, ()),
+        (POLICY.replace(HOST, "old.example.org").replace("enforce", "testing"), WARN, ()),
+        ("version: STSv1\nmode: odd\n", FAIL, ()),
+        (OSError("connection refused"), FAIL, ()),
     ],
 )
-def test_mta_sts_policies(policy: str | Exception, verdict: Verdict, words: str) -> None:
+def test_mta_sts_policies(policy: str | Exception, verdict: Verdict, data, expect_message) -> None:
     (found,) = opinions("dns-mta-sts", asked(GOOD, policy))
-    assert found.verdict is verdict and words in found.reason
+    assert found.verdict is verdict
+    expect_message(found.reason, *data)
 
 
 def test_a_zone_without_dnssec_makes_tlsa_useless() -> None:
@@ -144,11 +145,12 @@ def test_a_server_that_fails_for_a_name_leaves_it_unknown() -> None:
     assert not [line for line in judged(f, ("dns",)) if line.verdict is FAIL]
 
 
-def test_no_server_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_server_answers(monkeypatch: pytest.MonkeyPatch, expect_message) -> None:
     monkeypatch.setattr(resolve, "LIFETIME_S", 0.2)
     f = asked(GOOD, deaf=True)
     lines = judged(f, ("dns",))
-    assert {line.verdict for line in lines} == {UNKNOWN} and "no name server answers" in lines[0].reason
+    assert {line.verdict for line in lines} == {UNKNOWN}
+    expect_message(lines[0].reason)
     assert f.dns is not None and len(f.dns.answers) <= 3, "it must not wait for every name"
 
 
@@ -175,10 +177,11 @@ def test_what_to_ask_comes_from_postfix_and_the_keys() -> None:
     ]  # fmt: skip
 
 
-def test_a_key_that_cannot_be_used_and_no_selector_at_all() -> None:
+def test_a_key_that_cannot_be_used_and_no_selector_at_all(expect_message) -> None:
     broken = DkimSelector(domain="example.org", selector="s1", source="n2", problem="cannot be read")
     (found,) = opinions("dns-dkim", asked(GOOD, chosen=(broken,)))
-    assert found.verdict is FAIL and "on n2" in found.reason
+    assert found.verdict is FAIL
+    expect_message(found.reason, "n2")
     assert opinions("dns-dkim", asked(GOOD, chosen=()))[0].verdict is UNKNOWN
 
 

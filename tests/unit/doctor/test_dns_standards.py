@@ -46,79 +46,81 @@ def judge(
 
 
 @pytest.mark.parametrize(
-    ("terms", "zone", "verdict", "words"),
+    ("terms", "zone", "verdict", "data"),
     [
-        ("include:gone.example mx -all", {}, FAIL, "refers to gone.example, which has no SPF"),
-        ("redirect=gone.example", {}, FAIL, "refers to gone.example, which has no SPF"),
-        ("mx//64 -all", {}, OK, "allows"),
-        ("a//64 -all", {A: VIP}, OK, "allows"),
-        ("a//24 -all", {A: NODE}, FAIL, "result is fail"),
-        ("a/24//64 -all", {A: NODE}, OK, "allows"),
-        ("include:%{d2}.v.example ~all", {"example.org.v.example TXT": f"v=spf1 ip4:{VIP}"}, OK, "allows"),
-        ("exists:%{i}.v.example -all", {f"{VIP}.v.example A": "127.0.0.2"}, OK, "allows"),
-        ("exists:%{ir}.%{v}.%{h} -all", {f"25.69.2.81.in-addr.{HOST} A": "127.0.0.2"}, OK, "allows"),
-        ("exists:%{l}.v.example -all", {}, UNKNOWN, "%{l}"),
-        ("ptr:example.org -all", {}, OK, "allows"),
-        ("ptr:ample.org -all", {}, FAIL, "result is fail"),
-        ("MX -ALL exp=why.example", {}, OK, "allows"),
-        ("mx +all -all", {}, WARN, "ends with +all"),
-        ("redirect=v.example", {"v.example TXT": "v=spf1 +all"}, WARN, "ends with +all"),
-        (f"mx ipv4:{NODE} -all", {}, FAIL, "not an SPF mechanism"),
-        (f"mx a:{NODE} -all", {}, FAIL, "not a valid form"),
-        ("mx ip4:2001:db8::1 -all", {}, FAIL, "not a valid form"),
-        ("mx \u2013all", {}, FAIL, "u2013"),
-        ("mx redirect=a.example redirect=b.example", {}, FAIL, "twice"),
-        ("a:a.example a:b.example mx -all", {}, OK, "allows"),
-        ("a:a.example a:b.example a:c.example mx -all", {}, FAIL, "find nothing"),
-        ("mx -all", {MX: "|".join(f"{n} {HOST}." for n in range(11))}, FAIL, "more than 10 MX"),
+        ("include:gone.example mx -all", {}, FAIL, ("gone.example",)),
+        ("redirect=gone.example", {}, FAIL, ("gone.example",)),
+        ("mx//64 -all", {}, OK, ()),
+        ("a//64 -all", {A: VIP}, OK, ()),
+        ("a//24 -all", {A: NODE}, FAIL, ()),
+        ("a/24//64 -all", {A: NODE}, OK, ()),
+        ("include:%{d2}.v.example ~all", {"example.org.v.example TXT": f"v=spf1 ip4:{VIP}"}, OK, ()),
+        ("exists:%{i}.v.example -all", {f"{VIP}.v.example A": "127.0.0.2"}, OK, ()),
+        ("exists:%{ir}.%{v}.%{h} -all", {f"25.69.2.81.in-addr.{HOST} A": "127.0.0.2"}, OK, ()),
+        ("exists:%{l}.v.example -all", {}, UNKNOWN, ("%{l}",)),
+        ("ptr:example.org -all", {}, OK, ()),
+        ("ptr:ample.org -all", {}, FAIL, ()),
+        ("MX -ALL exp=why.example", {}, OK, ()),
+        ("mx +all -all", {}, WARN, ("+all",)),
+        ("redirect=v.example", {"v.example TXT": "v=spf1 +all"}, WARN, ("+all",)),
+        (f"mx ipv4:{NODE} -all", {}, FAIL, ()),
+        (f"mx a:{NODE} -all", {}, FAIL, ()),
+        ("mx ip4:2001:db8::1 -all", {}, FAIL, ()),
+        ("mx \u2013all", {}, FAIL, ("\\u2013all",)),
+        ("mx redirect=a.example redirect=b.example", {}, FAIL, ()),
+        ("a:a.example a:b.example mx -all", {}, OK, ()),
+        ("a:a.example a:b.example a:c.example mx -all", {}, FAIL, ()),
+        ("mx -all", {MX: "|".join(f"{n} {HOST}." for n in range(11))}, FAIL, ("10 MX",)),
     ],
 )
-def test_spf(terms: str, zone: Zone, verdict: Verdict, words: str) -> None:
+def test_spf(terms: str, zone: Zone, verdict: Verdict, data, expect_message) -> None:
     verdicts, text = judge("spf", zone | {f"{DOMAIN} TXT": f"v=spf1 {terms}"})
-    assert verdicts == {verdict} and words in text, text
+    assert verdicts == {verdict}, text
+    expect_message(text, *data)
 
 
 BACKUP: Zone = {MX: f"10 {HOST}.|20 b.example.", "b.example A": NODE, "_25._tcp.b.example TLSA": f"3 1 1 {OLD}"}
 REJECT = "v=DMARC1; p=reject"
 CASES: dict[str, tuple[Zone, Verdict, str]] = {
-    "mx: none, but the address floats": ({MX: "", A: VIP}, OK, "its own address"),
-    "mx: none, and another address": ({MX: "", A: NODE}, FAIL, "does not move"),
-    "mx: an alias that leads here": ({f"{HOST} CNAME": "b.example"}, FAIL, "is an alias"),
-    "mx: null": ({MX: "0 .", A: VIP}, FAIL, "null MX"),
-    "mx: no answer for its address": ({f"{HOST} A": None}, UNKNOWN, "SERVFAIL"),
-    "ptr: no answer for its address": ({f"{HOST} A": None}, UNKNOWN, "SERVFAIL"),
-    "dmarc: two labels up": ({TOP: REJECT}, OK, "p=reject (_dmarc.example.org)"),
-    "dmarc: for subdomains": ({TOP: f"{REJECT}; sp=none"}, OK, "sp=none"),
-    "dmarc: the highest counts": ({TOP: REJECT, ABOVE: "v=DMARC1; p=none"}, OK, "p=reject"),
-    "dmarc: psd ends the walk": ({TOP: REJECT, ABOVE: "v=DMARC1; p=none; psd=n"}, OK, "p=none"),
-    "dmarc: no answer for its own": ({OWN: None, TOP: REJECT}, UNKNOWN, "SERVFAIL"),
-    "dmarc: no policy": ({OWN: "v=DMARC1; rua=mailto:d@example.org"}, OK, "p=none"),
-    "dmarc: no policy, no reports": ({OWN: "v=DMARC1"}, WARN, "no effect"),
-    "dmarc: invalid sp": ({OWN: f"{REJECT}; sp=rejekt"}, FAIL, "no valid sp="),
-    "dmarc: blanks": ({OWN: "v = DMARC1 ; p = reject"}, OK, "p=reject"),
-    "dmarc: version in small letters": ({OWN: REJECT.lower()}, WARN, "has no DMARC"),
-    "tlsa: old key and authority": ({DANE: f"3 1 1 {OLD}|2 1 1 {OLD}"}, UNKNOWN, "names a CA"),
-    "tlsa: only PKIX": ({DANE: f"1 1 1 {TLSA}"}, WARN, "no record that SMTP can use"),
-    "tlsa: old key and PKIX": ({DANE: f"3 1 1 {OLD}|1 1 1 {TLSA}"}, FAIL, "does not match"),
-    "tlsa: a backup MX has its own key": (BACKUP, OK, "optional"),
-    "tlsa: of a domain without MX": ({MX: "", A: VIP, f"_25._tcp.{DOMAIN} TLSA": f"3 1 1 {TLSA}"}, OK, "fits"),
-    "mta-sts: two records": ({STS: "v=STSv1; id=1|v=STSv1; id=2"}, WARN, "ignore"),
-    "mta-sts: dashes in the id": ({STS: "v=STSv1; id=2026-01-01"}, WARN, "ignore"),
-    "mta-sts: a domain without MX": ({MX: "", A: VIP}, FAIL, "does not cover"),
-    "mta-sts: no answer for the MX": ({MX: None}, UNKNOWN, "not known"),
+    "mx: none, but the address floats": ({MX: "", A: VIP}, OK, ()),
+    "mx: none, and another address": ({MX: "", A: NODE}, FAIL, ()),
+    "mx: an alias that leads here": ({f"{HOST} CNAME": "b.example"}, FAIL, ()),
+    "mx: null": ({MX: "0 .", A: VIP}, FAIL, ("MX",)),
+    "mx: no answer for its address": ({f"{HOST} A": None}, UNKNOWN, ("SERVFAIL",)),
+    "ptr: no answer for its address": ({f"{HOST} A": None}, UNKNOWN, ("SERVFAIL",)),
+    "dmarc: two labels up": ({TOP: REJECT}, OK, ("p=reject", "_dmarc.example.org")),
+    "dmarc: for subdomains": ({TOP: f"{REJECT}; sp=none"}, OK, ("sp=none",)),
+    "dmarc: the highest counts": ({TOP: REJECT, ABOVE: "v=DMARC1; p=none"}, OK, ("p=reject",)),
+    "dmarc: psd ends the walk": ({TOP: REJECT, ABOVE: "v=DMARC1; p=none; psd=n"}, OK, ("p=none",)),
+    "dmarc: no answer for its own": ({OWN: None, TOP: REJECT}, UNKNOWN, ("SERVFAIL",)),
+    "dmarc: no policy": ({OWN: "v=DMARC1; rua=mailto:d@example.org"}, OK, ("p=none",)),
+    "dmarc: no policy, no reports": ({OWN: "v=DMARC1"}, WARN, ()),
+    "dmarc: invalid sp": ({OWN: f"{REJECT}; sp=rejekt"}, FAIL, ("sp=",)),
+    "dmarc: blanks": ({OWN: "v = DMARC1 ; p = reject"}, OK, ("p=reject",)),
+    "dmarc: version in small letters": ({OWN: REJECT.lower()}, WARN, ()),
+    "tlsa: old key and authority": ({DANE: f"3 1 1 {OLD}|2 1 1 {OLD}"}, UNKNOWN, ()),
+    "tlsa: only PKIX": ({DANE: f"1 1 1 {TLSA}"}, WARN, ()),
+    "tlsa: old key and PKIX": ({DANE: f"3 1 1 {OLD}|1 1 1 {TLSA}"}, FAIL, ()),
+    "tlsa: a backup MX has its own key": (BACKUP, OK, ()),
+    "tlsa: of a domain without MX": ({MX: "", A: VIP, f"_25._tcp.{DOMAIN} TLSA": f"3 1 1 {TLSA}"}, OK, ()),
+    "mta-sts: two records": ({STS: "v=STSv1; id=1|v=STSv1; id=2"}, WARN, ()),
+    "mta-sts: dashes in the id": ({STS: "v=STSv1; id=2026-01-01"}, WARN, ()),
+    "mta-sts: a domain without MX": ({MX: "", A: VIP}, FAIL, ()),
+    "mta-sts: no answer for the MX": ({MX: None}, UNKNOWN, ()),
 }
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_records(case: str) -> None:
-    zone, verdict, words = CASES[case]
+def test_records(case: str, expect_message) -> None:
+    zone, verdict, data = CASES[case]
     verdicts, text = judge(case.partition(":")[0], zone)
-    assert verdicts == {verdict} and words in text, text
+    assert verdicts == {verdict}, text
+    expect_message(text, *data)
 
 
-def test_fields_of_an_mta_sts_policy() -> None:
+def test_fields_of_an_mta_sts_policy(expect_message) -> None:
     assert judge("mta-sts", {}, policy=POLICY.replace("max_age", "max-age"))[0] == {FAIL}
-    assert "mode enforce" in judge("mta-sts", {}, policy=POLICY + "mode: none\n")[1]
+    expect_message(judge("mta-sts", {}, policy=POLICY + "mode: none\n")[1])
 
 
 def test_a_public_name_for_a_private_floating_address() -> None:

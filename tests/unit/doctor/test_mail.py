@@ -71,14 +71,13 @@ def test_a_link_that_only_the_active_node_knows_of(pair: list[Server], monkeypat
 
 
 @pytest.mark.parametrize("where", ["", "/srv/mail"], ids=["new user", "linked on the other node only"])
-def test_mail_out_of_reach_is_reported_to_the_agent(tmp_path: Path, where: str) -> None:
+def test_mail_out_of_reach_is_reported_to_the_agent(tmp_path: Path, where: str, expect_message) -> None:
     server = Server(tmp_path)
     server.add_user("anna", 1000)
     server.add(DOVECOT_CONF, SYSTEM_USERS)
     assert not stray_mail(DOVECOT_CONF, "/srv/mail", server.host)
     server.add(f"{where}/home/anna/Maildir/new/1", "Subject: hello\n")
-    state = "not visible" if where else "not on the shared storage"
-    assert f"/home/anna/Maildir is {state}" in stray_mail(DOVECOT_CONF, "/srv/mail", server.host)
+    expect_message(stray_mail(DOVECOT_CONF, "/srv/mail", server.host), "/home/anna/Maildir")
 
 
 def test_mbox_needs_its_own_setting_to_be_synced(pair: list[Server]) -> None:

@@ -1,10 +1,12 @@
 """Pacemaker's fencing levels and host maps: who must cut together, and who is an alternative."""
 
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.messages import short_id
 from tests.unit.pacemaker.kit import imported, said
 from tests.unit.pacemaker.make_json import pair, primitive
 
@@ -41,6 +43,12 @@ def levels(**of: tuple[str, ...]) -> str:
     )
 
 
+def level_doubts(notes):
+    """The things to do, other than those about the nodes' addresses, the witness and single devices."""
+    usual = re.compile(r"\w+( n\d)?")
+    return [note["why"] for note in notes if note["kind"] == "to do" and not usual.fullmatch(note["what"])]
+
+
 def read(tmp_path: Path, devices: str, topology: str) -> tuple[dict[str, list[list[str]]], list[dict[str, str]], Any]:
     """node -> its ways in order, each with the devices that must all cut."""
     spec, notes, _ = imported(tmp_path, CIB.format(devices=devices, levels=topology))
@@ -61,34 +69,32 @@ def read(tmp_path: Path, devices: str, topology: str) -> tuple[dict[str, list[li
 def test_one_level_is_together_and_several_are_alternatives(tmp_path, topology, ways) -> None:
     found, notes, _ = read(tmp_path, device("a") + device("b") + device("c"), topology)
     assert found == ways
-    assert "fencing level" not in said(notes, "to do")
+    assert not level_doubts(notes)
 
 
-def test_a_node_without_levels_has_no_alternatives_to_half_a_cut(tmp_path: Path) -> None:
+def test_a_node_without_levels_has_no_alternatives_to_half_a_cut(tmp_path: Path, expect_message) -> None:
     _, notes, _ = read(tmp_path, device("a") + device("b"), levels(n1=("a,b",)))
-    assert "n2: devices that are alternatives there cut another node together" in said(notes, "changed")
+    expect_message(said(notes, "changed"), "n2")
 
 
-def test_a_way_that_lacks_a_device_is_not_carried_over(tmp_path: Path) -> None:
+def test_a_way_that_lacks_a_device_is_not_carried_over(tmp_path: Path, expect_message) -> None:
     """The rest of it would cut one power supply, and call the node off."""
     stopped = '<meta_attributes id="m"><nvpair id="m1" name="target-role" value="Stopped"/></meta_attributes>'
     devices = device("a") + device("b", meta=stopped) + device("c")
     ways, notes, _ = read(tmp_path, devices, levels(n1=("a,b", "c"), n2=("a,b", "c")))
     assert ways == {"n1": [["c"]], "n2": [["c"]]}
     lost = said(notes, "not carried over")
-    assert "b: it is disabled there" in lost and "b cannot cut n1 here, and without that a would prove nothing" in lost
+    expect_message(lost, "b", "n1")
 
 
-def test_what_cannot_be_said_for_every_node_is_made_stricter_and_told(tmp_path: Path) -> None:
+def test_what_cannot_be_said_for_every_node_is_made_stricter_and_told(tmp_path: Path, expect_message) -> None:
     ways, notes, _ = read(tmp_path, device("a") + device("b"), levels(n1=("a,b",), n2=("a", "b")))
     assert ways == {"n1": [["a", "b"]], "n2": [["a", "b"]]}
-    assert "fencing levels of n2: devices that are alternatives there cut another node together" in said(
-        notes, "changed"
-    )
+    expect_message(said(notes, "changed"), "n2")
     _, notes, _ = read(tmp_path, device("a") + device("b"), levels(n1=("a", "b"), n2=("b", "a")))
-    assert "no order of at most 9 levels" in said(notes, "to do")
+    expect_message(said(notes, "to do"), "9")
     _, notes, _ = read(tmp_path, device("a") + device("b"), levels(n1=("a,b", "a"), n2=("a,b",)))
-    assert "a is in an earlier level" in said(notes, "not carried over")
+    expect_message(said(notes, "not carried over"))
 
 
 def test_all_plugs_of_a_host_map_are_cut(tmp_path: Path) -> None:
@@ -96,11 +102,11 @@ def test_all_plugs_of_a_host_map_are_cut(tmp_path: Path) -> None:
     assert spec.fencing["a"].targets == {"n1": ("1", "3"), "n2": "2"}
 
 
-def test_devices_that_cut_together_have_one_time_limit(tmp_path: Path) -> None:
+def test_devices_that_cut_together_have_one_time_limit(tmp_path: Path, expect_message) -> None:
     devices = device("a", pcmk_off_timeout="30s") + device("b", pcmk_off_timeout="90s")
     _, notes, spec = read(tmp_path, devices, levels(n1=("a,b",), n2=("a,b",)))
     assert {d.timeout_ms for d in spec.fencing.values()} == {90_000}
-    assert "a and b: they cut together" in said(notes, "changed")
+    expect_message(said(notes, "changed"))
 
 
 def level(target: str, index: int, devices: str) -> str:
@@ -112,30 +118,33 @@ PATTERN, RACK = 'target-pattern="{}"', 'target-attribute="rack" target-value="{}
 
 
 @pytest.mark.parametrize(
-    ("topology", "n1", "n2", "told"),
+    ("topology", "n1", "n2", "data"),
     [
-        (level(PATTERN.format("n[12]"), 1, "a,b"), BOTH, BOTH, ""),
-        (level(PATTERN.format("n"), 1, "a") + level(PATTERN.format("n"), 2, "b"), ONE_OR_OTHER, ONE_OR_OTHER, ""),
-        (level(RACK.format("a"), 1, "a,b"), BOTH, BOTH, ""),  # a device has one meaning for all nodes
-        (level(RACK.format("a"), 1, "a") + level('target="N1"', 1, "a,b"), BOTH, BOTH, ""),
-        (level(PATTERN.format("^mail"), 1, "a,b"), ONE_OR_OTHER, ONE_OR_OTHER, ""),
-        (level(PATTERN.format("^n\\d"), 1, "a,b"), BOTH, BOTH, "does not show whether the target ^n\\d means n1"),
-        (level(PATTERN.format("(n+)+$"), 1, "a,b"), BOTH, BOTH, "does not show whether"),
-        (level(PATTERN.format("n(1"), 1, "a,b"), BOTH, BOTH, "does not show whether"),
+        (level(PATTERN.format("n[12]"), 1, "a,b"), BOTH, BOTH, ()),
+        (level(PATTERN.format("n"), 1, "a") + level(PATTERN.format("n"), 2, "b"), ONE_OR_OTHER, ONE_OR_OTHER, ()),
+        (level(RACK.format("a"), 1, "a,b"), BOTH, BOTH, ()),  # a device has one meaning for all nodes
+        (level(RACK.format("a"), 1, "a") + level('target="N1"', 1, "a,b"), BOTH, BOTH, ()),
+        (level(PATTERN.format("^mail"), 1, "a,b"), ONE_OR_OTHER, ONE_OR_OTHER, ()),
+        (level(PATTERN.format("^n\\d"), 1, "a,b"), BOTH, BOTH, ("^n\\d", "n1")),
+        (level(PATTERN.format("(n+)+$"), 1, "a,b"), BOTH, BOTH, ("(n+)+$",)),
+        (level(PATTERN.format("n(1"), 1, "a,b"), BOTH, BOTH, ("n(1",)),
         (
             level(PATTERN.format("n1"), 1, "a") + level(PATTERN.format("n."), 2, "a,b"),
             BOTH,
             BOTH,
-            "n1 and n. all mean n1, and Pacemaker takes any one of them",
+            ("n1", "n"),
         ),
     ],
+    ids=short_id,
 )
-def test_levels_for_a_pattern_or_an_attribute(tmp_path, topology, n1, n2, told) -> None:
+def test_levels_for_a_pattern_or_an_attribute(tmp_path, topology, n1, n2, data, expect_message) -> None:
     """Left out, they would make half a cut a fence."""
     ways, notes, _ = read(tmp_path, device("a") + device("b"), topology)
     assert ways == {"n1": n1, "n2": n2}
-    found = said(notes, "to do")
-    assert told in found and ("fencing levels" in found) is bool(told)
+    doubts = level_doubts(notes)
+    assert bool(doubts) == bool(data)
+    if doubts:
+        expect_message(doubts, *data)
 
 
 @pytest.mark.parametrize("attributes", [{}, {"instance_attributes": []}])
@@ -172,10 +181,10 @@ def test_host_maps_are_read_as_pacemaker_reads_them(tmp_path, hosts, targets) ->
     assert not [note for note in notes if note["what"] == "a"]
 
 
-def test_what_is_no_pair_in_a_host_map_is_told(tmp_path: Path) -> None:
+def test_what_is_no_pair_in_a_host_map_is_told(tmp_path: Path, expect_message) -> None:
     _, notes, spec = read(tmp_path, device("a", "n1:1;n2"), "")
     assert spec.fencing["a"].targets == {"n1": "1"}
-    assert "a: 'n2' in pcmk_host_map is not a node and its plug" in said(notes, "not carried over")
+    expect_message(said(notes, "not carried over"), "a", "'n2'", "pcmk_host_map")
 
 
 def test_a_plug_of_its_own_goes_before_the_host_map(tmp_path: Path) -> None:
@@ -183,23 +192,24 @@ def test_a_plug_of_its_own_goes_before_the_host_map(tmp_path: Path) -> None:
     assert spec.fencing["a"].targets == {"n1": "7"} and spec.fencing["b"].targets == {"n2": "2"}
 
 
-def test_parameters_that_make_off_mean_less_are_left_out(tmp_path: Path) -> None:
+def test_parameters_that_make_off_mean_less_are_left_out(tmp_path: Path, expect_message) -> None:
     devices = device("a", agent="fence_virsh", missing_as_off="1")
     _, notes, spec = read(tmp_path, devices + device("b", agent="fence_azure_arm", network_fencing="1"), "")
     assert [d.parameters for d in spec.fencing.values()] == [{"ip": "192.0.2.9"}] * 2
     lost = said(notes, "not carried over")
-    assert "a: missing_as_off: then a machine that does not exist" in lost and "b: network_fencing: then" in lost
+    expect_message(lost, "a", "missing_as_off", "b", "network_fencing")
 
 
 @pytest.mark.parametrize(
-    ("idle", "why"),
+    "idle",
     [
-        (device("x", agent="fence_heuristics_ping"), "only decides who may fence"),
-        (device("x", agent="fence_evacuate"), "cuts nothing"),
-        (device("x", action="on"), "only switches on"),
+        device("x", agent="fence_heuristics_ping"),
+        device("x", agent="fence_evacuate"),
+        device("x", action="on"),
     ],
+    ids=short_id,
 )
-def test_what_cuts_nothing_does_not_take_the_others_of_its_level_along(tmp_path, idle, why) -> None:
+def test_what_cuts_nothing_does_not_take_the_others_of_its_level_along(tmp_path, idle, expect_message) -> None:
     ways, notes, _ = read(tmp_path, device("a") + device("b") + idle, levels(n1=("x,a,b",), n2=("x,a,b",)))
     assert ways == {"n1": BOTH, "n2": BOTH}
-    assert why in said(notes, "not carried over")
+    expect_message(said(notes, "not carried over"))

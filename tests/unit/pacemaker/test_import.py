@@ -12,6 +12,7 @@ from hamail.config import parse_cluster
 from hamail.model.spec import ClusterSpec, Requirement
 from hamail.pacemaker.cib import INFINITY, score
 from hamail.pacemaker.draft import plain_name
+from tests.messages import short_id
 from tests.unit.pacemaker.kit import HERE, imported, run, said
 from tests.unit.pacemaker.make_json import colocation, location, order, pair, primitive
 
@@ -42,7 +43,7 @@ def whole(tmp_path: Path) -> tuple[ClusterSpec, list[dict[str, str]], Result]:
     return imported(tmp_path, (HERE / "pair.xml").read_text(), "--corosync", str(corosync), *given)
 
 
-def test_nodes_and_witness(whole) -> None:
+def test_nodes_and_witness(whole, expect_message) -> None:
     spec, notes, _ = whole
     assert spec.name == "mailpair"
     assert {n: (s.address, s.witness) for n, s in spec.nodes.items()} == {
@@ -50,11 +51,12 @@ def test_nodes_and_witness(whole) -> None:
         "mail2": ("10.20.0.12", False),
         "n3": ("10.20.0.13", True),
     }
-    assert "is called mail1 here" in said(notes, "changed") and "is in standby" in said(notes, "not carried over")
+    expect_message(said(notes, "changed"), "mail1")
+    expect_message(said(notes, "not carried over"))
     assert "address" not in said(notes, "to do")
 
 
-def test_the_group_with_its_order_and_what_had_to_be_with_it(whole) -> None:
+def test_the_group_with_its_order_and_what_had_to_be_with_it(whole, expect_message) -> None:
     spec, notes, _ = whole
     group = spec.groups["g-mail"]
     assert group.nodes == ("mail1", "mail2")
@@ -79,7 +81,7 @@ def test_the_group_with_its_order_and_what_had_to_be_with_it(whole) -> None:
     assert by_name["rspamd"].parameters == {"unit": "rspamd.service"} and not by_name["rspamd"].critical
     assert (group.restarts, group.restarts_window_ms) == (2, 600_000)
     assert group.requires is Requirement.FENCING and group.shared_storage
-    assert "vip6_mail: is part of group g-mail" in said(notes, "changed")
+    expect_message(said(notes, "changed"), "vip6_mail", "g-mail")
 
 
 def test_another_file_system_keeps_its_agent_and_has_a_group_of_its_own(whole) -> None:
@@ -90,48 +92,49 @@ def test_another_file_system_keeps_its_agent_and_has_a_group_of_its_own(whole) -
     assert 'agents = ["heartbeat:Filesystem"]' in said(notes, "to do")
 
 
-def test_fence_devices(whole) -> None:
+def test_fence_devices(whole, expect_message) -> None:
     spec, notes, result = whole
     pdu, ipmi = spec.fencing["pdu"], spec.fencing["ipmi-mail1"]
     assert pdu.targets == {"mail1": "3", "mail2": "4"} and pdu.parameters == {"ip": "10.20.9.9", "username": "apc"}
     assert pdu.secret_files == {"password": "/etc/hamail/secrets/pdu"} and pdu.timeout_ms == 30_000
     assert (pdu.level, ipmi.level) == (2, 1), "mail1 tries its board first, mail2 has the strip only"
     assert ipmi.targets == {"mail1": "Mail1.example.org"}
-    assert "put its password into /etc/hamail/secrets/pdu" in said(notes, "to do")
+    expect_message(said(notes, "to do"), "password", "/etc/hamail/secrets/pdu")
     assert "pcmk_delay_max" in said(notes, "changed")
     assert "hunter" not in result.output
 
 
 @pytest.mark.parametrize(
-    ("what", "why"),
+    ("what", "data"),
     [
-        ("ping-clone", "runs on several nodes at once"),
-        ("old_filter", "lsb:mailfilter"),
-        ("old-sbd", "only leaves a message on a shared disk"),
-        ("needs-ping", "with a rule"),
-        ("backup-near-mail", "hamail's groups are independent of each other"),
-        ("mail-then-backup", "put them into one group"),
-        ("site", "rsc_ticket"),
-        ("alert-mail", "alert agents"),
-        ("no-quorum-policy=ignore", "without a majority"),
-        ("postfix", "on-fail=standby"),
+        ("ping-clone", ()),
+        ("old_filter", ("lsb:mailfilter",)),
+        ("old-sbd", ()),
+        ("needs-ping", ()),
+        ("backup-near-mail", ()),
+        ("mail-then-backup", ()),
+        ("site", ("rsc_ticket",)),
+        ("alert-mail", ()),
+        ("no-quorum-policy=ignore", ()),
+        ("postfix", ("on-fail=standby",)),
     ],
+    ids=short_id,
 )
-def test_what_a_cib_loses_is_said(whole, what: str, why: str) -> None:
+def test_what_a_cib_loses_is_said(whole, what: str, data, expect_message) -> None:
     _, notes, result = whole
     lost = [n for n in notes if n["kind"] == "not carried over" and n["what"] == what]
-    assert any(why in n["why"] for n in lost), said(notes, "not carried over")
+    expect_message([note["why"] for note in lost], *data)
     assert result.exit_code == 1
 
 
-def test_a_left_over_of_a_move_is_something_to_look_at(whole) -> None:
-    assert "cli-prefer-vip6_mail: is left from `pcs resource move`" in said(whole[1], "to do")
+def test_a_left_over_of_a_move_is_something_to_look_at(whole, expect_message) -> None:
+    expect_message(said(whole[1], "to do"), "cli-prefer-vip6_mail", "`pcs resource move`")
 
 
 # ---- the JSON of pcs -----------------------------------------------------------------------------------------------
 
 
-def test_the_json_of_pcs(tmp_path: Path) -> None:
+def test_the_json_of_pcs(tmp_path: Path, expect_message) -> None:
     spec, notes, result = imported(tmp_path, pair())
     group = spec.groups["mail"]
     assert group.nodes == ("n1", "n2")
@@ -146,15 +149,14 @@ def test_the_json_of_pcs(tmp_path: Path) -> None:
     assert spec.fencing["f-n1"].targets == {"n1": "n1"} and spec.fencing["f-n2"].secret_files
     lost = said(notes, "not carried over")
     assert "drbd" not in lost
-    assert "os1: an order constraint with resource sets" in lost
-    assert "db: monitor_password is a secret" in lost and "o2: mail before db: kind=Optional" in lost
+    expect_message(lost, "os1", "db", "monitor_password", "o2", "mail", "kind=Optional")
     assert "secret-" not in result.output
     todo = said(notes, "to do")
     by_name = {r.name: r for r in group.resources}
     assert by_name["drbd"].parameters == {"resource": "r0", "device": "/dev/drbd0"} and by_name["fs"].after == ("drbd",)
-    assert "put the last primary first" in todo
+    expect_message(todo, "n1")
     assert by_name["ip"].parameters == {"address": "10.20.0.25/24"}, "each node finds the interface"
-    assert "node n1: its address is not in the file" in todo and "witness" in todo
+    assert "witness" in todo
 
 
 def test_parts_of_pcs_in_files_of_their_own(tmp_path: Path) -> None:
@@ -196,12 +198,12 @@ def test_without_fencing_and_storage_leases_decide(tmp_path: Path) -> None:
     assert spec.groups["ip"].requires is Requirement.LEASE and not spec.groups["ip"].shared_storage
 
 
-def test_without_fencing_storage_waits_for_an_operator(tmp_path: Path) -> None:
+def test_without_fencing_storage_waits_for_an_operator(tmp_path: Path, expect_message) -> None:
     disk = primitive("fs", "ocf:heartbeat:Filesystem", device="/dev/sdb1", directory="/srv/mail", fstype="ext4")
     spec, notes, _ = imported(tmp_path, small(disk))
     assert spec.groups["fs"].requires is Requirement.FENCING and spec.groups["fs"].unsafe_reason
     todo = said(notes, "to do")
-    assert "no fence device for n1, n2" in todo and "/dev/sdb1 may be another disk after a reboot" in todo
+    expect_message(todo, "n1", "n2", "/dev/sdb1")
 
 
 def test_orders_within_and_colocations(tmp_path: Path) -> None:
@@ -210,65 +212,63 @@ def test_orders_within_and_colocations(tmp_path: Path) -> None:
     assert {r.name: r.after for r in spec.groups["ip"].resources} == {"ip": (), "web": ("ip",)}
 
 
-def test_orders_of_other_kinds(tmp_path: Path) -> None:
+def test_orders_of_other_kinds(tmp_path: Path, expect_message) -> None:
     together = [colocation("c", "web", "ip", "INFINITY")]
     wrong = order("o", "ip", "web") | {"first_action": "stop", "then_action": "start"}
     _, notes, _ = imported(tmp_path, small(IP, WEB, colocation=together, order=[wrong, order("o2", "ip", "gone")]))
-    assert "stop, then start" in said(notes, "not carried over") and "o2: ip before gone" in said(
-        notes, "not carried over"
-    )
+    expect_message(said(notes, "not carried over"), "o", "o2", "ip", "gone")
 
 
-def test_where_it_may_not_run(tmp_path: Path) -> None:
+def test_where_it_may_not_run(tmp_path: Path, expect_message) -> None:
     never = [location("l", "ip", "n1", "-INFINITY")]
     spec, _, _ = imported(tmp_path, small(IP, location=never))
     assert spec.groups["ip"].nodes == ("n2",)
     _, notes, _ = imported(tmp_path, small(IP, WEB, location=[*never, location("l2", "ip", "n2", "-INFINITY")]))
-    assert "ip: no node is left that may run it" in said(notes, "not carried over")
+    expect_message(said(notes, "not carried over"), "ip")
 
 
 @pytest.mark.parametrize(
-    ("device", "kind", "words"),
+    ("device", "kind", "data"),
     [
-        (primitive("f", "stonith:fence_x", pcmk_host_map="n1:1,2;n2:2"), "to do", "had the same plug"),
-        (primitive("f", "stonith:fence_x"), "to do", "does not list which nodes"),
-        (primitive("f", "stonith:fence_x", plug="7", pcmk_host_list="n1 n2"), "to do", "had the same plug"),
-        (primitive("f", "stonith:fence_x", pcmk_host_list="n9"), "not carried over", "it names no node of the cluster"),
-        (primitive("f", "stonith:fence_x", pcmk_host_list="n1,n9"), "not carried over", "n9 is not a node"),
-        (primitive("f", "stonith:fence_x", action="on"), "not carried over", "action=on"),
-        (primitive("f", "stonith:fence_x", pcmk_reboot_action="off"), "not carried over", "pcmk_reboot_action=off"),
-        (primitive("f", "stonith:fence_x", passwd_script="/x"), "not carried over", "runs no script"),
-        (primitive("f", "stonith:fence_watchdog"), "changed", "drive the watchdogs"),
+        (primitive("f", "stonith:fence_x", pcmk_host_map="n1:1,2;n2:2"), "to do", ()),
+        (primitive("f", "stonith:fence_x"), "to do", ()),
+        (primitive("f", "stonith:fence_x", plug="7", pcmk_host_list="n1 n2"), "to do", ()),
+        (primitive("f", "stonith:fence_x", pcmk_host_list="n9"), "not carried over", ()),
+        (primitive("f", "stonith:fence_x", pcmk_host_list="n1,n9"), "not carried over", ("n9",)),
+        (primitive("f", "stonith:fence_x", action="on"), "not carried over", ("action=on",)),
+        (primitive("f", "stonith:fence_x", pcmk_reboot_action="off"), "not carried over", ("pcmk_reboot_action=off",)),
+        (primitive("f", "stonith:fence_x", passwd_script="/x"), "not carried over", ()),
+        (primitive("f", "stonith:fence_watchdog"), "changed", ()),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_odd_fence_devices(tmp_path: Path, device: dict[str, Any], kind: str, words: str) -> None:
+def test_odd_fence_devices(tmp_path: Path, device: dict[str, Any], kind: str, data, expect_message) -> None:
     _, notes, _ = imported(tmp_path, small(IP, fencing=(device,)))
-    assert words in said(notes, kind)
+    expect_message(said(notes, kind), *data)
 
 
 @pytest.mark.parametrize(
-    ("member", "kind", "words"),
+    ("member", "kind", "data"),
     [
-        (primitive("x", "systemd:postfix@-", meta={"is-managed": "false"}), "not carried over", "is-managed=false"),
-        (primitive("x", "systemd:a", meta={"target-role": "Stopped"}), "not carried over", "target-role=Stopped"),
-        (primitive("x", "systemd:a", meta={"allow-migrate": "true"}), "not carried over", "allow-migrate"),
-        (primitive("x", "ocf:heartbeat:Dummy", **{"odd name": "1"}), "not carried over", "'odd name'"),
-        (primitive("x", "ocf:heartbeat:IPaddr2", ip="mail.example.org", nic="e"), "to do", "is not numeric"),
+        (primitive("x", "systemd:postfix@-", meta={"is-managed": "false"}), "not carried over", ("is-managed=false",)),
+        (primitive("x", "systemd:a", meta={"target-role": "Stopped"}), "not carried over", ("target-role=Stopped",)),
+        (primitive("x", "systemd:a", meta={"allow-migrate": "true"}), "not carried over", ("allow-migrate",)),
+        (primitive("x", "ocf:heartbeat:Dummy", **{"odd name": "1"}), "not carried over", ("'odd name'",)),
+        (primitive("x", "ocf:heartbeat:IPaddr2", ip="mail.example.org", nic="e"), "to do", ()),
         (
             primitive("x", "ocf:heartbeat:IPaddr2", ip="fd00::1", nic="e", cidr_netmask="129"),
             "to do",
-            "/64 was assumed",
+            ("/64",),
         ),
-        (primitive("x", "ocf:heartbeat:Filesystem", device="/dev/a", directory="/srv"), "to do", "ext4 was assumed"),
-        (primitive("x", "systemd:postfix@postfix-out"), "to do", "config_dir /etc/postfix-out"),
-        (primitive("x", "ocf:heartbeat:dovecot", binary="/usr/sbin/dovecot"), "changed", "without binary"),
+        (primitive("x", "ocf:heartbeat:Filesystem", device="/dev/a", directory="/srv"), "to do", ("ext4",)),
+        (primitive("x", "systemd:postfix@postfix-out"), "to do", ("config_dir /etc/postfix-out",)),
+        (primitive("x", "ocf:heartbeat:dovecot", binary="/usr/sbin/dovecot"), "changed", ()),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_odd_resources(tmp_path: Path, member: dict[str, Any], kind: str, words: str) -> None:
+def test_odd_resources(tmp_path: Path, member: dict[str, Any], kind: str, data, expect_message) -> None:
     _, notes, _ = imported(tmp_path, small(member, IP))
-    assert words in said(notes, kind), notes
+    expect_message(said(notes, kind), *data)
 
 
 def test_names_that_are_the_same_here_stay_apart(tmp_path: Path) -> None:
@@ -276,12 +276,12 @@ def test_names_that_are_the_same_here_stay_apart(tmp_path: Path) -> None:
     assert set(spec.groups) == {"ip-1", "ip-1-2"}
 
 
-def test_a_hostile_value_stays_a_value(tmp_path: Path) -> None:
+def test_a_hostile_value_stays_a_value(tmp_path: Path, expect_message) -> None:
     evil = 'x" ]\\ [groups.evil] # '
     member = primitive("x", "ocf:heartbeat:Dummy", state=evil, more="a\nb")
     spec, notes, _ = imported(tmp_path, small(member, primitive('y"]\n[z', "systemd:nginx")))
     assert set(spec.groups) == {"x", "y-z"} and spec.groups["x"].resources[0].parameters == {"state": evil}
-    assert "the value of more has the invisible character U+000A at position 2" in said(notes, "not carried over")
+    expect_message(said(notes, "not carried over"), "U+000A", "2")
     plain = run(str(tmp_path / "in"))
     assert parse_cluster(plain.stdout, "stdout") == spec, "the same with comments"
 
@@ -294,57 +294,61 @@ OUTSIDE = f'{HEAD}<!ENTITY a SYSTEM "file:///etc/shadow">]>{TAIL}'
 
 
 @pytest.mark.parametrize(
-    ("content", "code", "words"),
+    ("content", "code", "data"),
     [
-        (BOMB, 3, "declares a DTD or entities"),
-        (OUTSIDE, 3, "declares a DTD or entities"),
-        ("<cib><configuration>", 3, "is not XML"),
-        ("<html/>", 3, "has no <configuration>"),
-        ("{", 3, "is not JSON"),
-        ("[" * 100_000, 3, "is not JSON"),
-        ('{"a": {"b": 1}}', 3, "has no resources"),
-        ('{"primitives": [{"id": "x"}]}', 3, "is not what pcs writes"),
-        ('{"target_node": [{"target": "n1", "index": null}]}', 3, "is not what pcs writes"),
-        ("plain words", 3, "is neither a CIB"),
-        (json.dumps({"primitives": [primitive("x", "lsb:y")]}), 3, "cannot be converted"),
-        ("\udcff".encode("utf-8", "surrogateescape"), 2, "not UTF-8"),
+        (BOMB, 3, ()),
+        (OUTSIDE, 3, ()),
+        ("<cib><configuration>", 3, ()),
+        ("<html/>", 3, ("<configuration>",)),
+        ("{", 3, ()),
+        ("[" * 100_000, 3, ()),
+        ('{"a": {"b": 1}}', 3, ()),
+        ('{"primitives": [{"id": "x"}]}', 3, ()),
+        ('{"target_node": [{"target": "n1", "index": null}]}', 3, ()),
+        ("plain words", 3, ()),
+        (json.dumps({"primitives": [primitive("x", "lsb:y")]}), 3, ()),
+        ("\udcff".encode("utf-8", "surrogateescape"), 2, ("UTF-8",)),
     ],
     ids=range(12),
 )
-def test_refused(tmp_path: Path, content: str | bytes, code: int, words: str) -> None:
+def test_refused(tmp_path: Path, content: str | bytes, code: int, data, expect_message) -> None:
     file = tmp_path / "in"
     file.write_bytes(content if isinstance(content, bytes) else content.encode())
     result = run(str(file), "--out", str(tmp_path / "out"))
-    assert result.exit_code == code and words in result.output, result.output
+    assert result.exit_code == code, result.output
+    expect_message(result.output, *data)
     assert not (tmp_path / "out").exists() and "Traceback" not in result.output
 
 
 @pytest.mark.parametrize(
-    ("words", "said_"),
+    ("words", "data"),
     [
-        (("/nonexistent",), "No such file"),
-        (("FILE", "--address", "n1"), "write NAME=ADDRESS"),
-        (("FILE", "--witness", "n3=host"), "write NAME=ADDRESS"),
-        (("FILE", "--corosync", "/nonexistent"), "No such file"),
-        (("FILE", "--out", "FILE"), "File exists"),
-        ((), "Missing argument"),
+        (("/nonexistent",), ()),
+        (("FILE", "--address", "n1"), ("NAME=ADDRESS",)),
+        (("FILE", "--witness", "n3=host"), ("NAME=ADDRESS",)),
+        (("FILE", "--corosync", "/nonexistent"), ()),
+        (("FILE", "--out", "FILE"), ()),
+        ((), ()),
     ],
+    ids=short_id,
 )
-def test_wrong_usage(tmp_path: Path, words: tuple[str, ...], said_: str) -> None:
+def test_wrong_usage(tmp_path: Path, words: tuple[str, ...], data, expect_message) -> None:
     file = tmp_path / "in"
     file.write_text(json.dumps(small(IP)))
     result = run(*(str(file) if word == "FILE" else word for word in words))
-    assert result.exit_code == 2 and said_ in result.output
+    assert result.exit_code == 2
+    expect_message(result.output, *data)
     assert json.loads(file.read_text()), "an old file is never written over"
 
 
-def test_the_file_that_is_written_passes_the_check(tmp_path: Path) -> None:
+def test_the_file_that_is_written_passes_the_check(tmp_path: Path, expect_message) -> None:
     out = tmp_path / "cluster.toml"
     result = run(str(HERE / "pair.xml"), "--out", str(out))
-    assert result.exit_code == 1 and "Not carried over:" in result.stderr and str(out) in result.stderr
+    assert result.exit_code == 1 and str(out) in result.stderr
+    expect_message(result.stderr)
     checked = CliRunner().invoke(cli, ["--socket", "/nonexistent", "config", "check", str(out)])
     assert checked.exit_code == 0, checked.output
-    assert "# TO DO: a placeholder" in out.read_text() and "was ocf:heartbeat:IPaddr2" in out.read_text()
+    expect_message(out.read_text(), "ocf:heartbeat:IPaddr2")
 
 
 def test_help_has_examples() -> None:

@@ -13,6 +13,7 @@ from hamail.model.spec import Requirement
 from hamail.pacemaker.cib import Unreadable
 from hamail.pacemaker.read_xml import read_xml
 from hamail.pacemaker.translate import translate
+from tests.messages import short_id
 from tests.unit.pacemaker.kit import HERE, imported, run, said
 
 LOST = "not carried over"
@@ -89,36 +90,40 @@ def test_something_unknown_is_listed_wherever_it_stands(addition: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("document", "words"),
+    ("document", "data"),
     [
-        (cib(tag("group id=g", meta("target-role=Stopped"), A)), "g: target-role=Stopped"),
-        (cib(tag("group id=g", meta("is-managed=no"), A)), "g: is-managed=no"),
-        (cib(A, more=tag("rsc_defaults", meta("is-managed=0"))), "rsc_defaults: is-managed=0"),
-        (cib(ocf("a", meta("migration-threshold=INFINITY"))), "a: migration-threshold=INFINITY"),
-        (cib(ocf("a", pairs("nic=e1 password=hunter", rule=ON_N1))), "a: nic=e1, password: set by a rule"),
-        (cib(ocf("a", tag("instance_attributes id-ref=gone"))), "a: id-ref=gone"),
-        (cib(ocf("a", ops("monitor interval=30 enabled=false"))), "a: monitor with enabled=false"),
-        (cib(ocf("a", ops("monitor interval=30 on-fail=block"))), "a: on-fail=block"),
-        (cib(ocf("a", ops("start timeout=soon"))), "a: 'soon' is not a duration"),
-        (cib(A, options="maintenance-mode=on"), "maintenance-mode: is on"),
-        (cib(A, nodes=NODES + tag("node uname=n3", pairs("maintenance=1"))), "node n3: is in maintenance"),
-        (cib(A + fence(meta("provides=unfencing"))), "f: unfencing"),
-        (cib(A + fence(pairs("ip=10.0.0.1", rule=ON_N1))), "f: rules set its ip"),
-        (cib(A + tag("clone id=c", meta("target-role=Stopped"), fence())), "f: it is disabled"),
-        (cib(A + B, tag("rsc_colocation id=c rsc=a with-rsc=b score=INFINITY node-attribute=x")), "node-attribute=x"),
-        (cib(A + B + C, tag("rsc_colocation id=x rsc=a with-rsc=b score=-5") + TOGETHER), "cannot be kept apart"),
-        (cib(A + B + C, TOGETHER + tag("rsc_order id=o first=a then=b symmetrical=false")), "symmetrical=false"),
-        (cib(A + DRBD), "in the group that has to run with that primary"),
-        (cib(A + tag("master id=m", ocf("p", kind="pgsqlms"))), "docs/guides/postgresql.md describes"),
-        (cib(A + tag("clone id=c", tag("primitive id=p class=ocf provider=pacemaker type=ping"))), "while Pacemaker"),
-        (cib(A + tag("primitive id=f class=stonith type=external/ipmi")), "take fence_ipmilan"),
-        (cib(A, at("n9", "5")), "l: 'n9' is not one of"),
+        (cib(tag("group id=g", meta("target-role=Stopped"), A)), ("g", "target-role=Stopped")),
+        (cib(tag("group id=g", meta("is-managed=no"), A)), ("g", "is-managed=no")),
+        (cib(A, more=tag("rsc_defaults", meta("is-managed=0"))), ("rsc_defaults", "is-managed=0")),
+        (cib(ocf("a", meta("migration-threshold=INFINITY"))), ("a", "migration-threshold=INFINITY")),
+        (cib(ocf("a", pairs("nic=e1 password=hunter", rule=ON_N1))), ("a", "nic=e1")),
+        (cib(ocf("a", tag("instance_attributes id-ref=gone"))), ("a", "id-ref=gone")),
+        (cib(ocf("a", ops("monitor interval=30 enabled=false"))), ("a", "monitor", "enabled=false")),
+        (cib(ocf("a", ops("monitor interval=30 on-fail=block"))), ("a", "on-fail=block")),
+        (cib(ocf("a", ops("start timeout=soon"))), ("a", "'soon'")),
+        (cib(A, options="maintenance-mode=on"), ("maintenance-mode",)),
+        (cib(A, nodes=NODES + tag("node uname=n3", pairs("maintenance=1"))), ("n3",)),
+        (cib(A + fence(meta("provides=unfencing"))), ("f",)),
+        (cib(A + fence(pairs("ip=10.0.0.1", rule=ON_N1))), ("f", "ip")),
+        (cib(A + tag("clone id=c", meta("target-role=Stopped"), fence())), ("f",)),
+        (
+            cib(A + B, tag("rsc_colocation id=c rsc=a with-rsc=b score=INFINITY node-attribute=x")),
+            ("node-attribute=x",),
+        ),
+        (cib(A + B + C, tag("rsc_colocation id=x rsc=a with-rsc=b score=-5") + TOGETHER), ()),
+        (cib(A + B + C, TOGETHER + tag("rsc_order id=o first=a then=b symmetrical=false")), ("symmetrical=false",)),
+        (cib(A + DRBD), ()),
+        (cib(A + tag("master id=m", ocf("p", kind="pgsqlms"))), ("docs/guides/postgresql.md",)),
+        (cib(A + tag("clone id=c", tag("primitive id=p class=ocf provider=pacemaker type=ping"))), ()),
+        (cib(A + tag("primitive id=f class=stonith type=external/ipmi")), ("fence_ipmilan",)),
+        (cib(A, at("n9", "5")), ("l", "'n9'")),
     ],
-    ids=lambda value: "" if value.startswith("<") else value,
+    ids=short_id,
 )
-def test_listed(tmp_path: Path, document: str, words: str) -> None:
+def test_listed(tmp_path: Path, document: str, data, expect_message) -> None:
     _, notes, result = imported(tmp_path, document)
-    assert words in said(notes, LOST) and result.exit_code == 1 and "hunter" not in result.output
+    assert result.exit_code == 1 and "hunter" not in result.output
+    expect_message(said(notes, LOST), *data)
 
 
 PLACES = {
@@ -179,7 +184,7 @@ def test_storage_is_assumed(tmp_path: Path, agent: str) -> None:
     assert group.shared_storage and group.requires is Requirement.FENCING
 
 
-def test_which_value_wins(tmp_path: Path) -> None:
+def test_which_value_wins(tmp_path: Path, expect_message) -> None:
     template = tag("template id=t class=ocf provider=x type=y", pairs("u=template v=template"), ops("stop timeout=7"))
     own = pairs("w=high", "instance_attributes score=5") + pairs("v=own w=low x=first") + pairs("x=last")
     shared = tag("instance_attributes id-ref=s") + pairs("x=ruled", rule=ON_N1)
@@ -193,7 +198,8 @@ def test_which_value_wins(tmp_path: Path) -> None:
     assert a.parameters == {"u": "template", "v": "own", "w": "high", "x": "last", "y": "shared", "z": "group"}
     assert (a.agent, a.monitor_interval_ms, a.start_timeout_ms, a.stop_timeout_ms) == ("x:y", 20_000, 240_000, 7000)
     assert (spec.groups["g"].restarts, spec.groups["g"].restarts_window_ms) == (0, 300_000)
-    assert spec.fencing["f"].timeout_ms == 90_000 and "a: monitor with interval=5min" in said(notes, LOST)
+    assert spec.fencing["f"].timeout_ms == 90_000
+    expect_message(said(notes, LOST), "a", "monitor", "interval=5min")
 
 
 @pytest.mark.parametrize("words", [(), ("--address", "N1=10.9.0.1", "--address", "n2.example.org=10.9.0.2")])
@@ -221,20 +227,21 @@ def test_the_third_node_becomes_the_witness(tmp_path: Path, ban: str, words: tup
 
 
 @pytest.mark.parametrize(
-    ("document", "words"),
+    ("document", "data"),
     [
-        (cib(A, nodes="".join(tag(f"node uname=n{n}") for n in range(8))), "has 8 cluster nodes"),
-        (cib(A, nodes=tag("node uname=n1")), "only one cluster node"),
-        (cib(A, nodes=""), "lists no cluster nodes"),
-        (cib(A + A), "two resources with the id a"),
-        (cib(tag("primitive id=a template=t")), "does not contain the template t"),
-        (cib(A, at("n1", "\u2013INFINITY")), "u2013INFINITY' in l"),
+        (cib(A, nodes="".join(tag(f"node uname=n{n}") for n in range(8))), ("8",)),
+        (cib(A, nodes=tag("node uname=n1")), ()),
+        (cib(A, nodes=""), ()),
+        (cib(A + A), ("a",)),
+        (cib(tag("primitive id=a template=t")), ("t",)),
+        (cib(A, at("n1", "\u2013INFINITY")), ("u2013INFINITY'", "l")),
     ],
     ids=range(6),
 )
-def test_a_refusal_names_its_cause(document: str, words: str) -> None:
-    with pytest.raises(Unreadable, match=words):
+def test_a_refusal_names_its_cause(document: str, data, expect_message) -> None:
+    with pytest.raises(Unreadable) as raised:
         translate(read_xml(document), {}, None)
+    expect_message(raised.value, *data)
 
 
 @pytest.mark.parametrize(("option", "code"), [("--address", 2), ("--witness", 3)])
@@ -265,18 +272,19 @@ DISABLED = {
 }
 
 
-@pytest.mark.parametrize("case", DISABLED)
-def test_what_pacemaker_keeps_stopped_is_commented_out(tmp_path: Path, case: str) -> None:
+@pytest.mark.parametrize("case", DISABLED, ids=short_id)
+def test_what_pacemaker_keeps_stopped_is_commented_out(tmp_path: Path, case: str, expect_message) -> None:
     document, running = DISABLED[case]
     spec, notes, result = imported(tmp_path, document)
     assert {r.name for group in spec.groups.values() for r in group.resources} == set(running)
-    assert set(re.findall(r"(\w): commented out", said(notes, "to do"))) == set("abc") - set(running)
-    assert ("would start them all" in said(notes, "to do")) == (case == "everything") and result.exit_code == 1
+    assert {note["what"] for note in notes if note["kind"] == "to do"} & set("abc") >= set("abc") - set(running)
+    assert result.exit_code == 1
+    expect_message(said(notes, "to do"))
     text = re.sub(r"(?m)^# (?=\[|(?!watchdog)\w+ = )", "", json.loads(result.stdout)["config"])
     assert {r.name for group in parse_cluster(text, "").groups.values() for r in group.resources} == set("abc")
 
 
-def test_mounts_that_the_own_agent_cannot_make(tmp_path: Path) -> None:
+def test_mounts_that_the_own_agent_cannot_make(tmp_path: Path, expect_message) -> None:
     disk = ocf("a", pairs("device=/dev/drbd0 directory=/srv fstype=ext4"), kind="Filesystem")
     bind = ocf("b", pairs("device=/srv/db directory=/db fstype=ext4 options=rw,bind"), kind="Filesystem")
     spec, notes, _ = imported(tmp_path, cib(disk + bind))
@@ -285,11 +293,11 @@ def test_mounts_that_the_own_agent_cannot_make(tmp_path: Path) -> None:
         ("hamail:drbd", ()),
         ("hamail:filesystem", ("a-disk",)),
     ]
-    assert "r0 was assumed" in said(notes, "to do")
+    expect_message(said(notes, "to do"), "r0")
 
 
-@pytest.mark.parametrize("primaries", ["1", "2"])
-def test_drbd_as_its_guide_sets_it_up(tmp_path: Path, primaries: str) -> None:
+@pytest.mark.parametrize("primaries", ["1", "2"], ids=short_id)
+def test_drbd_as_its_guide_sets_it_up(tmp_path: Path, primaries: str, expect_message) -> None:
     monitors = ops("monitor interval=29 role=Master", "monitor interval=31 role=Slave")
     drbd = tag("primitive id=d class=ocf provider=linbit type=drbd", pairs("drbd_resource=mail"), monitors)
     clone = tag("master id=m", meta(f"master-max={primaries} clone-max=2 notify=true target-role=Master"), drbd)
@@ -299,7 +307,8 @@ def test_drbd_as_its_guide_sets_it_up(tmp_path: Path, primaries: str) -> None:
     spec, notes, _ = imported(tmp_path, cib(clone + mail, rules))
     found = {r.name: r for r in spec.groups["g"].resources}
     if primaries == "2":
-        assert "d" not in found and "with one primary" in said(notes, LOST)
+        assert "d" not in found
+        expect_message(said(notes, LOST))
     else:
         assert found["d"].parameters == {"resource": "mail", "device": "/dev/drbd0"}
         assert found["v"].after == ("d",) and not said(notes, LOST) and "drbdadm sh-dev mail" in said(notes, "to do")

@@ -20,7 +20,7 @@ from tests import ROOT
 
 EXAMPLES = sorted((ROOT / "etc/examples").iterdir())
 EXPECTED_WARNINGS = {
-    "no-fence-device.toml": ("no fence device for n1, n2", "no fence device yet"),
+    "no-fence-device.toml": ("n1, n2", "no fence device yet"),
     "virtual-machines.toml": ("never_suspended",),
 }
 PAGES = sorted((ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("docs/guides/*.md")))

@@ -62,66 +62,70 @@ def test_every_kind_of_file_is_read_however_it_was_saved(tmp_path, encoding, end
     assert list(records.read(read_lines(saved(f"{line}\n\n{line}")), "")) == [end, end]
 
 
-def test_a_code_page_is_refused_with_the_position_but_a_password_is_not_shown(tmp_path):
-    with pytest.raises(TextError, match=r"line 21, column 13 has the byte 0xF6 \('ö'"):
+def test_a_code_page_is_refused_with_the_position_but_a_password_is_not_shown(tmp_path, expect_message):
+    with pytest.raises(TextError) as raised:
         decode(GOOD.encode("cp1252"))
+    expect_message(raised.value, "21", "13", "0xF6", "'ö'")
     (tmp_path / "secret").write_bytes("Jörg".encode("cp1252"))
-    with pytest.raises(TextError, match="line 1, column 2 has an invalid byte"):
+    with pytest.raises(TextError) as raised:
         read_secret(tmp_path / "secret")
+    expect_message(raised.value, "1", "2")
 
 
-def test_a_failed_fence_agent_points_at_an_invisible_character_in_its_password():
+def test_a_failed_fence_agent_points_at_an_invisible_character_in_its_password(expect_message):
     device = Device(name="pdu", agent="fence_x", parameters={}, secrets={"password": "sesame\xa0open"})
     said = explain(device, Ended(exit_code=1, why="", stdout="", stderr="bad login: sesame\xa0open"))
-    assert "U+00A0 (no-break space) at line 1, column 7" in said and "sesame" not in said
+    assert "sesame" not in said
+    expect_message(said, "U+00A0", "no-break space", "1", "7")
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "said"),
+    ("old", "new", "data"),
     [
-        ('"mail"', "“mail”", "c:2: is not TOML: column 8 has U+201C"),
-        ('"mail"', '"mail”', "column 13 has U+201D"),
-        ('"1",', '"1”,', "column 20 has U+201D"),
-        ("name = ", "name =\xa0", "column 7 has U+00A0 (no-break space); use a plain space"),
-        ("/srv/mail", "/srv/mail\xa0", "directory: character 10 is U+00A0"),
-        ("targets = {", "targets = {\n", "on one line"),
-        ('"2" }', '"2", }', "without a comma"),
-        ('"1s"', "1s", "put the value in quotes"),
-        ("[cluster]", "```toml\n[cluster]", "code block in Markdown"),
-        ('mail", fstype = "', "mail”, fstype = “", "directory: character 10 is U+201D"),
-        ('"1",', '"“1”",', "targets.n1: character 1 is U+201C"),
-        ('"n1", "n2"', '"n1”, “n2"', "character 3 is U+201D"),
-        ('"1",', '"1\xa0",', "targets.n1: character 2 is U+00A0"),
-        ("[cluster]", "[Cluster]", "c:1: Cluster: keys are lowercase"),
-        ("[nodes.n1]", "[Nodes.n1]", "write 'nodes'"),
-        ("witness", "Witness", "write 'witness'"),
-        ("[cluster]", "{\\rtf1\\ansi", "Rich Text"),
-        ("[cluster]", "ï»¿[cluster]", "damaged byte-order mark"),
-        ('"1s"\n', '"1s"\u2028', "use a plain line break"),
-        ('"1s"', '"1s" ; fast', "comments begin with #"),
-        ("Jörg", "CORP\\user", "write a backslash twice"),
-        ("true", "True", "write true or false"),
-        ("n1", "mx1.example.org", "use 'mx1'"),
-        ("nodes.n1", 'nodes."mx1.example.org"', "use 'mx1'"),
-        ("n1", "N1", "c:4: nodes.N1: 'N1' is not a name"),
-        ("{ n1", "{ n1.example.org", "use 'n1'"),
-        ('["n1"', '["N1"', "use 'n1'"),
-        ("resources.storage", "resources.Mail_Store", "use 'mail-store'"),
-        ("/dev/lun", "LABEL=mail", "write '/dev/disk/by-label/mail'"),
-        ("/dev/lun", "/dev/disk/by-uuid/5f0c3c2e-8f0f-4b43-9d3b-9a7d6f5a1cll", "is not a UUID"),
-        ("ext4", "EXT4", "c:19: groups.mail.resources.storage.parameters.fstype: is 'EXT4'"),
-        ("fstype", "fs_type", "did you mean 'fstype'"),
-        ('fstype = "ext4"', 'options = "noatime, nodev"', "write 'noatime,nodev'"),
-        ("hamail:filesystem", "hamail:Filesystem", "did you mean 'filesystem'"),
+        ('"mail"', "“mail”", ("c:2", "8", "U+201C")),
+        ('"mail"', '"mail”', ("13", "U+201D")),
+        ('"1",', '"1”,', ("20", "U+201D")),
+        ("name = ", "name =\xa0", ("7", "U+00A0", "no-break space")),
+        ("/srv/mail", "/srv/mail\xa0", ("directory", "10", "U+00A0")),
+        ("targets = {", "targets = {\n", ()),
+        ('"2" }', '"2", }', ()),
+        ('"1s"', "1s", ()),
+        ("[cluster]", "```toml\n[cluster]", ()),
+        ('mail", fstype = "', "mail”, fstype = “", ("directory", "10", "U+201D")),
+        ('"1",', '"“1”",', ("targets.n1", "1", "U+201C")),
+        ('"n1", "n2"', '"n1”, “n2"', ("3", "U+201D")),
+        ('"1",', '"1\xa0",', ("targets.n1", "2", "U+00A0")),
+        ("[cluster]", "[Cluster]", ("c:1", "Cluster")),
+        ("[nodes.n1]", "[Nodes.n1]", ("'nodes'",)),
+        ("witness", "Witness", ("'witness'",)),
+        ("[cluster]", "{\\rtf1\\ansi", ()),
+        ("[cluster]", "ï»¿[cluster]", ()),
+        ('"1s"\n', '"1s"\u2028', ()),
+        ('"1s"', '"1s" ; fast', ()),
+        ("Jörg", "CORP\\user", ()),
+        ("true", "True", ()),
+        ("n1", "mx1.example.org", ("'mx1'",)),
+        ("nodes.n1", 'nodes."mx1.example.org"', ("'mx1'",)),
+        ("n1", "N1", ("c:4", "nodes.N1", "'N1'")),
+        ("{ n1", "{ n1.example.org", ("'n1'",)),
+        ('["n1"', '["N1"', ("'n1'",)),
+        ("resources.storage", "resources.Mail_Store", ("'mail-store'",)),
+        ("/dev/lun", "LABEL=mail", ("'/dev/disk/by-label/mail'",)),
+        ("/dev/lun", "/dev/disk/by-uuid/5f0c3c2e-8f0f-4b43-9d3b-9a7d6f5a1cll", ()),
+        ("ext4", "EXT4", ("c:19", "groups.mail.resources.storage.parameters.fstype", "'EXT4'")),
+        ("fstype", "fs_type", ("'fstype'",)),
+        ('fstype = "ext4"', 'options = "noatime, nodev"', ("'noatime,nodev'",)),
+        ("hamail:filesystem", "hamail:Filesystem", ("'filesystem'",)),
     ],
 )
-def test_one_slip_gets_one_message_with_its_cause(old, new, said):
+def test_one_slip_gets_one_message_with_its_cause(old, new, data, expect_message):
     text = GOOD.replace(old, new)
     try:
         problems = check_own_agents(parse_cluster(text, "c"), text, "c")
     except ConfigError as error:
         problems = error.problems
-    assert len(problems) == 1 and said in str(problems[0]), problems
+    assert len(problems) == 1, problems
+    expect_message(str(problems[0]), *data)
 
 
 def test_a_typographic_quote_does_not_stop_a_cluster_that_already_has_it(tmp_path):
@@ -131,26 +135,28 @@ def test_a_typographic_quote_does_not_stop_a_cluster_that_already_has_it(tmp_pat
     assert "U+201C" in doubts[0].reason
 
 
-def test_a_typographic_quote_in_node_toml_is_named(tmp_path):
+def test_a_typographic_quote_in_node_toml_is_named(tmp_path, expect_message):
     (tmp_path / "n").write_bytes('node = "n1"  # “fine”\n[allow]\nunits = ["x", "a”, “b"]'.encode())
     doubts = []
     load_node(tmp_path / "n", doubts)
-    assert len(doubts) == 1 and "n:3: allow.units: character 2 is U+201D" in str(doubts[0])
+    assert len(doubts) == 1
+    expect_message(str(doubts[0]), "n:3", "allow.units", "2", "U+201D")
 
 
-@pytest.mark.parametrize(("device", "said"), [("/dev/by–id", "8 is U+2013"), ("/dev/lun ", "9 is U+0020")])
-def test_dashes_and_outer_spaces_in_a_parameter_get_a_warning(device, said):
-    assert f"parameters.device: character {said}" in warnings(parse_cluster(GOOD.replace("/dev/lun", device), "c"))[0]
+@pytest.mark.parametrize(("device", "data"), [("/dev/by–id", ("8", "U+2013")), ("/dev/lun ", ("9", "U+0020"))])
+def test_dashes_and_outer_spaces_in_a_parameter_get_a_warning(device, data, expect_message):
+    expect_message(warnings(parse_cluster(GOOD.replace("/dev/lun", device), "c"))[0], "parameters.device", *data)
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "remedy"), [("1s", "1 sec", "write 1s"), ("90m", "1,5h", "write 90m"), ("+49 ", "+49\xa0", "U.00A0")]
+    ("old", "new", "remedy"), [("1s", "1 sec", "1s"), ("90m", "1,5h", "90m"), ("+49 ", "+49\xa0", "U+00A0")]
 )
-def test_new_spellings_mean_the_same_and_wait_for_the_end_of_an_upgrade(old, new, remedy):
+def test_new_spellings_mean_the_same_and_wait_for_the_end_of_an_upgrade(old, new, remedy, expect_message):
     text = GOOD.replace(old, new)
     assert parse_cluster(text, "c") == parse_cluster(GOOD, "c", upgrading=True)
-    with pytest.raises(ConfigError, match=f"until every node is upgraded.*{remedy}"):
+    with pytest.raises(ConfigError) as raised:
         parse_cluster(text, "c", upgrading=True)
+    expect_message(raised.value, remedy)
 
 
 @STEADY
@@ -161,11 +167,12 @@ def test_suggestions_are_valid_names(name):
     assert bool(wrong_name(name)) != bool(re.fullmatch(NAME_PATTERN, name))
 
 
-def test_pasted_text_is_accepted_and_control_characters_are_named():
+def test_pasted_text_is_accepted_and_control_characters_are_named(expect_message):
     assert one_line("changé\xa0! 👩\u200d💻 so\xadft \u202a+49\u202c", 80) == "changé ! 👩\u200d💻 so\xadft +49"
     for character in "\n\x1b\x9b\u2028\udcff":
-        with pytest.raises(ValueError, match="character 3 is"):
+        with pytest.raises(ValueError) as raised:
             one_line(f"ab{character}", 80)
+        expect_message(raised.value, "3")
 
 
 @STEADY

@@ -26,29 +26,31 @@ DEEP = b"[" * 2000
 
 
 @pytest.mark.parametrize("claim", [NOT_TEXT, b'{"x":' + DEEP], ids=["not text", "deep"])
-def test_a_claim_that_is_no_text(claim):
-    with pytest.raises(ClaimError, match="damaged"):
+def test_a_claim_that_is_no_text(claim, expect_message):
+    with pytest.raises(ClaimError) as raised:
         decode(claim)
+    expect_message(raised.value)
 
 
 @pytest.mark.parametrize("page", [b'{"boot_id":"\xff"}', b'{"x":' + DEEP], ids=["not text", "deep"])
-def test_a_ledger_that_is_no_text_leaves_unknown_what_was_held(tmp_path, page, caplog):
+def test_a_ledger_that_is_no_text_leaves_unknown_what_was_held(tmp_path, page, caplog, expect_message):
     """An executor that did not start any more would leave its services with nobody to mind their deadlines."""
     path = tmp_path / "ledger"
     path.write_bytes(page)
     with caplog.at_level(logging.CRITICAL):
-        assert "unknown" in Ledger(path, "boot").page.reset_pending
+        expect_message(Ledger(path, "boot").page.reset_pending)
 
 
-def test_barred_epochs_of_groups_that_are_no_text(tmp_path):
+def test_barred_epochs_of_groups_that_are_no_text(tmp_path, expect_message):
     body = msgspec.msgpack.encode({"mail": 1}).replace(b"mail", b"\xff\xff\xff\xff")
     path = tmp_path / "barred"
     path.write_bytes(_MAGIC + crc32(body).to_bytes(4, "big") + body)
-    with pytest.raises(RevokedEpochsError, match="damaged"):
+    with pytest.raises(RevokedEpochsError) as raised:
         RevokedEpochsFile(path).load()
+    expect_message(raised.value)
 
 
-def test_a_journal_with_a_name_that_is_no_text(tmp_path):
+def test_a_journal_with_a_name_that_is_no_text(tmp_path, expect_message):
     disk = MemoryDisk()
     initialise(tmp_path, "name", "n1", disk=disk)
     image = bytearray(batch(1, [Identity(1, "name", "n1")]))
@@ -60,19 +62,22 @@ def test_a_journal_with_a_name_that_is_no_text(tmp_path):
     head = b"".join(n.to_bytes(4, "little") for n in (length, 1, checksum))
     whole = head + crc32(head).to_bytes(4, "little") + payload
     disk.damage(tmp_path / FILE, 0, whole.ljust(len(disk.read(tmp_path / FILE)), b"\0"))
-    with pytest.raises(JournalError, match="record of an unknown kind"):
+    with pytest.raises(JournalError) as raised:
         Journal(tmp_path, "name", "n1", disk=disk)
+    expect_message(raised.value)
 
 
-def test_a_number_of_thousands_of_digits_in_the_configuration():
-    with pytest.raises(ConfigError, match="is not TOML"):
+def test_a_number_of_thousands_of_digits_in_the_configuration(expect_message):
+    with pytest.raises(ConfigError) as raised:
         parse_cluster(f"x = {MANY_DIGITS}", "cluster.toml")
+    expect_message(raised.value)
 
 
-def test_a_parameter_of_thousands_of_digits():
+def test_a_parameter_of_thousands_of_digits(expect_message):
     declared = (Parameter(name="count", short="count", kind=Kind.INTEGER),)
-    with pytest.raises(Failure, match="must be a whole number"):
+    with pytest.raises(Failure) as raised:
         parse_parameters(declared, {"OCF_RESKEY_count": MANY_DIGITS})
+    expect_message(raised.value)
     assert Call("monitor", {"OCF_CHECK_LEVEL": MANY_DIGITS}, {}, 1000).level == 0
 
 
@@ -87,12 +92,13 @@ def test_an_error_of_hamaild_that_makes_no_sense(answer):
     assert isinstance(_error(500, answer, "ctl-12345678"), OutcomeUnknown)
 
 
-def test_words_of_a_command_line_that_are_no_text():
+def test_words_of_a_command_line_that_are_no_text(expect_message):
     """Python reads them as surrogates, which no JSON and no address of a request can carry."""
     from hamail.control.client import ControlClient
 
-    with pytest.raises(Invalid, match="not UTF-8"):
+    with pytest.raises(Invalid) as raised:
         ControlClient("/nowhere").check_config("ma\udcff")
+    expect_message(raised.value, "UTF-8")
     assert part("ma\udcff") == "ma%3F"
 
 

@@ -34,22 +34,23 @@ def test_durations(ms, spellings):
 
 
 @pytest.mark.parametrize(
-    ("text", "cause"),
+    ("text", "data"),
     [
-        *((text, "a number and a unit") for text in ("", "1", "s", "-1s", "1h30", "1:30")),
-        ("1 month", "'month' is not one of the units"),
-        ("1e3s", "'e' is not one of the units"),
-        ("1M", "minutes or months"),
-        ("1,500s", "1500 or 1.500"),
-        ("1s 2s", "each unit once"),
-        ("0.0001s", "finer than a millisecond"),
-        ("999999999999w", "too long"),
-        ("１s", "character 1 is U.FF11"),
+        *((text, ()) for text in ("", "1", "s", "-1s", "1h30", "1:30")),
+        ("1 month", ("'month'",)),
+        ("1e3s", ("'e'",)),
+        ("1M", ()),
+        ("1,500s", ("1500", "1.500")),
+        ("1s 2s", ()),
+        ("0.0001s", ()),
+        ("999999999999w", ()),
+        ("１s", ("1", "U+FF11")),
     ],
 )
-def test_a_wrong_duration_is_refused_with_its_cause(text, cause):
-    with pytest.raises(ValueError, match=cause):
+def test_a_wrong_duration_is_refused_with_its_cause(text, data, expect_message):
+    with pytest.raises(ValueError) as raised:
         parse_duration(text)
+    expect_message(raised.value, *data)
 
 
 @STEADY
@@ -110,36 +111,38 @@ def test_times(future, utc, spellings):
 
 
 @pytest.mark.parametrize(
-    ("text", "cause"),
+    ("text", "data"),
     [
-        ("02:30", "does not exist: on 2026-03-29 .* CET to CEST"),
-        ("2027-03-14 02:30 America/New_York", "does not exist"),
-        ("2026-10-25 02:30", r'happens twice.*"2026-10-25 02:30:00 \+0200"'),
-        ("2026-10-25 02:30 Europe/Berlin", "happens twice"),
-        ("2026-07-01 03:00 CET", "CEST is in effect then"),
-        ("03:00 CST", "zone 'CST' is not known"),
-        ("03:00 Europe", "zone 'Europe' is not known"),
-        ("04/05/2026 03:00", "day or the month"),
-        ("2026-04-31 03:00", "range for month"),
-        ("03:00-04:00", "looks like a range"),
-        ("tomorrow 22:00 - 23:00", 'write "tomorrow 22:00"'),
-        ("2026-11-24 22:00-23:00", "zone '-23:00' is not known"),
-        ("22h", 'write 22:00 or "in 22h"'),
-        ("Mon 2026-03-29 03:00", "is a Sunday"),
-        ("25:00", "hour must be"),
-        ("2026-11-24", "time of day is missing"),
-        ("today 03:00", "already passed: it is 2026-03-28 12:00:00 CET"),
-        ("2026–11–24 03:00", "character 5 is U.2013"),
-        ("in 99999999d", "too far away"),
-        *((text, "is not a time") for text in ("", "3", "UTC", "2026-11-24 03.30")),
+        ("02:30", ("2026-03-29", "CEST")),
+        ("2027-03-14 02:30 America/New_York", ()),
+        ("2026-10-25 02:30", ('"2026-10-25 02:30:00 +0200"',)),
+        ("2026-10-25 02:30 Europe/Berlin", ()),
+        ("2026-07-01 03:00 CET", ("CEST",)),
+        ("03:00 CST", ("'CST'",)),
+        ("03:00 Europe", ("'Europe'",)),
+        ("04/05/2026 03:00", ()),
+        ("2026-04-31 03:00", ("month",)),
+        ("03:00-04:00", ()),
+        ("tomorrow 22:00 - 23:00", ('"tomorrow 22:00"',)),
+        ("2026-11-24 22:00-23:00", ("'-23:00'",)),
+        ("22h", ("22:00", '"in 22h"')),
+        ("Mon 2026-03-29 03:00", ()),
+        ("25:00", ()),
+        ("2026-11-24", ()),
+        ("today 03:00", ("2026-03-28 12:00:00 CET",)),
+        ("2026–11–24 03:00", ("5", "U+2013")),
+        ("in 99999999d", ()),
+        *((text, ()) for text in ("", "3", "UTC", "2026-11-24 03.30")),
     ],
 )
-def test_a_wrong_time_is_refused_with_its_cause(text, cause):
-    with zone("Europe/Berlin"), pytest.raises(ValueError, match=cause):
+def test_a_wrong_time_is_refused_with_its_cause(text, data, expect_message):
+    with zone("Europe/Berlin"), pytest.raises(ValueError) as raised:
         parse_time(text, NOW, future=True)
+    expect_message(raised.value, *data)
 
 
-def test_a_machine_without_time_zones_is_told_what_to_install(monkeypatch):
+def test_a_machine_without_time_zones_is_told_what_to_install(monkeypatch, expect_message):
     monkeypatch.setattr(zoneinfo, "available_timezones", set)
-    with pytest.raises(ValueError, match="install the package tzdata"):
+    with pytest.raises(ValueError) as raised:
         parse_time("03:00 Europe/Nowhere", NOW, future=True)
+    expect_message(raised.value)
