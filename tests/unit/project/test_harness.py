@@ -1,0 +1,139 @@
+"""The test harness, tried on a small project of its own: levels, skips, resuming and the verdict."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests import ROOT
+from tests.harness import __main__ as harness
+from tests.harness import levels, summary
+from tests.harness.results import Result, read_results
+
+CONFTEST = 'pytest_plugins = ["tests.harness.levels", "tests.harness.needs", "tests.harness.results"]'
+STEPS = """
+import os, pytest
+
+@pytest.mark.parametrize("name", {names!r})
+def test_step(name):
+    with open("ran", "a") as file:
+        print(name, file=file)
+    if name == os.environ.get("INTERRUPT"):
+        raise KeyboardInterrupt
+    assert name != os.environ.get("FAIL")
+"""
+NEEDY = 'import pytest\n@pytest.mark.needs("no-such-program")\ndef test_needy(): pass'
+
+
+class Project:
+    def __init__(self, folder: Path, files: dict[str, str]) -> None:
+        self.folder = folder
+        self.stage = folder / "no-lab"
+        for name, text in {"conftest.py": CONFTEST, "pytest.ini": "[pytest]", **files}.items():
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).write_text(text)
+
+    def pytest(self, *words: str, **environment: str) -> subprocess.CompletedProcess:
+        env = {"PYTHONPATH": str(ROOT), "PATH": os.environ["PATH"], "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"} | environment
+        command = [sys.executable, "-m", "pytest", "-q", "--import-mode=importlib", "-W", "ignore", *words]
+        return subprocess.run(command, cwd=self.folder, env=env, capture_output=True, text=True, check=False)
+
+    def run(self, sources: str = "one", **environment: str) -> tuple[str, int]:
+        """Return the steps that ran, and the exit status that the harness would end with."""
+        (self.folder / "ran").write_text("")
+        (self.folder / "unfinished").touch()
+        done = self.pytest(f"--results={self.stage}", f"--sources={sources}", **environment)
+        status = harness.report("unit-test", self.folder, [done.returncode], 0)
+        return " ".join((self.folder / "ran").read_text().split()), status
+
+
+@pytest.fixture
+def project(tmp_path):
+    return Project(tmp_path, {f"test_{file}.py": STEPS.format(names=[f"{file}1", f"{file}2"]) for file in "abc"})
+
+
+def test_an_interrupted_run_continues_with_the_whole_group_that_it_was_in(project):
+    assert project.run(INTERRUPT="b2") == ("a1 a2 b1 b2", 1)
+    assert (project.folder / "unfinished").exists()
+    assert project.run() == ("b1 b2 c1 c2", 0)
+    assert not (project.folder / "unfinished").exists()
+
+
+def test_a_failure_stands_until_the_sources_change(project):
+    assert project.run(FAIL="b1", INTERRUPT="b2") == ("a1 a2 b1 b2", 1)
+    assert project.run() == ("b1 b2 c1 c2", 1)
+    assert project.run() == ("", 1)
+    assert project.run(sources="two") == ("b1 b2", 0)
+
+
+@pytest.mark.parametrize("files", [{}, {"test_a.py": "def test_a(): pass", "test_b.py": "import no_such_module"}])
+def test_no_tests_or_a_file_that_cannot_be_imported_is_a_failure(tmp_path, files):
+    assert Project(tmp_path, files).run()[1] == 1
+
+
+def test_a_failure_during_teardown_counts(tmp_path):
+    text = "import pytest\n@pytest.fixture\ndef lab():\n    yield\n    assert False\ndef test_a(lab): pass"
+    project = Project(tmp_path, {"test_a.py": text})
+    project.run()
+    assert read_results(project.stage)["test_a.py::test_a"].outcome == "failed"
+
+
+@pytest.mark.parametrize(("ci", "outcome", "status"), [("", "skipped", 0), ("true", "failed", 1)])
+def test_what_the_machine_cannot_run_is_skipped_except_in_ci(tmp_path, ci, outcome, status):
+    project = Project(tmp_path, {"test_a.py": NEEDY})
+    assert project.run(CI=ci)[1] == status
+    assert [result.outcome for result in read_results(project.stage).values()] == [outcome]
+
+
+def test_each_lab_test_is_in_one_level(tmp_path):
+    names = ("cluster/test_reboot", "cluster/test_drbd", "cluster/test_other", "profiles/test_one", "unit/test_two")
+    project = Project(tmp_path, {f"tests/{name}.py": "def test_it(): pass" for name in names})
+
+    def selected(level):
+        markers = " or ".join(f"({stage.markers})" for stage in levels.LEVELS[level].stages)
+        lines = project.pytest("--collect-only", "-m", markers).stdout.splitlines()
+        return {line.removeprefix("tests/").removesuffix(".py::test_it") for line in lines if "::" in line}
+
+    assert selected("test") == {"cluster/test_reboot", "unit/test_two"}
+    assert selected("release-test") == {"cluster/test_drbd"}
+    assert selected("test-all") == set(names)
+
+
+@pytest.mark.parametrize("name", levels.QUICK_LAB_FILES + levels.RELEASE_FILES)
+def test_the_listed_files_exist(name):
+    assert (ROOT / "tests/cluster" / name).is_file()
+
+
+def test_results_are_kept_only_for_the_same_sources_of_an_unfinished_run(tmp_path):
+    def kept(level, sources, keep=False):
+        (tmp_path / "unfinished").write_text("one")
+        (tmp_path / "lab.results").touch()
+        harness.prepare(tmp_path, levels.LEVELS[level], sources, keep)
+        return (tmp_path / "lab.results").exists()
+
+    assert kept("test-all", "one") and kept("test-all", "two", keep=True)
+    assert not kept("test-all", "two") and not kept("test", "one")
+
+
+def test_the_hash_of_the_sources_ignores_what_a_run_leaves_behind(tmp_path):
+    before = harness.hash_of_sources(tmp_path)
+    for name in ("build/log", ".venv/stamp", "tests/__pycache__/a.pyc"):
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).touch()
+    assert harness.hash_of_sources(tmp_path) == before
+    (tmp_path / "tests/test_a.py").touch()
+    assert harness.hash_of_sources(tmp_path) != before
+
+
+def test_a_line_that_was_cut_short_is_not_a_result(project):
+    project.stage.with_suffix(".results").write_text('\n{"test": "test_a.py::test_step[a1]", "outc')
+    assert project.run() == ("a1 a2 b1 b2 c1 c2", 0)
+
+
+def test_one_line_counts_the_skipped_tests_by_cause():
+    results = [Result(f"tests/unit/{n}", "skipped", reason="needs root") for n in range(12)]
+    line = summary.skipped_sentence([*results, Result("tests/cluster/a", "skipped", reason="needs fuse"), Result("b")])
+    assert "\n" not in line and all(word in line.replace(";", " ").split() for word in ("13", "12", "root"))
+    assert "fuse" in line and summary.skipped_sentence([Result("b")]) == ""
