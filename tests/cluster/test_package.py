@@ -1,5 +1,6 @@
 """The Debian package on real nodes: upgraded, removed and installed again while mail flows."""
 
+import json
 import time
 
 from tests.cluster.package import LATER, installed, make_later
@@ -31,8 +32,9 @@ def test_upgrade_of_the_active_node(world: World) -> None:
     assert world.main_pid(active, "hamail-executor") == executor
     assert (world.active, world.epoch()) == (active, epoch) and not world.moves()
     assert f"hamailctl standby {active}" in done.stderr and "systemctl restart hamail-executor" in done.stderr
-    assert LATER in world.ctl(active, "version").stdout
-    assert "removed again" in world.ctl(active, "test mail --to anna@example.test").stdout
+    versions = json.loads(world.ctl(active, "version --json").stdout)
+    assert (versions["hamailctl"], versions["hamaild"]) == (LATER, LATER)
+    assert json.loads(world.ctl(active, "test mail --to anna@example.test --json").stdout)["result"] == "passed"
     # The old executor stops what it holds, with agents that are new.
     world.ctl(active, f"switchover mail --to {other(active)} --yes --reason upgrade")
     world.wait_healthy(30)
@@ -56,7 +58,7 @@ def test_removal_leaves_the_services_alone(world: World) -> None:
         attempts = probe.stop()
     failed = [a for a in attempts if not a.ok]
     assert attempts and not failed, f"clients have seen {len(failed)} failures, the first: {failed[0]}"
-    assert "mail keeps running here" in done.stderr
+    assert "mail" in done.stderr.split(), "the warning names the group that is left unmonitored"
     assert world.holds(active) and not world.holds(other(active)) and node.generation == generation
     assert node.run("pgrep -f ^/usr/lib/[h]amail", check=False).stdout == "", "something of hamail still runs"
     kept = "ls /etc/hamail/node.toml /etc/hamail/pki/node.key /var/lib/hamail/log"
@@ -77,7 +79,7 @@ def test_purge_keeps_the_state_unless_told(bare: Lab) -> None:
     package = f"{PACKAGE_PLACE}/{installed(node).name}"
     state = "ls /etc/hamail/node.toml /etc/hamail/pki/node.key"
     done = node.run(f"{QUICK} -P hamail", timeout_s=DPKG_S)
-    assert "/etc/hamail stays" in done.stdout and node.run(state).returncode == 0
+    assert "/etc/hamail/forget-on-purge" in done.stdout and node.run(state).returncode == 0
     node.run(f"{QUICK} -i {package}", timeout_s=DPKG_S)
     units = "hamaild hamail-executor hamail-agents.socket"
     assert set(node.run(f"systemctl is-active {units}", check=False).stdout.split()) == {"inactive"}

@@ -1,39 +1,53 @@
-"""A lab that runs hamail 0.1.0, built from the git history, on the stored data of a cluster of that version."""
+"""A lab that runs a released version, built from the git history, on the stored data of a cluster of that version."""
 
 import shutil
 import subprocess
-import tarfile
 import tempfile
 import venv
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 from tests.lab import cluster, features
 from tests.lab.image import PYTHONS, SOURCE, SUITE, Images
-from tests.lab.lab import Lab, Missing, top_folder
+from tests.lab.lab import Lab, Missing, silent, top_folder
 from tests.lab.node import ENVIRONMENT, Node
 from tests.lab.profile import Profile
+from tests.lab.switch import ip_batch
+from tests.released.releases import Release
 
-COMMIT = "3d0bdfb"
-DATA = Path(__file__).parent / "0.1.0-nodes.tar.xz"
-NETWORK = 1  # the stored configuration has the addresses 10.88.1.x
 NEW_PACKAGE = "/root/new.deb"
 OLD_HAMAILCTL = "/opt/old/bin/python -I /opt/old/bin/hamailctl"  # a copy that the upgrade does not replace
+NO_WEBHOOK = "http://127.0.0.1:9/"  # nothing listens there inside a node, so the stored messages keep waiting
+
+# The lab has made its own certificates and secrets. Its mail folders are not those that mail-folders.json describes.
+RESTORE = """
+rm -rf etc/pki etc/mail-folders.json
+cp -r etc/. /etc/hamail
+cp -r state/. /var/lib/hamail
+chown -R hamail: /var/lib/hamail
+chmod -R go= /var/lib/hamail
+cp -a /usr/lib/hamail /opt/old
+"""
 
 
-def in_history() -> bool:
-    """False in a shallow clone or an unpacked archive."""
-    asked = subprocess.run(["git", "cat-file", "-e", COMMIT], cwd=SOURCE, check=False, capture_output=True)
-    return asked.returncode == 0
+def require_history(release: Release) -> None:
+    """Raises Missing in a shallow clone, in an unpacked archive, and where git is not installed."""
+    ask = ["git", "cat-file", "-e", f"{release.commit}^{{commit}}"]
+    if not shutil.which("git") or subprocess.run(ask, cwd=SOURCE, check=False, capture_output=True).returncode:
+        raise Missing(f"this checkout does not have the commit {release.commit}, from which hamail {release} is built")
 
 
 class ReleasedImages(Images):
+    def __init__(self, release: Release, folder: Path, say: Callable[[str], None]) -> None:
+        super().__init__(folder, say)
+        self.commit = release.commit
+
     def package(self) -> Path:
-        return self._cached("package", [PYTHONS[SUITE], COMMIT], self._build_released)
+        return self._cached("package", [PYTHONS[SUITE], self.commit], self._build_released)
 
     def _build_released(self, target: Path) -> None:
-        archive = subprocess.run(["git", "archive", COMMIT], cwd=SOURCE, check=True, capture_output=True).stdout
+        archive = subprocess.run(["git", "archive", self.commit], cwd=SOURCE, check=True, capture_output=True).stdout
         with tempfile.TemporaryDirectory() as source:
             subprocess.run(["tar", "-xC", source], input=archive, check=True)
             venv.create(f"{source}/.venv", with_pip=True)  # its build imports libraries that this version does not need
@@ -44,34 +58,51 @@ class ReleasedImages(Images):
 
 
 class ReleasedLab(Lab):
+    def __init__(self, release: Release, name: str, say: Callable[[str], None] = silent) -> None:
+        super().__init__(name, say)
+        self.release = release
+        self.spec = release.reported("situation")["state"]["spec"]
+
     def up(self, **options: Any) -> None:
-        super().up(**options, hamail=False, furnish=self._restore_data)
-        # The data was saved during maintenance, in which nothing starts.
-        for node in self.nodes.values():
-            node.run("until hamailctl status --json | grep -q '\"quorum\": *true'; do sleep 0.2; done", timeout_s=60)
-        self.nodes["n2"].run("hamailctl maintenance off --yes", timeout_s=120)
+        """The cluster comes up in maintenance, as it was saved, so no group starts."""
+        super().up(**options, hamail=False, furnish=self._restore_data, volatile=True)
+        self._connect_second_addresses()
 
     def build(self, profile: Profile | None = None, packages: Sequence[str] = ()) -> list[Path]:
+        require_history(self.release)
         if lacks := features.missing(top_folder()):
             raise Missing(features.sentence(lacks))
         (self._new_package,) = Images(top_folder() / "images", self.say).package().glob("*.deb")
-        return ReleasedImages(top_folder() / "images", self.say).layers(profile, packages)
+        return ReleasedImages(self.release, top_folder() / "images", self.say).layers(profile, packages)
 
     def _claim_number(self) -> int:
-        """Another lab may have the same addresses: they only exist inside each lab's namespaces."""
+        """That of the stored addresses. Another lab may have the same: they only exist inside its namespaces."""
+        number = int(self.spec["nodes"][cluster.WITNESS]["address"].split(".")[2])
         self.folder.mkdir(parents=True, exist_ok=True)
-        self._save(number=NETWORK)
-        return NETWORK
+        self._save(number=number)
+        return number
 
     def _restore_data(self, node: Node) -> None:
-        with tarfile.open(DATA) as data:
-            data.extractall(node.root / "root/data", filter="data")
-        script = f"""cd /root/data/{node.name}
-            cp etc/*.toml /etc/hamail
-            cp -r state/. /var/lib/hamail
-            chown -R hamail: /var/lib/hamail
-            chmod -R go= /var/lib/hamail
-            cp -a /usr/lib/hamail /opt/old"""
+        self.release.unpack(node.root / "root/data")
+        script = f"cd /root/data/{node.name}{RESTORE}"
         subprocess.run(["chroot", node.root, "sh", "-ec", script], check=True, env=ENVIRONMENT)
+        for channel in self.spec.get("notify", {}).get("channels", {}).values():
+            if "url_file" in channel:
+                secret = node.root / channel["url_file"].lstrip("/")
+                cluster.write(secret, f"{NO_WEBHOOK}\n")
+                cluster.own(secret, 0o600, 0)
         shutil.copyfile(self._new_package, node.root / NEW_PACKAGE.lstrip("/"))
         cluster.enable(node.root, node.name)
+
+    def _connect_second_addresses(self) -> None:
+        """With a cable between the two mail servers, which lasts until one of them loses power."""
+        ends = {
+            self.switch.namespace_of(name): node["second_address"]
+            for name, node in self.spec["nodes"].items()
+            if "second_address" in node
+        }
+        if ends:
+            here, there = ends
+            ip_batch(here, f"link add eth1 type veth peer name eth1 netns {there}")
+        for namespace, address in ends.items():
+            ip_batch(namespace, f"addr add {address}/24 dev eth1", "link set eth1 up")

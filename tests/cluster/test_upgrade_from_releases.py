@@ -1,0 +1,207 @@
+"""Each released version is upgraded to this one, node by node, while mail flows. Then the active node loses power."""
+
+import json
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from hamail import __version__
+from hamail.model.edition import EDITION
+from tests.cluster.conftest import BARE_NAME, SAY, missing
+from tests.cluster.world import BUILD, HEALTHY_S, World
+from tests.lab.cluster import MAIL_NODES, NODES, WITNESS
+from tests.lab.instruments import SERVICES, other
+from tests.lab.lab import Missing
+from tests.released.lab import NEW_PACKAGE, OLD_HAMAILCTL, ReleasedLab
+from tests.released.releases import RELEASES, Release
+
+LISTS = {"revisions": "config history", "scheduled": "scheduled", "incidents": "incident list", "moves": "history"}
+DPKG_S = 180.0
+MONITOR_S = 2.0  # what a check of the resources may take
+
+
+class ReleasedWorld(World):
+    """A released version serves mail, with the data that it had stored. Its own hamailctl stays in use throughout."""
+
+    lab: ReleasedLab
+
+    def old_ctl(self, node: str, words: str, *, check: bool = True) -> str:
+        return self.nodes[node].run(f"{OLD_HAMAILCTL} {words}", check=check, timeout_s=120).stdout
+
+    def status(self, node: str = "") -> dict[str, Any] | None:
+        """With the mail group only, which is the one that decides whether the cluster is healthy."""
+        status = super().status(node)
+        return status and status | {"groups": [group for group in status["groups"] if group["name"] == "mail"]}
+
+    def groups(self) -> dict[str, dict[str, Any]]:
+        return self.ask("situation")["state"]["groups"]
+
+    def edition(self) -> int:
+        return self.client(WITNESS).situation().state.edition
+
+    def wait_healthy(self, seconds: float) -> None:
+        if self.recorder is None:  # the lab has just booted
+            self._end_maintenance()
+        super().wait_healthy(seconds)
+
+    def _end_maintenance(self) -> None:
+        """Stored moves and bans may have expired by today. They make way for new ones, which have not."""
+        self.until(lambda: all((self.status(node) or {}).get("quorum") for node in NODES), HEALTHY_S, "a quorum")
+        state = self.lab.release.reported("situation")["state"]
+        for move in state["scheduled"]:
+            self.old_ctl("n1", f"cancel {move['id']}", check=False)
+        for name, group in state["groups"].items():
+            for node in group["bans"]:
+                self.old_ctl("n1", f"unban {name} {node}", check=False)
+                self.old_ctl("n1", f"ban {name} {node} --for 24h --yes --force --no-wait --reason renewed")
+        assert self.ask("scheduled")["scheduled"] == []
+        self.old_ctl("n1", "maintenance off --yes")
+
+    def remembered(self, node: str) -> dict[str, Any]:
+        """What the cluster has stored, as the old hamailctl shows it."""
+        shown = {key: json.loads(self.old_ctl(node, f"{words} --json"))[key] for key, words in LISTS.items()}
+        groups = self.ask("situation", node)["state"]["groups"]
+        bans = {(name, banned): ban["until_ms"] for name, g in groups.items() for banned, ban in g["bans"].items()}
+        return shown | {"bans": bans, "stopped": [name for name, group in groups.items() if group.get("stopped")]}
+
+
+@pytest.fixture
+def released(release: Release) -> Iterator[ReleasedWorld]:
+    world = ReleasedWorld(ReleasedLab(release, BARE_NAME, **SAY))
+    try:
+        world.start()
+        yield world
+    except Missing as error:
+        missing(error)
+    finally:
+        try:
+            if world.nodes:  # the mail programs have logged each of the probe's many connections
+                world.save_logs(BUILD / "cluster-logs" / f"upgrade-from-{release}.txt", mail=False)
+        finally:
+            world.stop()
+            world.lab.down()
+
+
+def upgrade_unnoticed(world: ReleasedWorld, release: Release) -> int:
+    """As the manual says: the witness, the spare, the active node. Returns how many connections clients made."""
+    active, epoch, stored = world.active, world.epoch(), release.reported("situation")["state"]
+    executor = world.main_pid(active, "hamail-executor")
+    world.old_ctl(active, "switchover mail --in 24h --yes --force --reason tomorrow")
+    before, events = world.remembered(active), [(e["index"], e["kind"]) for e in world.events()]
+    assert len(before["revisions"]) == stored["config"]["revision"] and len(before["scheduled"]) == 1
+    for kind in ("moves", "incidents"):
+        assert {each["id"] for each in stored[kind]} <= {each["id"] for each in before[kind]}
+    versions = dict.fromkeys(NODES, release.version)
+
+    def seen_versions() -> dict[str, str]:
+        return {view["name"]: view["version"] for view in world.ask("status")["nodes"]}
+
+    assert seen_versions() == versions
+    with world.probing(f"upgrade-from-{release}") as probe:
+        for node in (WITNESS, other(active), active):
+            assert world.edition() == release.edition
+            done = world.nodes[node].run(f"dpkg --force-unsafe-io -i {NEW_PACKAGE}", timeout_s=DPKG_S)
+            versions[node] = __version__
+            world.until(lambda: seen_versions() == versions, HEALTHY_S, f"the versions are {versions}")
+            world.wait_healthy(HEALTHY_S)
+        interval_ms = max(each["monitor_interval_ms"] for each in stored["spec"]["groups"]["mail"]["resources"])
+        monitored_s = time.monotonic() + interval_ms / 1000 + MONITOR_S
+        assert f"hamailctl standby {active}" in done.stderr
+        world.until(lambda: world.edition() == EDITION, HEALTHY_S, "the newest edition")
+        assert [(e["index"], e["kind"]) for e in world.events()][: len(events)] == events
+        for node in NODES:
+            assert world.remembered(node) == before
+        ask_questions(world, active, stored)
+        time.sleep(max(0, monitored_s - time.monotonic()))  # until the old executor has run each of the new agents
+        attempts = probe.stop()
+    assert attempts and [a for a in attempts if not a.ok] == []
+    assert (world.active, world.epoch(), world.main_pid(active, "hamail-executor")) == (active, epoch, executor)
+    return len(attempts)
+
+
+def ask_questions(world: ReleasedWorld, node: str, stored: dict[str, Any]) -> None:
+    """The old hamailctl understands the new hamaild, which understands the old executor."""
+    questions = ["status", "events", "why mail", "timing", "metrics", "plan --if node-down=n1", "audit verify"]
+    questions += [f"why {stored['moves'][-1]['id']}", f"incident show {stored['incidents'][0]['id']}"]
+    for words in questions:
+        assert world.old_ctl(node, words)
+    lines = json.loads(world.old_ctl(node, "doctor --only fence --json", check=False))["lines"]
+    assert "ok" in {line["verdict"] for line in lines} <= {"ok", "warn"}, lines
+    answer = world.client(node).reports()
+    assert not answer.silent
+    assert [name for name in MAIL_NODES if answer.reports[name].machine is None] == []
+
+
+def replace_the_old_executor(world: ReleasedWorld, release: Release) -> None:
+    """First it gets a changed resource, which it either applies or leaves for the next start."""
+    active, epoch, vip = world.active, world.epoch(), f"{world.lab.addresses.vip}/24"
+    added = vip.replace(".100/", ".177/")
+
+    def has_address(node: str) -> bool:
+        return added in world.nodes[node].run("ip -o addr").stdout
+
+    world.apply(world.source().replace(vip, f"{vip} {added}"))
+    if release.changes_running_groups:
+        world.until(lambda: has_address(active), HEALTHY_S, "the added address")
+    else:
+        world.until(lambda: "change.old_executor" in str(world.group()["changes_cause"]), HEALTHY_S, "it is put off")
+        assert not has_address(active)
+    assert world.epoch() == epoch
+
+    world.old_ctl(active, f"standby {active} --yes --reason upgrade")
+    world.until_active(other(active), HEALTHY_S)
+    world.nodes[active].run("systemctl restart hamail-executor", timeout_s=60)
+    world.old_ctl(active, f"unstandby {active}")
+    world.wait_healthy(HEALTHY_S)
+    assert has_address(other(active)) and not has_address(active)
+
+
+def start_stopped_groups(world: ReleasedWorld) -> None:
+    for name, group in world.groups().items():
+        if group["stopped"]:
+            world.old_ctl(WITNESS, f"start {name} --yes")
+            started = world.groups()[name]
+            assert started["phase"] == "active" and started["owner"] not in group["bans"]
+
+
+def fail_over(world: ReleasedWorld, release: Release) -> None:
+    active = world.active
+
+    def plug_was_seen_on() -> bool:
+        """Until then its "off" proves nothing. An executor of 0.1.0 does not report it; a new one, within a minute."""
+        if any(said["on"] for said in world.ask("situation")["state"]["nodes"][active]["said"].values()):
+            return True
+        world.ctl(WITNESS, "doctor --only fence", code=None)  # asks the device now
+        return False
+
+    world.until(plug_was_seen_on, HEALTHY_S, f"the fence device has reported {active} as on")
+    world.lab.cut(active)
+    world.until_active(other(active), HEALTHY_S)
+    with world.probing(f"failover-from-{release}") as probe:
+        assert probe.wait_until_up(SERVICES, HEALTHY_S)
+    history = json.loads(world.old_ctl(WITNESS, "history --json"))["moves"]
+    move = max((move for move in history if move["group"] == "mail"), key=lambda move: move["id"])
+    assert (move["source"], move["target"], move["evidence"]) == (active, other(active), "fenced")
+
+
+@pytest.mark.alone
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_upgrade_node_by_node(released: ReleasedWorld, release: Release) -> None:
+    world = released
+    generations = {node: world.nodes[node].generation for node in NODES}
+    connections = upgrade_unnoticed(world, release)
+    replace_the_old_executor(world, release)
+    start_stopped_groups(world)
+    assert generations == {node: world.nodes[node].generation for node in NODES}, "a node was fenced"
+    assert world.status()["dead_paths"] == []
+    # The mail load ends here: a power cut during a delivery would leave a mailbox locked for two minutes.
+    verdict = world.verdict()
+    assert verdict.passed and verdict.acknowledged, verdict
+
+    fail_over(world, release)
+    verdict = world.verdict()
+    assert verdict.passed and verdict.acknowledged, verdict
+    world.check_evidence(0)
+    print(f"{connections} connections, none failed; {verdict.acknowledged} messages acknowledged, none lost")
