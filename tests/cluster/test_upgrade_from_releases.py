@@ -10,7 +10,7 @@ import pytest
 from hamail import __version__
 from hamail.model.edition import EDITION
 from tests.cluster.conftest import BARE_NAME, SAY, missing
-from tests.cluster.world import BUILD, HEALTHY_S, World
+from tests.cluster.world import BUILD, DEVICES_S, HEALTHY_S, World
 from tests.lab.cluster import MAIL_NODES, NODES, WITNESS
 from tests.lab.instruments import SERVICES, other
 from tests.lab.lab import Missing
@@ -170,13 +170,10 @@ def fail_over(world: ReleasedWorld, release: Release) -> None:
     active = world.active
 
     def plug_was_seen_on() -> bool:
-        """Until then its "off" proves nothing. An executor of 0.1.0 does not report it; a new one, within a minute."""
-        if any(said["on"] for said in world.ask("situation")["state"]["nodes"][active]["said"].values()):
-            return True
-        world.ctl(WITNESS, "doctor --only fence", code=None)  # asks the device now
-        return False
+        """Until then, its "off" proves nothing. An executor of 0.1.0 does not report this; a new one does at once."""
+        return any(said["on"] for said in world.ask("situation")["state"]["nodes"][active]["said"].values())
 
-    world.until(plug_was_seen_on, HEALTHY_S, f"the fence device has reported {active} as on")
+    world.until(plug_was_seen_on, DEVICES_S, f"the fence device has reported {active} as on")
     world.lab.cut(active)
     world.until_active(other(active), HEALTHY_S)
     with world.probing(f"failover-from-{release}") as probe:

@@ -48,6 +48,7 @@ class FenceDuty:
         """Results may be lost: what is still ordered is run again. Cutting the power twice does no harm."""
         self._running.clear()
         self._given.clear()
+        self._check_ns.clear()  # A newer executor may report more about the devices, such as which plugs are on.
         self._power.reconnected()
 
     def give(self, request: a.RunFence | a.SwitchOn) -> None:
