@@ -23,6 +23,9 @@ systemd-analyze:systemd
 arping:iputils-arping
 ping:iputils-ping
 pgrep:procps
+curl:curl
+openssl:openssl
+/etc/services:netbase
 nft:nftables
 /usr/share/zoneinfo/Europe/Berlin:tzdata
 "
@@ -77,7 +80,7 @@ install_packages() {
     fi
     say "installing$1"
     # shellcheck disable=SC2086 # words
-    apt install --no-install-recommends $1 || { say "updating the package lists first"; apt update && apt install --no-install-recommends $1; }
+    apt install --no-install-recommends $1 2>/dev/null || { say "updating the package lists first"; apt update && apt install --no-install-recommends $1; }
 }
 
 packages() {

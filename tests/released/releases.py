@@ -56,7 +56,14 @@ class Release:
     def unpack(self, folder: Path) -> None:
         """Each node's /etc/hamail goes to NODE/etc, and its /var/lib/hamail to NODE/state."""
         with tarfile.open(self.archive) as archive:
-            archive.extractall(folder, filter="data")
+            for member in archive:  # Python 3.11.2 of Debian 12 has no extraction filters.
+                if member.isfile():
+                    file = folder / member.name
+                    file.parent.mkdir(parents=True, exist_ok=True)
+                    file.write_bytes(archive.extractfile(member).read())
+                    file.chmod(member.mode & 0o755)
+                elif member.isdir():
+                    (folder / member.name).mkdir(parents=True, exist_ok=True)
 
     def reported(self, document: str) -> dict[str, Any]:
         """The "status" or the "situation" of the stored cluster, as one of its nodes reported it."""

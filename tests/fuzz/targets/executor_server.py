@@ -4,10 +4,12 @@ answers each of them; a broken frame ends the connection and nothing else.
 
 import asyncio
 import logging
+import os
 import socket
 from pathlib import Path
 from random import Random
 from typing import get_args
+from unittest.mock import patch
 
 from hamail.executor.server import Server
 from hamail.executor.wire import MAX_FRAME_BYTES, encode
@@ -87,6 +89,7 @@ def one(data: bytes) -> None:
     assert bytes(healthy.sent).endswith(encode(Accepted(id=3)))
 
 
+@patch("hamail.executor.server._service_uid", os.getuid)  # Whoever runs the fuzzer stands for hamaild.
 def _serve(server: Server, data: bytes) -> _Writer:
     reader, writer = asyncio.StreamReader(limit=MAX_FRAME_BYTES, loop=_loop), _Writer()
     reader.feed_data(data)

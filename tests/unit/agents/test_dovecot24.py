@@ -53,6 +53,7 @@ def test_the_agent_validates_it(agent: ModuleType, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("recording", ["pair", "stock"])
+@pytest.mark.root
 def test_locks_are_looked_for_on_the_whole_storage(agent: ModuleType, tmp_path: Path, recording: str) -> None:
     dovecot24_program.install(tmp_path / "bin", recording)
     store = tmp_path / "store"

@@ -16,6 +16,7 @@ from hamail.ocf import clues, detached, greeting, helpers, local_ports, space, w
 from hamail.ocf.codes import Code, Failure
 from hamail.ocf.commands import run
 from hamail.ocf.process import own
+from tests.harness.needs import lacking, require_programs
 from tests.unit.agents.support import PATIENCE_S, Answer, call, load, meta, on_an_idle_machine, sh, without_hurry
 
 CLOSED = 9  # nobody listens at the port of the discard service
@@ -94,6 +95,7 @@ def well(*_given: object) -> tuple[str, str]:
 
 @pytest.fixture
 def certificate(tmp_path: Path) -> Path:
+    require_programs("openssl")
     path = tmp_path / "both.pem"
     name = ("-subj", "/CN=mail.example", "-days", "2", "-nodes")
     sh("openssl", "req", "-x509", "-newkey", "ed25519", *name, "-keyout", path, "-out", tmp_path / "certificate.pem")
@@ -309,6 +311,8 @@ def test_a_socket_may_be_in_the_chroot_or_on_the_node(tmp_path: Path) -> None:
 
 
 def test_a_port_may_have_a_name() -> None:
+    if not Path("/etc/services").exists():
+        lacking("the file /etc/services")
     assert "Connection refused" in asked("inet:127.0.0.1:discard", Path("/q"))
     assert "not found" in asked("inet:127.0.0.1:no-such-service", Path("/q"))
 

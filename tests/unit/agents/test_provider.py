@@ -24,7 +24,7 @@ from hamail.ocf.provider import account, api, command, hetzner, routing, web
 from tests.lab.provider import EXAMPLES, ROBOT_LIMITS, SERVERS, TOKEN, Provider, certificate, example_credentials
 from tests.unit.agents.support import PATIENCE_S, Answer, call, load, meta, until
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.needs("curl")]
 APIS = ("hetzner-cloud", "hetzner-robot", "ovh")
 EVERY = (*APIS, "aws-route")
 DOWN = (503, "<html>maintenance</html>")

@@ -255,3 +255,14 @@ def test_what_is_known_of_a_device_holds_until_it_switches_something_else(change
     assert believed(wrong) is not same_wiring
     state = right.e.state
     assert evidence_rules.seen_on(state.spec, state.node("n2"), state.spec.devices_for("n2")[0], "n2") is same_wiring
+
+
+def test_a_restarted_executor_is_asked_about_the_devices_at_once():
+    """An executor of 0.1.0 never says that a plug is on, and its successor must not wait a minute to do so."""
+    w = World()
+    w.ask()
+    w.tick()
+    assert not w.take(a.CheckFence)
+    w.e.local.fences.reconnected()
+    w.tick()
+    assert w.take(a.CheckFence)

@@ -330,6 +330,7 @@ async def test_the_probe_s_mails_really_leave_the_mailbox() -> None:
 
 
 @pytest.mark.parametrize(("name", "readable"), [("mail.example.org", True), ("other.example.org", False)])
+@pytest.mark.needs("openssl")
 async def test_imaps_must_bear_the_name_that_was_given(
     name: str, readable: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

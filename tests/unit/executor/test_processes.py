@@ -28,7 +28,7 @@ from tests.unit.executor.world import PATIENCE_S, _remove_cgroups, write_agent
 pytestmark = pytest.mark.root
 
 
-@pytest.fixture(params=["cgroup", "mark"])
+@pytest.fixture(params=[pytest.param("cgroup", marks=pytest.mark.privileged), "mark"])
 async def run(folder, request):
     processes = Processes.fork((folder,))
     processes.attach()
@@ -181,6 +181,7 @@ def test_marked_set_of_nobody():
     assert MarkedSet("a test that nobody runs in").pids() == []
 
 
+@pytest.mark.privileged
 def test_processes_of_a_systemd_unit_are_found_by_its_name():
     mount = next(Path(m) for m in ("/sys/fs/cgroup/unified", "/sys/fs/cgroup") if Path(m, "cgroup.procs").exists())
     slice_dir = mount / "system.slice"

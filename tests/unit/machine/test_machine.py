@@ -121,7 +121,9 @@ def test_mount_points(tmp_path: Path) -> None:
     assert storage.bare(tmp_path) == "open"
     tmp_path.chmod(0o555)
     assert storage.bare(tmp_path) == "unwritable"
+    tmp_path.chmod(0o755)
     (tmp_path / "queue").mkdir()
+    tmp_path.chmod(0o555)
     assert storage.bare(tmp_path) == "filled"
 
 

@@ -62,8 +62,8 @@ EXPECTED = {
 }
 
 pytestmark = [
-    pytest.mark.skipif(shutil.which("dpkg-deb") is None, reason="dpkg-deb is not installed"),
-    pytest.mark.skipif(not Path(f"/usr/bin/python{TARGET}").exists(), reason=f"no Python {TARGET} of the distribution"),
+    pytest.mark.needs("dpkg-deb"),
+    pytest.mark.skipif(not Path(f"/usr/bin/python{TARGET}").exists(), reason=f"needs /usr/bin/python{TARGET}"),
 ]
 
 
@@ -185,7 +185,7 @@ def test_checksums(root: Path) -> None:
     run("sh", "-c", f"cd {root} && md5sum --quiet -c DEBIAN/md5sums")
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")
+@pytest.mark.needs("systemd-analyze")
 @pytest.mark.parametrize("unit", UNITS)
 def test_units_are_understood(root: Path, unit: str) -> None:
     python = root / f"usr/bin/python{TARGET}"  # of another package
@@ -206,7 +206,7 @@ def test_programs_of_the_units_are_there(root: Path) -> None:
             assert (root / f"usr/share/man/man{section}/{title}.{section}.gz").exists()
 
 
-@pytest.mark.skipif(shutil.which("mandoc") is None, reason="mandoc is not installed")
+@pytest.mark.needs("mandoc")
 @pytest.mark.parametrize("page", sorted(PAGES))
 def test_man_pages(root: Path, tmp_path: Path, page: str) -> None:
     text = gzip.decompress((root / f"usr/share/man/{page}.gz").read_bytes())

@@ -75,6 +75,7 @@ def test_the_secret_is_in_no_configuration_and_no_message(bench: Bench) -> None:
     assert "canary" not in made.configuration and "canary" not in repr(made)
 
 
+@pytest.mark.root
 def test_the_first_node_is_whole(bench: Bench, no_journal: list[bool], monkeypatch: pytest.MonkeyPatch) -> None:
     made, place = plan(bench), layout(bench.root)
     inside(monkeypatch, bench)
@@ -110,6 +111,7 @@ def inside(monkeypatch: pytest.MonkeyPatch, bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("step", ["authority", "files", "journal", "interrupt"])
+@pytest.mark.root
 def test_whatever_fails_nothing_is_left(
     bench: Bench, no_journal: list[bool], monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
@@ -142,6 +144,7 @@ def refuse_node_toml(disk: object, path: Path, data: bytes, **named: object) -> 
     path.chmod(named.get("mode", 0o600))
 
 
+@pytest.mark.root
 def test_a_set_up_that_was_cut_off_is_taken_back_by_the_next(tmp_path: Path) -> None:
     """As if the power had gone between any two of its writes."""
     files = [File(path=tmp_path / "etc" / name, content=b"x", mode=0o600) for name in ("a", "b", "sub/c")]
@@ -156,6 +159,7 @@ def test_a_set_up_that_was_cut_off_is_taken_back_by_the_next(tmp_path: Path) -> 
         assert Placement(tmp_path / "etc").recover() == ()
 
 
+@pytest.mark.root
 def test_what_is_there_is_not_overwritten(
     bench: Bench, no_journal: list[bool], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,6 +22,8 @@ from tests.unit.setup.kit import Bench, layout, no_journal
 
 __all__ = ["no_journal"]
 
+pytestmark = pytest.mark.root  # joining gives files to the group root
+
 CONFIGURATION = """\
 [cluster]
 name = "mail"

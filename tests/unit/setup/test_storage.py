@@ -57,6 +57,7 @@ def bench(tmp_path: Path) -> Bench:
     return bench
 
 
+@pytest.mark.root
 def test_folders_are_made_and_the_disk_is_let_go(bench: Bench) -> None:
     made = storage.prepare(bench, "/dev/sdb1", "/srv/mail", "ext4")
     assert made == ["/srv/mail/queue", "/srv/mail/box for user daemon"]
@@ -80,6 +81,7 @@ def test_a_mounted_disk_is_left_alone(bench: Bench) -> None:
         storage.prepare(bench, "/dev/sdb1", "/srv/mail", "ext4")
 
 
+@pytest.mark.root
 def test_a_failure_lets_the_disk_go(bench: Bench) -> None:
     bench.programs = {"postfix"}
     with pytest.raises(SetupError, match="postfix check"):
