@@ -205,6 +205,7 @@ async def test_epochs_that_are_over_stay_over_in_the_next_life(folder):
         await w.wait_for(GroupUp)
 
 
+@pytest.mark.privileged  # It puts a process into a control group.
 async def test_a_start_whose_agent_cannot_be_used_is_not_clean_unless_the_kernel_agrees(folder):
     agent = write_agent(folder / "agents", "other", "service")
     async with world(folder) as w:
