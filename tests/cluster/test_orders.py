@@ -5,7 +5,7 @@ import time
 from hamail.control.client import Refused
 from hamail.model.order_requests import CancelRequest, MoveRequest
 from tests.cluster.reasons import find
-from tests.cluster.world import MASTER_PID, World
+from tests.cluster.world import HEALTHY_S, MASTER_PID, World
 from tests.lab.cluster import WITNESS
 from tests.lab.instruments import other
 from tests.lab.pdu import Mode
@@ -34,10 +34,13 @@ def test_failover_is_for_an_owner_that_cannot_give_mail_up(world: World) -> None
     dry = world.ctl_json(WITNESS, "failover mail --dry-run", code=None)
     assert find(dry, "risk.proof_fence", owner=active) and find(dry, "risk.mail_kept")
     assert world.group()["phase"] == "fencing" and not world.holds(standby), "nothing starts without proof"
+    # The command comes before the repair. Otherwise hamail's own next attempt might fence the node first.
+    world.ctl(WITNESS, "failover mail --yes --force --no-wait --reason 'the switch is being repaired'")
+    assert not world.holds(standby), "a command is no proof"
     world.lab.pdu_mode = Mode.OK
-    done = world.ctl_json(WITNESS, "failover mail --yes --force --reason 'the switch works again'")
-    assert (done["result"], done["move"]["target"], done["move"]["evidence"]) == ("done", standby, "fenced")
-    assert world.moves()[-1]["trigger"] == "failover"
+    world.until_active(standby, HEALTHY_S)
+    move = world.moves()[-1]
+    assert (move["trigger"], move["target"], move["evidence"]) == ("failover", standby, "fenced")
     assert constraints(world) == {}
 
 

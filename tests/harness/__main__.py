@@ -22,6 +22,7 @@ from tools import programs
 
 NOT_SOURCES = ("build", "dist", "__pycache__")
 INTERRUPTED = 130
+HANG_S = 1800  # A test that takes longer ends the run with a traceback of where it hangs.
 # With these statuses pytest has reported every test that it was given, so the recorded results tell the whole story.
 COMPLETE = (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO_TESTS_COLLECTED)
 
@@ -68,6 +69,7 @@ def environment(level: Level, folder: Path) -> dict[str, str]:
 def command(stage: Stage, folder: Path, sources: str, arguments: list[str]) -> list[str]:
     words = [sys.executable, "-m", "pytest", "-m", stage.markers, f"--numprocesses={stage.workers}", "--dist=loadgroup"]
     words += [f"--results={folder / stage.name}", f"--sources={sources}", "--max-worker-restart=0", "--tb=short"]
+    words += ["-o", f"faulthandler_timeout={HANG_S}", "-o", "faulthandler_exit_on_timeout=true"]
     if stage.lab:
         return [*words, "--no-loadscope-reorder", "-vv", *arguments]
     # The labs measure real time, so they get the processors first.
