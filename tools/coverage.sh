@@ -11,12 +11,10 @@ python="$PWD/.venv/bin/python"
 failed=""
 nice=""
 
-# Not run: seeds that nobody has tried before (the figure is to be the same each time), and a test of what is loaded
-# at start-up, which would find coverage itself.
+# The test of what is loaded at start-up is left out, because it would find coverage itself.
 measure() { # measure FOLDER...
     echo "coverage: $*"
-    $nice "$python" -m coverage run -m pytest "$@" --deselect tests/simulation/test_trial.py::test_todays_seed \
-        --deselect tests/unit/cli/test_process.py::test_start_up_loads_nothing_heavy
+    $nice "$python" -m coverage run -m pytest "$@" --deselect tests/unit/cli/test_process.py::test_start_up_loads_nothing_heavy
 }
 
 # these live in virtual time, so they can wait; the unit tests have real deadlines
