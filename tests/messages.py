@@ -13,8 +13,13 @@ import zlib
 
 import pytest
 
-# Tests of the executor and the agents make folders of their own, because root does not trust anything below tmp_path.
-OWN_FOLDERS = {r"/(run|tmp)/hamail-[a-z]+-\w{8}": "TMP"}
+# These differ from run to run. Tests of the executor and the agents make their own folders, outside of tmp_path.
+VARYING = {
+    r"/(run|tmp)/hamail-[a-z]+-\w{8}": "TMP",
+    r"/dev/loop\d+": "/dev/loopN",
+    r"\d+ \((/usr)?/bin/(sleep|sh|dash)\)": "PID (PROGRAM)",
+    r"\b[0-9a-f]{22,24}\b": "SERIAL",
+}
 # These messages come from Python and its libraries, and differ between their versions.
 FOREIGN = dict.fromkeys(
     (
@@ -42,7 +47,7 @@ def expect_message(screen):
         text = "\n".join(map(str, message)) if isinstance(message, list | tuple) else str(message)
         missing = [datum for datum in data if not mentions(text, datum)]
         assert not missing, f"{missing} is missing from: {text}"
-        screen(text, replace={**OWN_FOLDERS, **FOREIGN, **(replace or {})})
+        screen(text, replace={**VARYING, **FOREIGN, **(replace or {})})
 
     return expect
 
@@ -52,3 +57,8 @@ def short_id(value):
     if isinstance(value, str | bytes) and len(value) > 60:
         return f"{zlib.crc32(ascii(value).encode()):08x}"
     return None
+
+
+def logged(caplog, level):
+    """The messages of one level, without the place in the source and the traceback, which change with the code."""
+    return [record.getMessage() for record in caplog.records if record.levelname == level]

@@ -48,7 +48,7 @@ def test_no_majority_ends_as_unknown_exactly_once():
     assert isinstance(result, Unknown)
 
 
-def test_a_fault_that_nobody_foresaw_stops_its_node_and_only_that(monkeypatch):
+def test_a_fault_that_nobody_foresaw_stops_its_node_and_only_that(monkeypatch, expect_message):
     c = Cluster()
     leader = c.elect()
 
@@ -58,7 +58,7 @@ def test_a_fault_that_nobody_foresaw_stops_its_node_and_only_that(monkeypatch):
     monkeypatch.setattr(c.nodes[leader]._recovery, "tick", bug)
     waiting = c.propose(leader, "lost?")
     c.run(50)
-    assert "failed unexpectedly: KeyError('a bug')" in c.nodes[leader].health().problem
+    expect_message(c.nodes[leader].health().problem, "KeyError('a bug')")
     assert isinstance(waiting[0], Unknown)
     monkeypatch.undo()
     c.run(3000)
@@ -106,7 +106,7 @@ def test_a_tick_out_of_a_callback_of_the_tick_does_nothing():
     assert len(heard) == 1 and c.machines[leader].events == ["one"]
 
 
-def test_what_is_too_large_for_the_wire_is_not_sent_and_told(monkeypatch):
+def test_what_is_too_large_for_the_wire_is_not_sent_and_told(monkeypatch, expect_message):
     c = Cluster()
     leader = c.elect()
     c.sent = []
@@ -114,12 +114,12 @@ def test_what_is_too_large_for_the_wire_is_not_sent_and_told(monkeypatch):
         m.setattr(codec, "MAX_PAYLOAD_BYTES", 1000)
         results = c.propose(leader, "x" * 2000)
         c.run(300)
-    assert any(line["event"] == "payload too large, not sent" and line["kind"] == "1 entries" for line in logs)
+    expect_message(sorted({f"{line['event']}: {line['kind']}" for line in logs if "kind" in line}), "1")
     assert c.sent and all(len(payload) <= 1000 for _, _, payload in c.sent)
     assert results == [] or isinstance(results[0], Unknown)
 
 
-def test_a_torn_tail_is_told_and_dropped():
+def test_a_torn_tail_is_told_and_dropped(expect_message):
     c = Cluster()
     leader = c.elect()
     c.commit(leader, "one")
@@ -130,6 +130,6 @@ def test_a_torn_tail_is_told_and_dropped():
     c.disks[leader].damage(STATE_DIR / "journal", journal.size_bytes, torn[:1000])  # the sectors after it were lost
     with structlog.testing.capture_logs() as logs:
         c.boot(leader)
-    assert any("never completed" in line["event"] for line in logs)
+    expect_message(sorted({line["event"] for line in logs if line["log_level"] in ("warning", "error")}))
     c.run(3000)
     assert c.machines[leader].events == ["one"]

@@ -114,7 +114,9 @@ APPEND = ("write", "sync")  # operations of an append; a compaction does them al
 @pytest.mark.parametrize(
     ("fault", "compaction"), [*((f, True) for f in FAULTS), *((f, False) for f in FAULTS if FAULTS[f][0] in APPEND)]
 )
-def test_each_fault_of_the_disk_ends_the_journal_for_good_and_says_why(fault: str, compaction: bool) -> None:
+def test_each_fault_of_the_disk_ends_the_journal_for_good_and_says_why(
+    fault: str, compaction: bool, expect_message
+) -> None:
     """Fail-stop: no second try, also when the disk is well again; and what is on it is old or new."""
     operation, number = FAULTS[fault]
     disk = initialised()
@@ -128,8 +130,9 @@ def test_each_fault_of_the_disk_ends_the_journal_for_good_and_says_why(fault: st
         journal.compact(Snapshot(Entry(b"c2", 2, 1), Entry(b"c3", 3, 1), b"state"))
     new = state(journal)
     disk.fail[operation] = OSError(number, os.strerror(number))
-    with pytest.raises(JournalError, match=rf"cannot write the journal in {DIR}: {os.strerror(number)}"):
+    with pytest.raises(JournalError) as raised:
         sync(journal)
+    expect_message(raised.value, DIR, os.strerror(number))
     disk.fail.clear()
     steps = len(disk.moments)
     with pytest.raises(JournalError, match=os.strerror(number)):
@@ -140,18 +143,23 @@ def test_each_fault_of_the_disk_ends_the_journal_for_good_and_says_why(fault: st
 
 
 @pytest.mark.parametrize("number", [errno.EACCES, errno.EIO, errno.EROFS])
-def test_a_journal_that_cannot_be_read_or_written_at_the_start_names_place_and_reason(number: int) -> None:
+def test_a_journal_that_cannot_be_read_or_written_at_the_start_names_place_and_reason(
+    number: int, expect_message
+) -> None:
     for operation in ("read", "write", "sync", "sync_directory"):
         disk = initialised()
         disk.fail[operation] = OSError(number, os.strerror(number))
-        with pytest.raises(JournalError, match=rf"cannot (open|write) the journal in {DIR}: .*{os.strerror(number)}"):
+        with pytest.raises(JournalError) as raised:
             opened(disk)
+        expect_message(raised.value, DIR, os.strerror(number))
 
 
-def test_a_journal_that_was_deleted_is_not_begun_anew() -> None:
+def test_a_journal_that_was_deleted_is_not_begun_anew(expect_message) -> None:
     disk = initialised()
     disk.remove(DIR / "journal")
-    with pytest.raises(JournalMissing, match=f"the journal {DIR}/journal was lost, although this node belongs to"):
+    with pytest.raises(JournalMissing) as raised:
         opened(disk)
-    with pytest.raises(JournalError, match="replaced disk"):
+    expect_message(raised.value, f"{DIR}/journal")
+    with pytest.raises(JournalError) as raised:
         initialise(DIR, "c", "n1", disk=disk)
+    expect_message(raised.value)

@@ -41,15 +41,16 @@ def test_a_full_disk_leaves_room_for_handing_over():
     assert Journal(PATH, "lab", "n1", disk=disk).last_index == index + 1
 
 
-def test_it_ends_when_the_room_is_used_up():
+def test_it_ends_when_the_room_is_used_up(expect_message):
     disk = MemoryDisk()
     initialise(PATH, "lab", "n1", disk=disk)
     journal = Journal(PATH, "lab", "n1", disk=disk)
     append(journal, 1)
     disk.capacity_bytes = disk._used()
-    with pytest.raises(JournalError, match="is it full"):
+    with pytest.raises(JournalError) as raised:
         for index in range(2, 3 * GROW_BYTES // len(ENTRY)):
             append(journal, index)
+    expect_message(raised.value)
     assert journal.crowded
 
 

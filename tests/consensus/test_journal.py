@@ -91,39 +91,45 @@ def test_incarnation_grows_with_each_life():
     assert [reopen(disk).incarnation >> NONCE_BITS for _ in range(3)] == [1, 2, 3]
 
 
-def test_missing_journal():
-    with pytest.raises(JournalMissing, match="does not exist"):
+def test_missing_journal(expect_message):
+    with pytest.raises(JournalMissing) as raised:
         Journal(DIR, "c", "n1", disk=MemoryDisk())
+    expect_message(raised.value)
     disk = fresh()
     disk.remove(FILE)
-    with pytest.raises(JournalMissing, match="was lost, although this node belongs to"):
+    with pytest.raises(JournalMissing) as raised:
         reopen(disk)
-    with pytest.raises(JournalError, match="replaced disk"):
+    expect_message(raised.value)
+    with pytest.raises(JournalError) as raised:
         initialise(DIR, "c", "n1", disk=disk)
+    expect_message(raised.value)
     initialise(DIR, "c", "n1", disk=disk, replaced_disk=True)
     assert reopen(disk).rejoining.pending
 
 
-def test_initialise_never_overwrites():
+def test_initialise_never_overwrites(expect_message):
     disk = fresh()
     before = disk.read(FILE)
-    with pytest.raises(JournalError, match="already exists"):
+    with pytest.raises(JournalError) as raised:
         initialise(DIR, "c", "n1", disk=disk)
+    expect_message(raised.value)
     assert disk.read(FILE) == before
 
 
 @pytest.mark.parametrize(("cluster", "node"), [("other", "n1"), ("c", "n2")])
-def test_journal_of_another_node_is_refused(cluster, node):
+def test_journal_of_another_node_is_refused(cluster, node, expect_message):
     disk = fresh()
-    with pytest.raises(JournalError, match="belongs to node 'n1' of cluster 'c'"):
+    with pytest.raises(JournalError) as raised:
         Journal(DIR, cluster, node, disk=disk)
+    expect_message(raised.value, "'n1'", "'c'")
 
 
-def test_second_process_is_refused():
+def test_second_process_is_refused(expect_message):
     disk = fresh()
     _first = reopen(disk)
-    with pytest.raises(JournalError, match="in use by another process"):
+    with pytest.raises(JournalError) as raised:
         Journal(DIR, "c", "n1", disk=disk)
+    expect_message(raised.value)
 
 
 def test_each_cut_of_the_last_write_gives_old_or_new():
@@ -182,14 +188,15 @@ def test_each_bit_flip_is_refused():
             scan(bytes(bad))
 
 
-def test_damage_is_an_error_that_names_the_place():
+def test_damage_is_an_error_that_names_the_place(expect_message):
     disk = fresh()
     journal = filled(disk, 50)
     for damage in (bytes(512), b"\xff" * 512, b"x"):
         image = disk.read(FILE)
         disk.damage(FILE, journal.size_bytes // 2, damage)
-        with pytest.raises(JournalError, match=r"is damaged: .* at byte \d+.* must not vote"):
+        with pytest.raises(JournalError) as raised:
             reopen(disk)
+        expect_message(raised.value, replace={r"\d+": "N"})
         disk.damage(FILE, 0, image)
 
 
@@ -213,13 +220,14 @@ def test_not_a_journal():
 
 
 @pytest.mark.parametrize("operation", ["write", "sync"])
-def test_first_error_of_the_disk_is_the_last(operation):
+def test_first_error_of_the_disk_is_the_last(operation, expect_message):
     disk = fresh()
     journal = filled(disk)
     disk.fail[operation] = OSError(errno.EIO, "Input/output error")
     journal.add(b"x", 6, 1)
-    with pytest.raises(JournalError, match=r"Input/output error.*no longer votes"):
+    with pytest.raises(JournalError) as raised:
         sync(journal)
+    expect_message(raised.value, "Input/output error")
     disk.fail.clear()
     with pytest.raises(JournalError, match="Input/output error"):
         journal.take()  # the disk works again, but nobody knows what it kept
@@ -242,14 +250,15 @@ def test_what_a_failed_sync_left_in_the_page_cache_is_not_relied_on_before_it_is
     assert (after.last_index, after.term, after.vote) == known
 
 
-def test_full_disk():
+def test_full_disk(expect_message):
     disk = fresh()
     journal = filled(disk)
     disk.capacity_bytes = disk._used() + 1000
-    with pytest.raises(JournalError, match=r"No space left.*is it full"):
+    with pytest.raises(JournalError) as raised:
         for index in range(6, 10_000):
             journal.add(b"x" * 500, index, 1)
             sync(journal)
+    expect_message(raised.value, "No space left")
     disk.power_cut()
     disk.capacity_bytes = None
     survivor = reopen(disk)
@@ -351,7 +360,7 @@ def reopen_copy(disk):
     return reopen(copy)
 
 
-def test_real_disk(tmp_path):
+def test_real_disk(tmp_path, expect_message):
     path = tmp_path / "consensus"
     initialise(path, "c", "n1")
     journal = Journal(path, "c", "n1")
@@ -359,8 +368,9 @@ def test_real_disk(tmp_path):
     for index in range(1, 30):
         journal.add(b"c%d" % index, index, 1)
         sync(journal)
-    with pytest.raises(JournalError, match="in use"):
+    with pytest.raises(JournalError) as raised:
         Journal(path, "c", "n1", disk=RealDisk())
+    expect_message(raised.value)
     journal.compact(Snapshot(Entry(b"c19", 19, 1), Entry(b"c20", 20, 1), b"s"))
     sync(journal)
     journal._destroy()
@@ -369,11 +379,12 @@ def test_real_disk(tmp_path):
     found._destroy()
 
 
-def test_a_disk_that_takes_nothing_gets_no_journal():
+def test_a_disk_that_takes_nothing_gets_no_journal(expect_message):
     disk = MemoryDisk()
     disk.fail["create"] = OSError(errno.EROFS, "Read-only file system")
-    with pytest.raises(JournalError, match=r"cannot create a journal in /state: .*Read-only"):
+    with pytest.raises(JournalError) as raised:
         initialise(DIR, "c", "n1", disk=disk)
+    expect_message(raised.value, "/state", "Read-only")
     assert not disk.exists(FILE)
 
 
@@ -381,38 +392,40 @@ ME = Identity(FORMAT, "c", "n1")
 
 
 @pytest.mark.parametrize(
-    ("records", "said"),
+    ("records", "data"),
     [
-        ([ME, Ballot(5, "n2"), Ballot(4, "n2")], "damaged: term 4 is recorded after term 5"),
-        ([ME, Entry(b"a", 1, 1), Entry(b"b", 3, 1)], "damaged: entry 3 is recorded after entry 1"),
-        ([ME, Entry(b"a", 1, 1), Truncated(4)], r"damaged: index 4 is outside of the log \(1 to 1\)"),
-        ([ME, Entry(b"a", 2, 1), Truncated(1)], r"damaged: index 1 is outside of the log \(2 to 2\)"),
-        ([ME, Opened(-1, 0)], "damaged: a life -1 at position 0 is out of range"),
-        ([ME, Written(-1)], "damaged: a life 0 at position -1 is out of range"),
-        ([ME, Heard("n2", 1 << 63, 1)], "is out of range"),
-        ([Identity(99, "c", "n1")], "has format 99; this version reads"),
-        ([Ballot(1, None)], "damaged: it does not begin with the name"),
+        ([ME, Ballot(5, "n2"), Ballot(4, "n2")], (4, 5)),
+        ([ME, Entry(b"a", 1, 1), Entry(b"b", 3, 1)], (3, 1)),
+        ([ME, Entry(b"a", 1, 1), Truncated(4)], (4, 1)),
+        ([ME, Entry(b"a", 2, 1), Truncated(1)], (1, 2)),
+        ([ME, Opened(-1, 0)], (-1, 0)),
+        ([ME, Written(-1)], (0, -1)),
+        ([ME, Heard("n2", 1 << 63, 1)], ()),
+        ([Identity(99, "c", "n1")], (99,)),
+        ([Ballot(1, None)], ()),
     ],
 )
-def test_whole_records_that_cannot_be_true_are_refused(records, said):
+def test_whole_records_that_cannot_be_true_are_refused(records, data, expect_message):
     """Their checksums are right: written by a fault of hamail, or by another version of it."""
     disk = fresh()
     disk.damage(FILE, 0, batch(1, records))
-    with pytest.raises(JournalError, match=said):
+    with pytest.raises(JournalError) as raised:
         reopen(disk)
+    expect_message(raised.value, *data)
 
 
-def test_a_batch_over_the_limit_is_not_written(monkeypatch):
+def test_a_batch_over_the_limit_is_not_written(monkeypatch, expect_message):
     monkeypatch.setattr(consensus_records, "MAX_BATCH_BYTES", 1000)
     journal = filled(fresh())
     before = journal.size_bytes
     journal.add(b"x" * 1000, 6, 1)
-    with pytest.raises(BadJournal, match="over the limit of 1000"):
+    with pytest.raises(BadJournal) as raised:
         journal.take()
+    expect_message(raised.value, 1000)
     assert journal.size_bytes == before
 
 
-def test_an_error_that_nobody_foresaw_is_the_last_as_well(monkeypatch):
+def test_an_error_that_nobody_foresaw_is_the_last_as_well(monkeypatch, expect_message):
     disk = fresh()
     journal = filled(disk)
 
@@ -421,11 +434,13 @@ def test_an_error_that_nobody_foresaw_is_the_last_as_well(monkeypatch):
 
     monkeypatch.setattr(journal, "_append", bug)
     journal.add(b"c6", 6, 1)
-    with pytest.raises(JournalError, match="failed unexpectedly: ValueError"):
+    with pytest.raises(JournalError) as raised:
         sync(journal)
+    expect_message(raised.value, "ValueError")
     monkeypatch.undo()
-    with pytest.raises(JournalError, match="failed unexpectedly"):
+    with pytest.raises(JournalError) as raised:
         sync(journal)
+    expect_message(raised.value)
     assert len(reopen(disk)) == 5
 
 

@@ -78,7 +78,7 @@ def test_a_life_that_is_new_is_not_listened_to_before_it_has_answered(disk):
 # ---- what a peer knows
 
 
-def test_it_answers_what_its_journal_holds_and_is_mute_where_it_does_not(disk):
+def test_it_answers_what_its_journal_holds_and_is_mute_where_it_does_not(disk, expect_message):
     p = OurPuppet(3, disk=disk)
     life, position = p.node._journal.incarnation, p.node._journal.position
     p.out.clear()
@@ -86,7 +86,7 @@ def test_it_answers_what_its_journal_holds_and_is_mute_where_it_does_not(disk):
     assert said(p, Answer) == [Answer(life, position)]
     assert asked_to_vote(p, 7)
     p.meet("n2", (life, position + 100))
-    assert "older copy" in p.node.health().hindrance
+    expect_message(p.node.health().hindrance)
     assert not asked_to_vote(p, 8)
 
 

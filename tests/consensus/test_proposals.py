@@ -46,18 +46,19 @@ def test_without_a_leader_it_waits_and_then_goes():
     assert isinstance(results[0], Outcome) and results[0].accepted
 
 
-def test_deadline_without_a_leader():
+def test_deadline_without_a_leader(expect_message):
     c = Cluster()
     c.elect()
     c.isolate("n1")
     c.run(2000)
     started = c.now_ns
     result = c.commit("n1", "nobody hears")
-    assert isinstance(result, Unknown) and "not sent" in result.why
+    assert isinstance(result, Unknown)
+    expect_message(result.why)
     assert abs((c.now_ns - started) / MS - TIMINGS.propose_ms) <= 50
 
 
-def test_leader_lost_with_the_command_is_unknown_soon():
+def test_leader_lost_with_the_command_is_unknown_soon(expect_message):
     c = Cluster()
     leader = c.elect()
     follower = next(name for name in c.names if name != leader)
@@ -65,7 +66,8 @@ def test_leader_lost_with_the_command_is_unknown_soon():
     results = c.propose(follower, "sent to the dead")
     started = c.now_ns
     assert c.run(3000, lambda: bool(results))
-    assert isinstance(results[0], Unknown) and "leader changed" in results[0].why
+    assert isinstance(results[0], Unknown)
+    expect_message(results[0].why)
     assert (c.now_ns - started) / MS < 1500
 
 

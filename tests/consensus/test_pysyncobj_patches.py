@@ -26,11 +26,12 @@ SOURCE = inspect.getsource(pysyncobj.syncobj)
 ROOT = Path(__file__).parents[2]
 
 
-def test_version_is_checked(monkeypatch):
+def test_version_is_checked(monkeypatch, expect_message):
     assert pysyncobj_patches.VERSION == pysyncobj_patches.KNOWN_VERSION == "0.3.17"
     monkeypatch.setattr(pysyncobj_patches, "VERSION", "0.3.18")
-    with pytest.raises(pysyncobj_patches.UnsupportedLibrary, match=r"0\.3\.18 is installed"):
+    with pytest.raises(pysyncobj_patches.UnsupportedLibrary) as raised:
         pysyncobj_patches.install()
+    expect_message(raised.value, "0.3.18")
     assert pysyncobj.syncobj.pickle is pysyncobj.pickle, "nothing was replaced"
 
 
@@ -69,10 +70,11 @@ def test_library_is_touched_in_one_file_only():
             assert "import pysyncobj" not in text and "from pysyncobj" not in text, path
 
 
-def test_outside_of_an_acting_node_the_library_does_not_run():
+def test_outside_of_an_acting_node_the_library_does_not_run(expect_message):
     pysyncobj_patches.install()
-    with pytest.raises(AssertionError, match="outside of an acting node"):
+    with pytest.raises(AssertionError) as raised:
         pysyncobj.SyncObj(pysyncobj.node.Node("a"), [], pysyncobj.SyncObjConf(autoTick=False))
+    expect_message(raised.value)
 
 
 def calls_on(name):

@@ -44,7 +44,7 @@ def test_nothing_is_said_while_the_disk_works_and_nothing_is_lost():
     assert c.machines[follower].events == ["with the other one"]
 
 
-def test_disk_that_hangs_is_named():
+def test_disk_that_hangs_is_named(expect_message):
     c = Cluster()
     leader = c.elect()
     follower = next(name for name in c.names if name != leader)
@@ -52,7 +52,8 @@ def test_disk_that_hangs_is_named():
     c.commit(leader, "x")
     c.run(3000)
     health = c.nodes[follower].health()
-    assert "has not answered" in health.hindrance and health.problem == ""
+    assert health.problem == ""
+    expect_message(health.hindrance, replace={r"\d+": "N"})
     assert 2000 < health.stalled_ms < 4000
     disk.finish()
     c.run(50)

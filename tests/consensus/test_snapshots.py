@@ -1,5 +1,7 @@
 """Snapshots: made in process, kept in the journal, sent to a node that lags."""
 
+import re
+
 import msgspec
 import pytest
 
@@ -71,12 +73,12 @@ def test_old_snapshot_does_not_throw_newer_entries_away():
     assert p.events == ["e2"]
 
 
-def test_snapshot_that_cannot_be_restored_stops_the_node():
+def test_snapshot_that_cannot_be_restored_stops_the_node(expect_message):
     """Stock says "installed" all the same."""
     p = OurPuppet(3)
     blob = encode_snapshot(Snapshot(Entry(NO_OP, 49, 1), Entry(NO_OP, 50, 1), b"\xc1 not a state"))
     p.deliver("n2", {"type": "append_entries", "term": 1, "commit_index": 50, "serialized": (blob, 0, True)})
-    assert "restoring a snapshot at log index 50" in p.node.health().problem
+    expect_message(p.node.health().problem, 50)
     assert not [m for _, m in p.sent("next_node_idx") if m["success"]]
 
 
@@ -99,14 +101,15 @@ def test_impossible_snapshots_are_refused(bad):
     assert p.node.health().problem == "" and p.last_index == 1
 
 
-def test_machine_that_raises_making_a_snapshot_stops_the_node():
+def test_machine_that_raises_making_a_snapshot_stops_the_node(expect_message):
     class Broken(ListMachine):
         def snapshot(self):
             raise MemoryError("too big")
 
     snapshots = Snapshots(OurPuppet(3).node._journal, Broken())
-    with pytest.raises(MachineFailed, match=r"raised MemoryError.* making a snapshot"):
+    with pytest.raises(MachineFailed) as raised:
         snapshots.serialize((None, (NO_OP, 2, 1), (NO_OP, 1, 0), ()), 1)
+    expect_message(raised.value, "MemoryError")
 
 
 def test_large_commands_compact_early(monkeypatch):
@@ -141,7 +144,7 @@ def test_without_a_snapshot_there_is_nothing_to_send_and_nothing_said_is_nothing
     assert s.setTransmissionData(None) is False
 
 
-def test_a_state_that_has_grown_over_the_limit_stops_its_node(monkeypatch):
+def test_a_state_that_has_grown_over_the_limit_stops_its_node(monkeypatch, expect_message):
     monkeypatch.setattr(snapshots_module, "MAX_SNAPSHOT_BYTES", 1000)
     c = Cluster(compact_entries=10)
     leader = c.elect()
@@ -149,10 +152,10 @@ def test_a_state_that_has_grown_over_the_limit_stops_its_node(monkeypatch):
         c.propose(leader, f"e{i}-" + "x" * 100)
         c.run(20)
     problems = [node.health().problem for node in c.nodes.values()]
-    assert any("over the limit of a snapshot" in problem for problem in problems)
+    expect_message(sorted({re.sub(r"\d+", "N", problem) for problem in problems if problem}))
 
 
-def test_a_snapshot_of_its_own_that_cannot_be_restored_stops_the_node(monkeypatch):
+def test_a_snapshot_of_its_own_that_cannot_be_restored_stops_the_node(monkeypatch, expect_message):
     def restore(_self, _data):
         raise ValueError("not a state")
 
@@ -162,6 +165,6 @@ def test_a_snapshot_of_its_own_that_cannot_be_restored_stops_the_node(monkeypatc
     with monkeypatch.context() as m:
         m.setattr(ListMachine, "restore", restore)
         node = c.boot(leader)
-    assert "restoring its snapshot at log index" in node.health().problem
+    expect_message(node.health().problem, replace={r"\d+": "N"})
     c.run(1000)
     assert c.leader() != leader and node.health().leader is None

@@ -45,7 +45,7 @@ def sync(journal: Journal) -> None:
         work()
 
 
-def test_flipped_bit_in_a_command(tmp_path):
+def test_flipped_bit_in_a_command(tmp_path, expect_message):
     image = bytearray(write_stock(tmp_path / "stock"))
     at = image.index(b"command 050")
     image[at + 8] ^= 1
@@ -57,11 +57,12 @@ def test_flipped_bit_in_a_command(tmp_path):
     image = bytearray(file.read_bytes())
     image[image.index(b"command 050") + 8] ^= 1
     file.write_bytes(image)
-    with pytest.raises(JournalError, match=r"damaged.*must not vote"):
+    with pytest.raises(JournalError) as raised:
         Journal(tmp_path / "ours", "c", "n1")
+    expect_message(raised.value)
 
 
-def test_stale_header_page(tmp_path):
+def test_stale_header_page(tmp_path, expect_message):
     """The page with the length was not written back before the power went."""
     early = FileJournal(str(tmp_path / "early"))
     for index in range(1, 11):
@@ -77,8 +78,9 @@ def test_stale_header_page(tmp_path):
     image = bytearray(file.read_bytes())
     image[512:1024] = bytes(512)  # there is no length to lose; a lost page in the middle is noticed
     file.write_bytes(image)
-    with pytest.raises(JournalError, match="good batch follows"):
+    with pytest.raises(JournalError) as raised:
         Journal(tmp_path / "ours", "c", "n1")
+    expect_message(raised.value)
 
 
 def test_torn_tail(tmp_path):
@@ -212,7 +214,7 @@ def small_disk(tmp_path):
 
 
 @pytest.mark.root
-def test_full_disk(small_disk):
+def test_full_disk(small_disk, expect_message):
     filler = small_disk / "filler"
     filler.write_bytes(bytes(560 * 1024))
     child = subprocess.run(
@@ -224,10 +226,11 @@ def test_full_disk(small_disk):
 
     initialise(small_disk / "ours", "c", "n1")
     journal = Journal(small_disk / "ours", "c", "n1")
-    with pytest.raises(JournalError, match=r"No space left on device.*no longer votes"):
+    with pytest.raises(JournalError) as raised:
         for index in range(1, 10_000):
             journal.add(b"x" * 500, index, 1)
             sync(journal)
+    expect_message(raised.value, "No space left on device")
     durable = journal.last_index - 1
     journal._destroy()
     again = Journal(small_disk / "ours", "c", "n1")

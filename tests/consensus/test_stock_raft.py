@@ -126,7 +126,7 @@ def test_stranger_is_heard(make):
     assert p.events == (["mine now"] if is_stock else [])
 
 
-def test_command_that_raises(make):
+def test_command_that_raises(make, expect_message):
     """Stock: the same entry is applied again at every tick, for ever. Ours: once, then this node stops and says so."""
     is_stock, new = make
     p = new()
@@ -148,7 +148,7 @@ def test_command_that_raises(make):
     assert p.events == []
     if not is_stock:
         health = p.node.health()
-        assert "state machine raised RuntimeError('boom') at log index 2" in health.problem
+        expect_message(health.problem, "RuntimeError('boom')", 2)
         assert health.applied == 1
         sent = len(p.out)
         p.deliver("n3", {"type": "request_vote", "term": 9, "last_log_index": 99, "last_log_term": 9})
@@ -242,7 +242,7 @@ def _transmit(p, evil):
     p.deliver("n2", evil)
 
 
-def test_membership_and_version_commands_in_the_log(make):
+def test_membership_and_version_commands_in_the_log(make, expect_message):
     is_stock, new = make
     p = new()
     change = b"\x02" + pickle.dumps(["add", "evil:1", None], 2)
@@ -256,8 +256,9 @@ def test_membership_and_version_commands_in_the_log(make):
         for command in (change, b"\x03\x07", b"", b"\x00"):
             p.deliver("n2", append(1, (1, 0), [(command, 2, 1)], 2))
         assert p.last_index == 1
-        with pytest.raises(CodecError, match="type 02"):
+        with pytest.raises(CodecError) as raised:
             check_logged(change)
+        expect_message(raised.value, "02")
 
 
 GARBAGE = [b"", b"\x00", b"\xc1" * 50, b"\x80\x02]q\x00.", b"\xdd\xff\xff\xff\xff", b"\x91" * 100_000, b"x" * 600_000]
@@ -300,9 +301,10 @@ def test_impossible_entries_are_refused(entries):
         decode_envelope(encode_envelope(Envelope(1, 1, 1, 1, Append(1, 1, 1, 0, entries))))
 
 
-def test_oversize_snapshot_chunk_is_refused():
-    with pytest.raises(CodecError, match="chunk"):
+def test_oversize_snapshot_chunk_is_refused(expect_message):
+    with pytest.raises(CodecError) as raised:
         decode_envelope(encode_envelope(Envelope(1, 1, 1, 1, Chunk(1, b"x" * 200_000, 0, False))))
+    expect_message(raised.value)
 
 
 def test_late_and_doubled_payloads_are_dropped():
@@ -315,34 +317,34 @@ def test_late_and_doubled_payloads_are_dropped():
     assert len(p.sent("next_node_idx")) == 1
 
 
-def test_oversize_command_is_surely_not_done():
+def test_oversize_command_is_surely_not_done(expect_message):
     p = OurPuppet(3)
     p.propose("x" * 200_000)
     p.tick()
     [(_, result)] = p.results
     assert isinstance(result, Outcome) and not result.accepted and result.index == 0
-    assert "over the limit" in result.reasons[0]
+    expect_message(result.reasons[0])
 
 
-def test_two_leaders_in_a_term_stop_the_node():
+def test_two_leaders_in_a_term_stop_the_node(expect_message):
     p = OurPuppet(3)
     p.deliver("n2", append(4, (1, 0), [], 1))
     p.deliver("n3", append(4, (1, 0), [], 1))
-    assert "both lead in term 4" in p.node.health().problem
+    expect_message(p.node.health().problem, 4)
 
 
-def test_leader_that_would_replace_what_is_applied_stops_the_node():
+def test_leader_that_would_replace_what_is_applied_stops_the_node(expect_message):
     p = OurPuppet(3)
     p.deliver("n2", append(1, (1, 0), [p.entry("a", 2, 1)], 2))
     p.tick()
     assert p.events == ["a"]
     p.deliver("n3", append(2, (1, 0), [p.entry("b", 2, 2)], 2))
     p.tick()
-    assert "applied here" in p.node.health().problem
+    expect_message(p.node.health().problem)
     assert p.events == ["a"]
 
 
-def test_wiped_disk(make):
+def test_wiped_disk(make, expect_message):
     """n1 votes for n2, loses its disk and comes back: stock votes again in the same term, for n3."""
     is_stock, new = make
     vote = {"type": "request_vote", "term": 7, "last_log_index": 1, "last_log_term": 0}
@@ -356,8 +358,9 @@ def test_wiped_disk(make):
         return
     p.node.stop()
     p.disk.wipe()
-    with pytest.raises(JournalMissing, match="administrator"):
+    with pytest.raises(JournalMissing) as raised:
         _start_without_journal(p.disk)
+    expect_message(raised.value)
     p.disk.process_death()
 
 
@@ -410,24 +413,26 @@ def test_answer_of_zero_does_not_hang_the_leader():
     assert p.node.health().problem == ""
 
 
-def test_acknowledgement_of_what_does_not_exist_stops_the_leader():
+def test_acknowledgement_of_what_does_not_exist_stops_the_leader(expect_message):
     p = OurPuppet(3)
     p.campaign(["n2"])
     p.deliver("n3", ack(99))
-    assert "acknowledges log entry 98" in p.node.health().problem
+    expect_message(p.node.health().problem, 98)
 
 
-def test_what_is_out_of_range_or_unknown_is_refused():
+def test_what_is_out_of_range_or_unknown_is_refused(expect_message):
     for envelope in (
         Envelope(NUMBER_MAX + 1, 1, 1, 1, Ack(2, False, True)),
         Envelope(1, NUMBER_MAX + 1, 1, 1, Ack(2, False, True)),
         Envelope(1, 1, 1, 1, Known(NUMBER_MAX + 1, 1)),
         Envelope(1, 1, 1, 1, Answer(1, NUMBER_MAX + 1)),
     ):
-        with pytest.raises(CodecError, match="out of range"):
+        with pytest.raises(CodecError) as raised:
             decode_envelope(encode_envelope(envelope))
+        expect_message(raised.value)
     last = Envelope(NUMBER_MAX, NUMBER_MAX, 1, 1, Known(NUMBER_MAX, 1))
     assert decode_envelope(encode_envelope(last)) == last
     for message in ({"type": "apply_command", "command": b"x"}, {"type": "append_entries", "term": 1}):
-        with pytest.raises(CodecError, match="not part of hamail's protocol"):
+        with pytest.raises(CodecError) as raised:
             from_library(message)
+        expect_message(raised.value)

@@ -61,15 +61,15 @@ def test_a_damaged_list_does_not_prevent_a_start(tmp_path: Path) -> None:
     assert address_book.load(tmp_path, FILE) == FRESH
 
 
-def test_a_node_is_renumbered_only_to_an_address_that_it_has() -> None:
+def test_a_node_is_renumbered_only_to_an_address_that_it_has(expect_message) -> None:
     old = NodeSpec(name="n1", address="127.0.0.1", port=reserve_port())
     (why,) = new_addresses.problems(old, replace(old, address="192.0.2.1"), old)
-    assert "does not have the address 192.0.2.1" in why
+    expect_message(why, "192.0.2.1")
     for own in (old, replace(old, name="n2")):
         assert not new_addresses.problems(old, replace(old, address="127.0.0.2"), own)
 
 
-def test_a_renumbered_node_must_reach_the_others_from_its_new_address() -> None:
+def test_a_renumbered_node_must_reach_the_others_from_its_new_address(expect_message) -> None:
     old = NodeSpec(name="n1", address="127.0.0.1", port=reserve_port())
     new = replace(old, address="127.0.0.2")
     with socket.create_server(("127.0.0.1", 0)) as server:
@@ -79,4 +79,4 @@ def test_a_renumbered_node_must_reach_the_others_from_its_new_address() -> None:
         connection.close()
     assert source == new.address
     (why,) = new_addresses.problems(old, new, new, [peer])
-    assert "from 127.0.0.2 (Connection refused)" in why
+    expect_message(why, "127.0.0.2")

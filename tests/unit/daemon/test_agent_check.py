@@ -39,51 +39,53 @@ def test_known_parameters_pass(folder: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("agent", "parameters", "words"),
+    ("agent", "parameters", "data"),
     [
-        ("hamail:good", {"devize": "/dev/x"}, "has no parameter devize"),
-        ("hamail:good", {}, "needs the parameter device"),
-        ("hamail:goood", {"device": "/dev/x"}, "there is no agent hamail:goood"),
-        ("hamail:silent", {}, "no usable meta-data (exit code 3)"),
-        ("hamail:slow", {}, "gives no meta-data"),
+        ("hamail:good", {"devize": "/dev/x"}, ("devize",)),
+        ("hamail:good", {}, ("device",)),
+        ("hamail:goood", {"device": "/dev/x"}, ("hamail:goood",)),
+        ("hamail:silent", {}, ("3",)),
+        ("hamail:slow", {}, ()),
     ],
 )
 def test_what_could_not_start_is_refused_with_its_place(
-    folder: Path, monkeypatch: pytest.MonkeyPatch, agent: str, parameters: dict[str, str], words: str
+    folder: Path, monkeypatch: pytest.MonkeyPatch, agent: str, parameters: dict[str, str], data, expect_message
 ) -> None:
     if agent == "hamail:slow":
         monkeypatch.setattr(agent_check, "METADATA_TIMEOUT_S", 0.5)
     (problem,) = agent_check.problems(spec(agent, **parameters), (folder,))
     assert problem.startswith("groups.g.resources.r: ")
-    assert words in problem
+    expect_message(problem, *data)
 
 
 @pytest.mark.parametrize(
-    ("agent", "parameters", "words"),
+    ("agent", "parameters", "data"),
     [
         (
             "hamail:systemd",
             {"unit": "backup.service"},
-            "name it in allow.units of node.toml (of each mail server; then",
+            ("allow.units", "node.toml"),
         ),
-        ("hamail:filesystem", {"device": "/dev/x", "directory": "/opt/mail"}, "allow.mounts of node.toml"),
-        ("heartbeat:IPaddr2", {}, "allow.agents of node.toml"),
-        ("hamail:postfix", {"unit": "auto"}, ""),
-        ("hamail:filesystem", {"device": "/dev/x", "directory": "/srv/mail"}, ""),
+        ("hamail:filesystem", {"device": "/dev/x", "directory": "/opt/mail"}, ("allow.mounts", "node.toml")),
+        ("heartbeat:IPaddr2", {}, ("allow.agents", "node.toml")),
+        ("hamail:postfix", {"unit": "auto"}, None),
+        ("hamail:filesystem", {"device": "/dev/x", "directory": "/srv/mail"}, None),
     ],
 )
 def test_what_the_executor_here_would_refuse_is_no_configuration(
-    agent: str, parameters: dict[str, str], words: str
+    agent: str, parameters: dict[str, str], data, expect_message
 ) -> None:
     """Once in force it would leave no standby: the node could not even verify that nothing of the group runs."""
     policy = Policy(**msgspec.structs.asdict(Allow()))
     found = agent_check.disallowed(spec(agent, **parameters), "n1", policy)
-    assert len(found) == bool(words)
-    assert all(f.startswith("groups.g.resources.r: ") and words in f for f in found)
+    assert len(found) == (data is not None)
+    if found:
+        assert found[0].startswith("groups.g.resources.r: ")
+        expect_message(found, *data)
     assert agent_check.disallowed(spec(agent, **parameters), "n2", policy) == (), "it is no node of the group"
 
 
-def test_a_fence_agent_must_be_where_it_is_to_run(tmp_path: Path) -> None:
+def test_a_fence_agent_must_be_where_it_is_to_run(tmp_path: Path, expect_message) -> None:
     (tmp_path / "fence_x").touch(0o600)  # hamaild needs no right to execute it
     nodes = {n: NodeSpec(name=n, address=f"10.0.0.1{n[1]}", witness=n == "n3") for n in ("n1", "n2", "n3")}
     devices = {
@@ -95,6 +97,6 @@ def test_a_fence_agent_must_be_where_it_is_to_run(tmp_path: Path) -> None:
         )
     }
     cluster = ClusterSpec(name="c", nodes=nodes, groups={}, fencing=devices)
-    words = "fencing.typo: there is no fence agent fence_surely_not on n1, which is to run it"
-    assert agent_check.fence_problems(cluster, "n1") == (words,)
+    (problem,) = agent_check.fence_problems(cluster, "n1")
+    expect_message(problem, "fencing.typo", "fence_surely_not", "n1")
     assert agent_check.fence_problems(cluster, "n3") == ()

@@ -93,27 +93,28 @@ def garbage(folder: Path, number: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("tamper", "number", "says"),
+    ("tamper", "number", "data"),
     [
-        (edit, 2, "entry 3 was changed"),
-        (edit, 4, "entry 5 was changed"),
-        (forge, 2, "entry 4 does not match"),
-        (forge, 4, "was rewritten"),
-        (drop, 2, "some are missing"),
-        (drop, 4, "its end was cut off"),
-        (drop, 0, "begins with entry 2"),
-        (cut, 2, "its end was cut off"),
-        (cut, 0, "its end was cut off"),
-        (tear, 0, "the line is cut off"),
-        (swap, 1, "some are missing"),
-        (garbage, 3, "not an audit trail entry"),
+        (edit, 2, ("3",)),
+        (edit, 4, ("5",)),
+        (forge, 2, ("4",)),
+        (forge, 4, ()),
+        (drop, 2, ()),
+        (drop, 4, ()),
+        (drop, 0, ("2",)),
+        (cut, 2, ()),
+        (cut, 0, ()),
+        (tear, 0, ()),
+        (swap, 1, ()),
+        (garbage, 3, ()),
     ],
 )
-def test_every_way_to_tamper_is_found(tmp_path: Path, tamper, number: int, says: str) -> None:
+def test_every_way_to_tamper_is_found(tmp_path: Path, tamper, number: int, data, expect_message) -> None:
     head = written(tmp_path).head
     tamper(tmp_path, number)
-    with pytest.raises(Damaged, match=says):
+    with pytest.raises(Damaged) as raised:
         verify(tmp_path / NAME, *head, live=True)
+    expect_message(raised.value, *data)
 
 
 async def test_a_trail_that_was_rewritten_meanwhile_begins_anew_for_all_to_see(
@@ -151,7 +152,7 @@ async def test_a_trail_that_was_rewritten_meanwhile_begins_anew_for_all_to_see(
         assert (await reported(trail, known))[:2] == [anew, False], folder
 
 
-def test_rotation_keeps_the_chain_and_the_number_of_files(tmp_path: Path, monkeypatch) -> None:
+def test_rotation_keeps_the_chain_and_the_number_of_files(tmp_path: Path, monkeypatch, expect_message) -> None:
     monkeypatch.setattr(trails, "FILE_BYTES_MAX", 2000)
     for number in range(0, 400, 8):
         trail = written(tmp_path, 8, number)
@@ -160,22 +161,23 @@ def test_rotation_keeps_the_chain_and_the_number_of_files(tmp_path: Path, monkey
     assert last.sequence == 400
     middle = files(tmp_path / NAME)[3]
     middle.write_bytes(b"".join(middle.read_bytes().splitlines(keepends=True)[:-1]))
-    with pytest.raises(Damaged, match="missing"):
+    with pytest.raises(Damaged) as raised:
         verify(tmp_path / NAME, *trail.head)
+    expect_message(raised.value, replace={r"\d+": "N"})
 
 
-def test_a_line_that_a_power_cut_left_half_written_is_cut_off_and_said(tmp_path: Path) -> None:
+def test_a_line_that_a_power_cut_left_half_written_is_cut_off_and_said(tmp_path: Path, expect_message) -> None:
     written(tmp_path)
     with (tmp_path / NAME).open("ab") as file:
         file.write(b'{"sequence":6,"at')
     trail = written(tmp_path, 1, 5)
     found = list(entries(tmp_path / NAME))
     assert [e.kind for e in found[-2:]] == ["trail", "request"]
-    assert "incomplete line" in found[-2].what
+    expect_message(found[-2].what)
     assert verify(tmp_path / NAME, *trail.head)
 
 
-def test_a_damaged_trail_is_put_aside_and_a_new_one_begun(tmp_path: Path) -> None:
+def test_a_damaged_trail_is_put_aside_and_a_new_one_begun(tmp_path: Path, expect_message) -> None:
     written(tmp_path)
     garbage(tmp_path, 3)
     warned: list[str] = []
@@ -183,12 +185,12 @@ def test_a_damaged_trail_is_put_aside_and_a_new_one_begun(tmp_path: Path) -> Non
     trail.take_up()
     trail.start()
     trail.stop()
-    assert "a new one is started" in warned[0]
+    expect_message(warned[0])
     assert [e.sequence for e in entries(tmp_path / NAME)] == [1]
     assert list(tmp_path.glob("*.damaged-*"))
 
 
-def test_what_cannot_be_written_is_counted_and_said_later(tmp_path: Path, monkeypatch) -> None:
+def test_what_cannot_be_written_is_counted_and_said_later(tmp_path: Path, monkeypatch, expect_message) -> None:
     monkeypatch.setattr(trails, "RETRY_S", 0.01)
     folder = tmp_path / "away"
     warned: list[str] = []
@@ -201,7 +203,9 @@ def test_what_cannot_be_written_is_counted_and_said_later(tmp_path: Path, monkey
     trail.note(fact(2))
     trail.stop()
     assert len(warned) == 1
-    assert [e.what for e in entries(folder / NAME)] == ["thing 2", "1 entries could not be written"]
+    kept, gap = (entry.what for entry in entries(folder / NAME))
+    assert kept == "thing 2"
+    expect_message(gap, "1")
 
 
 BAD_CHUNK = bad_request("no such chunk")
@@ -236,7 +240,7 @@ async def asked(
     return kept
 
 
-async def test_what_is_taken_down_of_a_request() -> None:
+async def test_what_is_taken_down_of_a_request(expect_message) -> None:
     body = b'{"group":"mail","to":"n2","reason":"kernel update","request":"","source":"%s"}' % (b"x" * 5000)
     (kept,) = await asked("/v1/moves", web.Response(status=200), body=body)
     _, what, reason, result = kept
@@ -244,7 +248,7 @@ async def test_what_is_taken_down_of_a_request() -> None:
     assert (reason, result) == ("kernel update", "done")
     refusal = web.Response(status=409, body=b'{"error":"refused","reasons":["n2 is in standby"]}')
     (kept,) = await asked("/v1/moves", refusal)
-    assert kept[3] == "409: refused; n2 is in standby"
+    expect_message(kept[3], "409", "n2")
     assert await asked("/v1/moves/check", web.Response(status=200)) == []
 
 
@@ -261,19 +265,22 @@ async def test_who_may_not_act_cannot_flood_the_trail() -> None:
     assert len(await asked("/v1/moves", web.Response(status=403), times=200)) == FORBIDDEN_MAX
 
 
-def test_the_command(tmp_path: Path) -> None:
+def test_the_command(tmp_path: Path, expect_message) -> None:
     written(tmp_path)
     away = ["--socket", str(tmp_path / "nothing.sock"), "audit"]
     run = CliRunner()
     shown = run.invoke(cli, [*away, "show", "--last", "2", "--file", str(tmp_path / NAME)])
-    assert shown.exit_code == 0 and "thing 4 by root (why): done" in shown.output and "thing 2" not in shown.output
+    assert shown.exit_code == 0 and "thing 2" not in shown.output
+    expect_message(shown.output, "thing 4", "root", "why", "done")
     out = tmp_path / "copy.jsonl"
     assert run.invoke(cli, [*away, "export", "-o", str(out), "--file", str(tmp_path / NAME)]).exit_code == 0
     assert out.read_bytes() == (tmp_path / NAME).read_bytes()
     good = run.invoke(cli, [*away, "verify", "--file", str(out)])
-    assert good.exit_code == 0 and "is intact from entry 1 up to entry 5" in good.output
+    assert good.exit_code == 0
+    expect_message(good.output, "1", "5")
     edit(tmp_path, 1)
     bad = run.invoke(cli, [*away, "verify", "--file", str(tmp_path / NAME)])
-    assert bad.exit_code == 1 and "entry 2 was changed" in bad.output
+    assert bad.exit_code == 1
+    expect_message(bad.output, "2")
     none = run.invoke(cli, [*away, "show", "--file", str(tmp_path / "no")])
     assert none.exit_code == 3

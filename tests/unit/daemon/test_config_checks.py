@@ -57,7 +57,7 @@ def client(world: World, name: str) -> ControlClient:
     return ControlClient(world.root / name / "control.sock")
 
 
-async def test_what_another_node_would_refuse_is_refused_before_it_is_applied(pair: World) -> None:
+async def test_what_another_node_would_refuse_is_refused_before_it_is_applied(pair: World, expect_message) -> None:
     given = source(pair)
     for asked in ("n1", "n3"):
         found = await asyncio.to_thread(client(pair, asked).check_config, given)
@@ -66,7 +66,7 @@ async def test_what_another_node_would_refuse_is_refused_before_it_is_applied(pa
     for asked in ("n1", "n3"):
         found = await asyncio.to_thread(client(pair, asked).check_config, given)
         (problem,) = found.problems
-        assert problem.startswith("n2: groups.mail.resources.x: agent lab:thing is not allowed on this node")
+        expect_message(problem, "n2", "groups.mail.resources.x", "lab:thing")
     with pytest.raises(Refused) as caught:
         await asyncio.to_thread(client(pair, "n1").order, ConfigRequest(source=given))
     assert caught.value.reasons[0].startswith("n2: ")
@@ -74,34 +74,38 @@ async def test_what_another_node_would_refuse_is_refused_before_it_is_applied(pa
     (pair.root / "n2" / "agents" / "lab" / "thing").unlink()
     configure(pair, "n2", ANYTHING)
     found = await asyncio.to_thread(client(pair, "n1").check_config, given)
-    assert "n2: groups.mail.resources.x: there is no agent lab:thing" in found.problems[0]
+    expect_message(found.problems[0], "n2", "groups.mail.resources.x", "lab:thing")
 
 
-async def test_what_the_log_cannot_take_is_refused_when_it_is_checked(pair: World) -> None:
+async def test_what_the_log_cannot_take_is_refused_when_it_is_checked(pair: World, expect_message) -> None:
     given = source(pair)
     assert not (await asyncio.to_thread(client(pair, "n1").check_config, f"{given}{'# x' * 40_000}\n")).problems
     found = await asyncio.to_thread(client(pair, "n1").check_config, f"{given}{'# x' * 43_000}\n")
-    assert "KiB in the log, which takes 124 KiB" in found.problems[0]
+    expect_message(found.problems[0], "124 KiB")
 
 
-async def test_who_cannot_be_asked_is_told_and_holds_nothing_up(pair: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_who_cannot_be_asked_is_told_and_holds_nothing_up(
+    pair: World, monkeypatch: pytest.MonkeyPatch, expect_message
+) -> None:
     given, configs = source(pair), pair.daemons["n1"].configs
     monkeypatch.setattr(config_checks, "ANSWER_TIMEOUT_S", 0.2)
     monkeypatch.setattr(pair.daemons["n2"].configs, "hear", lambda sender, message: None)
     problems, (unknown,) = await configs.elsewhere(given)
-    assert not problems and unknown == "whether n2 could use it is unknown: it has not answered within 0.2 s"
+    assert not problems
+    expect_message(unknown, "n2", "0.2")
     monkeypatch.setattr(questions, "__version__", "9.9")
     _, (unknown,) = await configs.elsewhere(given)
-    assert "it runs hamail" in unknown and "this node 9.9" in unknown
+    expect_message(unknown, "9.9")
     pair.power_off("n1")
 
 
-async def test_a_change_of_comments_is_a_revision(pair: World) -> None:
+async def test_a_change_of_comments_is_a_revision(pair: World, expect_message) -> None:
     given = source(pair)
     done = await asyncio.to_thread(client(pair, "n1").order, ConfigRequest(source=given))
     assert not (await asyncio.to_thread(client(pair, "n1").check_config, given)).changes
     found = await asyncio.to_thread(client(pair, "n1").check_config, f"# why\n{given}")
-    assert found.changes == ("only the text itself: comments, order or layout",)
+    (change,) = found.changes
+    expect_message(change)
     again = await asyncio.to_thread(client(pair, "n1").order, ConfigRequest(source=f"# why\n{given}"))
     assert again.revision == done.revision + 1
     assert pair.daemons["n1"].engine.state.config.source.startswith("# why")
@@ -140,7 +144,7 @@ async def test_what_could_not_be_started_anywhere_is_refused_in_the_words_of_its
     assert not found.problems and not found.unknown
 
 
-async def test_what_fails_on_a_node_already_is_no_fault_of_the_change(pair: World) -> None:
+async def test_what_fails_on_a_node_already_is_no_fault_of_the_change(pair: World, expect_message) -> None:
     """Its storage is out of reach, say: people must be able to go on changing things, and are told."""
     pair.executors["n2"].unfit = lambda group: tuple(
         SpareFault(resource=r.name, detail="the disk does not answer") for r in group.resources
@@ -148,7 +152,7 @@ async def test_what_fails_on_a_node_already_is_no_fault_of_the_change(pair: Worl
     given = source(pair).replace("resources.x", f"resources.{pair.spec.groups['mail'].resources[0].name}")
     found = await asyncio.to_thread(client(pair, "n1").check_config, given)
     assert not found.problems and found.changes
-    assert found.unknown[0].startswith("whether n2 could use it is unknown: groups.mail.resources.")
+    expect_message(found.unknown[0], "n2", "groups.mail.resources")
     assert found.unknown[0].endswith("the disk does not answer")
 
 
@@ -180,20 +184,26 @@ async def test_what_was_not_tried_does_not_pass(pair: World, monkeypatch: pytest
     assert not found.doubts and bool(found.problems) == (how != "disturbed once")
 
 
-async def test_an_executor_that_does_not_answer_is_told(pair: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_executor_that_does_not_answer_is_told(
+    pair: World, monkeypatch: pytest.MonkeyPatch, expect_message
+) -> None:
     monkeypatch.setattr(trials, "ANSWER_TIMEOUT_S", 0.2)
     before = pair.executors["n2"].answer
     pair.executors["n2"].answer = lambda r: [] if isinstance(r, CheckSpare) else before(r)  # type: ignore[method-assign]
     found = await asyncio.to_thread(client(pair, "n1").check_config, source(pair))
     assert not found.problems
-    assert found.unknown == ("whether n2 could use it is unknown: its executor has not answered within 0.2 s",)
+    (unknown,) = found.unknown
+    expect_message(unknown, "n2", "0.2")
 
 
-async def test_an_executor_of_the_version_before_is_not_asked_what_it_does_not_know(pair: World) -> None:
+async def test_an_executor_of_the_version_before_is_not_asked_what_it_does_not_know(
+    pair: World, expect_message
+) -> None:
     pair.daemons["n2"].engine.local.knows_outlets = False
     found = await asyncio.to_thread(client(pair, "n1").check_config, source(pair))
     assert not found.problems
-    assert found.unknown == (f"whether n2 could use it is unknown: {trials.OLD_EXECUTOR}",)
+    (unknown,) = found.unknown
+    expect_message(unknown, "n2", trials.OLD_EXECUTOR)
 
 
 def test_only_what_a_node_would_start_otherwise_is_tried() -> None:
@@ -234,10 +244,12 @@ async def test_a_fence_device_that_does_not_answer_is_refused_unless_it_does_not
     assert found == ((), ("fencing.pdu: login denied",))
 
 
-async def test_new_spellings_wait_until_every_node_can_read_them(pair: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_new_spellings_wait_until_every_node_can_read_them(
+    pair: World, monkeypatch: pytest.MonkeyPatch, expect_message
+) -> None:
     given = source(pair) + 'monitor_interval = "30 sec"\n'
     assert (await asyncio.to_thread(client(pair, "n1").check_config, given)).problems == ()
     upgrading = msgspec.structs.replace(pair.daemons["n1"].engine.state, edition=0)
     monkeypatch.setattr("hamail.daemon.backend.DaemonBackend.state", lambda _: upgrading)
     (problem,) = (await asyncio.to_thread(client(pair, "n1").check_config, given)).problems
-    assert "until every node is upgraded, write 30s" in problem
+    expect_message(problem, "30s")

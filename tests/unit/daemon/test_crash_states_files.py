@@ -72,14 +72,15 @@ def test_barred_saved_by_a_life_that_died_in_the_middle_is_old_or_new() -> None:
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_each_fault_of_the_disk_of_barred_names_the_file_and_the_reason(fault: str) -> None:
+def test_each_fault_of_the_disk_of_barred_names_the_file_and_the_reason(fault: str, expect_message) -> None:
     disk = Recorder()
     file = RevokedEpochsFile(STATE, disk)
     file.save({"mail": 7})
     operation, what = error(fault)
     disk.fail[operation] = what
-    with pytest.raises(RevokedEpochsError, match=rf"^{STATE} cannot be written: {what.strerror}"):
+    with pytest.raises(RevokedEpochsError) as raised:
         file.save({"mail": 8})
+    expect_message(raised.value, STATE, what.strerror)
     disk.fail.clear()
     for state in (disk.moments[-1].after_power_cut(), [disk.files()]):
         for files in state:
@@ -101,12 +102,13 @@ def failing(operation: str, syncs: list[str]) -> None:
         raise OSError(errno.EIO, "Input/output error")
 
 
-def test_barred_that_cannot_be_read_names_the_file_and_the_reason() -> None:
+def test_barred_that_cannot_be_read_names_the_file_and_the_reason(expect_message) -> None:
     disk = Recorder()
     RevokedEpochsFile(STATE, disk).save({"mail": 7})
     disk.fail["read"] = OSError(errno.EACCES, "Permission denied")
-    with pytest.raises(RevokedEpochsError, match=f"{STATE} cannot be read: Permission denied"):
+    with pytest.raises(RevokedEpochsError) as raised:
         RevokedEpochsFile(STATE, disk).load()
+    expect_message(raised.value, STATE, "Permission denied")
 
 
 # ---- what the executor holds --------------------------------------------------------------------------------------
@@ -144,12 +146,12 @@ def test_each_fault_under_the_ledger_leaves_the_page_before(fault: str) -> None:
     assert ledger_found(disk) == page
 
 
-def test_a_ledger_of_an_earlier_boot_is_empty_and_a_damaged_one_dooms() -> None:
+def test_a_ledger_of_an_earlier_boot_is_empty_and_a_damaged_one_dooms(expect_message) -> None:
     disk = Recorder()
     Ledger(HELD, "earlier", disk).write(Page(boot_id="earlier", reset_pending="why"))
     assert ledger_found(disk) == Page(boot_id="boot")
     disk = Recorder({HELD: b'{"boot_id": "boot", "doo'})
-    assert f"{HELD} cannot be read" in Ledger(HELD, "boot", disk).page.reset_pending
+    expect_message(Ledger(HELD, "boot", disk).page.reset_pending, HELD)
 
 
 # ---- the claim on the storage -------------------------------------------------------------------------------------
@@ -195,14 +197,16 @@ def test_a_claim_that_is_not_durable_is_an_error(fault: str, tmp_path: Path, mon
         monkeypatch.setattr(os, "pwrite", lambda _handle, data, _offset: len(data) - 1)
     elif fault != "checkpoint":
         monkeypatch.setattr(os, fault, broken)
-    with pytest.raises(OSError, match=r"claim|Input/output"):
+    with pytest.raises(OSError) as raised:
         claims.store(str(tmp_path), longest(7))
+    assert raised.value.errno == (errno.ENOSPC if fault == "short" else errno.EIO)
 
 
-def test_a_damaged_claim_names_the_file(tmp_path: Path) -> None:
+def test_a_damaged_claim_names_the_file(tmp_path: Path, expect_message) -> None:
     (tmp_path / claims.NAME).write_bytes(b'{"cluster": "c", "epo' + b"\0" * 99)
-    with pytest.raises(claims.ClaimError, match=rf"{claims.NAME}.*damaged"):
+    with pytest.raises(claims.ClaimError) as raised:
         claims.load(str(tmp_path))
+    expect_message(raised.value, claims.NAME, replace={"Input data was truncated": "LIBRARY ERROR"})
 
 
 # ---- keys, certificates, and the one function -----------------------------------------------------------------------
@@ -234,13 +238,14 @@ def breaking(monkeypatch: pytest.MonkeyPatch, call: str, number: int) -> None:
     [("pwrite", errno.ENOSPC), ("fdatasync", errno.EIO), ("fsync", errno.EIO), ("open", errno.EROFS)],
 )
 def test_a_key_that_cannot_be_written_names_the_file_and_the_reason(
-    call: str, number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    call: str, number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, expect_message
 ) -> None:
     path = tmp_path / "node.key"
     pki.write(path, b"old", pki.SECRET_MODE)
     breaking(monkeypatch, call, number)
-    with pytest.raises(pki.PkiError, match=f"{path}: cannot be written: {os.strerror(number)}"):
+    with pytest.raises(pki.PkiError) as raised:
         pki.write(path, b"new", pki.SECRET_MODE)
+    expect_message(raised.value, path, os.strerror(number))
     monkeypatch.undo()
     assert path.read_bytes() in (b"old", b"new")
 

@@ -15,7 +15,7 @@ from hamail.model.mailtest import MailTest
 from tests.unit.daemon.world import World
 
 
-async def test_every_node_gets_the_result_of_the_active_one(world: World):
+async def test_every_node_gets_the_result_of_the_active_one(world: World, expect_message):
     async def run(node, *words):
         line = ["--socket", str(world.root / node / "control.sock"), "test", "mail", *words]
         return await asyncio.to_thread(CliRunner().invoke, cli, line)
@@ -28,7 +28,8 @@ async def test_every_node_gets_the_result_of_the_active_one(world: World):
     await world.until(lambda: all(world.on("n1", name) for name in world.daemons))
     await world.until(lambda: world.daemons["n3"].engine.members.peers["n1"].heartbeat is not None)
     done = await run("n3")
-    assert done.exit_code == 1 and "On n1: systemctl restart hamail-mailtest.socket" in done.output
+    assert done.exit_code == 1
+    expect_message(done.output, "n1", "systemctl restart hamail-mailtest.socket")
     async with await asyncio.start_unix_server(serve, world.root / "n1" / "mailtest.sock"):
         for node in ("n1", "n3"):
             done = await run(node, "--to", "anna@acme.test", "--json")
@@ -41,7 +42,7 @@ async def test_every_node_gets_the_result_of_the_active_one(world: World):
     assert (await run("n3", "--to", "*")).exit_code == 2
 
 
-def test_a_node_that_joins_before_mail_is_served_skips_it(tmp_path, monkeypatch, capsys):
+def test_a_node_that_joins_before_mail_is_served_skips_it(tmp_path, monkeypatch, capsys, expect_message):
     monkeypatch.setattr(mailtest, "CONTACT_S", 0)
     assert mailtest.final_test(App(str(tmp_path / "control.sock"))).result == "skipped"
-    assert "does not serve mail yet" in capsys.readouterr().out
+    expect_message(capsys.readouterr().out)

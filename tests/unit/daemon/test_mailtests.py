@@ -10,11 +10,10 @@ from hamail.model.mailtest import MailTestRequest
 from tests.unit.control.fake import FakeBackend
 
 
-@pytest.mark.parametrize(
-    ("version", "result", "said"), [("0.0.9", "skipped", "Run the test there"), (__version__, "failed", "Run it on n1")]
-)
-async def test_it_says_where_to_run_the_test(version, result, said, tmp_path):
+@pytest.mark.parametrize(("version", "result", "data"), [("0.0.9", "skipped", ()), (__version__, "failed", ("n1",))])
+async def test_it_says_where_to_run_the_test(version, result, data, tmp_path, expect_message):
     peers = {"n1": SimpleNamespace(heartbeat=SimpleNamespace(version=version))}
     engine = SimpleNamespace(me="n2", state=FakeBackend().state(), members=SimpleNamespace(peers=peers))
     test = await MailTests(engine, lambda *_given: False, tmp_path).run(MailTestRequest(group="mail", to=""))
-    assert (test.result, test.node) == (result, "n1") and said in test.why
+    assert (test.result, test.node) == (result, "n1")
+    expect_message(test.why, *data)

@@ -31,7 +31,7 @@ def test_root_makes_the_journal_as_the_owner_of_the_state_directory(tmp_path: Pa
     assert {(f.stat().st_uid, f.stat().st_gid) for f in files} == {(SOMEBODY, SOMEBODY)}
 
 
-def test_a_first_configuration_that_the_log_cannot_take_is_refused_at_once(tmp_path: Path) -> None:
+def test_a_first_configuration_that_the_log_cannot_take_is_refused_at_once(tmp_path: Path, expect_message) -> None:
     resources = "".join(f'[groups.mail.resources.r{n}]\nagent = "hamail:systemd"\n' for n in range(2))
     (tmp_path / "cluster.toml").write_text(
         '[cluster]\nname = "mail"\n[nodes.n1]\naddress = "10.0.0.1"\n[nodes.n2]\naddress = "10.0.0.2"\n'
@@ -41,5 +41,6 @@ def test_a_first_configuration_that_the_log_cannot_take_is_refused_at_once(tmp_p
     config = tmp_path / "node.toml"
     config.write_text(f'node = "n3"\ncluster_file = "{tmp_path}/cluster.toml"\nstate_dir = "{tmp_path}/state"\n')
     found = CliRunner().invoke(main, ["--config", str(config), "--initialise"])
-    assert found.exit_code == 78 and "cluster.toml: it needs" in found.output, found.output
+    assert found.exit_code == 78, found.output
+    expect_message(found.output, "cluster.toml")
     assert not (tmp_path / "state").exists()

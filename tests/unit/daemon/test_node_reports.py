@@ -14,6 +14,7 @@ from hamail.model.messages import AnyMessage, Ping, Pong, ReportAnswer, ReportRe
 from hamail.model.node_report import NodeReport
 from hamail.model.spare import SpareFault
 from tests.unit.daemon.world import World
+from tests.unit.reasons import because
 
 
 def teach(world: World, name: str, answer: Callable[[a.GatherFacts], list[a.AnyNotice]]) -> None:
@@ -27,7 +28,7 @@ def tells(name: str) -> Callable[[a.GatherFacts], list[a.AnyNotice]]:
     return lambda r: [a.Accepted(id=r.id), a.FactsGathered(facts=MachineFacts(hostname=f"host-{name}"))]
 
 
-async def test_every_node_tells_of_itself_and_of_its_links(world: World) -> None:
+async def test_every_node_tells_of_itself_and_of_its_links(world: World, expect_message) -> None:
     await world.until_whole()
     teach(world, "n1", tells("n1"))
     teach(world, "n2", tells("n2"))
@@ -36,7 +37,7 @@ async def test_every_node_tells_of_itself_and_of_its_links(world: World) -> None
     assert found.node == "n3" and not found.silent
     machines = {name: r.machine.hostname for name, r in found.reports.items() if r.machine}
     assert machines == {"n1": "host-n1", "n2": "host-n2"}
-    assert "witness" in found.reports["n3"].machine_problem
+    expect_message(found.reports["n3"].machine_problem)
     for name, report in found.reports.items():
         assert set(report.links) == {"n1", "n2", "n3"} - {name}
         assert all(link.rtt_us and abs(link.offset_us or 0) <= link.rtt_us for link in report.links.values())
@@ -44,7 +45,7 @@ async def test_every_node_tells_of_itself_and_of_its_links(world: World) -> None
         assert report.fence_ready == ({} if name == "n3" else {"pdu": ""})
 
 
-async def test_a_refusal_and_a_silent_node_are_told_not_guessed(world: World, monkeypatch) -> None:
+async def test_a_refusal_and_a_silent_node_are_told_not_guessed(world: World, monkeypatch, expect_message) -> None:
     await world.until_whole()
     monkeypatch.setattr(reports_module, "COLLECT_TIMEOUT_S", 0.5)
     monkeypatch.setattr(reports_module, "GATHER_TIMEOUT_S", 0.2)
@@ -52,13 +53,15 @@ async def test_a_refusal_and_a_silent_node_are_told_not_guessed(world: World, mo
     teach(world, "n2", lambda r: [a.Accepted(id=r.id)])  # and then nothing
     found, silent = await world.daemons["n3"].reports.collect()
     assert found["n1"].machine_problem == "the executor is being stopped"
-    assert "has not answered" in found["n2"].machine_problem and not silent
+    assert not silent
+    expect_message(found["n2"].machine_problem)
     world.daemons["n2"].shell.diagnostics = None  # n2 hears the question and says nothing
     found, silent = await world.daemons["n3"].reports.collect()
-    assert "n2" not in found and "has not answered within" in silent["n2"]
+    assert "n2" not in found
+    expect_message(silent["n2"])
 
 
-async def test_a_node_of_another_version_is_not_asked(world: World, monkeypatch) -> None:
+async def test_a_node_of_another_version_is_not_asked(world: World, monkeypatch, expect_message) -> None:
     """An older hamaild drops its link at a message that it does not know: that would look like a lost node."""
     await world.until_whole()
     for module in (reports_module, questions):
@@ -66,7 +69,8 @@ async def test_a_node_of_another_version_is_not_asked(world: World, monkeypatch)
     asked: list[AnyMessage] = []
     reports = Reports(world.daemons["n3"].engine, lambda _peer, m: bool(asked.append(m)) or True, None)
     found, silent = await reports.collect()
-    assert set(found) == {"n3"} and "runs hamail" in silent["n1"]
+    assert set(found) == {"n3"}
+    expect_message(silent["n1"])
     assert not asked
 
 
@@ -128,9 +132,8 @@ async def test_who_is_about_to_order_something_hears_of_a_fault_that_has_just_co
     assert isinstance(report, NodeReport) and report.spare == {"mail": "smtp: bad value: ipv8"}
     client = ControlClient(world.root / "n3" / "control.sock")
     found = await asyncio.to_thread(client.preflight, "switchover", "mail")
-    assert found.target == "n2" and any(
-        "mail could not start on n2: smtp: bad value: ipv8" in w for w in found.warnings
-    )
+    assert found.target == "n2"
+    assert because("check.test_failed", group="mail", target="n2", detail="smtp: bad value: ipv8") in found.causes()
     await world.until(lambda: bool(world.daemons["n3"].engine.facts().node("n2").spare.get("mail")))
     candidates = {c.node: c for c in (await asyncio.to_thread(client.status)).groups[0].candidates}
     assert candidates["n2"].doubt == "smtp: bad value: ipv8" and not candidates["n2"].could

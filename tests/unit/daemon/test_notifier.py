@@ -30,7 +30,7 @@ class Channel:
             result = SendResult(sent=True)
             if name and node in self.failing:  # a check does not see it
                 result = SendResult(error=f"refused for {node}", obstacle=self.obstacle)
-            elif name == "spam" and "This is a test" in notification.text:
+            elif name == "spam" and notification != compose.bare(notification):
                 result = SendResult(error="looks like spam", obstacle=Obstacle.MESSAGE)
             elif name:
                 self.sent.append((node, name))
@@ -67,14 +67,14 @@ async def test_another_node_steps_in_and_each_message_is_sent_once(world: World,
     witness.notifications.ledger = Ledger(outbox=outbox)
     witness.notifications.look()
     await world.until(lambda: waiting() == [["spam", "one", "two"]] * 3)
-    await world.until(lambda: any("on n3: refused for n3" in a.text for a in witness.backend.status().alerts))
+    await world.until(lambda: any("refused for n3" in a.text for a in witness.backend.status().alerts))
     channel.failing = {"n1", "n2"}
     await world.until(lambda: waiting() == [[]] * 3)
     assert channel.sent == [("n3", "one"), ("n3", "two"), ("n3", "spam")], "the last one with its title only"
     await world.until(lambda: not any(witness.backend.status().notify.channels[0].nodes.values()))
 
 
-async def test_notify_test_names_each_node_s_own_error(world: World, channel: Channel):
+async def test_notify_test_names_each_node_s_own_error(world: World, channel: Channel, expect_message):
     async def run(*words):
         line = ["--socket", str(world.root / "n2" / "control.sock"), "notify", *words]
         return await asyncio.to_thread(CliRunner().invoke, cli, line)
@@ -82,7 +82,9 @@ async def test_notify_test_names_each_node_s_own_error(world: World, channel: Ch
     channel.failing = {"n3"}
     done = await run("test")
     assert done.exit_code == 1
-    assert "chat from n1: sent\nchat from n2: sent\nchat from n3: FAILED: refused for n3\n" in done.output
+    results = [line for line in done.output.splitlines() if line.startswith("chat ")]  # without the daemons' log
+    assert ["refused for n3" in line for line in results] == [False, False, True]
+    expect_message(results, "n1", "n2")
     witness = world.daemons["n3"].notifications
     assert await witness._couriers.reachable("chat")
     assert witness.view().channels[0].nodes["n3"] == "refused for n3", "a check does not clear what it cannot see"

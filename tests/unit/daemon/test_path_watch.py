@@ -5,6 +5,7 @@ from types import SimpleNamespace
 from hamail.daemon.path_watch import FORGOTTEN_AFTER, PathWatch
 from hamail.model.status import DeadPath
 from hamail.monitoring import paths
+from tests.messages import mentions
 
 
 def engine(me):
@@ -33,16 +34,16 @@ def test_a_lasting_fault_reaches_a_node_without_a_second_address_and_is_taken_ba
     assert one.dead() == witness.dead() == ()
 
 
-def test_one_cut_cable_is_one_alert_that_names_its_node():
+def test_one_cut_cable_is_one_alert_that_names_its_node(expect_message):
     nodes = [SimpleNamespace(name=name, alive=True) for name in ("n1", "n2", "n3")]
     dead = [DeadPath(network="second", nodes=pair) for pair in (("n1", "n2"), ("n2", "n3"))]
     (found,) = paths.of_all(SimpleNamespace(nodes=nodes, dead_paths=dead, broken_links=()))
-    assert "between n1 and n2, and between n2 and n3" in found.text
-    assert found.next_step.startswith("on n2: check the cable")
+    expect_message(found.text, "n1", "n2", "n3")
+    expect_message(found.next_step, "n2")
 
 
 def test_an_active_node_without_its_first_network_is_one_critical_alert():
     nodes = [SimpleNamespace(name=name, alive=name != "n1") for name in ("n1", "n2", "n3")]  # as the witness sees it
     dead, groups = [DeadPath(network="first", nodes=("n1", "n2"))], [SimpleNamespace(name="mail", owner="n1")]
     (found,) = paths.of_all(SimpleNamespace(nodes=nodes, dead_paths=dead, broken_links=[("n1", "n3")], groups=groups))
-    assert (found.severity, found.next_step[:6]) == ("critical", "on n1:")
+    assert found.severity == "critical" and mentions(found.next_step.partition(":")[0], "n1")

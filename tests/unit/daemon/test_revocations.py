@@ -23,13 +23,14 @@ from hamail.pki.verifier import KEPT, STATEMENT_BYTES_MAX, merged
 from hamail.transport import Certificates, Identity
 from hamail.transport.certificates import server_context
 from hamail.transport.channel import Channel
+from tests.messages import mentions
 from tests.steady import reserve_port
 from tests.unit.transport.kit import HOSTS, Node, message, until
 
 pytestmark = pytest.mark.usefixtures("steady_clock")
 
 PORTS = dict.fromkeys(HOSTS, reserve_port())
-SAID = "the certificate of n2 was revoked"
+FAILURE_FIELDS = {"event", "log_level", "reason"}  # the log lines about links also name a peer or a host
 
 
 @pytest.fixture
@@ -107,7 +108,7 @@ async def cluster(folder: Path) -> AsyncIterator[dict[str, Member]]:
         yield members
 
 
-async def test_links_end_everywhere_although_one_node_only_was_told(keep: Keep, tmp_path: Path) -> None:
+async def test_links_end_everywhere_although_one_node_only_was_told(keep: Keep, tmp_path: Path, expect_message) -> None:
     async with cluster(tmp_path) as members:
         n1, n2, n3 = (members[name] for name in HOSTS)
         keep.revoke("n2", "stolen")
@@ -115,10 +116,12 @@ async def test_links_end_everywhere_although_one_node_only_was_told(keep: Keep, 
             write(tmp_path / "n1" / "ca.pem", keep.bundle().encode(), 0o644)
             await until(lambda: n1.cut("n2") and n3.cut("n2"))
             await asyncio.sleep(0.6)  # n2 dials again and again
-        refused = [line for line in logs if line["event"] == "connection refused" and line["reason"] == SAID]
+        turned_away = [line for line in logs if "host" in line and "peer" not in line]
+        refused = [line for line in turned_away if line["reason"] == n1.link("n2").why]
         assert 0 < len(refused) <= 2, "one line of each node"
         assert n1.cut("n2") and n3.cut("n2") and n1.node.up("n3") and n3.node.up("n1")
-        assert n1.link("n2").why == SAID and SAID in n2.link("n1").why
+        assert n1.link("n2").why in n2.link("n1").why
+        expect_message(n1.link("n2").why, "n2")
         assert not n2.node.transport.send("n3", message(1)) and not n3.node.received
         assert n2.revocations.below == n3.revocations.below == n1.revocations.below
         await until((tmp_path / "n3" / KEPT).exists)
@@ -128,14 +131,15 @@ async def test_links_end_everywhere_although_one_node_only_was_told(keep: Keep, 
         await until(lambda: n2.node.up("n1", "n3") and n1.node.up("n2") and n3.node.up("n2"))
 
 
-async def test_a_restarted_node_remembers_what_another_one_has_told(keep: Keep, tmp_path: Path) -> None:
+async def test_a_restarted_node_remembers_what_another_one_has_told(keep: Keep, tmp_path: Path, expect_message) -> None:
     keep.revoke("n2", "stolen")
     async with Member(tmp_path, "n3") as n3:
         assert not n3.revocations.below
         await n3.hear(keep.state.statement)
         await until((tmp_path / "n3" / KEPT).exists)
     async with Member(tmp_path, "n3") as n3, Member(tmp_path, "n2") as n2:
-        await until(lambda: SAID in n2.link("n3").why)
+        await until(lambda: mentions(n2.link("n3").why, "n3") and mentions(n2.link("n3").why, "n2"))
+        expect_message(n2.link("n3").why)
         assert n3.cut("n2")
 
 
@@ -221,7 +225,7 @@ async def test_the_number_itself_counts_again(keep: Keep, tmp_path: Path) -> Non
         assert revoked == [True, True, False, False]
 
 
-async def test_a_link_that_is_being_made_meanwhile(keep: Keep, tmp_path: Path) -> None:
+async def test_a_link_that_is_being_made_meanwhile(keep: Keep, tmp_path: Path, expect_message) -> None:
     """It has shown its certificate, and has not welcomed us yet."""
     theirs = server_context(Certificates.of(tmp_path / "n2"))
     silent = await asyncio.start_server(lambda *_: asyncio.sleep(9), HOSTS["n2"], PORTS["n2"], ssl=theirs)
@@ -230,7 +234,8 @@ async def test_a_link_that_is_being_made_meanwhile(keep: Keep, tmp_path: Path) -
         await until(lambda: isinstance(dialer._attempt, Channel) and dialer._attempt.ready)
         attempt = dialer._attempt
         n1.node.transport.revoke({"n2": 1 << 39})
-        assert attempt.closed and dialer.why == SAID
+        assert attempt.closed
+        expect_message(dialer.why, "n2")
 
 
 # The authority's side
@@ -336,7 +341,7 @@ async def test_a_damaged_ca_pem_forgets_nothing(keep: Keep, tmp_path: Path) -> N
 
 
 async def test_a_statement_is_checked_again_after_the_child_process_failed(
-    keep: Keep, tmp_path: Path, monkeypatch
+    keep: Keep, tmp_path: Path, monkeypatch, expect_message
 ) -> None:
     keep.revoke("n2", "stolen")
     monkeypatch.setattr("hamail.daemon.revocations.verify", verifier.verify)
@@ -344,6 +349,7 @@ async def test_a_statement_is_checked_again_after_the_child_process_failed(
         with monkeypatch.context() as patch, capture_logs() as logs:
             patch.setattr("hamail.memory.PYTHON", (sys.executable, "-Sc", "raise SystemExit(1)"))
             n3.revocations.hear("n1", Revoked(statement=keep.state.statement))
-            await until(lambda: any("checking revocations failed" in line["event"] for line in logs))
+            await until(lambda: any(line["log_level"] == "warning" and set(line) == FAILURE_FIELDS for line in logs))
+            expect_message(next(line["event"] for line in logs if set(line) == FAILURE_FIELDS))
             assert not n3.revocations.below
         await until(lambda: set(n3.revocations.below) == {"n2"})

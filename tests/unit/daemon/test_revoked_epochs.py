@@ -19,14 +19,15 @@ def test_what_was_saved_is_loaded(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("at", range(0, 30, 3))
-def test_any_flipped_bit_is_found(tmp_path: Path, at: int) -> None:
+def test_any_flipped_bit_is_found(tmp_path: Path, at: int, expect_message) -> None:
     path = tmp_path / "barred"
     RevokedEpochsFile(path).save({"mail": 7, "web": 1234567})
     data = bytearray(path.read_bytes())
     data[at % len(data)] ^= 4
     path.write_bytes(data)
-    with pytest.raises(RevokedEpochsError, match="damaged"):
+    with pytest.raises(RevokedEpochsError) as raised:
         RevokedEpochsFile(path).load()
+    expect_message(raised.value)
 
 
 def test_a_torn_file_is_found(tmp_path: Path) -> None:
@@ -37,7 +38,9 @@ def test_a_torn_file_is_found(tmp_path: Path) -> None:
         RevokedEpochsFile(path).load()
 
 
-def test_a_failed_fsync_is_an_error_and_the_old_content_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_fsync_is_an_error_and_the_old_content_stays(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, expect_message
+) -> None:
     path = tmp_path / "barred"
     RevokedEpochsFile(path).save({"mail": 7})
 
@@ -46,7 +49,8 @@ def test_a_failed_fsync_is_an_error_and_the_old_content_stays(tmp_path: Path, mo
 
     monkeypatch.setattr(os, "fsync", broken)
     monkeypatch.setattr(os, "fdatasync", broken)
-    with pytest.raises(RevokedEpochsError, match="cannot be written"):
+    with pytest.raises(RevokedEpochsError) as raised:
         RevokedEpochsFile(path).save({"mail": 8})
+    expect_message(raised.value)
     monkeypatch.undo()
     assert RevokedEpochsFile(path).load() == {"mail": 7}

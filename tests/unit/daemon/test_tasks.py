@@ -12,13 +12,14 @@ async def broken() -> None:
     raise RuntimeError("a bug")
 
 
-async def test_a_failed_job_is_reported_and_does_not_fail_the_stop(caplog) -> None:
+async def test_a_failed_job_is_reported_and_does_not_fail_the_stop(caplog, expect_message) -> None:
     supervisor = Supervisor()
     supervisor.report_on_failure("job", broken())
     assert len(supervisor) == 1
     await supervisor.wait()
     await supervisor.stop()
-    assert caplog.messages == ["job failed: RuntimeError('a bug')"] and "Traceback" in caplog.text
+    assert "Traceback" in caplog.text
+    expect_message(caplog.messages, "job", "RuntimeError('a bug')")
     assert not supervisor
 
 
@@ -72,9 +73,10 @@ async def test_without_a_way_to_stop_the_process_exits() -> None:
         tasks.give_up("loop", None)
 
 
-def test_a_worker_goes_on_after_a_failed_job(caplog) -> None:
+def test_a_worker_goes_on_after_a_failed_job(caplog, expect_message) -> None:
     worker, done = Worker("disk"), []
     failed = worker.submit(lambda: 1 / 0)
     worker.submit(lambda: done.append(1))
     worker.close()
-    assert failed.is_set() and done == [1] and "disk failed: ZeroDivisionError" in caplog.text
+    assert failed.is_set() and done == [1]
+    expect_message(caplog.messages, "disk", "ZeroDivisionError")

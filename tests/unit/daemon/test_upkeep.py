@@ -24,43 +24,47 @@ def but(running: Running, **changes: object) -> Running:
 
 
 @pytest.mark.parametrize(
-    ("now", "restarted", "says"),
+    ("now", "restarted", "data"),
     [
-        (IDLE, (), ""),
-        (WITNESS, (HAMAILD,), ""),
-        (STANDBY, (EXECUTOR, HAMAILD), ""),
-        (ACTIVE, (HAMAILD,), "hamailctl standby n1"),
-        (but(ACTIVE, maintenance=True), (HAMAILD,), "systemctl restart hamail-executor"),
-        (but(STANDBY, executor_known=False), (EXECUTOR, HAMAILD), ""),
-        (but(ACTIVE, executor_known=False), (), "systemctl restart hamail-executor hamaild"),
-        (but(ACTIVE, peers_known=False), (), "hamailctl maintenance on"),
-        (but(STANDBY, peers_known=False), (), "systemctl restart hamail-executor hamaild"),
-        (but(WITNESS, peers_known=False), (), "systemctl restart hamaild"),
-        (but(IDLE, peers_known=False, executor_known=False), (), ""),
+        (IDLE, (), None),
+        (WITNESS, (HAMAILD,), None),
+        (STANDBY, (EXECUTOR, HAMAILD), None),
+        (ACTIVE, (HAMAILD,), ("hamailctl standby n1",)),
+        (but(ACTIVE, maintenance=True), (HAMAILD,), ("systemctl restart hamail-executor",)),
+        (but(STANDBY, executor_known=False), (EXECUTOR, HAMAILD), None),
+        (but(ACTIVE, executor_known=False), (), ("systemctl restart hamail-executor hamaild",)),
+        (but(ACTIVE, peers_known=False), (), ("hamailctl maintenance",)),
+        (but(STANDBY, peers_known=False), (), ("systemctl restart hamail-executor hamaild",)),
+        (but(WITNESS, peers_known=False), (), ("systemctl restart hamaild",)),
+        (but(IDLE, peers_known=False, executor_known=False), (), None),
     ],
 )
-def test_after_an_upgrade(now: Running, restarted: tuple[str, ...], says: str) -> None:
+def test_after_an_upgrade(now: Running, restarted: tuple[str, ...], data, expect_message) -> None:
     plan = upkeep.upgraded(now)
     assert plan.restart == restarted
-    assert (says in "\n".join(plan.words)) if says else not plan.words
+    assert bool(plan.words) == (data is not None)
+    if plan.words:
+        expect_message(plan.words, *data)
     assert not (EXECUTOR in plan.restart and now.held), "the executor is never restarted while it holds a group"
 
 
 @pytest.mark.parametrize(
-    ("now", "refused", "says"),
+    ("now", "refused", "data"),
     [
-        (IDLE, False, ""),
-        (WITNESS, False, ""),
-        (STANDBY, False, ""),
-        (ACTIVE, True, "hamailctl maintenance on"),
-        (but(ACTIVE, maintenance=True), False, "mail keeps running"),
-        (but(ACTIVE, held=(UNKNOWN,)), True, "hamailctl standby n1"),
+        (IDLE, False, None),
+        (WITNESS, False, None),
+        (STANDBY, False, None),
+        (ACTIVE, True, ("hamailctl maintenance",)),
+        (but(ACTIVE, maintenance=True), False, ("mail",)),
+        (but(ACTIVE, held=(UNKNOWN,)), True, ("hamailctl standby n1",)),
     ],
 )
-def test_before_a_removal(now: Running, refused: bool, says: str) -> None:
+def test_before_a_removal(now: Running, refused: bool, data, expect_message) -> None:
     plan = upkeep.removing(now)
     assert (plan.refused, plan.restart) == (refused, ())
-    assert (says in "\n".join(plan.words)) if says else not plan.words
+    assert bool(plan.words) == (data is not None)
+    if plan.words:
+        expect_message(plan.words, *data)
 
 
 def test_what_the_executor_has_written_is_understood(tmp_path: Path) -> None:
@@ -111,10 +115,12 @@ def test_a_refused_configuration_is_told_where_nothing_is_restarted_yet(
     assert carried_out(monkeypatch, wrong="cluster.toml:3: no", now=IDLE) == (0, [])
 
 
-def test_a_restart_that_fails_is_an_error(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_restart_that_fails_is_an_error(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], expect_message
+) -> None:
     assert carried_out(monkeypatch) == (0, [EXECUTOR, HAMAILD])
     assert carried_out(monkeypatch, failing=EXECUTOR) == (1, [EXECUTOR]), "hamaild would have nothing to talk to"
-    assert "it broke" in capsys.readouterr().err
+    expect_message(capsys.readouterr().err, "broke")
 
 
 @pytest.mark.parametrize(("code", "refused"), [(0, 1), (1, 1), (None, 1), (3, 0), (4, 0)])
@@ -135,12 +141,12 @@ def test_no_package_is_removed_while_systemd_does_not_say_whether_its_services_r
     assert upkeep.main("removing") == refused
 
 
-def test_a_version_that_cannot_be_asked_would_not_start(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_version_that_cannot_be_asked_would_not_start(monkeypatch: pytest.MonkeyPatch, expect_message) -> None:
     def run(words: list[str], **_options: object) -> subprocess.CompletedProcess[str]:
         raise subprocess.TimeoutExpired(words, 60)
 
     monkeypatch.setattr(upkeep.subprocess, "run", run)
-    assert "could not be asked" in upkeep.refused_configuration()
+    expect_message(upkeep.refused_configuration())
 
 
 def test_0_1_0_is_known(tmp_path: Path) -> None:

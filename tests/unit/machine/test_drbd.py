@@ -62,27 +62,30 @@ def test_version_and_state(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("changed", "words"),
+    ("changed", "data"),
     [
-        (dump("fencing resource-and-stonith;", ""), "fencing of DRBD resource r0 is dont-care"),
-        ({"drbdsetup show": GOOD.replace("protocol C", "protocol A")}, "in the kernel, protocol"),
-        (dump("protocol C;", "after-sb-0pri discard-zero-changes;"), "split brain"),
-        (DKMS, "seems to have DRBD 9"),
-        (DKMS | {"/sys/kernel/security/lockdown": "none [integrity]"}, "is not signed"),
-        ({"/boot/config-6.1.0-10-amd64": "# CONFIG_BLK_DEV_DRBD is not set"}, "kernel 6.1.0-10-amd64 has no module"),
-        (dump("127.0.0.1", "192.0.2.1"), "no host in it has this machine's name"),
-        (dump("192.0.2.2", "127.0.0.1"), "both hosts"),
-        (LVM, "behind DRBD's back"),
-        (LVM | {"lvmconfig --typeconfig": 'global_filter=["a|sdb|","r|.*|"]'}, "behind DRBD's back"),
-        (LVM | {"lvmconfig --typeconfig": 'global_filter=["r|^/dev/sdb$|","a|.*|"]'}, ""),
-        (dump("protocol C;", "quorum majority;"), "with two votes"),
-        (dump("c-min-rate 4M;", ""), "only 250 KiB/s"),
-        (dump("c-min-rate 4M;", "c-min-rate 0;"), "at full speed"),
-        (dump("floating 127.0.0.1:7789 {", f"on {os.uname().nodename} {{ address 192.0.2.1:7789;"), ""),
+        (dump("fencing resource-and-stonith;", ""), ("r0", "dont-care")),
+        ({"drbdsetup show": GOOD.replace("protocol C", "protocol A")}, ("protocol",)),
+        (dump("protocol C;", "after-sb-0pri discard-zero-changes;"), ()),
+        (DKMS, ("DRBD 9",)),
+        (DKMS | {"/sys/kernel/security/lockdown": "none [integrity]"}, ()),
+        ({"/boot/config-6.1.0-10-amd64": "# CONFIG_BLK_DEV_DRBD is not set"}, ("6.1.0-10-amd64",)),
+        (dump("127.0.0.1", "192.0.2.1"), ()),
+        (dump("192.0.2.2", "127.0.0.1"), ()),
+        (LVM, ()),
+        (LVM | {"lvmconfig --typeconfig": 'global_filter=["a|sdb|","r|.*|"]'}, ()),
+        (LVM | {"lvmconfig --typeconfig": 'global_filter=["r|^/dev/sdb$|","a|.*|"]'}, None),
+        (dump("protocol C;", "quorum majority;"), ()),
+        (dump("c-min-rate 4M;", ""), ("250 KiB/s",)),
+        (dump("c-min-rate 4M;", "c-min-rate 0;"), ()),
+        (dump("floating 127.0.0.1:7789 {", f"on {os.uname().nodename} {{ address 192.0.2.1:7789;"), None),
     ],
 )
-def test_mistakes(tmp_path: Path, changed: dict[str, str], words: str) -> None:
-    assert [words in mistake.text for mistake in looked(tmp_path, changed)[2]] == [True] * bool(words)
+def test_mistakes(tmp_path: Path, changed: dict[str, str], data, expect_message) -> None:
+    mistakes = [mistake.text for mistake in looked(tmp_path, changed)[2]]
+    assert len(mistakes) == (data is not None)
+    if mistakes:
+        expect_message(mistakes, *data)
 
 
 def test_drbd_is_found_behind_a_link_and_beneath_lvm(tmp_path: Path) -> None:

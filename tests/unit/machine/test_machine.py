@@ -60,20 +60,22 @@ def test_dovecot_2_4_is_understood(programs_in: Path) -> None:
     assert certificates.configured(None, ProgramFacts(settings=settings))["IMAP"].path == "/etc/ssl/mail.pem"
 
 
-def test_programs_that_are_missing_fail_or_hang(programs_in: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_programs_that_are_missing_fail_or_hang(
+    programs_in: Path, monkeypatch: pytest.MonkeyPatch, expect_message
+) -> None:
     assert programs.postfix(()) is None
     program(programs_in, "postconf", "echo 'postconf: fatal: no such file' >&2; exit 1")
-    assert "no such file" in programs.postfix(()).problem  # type: ignore[union-attr]
+    expect_message(programs.postfix(()).problem)  # type: ignore[union-attr]
     monkeypatch.setattr(run, "TIMEOUT_S", 0.1)
     program(programs_in, "doveconf", "exec /bin/sleep 600")
-    assert "did not end" in programs.dovecot(()).problem  # type: ignore[union-attr]
+    expect_message(programs.dovecot(()).problem)  # type: ignore[union-attr]
 
 
-def test_nothing_at_all_is_installed(programs_in: Path) -> None:
+def test_nothing_at_all_is_installed(programs_in: Path, expect_message) -> None:
     found = look(group(resource("hamail:filesystem", device="UUID=x", directory="/nowhere"), VIP))
     assert found.postfix is None and found.dovecot is None
     assert found.storage["mail/filesystem"].problem and found.storage["mail/filesystem"].bare == "missing"
-    assert any("units: systemctl is not installed" in p for p in found.problems)
+    expect_message([problem for problem in found.problems if problem.startswith("units: ")], "systemctl")
     assert len(msgspec.msgpack.encode(found)) < FACTS_BYTES_MAX
 
 
@@ -103,7 +105,7 @@ def test_digests_are_limited_and_compiled_tables_left_out(tmp_path: Path) -> Non
     assert not any(name.endswith(".db") for name in found)
 
 
-def test_of_a_file_with_a_key_in_it_only_the_certificate_is_told(tmp_path: Path) -> None:
+def test_of_a_file_with_a_key_in_it_only_the_certificate_is_told(tmp_path: Path, expect_message) -> None:
     file = tmp_path / "chain.pem"
     key = f"-----BEGIN PRIVATE KEY-----\n{CANARY}\n-----END PRIVATE KEY-----\n"
     file.write_text(f"{key}-----BEGIN CERTIFICATE-----\naGVsbG8=\n-----END CERTIFICATE-----\n")
@@ -112,7 +114,8 @@ def test_of_a_file_with_a_key_in_it_only_the_certificate_is_told(tmp_path: Path)
     assert found["SMTP"].der == b"hello" and "IMAP" not in found
     file.write_text(key)
     found = certificates.configured(None, ProgramFacts(settings={"ssl_cert": f"<{file}"}))
-    assert found["IMAP"].problem == "has no certificate in it" and CANARY not in str(found)
+    assert CANARY not in str(found)
+    expect_message(found["IMAP"].problem)
 
 
 def test_mount_points(tmp_path: Path) -> None:
@@ -127,10 +130,10 @@ def test_mount_points(tmp_path: Path) -> None:
     assert storage.bare(tmp_path) == "filled"
 
 
-def test_a_device_that_is_none(tmp_path: Path) -> None:
+def test_a_device_that_is_none(tmp_path: Path, expect_message) -> None:
     file = tmp_path / "disk"
     file.touch()
-    assert "not a block device" in storage.one(str(file), "/srv").problem
+    expect_message(storage.one(str(file), "/srv").problem)
     assert not storage.one(str(file), "/srv").present
 
 
@@ -158,7 +161,8 @@ def test_who_else_names_the_address(tmp_path: Path) -> None:
     (tmp_path / "etc/keepalived").mkdir()
     (tmp_path / "etc/keepalived/keepalived.conf").write_text("virtual_ipaddress {\n FD00:0::0100/64\n}\n")
     found = rivals.naming(rivals.addresses(group(VIP)), tmp_path)
-    assert set(found) == {"/etc/network/interfaces names 10.0.0.100", "/etc/keepalived/keepalived.conf names fd00::100"}
+    places = [(line.split()[0], line.split()[-1]) for line in sorted(found)]
+    assert places == [("/etc/keepalived/keepalived.conf", "fd00::100"), ("/etc/network/interfaces", "10.0.0.100")]
 
 
 def test_units_of_the_groups(programs_in: Path) -> None:
@@ -168,7 +172,7 @@ def test_units_of_the_groups(programs_in: Path) -> None:
     assert units.at_boot(group(*resources)) == {"postfix.service": "enabled", "own.service": "disabled"}
 
 
-def test_of_a_dkim_key_only_the_public_half_is_told(tmp_path: Path) -> None:
+def test_of_a_dkim_key_only_the_public_half_is_told(tmp_path: Path, expect_message) -> None:
     private = rsa.generate_private_key(public_exponent=65537, key_size=2048)
     file = tmp_path / "s1.private"
     file.write_bytes(private.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
@@ -178,7 +182,7 @@ def test_of_a_dkim_key_only_the_public_half_is_told(tmp_path: Path) -> None:
     configuration.write_text(f"KeyTable refile:{table}\n")
     good, bad = dkim.keys(configuration)
     assert (good.domain, good.selector) == ("example.org", "s1") and len(good.public) > 300
-    assert "cannot be read" in bad.problem
+    expect_message(bad.problem)
     configuration.write_text(f"Domain example.org\nSelector s3\nKeyFile {file}\n")
     assert dkim.keys(configuration)[0].public == good.public
     assert dkim.keys(tmp_path / "nothing") == ()

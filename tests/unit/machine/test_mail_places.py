@@ -93,22 +93,23 @@ def test_users_that_cannot_be_listed(server: Server, query: str, expected: str) 
     assert ("iterate_query" in say(places.unknown)) is (not expected)
 
 
-def test_what_postfix_delivers_itself(server: Server) -> None:
+def test_what_postfix_delivers_itself(server: Server, expect_message) -> None:
     config = "mail_location = maildir:/a/%u"
     assert paths(found(server, config, virtual_mailbox_base="/b")) == "/a /b /var/mail"
     assert paths(found(server, config, home_mailbox="Maildir/")) == "/a /home/anna/Maildir"
     assert paths(found(server, config, mailbox_transport="lmtp:unix:x")) == "/a"
-    assert "mbox file" in say(found(server, config, home_mailbox="Mailbox").obstacles[0])
+    expect_message(say(found(server, config, home_mailbox="Mailbox").obstacles[0]))
 
 
-def test_a_location_that_dovecot_guesses(server: Server) -> None:
+def test_a_location_that_dovecot_guesses(server: Server, expect_message) -> None:
     server.path("/home/anna/Maildir").mkdir()
-    assert "Set mail_location" in say(found(server, PASSWD).obstacles[0])
+    expect_message(say(found(server, PASSWD).obstacles[0]), "mail_location")
     assert paths(found(server, PASSWD, home_mailbox="Maildir/")) == "/home/anna/Maildir"
 
 
-def test_a_user_cannot_have_another_folder_moved(server: Server) -> None:
+def test_a_user_cannot_have_another_folder_moved(server: Server, expect_message) -> None:
     server.path("/var/lib/mysql").mkdir(parents=True)
     server.link("/home/anna/Maildir", "/var/lib/mysql")
     places = found(server, PASSWD + MAILDIR)
-    assert not places.folders and "not a folder of anna" in say(places.obstacles[0])
+    assert not places.folders
+    expect_message(say(places.obstacles[0]), "anna")

@@ -92,7 +92,7 @@ def way(request, monkeypatch) -> str:
     return str(request.param)
 
 
-def test_the_nodes_own_address_stays_with_its_routes(place: Place, way: str) -> None:
+def test_the_nodes_own_address_stays_with_its_routes(place: Place, way: str, expect_message) -> None:
     place.do(lambda netlink, link: netlink.add(VIP, link))
     place.ip("addr add 10.9.0.11/24 dev eth0 label eth0:own brd 10.9.0.255")
     place.ip("addr add 10.9.0.12/24 dev eth0 valid_lft 50000 preferred_lft 40000")
@@ -101,7 +101,10 @@ def test_the_nodes_own_address_stays_with_its_routes(place: Place, way: str) -> 
     place.ip("route add 10.7.0.0/16 via 10.9.0.2 table 77")
     before, both = place.routes(), "10.9.0.11/24, 10.9.0.12/24"
     told = place.do(lambda netlink, link: netlink.remove(VIP, link))
-    assert told == ("" if way == "promoted" else f"the kernel took {both} off eth0 with {VIP}; everything was restored")
+    if way == "promoted":
+        assert told == ""
+    else:
+        expect_message(told, both, "eth0", VIP)
     assert place.addresses() == ["10.9.0.11/24", "10.9.0.12/24"]
     own = "10.9.0.0/24 dev eth0 proto kernel scope link src"
     assert place.routes() == (before - {f"{own} 10.9.0.100"}) | {f"{own} 10.9.0.11"}
@@ -133,7 +136,7 @@ def test_what_another_agent_takes_off_at_the_same_time_stays_off(
     assert place.addresses() == (["10.9.0.11/24"] if own else [])
 
 
-def test_a_removal_has_worked_also_where_the_rest_cannot_be_put_back(place: Place, monkeypatch) -> None:
+def test_a_removal_has_worked_also_where_the_rest_cannot_be_put_back(place: Place, monkeypatch, expect_message) -> None:
     """Nobody is fenced for a route."""
     monkeypatch.setattr(module, "promote_secondaries", lambda _interface: False)
     monkeypatch.setattr(module, "_same_route", lambda _message: {"dst": "10.6.0.0/16", "gateway": "192.0.2.1"})
@@ -141,7 +144,7 @@ def test_a_removal_has_worked_also_where_the_rest_cannot_be_put_back(place: Plac
     place.ip("addr add 10.9.0.11/24 dev eth0")
     place.ip("route add 10.6.0.0/16 via 10.9.0.1")
     told = place.do(lambda netlink, link: netlink.remove(VIP, link))
-    assert "10.9.0.11/24 off eth0" in told and "route 10.6.0.0 cannot be put back" in told
+    expect_message(told, "10.9.0.11/24", "eth0", "10.6.0.0")
     assert place.addresses() == ["10.9.0.11/24"]
 
 

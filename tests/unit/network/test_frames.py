@@ -73,19 +73,20 @@ def test_addresses_are_parsed_exactly() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    "text",
     [
-        ("10.0.0.100", "no prefix length"),
-        ("10.0.0.300/24", "is not an address"),
-        ("10.0.0.1/33", "is not an address"),
-        ("", "no address"),
-        ("10.0.0.1/24 10.0.0.1/32", "twice"),
-        ("224.0.0.1/24", "cannot be assigned"),
+        "10.0.0.100",
+        "10.0.0.300/24",
+        "10.0.0.1/33",
+        "",
+        "10.0.0.1/24 10.0.0.1/32",
+        "224.0.0.1/24",
     ],
 )
-def test_bad_addresses_are_refused(text: str, words: str) -> None:
-    with pytest.raises(ValueError, match=words):
+def test_bad_addresses_are_refused(text: str, expect_message) -> None:
+    with pytest.raises(ValueError) as raised:
         parse_addresses(text)
+    expect_message(raised.value)
 
 
 class Clock:

@@ -25,21 +25,23 @@ userdb static {{
 
 
 @pytest.mark.parametrize(
-    ("service", "expected"),
+    ("service", "data"),
     [
-        ("", ""),
-        ("service auth {\n  unix_listener auth {\n    user = root\n    group = root\n  }\n}", ""),
-        ("service auth {\n  user = 4711\n}\nservice imap {\n  user = $default_internal_user\n}", ""),
-        ("service auth {\n  user = nobody-here\n}", "as user nobody-here, who does not exist"),
+        ("", ()),
+        ("service auth {\n  unix_listener auth {\n    user = root\n    group = root\n  }\n}", ()),
+        ("service auth {\n  user = 4711\n}\nservice imap {\n  user = $default_internal_user\n}", ()),
+        ("service auth {\n  user = nobody-here\n}", ("nobody-here",)),
         (
             "service lmtp {\n  unix_listener lmtp {\n    mode = 0600\n    group = none-here\n  }\n}",
-            "with group none-here, which does not exist",
+            ("none-here",),
         ),
     ],
 )
-def test_only_who_runs_a_service_has_to_exist(service: str, expected: str) -> None:
+def test_only_who_runs_a_service_has_to_exist(service: str, data, expect_message) -> None:
     said = _missing_account(SQL.format(service=service))
-    assert expected in said and bool(expected) == bool(said)
+    assert bool(data) == bool(said)
+    if data:
+        expect_message(said, *data)
 
 
 def test_certificates_of_the_service_have_to_exist(tmp_path: Path) -> None:
@@ -55,11 +57,11 @@ def test_certificates_of_the_service_have_to_exist(tmp_path: Path) -> None:
         assert bool(_missing_file(text)) == wrong, text
 
 
-def test_the_ldap_plugin_has_to_exist(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_ldap_plugin_has_to_exist(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, expect_message) -> None:
     said = {"-x": "passdb {\n  driver = ldap\n}", "--build-options": "Userdb: ldap(plugin)"}
     monkeypatch.setattr(dovecot_check, "run", lambda words, _seconds: Done(0, said.get(words[-1], ""), ""))
     monkeypatch.setattr(dovecot_check, "need", str)
     (tmp_path / "modules/auth").mkdir(parents=True)
-    assert "install dovecot-ldap" in dovecot_check.refused("doveconf", "x", str(tmp_path), 1)
+    expect_message(dovecot_check.refused("doveconf", "x", str(tmp_path), 1))
     (tmp_path / "modules/auth/libauthdb_ldap.so").touch()
     assert dovecot_check.refused("doveconf", "x", str(tmp_path), 1) == ""

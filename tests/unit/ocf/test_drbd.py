@@ -199,9 +199,10 @@ def test_the_section_common_counts_where_the_resource_is_silent():
     assert names(common + text) == ["allow-two-primaries"]
 
 
-def test_nothing_can_be_smuggled_into_the_file():
-    with pytest.raises(ValueError, match="contains"):
+def test_nothing_can_be_smuggled_into_the_file(expect_message):
+    with pytest.raises(ValueError) as raised:
         drbd_config.render("r0", "/dev/drbd0", [Host(address="192.0.2.1", disk='/dev/x"; protocol A')])
+    expect_message(raised.value)
 
 
 @pytest.mark.parametrize("said", ['shared-secret  "a; b";', "shared-secret a;", "--shared-secret=a --protocol=C"])

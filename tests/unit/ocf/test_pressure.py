@@ -57,32 +57,35 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
 
 
 @pytest.mark.parametrize(
-    ("kind", "words"),
-    [("memory", "short of memory"), ("io", "disks of this machine are overloaded")],
+    "kind",
+    ["memory", "io"],
 )
-def test_what_the_machine_is_short_of_is_named(machine: Machine, kind: str, words: str) -> None:
+def test_what_the_machine_is_short_of_is_named(machine: Machine, kind: str, expect_message) -> None:
     assert pressure.overload([own()]) == ("", "")
     machine.waits(**{kind: 80})
     cause, said = pressure.overload([own()])
-    assert cause == "overloaded" and words in said
+    assert cause == "overloaded"
+    expect_message(said)
 
 
-def test_programs_that_calculate_make_nobody_late(machine: Machine) -> None:
+def test_programs_that_calculate_make_nobody_late(machine: Machine, expect_message) -> None:
     machine.waits(cpu=99)
     machine.service_waits(cpu=3)
     assert pressure.overload([own()]) == ("", "")
     machine.service_waits(cpu=70)
-    assert "processor time" in pressure.overload([own()])[1]
+    expect_message(pressure.overload([own()])[1])
 
 
 @pytest.mark.parametrize(
     ("kind", "file", "setting"), [("cpu", "cpu.max", "CPUQuota="), ("memory", "memory.high", "MemoryHigh=")]
 )
-def test_a_limit_of_the_service_itself_is_named(machine: Machine, kind: str, file: str, setting: str) -> None:
+def test_a_limit_of_the_service_itself_is_named(
+    machine: Machine, kind: str, file: str, setting: str, expect_message
+) -> None:
     machine.waits(**{kind: 80})
     machine.service_waits(**{kind: 80})
     (machine.group / file).write_text("max 100000\n")
-    assert "this machine" in pressure.overload([own()])[1]
+    expect_message(pressure.overload([own()])[1])
     (machine.group / file).write_text("20000 100000\n")
     assert f"{setting}: systemctl edit dovecot.service" in pressure.overload([own()])[1]
 
@@ -145,14 +148,14 @@ def ask(agent: ModuleType, endpoint: str) -> Answer:
 
 
 def test_on_an_overloaded_machine_late_is_no_failure(
-    agent: ModuleType, endpoint: str, machine: Machine, monkeypatch: pytest.MonkeyPatch
+    agent: ModuleType, endpoint: str, machine: Machine, monkeypatch: pytest.MonkeyPatch, expect_message
 ) -> None:
     monkeypatch.setattr(patience, "SILENCE_MAX_S", 0.0)
     machine.waits(io=95)
     for _ in range(3):
         answer = ask(agent, endpoint)
         assert answer.code == 190 and "hamail-cause: overloaded" in answer.out, answer
-        assert "disks of this machine are overloaded" in answer.reason
+        expect_message(answer.reason)
     machine.waits()
     assert ask(agent, endpoint).code == 190, "it has its time anew when the load is over"
     assert ask(agent, endpoint).code == 1, "silent for long on an idle machine: it hangs"

@@ -99,7 +99,7 @@ def pair(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
             yield Pair(image, *machines)
 
 
-def test_the_old_owner_lets_go_without_harm_to_the_new_one(pair: Pair, tmp_path: Path) -> None:
+def test_the_old_owner_lets_go_without_harm_to_the_new_one(pair: Pair, tmp_path: Path, expect_message) -> None:
     """As when a fence device says "off" for a node that runs: measured with an ordinary unmount, all of it was lost."""
     assert pair.old.call("start", 5).code == 0
     before = pair.old.write("before")
@@ -108,7 +108,7 @@ def test_the_old_owner_lets_go_without_harm_to_the_new_one(pair: Pair, tmp_path:
     stopped = pair.old.call("stop", 5)
     assert stopped.code == 0, stopped.err
     assert not os.path.ismount(pair.old.directory)
-    assert "DANGER: node 'n2' has claimed" in stopped.err
+    expect_message(stopped.err, "'n2'")
     found = pair.new.call("monitor", 6)
     if pair.old.fstype == "ext4":
         assert (found.code, found.out) == (190, "hamail-cause: storage-shared\n")
@@ -120,13 +120,13 @@ def test_the_old_owner_lets_go_without_harm_to_the_new_one(pair: Pair, tmp_path:
     assert pair.new.call("monitor", 7).code == 0
 
 
-def test_the_old_owner_notices_while_it_runs(pair: Pair) -> None:
+def test_the_old_owner_notices_while_it_runs(pair: Pair, expect_message) -> None:
     pair.old.call("start", 5)
     assert pair.old.call("monitor", 5).code == 0
     pair.new.call("start", 6)
     found = pair.old.call("monitor", 5)
     assert (found.code, found.out) == (1, "hamail-cause: superseded\n")
-    assert "node 'n2' has claimed it under epoch 6" in found.reason
+    expect_message(found.reason, "'n2'", "6")
 
 
 def test_whoever_cleans_up_under_no_epoch_does_not_take_its_own_claim_for_a_newer_one(pair: Pair) -> None:

@@ -31,23 +31,23 @@ def test_parameters_are_typed_and_have_defaults() -> None:
 
 
 @pytest.mark.parametrize(
-    ("environ", "words"),
+    ("environ", "data"),
     [
-        ({}, "'path' (a path) is missing"),
-        ({"OCF_RESKEY_path": "relative"}, "must be an absolute path"),
-        ({"OCF_RESKEY_path": "/a/../b"}, "must not contain '..'"),
-        ({"OCF_RESKEY_path": "/a\nb"}, "one line"),
-        ({"OCF_RESKEY_path": "/x", "OCF_RESKEY_count": "0"}, "at least 1"),
-        ({"OCF_RESKEY_path": "/x", "OCF_RESKEY_count": "3x"}, "whole number"),
-        ({"OCF_RESKEY_path": "/x", "OCF_RESKEY_flag": "maybe"}, "yes or no"),
-        ({"OCF_RESKEY_path": "/x", "OCF_RESKEY_type": "zfs"}, "ext4, xfs"),
+        ({}, ("'path'", "path")),
+        ({"OCF_RESKEY_path": "relative"}, ()),
+        ({"OCF_RESKEY_path": "/a/../b"}, ()),
+        ({"OCF_RESKEY_path": "/a\nb"}, ()),
+        ({"OCF_RESKEY_path": "/x", "OCF_RESKEY_count": "0"}, ("1",)),
+        ({"OCF_RESKEY_path": "/x", "OCF_RESKEY_count": "3x"}, ()),
+        ({"OCF_RESKEY_path": "/x", "OCF_RESKEY_flag": "maybe"}, ()),
+        ({"OCF_RESKEY_path": "/x", "OCF_RESKEY_type": "zfs"}, ("ext4", "xfs")),
     ],
 )
-def test_bad_parameters_are_refused_by_name(environ: dict[str, str], words: str) -> None:
+def test_bad_parameters_are_refused_by_name(environ: dict[str, str], data, expect_message) -> None:
     with pytest.raises(Failure) as caught:
         parse(PARAMETERS, environ)
     assert caught.value.code is Code.CONFIGURED
-    assert words in caught.value.reason
+    expect_message(caught.value.reason, *data)
 
 
 def agent(run) -> Agent:
@@ -66,12 +66,12 @@ def test_failure_becomes_code_and_reason(capsys: pytest.CaptureFixture[str]) -> 
     assert "ocf-exit-reason:no good at /x\n" in capsys.readouterr().err
 
 
-def test_unforeseen_os_error_is_never_success_or_stopped(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unforeseen_os_error_is_never_success_or_stopped(capsys: pytest.CaptureFixture[str], expect_message) -> None:
     def run(call: Call) -> None:
         raise OSError(5, "Input/output error")
 
     assert agent(run).main(["t", "monitor"], {"OCF_RESKEY_path": "/x"}) == 1
-    assert "outcome unknown" in capsys.readouterr().err
+    expect_message(capsys.readouterr().err)
 
 
 def test_unknown_action_is_3_even_with_bad_parameters() -> None:

@@ -40,10 +40,11 @@ def test_a_child_forked_in_the_moment_of_the_kill_is_killed_as_well(room: dict) 
     assert [pids for _, pids in room["sent"]] == [[10], [10], [11], [12]]
 
 
-def test_what_a_kill_does_not_end_is_not_killed_again(room: dict) -> None:
+def test_what_a_kill_does_not_end_is_not_killed_again(room: dict, expect_message) -> None:
     room["users"] = [Process(10, 1)]
-    with pytest.raises(Failure, match="still in use by 10"):
+    with pytest.raises(Failure) as raised:
         unmount._evict(MOUNT, 10, lambda _: None)
+    expect_message(raised.value, "10")
     assert [signum for signum, _ in room["sent"]] == [signal.SIGTERM, signal.SIGKILL]
 
 

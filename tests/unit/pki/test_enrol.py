@@ -1,5 +1,6 @@
 """Becoming a node: who gets a certificate, for which name, and who does not."""
 
+import json
 import socket
 import ssl
 from datetime import UTC, datetime, timedelta
@@ -42,13 +43,15 @@ def test_a_token_is_read_as_it_was_written_also_with_broken_lines() -> None:
 
 
 @pytest.mark.parametrize("cut", [1, 2, 5, 60])
-def test_a_token_that_was_cut_or_mistyped_is_noticed(cut: int) -> None:
+def test_a_token_that_was_cut_or_mistyped_is_noticed(cut: int, expect_message) -> None:
     text = write_token(TOKEN)
-    with pytest.raises(TokenError, match="incomplete"):
+    with pytest.raises(TokenError) as raised:
         read_token(text[:-cut])
+    expect_message(raised.value)
     other = "A" if text[-cut - 3] != "A" else "B"
-    with pytest.raises(TokenError, match="incomplete"):
+    with pytest.raises(TokenError) as raised:
         read_token(text[: -cut - 3] + other + text[-cut - 2 :])
+    expect_message(raised.value)
 
 
 @pytest.mark.parametrize("text", ["", "hamail", PREFIX, PREFIX + "!!!!", PREFIX + "AAAA" * 400, "x" * 5000, "\0"])
@@ -80,12 +83,13 @@ def test_a_witness_gets_no_secrets(room: Room) -> None:
     assert names(welcome.certificate) == "n3" and welcome.secrets == {}
 
 
-def test_the_machine_is_found_by_its_address(room: Room) -> None:
+def test_the_machine_is_found_by_its_address(room: Room, expect_message) -> None:
     token = room.token()
     offer = by_token(token)(MayI(credential=credential(token), addresses=("127.0.0.1", "10.0.0.12")), Offer)
     assert offer.node == "n2"
-    with pytest.raises(AskError, match="none of the addresses") as caught:
+    with pytest.raises(AskError) as caught:
         by_token(token)(MayI(credential=credential(token), addresses=("10.9.9.9",)), Offer)
+    expect_message(caught.value)
     assert "n2 10.0.0.12" in caught.value.hint
 
 
@@ -101,12 +105,13 @@ def test_a_node_that_was_set_up_before_is_told_so(room: Room) -> None:
 # Who does not
 
 
-def test_a_token_is_good_once(room: Room) -> None:
+def test_a_token_is_good_once(room: Room, expect_message) -> None:
     token = room.token()
     join(token, "n2")
-    with pytest.raises(AskError, match="already used by n2"):
+    with pytest.raises(AskError) as raised:
         join(token, "n2")
-    assert "already used" in room.told()
+    expect_message(raised.value, "n2")
+    assert raised.value.reason in room.told()
 
 
 def test_the_same_request_is_answered_again(room: Room) -> None:
@@ -118,44 +123,51 @@ def test_the_same_request_is_answered_again(room: Room) -> None:
 
 
 @pytest.mark.parametrize("node", ["n1", "n2"])
-def test_a_token_for_a_role_makes_nobody_into_a_node_that_is_there(room: Room, node: str) -> None:
+def test_a_token_for_a_role_makes_nobody_into_a_node_that_is_there(room: Room, node: str, expect_message) -> None:
     """Whoever gets hold of it must not be able to become the node that keeps the authority, or one that serves."""
     room.keep.joined("n2")
-    with pytest.raises(AskError, match="is already a node") as caught:
+    with pytest.raises(AskError) as caught:
         join(room.token(), node)
+    expect_message(caught.value)
     assert f"hamailctl token create --node {node}" in caught.value.hint
     assert names(join(room.token(node=node), node)[0].certificate) == node
 
 
-def test_a_token_runs_out(room: Room) -> None:
+def test_a_token_runs_out(room: Room, expect_message) -> None:
     token = room.token(minutes=30)
     room.now_ns += 30 * MINUTE_NS
-    with pytest.raises(AskError, match="has expired"):
+    with pytest.raises(AskError) as raised:
         join(token, "n2")
+    expect_message(raised.value)
 
 
-def test_wrong_secrets_close_the_token(room: Room) -> None:
+def test_wrong_secrets_close_the_token(room: Room, expect_message) -> None:
     token = room.token()
     wrong = msgspec.structs.replace(token, secret=b"x" * 20)
     for _ in range(WRONG_MAX - 1):
-        with pytest.raises(AskError, match="wrong secret"):
+        with pytest.raises(AskError) as guessed:
             join(wrong, "n2")
-    with pytest.raises(AskError, match="the token is closed"):
+    with pytest.raises(AskError) as raised:
         join(wrong, "n2")
-    with pytest.raises(AskError, match="not open"):
+    expect_message(raised.value)
+    with pytest.raises(AskError) as raised:
         join(token, "n2")
-    assert room.told().count("wrong secret") == WRONG_MAX
+    expect_message(raised.value)
+    expect_message(guessed.value)
+    assert sum("reason" in json.loads(line) for line in room.told().splitlines()) == WRONG_MAX + 1
+    assert room.told().count(guessed.value.reason) >= WRONG_MAX - 1
 
 
-def test_who_does_not_know_a_token_can_close_none(room: Room) -> None:
+def test_who_does_not_know_a_token_can_close_none(room: Room, expect_message) -> None:
     token = room.token()
     for number in range(2 * WRONG_MAX):
-        with pytest.raises(AskError, match="not open"):
+        with pytest.raises(AskError) as raised:
             join(msgspec.structs.replace(token, id=bytes([number]) * 6), "n2")
+        expect_message(raised.value)
     join(token, "n2")
 
 
-def test_the_secret_goes_to_nobody_else(room: Room, tmp_path: Path) -> None:
+def test_the_secret_goes_to_nobody_else(room: Room, tmp_path: Path, expect_message) -> None:
     """Somebody in between answers with an authority of his own: he hears no secret."""
     other = tmp_path / "other"
     other.mkdir()
@@ -165,15 +177,16 @@ def test_the_secret_goes_to_nobody_else(room: Room, tmp_path: Path) -> None:
     false.issuer.answer = lambda request, peer: (heard.append(request), real(request, peer))[1]
     false.serve()
     try:
-        with pytest.raises(AskError, match="not the machine that made this token") as caught:
+        with pytest.raises(AskError) as caught:
             join(msgspec.structs.replace(room.token(), port=false.port), "n2")
-        assert "The secret was not sent" in caught.value.hint
+        expect_message(caught.value)
+        expect_message(caught.value.hint)
         assert [type(request).__name__ for request in heard] == ["WhoAreYou"]
     finally:
         false.close()
 
 
-def test_a_node_s_certificate_does_not_make_an_issuer(room: Room) -> None:
+def test_a_node_s_certificate_does_not_make_an_issuer(room: Room, expect_message) -> None:
     """A hostile hamaild has a genuine certificate, and the authority's certificate is public."""
     key = new_key()
     certificate = sign_node(load_authority(room.folder / "keep" / "1"), "n1", key.public_key(), days=10)
@@ -198,28 +211,30 @@ def test_a_node_s_certificate_does_not_make_an_issuer(room: Room) -> None:
     thread.start()
     ask = Ask(listener.getsockname()[:2], "mail", room.keep.bundle())
     token = room.token()
-    with pytest.raises(AskError, match="does not have the CA"):
+    with pytest.raises(AskError) as raised:
         ask(MayI(credential=credential(token), addresses=()), Offer)
+    expect_message(raised.value)
     thread.join(PATIENCE_S)
     listener.close()
     assert heard in ([], [b""])
 
 
 @pytest.mark.parametrize(
-    ("node", "witness", "made_for", "why"),
+    ("node", "witness", "made_for", "data"),
     [
-        ("n3", False, {}, "this token is for a mail server, and n3 is not"),
-        ("n2", False, {"witness": True}, "this token is for the witness, and n2 is not"),
-        ("n2", False, {"node": "n1"}, "this token is for n1, not for n2"),
-        ("n9", False, {}, "no node is called 'n9'"),
-        ("n3", False, {"witness": True}, "n3 is a witness"),
-        ("n2", True, {}, "n2 is not a witness"),
+        ("n3", False, {}, ("n3",)),
+        ("n2", False, {"witness": True}, ("n2",)),
+        ("n2", False, {"node": "n1"}, ("n1", "n2")),
+        ("n9", False, {}, ("'n9'",)),
+        ("n3", False, {"witness": True}, ("n3",)),
+        ("n2", True, {}, ("n2",)),
     ],
 )
-def test_a_token_is_for_its_role(room: Room, node: str, witness: bool, made_for: dict, why: str) -> None:
+def test_a_token_is_for_its_role(room: Room, node: str, witness: bool, made_for: dict, data, expect_message) -> None:
     token = room.token(**made_for)
-    with pytest.raises(AskError, match=why):
+    with pytest.raises(AskError) as raised:
         join(token, node, witness=witness)
+    expect_message(raised.value, *data)
     right = made_for.get("node") or ("n3" if made_for.get("witness") else "n2")
     join(token, right, witness=right == "n3")  # nothing was used up
 
@@ -251,27 +266,28 @@ def wishes(*names: x509.GeneralName, authority: bool = False, key: object = None
 
 N2 = x509.UniformResourceIdentifier("hamail://mail/n2")
 TAMPERED = {
-    "another node": (swapped_name, "names hamail://mail/n1, not node n2"),
-    "another cluster": (other_cluster, "names hamail://post/n2"),
-    "altered on the way": (altered, "not signed with its own key"),
-    "a second name": (lambda: wishes(N2, x509.DNSName("n1")), "names hamail://mail/n2, n1"),
-    "no name": (lambda: wishes(x509.DNSName("")), "names "),
-    "wants to be an authority": (lambda: wishes(N2, authority=True), "extension 2.5.29.19"),
+    "another node": (swapped_name, ("hamail://mail/n1", "n2")),
+    "another cluster": (other_cluster, ("hamail://post/n2",)),
+    "altered on the way": (altered, ()),
+    "a second name": (lambda: wishes(N2, x509.DNSName("n1")), ("hamail://mail/n2", "n1")),
+    "no name": (lambda: wishes(x509.DNSName("")), ()),
+    "wants to be an authority": (lambda: wishes(N2, authority=True), ("2.5.29.19",)),
     "another kind of key": (
         lambda: wishes(N2, key=rsa.generate_private_key(public_exponent=65537, key_size=2048)),
-        "not for a key on the curve",
+        (),
     ),
-    "garbage": (lambda: "garbage", "cannot be read"),
-    "huge": (lambda: "x" * 5000, "is over 4096 bytes"),
+    "garbage": (lambda: "garbage", ()),
+    "huge": (lambda: "x" * 5000, ("4096",)),
 }
 
 
 @pytest.mark.parametrize("kind", TAMPERED)
-def test_a_tampered_request_is_refused(room: Room, kind: str) -> None:
-    make, why = TAMPERED[kind]
+def test_a_tampered_request_is_refused(room: Room, kind: str, expect_message) -> None:
+    make, data = TAMPERED[kind]
     token = room.token()
-    with pytest.raises(AskError, match=why):
+    with pytest.raises(AskError) as raised:
         join(token, "n2", request=make())
+    expect_message(raised.value, *data)
     assert '"what": "issued"' not in room.told()
     join(token, "n2")  # the token is still valid
 
@@ -348,11 +364,12 @@ def test_refusals_do_not_push_what_was_issued_out_of_the_audit(room: Room) -> No
 # With a certificate
 
 
-def test_without_a_certificate_nothing_is_renewed(room: Room) -> None:
+def test_without_a_certificate_nothing_is_renewed(room: Room, expect_message) -> None:
     ask = Ask(("127.0.0.1", room.port), "mail", room.keep.bundle())
     for request in (Check(trusts=()), Renew(request=new_request("mail", "n2")[1]), Joined()):
-        with pytest.raises(AskError, match="needs a node certificate"):
+        with pytest.raises(AskError) as raised:
             ask(request, Noted)
+        expect_message(raised.value)
 
 
 def test_a_certificate_of_another_authority_is_nothing(room: Room, tmp_path: Path) -> None:
@@ -364,25 +381,27 @@ def test_a_certificate_of_another_authority_is_nothing(room: Room, tmp_path: Pat
         Ask(("127.0.0.1", room.port), "mail", room.keep.bundle(), pair)(Check(trusts=()), Orders)
 
 
-def test_a_node_renews_itself_and_nobody_else(room: Room) -> None:
+def test_a_node_renews_itself_and_nobody_else(room: Room, expect_message) -> None:
     welcome, key = join(room.token(), "n2")
     ask = member(room, welcome, key)
     new, request = new_request("mail", "n2")
     renewed = ask(Renew(request=request), Renewed)
     assert names(renewed.certificate) == "n2" and renewed.certificate != welcome.certificate
-    with pytest.raises(AskError, match="names hamail://mail/n1"):
+    with pytest.raises(AskError) as raised:
         ask(Renew(request=new_request("mail", "n1")[1]), Renewed)
+    expect_message(raised.value, "hamail://mail/n1")
     assert new not in room.told()
 
 
-def test_a_node_that_is_none_any_more_is_refused(room: Room) -> None:
+def test_a_node_that_is_none_any_more_is_refused(room: Room, expect_message) -> None:
     welcome, key = join(room.token(), "n2")
     room.cluster_file.write_text(room.cluster_file.read_text().replace("n2", "n4"))
-    with pytest.raises(AskError, match="n2 is not a node of cluster mail any more"):
+    with pytest.raises(AskError) as raised:
         member(room, welcome, key)(Check(trusts=()), Orders)
+    expect_message(raised.value, "n2", "mail")
 
 
-def test_who_keeps_the_authority_is_found_among_the_nodes(room: Room) -> None:
+def test_who_keeps_the_authority_is_found_among_the_nodes(room: Room, expect_message) -> None:
     closed = socket.create_server(("127.0.0.1", 0))
     port = closed.getsockname()[1]
     closed.close()
@@ -390,8 +409,9 @@ def test_who_keeps_the_authority_is_found_among_the_nodes(room: Room) -> None:
     pair = Pair(pem=key + welcome.certificate)
     ask = anyone([("127.0.0.1", port), ("127.0.0.1", room.port)], "mail", welcome.authorities, pair)
     assert not ask(Check(trusts=()), Orders).renew
-    with pytest.raises(AskError, match="authority cannot be reached on any node"):
+    with pytest.raises(AskError) as raised:
         anyone([("127.0.0.1", port)], "mail", welcome.authorities, pair)
+    expect_message(raised.value)
 
 
 def test_a_certificate_is_renewed_months_before_it_ends(room: Room) -> None:
@@ -406,14 +426,15 @@ def test_a_certificate_is_renewed_months_before_it_ends(room: Room) -> None:
 # Another authority
 
 
-def test_the_authority_changes_without_a_moment_of_distrust(room: Room) -> None:
+def test_the_authority_changes_without_a_moment_of_distrust(room: Room, expect_message) -> None:
     """At every step each node's certificate must be good in the eyes of every other one."""
     holds = {node: join(room.token(node=node, witness=node == "n3"), node, node == "n3") for node in ("n1", "n2", "n3")}
     held = {node: (w.certificate, w.authorities, key) for node, (w, key) in holds.items()}
     first = room.keep.bundle()
     room.keep.begin_change()
-    with pytest.raises(Exception, match="already being replaced"):
+    with pytest.raises(Exception) as raised:
         room.keep.begin_change()
+    expect_message(raised.value)
     phases = []
     for _ in range(5):
         for node, (certificate, authorities, key) in list(held.items()):
@@ -434,7 +455,7 @@ def test_the_authority_changes_without_a_moment_of_distrust(room: Room) -> None:
     assert room.told().count('"what": "authority"') == 2
 
 
-def test_what_a_former_authority_has_certified_is_refused_at_once(room: Room) -> None:
+def test_what_a_former_authority_has_certified_is_refused_at_once(room: Room, expect_message) -> None:
     """By the process that was running when it was forgotten as well: a stolen certificate must not outlive a change."""
     welcome, key = join(room.token(), "n2")
     stolen = Pair(pem=key + welcome.certificate)
@@ -446,7 +467,8 @@ def test_what_a_former_authority_has_certified_is_refused_at_once(room: Room) ->
         ask = Ask(("127.0.0.1", room.port), "mail", welcome.authorities + room.keep.bundle(), stolen)
         with pytest.raises(AskError):
             ask(Renew(request=new_request("mail", "n2")[1]), Renewed)
-    assert '"what": "renewed"' not in room.told() and "no longer trusted" in room.told()
+    assert '"what": "renewed"' not in room.told()
+    expect_message([line["reason"] for line in map(json.loads, room.told().splitlines()) if "reason" in line][:1], "n2")
 
 
 def test_a_node_that_is_away_holds_the_change_up(room: Room) -> None:

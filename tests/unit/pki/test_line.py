@@ -23,7 +23,11 @@ from hamail.setup.problem import SetupError
 from hamail.setup.renew import Own, _alone
 from tests.unit.pki.enrol_kit import Room, join, member
 
-ALARM = "someone uses an old certificate of n2"
+
+def alarms(room):
+    """The lines of the audit that tell the administrator to revoke the certificate of n2."""
+    lines = [json.loads(line) for line in room.told().splitlines()]
+    return [line for line in lines if "hamailctl pki revoke n2" in line.get("next_step", "")]
 
 
 def renewed(room: Room, ask: Ask) -> Ask:
@@ -42,7 +46,7 @@ def checks(ask: Ask) -> bool:
     try:
         ask(Check(trusts=()), Orders)
     except AskError as error:
-        assert "this is an old certificate of n2" in str(error) and "hamailctl pki revoke n2" in error.hint
+        assert error.refused and "hamailctl pki revoke n2" in error.hint
         return False
     return True
 
@@ -54,14 +58,16 @@ def serial(certificate: str) -> int:
 # Who has a copy of a key
 
 
-def test_a_stolen_key_does_not_renew_itself_after_the_node_has(room: Room) -> None:
+def test_a_stolen_key_does_not_renew_itself_after_the_node_has(room: Room, expect_message) -> None:
     stolen = true = node(room)
     true = renewed(room, true)
     assert checks(true)
-    with pytest.raises(AskError, match="this is an old certificate of n2"):
+    with pytest.raises(AskError) as raised:
         renewed(room, stolen)
+    expect_message(raised.value, "n2")
     assert not checks(stolen) and checks(true)
-    (told, *_) = [json.loads(line) for line in room.told().splitlines() if ALARM in line]
+    (told, *_) = alarms(room)
+    expect_message([told["what"], told["reason"]], "n2")
     assert told["host"] == "127.0.0.1" and "hamailctl pki revoke n2" in told["next_step"]
     assert room.keep.state.lines["n2"].misused_from == "127.0.0.1"
 
@@ -71,7 +77,7 @@ def test_a_node_notices_that_its_key_was_used_by_another(room: Room) -> None:
     true = node(room)
     thief = renewed(room, true)
     assert checks(thief)
-    assert not checks(true) and ALARM in room.told()
+    assert not checks(true) and alarms(room)
 
 
 def test_an_answer_that_was_lost_locks_nobody_out(room: Room) -> None:
@@ -93,7 +99,7 @@ def test_a_try_to_join_that_failed_takes_nothing_from_the_node(room: Room) -> No
     assert checks(new) and not checks(old)
 
 
-def test_also_a_renewal_to_another_authority_keeps_to_the_line(room: Room) -> None:
+def test_also_a_renewal_to_another_authority_keeps_to_the_line(room: Room, expect_message) -> None:
     """That is how a stolen key would live on for ever."""
     stolen = node(room)
     room.keep.begin_change()
@@ -102,8 +108,9 @@ def test_also_a_renewal_to_another_authority_keeps_to_the_line(room: Room) -> No
     room.keep.advance(())
     stolen._authorities = room.keep.bundle()
     assert not checks(stolen)
-    with pytest.raises(AskError, match="old certificate"):
+    with pytest.raises(AskError) as raised:
         renewed(room, stolen)
+    expect_message(raised.value)
     assert checks(renewed(room, true))
 
 
@@ -112,7 +119,7 @@ def test_strangers_do_not_drown_the_alarm(room: Room) -> None:
     assert checks(renewed(room, stolen))
     for _ in range(3 * REFUSALS_PER_MINUTE):
         room.issuer.answer(Joined(), Peer("10.9.9.9"))
-    assert not checks(stolen) and ALARM in room.told()
+    assert not checks(stolen) and alarms(room)
 
 
 # What is kept
@@ -189,19 +196,21 @@ def test_two_processes_that_change_the_state_lose_nothing(tmp_path: Path) -> Non
     assert len({number_of(int(line.newest, 16)) for line in state.lines.values()}) == 3
 
 
-def test_a_state_that_stays_locked_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_state_that_stays_locked_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, expect_message) -> None:
     monkeypatch.setattr(keep_module, "LOCK_TRIES", 2)
     keep = Keep(tmp_path / "keep")
     keep.create("mail")
-    with keep._changing(), pytest.raises(PkiError, match="lock: cannot be locked"):
+    with keep._changing(), pytest.raises(PkiError) as raised:
         Keep(tmp_path / "keep").joined("n2")
+    expect_message(raised.value)
     keep.joined("n2")
 
 
-def test_two_renewals_on_a_node_do_not_overtake_each_other(tmp_path: Path) -> None:
+def test_two_renewals_on_a_node_do_not_overtake_each_other(tmp_path: Path, expect_message) -> None:
     own = Own(tmp_path, os.getgid())
-    with _alone(own), pytest.raises(SetupError, match="another renewal is under way"), _alone(own):
+    with _alone(own), pytest.raises(SetupError) as raised, _alone(own):
         pass
+    expect_message(raised.value)
     with _alone(own):
         pass
 

@@ -107,7 +107,7 @@ def test_a_switch_that_is_cut_off_or_fails_leads_back(server: Server, monkeypatc
             break
 
 
-def test_mail_comes_back_although_a_database_cannot_be_taken_back(server, monkeypatch) -> None:
+def test_mail_comes_back_although_a_database_cannot_be_taken_back(server, monkeypatch, expect_message) -> None:
     def refuse(*_: object, **__: object) -> None:
         raise SetupError("it does not start")
 
@@ -117,15 +117,18 @@ def test_mail_comes_back_although_a_database_cannot_be_taken_back(server, monkey
         broken.setattr(server, "undo", refuse)
         with pytest.raises(SetupError):
             server.switch()
-        with pytest.raises(SetupError, match="mail is started again") as told:
+        with pytest.raises(SetupError) as told:
             server.recover()
+        expect_message(told.value)
     assert told.value.reasons == ("it does not start",)
     assert server.units >= UNITS
     assert server.recover() is Phase.COPYING
     server.assert_as_before()
 
 
-def test_a_resource_file_that_drbd_rejects_is_removed_and_its_secret_not_shown(server, monkeypatch) -> None:
+def test_a_resource_file_that_drbd_rejects_is_removed_and_its_secret_not_shown(
+    server, monkeypatch, expect_message
+) -> None:
     usual = WithCopies.answer
 
     def answer(self, words):
@@ -135,17 +138,21 @@ def test_a_resource_file_that_drbd_rejects_is_removed_and_its_secret_not_shown(s
 
     monkeypatch.setattr(WithCopies, "answer", answer)
     server = fresh(server, monkeypatch)
-    with pytest.raises(SetupError, match="cannot read its configuration") as told:
+    with pytest.raises(SetupError) as told:
         server.switch()
+    expect_message(told.value)
     assert "c0ffee" not in told.value.reason
     assert server.recover() is Phase.COPYING
     server.assert_as_before()
 
 
-def test_meta_data_never_goes_into_a_file_system(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_meta_data_never_goes_into_a_file_system(
+    server: Server, monkeypatch: pytest.MonkeyPatch, expect_message
+) -> None:
     server = fresh(server, monkeypatch)
-    with pytest.raises(SetupError, match="has grown"):
+    with pytest.raises(SetupError) as raised:
         server.switch(size=MIB - 4096)
+    expect_message(raised.value)
     assert not server.meta_data
 
 
@@ -176,26 +183,29 @@ def test_the_configuration_has_this_server_first_and_mail_on_top(ready: Bench) -
 
 
 @pytest.mark.parametrize(
-    ("command", "answer", "refusal"),
+    ("command", "answer"),
     [
-        (("systemctl", "is-enabled", "--quiet", "drbd.service"), "", "starts DRBD at boot"),
-        (("wipefs",), "drbd\next4\n", "already has DRBD's meta-data"),
-        (("wipefs",), "gpt\nPMBR\n", "not empty"),
+        (("systemctl", "is-enabled", "--quiet", "drbd.service"), ""),
+        (("wipefs",), "drbd\next4\n"),
+        (("wipefs",), "gpt\nPMBR\n"),
     ],
 )
-def test_what_keeps_drbd_from_being_set_up(ready: Bench, command: tuple, answer: str, refusal: str) -> None:
+def test_what_keeps_drbd_from_being_set_up(ready: Bench, command: tuple, answer: str, expect_message) -> None:
     ready.said[command] = (0, answer)
-    with pytest.raises(SetupError, match=refusal):
+    with pytest.raises(SetupError) as raised:
         planned(ready)
+    expect_message(raised.value)
 
 
-def test_a_missing_module_and_missing_programs_are_named(ready: Bench) -> None:
+def test_a_missing_module_and_missing_programs_are_named(ready: Bench, expect_message) -> None:
     (ready.root / VERSION).unlink()
-    with pytest.raises(SetupError, match="module drbd cannot be loaded"):
+    with pytest.raises(SetupError) as raised:
         planned(ready)
+    expect_message(raised.value)
     ready.programs.clear()
-    with pytest.raises(SetupError, match="not installed") as refused:
+    with pytest.raises(SetupError) as refused:
         planned(ready)
+    expect_message(refused.value)
     assert "apt install drbd-utils" in refused.value.hint
 
 
@@ -203,7 +213,9 @@ def test_a_missing_module_and_missing_programs_are_named(ready: Bench) -> None:
     ("asking", "typed", "option", "taken"),
     [(False, "", False, False), (False, "", True, True), (True, "y", False, False), (True, "overwrite", False, True)],
 )
-def test_a_used_disk_needs_the_explicit_word(ready: Bench, asking: bool, typed: str, option: bool, taken: bool) -> None:
+def test_a_used_disk_needs_the_explicit_word(
+    ready: Bench, asking: bool, typed: str, option: bool, taken: bool, expect_message
+) -> None:
     spec = planned(ready)
     ready.said[("wipefs",)] = (0, "ext4\n")
     mirror = next(resource for resource in spec.groups["mail"].resources if resource.name == "disk")
@@ -213,39 +225,43 @@ def test_a_used_disk_needs_the_explicit_word(ready: Bench, asking: bool, typed: 
         if taken:
             assert chooser.choose(setup).disk.erase == {DEVICE: "ext4"}
         else:
-            with pytest.raises(SetupError, match="signature of ext4"):
+            with pytest.raises(SetupError) as raised:
                 chooser.choose(setup)
+            expect_message(raised.value, "ext4")
 
 
-@pytest.mark.parametrize(
-    ("signatures", "disk_bytes", "refusal"), [("drbd ext4", MIB, "the one with the mail"), ("", 0, "not made by init")]
-)
-def test_no_word_gives_join_a_disk_that_it_would_ruin(ready: Bench, signatures, disk_bytes, refusal) -> None:
+@pytest.mark.parametrize(("signatures", "disk_bytes"), [("drbd ext4", MIB), ("", 0)])
+def test_no_word_gives_join_a_disk_that_it_would_ruin(ready: Bench, signatures, disk_bytes, expect_message) -> None:
     spec = planned(ready)
     ready.said[("wipefs",)] = (0, signatures)
     mirror = next(resource for resource in spec.groups["mail"].resources if resource.name == "disk")
     setup = SimpleNamespace(mirror=mirror, storage=object(), spec=spec, told=SimpleNamespace(disk_bytes=disk_bytes))
-    with pytest.raises(SetupError, match=refusal):
+    with pytest.raises(SetupError) as raised:
         DiskForCopy(App("/nowhere"), ready, DEVICE, "", asking=False, overwrite=True).choose(setup)
+    expect_message(raised.value)
 
 
-def test_a_resource_that_only_has_the_same_name_is_not_adopted(ready: Bench) -> None:
-    with pytest.raises(SetupError, match="does not match"):
+def test_a_resource_that_only_has_the_same_name_is_not_adopted(ready: Bench, expect_message) -> None:
+    with pytest.raises(SetupError) as raised:
         drbd.require_fitting(ready, "mail", "/dev/drbd0")
+    expect_message(raised.value)
     ours = Mirrored(disk=OwnDisk(device=DEVICE, size=MIB), resource="mail", device="/dev/drbd0", nodes=NODES)
     ready.said[("drbdadm", "dump")] = (0, drbd.text(ours, 8, ""))
     drbd.require_fitting(ready, "mail", "/dev/drbd0")
 
 
-def test_the_server_that_stays_boots_without_drbd(ready: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_server_that_stays_boots_without_drbd(
+    ready: Bench, monkeypatch: pytest.MonkeyPatch, expect_message
+) -> None:
     group, undone = planned(ready).groups["mail"], []
     group = replace(group, resources=tuple(r for r in group.resources if r.name not in ("vip", "postfix")))
     monkeypatch.setattr(databases, "preparation", lambda _: SimpleNamespace(undo=undone.append, unit=lambda _: "db"))
     write(ready.root / "proc/self/mountinfo", "30 1 147:2 / /srv/mail rw - ext4 /dev/drbd2 rw\n")
     ready.said |= {("drbdadm",): (0, ""), ("drbdadm", "sh-ll-dev"): (0, f"{DEVICE}\n")}
     write(file := ready.root / "etc/drbd.d/both.res", "resource mail2 { }\nresource other { }")
-    with pytest.raises(SetupError, match="a file of its own"):
+    with pytest.raises(SetupError) as raised:
         copies.plan([group], "n1", ready)
+    expect_message(raised.value)
     write(file, "resource mail2 { }")
     found = copies.plan([group], "n1", ready)
     plan = boot.plan([group], ready, found)
@@ -256,20 +272,11 @@ def test_the_server_that_stays_boots_without_drbd(ready: Bench, monkeypatch: pyt
     assert not file.exists()
 
 
-@pytest.mark.parametrize(
-    ("option", "outcome"),
-    [
-        ("postgresql:15/b", "postgresql-2"),
-        ("postgresql", "several are running"),
-        ("mariadb", "no such database"),
-        ("db2", "replicates"),
-    ],
-)
-def test_the_option_names_one_running_database(monkeypatch: pytest.MonkeyPatch, option: str, outcome: str) -> None:
+@pytest.mark.parametrize("option", ["postgresql", "mariadb", "db2"])
+def test_the_option_names_one_running_database(monkeypatch: pytest.MonkeyPatch, option: str, expect_message) -> None:
     here = {"postgresql": [{"cluster": "15/a"}, {"cluster": "15/b"}], "mariadb": []}
     monkeypatch.setattr(databases, "preparation", lambda kind: SimpleNamespace(found=lambda: here[kind]))
-    try:
-        said = databases.chosen([option])[0].name
-    except SetupError as error:
-        said = error.reason
-    assert outcome in said
+    assert databases.chosen(["postgresql:15/b"])[0].name == "postgresql-2"
+    with pytest.raises(SetupError) as raised:
+        databases.chosen([option])
+    expect_message(raised.value)

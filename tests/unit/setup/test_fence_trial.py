@@ -38,26 +38,27 @@ def device(agent: str, *plugs: str, password: str = "canary") -> Fence:
     return Fence(name="pdu", agent=agent, targets={"n1": plugs}, parameters={}, typed={"password": password})
 
 
-def test_it_tells_what_is_off(agent: str) -> None:
+def test_it_tells_what_is_off(agent: str, expect_message) -> None:
     trial = fence_trial.ask(device(agent, "1", "7"))
     assert trial == Trial(off={"n1": ("7",)})
-    assert fence_trial.wrong_for("n1", trial) == "it reports that plug 7 is off, but n1 is running"
+    expect_message(fence_trial.wrong_for("n1", trial), "7", "n1")
     assert fence_trial.wrong_for("n2", trial) == ""
 
 
-def test_a_wrong_password_shows_at_once_and_is_not_repeated(agent: str) -> None:
+def test_a_wrong_password_shows_at_once_and_is_not_repeated(agent: str, expect_message) -> None:
     why = fence_trial.ask(device(agent, "1", password="hunter2")).why
-    assert "status of n1" in why and "denied" in why and "hunter2" not in why
+    assert "denied" in why and "hunter2" not in why
+    expect_message(why, "n1")
 
 
-def test_an_agent_that_is_not_there(tmp_path: Path) -> None:
-    assert "there is no fence_not_here" in fence_trial.ask(device("fence_not_here", "1")).why
+def test_an_agent_that_is_not_there(tmp_path: Path, expect_message) -> None:
+    expect_message(fence_trial.ask(device("fence_not_here", "1")).why, "fence_not_here")
     assert fence_trial.ask(device(str(tmp_path / "fence_gone"), "1")).why
 
 
-def test_what_is_wrong_is_said_before_anything_is_written(tmp_path: Path, agent: str) -> None:
+def test_what_is_wrong_is_said_before_anything_is_written(tmp_path: Path, agent: str, expect_message) -> None:
     (remark,) = fence_trial.remarks(answers(tmp_path, fences=(device(agent, "7"),)), "n1")
-    assert remark == "pdu: a fence would fail: it reports that plug 7 is off, but n1 is running"
+    expect_message(remark, "pdu", "7", "n1")
 
 
 def test_a_secret_that_cannot_be_read(agent: str) -> None:
@@ -72,12 +73,12 @@ def test_a_password_file_saved_on_windows(tmp_path: Path) -> None:
         assert fence_trial.secrets_of(fence) == {"password": "canary"}
 
 
-def test_a_joining_node_tests_the_devices_that_it_would_use(tmp_path: Path, agent: str) -> None:
+def test_a_joining_node_tests_the_devices_that_it_would_use(tmp_path: Path, agent: str, expect_message) -> None:
     given = answers(tmp_path)
     spec = parse_cluster(cluster_toml(given), "made")
     plugs, files = {"n1": "1", "n2": "7"}, given.fences[0].secrets
     spec.fencing["pdu"] = replace(spec.fencing["pdu"], agent=agent, targets=plugs, secret_files=files, parameters={})
-    assert "plug 7 is off, but n2 is running" in fence_trial.remarks_here(spec, "n2")[0]
+    expect_message(fence_trial.remarks_here(spec, "n2")[0], "7", "n2")
     Path(files["password"]).unlink()
     assert "No such file" in fence_trial.remarks_here(spec, "n2")[0]
     assert fence_trial.remarks_here(spec, "n3") == ()

@@ -14,6 +14,7 @@ from hamail.setup.draft import cluster_toml, node_toml
 from hamail.setup.place import RECORD, File, Placement
 from hamail.setup.problem import SetupError
 from hamail.transport.certificates import Certificates, own_identity
+from tests.messages import mentions
 from tests.unit.setup.kit import DEVICE, Bench, answers, layout, no_journal
 
 __all__ = ["no_journal"]
@@ -113,7 +114,7 @@ def inside(monkeypatch: pytest.MonkeyPatch, bench: Bench) -> None:
 @pytest.mark.parametrize("step", ["authority", "files", "journal", "interrupt"])
 @pytest.mark.root
 def test_whatever_fails_nothing_is_left(
-    bench: Bench, no_journal: list[bool], monkeypatch: pytest.MonkeyPatch, step: str
+    bench: Bench, no_journal: list[bool], monkeypatch: pytest.MonkeyPatch, step: str, expect_message
 ) -> None:
     made, place = plan(bench), layout(bench.root)
     inside(monkeypatch, bench)
@@ -134,7 +135,7 @@ def test_whatever_fails_nothing_is_left(
     assert tree(bench.root) == before
     assert not (bench.root / "keep").exists()
     if step != "interrupt":
-        assert "all changes were undone" in caught.value.reason
+        expect_message(caught.value.reason)
 
 
 def refuse_node_toml(disk: object, path: Path, data: bytes, **named: object) -> None:
@@ -161,17 +162,20 @@ def test_a_set_up_that_was_cut_off_is_taken_back_by_the_next(tmp_path: Path) -> 
 
 @pytest.mark.root
 def test_what_is_there_is_not_overwritten(
-    bench: Bench, no_journal: list[bool], monkeypatch: pytest.MonkeyPatch
+    bench: Bench, no_journal: list[bool], monkeypatch: pytest.MonkeyPatch, expect_message
 ) -> None:
     made, place = plan(bench), layout(bench.root)
     inside(monkeypatch, bench)
     first.settle(made, place, keep=bench.root / "keep")
     before = tree(bench.root)
-    with pytest.raises(SetupError, match="already set up; nothing was changed") as caught:
+    with pytest.raises(SetupError) as caught:
         plan(bench)
-    assert len(caught.value.reasons) == 4 and all("exists" in reason for reason in caught.value.reasons)
-    with pytest.raises(SetupError, match="already has a certificate authority"):
+    expect_message(caught.value)
+    assert len(caught.value.reasons) == 4
+    expect_message(caught.value.reasons, "cluster.toml", "node.toml")
+    with pytest.raises(SetupError) as raised:
         first.settle(made, place, keep=bench.root / "keep")
+    expect_message(raised.value)
     assert tree(bench.root) == before
 
 
@@ -179,44 +183,50 @@ def test_what_is_there_is_not_overwritten(
 
 
 @pytest.mark.parametrize(
-    ("changes", "said", "hint"),
+    ("changes", "data", "hint"),
     [
-        ({"device": "/dev/sdb1"}, "may be another disk after the next boot", "Use: /dev/disk/by-uuid/1234-5678"),
-        ({"device": "/dev/nvme0n1p2"}, "may be another disk", "ls -l /dev/disk"),
-        ({"device": "/dev/disk/by-id/none"}, "No such file", "lsblk"),
-        ({"fstype": "xfs"}, "has a file system of type ext4, not xfs", "--fstype ext4"),
+        ({"device": "/dev/sdb1"}, (), ("/dev/disk/by-uuid/1234-5678",)),
+        ({"device": "/dev/nvme0n1p2"}, (), ("-l /dev/disk",)),
+        ({"device": "/dev/disk/by-id/none"}, (), ()),
+        ({"fstype": "xfs"}, ("ext4", "xfs"), ("--fstype ext4",)),
         (
             {"nodes": {"n1": "10.0.0.21", "n2": "10.0.0.12"}},
-            "none of these nodes has an address of this machine",
-            "--node",
+            (),
+            ("--node",),
         ),
         (
             {"witness": {"n3": "10.0.0.11"}, "nodes": {"n1": "10.0.0.21", "n2": "10.0.0.12"}},
-            "the witness",
-            "mail servers",
+            (),
+            (),
         ),
-        ({"interface": "eth9"}, "does not match", ""),
-        ({"vips": ("10.9.0.100/24",)}, "not give a valid configuration", ""),
-        ({"vips": ("10.0.0.100",)}, "not give a valid configuration", ""),
-        ({"nodes": {"n1": "10.0.0.11"}}, "not give a valid configuration", ""),
-        ({"fences": ()}, "not give a valid configuration", ""),
-        ({"cluster": "Mail"}, "not give a valid configuration", ""),
-        ({"mount": "srv"}, "not give a valid configuration", ""),
+        ({"interface": "eth9"}, (), ()),
+        ({"vips": ("10.9.0.100/24",)}, (), ()),
+        ({"vips": ("10.0.0.100",)}, (), ()),
+        ({"nodes": {"n1": "10.0.0.11"}}, (), ()),
+        ({"fences": ()}, (), ()),
+        ({"cluster": "Mail"}, (), ()),
+        ({"mount": "srv"}, (), ()),
     ],
 )
-def test_refused_with_a_reason_and_nothing_written(bench: Bench, changes: dict, said: str, hint: str) -> None:
+def test_refused_with_a_reason_and_nothing_written(
+    bench: Bench, changes: dict, data, hint: str, expect_message
+) -> None:
     answers(bench.root)  # its password file
     before = tree(bench.root)
     with pytest.raises(SetupError) as caught:
         plan(bench, **changes)
-    assert said in caught.value.reason and hint in caught.value.hint
+    expect_message(caught.value.reason, *data)
+    assert all(mentions(caught.value.hint, datum) for datum in hint)
+    if hint:
+        expect_message(caught.value.hint)
     assert tree(bench.root) == before
 
 
-def test_a_device_without_a_file_system(bench: Bench) -> None:
+def test_a_device_without_a_file_system(bench: Bench, expect_message) -> None:
     bench.said[("blkid",)] = (2, "")
-    with pytest.raises(SetupError, match="has no file system") as caught:
+    with pytest.raises(SetupError) as caught:
         plan(bench)
+    expect_message(caught.value)
     assert caught.value.hint.endswith(f"mkfs.ext4 {DEVICE}")
 
 
@@ -229,18 +239,18 @@ def test_a_device_without_a_file_system(bench: Bench) -> None:
         "/dev/sdz9 /srv/mail/ ext4 defaults 0 2",
     ],
 )
-def test_storage_that_the_boot_mounts_is_announced(bench: Bench, line: str) -> None:
+def test_storage_that_the_boot_mounts_is_announced(bench: Bench, line: str, expect_message) -> None:
     (bench.root / "etc/fstab").write_text(f"# first\n{line}\n")
-    assert "line 2 mounts the shared storage at boot" in str(plan(bench).remarks)
+    expect_message(str(plan(bench).remarks), "2")
     (bench.root / "etc/fstab").write_text(
         f"# first\n{line.replace('defaults', 'noauto').replace(' rw ', ' noauto ')}\n"
     )
     assert "fstab" not in str(plan(bench).remarks)
 
 
-def test_storage_that_is_mounted_now_is_told(bench: Bench) -> None:
+def test_storage_that_is_mounted_now_is_told(bench: Bench, expect_message) -> None:
     (bench.root / "proc/self/mountinfo").write_text("30 1 8:17 / /srv/mail rw - ext4 /dev/sdb1 rw\n")
-    assert any("is mounted at /srv/mail now" in remark for remark in plan(bench).remarks)
+    expect_message([remark for remark in plan(bench).remarks if "/srv/mail" in remark], DEVICE)
 
 
 def test_what_is_proposed(bench: Bench) -> None:
@@ -272,38 +282,41 @@ def test_two_power_supplies_in_one_text() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "data"),
     [
-        ("", "begins with a name"),
-        ("pdu", "begins with a name"),
-        ("pdu n1=1", "begins with a name"),
-        ("pdu fence_x ip=1", "names no node"),
-        ("pdu fence_x n1", "'n1' has no value"),
-        ("pdu fence_x n1=", "'n1' has no value"),
-        ("PDU fence_x n1=1", "use 'pdu'"),
-        ("pdu fence_x n1=1 password=canary", "password is a secret"),
-        ("pdu fence_x n1=1 passwd=canary", "passwd is a secret"),
+        ("", ()),
+        ("pdu", ()),
+        ("pdu n1=1", ()),
+        ("pdu fence_x ip=1", ()),
+        ("pdu fence_x n1", ("'n1'",)),
+        ("pdu fence_x n1=", ("'n1'",)),
+        ("PDU fence_x n1=1", ("'pdu'",)),
+        ("pdu fence_x n1=1 password=canary", ("password",)),
+        ("pdu fence_x n1=1 passwd=canary", ("passwd",)),
     ],
 )
-def test_a_fence_device_that_is_none(text: str, said: str) -> None:
-    with pytest.raises(SetupError, match=said) as caught:
+def test_a_fence_device_that_is_none(text: str, data, expect_message) -> None:
+    with pytest.raises(SetupError) as caught:
         read_fence(text, NODES)
+    expect_message(caught.value, *data)
     assert "canary" not in caught.value.reason + caught.value.hint
 
 
 @pytest.mark.parametrize("text", ["", "n1", "n1=", "=10.0.0.11", " = "])
-def test_a_node_without_name_or_address(text: str) -> None:
-    with pytest.raises(SetupError, match="not of the form NAME=ADDRESS"):
+def test_a_node_without_name_or_address(text: str, expect_message) -> None:
+    with pytest.raises(SetupError) as raised:
         read_named(text, "--node")
+    expect_message(raised.value, "NAME=ADDRESS")
 
 
-@pytest.mark.parametrize(("content", "said"), [(None, "No such file"), (b"", "is empty"), (b" \n", "is empty")])
-def test_a_secret_that_cannot_be_read(bench: Bench, content: bytes | None, said: str) -> None:
+@pytest.mark.parametrize("content", [None, b"", b" \n"])
+def test_a_secret_that_cannot_be_read(bench: Bench, content: bytes | None, expect_message) -> None:
     given = answers(bench.root)
     file = Path(given.fences[0].secrets["password"])
     file.unlink() if content is None else file.write_bytes(content)
-    with pytest.raises(SetupError, match=said):
+    with pytest.raises(SetupError) as raised:
         first.plan(given, bench, layout(bench.root))
+    expect_message(raised.value)
 
 
 def test_a_witness_has_no_watchdog(tmp_path: Path) -> None:

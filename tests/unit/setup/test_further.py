@@ -143,16 +143,16 @@ def test_whatever_fails_nothing_is_left(
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "data"),
     [
-        (lambda w: msgspec.structs.replace(w, certificate="none"), "sent no certificate"),
-        (lambda w: msgspec.structs.replace(w, certificate=w.authorities), "not for n2"),
-        (lambda w: msgspec.structs.replace(w, secrets={"/etc/shadow": "x"}), "a secret for /etc/shadow"),
-        (lambda w: msgspec.structs.replace(w, secrets={"/etc/hamail/secrets/../node.toml": "x"}), "a secret for"),
+        (lambda w: msgspec.structs.replace(w, certificate="none"), ()),
+        (lambda w: msgspec.structs.replace(w, certificate=w.authorities), ("n2",)),
+        (lambda w: msgspec.structs.replace(w, secrets={"/etc/shadow": "x"}), ("/etc/shadow",)),
+        (lambda w: msgspec.structs.replace(w, secrets={"/etc/hamail/secrets/../node.toml": "x"}), ()),
     ],
 )
 def test_an_answer_that_is_wrong_changes_nothing(
-    room: Room, bench: Bench, monkeypatch: pytest.MonkeyPatch, change, said: str
+    room: Room, bench: Bench, monkeypatch: pytest.MonkeyPatch, change, data, expect_message
 ) -> None:
     joining, made = plan(room, bench)
     real = room.issuer.answer
@@ -163,17 +163,19 @@ def test_an_answer_that_is_wrong_changes_nothing(
 
     monkeypatch.setattr(room.issuer, "answer", answer)
     before = sorted(bench.root.rglob("*"))
-    with pytest.raises(SetupError, match=said):
+    with pytest.raises(SetupError) as raised:
         joining.settle(made)
+    expect_message(raised.value, *data)
     assert sorted(bench.root.rglob("*")) == before
 
 
-def test_a_machine_that_does_not_fit_keeps_its_token(room: Room, bench: Bench) -> None:
+def test_a_machine_that_does_not_fit_keeps_its_token(room: Room, bench: Bench, expect_message) -> None:
     bench.here["eth0"] = (next(iter(bench.here["eth0"])),)
     bench.here["eth7"] = bench.here.pop("eth0")
-    with pytest.raises(SetupError, match="does not match") as caught:
+    with pytest.raises(SetupError) as caught:
         plan(room, bench)
-    assert "no network interface 'eth0'" in caught.value.reasons[0]
+    expect_message(caught.value)
+    expect_message(caught.value.reasons[0], "'eth0'")
     assert not room.tokens.all(room.now_ns)[0].used_by
 
 
@@ -269,8 +271,9 @@ def test_a_node_takes_no_trust_in_which_it_would_not_believe_itself(
     assert {p.name: p.read_bytes() for p in member.folder.iterdir()} == before
 
 
-def test_nobody_answers(room: Room, member: Own) -> None:
+def test_nobody_answers(room: Room, member: Own, expect_message) -> None:
     room.port += 1
-    with pytest.raises(SetupError, match="authority cannot be reached on any node"):
+    with pytest.raises(SetupError) as raised:
         ask(room, member)
+    expect_message(raised.value, "127.0.0.1", replace={r"\(.*\)": "(ERRORS)"})
     assert x509.load_pem_x509_certificate(member.certificate.read_bytes()) and Noted()

@@ -20,7 +20,7 @@ def server(tmp_path: Path) -> Server:
     return Server(tmp_path)
 
 
-def test_what_is_applied_is_what_was_shown_and_can_be_taken_back(server: Server) -> None:
+def test_what_is_applied_is_what_was_shown_and_can_be_taken_back(server: Server, expect_message) -> None:
     server.add(DOVECOT_CONF, "# f\xfcr alle\nshutdown_clients = no\nprotocol lda {\n mail_fsync = never\n}\n")
     server.path(MAIN_CF).chmod(0o640)
     server.units = {"postfix.service"}
@@ -44,7 +44,8 @@ def test_what_is_applied_is_what_was_shown_and_can_be_taken_back(server: Server)
     assert server.path(MAIN_CF).stat().st_mode & 0o777 == 0o640 and not server.units
     config = dovecot.read(server.host)
     assert (config.get("mail_location"), dovecot.lock_name(config)) == ("maildir:/var/vmail/%d/%n", "mail")
-    assert server.mail().verify() == ["/var/vmail (mailboxes) is not on the storage"]
+    (problem,) = server.mail().verify()
+    expect_message(problem, "/var/vmail")
     done.take_back()
     assert server.text(MAIN_CF) == MAIN
 
@@ -105,7 +106,9 @@ def test_a_second_instance_on_loopback_stays_there(server: Server) -> None:
     assert server.sources(out.folder, "smtp_bind_address6")["smtp"] == "fd00::100"
 
 
-def test_milters_in_the_queue_get_a_port_at_both_ends(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_milters_in_the_queue_get_a_port_at_both_ends(
+    server: Server, monkeypatch: pytest.MonkeyPatch, expect_message
+) -> None:
     server.add(MAIN_CF, "smtpd_milters = unix:/dkim/s,local:dmarc/s\nnon_smtpd_milters = $smtpd_milters\n")
     server.add(MASTER_CF, "587 inet n - n - - smtpd -o { smtpd_milters = unix:/var/spool/postfix/dkim/s }\n")
     server.add("/etc/opendkim.conf", "Socket local:/var/spool/postfix/dkim/s\n")
@@ -116,7 +119,7 @@ def test_milters_in_the_queue_get_a_port_at_both_ends(server: Server, monkeypatc
     server.listen(8891)
     monkeypatch.setattr("hamail.setup.mail.FILTER_START_S", 0)
     (line,) = server.mail().verify()
-    assert line.startswith("opendmarc does not listen")
+    expect_message(line, "opendmarc")
 
 
 def test_saslauthd_stays_reachable(server: Server) -> None:
@@ -129,20 +132,20 @@ def test_saslauthd_stays_reachable(server: Server) -> None:
 
 
 @pytest.mark.parametrize(
-    ("files", "words"),
+    ("files", "data"),
     [
-        ({MAIN_CF: "smtpd_milters = unix:odd/s", "/var/spool/postfix/odd/s": ""}, "odd/s (smtpd_milters) cannot move"),
-        ({MAIN_CF: "alias_maps = mysql:/etc/a.cf", "/var/spool/postfix/run/mysqld/s": ""}, "hosts = 127.0.0.1"),
-        ({MASTER_CF: "192.168.5.1:2525 inet n - y - - smtpd"}, "192.168.5.1:2525 is bound"),
-        ({MASTER_CF: "10.0.0.1:25 inet n - y - - smtpd -o mynetworks=0.0.0.0/0"}, "one listener for port 25"),
-        ({DOVECOT_CONF: "service lmtp {\ninet_listener {\naddress = 192.168.5.1\nport = 24\n}\n}"}, "on 192.168.5.1"),
+        ({MAIN_CF: "smtpd_milters = unix:odd/s", "/var/spool/postfix/odd/s": ""}, ("odd/s", "smtpd_milters")),
+        ({MAIN_CF: "alias_maps = mysql:/etc/a.cf", "/var/spool/postfix/run/mysqld/s": ""}, ("hosts = 127.0.0.1",)),
+        ({MASTER_CF: "192.168.5.1:2525 inet n - y - - smtpd"}, ("192.168.5.1:2525",)),
+        ({MASTER_CF: "10.0.0.1:25 inet n - y - - smtpd -o mynetworks=0.0.0.0/0"}, ("25",)),
+        ({DOVECOT_CONF: "service lmtp {\ninet_listener {\naddress = 192.168.5.1\nport = 24\n}\n}"}, ("192.168.5.1",)),
     ],
 )
-def test_what_cannot_be_changed_safely_blocks(server: Server, files: dict[str, str], words: str) -> None:
+def test_what_cannot_be_changed_safely_blocks(server: Server, files: dict[str, str], data, expect_message) -> None:
     for name, lines in files.items():
         server.add(name, f"{lines}\n")
     (blocker,) = server.mail().plan().blockers
-    assert words in blocker
+    expect_message(blocker, *data)
 
 
 @pytest.mark.root
@@ -155,25 +158,28 @@ def test_users_are_listed_while_dovecot_is_stopped(server: Server) -> None:
     assert ([f.path for f in plan.folders if f.link], plan.blockers) == (["/big", "/data/v"], ())
 
 
-def test_a_configuration_that_cannot_be_read_is_told(server: Server) -> None:
+def test_a_configuration_that_cannot_be_read_is_told(server: Server, expect_message) -> None:
     server.path(MAIN_CF).unlink()
-    with pytest.raises(SetupError, match="Postfix cannot read its configuration"):
+    with pytest.raises(SetupError) as raised:
         server.mail().plan()
+    expect_message(raised.value)
 
 
-def test_somebody_else_has_changed_it_meanwhile(server: Server) -> None:
+def test_somebody_else_has_changed_it_meanwhile(server: Server, expect_message) -> None:
     plan = server.mail().plan()
     server.add(DOVECOT_CONF, "# mine\n")
-    with pytest.raises(SetupError, match="changed by something else"):
+    with pytest.raises(SetupError) as raised:
         Applied(server).apply(plan, NOW)
+    expect_message(raised.value)
     assert server.text(MAIN_CF) == MAIN
 
 
-def test_a_failure_half_way_takes_all_back(server: Server) -> None:
+def test_a_failure_half_way_takes_all_back(server: Server, expect_message) -> None:
     plan = server.mail().plan()
     server.add("/var/backups/hamail/20260102-030405/etc/dovecot", "a file in the way of the last backup")
-    with pytest.raises(SetupError, match="cannot be changed"):
+    with pytest.raises(SetupError) as raised:
         Applied(server).apply(plan, NOW)
+    expect_message(raised.value)
     assert (server.text(MAIN_CF), server.text(MASTER_CF)) == (MAIN, MASTER)
 
 

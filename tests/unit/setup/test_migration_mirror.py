@@ -78,10 +78,11 @@ def test_a_damaged_copy_is_found_by_its_content(mirror: Mirror, settled: None) -
     assert (mirror.target / MAIL).read_text() == "hello"
 
 
-def test_storage_that_forgets_is_an_error(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_storage_that_forgets_is_an_error(mirror: Mirror, monkeypatch: pytest.MonkeyPatch, expect_message) -> None:
     monkeypatch.setattr(os, "pwrite", lambda _, data, __: len(data))
-    with pytest.raises(SetupError, match=f"{MAIL} still differs"):
+    with pytest.raises(SetupError) as raised:
         mirror.finish()
+    expect_message(raised.value, MAIL)
 
 
 def test_a_change_that_keeps_size_and_time_is_found(mirror: Mirror, settled: None) -> None:
@@ -106,7 +107,7 @@ def test_the_last_pass_looks_at_no_old_mail(mirror: Mirror, settled: None, monke
     assert looked.count("dbox-Mails") == 2, "an unchanged folder and its copy are looked at once"
 
 
-def test_no_link_of_a_user_is_followed(mirror: Mirror, tmp_path: Path) -> None:
+def test_no_link_of_a_user_is_followed(mirror: Mirror, tmp_path: Path, expect_message) -> None:
     write(tmp_path / "private/file", "root's")
     before = picture(tmp_path / "private")
     mirror.target.mkdir()
@@ -115,8 +116,9 @@ def test_no_link_of_a_user_is_followed(mirror: Mirror, tmp_path: Path) -> None:
         os.lchown(link, 5000, 5000)
     mirror.finish()
     assert stat.S_ISLNK((mirror.target / "out").lstat().st_mode) and picture(tmp_path / "private") == before
-    with pytest.raises(OSError, match="a user's symbolic link"):
+    with pytest.raises(OSError) as raised:
         Mirror(tmp_path / "Maildir", tmp_path / "copy").run()
+    expect_message(raised.value)
 
 
 @pytest.mark.parametrize("seed", range(6))

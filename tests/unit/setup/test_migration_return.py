@@ -108,9 +108,10 @@ def test_renumbering_never_merges_two_owners(numbers: tuple[int, ...]) -> None:
     assert wanted.items() <= here.items()
 
 
-def test_missing_owners_come_with_commands(server: Server) -> None:
-    with pytest.raises(SetupError, match="same numbers") as refusal:
+def test_missing_owners_come_with_commands(server: Server, expect_message) -> None:
+    with pytest.raises(SetupError) as refusal:
         owners.require_same(server, MailFolders(users={"no-such": 54321}, groups={"no-such": 54322}))
+    expect_message(refusal.value)
     assert "groupadd -g 54322 no-such\nuseradd -u 54321 -g no-such no-such\n" in refusal.value.hint
 
 

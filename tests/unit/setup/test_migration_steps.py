@@ -43,18 +43,22 @@ def test_killed_at_every_step(server: Server, monkeypatch: pytest.MonkeyPatch) -
     assert seen == set(Phase) - {Phase.RETURNING}
 
 
-def test_settings_without_effect_lead_back(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_settings_without_effect_lead_back(server: Server, monkeypatch: pytest.MonkeyPatch, expect_message) -> None:
     monkeypatch.setattr(Mail, "verify", lambda _: ["overridden"])
-    with pytest.raises(SetupError, match="not in effect"):
+    with pytest.raises(SetupError) as raised:
         server.copy().switch()
+    expect_message(raised.value)
     server.recover()
     server.assert_as_before()
 
 
-def test_storage_that_has_gone_is_not_handed_over(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_storage_that_has_gone_is_not_handed_over(
+    server: Server, monkeypatch: pytest.MonkeyPatch, expect_message
+) -> None:
     monkeypatch.setattr(Mail, "verify", lambda _: write(server.root / "proc/self/mountinfo", ""))
-    with pytest.raises(SetupError, match="has unmounted"):
+    with pytest.raises(SetupError) as raised:
         server.copy().switch()
+    expect_message(raised.value)
 
 
 def test_the_last_mail_before_the_stop_comes_along(server: Server) -> None:
@@ -64,34 +68,37 @@ def test_the_last_mail_before_the_stop_comes_along(server: Server) -> None:
     assert (server.root / f"disk/{MAIL}last").read_text() == "last"
 
 
-def test_only_a_writer_of_mail_prevents_the_switch(server: Server) -> None:
+def test_only_a_writer_of_mail_prevents_the_switch(server: Server, expect_message) -> None:
     (server.root / "proc/7").symlink_to(Path("/proc/self").resolve())
     for name in (MAIL, f"{QUEUE}/deferred/A/A1"):
-        with (server.root / name).open("a"), pytest.raises(SetupError, match="open for writing"):
+        with (server.root / name).open("a"), pytest.raises(SetupError) as raised:
             server.copy().switch()
+        expect_message(raised.value)
         server.recover()
     with (server.root / QUEUE / "saslauthd.pid").open("w"):
         server.copy().switch()
     assert server.recover() is Phase.HANDED_OVER
 
 
-def test_a_first_mail_at_the_last_moment_is_not_hidden(server: Server) -> None:
+def test_a_first_mail_at_the_last_moment_is_not_hidden(server: Server, expect_message) -> None:
     migration, late = server.copy(), MAIL.replace("anna", "bob")
     write(server.root / late, "late")
-    with pytest.raises(SetupError, match="has just arrived"):
+    with pytest.raises(SetupError) as raised:
         migration.switch()
+    expect_message(raised.value)
     server.recover()
     server.copy().switch()
     assert (server.root / "disk" / late).exists()
 
 
-def test_nothing_is_copied_onto_storage_that_has_served(server: Server) -> None:
+def test_nothing_is_copied_onto_storage_that_has_served(server: Server, expect_message) -> None:
     migration = server.copy()
     served = claim.encode(claim.Claim(cluster="c", group="mail", epoch=9, node="n1"))
     (server.root / "srv/mail" / claim.NAME).write_bytes(served)
     for step in (server.plan, migration.switch, migration.remove_copies):
-        with pytest.raises(SetupError, match="has served mail from this storage"):
+        with pytest.raises(SetupError) as raised:
             step()
+        expect_message(raised.value)
 
 
 def test_cancelling_removes_only_the_copies(server: Server) -> None:
@@ -101,29 +108,35 @@ def test_cancelling_removes_only_the_copies(server: Server) -> None:
     server.assert_as_before()
 
 
-def test_an_occupied_target_is_refused(server: Server) -> None:
+def test_an_occupied_target_is_refused(server: Server, expect_message) -> None:
     write(server.root / "srv/mail" / MAIL, "somebody's")
-    with pytest.raises(SetupError, match="is not empty"):
+    with pytest.raises(SetupError) as raised:
         server.plan()
+    expect_message(raised.value)
 
 
-@pytest.mark.parametrize(("blocks", "inodes", "said"), [(1, 999, "4 kB free"), (999, 2, "inodes")])
-def test_too_little_room(server: Server, monkeypatch: pytest.MonkeyPatch, blocks: int, inodes: int, said: str) -> None:
+@pytest.mark.parametrize(("blocks", "inodes", "data"), [(1, 999, ("4 kB",)), (999, 2, ())])
+def test_too_little_room(
+    server: Server, monkeypatch: pytest.MonkeyPatch, blocks: int, inodes: int, data, expect_message
+) -> None:
     monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((4096, 4096, 0, 0, blocks, 999, 0, inodes, 0, 255)))
-    with pytest.raises(SetupError, match=said):
+    with pytest.raises(SetupError) as raised:
         server.plan()
+    expect_message(raised.value, *data, replace={r"\d+ kB": "N kB"})
 
 
-def test_mail_behind_a_link_is_refused(server: Server) -> None:
+def test_mail_behind_a_link_is_refused(server: Server, expect_message) -> None:
     write(server.root / "archive/2019", "From anna")
     (server.root / "home/anna/Maildir/.Archive").symlink_to(server.root / "archive")
-    with pytest.raises(SetupError, match="would stay behind"):
+    with pytest.raises(SetupError) as raised:
         server.plan()
+    expect_message(raised.value)
 
 
-def test_mail_on_the_second_server_is_refused(server: Server) -> None:
-    with pytest.raises(SetupError, match="mail of its own") as refusal:
+def test_mail_on_the_second_server_is_refused(server: Server, expect_message) -> None:
+    with pytest.raises(SetupError) as refusal:
         server.plan(first=False)
+    expect_message(refusal.value)
     assert len(refusal.value.reasons) == 2
 
 
@@ -146,15 +159,17 @@ def test_adoption_overwrites_nothing(server: Server) -> None:
     assert (server.root / MAIL).resolve(strict=True) == server.root / "srv/mail" / MAIL
 
 
-def test_a_link_to_an_empty_mailbox_outside_is_refused(server: Server) -> None:
+def test_a_link_to_an_empty_mailbox_outside_is_refused(server: Server, expect_message) -> None:
     (server.root / "archive/cur").mkdir(parents=True)
     (server.root / "home/anna/Maildir/.Archive").symlink_to(server.root / "archive")
-    with pytest.raises(SetupError, match="would stay behind"):
+    with pytest.raises(SetupError) as raised:
         server.plan()
+    expect_message(raised.value)
 
 
-def test_a_relative_link_that_leaves_its_folder_is_refused(server: Server) -> None:
+def test_a_relative_link_that_leaves_its_folder_is_refused(server: Server, expect_message) -> None:
     (server.root / "archive").mkdir()
     (server.root / "home/anna/Maildir/.Archive").symlink_to("../../../archive")
-    with pytest.raises(SetupError, match="relative link"):
+    with pytest.raises(SetupError) as raised:
         server.plan()
+    expect_message(raised.value)

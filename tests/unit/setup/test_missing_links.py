@@ -17,6 +17,7 @@ from hamail.setup.migration.merge import merge
 from hamail.setup.problem import SetupError
 from hamail.setup.storage import Storage
 from simulator import script
+from tests.messages import mentions
 from tests.unit.core.spare_node import answer, asked, fault, spare_node
 from tests.unit.machine.mail_server_support import DOVECOT_CONF, Server
 from tests.unit.setup.migration_kit import DEVICE, write
@@ -45,22 +46,23 @@ def test_a_new_user_is_named_until_the_link_is_there(tmp_path: Path) -> None:
     server.add_user("anna", 1000)
     assert said(server) == ["", ""]  # set up by hand
     record(server, "/home/deleted/Maildir")
-    assert all("from /home/anna/Maildir to" in text for text in said(server))
+    assert all(mentions(text, "/home/anna/Maildir") for text in said(server))
     server.link("/home/anna/Maildir")
     assert said(server) == ["", ""]
 
 
 @needs_dovecot
-def test_a_removed_link_that_the_settings_do_not_name(tmp_path: Path) -> None:
+def test_a_removed_link_that_the_settings_do_not_name(tmp_path: Path, expect_message) -> None:
     server = Server(tmp_path)
     server.link("/var/vmail")
     told = record(server, "/var/vmail", "/var/customers")
-    assert all("from /var/customers to" in text for text in said(server))
+    assert all(mentions(text, "/var/customers") for text in said(server))
     assert "/var/customers" in [folder.path for folder in outside(server, DISK.mount, told)]
     write(server.path("/var/elsewhere/cur/1.host"), "mail")
     server.path("/var/customers").symlink_to("elsewhere")
-    with pytest.raises(SetupError, match="/var/customers now leads to elsewhere"):
+    with pytest.raises(SetupError) as raised:
         outside(server, DISK.mount, told)
+    expect_message(raised.value, "/var/customers", "elsewhere")
 
 
 def test_a_missing_link_does_not_hide_a_real_fault() -> None:
@@ -80,24 +82,25 @@ def play(story: script.Script, *lines: str) -> script.Script:
     return story
 
 
-def test_it_warns_of_a_switchover_but_keeps_no_failing_node_active() -> None:
+def test_it_warns_of_a_switchover_but_keeps_no_failing_node_active(expect_message) -> None:
     story = play(script.Script(), "cluster nodes=n1,n2", "start", "run until mail active on n1")
     story.world.machines["n2"].spare_faults[FOLDERS] = "no link"
-    assert "hidden on n2: no link" in warnings(play(story, "wait 61s"), "n1")
+    expect_message(warnings(play(story, "wait 61s"), "n1"), "n2", "link")
     assert placement.could(story.world.state, story.world.machines["n1"].daemon.engine.facts(), "mail", "n2")
     play(story, "postfix cannot start on n1", "postfix of mail dies on n1", "wait 10s")
     assert story.world.state.group("mail").owner == "n2"
 
 
-def test_mail_on_the_active_nodes_own_disk_warns_of_a_switchover() -> None:
+def test_mail_on_the_active_nodes_own_disk_warns_of_a_switchover(expect_message) -> None:
     story = play(script.Script(), "cluster nodes=n1,n2", "start", "run until mail active on n1")
     epoch, troubles = story.world.state.group("mail").epoch, story.world.machines["n1"].daemon.engine.local.troubles
     troubles.set("mail", epoch, "dovecot", Trouble(cause=OUTSIDE, text="anna"))
     play(story, "wait 1s")
-    assert all("stay behind on n1: anna" in warnings(story, node) for node in ("n1", "n2"))
+    for node in ("n1", "n2"):
+        expect_message(warnings(story, node), "n1", "anna")
 
 
-def test_local_mail_is_added_once(tmp_path: Path) -> None:
+def test_local_mail_is_added_once(tmp_path: Path, expect_message) -> None:
     server = MigratingServer(tmp_path)
     local, stored = tmp_path / "home/anna/Maildir", tmp_path / "srv/mail/home/anna/Maildir"
     theirs = ["cur/1700000000.M1.host:2,S", "dovecot-uidlist", "dovecot-keywords"]
@@ -108,8 +111,9 @@ def test_local_mail_is_added_once(tmp_path: Path) -> None:
     merge(local, stored)  # as by a command that was then killed
     adoption = Adoption(server, plan_adoption(server, DISK, MAIL_FOLDERS[:1], "mail").record)
     adoption.begin()
-    with pytest.raises(SetupError, match="was started while"):
+    with pytest.raises(SetupError) as raised:
         adoption.finish()
+    expect_message(raised.value)
     assert not local.is_symlink()
     write(local / "new/5.host", "local")
     server.units.clear()

@@ -52,23 +52,26 @@ def test_an_empty_disk_gets_a_file_system_that_leaves_room(machine: Machine) -> 
     assert not again.new_uuid and not again.shrink
 
 
-def test_a_file_system_that_has_appeared_since_the_plan_is_not_formatted(machine: Machine) -> None:
+def test_a_file_system_that_has_appeared_since_the_plan_is_not_formatted(machine: Machine, expect_message) -> None:
     plan, image = first(machine), with_mail(machine)
-    with pytest.raises(SetupError, match="not empty"):
+    with pytest.raises(SetupError) as raised:
         disk.make_file_system(machine, plan, "ext4")
+    expect_message(raised.value)
     assert tool("debugfs", "-R", "cat mail", image) == "dear anna"
 
 
 @pytest.mark.parametrize("device", [DEVICE, META])
-def test_another_signature_is_refused(machine: Machine, device: str) -> None:
+def test_another_signature_is_refused(machine: Machine, device: str, expect_message) -> None:
     tool("mkswap", machine.path(device))
-    with pytest.raises(SetupError, match=f"{device} is not empty: it has a signature of swap"):
+    with pytest.raises(SetupError) as raised:
         first(machine, meta=META)
+    expect_message(raised.value, device)
 
 
-def test_a_name_that_drbd_would_hide_is_refused(machine: Machine) -> None:
-    with pytest.raises(SetupError, match="names a file system") as refused:
+def test_a_name_that_drbd_would_hide_is_refused(machine: Machine, expect_message) -> None:
+    with pytest.raises(SetupError) as refused:
         first(machine, "/dev/disk/by-uuid/1234-5678")
+    expect_message(refused.value)
     assert refused.value.hint == f"Use: {DEVICE}"
 
 
@@ -85,13 +88,16 @@ def test_a_full_size_file_system_gives_up_its_unused_end(machine: Machine) -> No
 
 
 @pytest.mark.parametrize(("block", "shrinks"), [(7935, True), (7936, False), (8191, False)])
-def test_it_is_not_shrunk_if_data_would_have_to_move(machine: Machine, block: int, shrinks: bool) -> None:
+def test_it_is_not_shrunk_if_data_would_have_to_move(
+    machine: Machine, block: int, shrinks: bool, expect_message
+) -> None:
     tool("debugfs", "-w", "-R", f"setb {block}", with_mail(machine))
     if shrinks:
         assert first(machine).shrink
     else:
-        with pytest.raises(SetupError, match="its end is in use"):
+        with pytest.raises(SetupError) as raised:
             first(machine)
+        expect_message(raised.value)
 
 
 @pytest.mark.parametrize(("free", "wanted"), [(64, True), (63, False)])
@@ -104,19 +110,21 @@ def test_a_last_group_that_would_go_must_have_no_inode_in_use(free: int, wanted:
     assert room.is_free_from(layout, 33024 * 4096) is wanted
 
 
-def test_a_second_disk_is_erased_only_as_it_was_shown(machine: Machine) -> None:
+def test_a_second_disk_is_erased_only_as_it_was_shown(machine: Machine, expect_message) -> None:
     blank = disk.for_further(machine, DEVICE, "", 30 * MIB)
     with_mail(machine)
-    with pytest.raises(SetupError, match="signature of ext4"):
+    with pytest.raises(SetupError) as raised:
         disk.erase(machine, blank)
+    expect_message(raised.value, "ext4")
     shown = disk.for_further(machine, DEVICE, "", 30 * MIB)
     assert (blank.erase, shown.erase) == ({}, {DEVICE: "ext4"})
     disk.erase(machine, shown)
     assert disk.signatures(machine, DEVICE) == []
 
 
-def test_a_second_disk_must_hold_the_first(machine: Machine) -> None:
-    with pytest.raises(SetupError, match="too small") as refused:
+def test_a_second_disk_must_hold_the_first(machine: Machine, expect_message) -> None:
+    with pytest.raises(SetupError) as refused:
         disk.for_further(machine, DEVICE, "", 32 * MIB)
+    expect_message(refused.value)
     assert "--meta-device" in refused.value.hint
     assert disk.for_further(machine, DEVICE, META, 32 * MIB).size == 32 * MIB

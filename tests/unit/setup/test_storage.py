@@ -9,6 +9,7 @@ import pytest
 from hamail.setup import storage
 from hamail.setup.machine import Machine
 from hamail.setup.problem import SetupError
+from tests.messages import mentions
 from tests.unit.agents.dovecot24_program import RECORDED
 from tests.unit.setup.kit import Bench, make_bench
 
@@ -60,7 +61,8 @@ def bench(tmp_path: Path) -> Bench:
 @pytest.mark.root
 def test_folders_are_made_and_the_disk_is_let_go(bench: Bench) -> None:
     made = storage.prepare(bench, "/dev/sdb1", "/srv/mail", "ext4")
-    assert made == ["/srv/mail/queue", "/srv/mail/box for user daemon"]
+    assert [line.split()[0] for line in made] == ["/srv/mail/queue", "/srv/mail/box"]
+    assert mentions(made[1], "daemon")
     box = (bench.root / "srv/mail/box").stat()
     if os.geteuid() == 0:
         assert box.st_uid == 1
@@ -68,24 +70,27 @@ def test_folders_are_made_and_the_disk_is_let_go(bench: Bench) -> None:
     assert [words[0] for words in bench.ran if "mount" in words[0]] == ["mount", "umount"]
 
 
-def test_a_disk_with_something_on_it_is_left_alone(bench: Bench) -> None:
+def test_a_disk_with_something_on_it_is_left_alone(bench: Bench, expect_message) -> None:
     bench.said[("debugfs",)] = (0, "/2/040755/0/0/./\n/12/040755/0/0/mail/\n")
-    with pytest.raises(SetupError, match="is not empty"):
+    with pytest.raises(SetupError) as raised:
         storage.prepare(bench, "/dev/sdb1", "/srv/mail", "ext4")
+    expect_message(raised.value)
     assert not any("mount" in words[0] for words in bench.ran)
 
 
-def test_a_mounted_disk_is_left_alone(bench: Bench) -> None:
+def test_a_mounted_disk_is_left_alone(bench: Bench, expect_message) -> None:
     (bench.root / "proc/self/mountinfo").write_text("30 1 8:17 / /mnt rw - ext4 /dev/sdb1 rw\n")
-    with pytest.raises(SetupError, match="is mounted at /mnt"):
+    with pytest.raises(SetupError) as raised:
         storage.prepare(bench, "/dev/sdb1", "/srv/mail", "ext4")
+    expect_message(raised.value, "/mnt")
 
 
 @pytest.mark.root
-def test_a_failure_lets_the_disk_go(bench: Bench) -> None:
+def test_a_failure_lets_the_disk_go(bench: Bench, expect_message) -> None:
     bench.programs = {"postfix"}
-    with pytest.raises(SetupError, match="postfix check"):
+    with pytest.raises(SetupError) as raised:
         storage.prepare(bench, "/dev/sdb1", "/srv/mail", "ext4")
+    expect_message(raised.value)
     assert bench.ran[-1][0] == "umount"
 
 
@@ -95,8 +100,9 @@ def test_the_owner_of_the_mailboxes_in_the_language_of_dovecot_2_4(bench: Bench)
     assert storage.mail_user(bench) == "daemon"
 
 
-def test_nobody_owns_the_mailboxes(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nobody_owns_the_mailboxes(bench: Bench, monkeypatch: pytest.MonkeyPatch, expect_message) -> None:
     bench.said[("doveconf",)] = (0, "protocols = imap\n")
     monkeypatch.setattr(storage, "USERS", ("nobody-of-that-name",))
-    with pytest.raises(SetupError, match="who owns the mailboxes"):
+    with pytest.raises(SetupError) as raised:
         storage.mail_user(bench)
+    expect_message(raised.value)

@@ -14,26 +14,31 @@ def test_a_relay_is_written_the_way_postfix_wants() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "a b", "a:0", "a:70000", "a:smtp", "a\nmyorigin=b", "$myhostname"])
-def test_a_bad_relay_is_refused(text: str) -> None:
-    with pytest.raises(SystemMailError, match="must be HOST"):
+def test_a_bad_relay_is_refused(text: str, expect_message) -> None:
+    with pytest.raises(SystemMailError) as raised:
         relayhost(text)
+    expect_message(raised.value)
 
 
-def test_the_floating_address_is_used_only_if_it_takes_plain_smtp(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_floating_address_is_used_only_if_it_takes_plain_smtp(
+    monkeypatch: pytest.MonkeyPatch, expect_message
+) -> None:
     said = {"inet_interfaces": "all", "inet_protocols": "ipv6", "-Mx": "25 inet n - y - - smtpd"}
     monkeypatch.setattr(system_mail, "_postconf", lambda *words: said.get(words[-1], ""))
     assert floating_relay(["192.0.2.1", "2001:db8::1"]) == "[2001:db8::1]:25"
     said["smtpd_upstream_proxy_protocol"] = "haproxy"
     with pytest.raises(SystemMailError, match="--relay"):
         floating_relay(["2001:db8::1"])
-    with pytest.raises(SystemMailError, match="witness"):
+    with pytest.raises(SystemMailError) as raised:
         floating_relay([])
+    expect_message(raised.value)
 
 
-def test_waiting_mail_is_not_abandoned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_mail_is_not_abandoned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, expect_message) -> None:
     (tmp_path / "deferred/A").mkdir(parents=True)
     (tmp_path / "deferred/A/A123").touch()
     monkeypatch.setattr(system_mail, "QUEUE", tmp_path)
     monkeypatch.setattr(system_mail, "_run", lambda *words: pytest.fail(f"ran {words}"))
-    with pytest.raises(SystemMailError, match="still waiting"):
+    with pytest.raises(SystemMailError) as raised:
         system_mail.disable()
+    expect_message(raised.value)

@@ -103,6 +103,10 @@ class Node:
     async def __aexit__(self, *_):
         await self.transport.stop()
 
+    def losses(self, peer):
+        """Why the link to this peer went down, each time."""
+        return [why for name, up, why in self.events if name == peer and not up]
+
     def nonces(self, peer):
         return [m.nonce for p, m in self.received if p == peer]
 

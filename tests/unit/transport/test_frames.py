@@ -34,16 +34,18 @@ def test_frames_survive_any_cutting(cuts):
 
 
 @pytest.mark.parametrize("length", [FRAME_BYTES_MAX + 1, 2**31 - 1, 2**32 - 1])
-def test_oversize_is_refused_before_anything_is_buffered(length):
+def test_oversize_is_refused_before_anything_is_buffered(length, expect_message):
     reader = FrameReader()
     reader.feed(length.to_bytes(HEADER_BYTES, "big"))
-    with pytest.raises(FrameError, match=f"a frame of {length} bytes is over the limit"):
+    with pytest.raises(FrameError) as raised:
         reader.take()
+    expect_message(raised.value, length)
 
 
-def test_a_message_over_the_limit_is_not_encoded():
-    with pytest.raises(FrameError, match="over the limit"):
+def test_a_message_over_the_limit_is_not_encoded(expect_message):
+    with pytest.raises(FrameError) as raised:
         encode(Raft(payload=b"\0" * FRAME_BYTES_MAX))
+    expect_message(raised.value)
     encode(Raft(payload=b"\0" * (FRAME_BYTES_MAX - 100)))
 
 
@@ -64,11 +66,12 @@ BODIES = {
 
 
 @pytest.mark.parametrize("body", BODIES.values(), ids=BODIES.keys())
-def test_what_is_no_message_is_refused(body):
+def test_what_is_no_message_is_refused(body, expect_message):
     reader = FrameReader()
     reader.feed(len(body).to_bytes(HEADER_BYTES, "big") + body)
-    with pytest.raises(FrameError, match="not a message"):
+    with pytest.raises(FrameError) as raised:
         reader.take()
+    expect_message(raised.value)
 
 
 @settings(max_examples=300)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import errno
 import os
 import pickle
 import resource
@@ -15,6 +16,7 @@ from structlog.testing import capture_logs
 from hamail.transport import dialer, listener
 from hamail.transport.dialer import WELCOME
 from hamail.transport.frames import FRAME_BYTES_MAX
+from tests.messages import mentions
 from tests.steady import reserve_port
 from tests.unit.transport.kit import HOSTS, Client, Node, context, message, until
 
@@ -49,7 +51,7 @@ class Unharmed:
         return self
 
     def reasons(self):
-        return [log["reason"] for log in self.logs if log["event"] != "cannot connect"]
+        return [log["reason"] for log in self.logs if "address" not in log]  # not those of failed attempts to dial
 
     async def __aexit__(self, kind, *_):
         self.capture.__exit__(None, None, None)
@@ -71,24 +73,25 @@ async def connect_and_wait(one, tls, host=HOSTS["n3"]):
 
 
 BAD_CERTIFICATES = {
-    "other-authority": "certificate refused",
-    "expired": "certificate refused: certificate has expired",
-    "signed-by-a-node": "certificate refused: invalid CA certificate",
-    "other-cluster": "certificate is for cluster post, this is mail",
-    "not-a-member": "n9 is not in the cluster",
-    "n1": "certificate is for n1, which is this node",
-    "two-names": "certificate names no hamail node",
-    "no-name": "certificate names no hamail node",
-    "odd-name": "certificate names no hamail node",
+    "other-authority": (),
+    "expired": (),
+    "signed-by-a-node": (),
+    "other-cluster": (),
+    "not-a-member": ("n9",),
+    "n1": ("n1",),
+    "two-names": (),
+    "no-name": (),
+    "odd-name": (),
 }
 
 
-@pytest.mark.parametrize(("who", "reason"), BAD_CERTIFICATES.items())
-async def test_wrong_certificates(nodes, pki, who, reason):
+@pytest.mark.parametrize(("who", "data"), BAD_CERTIFICATES.items())
+async def test_wrong_certificates(nodes, pki, who, data, expect_message):
     async with Unharmed(nodes) as check:
         answer = await connect_and_wait(nodes[0], context(pki, who))
         await until(check.reasons)
-        assert len(check.reasons()) == 1 and check.reasons()[0].startswith(reason)
+        assert len(check.reasons()) == 1
+        expect_message(check.reasons()[0], *data)
         assert WELCOME not in answer[:1]
 
 
@@ -107,11 +110,12 @@ async def test_tls_1_2(nodes, pki):
 
 
 @pytest.mark.parametrize("alpn", [None, "http/1.1", "hamail/2"])
-async def test_another_protocol(nodes, pki, alpn):
+async def test_another_protocol(nodes, pki, alpn, expect_message):
     async with Unharmed(nodes) as check:
         await connect_and_wait(nodes[0], context(pki, "n3", alpn=alpn))
         await until(check.reasons)
-        assert check.reasons() == ["does not speak hamail/1"]
+        (reason,) = check.reasons()
+        expect_message(reason, "hamail/1")
 
 
 PLAINTEXT = {
@@ -137,25 +141,26 @@ def framed(body):
 
 
 MISBEHAVIOUR = {
-    "garbage": (b"\xff" * 64, "is over the limit"),
-    "oversize": ((FRAME_BYTES_MAX + 1).to_bytes(4, "big"), "is over the limit"),
-    "wrong type": (framed(msgspec.msgpack.encode({"type": "launch"})), "not a message"),
-    "pickle": (framed(pickle.dumps({"type": "append_entries", "term": 10**9})), "not a message"),
+    "garbage": b"\xff" * 64,
+    "oversize": (FRAME_BYTES_MAX + 1).to_bytes(4, "big"),
+    "wrong type": framed(msgspec.msgpack.encode({"type": "launch"})),
+    "pickle": framed(pickle.dumps({"type": "append_entries", "term": 10**9})),
 }
 
 
-@pytest.mark.parametrize(("data", "reason"), MISBEHAVIOUR.values(), ids=MISBEHAVIOUR.keys())
-async def test_a_member_that_misbehaves_loses_its_connection(nodes, pki, data, reason):
+@pytest.mark.parametrize("data", MISBEHAVIOUR.values(), ids=MISBEHAVIOUR.keys())
+async def test_a_member_that_misbehaves_loses_its_connection(nodes, pki, data, expect_message):
     async with Unharmed(nodes) as check:
         async with Client(nodes[0], context(pki, "n3")) as client:
             assert await client.welcomed()
             client.writer.write(data)
             await client.ended()
         await until(check.reasons)
-        assert len(check.reasons()) == 1 and reason in check.reasons()[0]
+        assert len(check.reasons()) == 1
+        expect_message(check.reasons()[0], replace={r"(?<=: ).+": "LIBRARY ERROR"})
 
 
-async def test_a_frame_cut_short(nodes, pki):
+async def test_a_frame_cut_short(nodes, pki, expect_message):
     async with Unharmed(nodes) as check:
         async with Client(nodes[0], context(pki, "n3")) as client:
             assert await client.welcomed()
@@ -163,7 +168,8 @@ async def test_a_frame_cut_short(nodes, pki):
             await client.writer.drain()
             await until(lambda: nodes[0].transport._peers["n3"].incoming["127.0.0.1"].reader.unfinished)
         await until(check.reasons)
-        assert len(check.reasons()) == 1 and check.reasons()[0].endswith("in the middle of a frame")
+        assert len(check.reasons()) == 1
+        expect_message(check.reasons()[0])
 
 
 async def test_an_unfinished_frame_costs_no_more_than_the_limit(nodes, pki):
@@ -185,14 +191,16 @@ async def test_frames_before_the_refusal_are_never_delivered(nodes, pki):
         assert [p for p, _ in nodes[0].received if p != "n2"] == []
 
 
-async def test_idle_handshakes_end(nodes, monkeypatch):
+async def test_idle_handshakes_end(nodes, monkeypatch, expect_message):
     monkeypatch.setattr(listener, "HANDSHAKE_MAX_NS", 200_000_000)
     async with Unharmed(nodes) as check:
         async with Client(nodes[0], None) as silent, Client(nodes[0], None) as dribbling:
             dribbling.writer.write(b"\x16\x03\x01\x02\x00")  # the first bytes of a ClientHello, then nothing
             await silent.ended()
             await dribbling.ended()
-        assert check.reasons() == ["handshake not finished in time"] * 2
+        first, second = check.reasons()
+        assert first == second
+        expect_message(first)
 
 
 async def test_unproven_connections_are_capped_per_address_and_in_all(nodes, pki, monkeypatch):
@@ -217,7 +225,7 @@ async def test_strangers_are_limited_in_rate_and_in_log_lines(nodes):
                 pass
         await asyncio.sleep(0.05)
         reasons = check.reasons()
-        assert "too many connections from unknown hosts" in reasons or len(reasons) == 20
+        assert len(reasons) == 20 or len(set(reasons)) > 1, "each one is logged, or the rest are turned away together"
         assert len(reasons) <= 21
 
 
@@ -235,7 +243,7 @@ async def test_listening_survives_a_lack_of_descriptors(nodes, pki):
             for client in waiting:
                 client.setblocking(False)
                 client.connect_ex(nodes[0].transport.address)
-            await until(lambda: any(log["event"].startswith("cannot accept") for log in check.logs))
+            await until(lambda: any(log.get("reason") == os.strerror(errno.EMFILE) for log in check.logs))
         finally:
             for descriptor in taken:
                 os.close(descriptor)
@@ -268,27 +276,28 @@ async def welcome(writer):
 
 
 @pytest.mark.parametrize(
-    ("who", "reason"),
+    ("who", "data"),
     [
-        ("n3", "answered with the certificate of n3 of cluster mail"),
-        ("other-cluster", "answered with the certificate of n3 of cluster post"),
-        ("expired", "certificate refused: certificate has expired"),
-        ("other-authority", "certificate refused: unable to get local issuer certificate"),
-        ("two-names", "certificate names no hamail node"),
+        ("n3", ("n3",)),
+        ("other-cluster", ("n3",)),
+        ("expired", ()),
+        ("other-authority", ()),
+        ("two-names", ()),
     ],
 )
-async def test_whoever_answers_at_a_peer_s_address_must_be_that_peer(pki, who, reason):
+async def test_whoever_answers_at_a_peer_s_address_must_be_that_peer(pki, who, data, expect_message):
     with capture_logs() as logs:
         async with impostor(pki, who, welcome) as heard, Node(pki, "n1", PORTS) as one:
-            await until(lambda: one.transport.links()["n2"].why.startswith(reason))
+            await until(lambda: any(log.get("peer") == "n2" and "address" in log for log in logs))
+            expect_message(one.transport.links()["n2"].why, *data)
             assert not one.transport.send("n2", message(1))
             assert one.events == [] and heard == []
             await asyncio.sleep(0.5)  # it dials again and again,
-    lines = [log for log in logs if log.get("peer") == "n2" and log["event"] == "cannot connect"]
+    lines = [log for log in logs if log.get("peer") == "n2" and "address" in log]
     assert len(lines) <= 2  # but says so once
 
 
-async def test_a_peer_that_accepts_and_is_silent_is_dialled_again(pki, monkeypatch):
+async def test_a_peer_that_accepts_and_is_silent_is_dialled_again(pki, monkeypatch, expect_message):
     monkeypatch.setattr(dialer, "HANDSHAKE_MAX_MS", 150)
     accepted = []
 
@@ -298,13 +307,13 @@ async def test_a_peer_that_accepts_and_is_silent_is_dialled_again(pki, monkeypat
     server = await asyncio.start_server(silent, HOSTS["n2"], PORTS["n2"])
     async with server, Node(pki, "n1", PORTS) as one:
         await until(lambda: len(accepted) >= 3)
-        assert one.transport.links()["n2"].why == "handshake not finished in time"
+        expect_message(one.transport.links()["n2"].why)
         server.close()
         for writer in accepted:
             writer.transport.abort()
 
 
-async def test_a_link_carries_one_direction_only(pki):
+async def test_a_link_carries_one_direction_only(pki, expect_message):
     async def talk(writer):
         writer.write(WELCOME)
         await writer.drain()
@@ -312,12 +321,14 @@ async def test_a_link_carries_one_direction_only(pki):
         writer.write(framed(msgspec.msgpack.encode(message(1))))
 
     async with impostor(pki, "n2", talk), Node(pki, "n1", PORTS) as one:
-        await until(lambda: ("n2", False, "sent data on a link that only this node may send on") in one.events)
+        await until(lambda: one.losses("n2"))
+        expect_message(one.losses("n2")[0])
         assert one.received == []
 
 
-async def test_a_refusal_is_told_to_whoever_dials(pki):
+async def test_a_refusal_is_told_to_whoever_dials(pki, expect_message):
     """An operator looks for the reason on the node that does not come in."""
     stranger = Node(pki, "n1", PORTS, peers={"n3": (HOSTS["n3"], PORTS["n3"])})
     async with stranger, Node(pki, "n2", PORTS) as two:
-        await until(lambda: two.transport.links()["n1"].why == "refused by n1: n2 is not in the cluster")
+        await until(lambda: mentions(two.transport.links()["n1"].why, "n2"))
+        expect_message(two.transport.links()["n1"].why, "n1", "n2")

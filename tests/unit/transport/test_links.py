@@ -12,6 +12,7 @@ from hamail.model.messages import Raft
 from hamail.transport import CertificateError, Certificates, dialer
 from hamail.transport.channel import QUEUE_BYTES_MAX
 from hamail.transport.dialer import WELCOME
+from tests.messages import mentions
 from tests.steady import reserve_port
 from tests.unit.transport.kit import HOSTS, Client, Node, context, message, until
 
@@ -103,7 +104,7 @@ async def test_a_new_connection_supersedes_the_old_before_it_delivers(pki):
                 assert one.nonces("n2") == [2, 3]
 
 
-async def test_half_a_frame_does_not_survive_its_connection(pki):
+async def test_half_a_frame_does_not_survive_its_connection(pki, expect_message):
     async with Node(pki, "n1", PORTS) as one:
         async with Client(one, context(pki, "n2"), HOSTS["n2"]) as old:
             assert await old.welcomed()
@@ -115,7 +116,7 @@ async def test_half_a_frame_does_not_survive_its_connection(pki):
                     new.send(message(5))
                     await until(lambda: one.received)
         assert one.nonces("n2") == [5]
-        assert any("superseded" in log.get("reason", "") for log in logs)
+        expect_message([log["reason"] for log in logs if "127.0.0.2" in log.get("reason", "")][:1])
 
 
 async def test_large_messages_pass(pki):
@@ -128,12 +129,12 @@ async def test_large_messages_pass(pki):
         assert all(m == big for _, m in two.received)
 
 
-async def test_a_message_over_the_limit_is_surely_not_sent_and_harms_nothing(pki):
+async def test_a_message_over_the_limit_is_surely_not_sent_and_harms_nothing(pki, expect_message):
     async with contextlib.AsyncExitStack() as stack:
         one, two = await pair(stack, pki)
         with capture_logs() as logs:
             assert not one.transport.send("n2", Raft(payload=b"\0" * (1 << 20)))
-        assert "over the limit" in logs[0]["reason"]
+        expect_message(logs[0]["reason"])
         assert one.transport.send("n2", message(1))
         await until(lambda: two.received)
 
@@ -158,11 +159,12 @@ async def test_no_callback_after_stop(pki):
         assert (len(one.events), len(one.received)) == (events, received)
 
 
-async def test_link_events_tell_up_and_down(pki):
+async def test_link_events_tell_up_and_down(pki, expect_message):
     async with Node(pki, "n1", PORTS) as one:
         async with Node(pki, "n2", PORTS):
             await until(lambda: ("n2", True, "connected") in one.events)
-        await until(lambda: ("n2", False, "closed by the other side") in one.events)
+        await until(lambda: one.losses("n2"))
+        expect_message(one.losses("n2")[0])
         assert one.transport.links()["n2"].why != "connected"
 
 
@@ -177,7 +179,7 @@ async def test_on_link_is_not_called_from_inside_send(pki):
         await until(lambda: len(one.events) > before and not one.events[before][1])
 
 
-async def test_a_peer_that_does_not_read_costs_a_bounded_queue(pki, monkeypatch):
+async def test_a_peer_that_does_not_read_costs_a_bounded_queue(pki, monkeypatch, expect_message):
     """n2 accepts and welcomes, then never reads again."""
     monkeypatch.setattr("hamail.transport.sockets.UNACKED_MAX_MS", 3_600_000)  # the kernel must not give up first
 
@@ -195,7 +197,8 @@ async def test_a_peer_that_does_not_read_costs_a_bounded_queue(pki, monkeypatch)
             peak = max(peak, one.transport.links()["n2"].queued_bytes)
             assert sent < 1000
         assert QUEUE_BYTES_MAX - 600_000 <= peak <= QUEUE_BYTES_MAX
-        await until(lambda: any("does not read" in why for _, up, why in one.events if not up))
+        await until(lambda: one.losses("n2"))
+        expect_message(one.losses("n2")[0], replace={r"\d{4,}": "N"})
         server.close()
 
 
@@ -228,27 +231,28 @@ async def test_two_nodes_with_one_certificate_do_not_spin(pki):
             await asyncio.sleep(1.5)
             ups = sum(1 for p, up, _ in two.events + clone.events if p == "n1" and up)
     assert 2 <= ups <= 20
-    assert any("superseded by a new connection from 127.0.0.2" in log.get("reason", "") for log in logs)
+    assert any(mentions(log.get("reason", ""), "127.0.0.2") for log in logs), "the connection that took over is named"
 
 
 BAD_OWN = {
-    "expired": "certificate has expired",
-    "other-authority": "certificate refused",
-    "n2": "is for node n2 of cluster mail, but this is node n1 of cluster mail",
-    "other-cluster": "is for node n3 of cluster post",
-    "two-names": "names no hamail node",
+    "expired": ("certificate",),
+    "other-authority": (),
+    "n2": ("n2", "n1"),
+    "other-cluster": ("n3",),
+    "two-names": (),
 }
 
 
-@pytest.mark.parametrize(("who", "reason"), BAD_OWN.items())
-async def test_a_node_does_not_start_with_a_wrong_certificate(pki, who, reason):
+@pytest.mark.parametrize(("who", "data"), BAD_OWN.items())
+async def test_a_node_does_not_start_with_a_wrong_certificate(pki, who, data, expect_message):
     files = Certificates(
         authority=pki / "ca" / "ca.pem", certificate=pki / who / "node.pem", key=pki / who / "node.key"
     )
     (pki / who / "node.key").chmod(0o600)
     node = Node(pki, "n1", PORTS, certificates=files)
-    with pytest.raises(CertificateError, match=reason) as refusal:
+    with pytest.raises(CertificateError) as refusal:
         await node.transport.start()
+    expect_message(refusal.value, *data)
     assert str(files.certificate) in str(refusal.value)
 
 
@@ -267,24 +271,27 @@ async def test_missing_or_damaged_files_are_named(pki, tmp_path, missing, damage
         await node.transport.start()
 
 
-async def test_a_key_that_others_can_read_is_refused(pki, tmp_path):
+async def test_a_key_that_others_can_read_is_refused(pki, tmp_path, expect_message):
     for name in ("ca.pem", "node.pem", "node.key"):
         (tmp_path / name).write_bytes((pki / "n1" / name).read_bytes())
     (tmp_path / "node.key").chmod(0o644)
     node = Node(pki, "n1", PORTS, certificates=Certificates.of(tmp_path))
-    with pytest.raises(CertificateError, match=r"node\.key: mode 0644 lets others"):
+    with pytest.raises(CertificateError) as raised:
         await node.transport.start()
+    expect_message(raised.value, "node.key", "0644")
     (tmp_path / "node.key").chmod(0o640)
     async with node:
         pass
 
 
-async def test_names_are_refused_as_addresses(pki):
-    with pytest.raises(ValueError, match="'localhost' is not a numeric IP address"):
+async def test_names_are_refused_as_addresses(pki, expect_message):
+    with pytest.raises(ValueError) as raised:
         Node(pki, "n1", PORTS, peers={"n2": ("localhost", 1)})
+    expect_message(raised.value, "'localhost'")
 
 
-async def test_a_port_in_use_is_named(pki):
+async def test_a_port_in_use_is_named(pki, expect_message):
     async with Node(pki, "n1", PORTS):
-        with pytest.raises(OSError, match=rf"cannot listen on 127\.0\.0\.1 port {PORTS['n1']}: Address already in use"):
+        with pytest.raises(OSError) as raised:
             await Node(pki, "n1", PORTS).transport.start()
+        expect_message(raised.value, "127.0.0.1", PORTS["n1"])

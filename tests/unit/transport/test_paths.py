@@ -6,6 +6,7 @@ from hypothesis import strategies as st
 
 from hamail.transport.duplicates import DuplicateFilter
 from hamail.transport.peer import FIRST, SECOND
+from tests.messages import mentions
 from tests.steady import reserve_port
 from tests.unit.transport.kit import HOSTS, Node, message, until
 
@@ -67,20 +68,21 @@ async def test_a_node_starts_although_an_interface_has_no_address_yet(pki):
 
 async def test_members_come_and_go(pki):
     async with Node(pki, "n1", {"n1": PORT}) as one, Node(pki, "n2", PORTS) as two:
-        await until(lambda: "n2 is not in the cluster" in two.transport.links()["n1"].why)
+        await until(lambda: mentions(two.transport.links()["n1"].why, "n2"))
         one.transport.set_peers({"n2": (HOSTS["n2"], PORT)})
         await until(lambda: one.up("n2") and two.up("n1"))
         one.transport.set_peers({})
-        await until(lambda: "n2 is not in the cluster" in two.transport.links()["n1"].why)
+        await until(lambda: mentions(two.transport.links()["n1"].why, "n2"))
         assert not one.transport.send("n2", message(1))
         assert one.transport.links() == {}
 
 
-async def test_a_node_gets_another_address_without_a_moment_of_silence(pki):
+async def test_a_node_gets_another_address_without_a_moment_of_silence(pki, expect_message):
     async with Node(pki, "n1", PORTS) as one, Node(pki, "n2", PORTS) as two:
         await until(lambda: one.up("n2") and two.up("n1"))
-        with pytest.raises(OSError, match=r"cannot listen on 192\.0\.2\.1"):
+        with pytest.raises(OSError) as raised:
             two.transport.rebind(("192.0.2.1", PORT))
+        expect_message(raised.value, "192.0.2.1")
         one.transport.set_peers({"n2": SECONDS["n2"]})  # before n2 listens there
         dialer = one.transport._peers["n2"].dialers[FIRST]
         await until(lambda: dialer._attempt is None)

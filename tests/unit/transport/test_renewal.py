@@ -130,15 +130,16 @@ async def test_another_authority_under_running_links(pki: Path) -> None:
         assert talk.refused == 0, "there was a time without a link"
 
 
-def test_certificate_and_key_in_one_file_must_be_kept_from_others(pki: Path) -> None:
+def test_certificate_and_key_in_one_file_must_be_kept_from_others(pki: Path, expect_message) -> None:
     renew(pki, "n1")
     files = Certificates.of(pki / "n1")
     assert files.holder == pki / "n1" / "node.pem", "the key beside it is of the certificate before"
     files.certificate.chmod(0o644)
-    with pytest.raises(CertificateError, match=r"node\.pem: mode 0644 lets others use"):
+    with pytest.raises(CertificateError) as raised:
         from hamail.transport.certificates import server_context
 
         server_context(files)
+    expect_message(raised.value, "node.pem", "0644")
 
 
 async def test_the_status_knows_when_certificates_end(pki: Path) -> None:
