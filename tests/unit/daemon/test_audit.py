@@ -163,7 +163,7 @@ def test_rotation_keeps_the_chain_and_the_number_of_files(tmp_path: Path, monkey
     middle.write_bytes(b"".join(middle.read_bytes().splitlines(keepends=True)[:-1]))
     with pytest.raises(Damaged) as raised:
         verify(tmp_path / NAME, *trail.head)
-    expect_message(raised.value, replace={r"\d+": "N"})
+    expect_message(raised.value, replace={r"(?<= )\d+|(?<=jsonl\.)\d+:\d+": "N"})
 
 
 def test_a_line_that_a_power_cut_left_half_written_is_cut_off_and_said(tmp_path: Path, expect_message) -> None:
