@@ -4,6 +4,7 @@ import asyncio
 
 from hamail.core import ordering
 from hamail.core.executor import deadman
+from hamail.core.executor import effects as fx
 from hamail.core.executor.group import Group
 from hamail.core.executor.holder import Holder
 from hamail.core.executor.leftovers import Leftovers
@@ -151,7 +152,14 @@ def restart_outlives_stop(m):
         self._stop_epoch, self._failure_owed = epoch, True
         self._replace(lambda: self._stop(why))
 
+    right = executor.Executor._perform
+
+    def perform(self, effect):
+        if not isinstance(effect, fx.Close):  # The restart needs the group's driver to start anything.
+            right(self, effect)
+
     m.setattr(Group, "stop", stop)
+    m.setattr(executor.Executor, "_perform", perform)
 
 
 def unseen_is_gone(m):

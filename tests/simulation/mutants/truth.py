@@ -230,8 +230,8 @@ def a_start_is_reported_too_early(patch):
     """Told as active when it has been asked for."""
     right = GroupDuty.start
 
-    def start(self, step):
-        right(self, step)
+    def start(self, step, copies):
+        right(self, step, copies)
         self.up(a.GroupUp(group=step.group, epoch=step.epoch, took_ms=0))
 
     patch.setattr(GroupDuty, "start", start)
