@@ -213,7 +213,7 @@ def small_disk(tmp_path):
     subprocess.run(["umount", str(path)], check=True)
 
 
-@pytest.mark.root
+@pytest.mark.privileged
 def test_full_disk(small_disk, expect_message):
     filler = small_disk / "filler"
     filler.write_bytes(bytes(560 * 1024))

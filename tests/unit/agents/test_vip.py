@@ -17,7 +17,7 @@ from hamail.ocf.process import find
 from tests import ROOT
 from tests.unit.agents.support import AGENTS, PATIENCE_S, sh, until
 
-pytestmark = pytest.mark.root
+pytestmark = pytest.mark.privileged
 ADDRESSES = "10.9.7.100/24 fd09:7::100/64"
 
 

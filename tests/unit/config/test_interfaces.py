@@ -47,7 +47,7 @@ def test_doctor_looks_at_the_manager_of_that_card(monkeypatch):
     assert network.dropping((SPEC.groups["mail"],)) == ("lo",)
 
 
-@pytest.mark.root
+@pytest.mark.privileged
 def test_the_commands_of_the_runbook_work():
     find, add, _announce = (step.command for step in content._start(VIP))
     card = "ip link add ens18 up type veth; ip address add 10.0.0.12/24 dev ens18"

@@ -1,8 +1,10 @@
 """hamaild as a command: whose the journal is."""
 
 import os
+import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -14,13 +16,10 @@ SOMEBODY = 12345
 
 
 @pytest.mark.root
-def test_root_makes_the_journal_as_the_owner_of_the_state_directory(tmp_path: Path) -> None:
-    state = tmp_path / "state"
-    state.mkdir(mode=0o700)
+def test_root_makes_the_journal_as_the_owner_of_the_state_directory(request: pytest.FixtureRequest) -> None:
+    state = Path(tempfile.mkdtemp())  # Other users cannot reach pytest's own folders.
+    request.addfinalizer(lambda: shutil.rmtree(state))
     os.chown(state, SOMEBODY, SOMEBODY)
-    tmp_path.chmod(0o755)
-    for folder in tmp_path.parents[:2]:
-        folder.chmod(0o755)
     made = (
         "from pathlib import Path; from hamail.daemon.options import become_owner; from hamail.consensus.journal import"
         f" initialise; s = Path({str(state)!r}); become_owner(s); initialise(s / 'log', 'mail', 'n1')"

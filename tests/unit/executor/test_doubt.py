@@ -509,6 +509,7 @@ def test_a_process_whose_name_is_not_utf8_is_alive_and_can_be_named(tmp_path):
         assert b"zustellung-f" in wire.encode(left)
 
 
+@pytest.mark.privileged
 def test_a_mount_whose_source_is_not_utf8_can_be_named(tmp_path, monkeypatch):
     words = ["unshare", "-m", "sh", "-c", b"mount -t tmpfs stra\xdfe $0; echo; read end", tmp_path]
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as machine:

@@ -152,6 +152,7 @@ async def test_only_one_executor_per_node(process):
     assert second.returncode == 1 and "another hamail-executor is already running" in second.stderr
 
 
+@pytest.mark.privileged
 async def test_size_of_executor_and_agent_server(process):
     await bring_up(process)
     main = psutil.Process(process.child.pid)

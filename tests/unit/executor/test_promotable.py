@@ -158,6 +158,7 @@ async def test_the_process_of_a_demoted_service_is_killed(folder):
 
 
 @pytest.mark.parametrize("read_only", [True, False])
+@pytest.mark.privileged
 async def test_a_disk_is_demoted_only_when_the_kernel_says_so(folder, read_only):
     (folder / "disk").write_bytes(bytes(4096))
     device = subprocess.check_output(["losetup", "--find", "--show", "-r", folder / "disk"], text=True).strip()

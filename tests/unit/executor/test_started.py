@@ -87,6 +87,7 @@ async def outcome(w, agent, **parameters):
 # -- addresses ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.privileged
 async def test_an_address_that_is_not_there_was_not_started(network, folder):
     async with world(folder) as w:
         await script(w, "hamail", "vip")
@@ -126,6 +127,7 @@ def claimed(folder, node, epoch=1):
     return f"printf %s '{text}' > {folder}/mail/{claims.NAME}"
 
 
+@pytest.mark.privileged
 async def test_a_file_system_is_mounted_writable_from_its_device_and_claimed(folder):
     here = folder / "mail"
     here.mkdir()
@@ -155,6 +157,7 @@ async def test_a_file_system_is_mounted_writable_from_its_device_and_claimed(fol
             assert await start(f"{mounted}; {claimed(folder, 'n1', w.epoch + 1)}") == "up"
 
 
+@pytest.mark.privileged
 async def test_our_own_agent_claims_it_for_this_grant(folder):
     """The real agent below the real executor: what the one says is what the other looks for."""
     (folder / "agents" / "hamail").mkdir(parents=True)
@@ -167,6 +170,7 @@ async def test_our_own_agent_claims_it_for_this_grant(folder):
         assert claims.peek(a, "ext4") == Claim(cluster="test", group="mail", epoch=1, node="n1")
 
 
+@pytest.mark.privileged
 async def test_what_claims_nothing_is_not_asked_for_a_claim(folder):
     here = folder / "mail"
     here.mkdir()
@@ -205,6 +209,7 @@ def test_what_others_put_in_place_of_the_claim_is_no_claim(tmp_path, make):
     assert presence._claim_wrong(str(tmp_path), ours)
 
 
+@pytest.mark.privileged
 def test_the_mounts_and_files_of_the_machine_count(monkeypatch, folder):
     """Where systemd gives the executor a mount namespace of its own."""
     here = folder / "mail"

@@ -193,6 +193,7 @@ def image(folder):
         subprocess.run(["losetup", "-d", device], check=False)
 
 
+@pytest.mark.privileged
 def test_mounts_are_seen_by_device_and_by_directory(folder):
     here, other = folder / "mail", folder / "other place"
     here.mkdir()
@@ -217,6 +218,7 @@ def test_mounts_are_seen_by_device_and_by_directory(folder):
         assert mounts_left(mount) == []
 
 
+@pytest.mark.privileged
 def test_mount_in_another_namespace_is_seen_by_the_kernels_claim(folder):
     here = folder / "mail"
     here.mkdir()
@@ -353,6 +355,7 @@ def test_only_so_many_holders_are_named(monkeypatch):
             child.wait()
 
 
+@pytest.mark.privileged
 def test_only_so_many_namespaces_are_named(monkeypatch, tmp_path):
     """Each of these has a mount namespace of its own."""
     monkeypatch.setattr(verify, "HOLDERS_NAMED_MAX", 2)

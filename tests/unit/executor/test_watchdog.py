@@ -23,6 +23,7 @@ from hamail.executor.watchdog import (
     toothless,
 )
 from tests import ROOT
+from tests.harness.needs import lacking
 from tests.unit.executor.world import PATIENCE_S, root_folder
 
 SERVER = ROOT / "tests/unit/executor/fuse_watchdog.py"
@@ -41,7 +42,7 @@ def no_hurry(monkeypatch):
 @pytest.fixture
 def device():
     if not os.path.exists("/dev/fuse"):
-        pytest.fail("this machine has no /dev/fuse")
+        lacking("/dev/fuse")
     with root_folder() as folder:
         path, log = folder / "watchdog", folder / "log"
         server = subprocess.Popen([sys.executable, str(SERVER), str(path), str(log)])
@@ -61,7 +62,7 @@ def wait_for(condition):
         time.sleep(0.01)
 
 
-@pytest.mark.root
+@pytest.mark.privileged
 def test_real_ioctls_feed_and_magic_close(device):
     path, log = device
     watchdog = Watchdog(str(path), 3)
@@ -77,7 +78,7 @@ def test_real_ioctls_feed_and_magic_close(device):
     assert not watchdog.status().armed
 
 
-@pytest.mark.root
+@pytest.mark.privileged
 def test_starved_watchdog_expires_and_cannot_be_disarmed(device):
     path, log = device
     watchdog = Watchdog(str(path), 1)
@@ -91,7 +92,7 @@ def test_starved_watchdog_expires_and_cannot_be_disarmed(device):
     assert "keepalive" not in log() and "write" not in log()
 
 
-@pytest.mark.root
+@pytest.mark.privileged
 def test_busy_device(device):
     path, _log = device
     first = Watchdog(str(path), 3)

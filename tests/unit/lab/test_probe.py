@@ -99,7 +99,7 @@ class Greeter:
         self.thread.join()
 
 
-@pytest.mark.root
+@pytest.mark.privileged
 def test_the_prober_measures_a_real_outage(netns, tmp_path):
     smtp, imap = Greeter(netns, 25, b"220 mail.test\r\n"), Greeter(netns, 143, b"* OK ready\r\n")
     targets = {"smtp": ("127.0.0.1", 25), "imap": ("127.0.0.1", 143)}
@@ -126,7 +126,7 @@ def test_the_prober_measures_a_real_outage(netns, tmp_path):
     imap.close()
 
 
-@pytest.mark.root
+@pytest.mark.privileged
 def test_a_wrong_or_silent_answer_is_no_success(netns, tmp_path):
     wrong = Greeter(netns, 25, b"421 too busy\r\n")
     with kernel.in_netns(netns):

@@ -12,7 +12,7 @@ import pytest
 from tests.lab.recorder import YOUNG_NS, Recorder
 from tests.steady import wait_until
 
-pytestmark = pytest.mark.root
+pytestmark = pytest.mark.privileged
 VIP, VIP6 = "10.99.0.100", "fd99::100"
 LUN = "/opt/lun"
 

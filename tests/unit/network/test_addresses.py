@@ -15,7 +15,7 @@ from hamail.network import addresses as module
 from hamail.network.addresses import Address, Link, Netlink, opened, parse_addresses
 from tests.unit.agents.support import sh
 
-pytestmark = pytest.mark.root
+pytestmark = pytest.mark.privileged
 CLONE_NEWNET = 0x40000000
 T = TypeVar("T")
 VIP, SECOND = parse_addresses("10.9.0.100/24 10.9.0.101/24")

@@ -19,7 +19,7 @@ from tests import ROOT
 from tests.steady import wait_until
 from tests.unit.transport.kit import make_pki
 
-pytestmark = pytest.mark.root
+pytestmark = pytest.mark.privileged
 
 PEER = ROOT / "tests/unit/transport/peer.py"
 ADDRESS = {"n1": "10.213.7.1", "n2": "10.213.7.2"}
