@@ -23,12 +23,13 @@ $(VENV)/stamp: pyproject.toml requirements/dev.txt
 packages: ## Debian packages that the lab needs, where they are missing
 	@tools/setup.sh packages lab $(if $(STORAGE),drbd)
 
-check: venv ## style, types, import contracts, sizes
+check: venv ## style, types, import contracts, sizes, wording quoted in tests
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy --scripts-are-modules $(filter-out %__pycache__,$(wildcard agents/*)) hamail simulator
 	$(BIN)/lint-imports --no-cache
 	$(BIN)/python tools/ratchet.py
+	$(BIN)/python tools/quotes.py
 
 test: venv ## the quick tests, and failover, fencing and reboot on real nodes if this machine can host them
 	@$(HARNESS)

@@ -193,9 +193,9 @@ def test_why_and_config_show(run, screen):
 
 def test_timing_as_applied_and_computed(run, screen):
     applied = run("timing")[1]
-    assert "detection = 1000 ms" in applied
+    assert "= 1000 ms" in applied.splitlines()[0]
     code, out, _ = run("timing", "--detection", "300ms")
-    assert code == 0 and "detection = 300 ms" in out
+    assert code == 0 and "= 300 ms" in out.splitlines()[0]
     screen(applied.splitlines()[0], out.splitlines()[0])
     assert read(run("timing", "--detection", "0.3s", "--json")[1])["timings"]["detection_ms"] == 300
 

@@ -114,7 +114,7 @@ def test_events_for_people_and_programs(run):
     _, out, _ = run("events")
     assert (
         out.splitlines()[-1].rstrip()
-        == "2026-11-18 11:06:39.910 UTC   20 mail    n1 has started mail: every resource is up"
+        == "2026-11-18 11:06:39.910 UTC   20 mail    n1 has started mail: every resource is up"  # not wording: input
     )
     lines = [read(line) for line in run("events", "--json")[1].splitlines()]
     assert [line["index"] for line in lines] == [16, 18, 20]

@@ -21,7 +21,7 @@ def test_one_zone_on_every_screen(run):
     run("ban", "mail", "n2", "--for", "2 hours", "--yes", "--force", "--reason", REASON.replace(" !", "\xa0!"))
     for command in ("status", "events", "plan --if node-down=n1", "incident export"):
         shown = run(*command.split())
-        assert REASON in shown and "until 2026-11-19 00:06:40 AEDT" in shown, command
+        assert REASON in shown and "2026-11-19 00:06:40 AEDT" in shown, command
         assert set(re.findall(r"\d\d:\d\d:[\d.]+ ?(\w*)", shown.replace(REASON, ""))) == {"AEDT"}, command
     assert "2026-11-18 13:06:40 UTC" in run("events", "--json")
 

@@ -162,7 +162,8 @@ def test_cancel_follows_the_move_back(run, backend):
     backend.hold_steps = True
     code, _, err = run("switchover", "mail", "--yes", "--timeout", "100ms")
     assert code == 5 and "hamailctl cancel 21" in err
-    backend.move_result, backend.move_detail = "cancelled", "mail was turned back to n1: root cancelled the move."
+    backend.move_result = "cancelled"
+    backend.move_detail = "mail was turned back to n1: root cancelled the move."
     carry_out = backend.carry_out
 
     def go_on_after(command):
@@ -176,7 +177,8 @@ def test_cancel_follows_the_move_back(run, backend):
 
 
 def test_a_switchover_that_was_cancelled_by_another_is_no_success(run, backend, screen):
-    backend.move_result, backend.move_detail = "cancelled", "mail was turned back to n1: anna cancelled the move."
+    backend.move_result = "cancelled"
+    backend.move_detail = "mail was turned back to n1: anna cancelled the move."
     code, _, err = run("switchover", "mail", "--yes")
     assert code == 1 and backend.move_detail.rstrip(".") in err
     screen(err)

@@ -81,7 +81,7 @@ def test_what_is_refused(run, backend, words, code, named, screen):
 
 
 def test_a_ban_that_leaves_nobody_needs_force(run, backend):
-    reason = "while it lasts, no other node may have mail"
+    reason = "while it lasts, no other node may have mail"  # not wording: input
     backend.checks = (Check(name="afterwards", verdict=Verdict.WARNING, reason=reason),)
     code, out, err = run("ban", "mail", "n2", "--for", "1h", "--yes")
     assert code == 3 and reason in out + err and not sent(backend, c.SetBan)

@@ -28,7 +28,7 @@ from tests.unit.control.fake import FakeBackend, serving
 from tests.unit.pki.enrol_kit import Room
 
 VARYING = {r"\d{4}-\d\d-\d\d \S+ UTC": "TIME", r"\b[0-9a-f]{20,}\b": "SERIAL"}
-OPTIONS = ["--reason", "the server was stolen"]
+OPTIONS = ["--reason", "the server was stolen"]  # not wording: input
 
 
 @pytest.fixture
@@ -103,7 +103,7 @@ def test_revoked_and_back_again(room: Room, tmp_path: Path, monkeypatch: pytest.
     assert told["schema"] == "hamail/pki-revoke/1" and not told["cut_off"], "there is no hamaild to see it"
     assert "HAMAIL REVOCATIONS" in (tmp_path / "n1" / "ca.pem").read_text()
     audit = (room.keep.folder / "audit.jsonl").read_text()
-    assert '"what": "revoked"' in audit and "the server was stolen" in audit
+    assert '"what": "revoked"' in audit and OPTIONS[1] in audit
     assert [token.used_by for token in room.tokens.all(room.now_ns)] == ["n1"], "none that makes it into a node again"
 
     before = number(tmp_path / "n2")
@@ -119,7 +119,7 @@ def test_revoked_and_back_again(room: Room, tmp_path: Path, monkeypatch: pytest.
 
     on(monkeypatch, tmp_path, "n1")
     status = json.loads(run("pki", "status", "--json").output)["authority"]
-    assert status["lines"]["n2"]["revoked_reason"] == "the server was stolen" and not status["lines"]["n2"]["serial"]
+    assert status["lines"]["n2"]["revoked_reason"] == OPTIONS[1] and not status["lines"]["n2"]["serial"]
     on(monkeypatch, tmp_path, "n2")
     given(room, "n2")
     assert number(tmp_path / "n2") > before

@@ -101,7 +101,7 @@ def seen(story: str, by: str = "n3") -> Status:
             "postfix cannot start on n1\npostfix of mail dies on n1\nwait 20s",
             ("n2", "n1", "postfix", "18 s"),
             [],
-            id="a service has failed on the other node",
+            id="a service has failed on the other node",  # not wording: input
         ),
         pytest.param(
             "maintenance on\ncut n1\ncut n3\nwait 20s",

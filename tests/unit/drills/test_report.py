@@ -59,9 +59,13 @@ def test_a_good_drill_passes_with_the_longest_outage_as_its_figure() -> None:
         ({"mails": Mails(sent=2, acknowledged=2)}, "passed", ("--user",)),
         ({"mails": Mails()}, "passed", ()),
         ({"redundant_ms": None}, "failed", ()),
-        ({"fault_ms": None, "fault": "drills are not allowed"}, "failed", ("drills are not allowed",)),
+        (
+            {"fault_ms": None, "fault": "drills are not allowed"},  # not wording: input
+            "failed",
+            ("are not allowed",),
+        ),
         ({"notes": ("it moved twice",)}, "passed", ("it moved twice",)),
-        ({"aborted": "the administrator stopped it"}, "aborted", ()),
+        ({"aborted": "the administrator stopped it"}, "aborted", ()),  # not wording: input
     ],
 )
 def test_verdicts(change: dict[str, object], verdict: str, named: tuple[str, ...], screen) -> None:

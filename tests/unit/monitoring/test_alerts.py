@@ -144,7 +144,7 @@ def test_a_healthy_cluster_has_none():
         ({"group": {"policy": policy(maintenance=LONG)}}, "maintenance-on-long", "mail", ()),
         ({"nodes": {"n2": {"maintenance": LONG}}}, "maintenance-on-long", "n2", ()),
         ({"maintenance": Maintenance(suspended=("n2",))}, "deadman-suspended", "n2", ()),
-        ({"fault": "its journal is damaged"}, "fail-stop", "n1", ("n1",)),
+        ({"fault": "its journal is damaged"}, "fail-stop", "n1", ("n1",)),  # not wording: input
         ({"notify": NotifyView(channels=(ChannelView(name="chat", kind="webhook", nodes={"n3": "no file"}),))},
          "notify-failed", "chat", ("n3",)),
         ({"group": {"phase": Phase.IDLE, "owner": None, "stopped": LONG}}, "group-stopped-long", "mail", ()),

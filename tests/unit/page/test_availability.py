@@ -56,7 +56,8 @@ def test_the_time_between_stop_and_start_is_planned():
 
 @pytest.mark.parametrize("trigger", Trigger)
 def test_only_orders_about_a_healthy_group_are_planned(trigger):
-    planned = trigger in ("switchover", "standby", "ban", "node shut down in order", "failback", "stop", "start")
+    shutdown = "node shut down in order"  # not wording: a code
+    planned = trigger in ("switchover", "standby", "ban", shutdown, "failback", "stop", "start")
     assert whole(FIRST, move(HOUR, 900, trigger, served_ms=T0 + HOUR - 100))[1:] == (
         (0, 1000) if planned else (1000, 0)
     )

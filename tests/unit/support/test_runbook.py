@@ -75,7 +75,7 @@ def commands(state) -> list[str]:
     return [step.command for section in book(state).sections for step in section.steps if step.command]
 
 
-def test_manual_takeover_has_this_cluster_s_commands_in_the_order_of_the_start(state) -> None:
+def test_manual_takeover_has_this_cluster_s_commands_in_the_order_of_the_start(state, screen) -> None:
     by_hand, back = (s for s in book(state).sections if any("ip address" in step.command for step in s.steps))
     said = [step.command for step in (*by_hand.steps, *back.steps)]
     assert not any("umount" in step.command for step in by_hand.steps), "the way back is a list of its own"
@@ -91,7 +91,7 @@ def test_manual_takeover_has_this_cluster_s_commands_in_the_order_of_the_start(s
     assert place("ip address add 192.0.2.100") < place("ip address del 192.0.2.100") < place("umount /srv/mail")
     assert place("systemctl stop dovecot.service") < place("umount /srv/mail") < place("systemctl start hamail-exec")
     assert all("ndisc_notify=1; " in command for command in said if "address add" in command and "::" in command)
-    assert "lost" in by_hand.danger
+    screen(by_hand.danger)
     assert sum("fence_apc" in command for command in said) == 2
 
 
