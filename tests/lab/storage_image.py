@@ -117,7 +117,7 @@ def _python(root: Path, base: Path) -> None:
     # The base has no /dev/null, which ldd needs.
     libraries = re.findall(r"(/\S+) \(0x", inside("/lib64/ld-linux-x86-64.so.2", "--list", "/usr/bin/python3"))
     for path in ("/usr/bin/python3", *libraries):
-        _copy(base / inside("realpath", path).strip().lstrip("/"), root / path.lstrip("/"))
+        _copy(base / inside("/usr/bin/realpath", path).strip().lstrip("/"), root / path.lstrip("/"))
     wanted = ("os.py", "encodings/__init__.py", "encodings/aliases.py", "encodings/utf_8.py", "lib-dynload/mmap.*")
     patterns = [f"usr/lib/python3.*/{name}" for name in wanted] + ["usr/lib/*/libkeyutils.so.1"]
     for file in (file for pattern in patterns for file in base.glob(pattern)):
