@@ -51,7 +51,7 @@ class Process:
 
 def remove_leftovers(folder: Path) -> None:
     for line in (folder / "log").read_text().splitlines():
-        if "cgroups below " in line:
+        if " /sys/fs/cgroup/" in line and Path(line.rpartition(" ")[2]).name.startswith("hamail-"):
             root = Path(line.rpartition(" ")[2])
             for _try in range(20):
                 for child in [p for p in root.glob("*") if p.is_dir()]:

@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from hamail.model.actions import GroupUp, ResourceFailed, ResourceRestarted
+from tests.messages import mentions
 from tests.unit.executor.process_clock import until, virtual_clock  # noqa: F401
 from tests.unit.executor.world import META, root_folder, world, write_agent
 
@@ -79,13 +80,14 @@ async def test_it_is_put_back_and_nobody_is_told_of_a_failure(folder) -> None:
         assert w.executor.welcome().groups["mail"].resources == {"vip": "up"}
 
 
-async def test_what_cannot_be_put_back_is_a_failure(folder) -> None:
+async def test_what_cannot_be_put_back_is_a_failure(folder, expect_message) -> None:
     async with world(folder) as w:
         await up(w, folder)
         (folder / "refuse").touch()
         remove()
         failed = await w.wait_for(ResourceFailed)
-        assert "cannot be put back: start ended with 1" in failed.detail and not failed.fatal
+        assert not failed.fatal
+        expect_message(failed.detail, "1")
 
 
 async def test_the_log_names_a_program_that_removes_addresses(folder, caplog) -> None:
@@ -99,7 +101,7 @@ route.addr("del", index=1, address="{ADDRESS}", prefixlen=32)
 time.sleep(1000)"""
         with subprocess.Popen([sys.executable, "-c", code]) as manager:
             try:
-                await until(lambda: "was removed by" in caplog.text)
+                await until(lambda: any(record.filename == "stray_cleanup.py" for record in caplog.records))
             finally:
                 manager.kill()
-        assert f"(process {manager.pid})" in caplog.text
+        assert any(mentions(record.getMessage(), manager.pid) for record in caplog.records)

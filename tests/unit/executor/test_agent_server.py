@@ -103,7 +103,7 @@ async def test_a_server_that_dies_is_replaced_at_the_next_run(activated: Activat
     processes.close()
 
 
-async def test_without_any_server_a_run_says_that_it_was_not_begun(activated: Activated) -> None:
+async def test_without_any_server_a_run_says_that_it_was_not_begun(activated: Activated, expect_message) -> None:
     server = activated.start()
     processes = Processes.connect(activated.address)
     processes.attach()
@@ -112,10 +112,10 @@ async def test_without_any_server_a_run_says_that_it_was_not_begun(activated: Ac
     server.kill()
     await asyncio.to_thread(server.wait, PATIENCE_S)
     await asyncio.sleep(0.05)
-    assert "not run" in await run(processes, activated.folder)
+    expect_message(await run(processes, activated.folder))
 
 
-def test_the_server_hangs_up_on_whoever_is_not_root(activated: Activated) -> None:
+def test_the_server_hangs_up_on_whoever_is_not_root(activated: Activated, expect_message) -> None:
     activated.address.chmod(0o666)  # as if the file's own mode had failed to keep them out
     server = activated.start()
     child = os.fork()
@@ -129,10 +129,11 @@ def test_the_server_hangs_up_on_whoever_is_not_root(activated: Activated) -> Non
         os._exit(0)
     _out, errors = server.communicate(timeout=PATIENCE_S)
     os.waitpid(child, 0)
-    assert server.returncode != 0 and f"belongs to user {NOBODY}, not to root" in errors.decode()
+    assert server.returncode != 0
+    expect_message(errors.decode().splitlines()[-1], NOBODY)
 
 
-async def test_the_executor_does_not_talk_to_a_server_that_is_not_root_s(tmp_path: Path) -> None:
+async def test_the_executor_does_not_talk_to_a_server_that_is_not_root_s(tmp_path: Path, expect_message) -> None:
     address = tmp_path / "agents.sock"
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         listener.bind(str(address))
@@ -141,12 +142,13 @@ async def test_the_executor_does_not_talk_to_a_server_that_is_not_root_s(tmp_pat
             listener.listen()  # the kernel notes who listens
         finally:
             os.seteuid(0)
-        with pytest.raises(PermissionError, match=f"user {NOBODY}, not to root"):
+        with pytest.raises(PermissionError) as raised:
             Processes.connect(address)
+        expect_message(raised.value, NOBODY)
 
 
 @pytest.mark.parametrize("spoil", [lambda d: d.chmod(0o777), lambda d: os.chown(d, NOBODY, 0)], ids=["mode", "owner"])
-def test_a_folder_that_others_can_write_is_refused(spoil: Callable[[Path], None]) -> None:
+def test_a_folder_that_others_can_write_is_refused(spoil: Callable[[Path], None], expect_message) -> None:
     """They could put a link there that root follows, or a note that root believes."""
     with root_folder() as folder:
         (folder / "node.toml").write_text(f'node = "n1"\nrun_dir = "{folder}/run"\n')
@@ -156,7 +158,8 @@ def test_a_folder_that_others_can_write_is_refused(spoil: Callable[[Path], None]
         done = subprocess.run(
             [sys.executable, *words], capture_output=True, text=True, timeout=PATIENCE_S, check=False, cwd=os.getcwd()
         )
-        assert done.returncode == 1 and "only root can write" in done.stderr
+        assert done.returncode == 1
+        expect_message(done.stderr)
         assert list((folder / "run-executor").iterdir()) == []
 
 
@@ -168,7 +171,7 @@ def test_without_a_socket_from_systemd_it_does_not_serve(monkeypatch: pytest.Mon
             agent_server.serve_activated(())
 
 
-def test_what_is_imported_and_what_is_not(capfd: pytest.CaptureFixture[str]) -> None:
+def test_what_is_imported_and_what_is_not(capfd: pytest.CaptureFixture[str], expect_message) -> None:
     with root_folder() as folder:
         script = "#!/usr/bin/env python3\ndef main(argv, environ): return 0\n"
         good = write_agent(folder, "hamail", "good", script)
@@ -184,8 +187,7 @@ def test_what_is_imported_and_what_is_not(capfd: pytest.CaptureFixture[str]) -> 
         (folder / "hamail" / "folder").mkdir()
         assert list(agent_server.load_agents((folder, folder / "none"))) == [str(good)]
     said = capfd.readouterr().err
-    assert "mainless cannot be imported" in said and "defines no main" in said
-    assert "broken cannot be imported" in said and "writable is not used" in said
+    expect_message(said, "mainless", "broken", "writable")
     assert "hidden" not in said and "_shared" not in said and "folder " not in said
 
 
@@ -259,7 +261,7 @@ async def ended(provider: str, how: str) -> tuple[int | None, str]:
     return done.exit_code, (done.stderr.strip().splitlines() or [""])[-1]
 
 
-async def test_the_server_refuses_what_is_no_agent() -> None:
+async def test_the_server_refuses_what_is_no_agent(expect_message) -> None:
     with root_folder() as folder:
         processes = Processes.fork((folder,))
         processes.attach()
@@ -274,7 +276,8 @@ async def test_the_server_refuses_what_is_no_agent() -> None:
                 timeout_ms=5000,
             )
             done = await processes.run(job)
-            assert done.exit_code is None and "not run: /bin/sh is neither an agent" in done.why
+            assert done.exit_code is None
+            expect_message(done.why, "/bin/sh")
             assert not made.exists()
         finally:
             processes.close()

@@ -93,22 +93,24 @@ async def test_a_wake_up_for_nothing_changes_nothing(server):
     assert await server.works()
 
 
-async def test_a_server_that_ends_with_an_order_unread_is_called_again(server):
+async def test_a_server_that_ends_with_an_order_unread_is_called_again(server, expect_message):
     """The kernel resets such a connection instead of ending it."""
     task = server.begin()
     await asyncio.sleep(0.05)
     server.end.close()
     done = await task
-    assert done.exit_code is None and "outcome unknown" in done.why
+    assert done.exit_code is None
+    expect_message(done.why, replace={r"\(\[Errno \d+\].*\)": "(ERROR)"})
     await server.called_again()
     assert await server.works()
 
 
-async def test_an_order_to_a_server_that_has_just_died_was_not_run_and_the_next_one_is(server):
+async def test_an_order_to_a_server_that_has_just_died_was_not_run_and_the_next_one_is(server, expect_message):
     task = server.begin()
     server.end.close()  # before the executor could see it
     done = await task
-    assert done.exit_code is None and "not run: the agent server does not answer" in done.why
+    assert done.exit_code is None
+    expect_message(done.why, replace={r"\(\[Errno \d+\].*\)": "(ERROR)"})
     await server.called_again()
     assert await server.works()
 

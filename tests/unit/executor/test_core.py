@@ -81,14 +81,14 @@ class Shell:
 
 
 @pytest.mark.parametrize("held", [True, False])
-def test_a_stop_under_a_later_epoch_bars_older_starts_also_for_the_next_executor(held):
+def test_a_stop_under_a_later_epoch_bars_older_starts_also_for_the_next_executor(held, expect_message):
     s = Shell()
     assert not held or s.start(5) == ""
     s.stop(9)
     assert [n.epoch for n in s.all(a.GroupDown)] == [9]
     for shell in (s, Shell(s.page)):
-        assert "out of date" in shell.start(7)
-        assert "out of date" in shell.start(9)
+        expect_message(shell.start(7))
+        expect_message(shell.start(9))
         assert shell.start(10) == ""
 
 
@@ -158,11 +158,11 @@ def test_a_shutdown_waits_for_the_stop_of_what_an_earlier_executor_left(error, l
     assert s.all(fx.Finished)[0].left == left
 
 
-def test_an_address_is_put_back_with_pauses_and_then_given_up():
+def test_an_address_is_put_back_with_pauses_and_then_given_up(expect_message):
     s = Shell()
     s.start()
     s.starts_work = False
     s.seen.clear()
     s.step(ev.Observed(s.core.held["mail"].resources.handle, "address", ev.Vanished(("192.0.2.1",))))
     assert [type(x) for x in s.all(fx.Start | fx.Sleep)] == [fx.Start, *[fx.Sleep, fx.Start] * 20]
-    assert "cannot be put back" in s.all(a.ResourceFailed)[0].detail
+    expect_message(s.all(a.ResourceFailed)[0].detail)

@@ -129,25 +129,25 @@ def test_a_pause_that_ends_before_the_deadlines_changes_nothing():
     assert (r.soft, r.hard) == (["g"], ["g"])
 
 
-def test_extend_only_the_held_epoch_only_forward_only_in_time():
+def test_extend_only_the_held_epoch_only_forward_only_in_time(expect_message):
     r = Recorder()
     r.deadman.arm("g", 5, 10 * S, 20 * S, 0)
     assert r.deadman.extend("g", 5, 12 * S, 22 * S, 1 * S) == ""
-    assert "not 4" in r.deadman.extend("g", 4, 13 * S, 23 * S, 1 * S)
-    assert "not 6" in r.deadman.extend("g", 6, 13 * S, 23 * S, 1 * S)
-    assert "forward" in r.deadman.extend("g", 5, 11 * S, 23 * S, 1 * S)
-    assert "forward" in r.deadman.extend("g", 5, 13 * S, 21 * S, 1 * S)
-    assert "not held" in r.deadman.extend("h", 5, 13 * S, 23 * S, 1 * S)
-    assert "after the hard one" in r.deadman.extend("g", 5, 25 * S, 24 * S, 1 * S)
-    assert "ahead" in r.deadman.extend("g", 5, 13 * S, 4000 * S, 1 * S)
-    assert "just passed" in r.deadman.extend("g", 5, 40 * S, 50 * S, 12 * S)
+    expect_message(r.deadman.extend("g", 4, 13 * S, 23 * S, 1 * S), "4")
+    expect_message(r.deadman.extend("g", 6, 13 * S, 23 * S, 1 * S), "6")
+    expect_message(r.deadman.extend("g", 5, 11 * S, 23 * S, 1 * S))
+    expect_message(r.deadman.extend("g", 5, 13 * S, 21 * S, 1 * S))
+    expect_message(r.deadman.extend("h", 5, 13 * S, 23 * S, 1 * S))
+    expect_message(r.deadman.extend("g", 5, 25 * S, 24 * S, 1 * S))
+    expect_message(r.deadman.extend("g", 5, 13 * S, 4000 * S, 1 * S))
+    expect_message(r.deadman.extend("g", 5, 40 * S, 50 * S, 12 * S))
     r.deadman.check(12 * S)
-    assert "being stopped" in r.deadman.extend("g", 5, 40 * S, 50 * S, 12 * S)
+    expect_message(r.deadman.extend("g", 5, 40 * S, 50 * S, 12 * S))
 
 
-def test_past_deadline_is_not_armed():
+def test_past_deadline_is_not_armed(expect_message):
     r = Recorder()
-    assert "passed 2.000 s ago" in r.deadman.arm("g", 1, 8 * S, 20 * S, 10 * S)
+    expect_message(r.deadman.arm("g", 1, 8 * S, 20 * S, 10 * S), "2.000", replace={r"\d+\.\d+ s": "N s"})
     assert r.deadman.get("g") is None
 
 
@@ -333,7 +333,7 @@ async def test_hung_and_stubborn_services_are_killed_before_the_hard_deadline(fo
 
 
 @pytest.mark.root
-async def test_unverified_stop_starves_the_watchdog_for_ever(folder, monkeypatch):
+async def test_unverified_stop_starves_the_watchdog_for_ever(folder, monkeypatch, expect_message):
     monkeypatch.setattr(
         "hamail.core.executor.group.EMERGENCY_TRIES_MAX", 4
     )  # the end of the executor waits for the last one
@@ -352,12 +352,13 @@ async def test_unverified_stop_starves_the_watchdog_for_ever(folder, monkeypatch
     async with world(folder, fake.watchdog) as w:
         await up(w, w.resource("ghost", agent="other:ghost", parameters={}), soft_s=0.3, hard_s=0.9)
         hard = w.executor.welcome().groups["mail"].hard_ns
-        assert "cannot verify whether" in (await w.wait_for(GroupStopFailed)).detail
+        expect_message((await w.wait_for(GroupStopFailed)).detail)
         while boottime_ns() < hard + 50_000_000:
             await asyncio.sleep(0.01)
         count = len(fake.fed_at)
         status = w.executor.watchdog.status()
-        assert not status.armed and "not verified stopped by its hard deadline" in status.detail
+        assert not status.armed
+        expect_message(status.detail)
         await asyncio.sleep(1.2)
         assert len(fake.fed_at) == count
         w.executor.watchdog.disarm()  # refused
@@ -366,14 +367,14 @@ async def test_unverified_stop_starves_the_watchdog_for_ever(folder, monkeypatch
 
 
 @pytest.mark.root
-async def test_maintenance_suspends_everything(folder):
+async def test_maintenance_suspends_everything(folder, expect_message):
     async with world(folder) as w:
         group = await up(w, w.resource("smtp"), soft_s=0.4, hard_s=0.6)
         assert w.ask(Maintain, on=True) == ""
         w.notices.clear()
         await asyncio.sleep(0.8)
         assert w.executor.welcome().groups["mail"].state == "up"
-        assert "maintenance" in w.start(group, epoch=2)
+        expect_message(w.start(group, epoch=2))
         os.kill(w.pid("smtp"), 9)  # an administrator at work
         await asyncio.sleep(0.1)
         assert not w.notices
@@ -397,7 +398,7 @@ async def test_what_was_repaired_during_maintenance_counts_as_up(folder):
 
 
 @pytest.mark.root
-async def test_what_cannot_be_written_down_is_not_started(folder, monkeypatch):
+async def test_what_cannot_be_written_down_is_not_started(folder, monkeypatch, expect_message):
     """A new life of the executor would not know of it, and nobody would mind its deadline."""
     async with world(folder) as w:
         group = w.group(w.resource("smtp"))
@@ -407,7 +408,7 @@ async def test_what_cannot_be_written_down_is_not_started(folder, monkeypatch):
             raise OSError(28, "No space left on device")
 
         monkeypatch.setattr(w.executor._ledger, "write", full)
-        assert "nothing was started" in w.start(group, epoch=1)
+        expect_message(w.start(group, epoch=1))
         assert w.executor.welcome().groups == {}
         assert w.log("smtp").count("start") == 0
         monkeypatch.undo()
@@ -450,7 +451,7 @@ def test_a_page_that_was_cut_off_does_not_replace_the_one_before(tmp_path, monke
 
 
 @pytest.mark.root
-async def test_a_machine_that_its_watchdog_will_reset_takes_nothing_more(folder):
+async def test_a_machine_that_its_watchdog_will_reset_takes_nothing_more(folder, expect_message):
     """A stop that ends late does not call the reset off: what is given back until then would be lost with it."""
     fake = FakeWatchdog(folder / "watchdog")
     async with world(folder, fake.watchdog) as w:
@@ -458,9 +459,9 @@ async def test_a_machine_that_its_watchdog_will_reset_takes_nothing_more(folder)
         assert (await w.clean(group)).ok
         w.executor._core._hard_passed("mail", None)
         w.executor._timer_fired()
-        assert "its watchdog resets it" in (await w.wait_for(Cleaned, lambda n: not n.ok)).detail
+        expect_message((await w.wait_for(Cleaned, lambda n: not n.ok)).detail)
         assert not w.executor.welcome().clean
-        assert "not been cleaned up" in w.start(group)
+        expect_message(w.start(group))
         assert w.ask(CleanUp) == ""
         await asyncio.sleep(0.3)
         assert not w.executor.welcome().clean, "no search makes up for it"

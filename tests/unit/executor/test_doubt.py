@@ -77,11 +77,11 @@ def full(_page):
     raise OSError(28, "No space left on device")
 
 
-async def test_a_restart_asked_for_right_after_a_stop_does_not_outlive_it(folder):
+async def test_a_restart_asked_for_right_after_a_stop_does_not_outlive_it(folder, expect_message):
     async with world(folder) as w:
         await up(w, w.resource("storage"), w.resource("smtp", after=("storage",), delay="0.1"))
         assert w.ask(StopGroup, group="mail", epoch=1, why="a move") == ""
-        assert "is stopping" in w.ask(RestartResource, group="mail", epoch=1, resource="storage")
+        expect_message(w.ask(RestartResource, group="mail", epoch=1, resource="storage"), "mail", "stopping")
         await w.wait_for(GroupDown)
         await asyncio.sleep(0.3)
         assert w.log("storage").count("start") == 1
@@ -133,7 +133,7 @@ async def test_what_was_left_running_in_maintenance_does_not_go_on_after_it(fold
         assert Ledger(folder / "held", "test-boot").page.groups == ()
 
 
-async def test_what_cannot_be_stopped_after_maintenance_starves_the_watchdog(folder):
+async def test_what_cannot_be_stopped_after_maintenance_starves_the_watchdog(folder, expect_message):
     spec = ResourceSpec(name="ghost", agent="other:none")
     group = GroupSpec(name="mail", nodes=("n1",), resources=(spec,))
     page = Page(boot_id="test-boot", groups=(Held(spec=group, epoch=3),), maintenance=True)
@@ -143,7 +143,7 @@ async def test_what_cannot_be_stopped_after_maintenance_starves_the_watchdog(fol
         async with asyncio.timeout(5):
             while not Ledger(folder / "held", "test-boot").page.reset_pending:
                 await asyncio.sleep(0.01)
-        assert "there is no agent other:none" in w.executor.watchdog.status().detail
+        expect_message(w.executor.watchdog.status().detail, "other:none")
 
 
 async def test_without_free_descriptors_nothing_is_called_stopped(folder):
@@ -192,21 +192,21 @@ def test_a_process_that_cannot_be_seen_is_not_dead(monkeypatch):
         verify.pids_below(Path("/sys/fs/cgroup"))
 
 
-async def test_epochs_that_are_over_stay_over_in_the_next_life(folder):
+async def test_epochs_that_are_over_stay_over_in_the_next_life(folder, expect_message):
     async with world(folder) as w:
         group = await up(w, w.resource("smtp"))
         assert w.ask(StopGroup, group="mail", epoch=5, why="test") == ""
         assert (await w.wait_for(GroupDown)).epoch == 5
-        assert "already held, or found stopped, under epoch 5" in w.start(group, epoch=5)
+        expect_message(w.start(group, epoch=5), "5")
     async with world(folder) as w:
         assert (await w.clean(group)).ok
-        assert "already held, or found stopped, under epoch 5" in w.start(group, epoch=5)
+        expect_message(w.start(group, epoch=5), "5")
         assert w.start(group, epoch=6) == ""
         await w.wait_for(GroupUp)
 
 
 @pytest.mark.privileged  # It puts a process into a control group.
-async def test_a_start_whose_agent_cannot_be_used_is_not_clean_unless_the_kernel_agrees(folder):
+async def test_a_start_whose_agent_cannot_be_used_is_not_clean_unless_the_kernel_agrees(folder, expect_message):
     agent = write_agent(folder / "agents", "other", "service")
     async with world(folder) as w:
         group = w.group(w.resource("smtp", agent="other:service"))
@@ -220,7 +220,8 @@ async def test_a_start_whose_agent_cannot_be_used_is_not_clean_unless_the_kernel
         try:
             assert w.start(group, epoch=2) == ""
             failed = await w.wait_for(GroupStartFailed)
-            assert not failed.clean and f"process {stray.pid}" in failed.detail
+            assert not failed.clean
+            expect_message(failed.detail, stray.pid)
         finally:
             agent.chmod(0o755)
             assert w.ask(StopGroup, group="mail", epoch=2, why="test") == ""
@@ -228,12 +229,12 @@ async def test_a_start_whose_agent_cannot_be_used_is_not_clean_unless_the_kernel
             stray.wait()
 
 
-async def test_maintenance_that_cannot_be_written_down(folder, monkeypatch):
+async def test_maintenance_that_cannot_be_written_down(folder, monkeypatch, expect_message):
     """On is refused: a new life would stop everything. Off holds at once, and is written as soon as that works."""
     async with world(folder) as w:
         await up(w, w.resource("smtp"))
         monkeypatch.setattr(w.executor._ledger, "write", full)
-        assert "maintenance is not on" in w.ask(Maintain, on=True)
+        expect_message(w.ask(Maintain, on=True))
         assert not w.executor.welcome().maintenance
         monkeypatch.undo()
         assert w.ask(Maintain, on=True) == ""
@@ -245,7 +246,7 @@ async def test_maintenance_that_cannot_be_written_down(folder, monkeypatch):
         assert not Ledger(folder / "held", "test-boot").page.maintenance
 
 
-async def test_a_bug_in_the_search_leaves_no_order_without_an_answer(folder, monkeypatch):
+async def test_a_bug_in_the_search_leaves_no_order_without_an_answer(folder, monkeypatch, expect_message):
     async with world(folder) as w:
         group = w.group(w.resource("smtp"))
 
@@ -256,7 +257,8 @@ async def test_a_bug_in_the_search_leaves_no_order_without_an_answer(folder, mon
         assert w.ask(Configure, cluster="test", groups=(group,)) == ""
         assert w.ask(CleanUp) == ""
         cleaned = await w.wait_for(Cleaned)
-        assert not cleaned.ok and "internal error" in cleaned.detail
+        assert not cleaned.ok
+        expect_message(cleaned.detail)
 
 
 async def test_an_address_that_hangs_holds_up_only_its_own_group(monkeypatch):
@@ -312,11 +314,11 @@ async def test_given_up_runs_leave_no_descriptor_when_the_agent_server_dies(fold
         sets.remove()
 
 
-async def test_an_epoch_before_the_first_is_refused(folder):
+async def test_an_epoch_before_the_first_is_refused(folder, expect_message):
     async with world(folder) as w:
         group = w.group(w.resource("smtp"))
         assert (await w.clean(group)).ok
-        assert "under epoch 0" in w.start(group, epoch=0)
+        expect_message(w.start(group, epoch=0), "0")
 
 
 async def test_a_run_that_was_never_sent_leaves_nothing(folder, monkeypatch):
@@ -386,7 +388,7 @@ async def test_the_end_of_the_executor_does_not_replace_an_emergency_stop(folder
         assert await ending, "in the end everything is verified stopped"
 
 
-async def test_doomed_is_written_down_as_soon_as_that_works(folder, monkeypatch):
+async def test_doomed_is_written_down_as_soon_as_that_works(folder, monkeypatch, expect_message):
     async with world(folder) as w:
         await up(w, w.resource("smtp"))
         monkeypatch.setattr(w.executor._ledger, "write", full)
@@ -394,14 +396,14 @@ async def test_doomed_is_written_down_as_soon_as_that_works(folder, monkeypatch)
         w.executor._timer_fired()
         monkeypatch.undo()
         w.executor.feed()
-        assert "hard deadline" in Ledger(folder / "held", "test-boot").page.reset_pending
+        expect_message(Ledger(folder / "held", "test-boot").page.reset_pending)
         assert w.ask(StopGroup, group="mail", epoch=1, why="test") == ""
         await w.wait_for(GroupDown)
         page = Ledger(folder / "held", "test-boot").page
         assert page.groups == () and page.reset_pending, "being stopped in the end takes nothing back"
 
 
-async def test_names_whose_process_sets_could_be_those_of_others_are_refused(folder):
+async def test_names_whose_process_sets_could_be_those_of_others_are_refused(folder, expect_message):
     async with world(folder) as w:
         good = w.group(w.resource("smtp"))
         assert (await w.clean(good)).ok
@@ -417,7 +419,7 @@ async def test_names_whose_process_sets_could_be_those_of_others_are_refused(fol
                 w.ask(Prepare, group=group),
                 w.ask(Configure, cluster="test", groups=(good, group)),
             ):
-                assert "has no usable name" in refused, group
+                expect_message(refused)
         assert not w.executor.welcome().groups
     sets = detect(folder)
     agents = Agents((folder / "agents",), None, sets, ANYTHING)
@@ -434,7 +436,7 @@ async def test_names_whose_process_sets_could_be_those_of_others_are_refused(fol
     sets.remove()
 
 
-async def test_agents_that_change_or_go_are_asked_again(folder, monkeypatch):
+async def test_agents_that_change_or_go_are_asked_again(folder, monkeypatch, expect_message):
     """Their meta-data is kept for as long as the file is the same one, and not for ever."""
     monkeypatch.setattr("hamail.executor.agents.CACHED_AGENTS_MAX", 2)
     async with world(folder) as w:
@@ -444,15 +446,17 @@ async def test_agents_that_change_or_go_are_asked_again(folder, monkeypatch):
             assert (await agents.metadata(f"other:{name}")).parameters.keys() >= {"state", "mode"}
         assert len(agents._cache) == 1, "it was full, and began anew"
         monkeypatch.setattr(agents, "locate", lambda _name: folder / "gone")
-        with pytest.raises(AgentError, match="agent other:a is not run"):
+        with pytest.raises(AgentError) as raised:
             await agents.metadata("other:a")
+        expect_message(raised.value, "other:a")
 
 
 @pytest.mark.parametrize("name", ["", "a b", "../x", "a\nb"])
-async def test_a_resource_without_a_usable_name_is_refused_before_anything_is_run(folder, name):
+async def test_a_resource_without_a_usable_name_is_refused_before_anything_is_run(folder, name, expect_message):
     async with world(folder) as w:
-        with pytest.raises(AgentError, match="is not a resource name"):
+        with pytest.raises(AgentError) as raised:
             await w.executor._tools.agents.check(w.resource(name))
+        expect_message(raised.value)
         assert w.log(name) == []
 
 
@@ -474,17 +478,17 @@ async def test_a_notice_that_cannot_be_sent_does_not_hold_up_the_emergency_stop(
         assert "TypeError('a bug')" in caplog.text
 
 
-async def test_a_start_is_refused_whatever_keeps_it_from_being_written_down(folder):
+async def test_a_start_is_refused_whatever_keeps_it_from_being_written_down(folder, expect_message):
     async with world(folder) as w:
         group = w.group(w.resource("a"))
         assert (await w.clean(group)).ok
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(Ledger, "write", lambda *_: "\udcff".encode())
-            assert "nothing was started" in w.start(group)
+            expect_message(w.start(group))
         assert not w.executor.welcome().groups and "start" not in w.log("a")
 
 
-async def test_an_action_that_ends_with_the_cancellation_of_something_else_has_failed(folder):
+async def test_an_action_that_ends_with_the_cancellation_of_something_else_has_failed(folder, expect_message):
     async def cancelled(_driver):
         raise asyncio.CancelledError
 
@@ -493,7 +497,7 @@ async def test_an_action_that_ends_with_the_cancellation_of_something_else_has_f
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(GroupDriver, "_verify", cancelled)
             assert w.ask(StopGroup, group="mail", epoch=1, why="test") == ""
-            assert "outcome unknown" in (await w.wait_for(GroupStopFailed)).detail
+            expect_message((await w.wait_for(GroupStopFailed)).detail)
         assert w.ask(StopGroup, group="mail", epoch=1, why="test") == ""
         await w.wait_for(GroupDown)
 

@@ -73,40 +73,40 @@ async def test_a_rehearsal_kills_nothing(w: World) -> None:
     assert ask(w) == "", "a rehearsal does not use the order up"
 
 
-async def test_each_order_is_carried_out_once(w: World) -> None:
+async def test_each_order_is_carried_out_once(w: World, expect_message) -> None:
     assert ask(w, resource="a") == ""
-    assert "already" in ask(w, resource="b")
-    assert "already" in ask(w, resource="b", number=6)
+    expect_message(ask(w, resource="b"))
+    expect_message(ask(w, resource="b", number=6))
     assert w.pid("b")
 
 
 @pytest.mark.parametrize(
-    ("given", "says"),
+    ("given", "data"),
     [
-        ({"epoch": 2}, "not up here under epoch 2"),
-        ({"group": "other"}, "not up here"),
-        ({"duration_ms": 10}, "a fault lasts"),
-        ({"duration_ms": 10**9}, "a fault lasts"),
-        ({"resource": "nosuch"}, "no service nosuch"),
-        ({"fault": Fault.STORAGE_LOSS}, "0 file systems"),
-        ({"fault": Fault.POWER_OFF}, "not a fault that a node can cause itself"),
+        ({"epoch": 2}, ("2",)),
+        ({"group": "other"}, ()),
+        ({"duration_ms": 10}, ()),
+        ({"duration_ms": 10**9}, ()),
+        ({"resource": "nosuch"}, ("nosuch",)),
+        ({"fault": Fault.STORAGE_LOSS}, ("0",)),
+        ({"fault": Fault.POWER_OFF}, ()),
     ],
 )
-async def test_what_is_refused(w: World, given: dict[str, object], says: str) -> None:
-    assert says in ask(w, **given)
+async def test_what_is_refused(w: World, given: dict[str, object], data, expect_message) -> None:
+    expect_message(ask(w, **given), *data)
     assert marks(w) == []
 
 
-async def test_nothing_in_maintenance(w: World) -> None:
+async def test_nothing_in_maintenance(w: World, expect_message) -> None:
     w.ask(Maintain, on=True)
-    assert "maintenance" in ask(w)
+    expect_message(ask(w))
     w.ask(Maintain, on=False)
 
 
-async def test_the_network_comes_back_by_the_timer(w: World) -> None:
+async def test_the_network_comes_back_by_the_timer(w: World, expect_message) -> None:
     assert ask(w, Fault.NETWORK_LOSS) == ""
     await w.wait_for(Practised, lambda n: n.result == "done")
-    assert "under way" in ask(w, number=8)
+    expect_message(ask(w, number=8))
     await w.wait_for(Practised, lambda n: n.result == "undone")
     assert marks(w) == ["start network-loss 1", "stop network-loss 1"]
 
@@ -132,10 +132,10 @@ async def test_without_root_s_word_nothing_is_done(w: World) -> None:
     assert not [n for n in w.notices if isinstance(n, Practised)]
 
 
-def test_the_fault_is_no_resource(tmp_path: Path) -> None:
+def test_the_fault_is_no_resource(tmp_path: Path, expect_message) -> None:
     spec = ResourceSpec(name="x", agent=DRILL_AGENT)
-    assert "cannot be a resource" in ANYTHING.refuse_resource(spec)
-    assert "cannot be a resource" in ANYTHING.refuse_resource(replace(spec, agent=f"ocf:{DRILL_AGENT}"))
+    expect_message(ANYTHING.refuse_resource(spec))
+    expect_message(ANYTHING.refuse_resource(replace(spec, agent=f"ocf:{DRILL_AGENT}")))
     bound = Policy(agents=("hamail:*",), mounts=(), units=(), secrets=(), fence_parameters=())
-    assert "drills = true" in bound.refuse_agent(DRILL_AGENT)
+    expect_message(bound.refuse_agent(DRILL_AGENT), "drills =")
     assert ANYTHING.refuse_agent(DRILL_AGENT) == ""

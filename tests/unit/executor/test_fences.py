@@ -21,6 +21,7 @@ from hamail.model.actions import (
     SwitchOn,
     SwitchPower,
 )
+from tests.messages import logged, mentions
 
 POLICY = Policy(agents=(), mounts=(), units=(), secrets=("/etc/s",), fence_parameters=())
 
@@ -96,29 +97,29 @@ async def turns():
 
 
 @pytest.mark.parametrize("timeout_ms", [0, -1, 600_001])
-async def test_a_time_limit_out_of_bounds_is_refused(fences, timeout_ms):
+async def test_a_time_limit_out_of_bounds_is_refused(fences, timeout_ms, expect_message):
     f, slow, _told = fences
-    assert "outside 1..600000" in f.run(fence(timeout_ms=timeout_ms))
-    assert "outside 1..600000" in f.check(check(timeout_ms=timeout_ms))
+    expect_message(f.run(fence(timeout_ms=timeout_ms)), "1..600000")
+    expect_message(f.check(check(timeout_ms=timeout_ms)), "1..600000")
     await turns()
     assert slow.begun == []
 
 
-async def test_more_at_once_than_the_limit_is_refused(fences):
+async def test_more_at_once_than_the_limit_is_refused(fences, expect_message):
     f, slow, told = fences
     assert all(f.run(fence(n, f"d{n}")) == "" for n in range(AT_ONCE_MAX))
-    assert "already running" in f.run(fence(99))
-    assert "already running" in f.check(check(99))
+    expect_message(f.run(fence(99)))
+    expect_message(f.check(check(99)))
     slow.go.set()
     await turns()
     assert len(told) == AT_ONCE_MAX and all(result.ok for result in told)
     assert f.run(fence(99)) == "", "there is room again"
 
 
-async def test_checks_leave_room_for_fences(fences):
+async def test_checks_leave_room_for_fences(fences, expect_message):
     f, slow, _told = fences
     assert all(f.check(check(n, f"d{n}")) == "" for n in range(AT_ONCE_MAX))
-    assert "already running" in f.check(check(98, "d98"))
+    expect_message(f.check(check(98, "d98")))
     assert f.run(fence(99, "d99")) == ""
     await turns()
     assert "fence n1 by d99" in slow.begun
@@ -163,25 +164,29 @@ async def test_a_fence_ends_the_check_under_way_which_comes_again_after_it(fence
     assert [type(x) for x in told] == [FenceResult, FenceChecked] and told[1].ok
 
 
-async def test_a_bug_leaves_no_order_without_an_answer(fences, caplog):
+async def test_a_bug_leaves_no_order_without_an_answer(fences, caplog, expect_message):
     f, _slow, told = fences
     f._agents = Bug()
     with caplog.at_level(logging.CRITICAL):
         assert f.run(fence(7)) == "" and f.check(check(8, "ipmi")) == ""
         await turns()
     done, checked = sorted(told, key=lambda x: isinstance(x, FenceChecked))
-    assert (done.order, done.target, done.ok) == (7, "n1", False) and "outcome unknown" in done.detail
-    assert (checked.device, checked.ok) == ("ipmi", False) and "a bug" in checked.detail
-    assert "RunFence failed" in caplog.text and "CheckFence failed" in caplog.text
+    assert (done.order, done.target, done.ok) == (7, "n1", False)
+    expect_message(done.detail)
+    assert (checked.device, checked.ok) == ("ipmi", False)
+    expect_message(checked.detail, "bug")
+    failed = logged(caplog, "CRITICAL")
+    assert all(any(mentions(line, order) for line in failed) for order in ("RunFence", "CheckFence"))
 
 
-async def test_what_this_node_does_not_allow_is_surely_not_done(fences):
+async def test_what_this_node_does_not_allow_is_surely_not_done(fences, expect_message):
     f, slow, told = fences
     assert f.run(fence(1, agent="/bin/sh")) == ""
     assert f.check(check(2, secret_files={"password": "/etc/s/none"})) == ""
     await turns()
     assert not any(x.ok for x in told) and slow.begun == []
-    assert told[0].detail.endswith("definitely not done") and "secret file for password" in told[1].detail
+    expect_message(told[0].detail)
+    expect_message(told[1].detail)
 
 
 async def test_a_fence_that_is_called_off_gives_no_answer(fences):
@@ -200,7 +205,9 @@ def switch(device="pdu", target="n1", **given):
 
 
 @pytest.mark.parametrize(("device", "target"), [("pdu", "n2"), ("ipmi", "n1")])
-async def test_a_fence_ends_the_drill_that_switches_its_target_on_or_uses_its_device(fences, device, target):
+async def test_a_fence_ends_the_drill_that_switches_its_target_on_or_uses_its_device(
+    fences, device, target, expect_message
+):
     """Power that comes back in the moment in which it was found off would be a fence of nothing."""
     f, slow, told = fences
     assert f.switch(switch(device, target)) == ""
@@ -209,7 +216,7 @@ async def test_a_fence_ends_the_drill_that_switches_its_target_on_or_uses_its_de
     await turns()
     assert slow.begun == [f"on {target} by {device}", "fence n1 by pdu"] and slow.at_once_max == 1
     assert [(x.order, x.result) for x in told] == [(7, "refused")]
-    assert "is being fenced" in f.switch(switch(device, target))
+    expect_message(f.switch(switch(device, target)))
     slow.go.set()
     await turns()
     assert told[1].ok and f.switch(switch(device, target)) == ""
@@ -250,12 +257,13 @@ async def test_a_fence_by_two_devices_goes_before_what_is_under_way_at_either(fe
     assert {x.device for x in told[1:]} == {"pdu", "ipmi"} and all(x.ok for x in told)
 
 
-async def test_power_comes_back_by_an_order_and_never_while_the_node_is_fenced(fences):
+async def test_power_comes_back_by_an_order_and_never_while_the_node_is_fenced(fences, expect_message):
     f, slow, told = fences
     wanted = SwitchOn(id=4, order=9, target="n1", outlets=(outlets(), outlets("ipmi")), timeout_ms=1000)
     assert f.handle(wanted) == ""
     await turns()
-    assert f.run(fence()) == "" and "is being fenced" in f.handle(wanted)
+    assert f.run(fence()) == ""
+    expect_message(f.handle(wanted))
     slow.go.set()
     await turns()
     assert [type(x) for x in told] == [SwitchedOn, FenceResult] and not told[0].ok and not told[0].final
@@ -276,9 +284,9 @@ async def test_what_switches_no_power_need_not_be_tried_again(fences):
     assert told[0].final and not told[0].ok and slow.begun == []
 
 
-async def test_plugs_of_one_request_are_limited(fences):
+async def test_plugs_of_one_request_are_limited(fences, expect_message):
     f, _slow, _told = fences
-    assert "more than 256 plugs" in f.run(fence(also=(outlets("pdu", *map(str, range(256))),)))
+    expect_message(f.run(fence(also=(outlets("pdu", *map(str, range(256))),))), "256")
 
 
 async def test_a_server_that_is_half_cut_gets_its_power_back_unless_it_is_fenced_again(fences):

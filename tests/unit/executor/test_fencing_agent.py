@@ -50,46 +50,51 @@ def test_host_argument_given_by_the_user_is_kept_unless_dynamic():
 
 
 @pytest.mark.parametrize(
-    ("action", "parameters", "said"),
+    ("action", "parameters"),
     [
-        ("reboot", {}, "is not one of"),
-        ("", {}, "is not one of"),
-        ("off", {"action": "on"}, "cannot be configured"),
-        ("off", {"ip": "a\naction=on"}, "line break"),
-        ("off", {"ip": "a\0"}, "zero byte"),
-        ("off", {"a=b": "c"}, "not a parameter name"),
-        ("off", {"a b": "c"}, "not a parameter name"),
+        ("reboot", {}),
+        ("", {}),
+        ("off", {"action": "on"}),
+        ("off", {"ip": "a\naction=on"}),
+        ("off", {"ip": "a\0"}),
+        ("off", {"a=b": "c"}),
+        ("off", {"a b": "c"}),
     ],
 )
-def test_what_cannot_be_passed_is_refused(action, parameters, said):
-    with pytest.raises(FenceError, match=said):
+def test_what_cannot_be_passed_is_refused(action, parameters, expect_message):
+    with pytest.raises(FenceError) as raised:
         compose(action, Device(name="d", agent="fence_apc", parameters=parameters, secrets={}), "n1", "plug", "1")
+    expect_message(raised.value)
 
 
-def test_host_argument_by_metadata():
+def test_host_argument_by_metadata(expect_message):
     assert parse_metadata("fence_apc", METADATA).host_argument == "plug"
     assert parse_metadata("fence_apc", METADATA.replace('name="ip"', 'name="port"')).host_argument == "port"
     assert parse_metadata("fence_apc", "<resource-agent/>").host_argument == ""
-    with pytest.raises(FenceError, match="not XML"):
+    with pytest.raises(FenceError) as raised:
         parse_metadata("fence_apc", "usage: fence_apc")
-    with pytest.raises(FenceError, match="entities"):
+    expect_message(raised.value)
+    with pytest.raises(FenceError) as raised:
         parse_metadata("fence_apc", '<!DOCTYPE a [<!ENTITY e "e">]><a/>')
+    expect_message(raised.value)
 
 
 @pytest.mark.parametrize("name", ["", "ipmilan", "fence_../../bin/sh", "../fence_apc", "fence_apc y"])
-def test_agent_names(name):
-    with pytest.raises(FenceError, match="not a fence agent"):
+def test_agent_names(name, expect_message):
+    with pytest.raises(FenceError) as raised:
         locate(name)
+    expect_message(raised.value)
 
 
-def test_missing_agent():
-    with pytest.raises(FenceError, match="install its package"):
+def test_missing_agent(expect_message):
+    with pytest.raises(FenceError) as raised:
         locate("fence_that_is_not_there")
+    expect_message(raised.value)
 
 
-def test_secrets_are_never_repeated():
+def test_secrets_are_never_repeated(expect_message):
     ended = Ended(exit_code=3, why="", stdout="", stderr="login with hunter2 denied\n")
-    assert explain(DEVICE, ended) == "of fence_apc ended with 3 (login denied): login with *** denied"
+    expect_message(explain(DEVICE, ended), "fence_apc", "3", "login with *** denied")
 
 
 class Script:
@@ -122,31 +127,29 @@ async def test_verified_off(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("off", "status", "said", "asked"),
+    ("off", "status", "asked"),
     [
-        (0, 0, "still on", 2),
-        (0, 1, "off was reported, but the status of", 2),
-        (0, "hang", "timed out", 2),
-        (1, 2, "off of .* ended with 1", 1),
-        (2, 2, "off of .* ended with 2", 1),
-        ("hang", 2, "timed out", 1),
+        (0, 0, 2),
+        (0, 1, 2),
+        (0, "hang", 2),
+        (1, 2, 1),
+        (2, 2, 1),
+        ("hang", 2, 1),
     ],
 )
-async def test_everything_else_is_a_failure(tmp_path, off, status, said, asked):
-    import re
-
+async def test_everything_else_is_a_failure(tmp_path, off, status, asked, expect_message):
     script = Script(tmp_path, off=off, status=status)
     why = (await script.agents.fence(script.feeds, "n1", 1000)).why
-    assert re.search(said, why)
+    expect_message(why, *([off] if off in (1, 2) else []))
     assert len(script.asked) == 1 + asked
 
 
-async def test_check(tmp_path):
+async def test_check(tmp_path, expect_message):
     plugs = {"n1": ("1",), "n2": ("2",)}
     script = Script(tmp_path, status=0)
     assert await script.agents.check(script.device, plugs, 1000) == Checked(off={"n1": (), "n2": ()})
     script = Script(tmp_path, status=4)
-    assert "status of n1 of" in (await script.agents.check(script.device, plugs, 1000)).why
+    expect_message((await script.agents.check(script.device, plugs, 1000)).why, "n1")
     script = Script(tmp_path, monitor=0)
     assert await script.agents.check(script.device, {}, 1000) == Checked()
     assert script.asked == ["metadata", "monitor"]
@@ -223,40 +226,43 @@ async def test_fence_through_the_executor(fence):
 
 @pytest.mark.root
 @pytest.mark.parametrize(
-    ("parameters", "said"),
+    ("parameters", "data"),
     [
-        ({"mode": "lies"}, "still on"),
-        ({"mode": "hang", "timeout_ms": 600}, "timed out"),
+        ({"mode": "lies"}, ()),
+        ({"mode": "hang", "timeout_ms": 600}, ()),
         ({"mode": "flood", "password": "x"}, None),
     ],
 )
-async def test_failures_through_the_executor(fence, parameters, said):
+async def test_failures_through_the_executor(fence, parameters, data, expect_message):
     async with world(fence) as w:
         assert w.ask(RunFence, **order(fence, **parameters)) == ""
         result = await w.wait_for(FenceResult)
-        if said is None:
+        if data is None:
             assert result.ok
         else:
-            assert not result.ok and said in result.detail
+            assert not result.ok
+            expect_message(result.detail, *data)
 
 
 @pytest.mark.root
-async def test_secret_open_to_all_is_not_used(fence):
+async def test_secret_open_to_all_is_not_used(fence, expect_message):
     (fence / "secret").chmod(0o644)
     async with world(fence) as w:
         assert w.ask(RunFence, **order(fence)) == ""
         result = await w.wait_for(FenceResult)
-        assert not result.ok and "can be read by everybody" in result.detail and "definitely not done" in result.detail
+        assert not result.ok
+        expect_message(result.detail)
         assert not (fence / "fence.log").exists()
 
 
 @pytest.mark.root
-async def test_agent_that_others_can_write_is_not_run(fence):
+async def test_agent_that_others_can_write_is_not_run(fence, expect_message):
     (fence / "fence_apc").chmod(0o777)
     async with world(fence) as w:
         assert w.ask(RunFence, **order(fence)) == ""
         result = await w.wait_for(FenceResult)
-        assert not result.ok and "not run" in result.detail
+        assert not result.ok
+        expect_message(result.detail)
         assert not (fence / "fence.log").exists()
 
 
@@ -268,7 +274,7 @@ def check_request(fence, **parameters):
 
 
 @pytest.mark.root
-async def test_check_through_the_executor(fence):
+async def test_check_through_the_executor(fence, expect_message):
     async with world(fence) as w:
         assert w.ask(CheckFence, **check_request(fence)) == ""
         assert await w.wait_for(FenceChecked) == FenceChecked(
@@ -277,7 +283,8 @@ async def test_check_through_the_executor(fence):
         (fence / "secret").write_text("wrong")
         assert w.ask(CheckFence, **check_request(fence)) == ""
         checked = await w.wait_for(FenceChecked)
-        assert not checked.ok and "login denied" in checked.detail and "wrong" not in checked.detail
+        assert not checked.ok and "wrong" not in checked.detail
+        expect_message(checked.detail)
 
 
 @pytest.mark.root
@@ -292,12 +299,12 @@ async def test_fence_goes_before_a_running_check(fence):
         assert (await w.wait_for(FenceChecked)).ok
 
 
-async def test_what_cuts_off_storage_only_is_never_switched_on_for_practice(tmp_path):
+async def test_what_cuts_off_storage_only_is_never_switched_on_for_practice(tmp_path, expect_message):
     """Its target still runs: `on` would let it write what it has in memory beside the new owner."""
     script = Script(tmp_path)
-    assert "does not switch power" in await script.agents.no_power(script.device)
+    expect_message(await script.agents.no_power(script.device))
     missing = Device(name="pdu", agent="fence_that_is_not_here", parameters={}, secrets={})
-    assert "no fence_that_is_not_here" in await script.agents.no_power(missing)
+    expect_message(await script.agents.no_power(missing), "fence_that_is_not_here")
     power = FenceAgents(_with_reboot)
     assert await power.no_power(script.device) == ""
 

@@ -84,59 +84,58 @@ async def test_two_strips(tmp_path):
     assert a.asked == ["status 1", "off 1", "status 1"] and b.asked == ["status 4", "off 4", "status 4"]
 
 
-async def test_nothing_is_cut_while_one_of_two_strips_does_not_answer(tmp_path):
+async def test_nothing_is_cut_while_one_of_two_strips_does_not_answer(tmp_path, expect_message):
     """Its feed has failed: the other one is all that the server has, and to cut that would prove nothing."""
     a, b = Strip(tmp_path, "fence_apc_a", name="pdu-a"), Strip(tmp_path, "fence_apc_b", name="pdu-b")
     alive = b.answer
     b.answer = lambda given: alive(given) if given["action"] == "metadata" else (1, "")
     why = await why_not(agents(a, b), [feed(a, "1"), feed(b, "4")], "n1", 1000)
     assert a.asked == ["status 1"]
-    assert why.startswith("plug 4 of pdu-b: status of ") and why.endswith("definitely not done")
+    expect_message(why, "4", "pdu-b")
 
 
-async def test_half_cut_is_no_fence_and_says_what_is_cut(tmp_path):
+async def test_half_cut_is_no_fence_and_says_what_is_cut(tmp_path, expect_message):
     a, b = Strip(tmp_path, "fence_apc_a", name="pdu-a"), Strip(tmp_path, "fence_apc_b", name="pdu-b", dead="4")
     fenced = await agents(a, b).fence([feed(a, "1"), feed(b, "4")], "n1", 1000)
     why = fenced.why
     assert fenced.half == (feed(a, "1"),)
-    assert why.startswith("plug 4 of pdu-b: off of ") and "relay stuck" in why
-    assert why.endswith("plug 1 of pdu-a is cut, but n1 may still be running on the others")
+    assert "relay stuck" in why
+    expect_message(why, "4", "pdu-b", "1", "pdu-a", "n1")
 
 
-async def test_one_that_cannot_be_called_keeps_the_others_from_being_cut(tmp_path):
+async def test_one_that_cannot_be_called_keeps_the_others_from_being_cut(tmp_path, expect_message):
     strip = Strip(tmp_path)
     missing = Device(name="pdu-b", agent="fence_that_is_not_here", parameters={}, secrets={})
     why = await why_not(agents(strip), [feed(strip, "1"), Feed(device=missing, plugs=("1",))], "n1", 1000)
-    assert "no fence_that_is_not_here" in why and why.endswith("definitely not done")
+    expect_message(why, "fence_that_is_not_here")
     assert strip.asked == []
 
 
-@pytest.mark.parametrize(
-    ("agent", "reason"), [("fence_crosslink", "cuts nothing"), ("fence_sbd", "only leaves a message")]
-)
-async def test_who_only_pings_or_leaves_a_message_has_cut_nothing(tmp_path, agent, reason):
+@pytest.mark.parametrize(("agent", "data"), [("fence_crosslink", ()), ("fence_sbd", ())])
+async def test_who_only_pings_or_leaves_a_message_has_cut_nothing(tmp_path, agent, data, expect_message):
     pretender = Strip(tmp_path, agent, name="pretender")
     why = await why_not(agents(pretender), [feed(pretender, "1")], "n1", 1000)
-    assert reason in why and why.endswith("definitely not done") and pretender.asked == []
-    assert reason in (await agents(pretender).check(pretender.device, {"n1": ("1",)}, 1000)).why
+    assert pretender.asked == []
+    expect_message(why, *data)
+    expect_message((await agents(pretender).check(pretender.device, {"n1": ("1",)}, 1000)).why, *data)
 
 
-async def test_off_of_a_plug_that_was_never_seen_on_proves_nothing(tmp_path):
+async def test_off_of_a_plug_that_was_never_seen_on_proves_nothing(tmp_path, expect_message):
     strip = Strip(tmp_path, off="7")
     fence = agents(strip)
     why = await why_not(fence, [feed(strip, "7")], "n1", 1000, seen_on=False)
-    assert why == ("pdu reported n1 as off before the fence, and never as on: the plug may be unused")
+    expect_message(why, "pdu", "n1")
     assert await why_not(fence, [feed(strip, "7")], "n1", 1000) == "", "it was seen on while the node ran"
 
 
-async def test_a_change_from_on_to_off_is_proof_also_when_the_order_is_repeated(tmp_path):
+async def test_a_change_from_on_to_off_is_proof_also_when_the_order_is_repeated(tmp_path, expect_message):
     strip = Strip(tmp_path)
     fence = agents(strip)
     for _again in range(2):
         assert await why_not(fence, [feed(strip, "1")], "n1", 1000, seen_on=False) == ""
     assert await fence.switch_on([feed(strip, "1")], "n1", 1000) == ""
     strip.on["1"] = False  # by somebody else
-    assert "off before the fence" in await why_not(fence, [feed(strip, "1")], "n1", 1000, seen_on=False)
+    expect_message(await why_not(fence, [feed(strip, "1")], "n1", 1000, seen_on=False))
 
 
 @pytest.mark.parametrize(
@@ -146,31 +145,34 @@ async def test_a_change_from_on_to_off_is_proof_also_when_the_order_is_repeated(
         "fence_of_a_kind_that_nobody_knows",
     ],
 )
-async def test_a_suspended_machine_is_not_off(tmp_path, agent):
+async def test_a_suspended_machine_is_not_off(tmp_path, agent, expect_message):
     """The hypervisor calls it off, so its `off` does nothing; resumed, it writes on."""
     host = Strip(tmp_path, agent, name="host", plugs=["mail1"], off=["mail1"])
     why = await why_not(agents(host), [feed(host, "mail1")], "n1", 1000)
-    assert "host reports n1 as off" in why and "suspended" in why
+    expect_message(why, "n1")
     host.on["mail1"] = True
     assert await why_not(agents(host), [feed(host, "mail1")], "n1", 1000) == ""
 
 
 @pytest.mark.parametrize("agent", ["fence_vmware_rest", "fence_pve", "fence_aws"])
-async def test_who_vouches_that_nobody_suspends_a_machine_is_believed_where_it_runs_nowhere_else(tmp_path, agent):
+async def test_who_vouches_that_nobody_suspends_a_machine_is_believed_where_it_runs_nowhere_else(
+    tmp_path, agent, expect_message
+):
     host = Strip(tmp_path, agent, name="host", plugs=["mail1"], off=["mail1"])
-    assert "never_suspended = true for host" in await why_not(agents(host), [feed(host, "mail1")], "n1", 1000)
+    expect_message(await why_not(agents(host), [feed(host, "mail1")], "n1", 1000), "never_suspended =", "host")
     fenced = await agents(host).fence([vouched(host, "mail1")], "n1", 1000, revive=True)
     assert fenced.why == "" and fenced.was_off and "on mail1" not in host.asked
     why = await why_not(agents(host), [vouched(host, "mail1")], "n1", 1000, seen_on=False)
-    assert "and never as on" in why
+    expect_message(why)
 
 
 @pytest.mark.parametrize("agent", ["fence_virsh", "fence_xvm", "fence_kubevirt"])
-async def test_a_machine_that_has_moved_to_another_host_is_not_off_whoever_vouches(tmp_path, agent):
+async def test_a_machine_that_has_moved_to_another_host_is_not_off_whoever_vouches(tmp_path, agent, expect_message):
     """Its old host keeps the definition, and calls it off. To switch it on there would start it twice."""
     host = Strip(tmp_path, agent, name="host", plugs=["mail1"], off=["mail1"])
     why = await why_not(agents(host), [vouched(host, "mail1")], "n1", 1000, revive=True)
-    assert "running on another host" in why and "never_suspended" not in why
+    assert "never_suspended" not in why
+    expect_message(why)
     assert "on mail1" not in host.asked
     host.on["mail1"] = True
     fence = agents(host)
@@ -197,12 +199,13 @@ async def test_a_machine_that_may_be_suspended_is_switched_on_so_that_its_off_co
     assert [x for x in host.asked if not x.startswith("status")] == ["off mail1", "on mail1", "off mail1"]
 
 
-async def test_what_cannot_be_switched_on_stays_a_case_for_a_person(tmp_path):
+async def test_what_cannot_be_switched_on_stays_a_case_for_a_person(tmp_path, expect_message):
     host = Strip(tmp_path, "fence_pve", name="host", plugs=["mail1"], off=["mail1"])
     before = host.answer
     host.answer = lambda given: (1, "") if given["action"] == "on" else before(given)
     why = await why_not(agents(host), [feed(host, "mail1")], "n1", 1000, revive=True)
-    assert "suspended" in why and "It could not be switched on" in why
+    assert "suspended" in why
+    expect_message(why)
 
 
 @pytest.mark.parametrize(("agent", "seen_on"), [("fence_virsh", True), ("fence_xvm", True), ("fence_pve", False)])
@@ -245,22 +248,22 @@ async def test_who_vouches_for_a_machine_has_it_cut_at_once(tmp_path, agent):
     assert "on mail1" not in host.asked
 
 
-async def test_a_cut_of_long_ago_proves_nothing_of_a_machine_that_was_on_since(tmp_path):
+async def test_a_cut_of_long_ago_proves_nothing_of_a_machine_that_was_on_since(tmp_path, expect_message):
     host = Strip(tmp_path, "fence_virsh", name="host", plugs=["mail1"])
     fence = agents(host)
     assert await why_not(fence, [feed(host, "mail1")], "n1", 1000) == ""
     host.on["mail1"], host.suspending = True, "refused"  # a person has switched it on
     assert await why_not(fence, [feed(host, "mail1")], "n1", 1000)
-    assert "suspended" in await why_not(fence, [feed(host, "mail1")], "n1", 1000)
+    expect_message(await why_not(fence, [feed(host, "mail1")], "n1", 1000))
 
 
-async def test_a_cut_proves_nothing_of_a_machine_that_has_joined_since(tmp_path):
+async def test_a_cut_proves_nothing_of_a_machine_that_has_joined_since(tmp_path, expect_message):
     """Somebody else has switched it on, and it was suspended before anybody here asked the device again."""
     host = Strip(tmp_path, "fence_virsh", name="host", plugs=["mail1"])
     fence = agents(host)
     for _again in range(2):
         assert await why_not(fence, [feed(host, "mail1")], "n1", 1000, life=7) == ""
-    assert "suspended" in await why_not(fence, [feed(host, "mail1")], "n1", 1000, life=12)
+    expect_message(await why_not(fence, [feed(host, "mail1")], "n1", 1000, life=12))
 
 
 async def test_an_agent_that_only_waits_is_believed_where_nothing_can_be_switched_on(tmp_path):
@@ -285,12 +288,14 @@ async def test_check_tells_which_plugs_are_off(tmp_path):
         ("", False),
     ],
 )
-async def test_a_plug_that_the_device_does_not_know_is_no_plug(tmp_path, listed, refused):
+async def test_a_plug_that_the_device_does_not_know_is_no_plug(tmp_path, listed, refused, expect_message):
     strip = Strip(tmp_path)
     strip.listed = strip.listed if listed is None else listed
     found = await agents(strip).check(strip.device, {"n1": ("99",)}, 1000)
     assert found.off == {"n1": ("99",)}
-    assert ("pdu knows no plug '99'" in found.why) is refused
+    assert ("'99'" in found.why) is refused
+    if refused:
+        expect_message(found.why, "pdu")
 
 
 async def test_names_that_lists_do_not_have_are_not_looked_for(tmp_path):
@@ -323,11 +328,12 @@ async def test_off_on_and_off_again_have_a_time_limit_each(tmp_path, monkeypatch
 
 
 @pytest.mark.parametrize("slow", ["on", "off"])
-async def test_a_machine_is_not_switched_on_and_off_for_ever(tmp_path, monkeypatch, slow):
+async def test_a_machine_is_not_switched_on_and_off_for_ever(tmp_path, monkeypatch, slow, expect_message):
     host = Strip(tmp_path, "fence_pve", name="host", plugs=["mail1"])
     fence, feeds = slow_agents(host, monkeypatch, **{slow: 65_000}), [feed(host, "mail1")]
     whys = [await why_not(fence, feeds, "n1", 60_000, revive=True) for _ in range(8)]
-    assert all(whys) and "timeout too short" in whys[-1]
+    assert all(whys)
+    expect_message(whys[-1])
     assert host.asked.count("on mail1") == 2
     assert await fence.switch_on(feeds, "n1", 90_000) == "", "by a person, who has raised the timeout"
     assert await why_not(fence, feeds, "n1", 90_000, revive=True) == ""

@@ -67,25 +67,26 @@ async def test_asking_again_is_one_look() -> None:
 
 
 @pytest.mark.parametrize(
-    ("script", "problem"),
+    "script",
     [
-        ("import time; time.sleep(60)", "took more than"),
-        (f"print('x' * {FACTS_BYTES_MAX + 9})", "cannot be checked"),
-        ("import sys; sys.exit(3)", "cannot be checked"),
-        ("print('this is no answer')", "cannot be checked"),
+        "import time; time.sleep(60)",
+        f"print('x' * {FACTS_BYTES_MAX + 9})",
+        "import sys; sys.exit(3)",
+        "print('this is no answer')",
     ],
 )
-async def test_a_child_that_misbehaves(script: str, problem: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_child_that_misbehaves(script: str, monkeypatch: pytest.MonkeyPatch, expect_message) -> None:
     monkeypatch.setattr(gather, "TIMEOUT_S", 0.5)
     notices: list[FactsGathered] = []
     gatherer = Gatherer(ANYTHING, notices.append, python(script))
     gatherer.begin([])
     found = await told(gatherer, notices)
-    assert found.facts is None and problem in found.problem
+    assert found.facts is None
+    expect_message(found.problem)
     await asyncio.sleep(0.01)  # the child is reaped while the loop still runs
 
 
-async def test_what_the_node_does_not_allow_is_not_looked_at(tmp_path: Path) -> None:
+async def test_what_the_node_does_not_allow_is_not_looked_at(tmp_path: Path, expect_message) -> None:
     """A hostile hamaild names what it likes as a mount point or a device: root looks only where it may act."""
     groups, refused = allowed_resources(
         [
@@ -100,4 +101,5 @@ async def test_what_the_node_does_not_allow_is_not_looked_at(tmp_path: Path) -> 
         POLICY,
     )
     assert [r.name for r in groups[0].resources] == ["good"]
-    assert len(refused) == 4 and all("resource " in why for why in refused)
+    assert len(refused) == 4
+    expect_message(refused, "allow.mounts")

@@ -33,12 +33,12 @@ def gone(pid: int) -> bool:
         return True
 
 
-async def test_clean_start_extend_stop(folder):
+async def test_clean_start_extend_stop(folder, expect_message):
     async with world(folder) as w:
         a = w.resource("storage")
         b = w.resource("imap", after=("storage",))
         group = w.group(a, b)
-        assert "cleaned" in w.start(group)
+        expect_message(w.start(group))
         assert (await w.clean(group)).ok
         assert w.start(group, epoch=7) == ""
         up = await w.wait_for(GroupUp)
@@ -46,15 +46,15 @@ async def test_clean_start_extend_stop(folder):
         assert [n.resource for n in w.notices if isinstance(n, ResourceUp)] == ["storage", "imap"]
         now = boottime_ns()
         assert w.ask(Extend, group="mail", epoch=7, soft_ns=now + 70 * 10**9, hard_ns=now + 80 * 10**9) == ""
-        assert "epoch 7" in w.ask(Extend, group="mail", epoch=6, soft_ns=now + 90 * 10**9, hard_ns=now + 99 * 10**9)
-        assert "forward" in w.ask(Extend, group="mail", epoch=7, soft_ns=now + 10**9, hard_ns=now + 2 * 10**9)
+        expect_message(w.ask(Extend, group="mail", epoch=6, soft_ns=now + 90 * 10**9, hard_ns=now + 99 * 10**9), "7")
+        expect_message(w.ask(Extend, group="mail", epoch=7, soft_ns=now + 10**9, hard_ns=now + 2 * 10**9))
         pids = [w.pid("storage"), w.pid("imap")]
         assert w.ask(StopGroup, group="mail", epoch=7, why="test") == ""
         down = await w.wait_for(GroupDown)
         assert down.epoch == 7 and down.stamps["stopped"] > 0
         assert all(gone(p) for p in pids)
         assert w.executor.welcome().groups == {}
-        assert "already held" in w.start(group, epoch=7)
+        expect_message(w.start(group, epoch=7))
 
 
 async def started(w, *resources, epoch=1, **deadlines):
@@ -80,19 +80,19 @@ async def test_resources_start_in_parallel_waves(folder):
 
 
 @pytest.mark.parametrize(
-    ("mode", "said", "fatal"),
+    ("mode", "data", "fatal"),
     [
-        ("start-77", "a strange end", False),
-        ("start-6", "ended with 6 (parameters are wrong everywhere)", True),
-        ("start-hang", "timed out after 300 ms", False),
-        ("start-killed", "killed by signal 11 (SIGSEGV)", False),
-        ("start-raise", "RuntimeError: a bug in the agent", False),
-        ("start-garbage", r"\xff\xfe bad ?[2J", False),
+        ("start-77", (), False),
+        ("start-6", ("6",), True),
+        ("start-hang", ("300",), False),
+        ("start-killed", ("11",), False),
+        ("start-raise", (), False),
+        ("start-garbage", ("\\xff\\xfe bad ?[2J",), False),
         ("start-flood", None, False),
     ],
 )
 @pytest.mark.parametrize("provider", ["hamail", "other"])
-async def test_start_failures_stop_what_was_started(folder, mode, said, fatal, provider):
+async def test_start_failures_stop_what_was_started(folder, mode, data, fatal, provider, expect_message):
     write_agent(folder / "agents", provider, "service")
     async with world(folder) as w:
         good = w.resource("good")
@@ -100,44 +100,47 @@ async def test_start_failures_stop_what_was_started(folder, mode, said, fatal, p
         group = w.group(good, bad)
         assert (await w.clean(group)).ok
         assert w.start(group) == ""
-        if said is None:  # the flood is drained and does no harm
+        if data is None:  # the flood is drained and does no harm
             await w.wait_for(GroupUp)
             return
         failed = await w.wait_for(GroupStartFailed)
         assert failed.clean and failed.resource == "bad"
-        assert said in failed.detail
+        expect_message(failed.detail, *data)
         assert gone(w.pid("good"))
         assert w.executor.welcome().groups == {}
 
 
-async def test_unknown_parameter_and_agent_are_refused_before_anything_runs(folder):
+async def test_unknown_parameter_and_agent_are_refused_before_anything_runs(folder, expect_message):
     async with world(folder) as w:
         good = w.resource("good")
-        for bad, said in (
-            (w.resource("bad", colour="blue"), "service has no parameter colour; it has delay, mode"),
-            (w.resource("bad", agent="hamail:nothing"), "there is no agent hamail:nothing"),
-            (w.resource("bad", agent="hamail:../service"), "not an agent name"),
+        for bad, data in (
+            (w.resource("bad", colour="blue"), ("colour", "delay, mode")),
+            (w.resource("bad", agent="hamail:nothing"), ("hamail:nothing",)),
+            (w.resource("bad", agent="hamail:../service"), ("../service",)),
         ):
             group = w.group(good, bad)
             cleaned = await w.clean(group)
-            assert not cleaned.ok and said in cleaned.detail
-            assert "not been cleaned" in w.start(group)
+            assert not cleaned.ok
+            expect_message(cleaned.detail, *data)
+            expect_message(w.start(group))
         assert (await w.clean(w.group(good))).ok
         assert w.start(w.group(good, w.resource("bad", colour="blue"))) == ""
         failed = await w.wait_for(GroupStartFailed)
-        assert failed.clean and "no parameter colour" in failed.detail
+        assert failed.clean
+        expect_message(failed.detail)
         assert "start" not in w.log("good")
 
 
-async def test_writable_agent_is_not_run(folder):
+async def test_writable_agent_is_not_run(folder, expect_message):
     path = write_agent(folder / "agents", "hamail", "open")
     path.chmod(0o777)
     async with world(folder) as w:
         cleaned = await w.clean(w.group(w.resource("x", agent="hamail:open")))
-        assert not cleaned.ok and "can be written by users other than root" in cleaned.detail
+        assert not cleaned.ok
+        expect_message(cleaned.detail)
 
 
-async def test_killed_service_is_noticed_without_a_monitor_and_restarted(folder):
+async def test_killed_service_is_noticed_without_a_monitor_and_restarted(folder, expect_message):
     async with world(folder) as w:
         await started(w, w.resource("storage"), w.resource("smtp", after=("storage",)))
         pid = w.pid("smtp")
@@ -145,7 +148,8 @@ async def test_killed_service_is_noticed_without_a_monitor_and_restarted(folder)
         os.kill(pid, signal.SIGKILL)
         failed = await w.wait_for(ResourceFailed)
         noticed_ms = (time.monotonic() - killed) * 1000
-        assert failed.resource == "smtp" and f"process {pid}" in failed.detail and not failed.fatal
+        assert failed.resource == "smtp" and not failed.fatal
+        expect_message(failed.detail, pid)
         assert w.executor.welcome().groups["mail"].resources == {"storage": "up", "smtp": "failed"}
         assert w.ask(RestartResource, group="mail", epoch=1, resource="smtp") == ""
         restarted = await w.wait_for(ResourceRestarted)
@@ -230,12 +234,12 @@ async def test_a_restart_waits_for_the_one_of_its_storage(folder):
         assert [(n.resource, n.ok) for n in told] == [("storage", True), ("smtp", True)]
 
 
-async def test_failing_monitor_is_told_once_and_recovery_too(folder):
+async def test_failing_monitor_is_told_once_and_recovery_too(folder, expect_message):
     async with world(folder) as w:
         await started(w, w.resource("sick", mode="sick", monitor_interval_ms=500))
         (folder / "sick.state.sick").touch()
         failed = await w.wait_for(ResourceFailed)
-        assert failed.detail == "monitor ended with 1 (failed): it is sick"
+        expect_message(failed.detail, "monitor", "1", "it is sick")
         w.notices.clear()
         (folder / "sick.state.sick").unlink()
         assert (await w.wait_for(ResourceUp)).resource == "sick"
@@ -288,7 +292,7 @@ async def test_lying_stop_of_an_agent_that_tells_nothing_is_seen_in_the_cgroup(f
         assert gone(pid)
 
 
-async def test_stop_that_cannot_be_verified_keeps_the_group_held(folder):
+async def test_stop_that_cannot_be_verified_keeps_the_group_held(folder, expect_message):
     text = """\
         #!/bin/sh
         case $1 in
@@ -305,11 +309,12 @@ async def test_stop_that_cannot_be_verified_keeps_the_group_held(folder):
         await started(w, ghost, w.resource("under"))
         assert w.ask(StopGroup, group="mail", epoch=1, why="test") == ""
         failed = await w.wait_for(GroupStopFailed)
-        assert failed.resource == "ghost" and "the ghost stays" in failed.detail and "cannot verify" in failed.detail
+        assert failed.resource == "ghost"
+        expect_message(failed.detail, "ghost stays")
         assert w.executor.welcome().groups["mail"].state == "stop_failed"
         (folder / "ghost").unlink()  # an operator has helped: but the kernel shows nothing of it, so rc 1 still counts
         assert w.ask(StopGroup, group="mail", epoch=1, why="again") == ""
-        assert "the ghost stays" in (await w.wait_for(GroupStopFailed)).detail
+        expect_message((await w.wait_for(GroupStopFailed)).detail, "ghost stays")
 
 
 async def test_clean_up_finds_and_stops_leftovers(folder):
@@ -324,37 +329,37 @@ async def test_clean_up_finds_and_stops_leftovers(folder):
         assert all(gone(p) for p in pids)
 
 
-async def test_stop_of_a_group_not_held_verifies(folder):
+async def test_stop_of_a_group_not_held_verifies(folder, expect_message):
     async with world(folder) as w:
         group = w.group(w.resource("a"))
-        assert "not configured" in w.ask(StopGroup, group="mail", epoch=3, why="test")
+        expect_message(w.ask(StopGroup, group="mail", epoch=3, why="test"))
         assert (await w.clean(group)).ok
         assert w.ask(StopGroup, group="mail", epoch=3, why="test") == ""
         assert (await w.wait_for(GroupDown)).epoch == 3
 
 
-async def test_an_epoch_that_was_said_to_be_stopped_is_never_started(folder):
+async def test_an_epoch_that_was_said_to_be_stopped_is_never_started(folder, expect_message):
     """Whoever hears of that stop may start the group elsewhere, however late."""
     async with world(folder) as w:
         group = w.group(w.resource("a"))
         assert (await w.clean(group)).ok
         assert w.ask(StopGroup, group="mail", epoch=3, why="test") == ""
-        assert "found stopped" in w.start(group, epoch=3)  # also while that is still being verified
+        expect_message(w.start(group, epoch=3))  # also while that is still being verified
         await w.wait_for(GroupDown)
-        assert "found stopped" in w.start(group, epoch=3)
+        expect_message(w.start(group, epoch=3))
         assert w.log("a").count("start") == 0
         assert w.start(group, epoch=4) == ""
         await w.wait_for(GroupUp)
 
 
-async def test_stop_during_start(folder):
+async def test_stop_during_start(folder, expect_message):
     async with world(folder) as w:
         group = w.group(w.resource("a"), w.resource("b", after=("a",), mode="start-hang"))
         assert (await w.clean(group)).ok
         assert w.start(group, epoch=5) == ""
         await w.wait_for(ResourceUp)
         pid = w.pid("a")
-        assert "newer" in w.ask(StopGroup, group="mail", epoch=4, why="test")
+        expect_message(w.ask(StopGroup, group="mail", epoch=4, why="test"))
         assert w.ask(StopGroup, group="mail", epoch=5, why="test") == ""
         assert (await w.wait_for(GroupDown)).epoch == 5
         assert gone(pid)

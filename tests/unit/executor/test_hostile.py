@@ -127,57 +127,57 @@ async def asked(client: Client, spec: GroupSpec) -> str:
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("given", "data"),
     [
-        ({"agent": "other:x"}, "agent other:x is not allowed on this node"),
-        ({"agent": "ocf:other:x"}, "not allowed on this node"),
-        ({"agent": "../../bin:sh"}, "not an agent name"),
-        ({"agent": "hamail:../../../bin/sh"}, "not an agent name"),
-        ({"agent": "hamail:.."}, "not an agent name"),
-        ({"agent": "hamail:x\n"}, "not an agent name"),
-        ({"agent": "hamail:service", "LD_PRELOAD": "/tmp/x.so"}, "has no parameter LD_PRELOAD"),
-        ({"agent": "hamail:systemd", "unit": "ssh.service"}, "may not be moved by hamail"),
-        ({"agent": "hamail:systemd", "unit": "debug-shell.service"}, "may not be moved by hamail"),
-        ({"agent": "hamail:systemd", "unit": "poweroff.target"}, "may not be moved by hamail"),
-        ({"agent": "hamail:systemd", "unit": "postfix.target"}, "may not be moved by hamail"),
-        ({"agent": "hamail:systemd", "unit": "nftables"}, "may not be moved by hamail"),
-        ({"agent": "hamail:postfix", "unit": "user.slice"}, "may not be moved by hamail"),
-        ({"agent": "hamail:filesystem", "device": "/dev/x", "directory": "/etc"}, "nothing may be mounted at /etc"),
-        ({"agent": "hamail:filesystem", "device": "/dev/x", "directory": "/"}, "not a plain absolute path"),
-        ({"agent": "hamail:filesystem", "device": "/dev/x", "directory": "/srv/../etc"}, "not a plain absolute path"),
-        ({"agent": "hamail:filesystem", "device": "/dev/x", "directory": "//srv"}, "not a plain absolute path"),
-        ({"agent": "hamail:filesystem", "device": "/home/x/disk", "directory": "/srv/m"}, "not a device below /dev"),
-        ({"agent": "hamail:filesystem", "device": "/dev/../home/x", "directory": "/srv/m"}, "not a device below /dev"),
-        ({"agent": "hamail:postfix", "config_dir": "/tmp"}, "can be written by users other than root"),
-        ({"agent": "hamail:postfix", "probe_password_file": "/etc/shadow"}, "not in a folder of secrets"),
-        ({"agent": "hamail:postfix", "probe_password_file": "/etc/hamail/secrets/../../shadow"}, "not in a folder"),
+        ({"agent": "other:x"}, ("other:x",)),
+        ({"agent": "ocf:other:x"}, ()),
+        ({"agent": "../../bin:sh"}, ()),
+        ({"agent": "hamail:../../../bin/sh"}, ()),
+        ({"agent": "hamail:.."}, ()),
+        ({"agent": "hamail:x\n"}, ()),
+        ({"agent": "hamail:service", "LD_PRELOAD": "/tmp/x.so"}, ("LD_PRELOAD",)),
+        ({"agent": "hamail:systemd", "unit": "ssh.service"}, ()),
+        ({"agent": "hamail:systemd", "unit": "debug-shell.service"}, ()),
+        ({"agent": "hamail:systemd", "unit": "poweroff.target"}, ()),
+        ({"agent": "hamail:systemd", "unit": "postfix.target"}, ()),
+        ({"agent": "hamail:systemd", "unit": "nftables"}, ()),
+        ({"agent": "hamail:postfix", "unit": "user.slice"}, ()),
+        ({"agent": "hamail:filesystem", "device": "/dev/x", "directory": "/etc"}, ("/etc",)),
+        ({"agent": "hamail:filesystem", "device": "/dev/x", "directory": "/"}, ()),
+        ({"agent": "hamail:filesystem", "device": "/dev/x", "directory": "/srv/../etc"}, ()),
+        ({"agent": "hamail:filesystem", "device": "/dev/x", "directory": "//srv"}, ()),
+        ({"agent": "hamail:filesystem", "device": "/home/x/disk", "directory": "/srv/m"}, ("/dev",)),
+        ({"agent": "hamail:filesystem", "device": "/dev/../home/x", "directory": "/srv/m"}, ("/dev",)),
+        ({"agent": "hamail:postfix", "config_dir": "/tmp"}, ()),
+        ({"agent": "hamail:postfix", "probe_password_file": "/etc/shadow"}, ()),
+        ({"agent": "hamail:postfix", "probe_password_file": "/etc/hamail/secrets/../../shadow"}, ()),
     ],
 )
 async def test_resources_that_reach_too_far(
-    process: Process, hostile: Client, given: dict[str, str], said: str
+    process: Process, hostile: Client, given: dict[str, str], data, expect_message
 ) -> None:
-    assert said in await asked(hostile, group(bad=given))
+    expect_message(await asked(hostile, group(bad=given)), *data)
     assert not mark(process).exists(), mark(process).read_text()
 
 
 @pytest.mark.parametrize(
-    ("agent", "parameters", "plug", "secrets", "said"),
+    ("agent", "parameters", "plug", "secrets", "data"),
     [
-        ("/bin/sh", {}, "1", {}, "is not a fence agent"),
-        ("/sbin/poweroff", {}, "1", {}, "is not a fence agent"),
-        ("fence_../../bin/sh", {}, "1", {}, "is not a fence agent"),
-        ("{fence}", {"ipmitool_path": "/tmp/x"}, "1", {}, "can make root run or write anything"),
-        ("{fence}", {"debug_file": "/etc/cron.d/x"}, "1", {}, "can make root run or write anything"),
-        ("{fence}", {"ssh_options": "-oProxyCommand=id"}, "1", {}, "can make root run or write anything"),
-        ("{fence}", {"passwd_script": "/tmp/x"}, "1", {}, "can make root run or write anything"),
-        ("{fence}", {"ip": "-oProxyCommand=id"}, "1", {}, "may treat as special"),
-        ("{fence}", {"ip": "10.0.0.1 -oProxyCommand=id"}, "1", {}, "may treat as special"),
-        ("{fence}", {"ip": "$(id)"}, "1", {}, "may treat as special"),
-        ("{fence}", {"ip": "10.0.0.1\naction=on"}, "1", {}, "may treat as special"),
-        ("{fence}", {"ip": "10.0.0.1"}, "1 -x", {}, "unusual characters"),
-        ("{fence}", {"colour": "red"}, "1", {}, "has no parameter colour"),
-        ("{fence}", {}, "1", {"password": "/etc/shadow"}, "not in a folder of secrets"),
-        ("{fence}", {}, "1", {"password": "/etc/hamail/secrets/../pki/node.key"}, "not in a folder of secrets"),
+        ("/bin/sh", {}, "1", {}, ()),
+        ("/sbin/poweroff", {}, "1", {}, ()),
+        ("fence_../../bin/sh", {}, "1", {}, ()),
+        ("{fence}", {"ipmitool_path": "/tmp/x"}, "1", {}, ()),
+        ("{fence}", {"debug_file": "/etc/cron.d/x"}, "1", {}, ()),
+        ("{fence}", {"ssh_options": "-oProxyCommand=id"}, "1", {}, ()),
+        ("{fence}", {"passwd_script": "/tmp/x"}, "1", {}, ()),
+        ("{fence}", {"ip": "-oProxyCommand=id"}, "1", {}, ()),
+        ("{fence}", {"ip": "10.0.0.1 -oProxyCommand=id"}, "1", {}, ()),
+        ("{fence}", {"ip": "$(id)"}, "1", {}, ()),
+        ("{fence}", {"ip": "10.0.0.1\naction=on"}, "1", {}, ()),
+        ("{fence}", {"ip": "10.0.0.1"}, "1 -x", {}, ()),
+        ("{fence}", {"colour": "red"}, "1", {}, ("colour",)),
+        ("{fence}", {}, "1", {"password": "/etc/shadow"}, ()),
+        ("{fence}", {}, "1", {"password": "/etc/hamail/secrets/../pki/node.key"}, ()),
     ],
 )
 async def test_fence_orders_that_reach_too_far(
@@ -187,7 +187,8 @@ async def test_fence_orders_that_reach_too_far(
     parameters: dict[str, str],
     plug: str,
     secrets: dict[str, str],
-    said: str,
+    data,
+    expect_message,
 ) -> None:
     given = {
         "device": "pdu",
@@ -198,19 +199,21 @@ async def test_fence_orders_that_reach_too_far(
     }
     hostile.send(RunFence(id=1, order=1, target="n2", plug=plug, **given))
     fenced = await hostile.next(FenceResult)
-    assert not fenced.ok and said in fenced.detail and "definitely not done" in fenced.detail
+    assert not fenced.ok
+    expect_message(fenced.detail, *data)
     hostile.send(CheckFence(id=2, plugs={"n2": plug}, **given))
     checked = await hostile.next(FenceChecked)
-    assert not checked.ok and said in checked.detail
+    assert not checked.ok
+    expect_message(checked.detail, *data)
     assert not mark(process).exists(), mark(process).read_text()
 
 
-async def test_an_agent_that_others_could_have_changed(process: Process, hostile: Client) -> None:
+async def test_an_agent_that_others_could_have_changed(process: Process, hostile: Client, expect_message) -> None:
     path = process.folder / "agents" / "hamail" / "filesystem"
     os.chown(path, NOBODY, 0)
     try:
         spec = group(bad={"agent": "hamail:filesystem", "device": "/dev/x", "directory": "/srv/m"})
-        assert f"belongs to user {NOBODY}" in await asked(hostile, spec)
+        expect_message(await asked(hostile, spec), NOBODY)
     finally:
         os.chown(path, 0, 0)
     assert not mark(process).exists()
@@ -223,10 +226,10 @@ async def test_a_link_in_the_way_of_a_mount_point(tmp_path: Path) -> None:
     spec = ResourceSpec(
         name="s", agent="hamail:filesystem", parameters={"device": "/dev/x", "directory": str(tmp_path / "mail")}
     )
-    assert "can be written by users other" in policy.refuse_resource(spec) or "link" in policy.refuse_resource(spec)
+    assert spec.parameters["directory"] in policy.refuse_resource(spec)
 
 
-async def test_no_new_line_in_the_executor_s_log(process: Process, hostile: Client) -> None:
+async def test_no_new_line_in_the_executor_s_log(process: Process, hostile: Client, expect_message) -> None:
     spec = group(good={"agent": "hamail:service", "state": str(process.folder / "s")})
     hostile.send(Configure(id=1, cluster="c", groups=(spec,)))
     hostile.send(CleanUp(id=2))
@@ -237,18 +240,18 @@ async def test_no_new_line_in_the_executor_s_log(process: Process, hostile: Clie
     )
     hostile.send(StopGroup(id=4, group="mail", epoch=99, why="x\nCRITICAL forged\x1b[2J"))
     hostile.send(StopGroup(id=5, group="y\nCRITICAL forged", epoch=99, why=""))
-    assert "is not configured here" in (await hostile.next(Refused)).why
+    expect_message((await hostile.next(Refused)).why)
     await until(lambda: "CRITICAL forged" in process.log() and "[2J" in process.log(), PATIENCE_S)
     assert "\nCRITICAL forged" not in process.log() and "\x1b" not in process.log()
 
 
-async def test_a_flood_of_requests_is_bounded(process: Process, hostile: Client) -> None:
+async def test_a_flood_of_requests_is_bounded(process: Process, hostile: Client, expect_message) -> None:
     """Each would fork an agent: they are refused long before the machine is full of them."""
     spec = group(slow={"agent": "hamail:service", "state": str(process.folder / "f"), "mode": "ok", "delay": "1"})
     for number in range(600):
         hostile.send(Configure(id=number, cluster="c", groups=(spec,)))
         hostile.send(StopGroup(id=number, group="mail", epoch=1000 + number, why=""))
-    assert "too many operations" in (await hostile.next(Refused)).why
+    expect_message((await hostile.next(Refused)).why)
     found = subprocess.run(["pgrep", "-f", str(process.folder)], check=False, capture_output=True)
     assert len(found.stdout.split()) < 300
 
@@ -258,27 +261,27 @@ def order(path: str, *arguments: str, join: tuple[str, ...] = (), **environment:
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("given", "data"),
     [
-        (order("/bin/sh", "-c", "id"), "neither an agent"),
-        (order("{a}/hamail/service", "-c"), "one action only"),
-        (order("{a}/hamail/service", "start", "x"), "one action only"),
-        (order("{a}/hamail/../../../bin/sh", "start"), "neither an agent"),
-        (order("{a}/hamail/..", "start"), "neither an agent"),
-        (order("/usr/sbin/fence_x", "--help"), "neither an agent"),
-        (order("{a}/hamail/service", "start", LD_PRELOAD="/tmp/x"), "LD_PRELOAD"),
-        (order("{a}/hamail/service", "start", PYTHONPATH="/tmp"), "PYTHONPATH"),
-        (order("{a}/hamail/service", "start", PATH="/tmp:/bin"), "PATH of its own"),
-        (order("{a}/hamail/service", "start", join=("/etc/passwd",)), "not a control group"),
+        (order("/bin/sh", "-c", "id"), ()),
+        (order("{a}/hamail/service", "-c"), ()),
+        (order("{a}/hamail/service", "start", "x"), ()),
+        (order("{a}/hamail/../../../bin/sh", "start"), ()),
+        (order("{a}/hamail/..", "start"), ()),
+        (order("/usr/sbin/fence_x", "--help"), ()),
+        (order("{a}/hamail/service", "start", LD_PRELOAD="/tmp/x"), ("LD_PRELOAD",)),
+        (order("{a}/hamail/service", "start", PYTHONPATH="/tmp"), ()),
+        (order("{a}/hamail/service", "start", PATH="/tmp:/bin"), ()),
+        (order("{a}/hamail/service", "start", join=("/etc/passwd",)), ()),
         (
             order("{a}/hamail/service", "start", join=("/sys/fs/cgroup/../../../tmp/cgroup.procs",)),
-            "not a control group",
+            (),
         ),
-        (order("{a}/hamail/gone", "start"), "No such file"),
+        (order("{a}/hamail/gone", "start"), ()),
     ],
 )
 def test_what_the_agent_server_does_not_run_for_an_executor_that_is_no_longer_ours(
-    process: Process, given: Spawn, said: str
+    process: Process, given: Spawn, data, expect_message
 ) -> None:
     agents = process.folder / "agents"
     order = Spawn(
@@ -288,7 +291,7 @@ def test_what_the_agent_server_does_not_run_for_an_executor_that_is_no_longer_ou
         environment=given.environment,
         join_files=given.join_files,
     )
-    assert said in bounds.refuse(order, (agents,))
+    expect_message(bounds.refuse(order, (agents,)), *data)
 
 
 def test_what_an_ordinary_configuration_needs_is_allowed() -> None:

@@ -1,6 +1,7 @@
 """The whole process: readiness, SIGTERM, a crash and its restart, the watchdog's magic close, its size."""
 
 import asyncio
+import errno
 import os
 import signal
 import subprocess
@@ -21,6 +22,7 @@ from hamail.executor.processes import Processes
 from hamail.model.actions import Accepted, Cleaned, CleanUp, Configure, GroupUp, Maintain, Refused, StartGroup
 from hamail.model.spec import GroupSpec, ResourceSpec
 from hamail.model.state import Evidence
+from tests.messages import logged, mentions
 from tests.unit.executor.process import SERVICE, Process, remove_leftovers
 from tests.unit.executor.world import PATIENCE_S, Client, root_folder, write_agent
 
@@ -69,11 +71,11 @@ def gone(pid: int) -> bool:
     return not psutil.pid_exists(pid) or psutil.Process(pid).status() == "zombie"
 
 
-async def test_sigterm_stops_what_is_held_and_closes_the_watchdog(process):
+async def test_sigterm_stops_what_is_held_and_closes_the_watchdog(process, expect_message):
     pid = await bring_up(process)
     assert process.stop() == 0
     assert gone(pid)
-    assert "verified stopped" in process.log()
+    expect_message([line for line in process.log().splitlines() if mentions(line, "mail")][-1], replace={r"\d+": "N"})
     assert not process.socket.exists()
 
 
@@ -95,7 +97,7 @@ async def test_crash_leaves_services_and_the_next_life_cleans_up(process):
     await bring_up(process, epoch=2)
 
 
-async def test_a_restarted_executor_does_not_feed_a_watchdog_that_was_given_up(process):
+async def test_a_restarted_executor_does_not_feed_a_watchdog_that_was_given_up(process, expect_message):
     await bring_up(process)
     process.stop(signal.SIGKILL)
     ledger = process.folder / "run-executor" / "executor.held"
@@ -104,19 +106,20 @@ async def test_a_restarted_executor_does_not_feed_a_watchdog_that_was_given_up(p
     ledger.write_bytes(msgspec.json.encode(page | {"doomed": "a group was not stopped in time"}))
     process.start()
     watchdog = (await Client.connect(process.socket)).welcome.watchdog
-    assert not watchdog.armed and watchdog.detail == "not fed any more: a group was not stopped in time"
+    assert not watchdog.armed
+    expect_message(watchdog.detail)
     process.stop(signal.SIGKILL)
     ledger.write_bytes(msgspec.json.encode(page | {"doomed": "x", "groups": [], "boot_id": "the boot before"}))
     process.start()
-    assert "not fed" not in (await Client.connect(process.socket)).welcome.watchdog.detail
+    expect_message((await Client.connect(process.socket)).welcome.watchdog.detail, os.strerror(errno.ENOTTY))
     process.stop(signal.SIGKILL)
     ledger.write_bytes(b"garbage")
     process.start()
-    assert "cannot be read" in (await Client.connect(process.socket)).welcome.watchdog.detail
+    expect_message((await Client.connect(process.socket)).welcome.watchdog.detail)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
-async def test_an_executor_replaced_during_maintenance_touches_nothing(process, number):
+async def test_an_executor_replaced_during_maintenance_touches_nothing(process, number, expect_message):
     pid = await bring_up(process)
     client = await Client.connect(process.socket)
     client.send(Maintain(id=4, on=True))
@@ -128,7 +131,7 @@ async def test_an_executor_replaced_during_maintenance_touches_nothing(process, 
         assert client.welcome.maintenance and not client.welcome.clean
         client.send(Configure(id=1, cluster="c", groups=(group_in(process.folder),)))
         client.send(CleanUp(id=2))
-        assert "maintenance" in (await client.next(Refused)).why
+        expect_message((await client.next(Refused)).why)
         assert not gone(pid)
         process.stop(signal.SIGKILL)
     process.start()
@@ -140,7 +143,7 @@ async def test_an_executor_replaced_during_maintenance_touches_nothing(process, 
     assert gone(pid)
 
 
-async def test_only_one_executor_per_node(process):
+async def test_only_one_executor_per_node(process, expect_message):
     second = subprocess.run(
         [sys.executable, "-m", "hamail.executor", "--config", str(process.folder / "node.toml"), "--no-systemd"],
         env=os.environ | {"PYTHONPATH": os.getcwd()},
@@ -149,7 +152,8 @@ async def test_only_one_executor_per_node(process):
         check=False,
         timeout=PATIENCE_S,
     )
-    assert second.returncode == 1 and "another hamail-executor is already running" in second.stderr
+    assert second.returncode == 1
+    expect_message(second.stderr)
 
 
 @pytest.mark.privileged
@@ -160,11 +164,12 @@ async def test_size_of_executor_and_agent_server(process):
     assert pss < 45
 
 
-def test_only_root_runs_it(monkeypatch):
+def test_only_root_runs_it(monkeypatch, expect_message):
     monkeypatch.setattr(main_module, "forbid_core_dumps", lambda: None)  # it would be for the whole test run
     monkeypatch.setattr(main_module.os, "geteuid", lambda: 65534)
     done = CliRunner().invoke(options.main, ["--no-systemd"])
-    assert done.exit_code == 1 and "must run as root" in done.output
+    assert done.exit_code == 1
+    expect_message(done.output)
 
 
 def test_what_is_wrong_with_its_configuration_is_told(tmp_path):
@@ -180,7 +185,7 @@ def test_what_is_wrong_with_its_configuration_is_told(tmp_path):
     assert "Traceback" not in done.stderr
 
 
-def test_memory_that_cannot_be_locked_is_told_and_no_reason_to_stop(monkeypatch, caplog):
+def test_memory_that_cannot_be_locked_is_told_and_no_reason_to_stop(monkeypatch, caplog, expect_message):
     class Refuses:
         def mlockall(self, _flags):
             main_module.ctypes.set_errno(12)
@@ -189,7 +194,7 @@ def test_memory_that_cannot_be_locked_is_told_and_no_reason_to_stop(monkeypatch,
     monkeypatch.setattr(main_module.ctypes, "CDLL", lambda *_a, **_k: Refuses())
     with caplog.at_level("INFO"):
         main_module._lock_memory()
-    assert "memory is not locked: Cannot allocate memory" in caplog.text
+    expect_message(logged(caplog, "INFO"), "Cannot allocate memory")
 
 
 async def served(folder, agents, watchdog_device=None):
@@ -198,7 +203,7 @@ async def served(folder, agents, watchdog_device=None):
     return await main_module._serve(place, Processes.fork((agents,)), main_module.notify.Notifier(None))
 
 
-async def test_a_bug_in_the_pulse_ends_the_process_and_leaves_the_watchdog_armed(monkeypatch, caplog):
+async def test_a_bug_in_the_pulse_ends_the_process_and_leaves_the_watchdog_armed(monkeypatch, caplog, expect_message):
     """What feeds the watchdog is gone, so it must bite, whatever was verified on the way out."""
 
     async def bug(_executor):
@@ -210,11 +215,11 @@ async def test_a_bug_in_the_pulse_ends_the_process_and_leaves_the_watchdog_armed
     with root_folder() as folder:
         assert await served(folder, folder / "agents") == 1
     assert disarmed == []
-    assert "the executor's pulse has ended" in caplog.text and "ValueError: a bug" in caplog.text
-    assert "the watchdog stays armed" in caplog.text
+    assert "ValueError: a bug" in caplog.text
+    expect_message(logged(caplog, "CRITICAL"))
 
 
-async def test_what_is_not_verified_stopped_leaves_the_watchdog_armed(monkeypatch, caplog):
+async def test_what_is_not_verified_stopped_leaves_the_watchdog_armed(monkeypatch, caplog, expect_message):
     async def not_clean(executor):
         os.kill(os.getpid(), signal.SIGTERM)
         await asyncio.sleep(1000)
@@ -228,10 +233,11 @@ async def test_what_is_not_verified_stopped_leaves_the_watchdog_armed(monkeypatc
     monkeypatch.setattr(main_module.Watchdog, "disarm", lambda _self: disarmed.append(1))
     with root_folder() as folder:
         assert await served(folder, folder / "agents") == 1
-    assert disarmed == [] and "not everything is confirmed as stopped" in caplog.text
+    assert disarmed == []
+    expect_message(logged(caplog, "CRITICAL"))
 
 
-async def test_while_the_machine_ends_the_watchdog_is_kept_until_it_bites(monkeypatch):
+async def test_while_the_machine_ends_the_watchdog_is_kept_until_it_bites(monkeypatch, expect_message):
     """systemd would take a free device over and feed it."""
 
     class Device:
@@ -246,7 +252,7 @@ async def test_while_the_machine_ends_the_watchdog_is_kept_until_it_bites(monkey
     monkeypatch.setattr(main_module, "_BITE_SLACK_S", 0.2)
     device, began_s = Device(), time.monotonic()
     await main_module._keep_from_systemd(device)
-    assert "could be stopped" in device.starved
+    expect_message(device.starved)
     assert time.monotonic() - began_s >= 0.2
 
 

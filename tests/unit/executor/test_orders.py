@@ -24,6 +24,7 @@ from hamail.model.actions import (
 )
 from hamail.model.limits import GROUPS_MAX
 from hamail.model.spec import ResourceSpec
+from tests.messages import logged
 from tests.unit.executor.process_clock import virtual_clock  # noqa: F401
 from tests.unit.executor.world import META, world, write_agent
 
@@ -62,27 +63,27 @@ async def test_a_late_end_of_an_earlier_grant_does_not_end_the_present_one(folde
         assert w.executor._core.deadman.get("mail") == deadline is not None
 
 
-async def test_more_than_it_can_do_at_once_is_refused(folder, monkeypatch):
+async def test_more_than_it_can_do_at_once_is_refused(folder, monkeypatch, expect_message):
     async with world(folder) as w:
         group = w.group(w.resource("smtp"))
         assert (await w.clean(group)).ok
         many = tuple(w.group(name=f"g{n}") for n in range(GROUPS_MAX + 1))
-        assert f"more than {GROUPS_MAX}" in w.ask(Configure, cluster="test", groups=many)
-        assert "the resources to check are unknown: 65 groups" in w.ask(CleanUp), "it must not say that nothing is left"
+        expect_message(w.ask(Configure, cluster="test", groups=many), GROUPS_MAX)
+        expect_message(w.ask(CleanUp), "65")  # it must not say that nothing is left
         assert set(w.executor._core.configured) == {"mail"}
         monkeypatch.setattr(jobs, "JOBS_MAX", 0)
-        assert "too many operations" in w.ask(Prepare, group=group)
-        assert "too many operations" in w.ask(Configure, cluster="test", groups=())
-        assert "too many operations" in w.ask(StopGroup, group="mail", epoch=1, why="test")
+        expect_message(w.ask(Prepare, group=group))
+        expect_message(w.ask(Configure, cluster="test", groups=()))
+        expect_message(w.ask(StopGroup, group="mail", epoch=1, why="test"))
 
 
-async def test_a_restart_of_what_is_not_there_is_refused(folder):
+async def test_a_restart_of_what_is_not_there_is_refused(folder, expect_message):
     async with world(folder) as w:
         await up(w, w.resource("smtp"))
-        assert w.ask(RestartResource, group="mail", epoch=1, resource="imap") == "group mail has no resource imap"
+        expect_message(w.ask(RestartResource, group="mail", epoch=1, resource="imap"), "mail", "imap")
 
 
-async def test_monitoring_goes_on_after_a_bug_in_a_monitor(folder, caplog):
+async def test_monitoring_goes_on_after_a_bug_in_a_monitor(folder, caplog, expect_message):
     async with world(folder) as w:
         await up(w, w.resource("smtp", mode="sick"))
         smtp = w.driven("smtp")
@@ -95,10 +96,10 @@ async def test_monitoring_goes_on_after_a_bug_in_a_monitor(folder, caplog):
         (folder / "smtp.state.sick").touch()
         smtp.begin_monitoring(0)
         assert (await w.wait_for(ResourceFailed)).resource == "smtp"
-        assert "the monitor of smtp failed and is restarted: ValueError('a bug')" in caplog.text
+        expect_message(logged(caplog, "CRITICAL")[0], "smtp", "ValueError('a bug')")
 
 
-async def test_a_failure_is_reported_although_asking_systemd_raises(folder, monkeypatch):
+async def test_a_failure_is_reported_although_asking_systemd_raises(folder, monkeypatch, expect_message):
     async def bug(*_given):
         raise ValueError("a bug")
 
@@ -107,7 +108,7 @@ async def test_a_failure_is_reported_although_asking_systemd_raises(folder, monk
         monkeypatch.setattr(resource_module.units, "named", lambda _cgroups: ("smtp.service",))
         monkeypatch.setattr(resource_module.units, "others_at_work", bug)
         os.kill(w.pid("smtp"), 9)
-        assert "has ended" in (await w.wait_for(ResourceFailed)).detail
+        expect_message((await w.wait_for(ResourceFailed)).detail)
 
 
 STICKY = """\
@@ -122,7 +123,7 @@ esac
 """
 
 
-async def test_a_leftover_that_cannot_be_stopped_lets_nothing_start(folder):
+async def test_a_leftover_that_cannot_be_stopped_lets_nothing_start(folder, expect_message):
     mark = folder / "mark"
     meta = META.format(name="sticky")
     write_agent(folder / "agents", "other", "sticky", STICKY.format(meta=meta, mark=mark))
@@ -133,7 +134,7 @@ async def test_a_leftover_that_cannot_be_stopped_lets_nothing_start(folder):
         assert w.start(group) == ""
         failed = await w.wait_for(GroupStartFailed)
         assert (failed.resource, failed.clean) == ("glue", False)
-        assert "leftover could not be stopped" in failed.detail
+        expect_message(failed.detail)
         assert "start" not in w.log("smtp")
         mark.unlink()
         lets_go = STICKY.replace("stop) exit 1", "stop) exit 0")
@@ -142,7 +143,7 @@ async def test_a_leftover_that_cannot_be_stopped_lets_nothing_start(folder):
         await w.wait_for(GroupDown)
 
 
-async def test_a_service_that_ends_right_after_its_start_is_not_up(folder, monkeypatch):
+async def test_a_service_that_ends_right_after_its_start_is_not_up(folder, monkeypatch, expect_message):
     class Gone:
         def __init__(self, *_given):
             raise ProcessLookupError
@@ -153,10 +154,13 @@ async def test_a_service_that_ends_right_after_its_start_is_not_up(folder, monke
         monkeypatch.setattr(resource_module, "PidWatch", Gone)
         assert w.start(group) == ""
         failed = await w.wait_for(GroupStartFailed)
-        assert failed.clean and failed.detail == "it ended right after its start"
+        assert failed.clean
+        expect_message(failed.detail)
 
 
-async def test_a_service_that_cannot_be_watched_is_up_all_the_same_and_monitored(folder, monkeypatch, caplog):
+async def test_a_service_that_cannot_be_watched_is_up_all_the_same_and_monitored(
+    folder, monkeypatch, caplog, expect_message
+):
     class Blind:
         def __init__(self, *_given):
             raise OSError(24, "Too many open files")
@@ -165,13 +169,14 @@ async def test_a_service_that_cannot_be_watched_is_up_all_the_same_and_monitored
         with monkeypatch.context() as m:
             m.setattr(resource_module, "PidWatch", Blind)
             await up(w, w.resource("smtp"))
-        assert "cannot be watched" in caplog.text
+        unwatched = next(line for line in logged(caplog, "WARNING") if "Too many open files" in line)
+        expect_message(unwatched, "smtp", replace={r"\d+": "N"})
         os.kill(w.pid("smtp"), 9)
         assert (await w.driven("smtp").monitor_once()).exit_code == 7
         assert (await w.wait_for(ResourceFailed)).resource == "smtp"
 
 
-async def test_the_process_that_the_agent_names_last_is_the_one_that_is_watched(folder):
+async def test_the_process_that_the_agent_names_last_is_the_one_that_is_watched(folder, expect_message):
     async with world(folder) as w:
         await up(w, w.resource("smtp"))
         first = w.pid("smtp")
@@ -186,7 +191,7 @@ async def test_the_process_that_the_agent_names_last_is_the_one_that_is_watched(
         assert smtp.state is State.UP
         second.kill()
         second.wait()
-        assert f"process {second.pid}" in (await w.wait_for(ResourceFailed)).detail
+        expect_message((await w.wait_for(ResourceFailed)).detail, second.pid)
 
 
 async def test_what_is_being_started_is_not_monitored(folder):

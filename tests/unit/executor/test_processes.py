@@ -22,6 +22,7 @@ from hamail.executor.cgroups import (
     kill_cgroup,
 )
 from hamail.executor.processes import ENVIRONMENT_BYTES_MAX, OUTPUT_BYTES_MAX, Job, Processes
+from tests.messages import logged
 from tests.unit.executor.process_clock import virtual_clock  # noqa: F401
 from tests.unit.executor.world import PATIENCE_S, _remove_cgroups, write_agent
 
@@ -82,10 +83,11 @@ async def test_environment_is_clean(run, monkeypatch):
     assert pid == sid
 
 
-async def test_time_limit_with_term_ignored(run):
+async def test_time_limit_with_term_ignored(run, expect_message):
     script = "#!/bin/sh\ntrap '' TERM\necho here\nwhile :; do sleep 1; done\n"
     done = await run(script, timeout_ms=200, grace_ms=100)
-    assert done.timed_out and done.exit_code is None and done.why == "timed out after 200 ms"
+    assert done.timed_out and done.exit_code is None
+    expect_message(done.why, "200")
     assert done.stdout == "here\n"
     assert run.members.pids() == []
 
@@ -163,8 +165,8 @@ async def test_not_an_executable_format(run):
     assert done.exit_code == 126 and "Exec format error" in done.stderr
 
 
-async def test_too_much_input_or_environment_is_refused(run):
-    assert "over" in (await run("#!/bin/sh\n", stdin=b"x" * 40_000)).why
+async def test_too_much_input_or_environment_is_refused(run, expect_message):
+    expect_message((await run("#!/bin/sh\n", stdin=b"x" * 40_000)).why)
 
 
 def test_cgroups_that_may_not_be_touched():
@@ -207,7 +209,7 @@ def test_processes_of_a_systemd_unit_are_found_by_its_name():
             folder.rmdir()
 
 
-async def test_too_large_an_environment_is_refused(run):
+async def test_too_large_an_environment_is_refused(run, expect_message):
     job = Job(
         path=write_agent(run.folder, "scripts", "x", "#!/bin/sh\n"),
         arguments=("start",),
@@ -215,21 +217,23 @@ async def test_too_large_an_environment_is_refused(run):
         processes=run.members,
         timeout_ms=1000,
     )
-    assert "parameters are over" in (await run.processes.run(job)).why
+    expect_message((await run.processes.run(job)).why)
 
 
-async def test_a_signal_without_a_name(run):
+async def test_a_signal_without_a_name(run, expect_message):
     done = await run("#!/bin/sh\nkill -40 $$\nsleep 5\n")
-    assert (done.exit_code, done.why) == (None, "killed by signal 40 (unknown)")
+    assert done.exit_code is None
+    expect_message(done.why, "40")
 
 
-async def test_a_server_that_dies_too_often_is_not_started_again(run, caplog):
+async def test_a_server_that_dies_too_often_is_not_started_again(run, caplog, expect_message):
     run.processes._starts_left = 0
     os.kill(run.processes._server_pid, signal.SIGKILL)
     await asyncio.sleep(0.1)
-    assert "is not started again" in caplog.text
+    expect_message(logged(caplog, "CRITICAL"))
     done = await run("#!/bin/sh\n")
-    assert done.exit_code is None and "not run: the agent server does not answer" in done.why
+    assert done.exit_code is None
+    expect_message(done.why)
 
 
 async def test_a_run_that_waits_to_be_sent_is_sent_to_the_next_server(run, monkeypatch):

@@ -12,6 +12,7 @@ from hamail.model.copy_actions import CopyJob, CopySeen, TendCopy
 from hamail.model.copy_reports import CopyTerms, Link, Role
 from hamail.model.spec import Replication
 from hamail.model.state import Evidence
+from tests.messages import mentions
 from tests.unit.executor.process_clock import virtual_clock  # noqa: F401
 from tests.unit.executor.world import world, write_agent
 
@@ -97,22 +98,22 @@ async def test_promotion_and_later_actions_go_by_the_newest_terms(folder):
         assert [call for call in calls(w) if call.startswith("promote")][-1] == "promote "
 
 
-async def test_a_copy_of_another_run_is_not_promoted(folder):
+async def test_a_copy_of_another_run_is_not_promoted(folder, expect_message):
     async with world(folder) as w:
         group, _ = await prepared(w)
         start(w, group, replace(TERMS, run="earlier"))
         failed = await w.wait_for(a.GroupStartFailed)
         assert failed.clean
-        assert "restarted" in failed.detail
+        expect_message(failed.detail)
         assert "promote" not in w.log("data")
 
 
-async def test_only_looks_and_replicate_are_done_on_a_primary(folder):
+async def test_only_looks_and_replicate_are_done_on_a_primary(folder, expect_message):
     async with world(folder) as w:
         group, _ = await prepared(w)
         start(w, group)
         await w.wait_for(a.GroupUp)
-        assert "held under another epoch" in tend(w, CopyJob.SEED)
+        expect_message(tend(w, CopyJob.SEED))
         assert tend(w, CopyJob.SEED, epoch=1)
         assert tend(w, CopyJob.STOP, epoch=1)
         assert w.ask(a.Maintain, on=True) == ""
@@ -169,7 +170,7 @@ async def test_a_disk_is_demoted_only_when_the_kernel_says_so(folder, read_only)
         async with world(folder) as w:
             _, cleaned = await prepared(w, "hamail:drbd", device=device)
             assert cleaned.ok == read_only
-            assert read_only or f"{device} is writable" in cleaned.detail
+            assert read_only or mentions(cleaned.detail, device)
     finally:
         subprocess.run(["losetup", "-d", device], check=True)
 
@@ -184,13 +185,13 @@ async def test_the_dead_mans_switch_aborts_waiting_writes_first(folder):
 
 
 @pytest.mark.parametrize(
-    ("actions", "limit", "words"),
-    [((), Replication(), "no actions promote and demote"), (ALL[:2], Replication(), 'loss = "any" accepts that')],
+    ("actions", "limit", "data"),
+    [((), Replication(), ()), (ALL[:2], Replication(), ('loss = "any"',))],
 )
-async def test_an_agent_that_cannot_keep_the_rule_is_refused(folder, actions, limit, words):
+async def test_an_agent_that_cannot_keep_the_rule_is_refused(folder, actions, limit, data, expect_message):
     async with world(folder) as w:
         _, cleaned = await prepared(w, actions=actions, limit=limit)
-        assert words in cleaned.detail
+        expect_message(cleaned.detail, *data)
 
 
 async def test_a_plain_promotable_agent_runs_with_any_loss(folder):

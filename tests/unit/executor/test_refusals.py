@@ -14,6 +14,7 @@ from hamail.executor import bounds, cgroups, main, notify, policy, spawn, watchd
 from hamail.executor.cgroups import CgroupSet, MarkedSet, ProcessSets
 from hamail.executor.policy import Policy
 from hamail.model.spec import ResourceSpec
+from tests.messages import logged
 from tests.unit.executor.process_clock import virtual_clock  # noqa: F401
 from tests.unit.executor.world import PATIENCE_S
 
@@ -31,22 +32,22 @@ def resource(agent="hamail:filesystem", **parameters):
 
 
 @pytest.mark.parametrize(
-    ("spec", "why"),
+    ("spec", "data"),
     [
-        (resource(device="/dev/sda", directory="/srv/../etc"), "not a plain absolute path"),
-        (resource(device="/dev/sda", directory="srv/mail"), "not a plain absolute path"),
-        (resource(device="/dev/sda", directory="/etc"), "nothing may be mounted at /etc"),
-        (resource(device="/dev/../etc/x", directory="/srv/mail"), "not a device below /dev"),
-        (resource(device="//server/share", directory="/srv/mail"), "set allow.mounts"),
-        (resource("hamail:systemd", unit="sshd"), "unit sshd may not be moved"),
-        (resource("hamail:systemd", unit="dovecot.target"), "unit dovecot.target may not be moved"),
-        (resource("hamail:postfix", config_dir="/tmp/x"), "users other than root can change"),
-        (resource("hamail:dovecot", probe_password_file="/etc/shadow"), "not in a folder of secrets"),
-        (resource("hamail:dovecot", probe_password_file="/etc/s/../shadow"), "not in a folder of secrets"),
+        (resource(device="/dev/sda", directory="/srv/../etc"), ()),
+        (resource(device="/dev/sda", directory="srv/mail"), ()),
+        (resource(device="/dev/sda", directory="/etc"), ("/etc",)),
+        (resource(device="/dev/../etc/x", directory="/srv/mail"), ("/dev",)),
+        (resource(device="//server/share", directory="/srv/mail"), ("allow.mounts",)),
+        (resource("hamail:systemd", unit="sshd"), ("sshd",)),
+        (resource("hamail:systemd", unit="dovecot.target"), ("dovecot.target",)),
+        (resource("hamail:postfix", config_dir="/tmp/x"), ()),
+        (resource("hamail:dovecot", probe_password_file="/etc/shadow"), ()),
+        (resource("hamail:dovecot", probe_password_file="/etc/s/../shadow"), ()),
     ],
 )
-def test_a_resource_beyond_the_bounds_of_the_node_is_refused(spec, why):
-    assert why in NODE.refuse_resource(spec)
+def test_a_resource_beyond_the_bounds_of_the_node_is_refused(spec, data, expect_message):
+    expect_message(NODE.refuse_resource(spec), *data)
 
 
 @pytest.mark.parametrize(
@@ -65,43 +66,45 @@ def test_a_resource_within_the_bounds_is_not(spec):
 
 
 @pytest.mark.parametrize(
-    ("agent", "parameters", "plugs", "secrets", "why"),
+    ("agent", "parameters", "plugs", "secrets", "data"),
     [
-        ("/bin/sh", {}, {}, {}, "is not a fence agent"),
-        ("fence_x", {"ip": "$(reboot)"}, {}, {}, "may treat as special"),
-        ("fence_x", {}, {"n1": "1;reboot"}, {}, "unusual characters"),
-        ("fence_x", {}, {}, {"password": "/etc/shadow"}, "not in a folder of secrets"),
-        ("fence_x", {"ip": "192.0.2.1"}, {"n1": "1"}, {"password": "/etc/s/ipmi"}, ""),
-        ("fence_virsh", {"identity_file": "/etc/s/id_ed25519"}, {}, {}, ""),
-        ("fence_virsh", {"identity_file": "/root/.ssh/id_ed25519"}, {}, {}, "not in a folder of secrets"),
-        ("fence_virsh", {"identity_file": "/etc/s/id -o ProxyCommand=reboot"}, {}, {}, "make root run"),
-        ("fence_vmware_rest", {"username": "ACME\\fence.svc"}, {}, {}, ""),
-        ("fence_vmware_rest", {"username": "ACME\\;reboot"}, {}, {}, "may treat as special"),
-        ("fence_vmware_rest", {"username": "hamail\\"}, {}, {}, "may treat as special"),
-        ("fence_vmware_rest", {}, {"n1": "Mail Server 1"}, {}, ""),
-        ("fence_x", {}, {"n1": ("1", "2;reboot")}, {}, "unusual characters"),
-        ("fence_x", {}, {"n1": "mail1 --graceful"}, {}, "unusual characters"),
-        ("fence_x", {}, {"n1": "mail1  2"}, {}, "unusual characters"),
+        ("/bin/sh", {}, {}, {}, ()),
+        ("fence_x", {"ip": "$(reboot)"}, {}, {}, ()),
+        ("fence_x", {}, {"n1": "1;reboot"}, {}, ()),
+        ("fence_x", {}, {}, {"password": "/etc/shadow"}, ()),
+        ("fence_x", {"ip": "192.0.2.1"}, {"n1": "1"}, {"password": "/etc/s/ipmi"}, None),
+        ("fence_virsh", {"identity_file": "/etc/s/id_ed25519"}, {}, {}, None),
+        ("fence_virsh", {"identity_file": "/root/.ssh/id_ed25519"}, {}, {}, ()),
+        ("fence_virsh", {"identity_file": "/etc/s/id -o ProxyCommand=reboot"}, {}, {}, ()),
+        ("fence_vmware_rest", {"username": "ACME\\fence.svc"}, {}, {}, None),
+        ("fence_vmware_rest", {"username": "ACME\\;reboot"}, {}, {}, ()),
+        ("fence_vmware_rest", {"username": "hamail\\"}, {}, {}, ()),
+        ("fence_vmware_rest", {}, {"n1": "Mail Server 1"}, {}, None),
+        ("fence_x", {}, {"n1": ("1", "2;reboot")}, {}, ()),
+        ("fence_x", {}, {"n1": "mail1 --graceful"}, {}, ()),
+        ("fence_x", {}, {"n1": "mail1  2"}, {}, ()),
     ],
 )
-def test_a_fence_beyond_the_bounds_is_refused(agent, parameters, plugs, secrets, why):
+def test_a_fence_beyond_the_bounds_is_refused(agent, parameters, plugs, secrets, data, expect_message):
     refused = NODE.refuse_fence(agent, parameters, plugs, secrets)
-    assert why in refused if why else refused == ""
+    assert bool(refused) == (data is not None)
+    if refused:
+        expect_message(refused, *data)
 
 
-def test_nobody_leads_a_mount_astray(tmp_path):
+def test_nobody_leads_a_mount_astray(tmp_path, expect_message):
     (tmp_path / "mine").mkdir(mode=0o777)
     (tmp_path / "mine").chmod(0o777)
     anywhere = Policy(agents=(), mounts=(str(tmp_path),), units=(), secrets=(), fence_parameters=())
-    assert "mount point" in anywhere.refuse_resource(resource(device="/dev/sda", directory=f"{tmp_path}/mine/mail"))
+    expect_message(anywhere.refuse_resource(resource(device="/dev/sda", directory=f"{tmp_path}/mine/mail")))
 
 
 @pytest.mark.root
-def test_a_symbolic_link_is_no_mount_point():
+def test_a_symbolic_link_is_no_mount_point(expect_message):
     link = Path(f"/run/hamail-link-{os.getpid()}")
     link.symlink_to("/etc")
     try:
-        assert "is a symbolic link" in policy._led_astray(link)
+        expect_message(policy._led_astray(link), replace={r"-\d+": "-PID"})
         assert policy._led_astray(Path("/run/hamail-none/of/these")) == ""
     finally:
         link.unlink()
@@ -114,23 +117,25 @@ def order(path, *arguments, environment=None, joins=()):
 
 
 @pytest.mark.parametrize(
-    ("ordered", "why"),
+    ("ordered", "data"),
     [
-        (order("/usr/bin/env", "start"), ""),  # as if /usr were the folder of agents, and bin a provider
-        (order("/usr/bin/env", "start", "stop"), "for one action only"),
-        (order("/usr/bin/env", "-c"), "for one action only"),
-        (order("/bin/sh"), "neither an agent"),
-        (order("/sbin/fence_x", "off"), "neither an agent"),
-        (order("/usr/bin/env", "start", environment={"LD_PRELOAD": "x"}), "with the variable LD_PRELOAD"),
-        (order("/usr/bin/env", "start", environment={"PATH": "/tmp"}), "PATH of its own"),
-        (order("/usr/bin/env", "start", joins=("/etc/passwd",)), "not a control group"),
-        (order("/usr/bin/env", "start", joins=("/sys/fs/../cgroup.procs",)), "not a control group"),
-        (order("/usr/bin/no-such-thing", "start"), "No such file"),
+        (order("/usr/bin/env", "start"), None),  # as if /usr were the folder of agents, and bin a provider
+        (order("/usr/bin/env", "start", "stop"), ()),
+        (order("/usr/bin/env", "-c"), ()),
+        (order("/bin/sh"), ()),
+        (order("/sbin/fence_x", "off"), ()),
+        (order("/usr/bin/env", "start", environment={"LD_PRELOAD": "x"}), ("LD_PRELOAD",)),
+        (order("/usr/bin/env", "start", environment={"PATH": "/tmp"}), ("PATH",)),
+        (order("/usr/bin/env", "start", joins=("/etc/passwd",)), ()),
+        (order("/usr/bin/env", "start", joins=("/sys/fs/../cgroup.procs",)), ()),
+        (order("/usr/bin/no-such-thing", "start"), ()),
     ],
 )
-def test_the_agent_server_runs_agents_and_fence_agents_only(ordered, why):
+def test_the_agent_server_runs_agents_and_fence_agents_only(ordered, data, expect_message):
     refused = bounds.refuse(ordered, (Path("/usr"),))
-    assert why in refused if why else refused == ""
+    assert bool(refused) == (data is not None)
+    if refused:
+        expect_message(refused, *data)
 
 
 def test_systemd_is_told_and_missed_by_nobody(tmp_path, monkeypatch):
@@ -203,26 +208,27 @@ def test_marked_processes_are_found_killed_and_left_alone_otherwise():
             process.wait()
 
 
-def test_a_set_that_cannot_be_seen_is_not_signalled(monkeypatch, caplog):
+def test_a_set_that_cannot_be_seen_is_not_signalled(monkeypatch, caplog, expect_message):
     def unseen(_self):
         raise OSError(24, "Too many open files")
 
     monkeypatch.setattr(CgroupSet, "pids", unseen)
     CgroupSet(Path("/sys/fs/cgroup/none"), "x").signal(signal.SIGTERM)
-    assert "cannot be listed" in caplog.text
+    expect_message(logged(caplog, "WARNING"))
 
 
-def test_without_a_hierarchy_processes_are_marked(tmp_path, monkeypatch):
+def test_without_a_hierarchy_processes_are_marked(tmp_path, monkeypatch, expect_message):
     monkeypatch.setattr(cgroups, "_candidates", lambda: [("v2", tmp_path / "no" / "cgroup")])
     found = cgroups.detect(tmp_path)
-    assert not found.by_cgroup and "is not a cgroup" in found.detail
+    assert not found.by_cgroup
+    expect_message(found.detail)
     (tmp_path / "file").touch()
     monkeypatch.setattr(cgroups, "_candidates", lambda: [("v2", tmp_path / "file")])
-    assert "by an environment mark only" in cgroups.detect(tmp_path).detail
+    expect_message(cgroups.detect(tmp_path).detail)
     found.remove()
 
 
-def test_a_watchdog_that_cannot_be_closed_or_fed_says_so(tmp_path, monkeypatch, caplog):
+def test_a_watchdog_that_cannot_be_closed_or_fed_says_so(tmp_path, monkeypatch, caplog, expect_message):
     (tmp_path / "dog").touch()
 
     def refuse(_fd, number, data):
@@ -240,6 +246,7 @@ def test_a_watchdog_that_cannot_be_closed_or_fed_says_so(tmp_path, monkeypatch, 
 
     monkeypatch.setattr(watchdog.os, "write", full)
     dog.feed()
-    assert "cannot be fed" in dog.status().detail and not dog.status().armed
+    assert not dog.status().armed
+    expect_message(dog.status().detail)
     dog.disarm()
-    assert "cannot be disarmed" in caplog.text
+    expect_message(logged(caplog, "ERROR"), "Input/output error")

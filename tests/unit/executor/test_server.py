@@ -26,6 +26,7 @@ from hamail.model.actions import (
     Stray,
 )
 from hamail.model.state import Evidence
+from tests.messages import logged
 from tests.unit.executor.process_clock import virtual_clock  # noqa: F401
 from tests.unit.executor.world import Client, serve, world
 
@@ -49,25 +50,27 @@ async def test_frames_go_round():
 
 
 @pytest.mark.parametrize(
-    ("data", "said"),
+    "data",
     [
-        ((MAX_FRAME_BYTES + 1).to_bytes(4, "big"), "outside"),
-        (b"\0\0\0\0", "outside"),
-        (b"\0\0\0\x05ab", "within a frame"),
-        (b"\0\0", "within a frame"),
-        (b"\0\0\0\x03\xff\xff\xff", "not a known message"),
-        (encode({"request": "format_disk", "id": 1}), "not a known message"),
-        (encode({"request": "hello", "id": "one", "version": "1"}), "not a known message"),
+        (MAX_FRAME_BYTES + 1).to_bytes(4, "big"),
+        b"\0\0\0\0",
+        b"\0\0\0\x05ab",
+        b"\0\0",
+        b"\0\0\0\x03\xff\xff\xff",
+        encode({"request": "format_disk", "id": 1}),
+        encode({"request": "hello", "id": "one", "version": "1"}),
     ],
 )
-async def test_garbage_is_refused(data, said):
-    with pytest.raises(WireError, match=said):
+async def test_garbage_is_refused(data, expect_message):
+    with pytest.raises(WireError) as raised:
         await read_request(reader_of(data))
+    expect_message(raised.value)
 
 
-async def test_oversize_message_is_not_sent():
-    with pytest.raises(WireError, match="over the cap"):
+async def test_oversize_message_is_not_sent(expect_message):
+    with pytest.raises(WireError) as raised:
         encode(Hello(id=1, version="x" * (MAX_FRAME_BYTES + 1)))
+    expect_message(raised.value)
 
 
 def start_request(group, epoch=1):
@@ -77,7 +80,7 @@ def start_request(group, epoch=1):
     )
 
 
-async def test_adoption_after_a_reconnect(folder):
+async def test_adoption_after_a_reconnect(folder, expect_message):
     async with world(folder) as w:
         path = folder / "executor.sock"
         server = await serve(w.executor, path)
@@ -85,7 +88,7 @@ async def test_adoption_after_a_reconnect(folder):
         assert first.welcome.groups == {} and not first.welcome.clean
         group = w.group(w.resource("smtp"))
         first.send(start_request(group))
-        assert "not been cleaned" in (await first.next(Refused)).why
+        expect_message((await first.next(Refused)).why)
         first.send(Configure(id=2, cluster="c", groups=(group,)))
         assert (await first.next(Accepted)).id == 2
         first.send(CleanUp(id=3))
@@ -122,7 +125,7 @@ async def test_newer_connection_replaces_the_older(folder):
         await server.close()
 
 
-async def test_start_again_under_the_same_epoch_is_answered_again(folder):
+async def test_start_again_under_the_same_epoch_is_answered_again(folder, expect_message):
     async with world(folder) as w:
         group = w.group(w.resource("smtp"))
         assert (await w.clean(group)).ok
@@ -131,7 +134,7 @@ async def test_start_again_under_the_same_epoch_is_answered_again(folder):
         assert w.start(group, epoch=3) == ""
         assert await w.wait_for(GroupUp) == first
         assert w.log("smtp").count("start") == 1
-        assert "still held under epoch 3" in w.start(group, epoch=4)
+        expect_message(w.start(group, epoch=4), "3")
 
 
 async def test_no_greeting_no_service(folder, monkeypatch):
@@ -176,13 +179,14 @@ async def test_the_socket_is_for_root_and_the_group_of_hamaild(folder, monkeypat
         await server.close()
 
 
-async def test_a_greeting_comes_once(folder):
+async def test_a_greeting_comes_once(folder, expect_message):
     async with world(folder) as w:
         server = await serve(w.executor, folder / "executor.sock")
         client = await Client.connect(folder / "executor.sock")
         client.send(Hello(id=5, version="again"))
         refused = await client.next(Refused)
-        assert (refused.id, refused.why) == (5, "already greeted")
+        assert refused.id == 5
+        expect_message(refused.why)
         await server.close()
 
 
@@ -231,7 +235,7 @@ async def test_who_does_not_read_is_dropped_and_what_matters_is_kept_for_the_nex
         await server.close()
 
 
-async def test_who_does_not_read_the_last_words_holds_up_no_end(folder, monkeypatch, caplog):
+async def test_who_does_not_read_the_last_words_holds_up_no_end(folder, monkeypatch, caplog, expect_message):
     monkeypatch.setattr(server_module, "FAREWELL_TIMEOUT_S", 0.05)
     async with world(folder) as w:
         path = folder / "executor.sock"
@@ -242,7 +246,8 @@ async def test_who_does_not_read_the_last_words_holds_up_no_end(folder, monkeypa
             server.tell(Stray(group="mail", what="x" * 200_000, removed=True))
         async with asyncio.timeout(2):
             await server.close()
-        assert "has not read the last notices" in caplog.text and not path.exists()
+        assert not path.exists()
+        expect_message(logged(caplog, "WARNING"))
 
 
 async def test_the_last_words_are_read_whatever_is_asked_meanwhile(folder):
@@ -269,12 +274,12 @@ async def test_a_server_that_never_listened_can_be_closed(folder):
         await server_module.Server(w.executor, folder / "executor.sock").close()
 
 
-async def test_a_notice_that_is_too_large_ends_nothing(folder, caplog):
+async def test_a_notice_that_is_too_large_ends_nothing(folder, caplog, expect_message):
     async with world(folder) as w:
         server = await serve(w.executor, folder / "executor.sock")
         client = await Client.connect(folder / "executor.sock")
         server.tell(Stray(group="mail", what="x" * (MAX_FRAME_BYTES + 1), removed=True))
         server.tell(down(9))
         assert (await client.next(GroupDown)).epoch == 9
-        assert "a notice cannot be sent" in caplog.text
+        expect_message(logged(caplog, "CRITICAL"))
         await server.close()

@@ -69,36 +69,36 @@ def slow(folder):
     return {"agent": "hamail:late", "monitor_interval_ms": 500, "monitor_timeout_ms": 300}
 
 
-async def test_one_late_monitor_is_nothing_and_more_of_them_are_told(folder, slow):
+async def test_one_late_monitor_is_nothing_and_more_of_them_are_told(folder, slow, expect_message):
     async with world(folder) as w:
         await up(w, w.resource("smtp", **slow))
         (folder / "late").touch()
         trouble = (await w.wait_for(ResourceDegraded)).trouble
         assert trouble is not None and trouble.cause == "unwatched"
-        assert trouble.text == "cannot check whether it works: monitor timed out after 300 ms"
+        expect_message(trouble.text, "monitor", "300")
         (folder / "late").unlink()
         assert (await w.wait_for(ResourceDegraded)).trouble is None
         assert not failures(w)
 
 
-async def test_a_service_that_is_silent_for_long_has_failed(folder, slow, monkeypatch):
+async def test_a_service_that_is_silent_for_long_has_failed(folder, slow, monkeypatch, expect_message):
     monkeypatch.setattr(silence, "SILENCE_MAX_S", 1.5)
     async with world(folder) as w:
         await up(w, w.resource("smtp", **slow))
         (folder / "late").touch()
-        assert "monitor timed out" in (await w.wait_for(ResourceFailed)).detail
+        expect_message((await w.wait_for(ResourceFailed)).detail, "monitor")
         (folder / "late").unlink()
         assert w.ask(RestartResource, group="mail", epoch=1, resource="smtp") == ""
         await w.wait_for(ResourceUp, lambda n: n.resource == "smtp")
 
 
-async def test_a_process_that_ends_is_a_failure_at_once_also_while_its_monitor_is_silent(folder, slow):
+async def test_a_process_that_ends_is_a_failure_at_once_also_while_its_monitor_is_silent(folder, slow, expect_message):
     async with world(folder) as w:
         await up(w, w.resource("smtp", **slow))
         (folder / "late").touch()
         await w.wait_for(ResourceDegraded)
         os.kill(w.pid("smtp"), signal.SIGKILL)
-        assert "has ended" in (await w.wait_for(ResourceFailed, wait_s=0.5)).detail
+        expect_message((await w.wait_for(ResourceFailed, wait_s=0.5)).detail)
 
 
 async def test_what_stands_on_a_restarted_service_is_not_restarted_for_a_late_monitor(folder, slow):

@@ -82,13 +82,14 @@ async def test_agents_are_asked_and_their_own_words_are_told(folder):
         assert w.executor.welcome().groups == {}
 
 
-async def test_what_may_not_run_here_is_told(folder):
+async def test_what_may_not_run_here_is_told(folder, expect_message):
     async with world(folder) as w:
         absent = w.resource("smtp", "hamail:absent")
         wrong = w.resource("imap", "hamail:answers", parameters={"colour": "red"})
         told = await checked(w, w.group(absent, wrong))
         assert [f.resource for f in told["mail"]] == ["smtp", "imap"]
-        assert "no agent hamail:absent" in told["mail"][0].detail and "no parameter colour" in told["mail"][1].detail
+        expect_message(told["mail"][0].detail, "hamail:absent")
+        expect_message(told["mail"][1].detail, "colour")
 
 
 async def test_an_agent_of_others_is_not_blamed_for_missing_storage(folder):
@@ -107,7 +108,7 @@ async def test_an_agent_of_others_is_not_blamed_for_missing_storage(folder):
         assert await found("validate-all=2 monitor=7", agent="hamail:filesystem") == []  # its volume is elsewhere
 
 
-async def test_a_start_ends_a_check_and_does_not_wait(folder):
+async def test_a_start_ends_a_check_and_does_not_wait(folder, expect_message):
     async with world(folder) as w:
         slow = w.group(w.resource("smtp", "hamail:answers", mode="validate-all=slow"), name="web")
         group = w.group(w.resource("imap"))
@@ -117,33 +118,33 @@ async def test_a_start_ends_a_check_and_does_not_wait(folder):
             await asyncio.sleep(0.01)
         began = time.monotonic()
         assert w.start(group) == ""
-        assert (await w.wait_for(SpareChecked)).unfinished == "a group is about to start or stop here"
+        expect_message((await w.wait_for(SpareChecked)).unfinished)
         await w.wait_for(GroupUp)
         assert time.monotonic() - began < 2
         again = await checked(w, w.group(w.resource("db", "hamail:answers"), name="db"))  # and it can go on afterwards
         assert again == {"db": []}
 
 
-async def test_one_at_a_time_and_a_proposed_configuration_goes_first(folder):
+async def test_one_at_a_time_and_a_proposed_configuration_goes_first(folder, expect_message):
     async with world(folder) as w:
         slow = w.group(w.resource("smtp", "hamail:answers", mode="validate-all=slow"))
         quick = w.group(w.resource("imap", "hamail:answers"))
         assert w.ask(CheckSpare, groups=(slow,)) == ""
         assert w.ask(CheckSpare, groups=(quick,)) == ""
-        assert (await w.wait_for(SpareChecked)).unfinished == "another check is under way"
+        expect_message((await w.wait_for(SpareChecked)).unfinished)
         assert await checked(w, quick, proposed=True) == {"mail": []}
-        assert (await w.wait_for(SpareChecked)).unfinished == "another check was requested"
+        expect_message((await w.wait_for(SpareChecked)).unfinished)
 
 
-async def test_an_agent_that_does_not_answer_is_late(folder, monkeypatch):
+async def test_an_agent_that_does_not_answer_is_late(folder, monkeypatch, expect_message):
     monkeypatch.setattr("hamail.executor.spare.ACTION_TIMEOUT_MS", 300)
     async with world(folder) as w:
         told = await checked(w, w.group(w.resource("smtp", "hamail:answers", mode="validate-all=slow")))
         assert [(f.resource, f.late) for f in told["mail"]] == [("smtp", True)]
-        assert "timed out after 300 ms" in told["mail"][0].detail
+        expect_message(told["mail"][0].detail, "300")
 
 
-def test_full_disks():
+def test_full_disks(expect_message):
     table = """Mounted on  Avail Inodes IFree
 /          5000000 100000 90000
 /run           900 100000 90000
@@ -152,7 +153,9 @@ def test_full_disks():
 /          5000000 100000 90000
 """
     told = [fault.detail for fault in full_disks(table)]
-    assert told == ["/run is full: 0 MiB are left", "/var/my logs has no room for more files: 12 are left"]
+    assert len(told) == 2
+    expect_message(told[0], "/run", "0 MiB")
+    expect_message(told[1], "/var/my logs", "12")
 
 
 def test_what_stands_on_storage():
@@ -190,12 +193,12 @@ async def test_an_agent_that_gives_up_waiting_by_itself_is_late(folder):
         assert [(f.late, f.lasting) for f in told["mail"]] == [(True, False)]
 
 
-async def test_the_disk_of_the_configured_state_folder_is_looked_at(folder, monkeypatch):
+async def test_the_disk_of_the_configured_state_folder_is_looked_at(folder, monkeypatch, expect_message):
     monkeypatch.setattr("tests.unit.executor.world.Settings", partial(Settings, state_dir=folder / "state"))
     monkeypatch.setattr("hamail.executor.spare.DF", ("/usr/bin/printf", "%s 0 0 0\n"))  # all are full
     async with world(folder) as w:
         assert w.ask(CheckSpare, groups=(w.group(w.resource("smtp", "hamail:answers")),)) == ""
-        assert f"{folder}/state is full" in (await w.wait_for(SpareChecked)).faults["mail"][-1].detail
+        expect_message((await w.wait_for(SpareChecked)).faults["mail"][-1].detail, f"{folder}/state")
 
 
 async def test_a_trial_that_nobody_waits_for_any_more_gives_way_to_the_next(folder):

@@ -88,20 +88,16 @@ async def outcome(w, agent, **parameters):
 
 
 @pytest.mark.privileged
-async def test_an_address_that_is_not_there_was_not_started(network, folder):
+async def test_an_address_that_is_not_there_was_not_started(network, folder, expect_message):
     async with world(folder) as w:
         await script(w, "hamail", "vip")
         await script(w, "heartbeat", "IPaddr2")
         there, gone = (f"ip address {what} {VIP}/24 dev v1" for what in ("add", "del"))
-        assert await outcome(w, "hamail:vip", address=f"{VIP}/24", interface="v0", does=":") == (
-            f"address {VIP} is not on v0"
-        )
+        expect_message(await outcome(w, "hamail:vip", address=f"{VIP}/24", interface="v0", does=":"), VIP, "v0")
         wrong = {"address": f"{VIP}/24", "interface": "v0", "does": there, "undoes": gone}
-        assert await outcome(w, "hamail:vip", **wrong) == f"address {VIP} is not on v0"
+        expect_message(await outcome(w, "hamail:vip", **wrong), VIP, "v0")
         assert await outcome(w, "hamail:vip", **wrong | {"interface": "v1"}) == "up"
-        assert await outcome(w, "heartbeat:IPaddr2", ip=VIP, does=":", says="0") == (
-            f"address {VIP} is not on this node"
-        )
+        expect_message(await outcome(w, "heartbeat:IPaddr2", ip=VIP, does=":", says="0"), VIP)
         assert await outcome(w, "heartbeat:IPaddr2", ip=VIP, does=there, undoes=gone) == "up"
 
 
@@ -128,7 +124,7 @@ def claimed(folder, node, epoch=1):
 
 
 @pytest.mark.privileged
-async def test_a_file_system_is_mounted_writable_from_its_device_and_claimed(folder):
+async def test_a_file_system_is_mounted_writable_from_its_device_and_claimed(folder, expect_message):
     here = folder / "mail"
     here.mkdir()
     async with world(folder) as w:
@@ -141,19 +137,13 @@ async def test_a_file_system_is_mounted_writable_from_its_device_and_claimed(fol
                     w, "hamail:filesystem", device=a, directory=str(here), does=does, undoes=f"umount {here} || :"
                 )
 
-            assert await start(":") == f"nothing is mounted at {here}"
+            expect_message(await start(":"), here)
             assert await start(f"mount {b} {here}") == f"{here} carries {b}, not {a}"
-            assert await start(f"mount -o ro {a} {here}") == f"{here} is mounted read-only"
-            assert await start(mounted) == "the storage is not claimed"
-            assert await start(f"{mounted}; {claimed(folder, 'n2', 9)}") == (
-                "the storage is claimed for mail by n2 under epoch 9"
-            )
-            assert await start(f"{mounted}; {claimed(folder, 'n2', w.epoch + 1)}") == (
-                f"the storage is claimed for mail by n2 under epoch {w.epoch}"
-            )
-            assert await start(f"{mounted}; {claimed(folder, 'n1', w.epoch)}") == (
-                f"the storage is claimed for mail by n1 under epoch {w.epoch - 1}"
-            )
+            expect_message(await start(f"mount -o ro {a} {here}"), here)
+            expect_message(await start(mounted))
+            expect_message(await start(f"{mounted}; {claimed(folder, 'n2', 9)}"), "mail", "n2", "9")
+            expect_message(await start(f"{mounted}; {claimed(folder, 'n2', w.epoch + 1)}"), "mail", "n2", w.epoch)
+            expect_message(await start(f"{mounted}; {claimed(folder, 'n1', w.epoch)}"), "mail", "n1", w.epoch - 1)
             assert await start(f"{mounted}; {claimed(folder, 'n1', w.epoch + 1)}") == "up"
 
 
@@ -185,20 +175,20 @@ async def test_what_claims_nothing_is_not_asked_for_a_claim(folder):
             assert await outcome(w, "hamail:filesystem", **given) == "up"
 
 
-async def test_a_mount_of_others_that_the_kernel_does_not_show_is_asked_for(folder):
+async def test_a_mount_of_others_that_the_kernel_does_not_show_is_asked_for(folder, expect_message):
     async with world(folder) as w:
         await script(w, "heartbeat", "Filesystem")
         given = {"device": "-U 5f0c", "directory": str(folder / "link"), "does": ":"}
-        assert "not running" in await outcome(w, "heartbeat:Filesystem", **given)
+        expect_message(await outcome(w, "heartbeat:Filesystem", **given))
         assert await outcome(w, "heartbeat:Filesystem", **given, says="0") == "up"
         assert "failed" in await outcome(w, "heartbeat:Filesystem", **given, says="1"), "the kernel shows most mounts"
 
 
-async def test_a_claim_that_cannot_be_read_in_time_is_none(monkeypatch, tmp_path):
+async def test_a_claim_that_cannot_be_read_in_time_is_none(monkeypatch, tmp_path, expect_message):
     released = threading.Event()
     monkeypatch.setattr(claims, "load", lambda _directory: released.wait(PATIENCE_S) and None)
     ours = Claim(cluster="c", group="mail", epoch=1, node="n1")
-    assert "no answer in time" in await presence.claim_wrong(MountPoint("/dev/hung", str(tmp_path)), ours)
+    expect_message(await presence.claim_wrong(MountPoint("/dev/hung", str(tmp_path)), ours))
     released.set()
 
 
@@ -248,26 +238,26 @@ def unshared_mounts():
 # -- services ----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_service_of_ours_lives_after_its_start(folder):
+async def test_a_service_of_ours_lives_after_its_start(folder, expect_message):
     async with world(folder) as w:
         await script(w, "hamail", "thing")
-        assert await outcome(w, "hamail:thing", does=":") == "none of its processes is running"
+        expect_message(await outcome(w, "hamail:thing", does=":"))
         assert await outcome(w, "hamail:thing", does="sleep 1000 >&- 2>&- &") == "up"
         # a unit that is not made of processes, such as a mount or a target: only its agent can know
         assert await outcome(w, "hamail:thing", does="echo hamail-cgroup: x.target") == "up"
 
 
-async def test_a_service_of_others_is_asked_once_where_the_kernel_shows_nothing(folder):
+async def test_a_service_of_others_is_asked_once_where_the_kernel_shows_nothing(folder, expect_message):
     async with world(folder) as w:
         await script(w, "heartbeat", "thing")
-        assert "not running" in await outcome(w, "heartbeat:thing", does=":")
+        expect_message(await outcome(w, "heartbeat:thing", does=":"))
         assert await outcome(w, "heartbeat:thing", does="sleep 1000 >&- 2>&- &") == "up", "it is not even asked"
         assert await outcome(w, "heartbeat:thing", does=":", says="0") == "up"
         assert await outcome(w, "heartbeat:thing", does=":", says="3") == "up", "it has no monitor"
         assert await outcome(w, "heartbeat:thing", does=":", says="1") == "up", "later monitors tell of that"
 
 
-async def test_a_restart_that_did_nothing_has_failed(folder):
+async def test_a_restart_that_did_nothing_has_failed(folder, expect_message):
     flag = folder / "flag"
     async with world(folder) as w:
         await script(w, "hamail", "thing")
@@ -278,10 +268,11 @@ async def test_a_restart_that_did_nothing_has_failed(folder):
         await w.wait_for(GroupUp)
         assert w.ask(RestartResource, group="mail", epoch=1, resource="x") == ""
         told = await w.wait_for(ResourceRestarted)
-        assert not told.ok and "its start reported success, but none of its processes is running" in told.detail
+        assert not told.ok
+        expect_message(told.detail)
 
 
-async def test_what_cannot_be_seen_was_not_started(folder, monkeypatch):
+async def test_what_cannot_be_seen_was_not_started(folder, monkeypatch, expect_message):
     def blind(*_any):
         raise OSError(24, "Too many open files")
 
@@ -292,10 +283,11 @@ async def test_what_cannot_be_seen_was_not_started(folder, monkeypatch):
         w.executor._core._leftovers.cleaned["mail"] = group
         assert w.start(group) == ""
         failed = await w.wait_for(GroupStartFailed)
-        assert "cannot check its state: Too many open files" in failed.detail and not failed.clean
+        assert not failed.clean
+        expect_message(failed.detail)
         monkeypatch.undo()
 
 
-def test_names_of_devices(tmp_path):
-    assert presence.mount_wrong(MountPoint("/dev/null", "/")) == "/dev/null is no longer a block device"
+def test_names_of_devices(tmp_path, expect_message):
+    expect_message(presence.mount_wrong(MountPoint("/dev/null", "/")), "/dev/null")
     assert not Path(tmp_path / claims.NAME).exists() and claims.load(str(tmp_path)) is None

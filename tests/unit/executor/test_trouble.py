@@ -129,21 +129,21 @@ async def test_a_shallow_look_does_not_end_what_a_deep_one_has_found(folder):
         assert (await w.wait_for(ResourceDegraded)).trouble is None
 
 
-async def test_warnings_of_actions_that_succeeded_are_told(folder):
+async def test_warnings_of_actions_that_succeeded_are_told(folder, expect_message):
     async with world(folder) as w:
         says(folder, "smtp", "start", 0, "", "hamail-warning: the file system had errors\nchatter")
         says(folder, "smtp", "stop", 0, "", "hamail-warning: killed 12 (/bin/bash)")
         says(folder, "smtp", "monitor", 0, "", "hamail-warning: again and again")
         await up(w, told(w, "smtp"))
-        assert (await w.wait_for(Remark)).text == "smtp, at its start: the file system had errors"
-        assert (await w.wait_for(Remark)).text == "smtp, during a check: again and again"
+        expect_message((await w.wait_for(Remark)).text, "smtp", "errors")
+        expect_message((await w.wait_for(Remark)).text, "smtp")
         seen = w.log("smtp").count("monitor")
         while w.log("smtp").count("monitor") < seen + 2:
             await asyncio.sleep(0.05)
         assert not [n for n in w.notices if isinstance(n, Remark)]
         assert w.ask(StopGroup, group="mail", epoch=1, why="test") == ""
         await w.wait_for(GroupDown)
-        assert (await w.wait_for(Remark)).text == "smtp, at its stop: killed 12 (/bin/bash)"
+        expect_message((await w.wait_for(Remark)).text, "smtp", "killed 12", "/bin/bash")
 
 
 def test_warnings_of_others_are_those_that_they_log_as_such():
@@ -163,12 +163,13 @@ def mail(w: World):
     )
 
 
-async def test_what_can_run_runs_where_no_other_node_could_run_all(folder):
+async def test_what_can_run_runs_where_no_other_node_could_run_all(folder, expect_message):
     async with world(folder) as w:
         says(folder, "smtp", "start", 1, "", "ocf-exit-reason:fatal: unknown inet_protocols")
         await up(w, *mail(w), partly=True)
         failed = await w.wait_for(ResourceFailed)
-        assert failed.resource == "smtp" and failed.fatal and "unknown inet_protocols" in failed.detail
+        assert failed.resource == "smtp" and failed.fatal
+        expect_message(failed.detail, "inet_protocols")
         assert state_of(w).resources == {"store": "up", "imap": "up", "smtp": "failed", "vip": "up"}
         assert w.ask(RestartResource, group="mail", epoch=1, resource="smtp") == ""
         assert not (await w.wait_for(ResourceRestarted)).ok
@@ -290,17 +291,17 @@ def comes_back(folder):
     os.system(f"OCF_CHECK_LEVEL=0 OCF_RESKEY_state={folder}/smtp.state {folder}/agents/hamail/told start >/dev/null")
 
 
-async def test_a_crash_is_a_failure_at_once(folder, systemd):
+async def test_a_crash_is_a_failure_at_once(folder, systemd, expect_message):
     async with world(folder) as w:
         await up(w, told(w, "smtp", monitor_interval_ms=60_000))
         began = time.monotonic()
         os.kill(w.pid("smtp"), 9)
-        assert "has ended" in (await w.wait_for(ResourceFailed)).detail
+        expect_message((await w.wait_for(ResourceFailed)).detail)
         assert systemd.asked == list(units._STATE)
         assert time.monotonic() - began < 0.1
 
 
-async def test_a_restart_by_others_is_accepted(folder, systemd):
+async def test_a_restart_by_others_is_accepted(folder, systemd, expect_message):
     async with world(folder) as w:
         await up(w, told(w, "smtp"))
         before = w.pid("smtp")
@@ -312,7 +313,8 @@ async def test_a_restart_by_others_is_accepted(folder, systemd):
         comes_back(folder)
         systemd.job, systemd.active = 0, "active"
         remark = await w.wait_for(Remark)
-        assert "was restarted through systemd, not by hamail" in remark.text and not remark.warning
+        assert not remark.warning
+        expect_message(remark.text, replace={r"\d+\.\d+ s": "N s"})
         assert not failures(w) and state_of(w).resources == {"smtp": "up"}
         after = w.pid("smtp")
         assert after != before
@@ -331,7 +333,7 @@ async def test_what_systemd_has_already_restarted_is_taken_over(folder, systemd)
         assert not failures(w)
 
 
-async def test_a_crash_that_systemd_has_mended_is_told_as_one(folder, systemd):
+async def test_a_crash_that_systemd_has_mended_is_told_as_one(folder, systemd, expect_message):
     async with world(folder) as w:
         await up(w, told(w, "smtp", monitor_interval_ms=60_000))
         systemd.main_pid, systemd.restarts = 1, 1
@@ -339,7 +341,8 @@ async def test_a_crash_that_systemd_has_mended_is_told_as_one(folder, systemd):
         await asyncio.sleep(0.1)
         comes_back(folder)
         mended = await w.wait_for(ResourceRestarted)
-        assert mended.ok and "has ended; systemd has started it again after" in mended.detail
+        assert mended.ok
+        expect_message(mended.detail, replace={r"\d+\.\d+ s": "N s"})
         assert not failures(w) and not [n for n in w.notices if isinstance(n, Remark)]
         os.kill(w.pid("smtp"), 9)  # and it is watched
         await asyncio.sleep(0.1)
@@ -347,7 +350,7 @@ async def test_a_crash_that_systemd_has_mended_is_told_as_one(folder, systemd):
         await w.wait_for(ResourceRestarted)
 
 
-async def test_a_crash_that_systemd_gives_up_on_is_a_failure_that_counts(folder, systemd):
+async def test_a_crash_that_systemd_gives_up_on_is_a_failure_that_counts(folder, systemd, expect_message):
     async with world(folder) as w:
         await up(w, told(w, "smtp"))
         systemd.job, systemd.active, systemd.restarts = 7, "activating", 5
@@ -355,10 +358,11 @@ async def test_a_crash_that_systemd_gives_up_on_is_a_failure_that_counts(folder,
         await asyncio.sleep(0.2)
         systemd.job, systemd.active, systemd.result = 0, "failed", "start-limit-hit"
         failed = await w.wait_for(ResourceFailed)
-        assert failed.cause == "" and "systemd has tried to start it again" in failed.detail
+        assert failed.cause == ""
+        expect_message(failed.detail)
 
 
-async def test_what_was_stopped_on_purpose_is_started_after_a_while(folder, systemd, monkeypatch):
+async def test_what_was_stopped_on_purpose_is_started_after_a_while(folder, systemd, monkeypatch, expect_message):
     monkeypatch.setattr(absence, "STOPPED_S", 3.0)
     async with world(folder) as w:
         await up(w, told(w, "smtp"))
@@ -369,21 +373,22 @@ async def test_what_was_stopped_on_purpose_is_started_after_a_while(folder, syst
         systemd.job, systemd.active = 0, "inactive"
         failed = await w.wait_for(ResourceFailed)
         assert time.monotonic() - began > 3 and failed.cause == "restarting"
-        assert "smtp.service was stopped outside hamail, and nobody has started it again" in failed.detail
+        expect_message(failed.detail, "smtp.service")
         assert w.ask(RestartResource, group="mail", epoch=1, resource="smtp") == ""
         assert (await w.wait_for(ResourceRestarted)).ok
 
 
-async def test_a_stop_that_was_over_before_anybody_looked_is_no_crash(folder, systemd, monkeypatch):
+async def test_a_stop_that_was_over_before_anybody_looked_is_no_crash(folder, systemd, monkeypatch, expect_message):
     """Without commands of its own for a stop a unit is down as soon as its process has ended."""
     monkeypatch.setattr(absence, "STOPPED_S", 4.0)
     async with world(folder) as w:
         await up(w, told(w, "smtp"))
         systemd.active, systemd.left = "inactive", 1
         os.kill(w.pid("smtp"), 15)
-        assert "which starts it if nobody else does" in (await w.wait_for(ResourceDegraded)).trouble.text
+        expect_message((await w.wait_for(ResourceDegraded)).trouble.text)
         failed = await w.wait_for(ResourceFailed)
-        assert failed.cause == "restarting" and "was stopped outside hamail" in failed.detail
+        assert failed.cause == "restarting"
+        expect_message(failed.detail)
 
 
 async def test_an_upgrade_has_its_time_and_what_it_leaves_stopped_is_started(folder, systemd, monkeypatch):

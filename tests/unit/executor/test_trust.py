@@ -11,6 +11,7 @@ from hamail.executor.metadata import BadMetadata, parse, parse_duration_ms
 from hamail.executor.processes import Finished
 from hamail.model.spec import ResourceSpec
 from hamail.trust import SYMLINKS_MAX, Untrusted, read_secret, trusted_executable, trusted_path
+from tests.messages import short_id
 
 pytestmark = pytest.mark.root
 
@@ -33,50 +34,55 @@ def test_root_owned_is_trusted_also_through_links(folder, program):
 
 
 @pytest.mark.parametrize(
-    ("spoil", "said"),
+    ("spoil", "data"),
     [
-        (lambda p: p.chmod(0o775), "can be written by users other"),
-        (lambda p: p.chmod(0o757), "can be written by users other"),
-        (lambda p: p.parent.chmod(0o777), "can be written by users other"),
-        (lambda p: p.parent.chmod(0o1777), "can be written by users other"),
-        (lambda p: os.chown(p, 65534, 0), "belongs to user 65534"),
-        (lambda p: os.chown(p.parent, 65534, 0), "belongs to user 65534"),
-        (lambda p: p.chmod(0o644), "not executable"),
-        (lambda p: p.unlink(), "No such file"),
-        (lambda p: (p.unlink(), p.mkdir()), "not a regular file"),
-        (lambda p: (p.unlink(), p.symlink_to("/tmp")), "can be written by users other"),
-        (lambda p: (p.unlink(), p.symlink_to(p)), f"more than {SYMLINKS_MAX}"),
+        (lambda p: p.chmod(0o775), ()),
+        (lambda p: p.chmod(0o757), ()),
+        (lambda p: p.parent.chmod(0o777), ()),
+        (lambda p: p.parent.chmod(0o1777), ()),
+        (lambda p: os.chown(p, 65534, 0), ("65534",)),
+        (lambda p: os.chown(p.parent, 65534, 0), ("65534",)),
+        (lambda p: p.chmod(0o644), ()),
+        (lambda p: p.unlink(), ()),
+        (lambda p: (p.unlink(), p.mkdir()), ()),
+        (lambda p: (p.unlink(), p.symlink_to("/tmp")), ()),
+        (lambda p: (p.unlink(), p.symlink_to(p)), (SYMLINKS_MAX,)),
     ],
 )
-def test_what_others_could_change_is_not_trusted(program, spoil, said):
+def test_what_others_could_change_is_not_trusted(program, spoil, data, expect_message):
     spoil(program)
-    with pytest.raises(Untrusted, match=said):
+    with pytest.raises(Untrusted) as raised:
         trusted_executable(program)
+    expect_message(raised.value, *data)
 
 
-def test_relative_path_is_not_trusted():
+def test_relative_path_is_not_trusted(expect_message):
     from pathlib import Path
 
-    with pytest.raises(Untrusted, match="not an absolute path"):
+    with pytest.raises(Untrusted) as raised:
         trusted_path(Path("agents/vip"))
+    expect_message(raised.value)
 
 
-def test_secrets(folder):
+def test_secrets(folder, expect_message):
     secret = folder / "secret"
     secret.write_text("hunter2\n")
     secret.chmod(0o640)
     assert read_secret(secret) == "hunter2"
     secret.chmod(0o644)
-    with pytest.raises(Untrusted, match="read by everybody"):
+    with pytest.raises(Untrusted) as raised:
         read_secret(secret)
+    expect_message(raised.value)
     secret.chmod(0o600)
     os.chown(secret, 65534, 0)
-    with pytest.raises(Untrusted, match="belongs to user"):
+    with pytest.raises(Untrusted) as raised:
         read_secret(secret)
+    expect_message(raised.value)
     os.chown(secret, 0, 0)
     secret.write_text("x" * 5000)
-    with pytest.raises(Untrusted, match="more than 4096"):
+    with pytest.raises(Untrusted) as raised:
         read_secret(secret)
+    expect_message(raised.value, "4096")
 
 
 OLD = """<?xml version="1.0"?>
@@ -90,34 +96,36 @@ OLD = """<?xml version="1.0"?>
 </resource-agent>"""
 
 
-def test_old_metadata_is_read_leniently():
+def test_old_metadata_is_read_leniently(expect_message):
     found = parse(OLD)
     assert found.parameters == {"ip": False, "nic": True, "x": False}
     assert found.timeouts_ms == {"start": 20_000, "monitor": 60_000, "stop": 20_000}
     assert found.deep_intervals_ms == {10: 60_000}
     assert found.timeout_ms("validate-all") == 20_000
     assert found.refuse({"ip": "1", "nic": "eth0"}) == ""
-    assert "needs the parameter nic" in found.refuse({})
-    assert "has no parameter y; it has ip, nic, x" in found.refuse({"nic": "eth0", "y": "1"})
+    expect_message(found.refuse({}), "nic")
+    expect_message(found.refuse({"nic": "eth0", "y": "1"}), "y", "ip", "nic", "x")
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "data"),
     [
-        ("", "not XML"),
-        ("<a>", "not XML"),
-        ("<a/>", "no <resource-agent"),
-        ('<!DOCTYPE a [<!ENTITY e "eeee">]><resource-agent name="&e;"/>', "entities"),
+        ("", ()),
+        ("<a>", ()),
+        ("<a/>", ("<resource-agent",)),
+        ('<!DOCTYPE a [<!ENTITY e "eeee">]><resource-agent name="&e;"/>', ()),
         (
             '<!DOCTYPE a [<!ENTITY e SYSTEM "file:///etc/passwd">]><resource-agent name="a">&e;</resource-agent>',
-            "entit",
+            (),
         ),
-        ("x" * (600 << 10), "more than"),
+        ("x" * (600 << 10), ()),
     ],
+    ids=short_id,
 )
-def test_bad_metadata(text, said):
-    with pytest.raises(BadMetadata, match=said):
+def test_bad_metadata(text, data, expect_message):
+    with pytest.raises(BadMetadata) as raised:
         parse(text)
+    expect_message(raised.value, *data)
 
 
 @pytest.mark.parametrize(
@@ -135,13 +143,13 @@ def test_exit_codes_have_classes():
     assert [severity(c) for c in (1, 7, 8, 9, 77, None)] == [Severity.SOFT] * 6
 
 
-def test_reasons():
+def test_reasons(expect_message):
     assert exit_reason("noise\nocf-exit-reason:first\nocf-exit-reason: last \ntrailing\n") == "last"
     assert exit_reason("only\nnoise\n\n") == "noise"
     assert exit_reason("") == ""
-    assert explain("stop", Finished(exit_code=77)) == "stop ended with 77 (unknown exit code)"
-    assert explain("start", Finished(exit_code=None, why="timed out after 5 ms", stderr="stuck\n")) == (
-        "start timed out after 5 ms: stuck"
+    expect_message(explain("stop", Finished(exit_code=77)), "77")
+    expect_message(
+        explain("start", Finished(exit_code=None, why="timed out after 5 ms", stderr="stuck\n")), "5", "stuck"
     )
 
 
@@ -170,9 +178,10 @@ def test_kinds():
     assert mount_of(spec("heartbeat:LVM-activate", vgname="x")) is None
 
 
-def test_a_folder_is_no_secret(folder):
-    with pytest.raises(Untrusted, match="not a regular file"):
+def test_a_folder_is_no_secret(folder, expect_message):
+    with pytest.raises(Untrusted) as raised:
         read_secret(folder)
+    expect_message(raised.value)
 
 
 def test_what_is_no_address_is_left_to_the_agent_to_refuse():
@@ -183,7 +192,8 @@ def test_what_is_no_address_is_left_to_the_agent_to_refuse():
 
 
 @pytest.mark.parametrize("given", ["systemd", "-1", "../1", "\u0661"])
-def test_the_owner_of_the_mounts_is_a_process(monkeypatch, given):
+def test_the_owner_of_the_mounts_is_a_process(monkeypatch, given, expect_message):
     monkeypatch.setenv(hostmounts.VARIABLE, given)
-    with pytest.raises(ValueError, match="not a process id"):
+    with pytest.raises(ValueError) as raised:
         hostmounts.owner()
+    expect_message(raised.value, hostmounts.VARIABLE)

@@ -160,21 +160,24 @@ def sees(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("states", "upgrading", "expected", "seconds"),
+    ("states", "upgrading", "data", "seconds"),
     [
-        ((BUSY, UP), (), "", 0.1),
-        ((BUSY, GONE, GONE, GONE, UP), (), "", 1),
-        ((BUSY, FAILED), (), "a.service was restarted outside hamail, and the restart failed", 0.2),
-        ((BUSY, GONE), (), "a.service was stopped outside hamail, and nobody has started it again", 32),
-        ((BUSY, GONE), range(20), "a.service was stopped outside hamail, and nobody has started it again", 20),
-        ((BUSY, FAILED, FAILED, UP), range(3), "", 1),
-        ((BUSY,), (), "a.service was stopped or restarted outside hamail, unfinished after 10 min", 602),
-        ((None,), (), "a.service was stopped or restarted outside hamail, unfinished after 10 min", 602),
+        ((BUSY, UP), (), None, 0.1),
+        ((BUSY, GONE, GONE, GONE, UP), (), None, 1),
+        ((BUSY, FAILED), (), ("a.service",), 0.2),
+        ((BUSY, GONE), (), ("a.service",), 32),
+        ((BUSY, GONE), range(20), ("a.service",), 20),
+        ((BUSY, FAILED, FAILED, UP), range(3), None, 1),
+        ((BUSY,), (), ("a.service", "10"), 602),
+        ((None,), (), ("a.service", "10"), 602),
     ],
 )
-async def test_how_long_others_are_waited_for(sees, states, upgrading, expected, seconds):
+async def test_how_long_others_are_waited_for(sees, states, upgrading, data, seconds, expect_message):
     sees(*states, upgrading=upgrading)
     told: list[str] = []
-    assert await absence.end(("a.service",), told.append) == expected
+    why = await absence.end(("a.service",), told.append)
+    assert bool(why) == (data is not None)
+    if why:
+        expect_message(why, *data)
     assert sees.clock[0] <= seconds
     assert bool(told) == (sees.clock[0] >= absence.TOLD_AFTER_S)

@@ -28,6 +28,7 @@ from hamail.model.actions import (
 )
 from hamail.model.spec import GroupSpec, ResourceSpec
 from tests import ROOT
+from tests.messages import logged, mentions
 from tests.unit.executor.process_clock import until, virtual_clock  # noqa: F401
 from tests.unit.executor.world import PATIENCE_S, WAIT_S, ip, root_folder, world, write_agent
 
@@ -95,7 +96,7 @@ async def test_stray_address_is_removed_at_once(network, folder):
         assert "192.0.2.1" in verify.local_addresses()  # what is not ours stays
 
 
-async def test_patrols_rest_until_something_is_mounted(network, folder, monkeypatch):
+async def test_patrols_rest_until_something_is_mounted(network, folder, monkeypatch, expect_message):
     monkeypatch.setattr("hamail.executor.intruders.EVERY_S", 3600)
     write_agent(folder / "agents", "other", "Filesystem", LYING)
     # in a mount namespace of its own, where the mounts of other tests do not show
@@ -108,7 +109,7 @@ async def test_patrols_rest_until_something_is_mounted(network, folder, monkeypa
             assert w.ask(Configure, cluster="test", groups=(w.group(store),)) == ""
             await until(lambda: not w.executor._patrol_due())
             machine.stdin.write(b"\n")
-            assert (await w.wait_for(Stray)).what == f"stray is mounted on {folder}"
+            expect_message((await w.wait_for(Stray)).what, "stray", folder)
 
 
 async def test_maintenance_leaves_a_stray_address_alone(network, folder):
@@ -204,22 +205,24 @@ def test_mounts_are_seen_by_device_and_by_directory(folder):
         for place in (here, other):
             subprocess.run(["mount", device, str(place)], check=True)
             try:
-                assert mounts_left(mount) == [f"{device} is mounted on {place}"]
+                (mounted,) = mounts_left(mount)
+                assert mentions(mounted, device) and mentions(mounted, place)
                 with (place / "file").open("w"):
                     if place == here:
-                        assert any(f"used by {os.getpid()}" in line for line in verify.mount_holders(mount))
+                        assert any(mentions(line, os.getpid()) for line in verify.mount_holders(mount))
             finally:
                 subprocess.run(["umount", str(place)], check=True)
         subprocess.run(["mount", "-t", "tmpfs", "none", str(here)], check=True)
         try:
-            assert mounts_left(mount) == [f"none is mounted on {here}"]
+            (mounted,) = mounts_left(mount)
+            assert mentions(mounted, "none") and mentions(mounted, here)
         finally:
             subprocess.run(["umount", str(here)], check=True)
         assert mounts_left(mount) == []
 
 
 @pytest.mark.privileged
-def test_mount_in_another_namespace_is_seen_by_the_kernels_claim(folder):
+def test_mount_in_another_namespace_is_seen_by_the_kernels_claim(folder, expect_message):
     here = folder / "mail"
     here.mkdir()
     with image(folder) as device:
@@ -239,7 +242,7 @@ def test_mount_in_another_namespace_is_seen_by_the_kernels_claim(folder):
             assert holder.stdout.readline() == b"ok\n"
             mount = MountPoint(device, str(here))
             assert verify.visible_mounts(mount) == []
-            assert "mounted in another mount namespace" in mounts_left(mount)[0]
+            expect_message(mounts_left(mount)[0])
             assert any(f"{holder.pid} (" in line for line in verify.mount_holders(mount))
         finally:
             holder.kill()
@@ -250,12 +253,13 @@ def test_mount_in_another_namespace_is_seen_by_the_kernels_claim(folder):
             time.sleep(0.01)
 
 
-async def test_storage_that_hangs_does_not_hang_us(monkeypatch, tmp_path):
+async def test_storage_that_hangs_does_not_hang_us(monkeypatch, tmp_path, expect_message):
     released = threading.Event()
     monkeypatch.setattr(verify, "_claimed", lambda _device: released.wait(PATIENCE_S))
     began = time.monotonic()
     left = await verify.mounts_left(MountPoint("/dev/hung", str(tmp_path / "mail")))
-    assert left == ["device /dev/hung does not answer: whether the kernel still uses it is unknown"]
+    (unanswered,) = left
+    expect_message(unanswered, "/dev/hung")
     assert time.monotonic() - began < 1
     threads = threading.active_count()
     assert await verify.mounts_left(MountPoint("/dev/hung", str(tmp_path / "mail"))) == left
@@ -323,7 +327,7 @@ async def test_a_change_of_addresses_is_told_also_when_events_were_lost_or_never
         events.close()
 
 
-async def test_mounts_that_cannot_be_looked_at_hide_no_others(monkeypatch, caplog):
+async def test_mounts_that_cannot_be_looked_at_hide_no_others(monkeypatch, caplog, expect_message):
     def store(name):
         parameters = {"device": "/dev/x", "directory": f"/srv/{name}"}
         resources = (ResourceSpec(name="fs", agent="hamail:filesystem", parameters=parameters),)
@@ -341,7 +345,7 @@ async def test_mounts_that_cannot_be_looked_at_hide_no_others(monkeypatch, caplo
     told = []
     await StrayCleanup(lambda: [store("a"), store("b")], remove_stray, told.append).look(frozenset())
     assert [(s.group, s.what, s.removed) for s in told] == [("b", "/dev/x is mounted on /srv/b", False)]
-    assert "mounts of group a cannot be checked" in caplog.text
+    expect_message(logged(caplog, "WARNING"), "a", "Too many open files")
 
 
 def test_only_so_many_holders_are_named(monkeypatch):
@@ -387,4 +391,5 @@ async def test_a_change_of_addresses_is_told_even_if_its_author_cannot_be_named(
 def test_a_mount_is_found_whatever_its_name_contains(point):
     table = f"1 0 8:1 / {point} rw - ext4 /dev/lun rw\n2 0 0:9 / /mnt rw - tmpfs  rw\n"
     with patch("hamail.ocf.process.kernel_text", return_value=table):
-        assert verify._mounts_in("self", MountPoint("", point), None) == [f"/dev/lun is mounted on {point}"]
+        (mounted,) = verify._mounts_in("self", MountPoint("", point), None)
+        assert mentions(mounted, "/dev/lun") and point in mounted

@@ -24,6 +24,7 @@ from hamail.executor.watchdog import (
 )
 from tests import ROOT
 from tests.harness.needs import lacking
+from tests.messages import logged
 from tests.unit.executor.world import PATIENCE_S, root_folder
 
 SERVER = ROOT / "tests/unit/executor/fuse_watchdog.py"
@@ -79,7 +80,7 @@ def test_real_ioctls_feed_and_magic_close(device):
 
 
 @pytest.mark.privileged
-def test_starved_watchdog_expires_and_cannot_be_disarmed(device):
+def test_starved_watchdog_expires_and_cannot_be_disarmed(device, expect_message):
     path, log = device
     watchdog = Watchdog(str(path), 1)
     watchdog.arm()
@@ -87,33 +88,36 @@ def test_starved_watchdog_expires_and_cannot_be_disarmed(device):
     watchdog.feed()
     watchdog.disarm()
     watchdog.starve("another reason")
-    assert watchdog.status().detail == "not fed any more: a test" and not watchdog.status().armed
+    assert not watchdog.status().armed
+    expect_message(watchdog.status().detail, "test")
     wait_for(lambda: "expired" in log())
     assert "keepalive" not in log() and "write" not in log()
 
 
 @pytest.mark.privileged
-def test_busy_device(device):
+def test_busy_device(device, expect_message):
     path, _log = device
     first = Watchdog(str(path), 3)
     first.arm()
     second = Watchdog(str(path), 3)
     second.arm()
-    assert not second.status().armed and "cannot be opened" in second.status().detail
+    assert not second.status().armed
+    expect_message(second.status().detail)
     assert "busy" in second.status().detail
     first.disarm()
 
 
-def test_missing_device_and_none(tmp_path):
+def test_missing_device_and_none(tmp_path, expect_message):
     watchdog = Watchdog(str(tmp_path / "nothing"), 5)
     watchdog.arm()
     watchdog.feed()
-    assert not watchdog.status().armed and "load its driver" in watchdog.status().detail
+    assert not watchdog.status().armed
+    expect_message(watchdog.status().detail)
     none = Watchdog(None, 5)
     none.arm()
     none.feed()
     none.disarm()
-    assert none.status().detail == "no watchdog device is configured"
+    expect_message(none.status().detail)
 
 
 def test_timeout_is_what_the_driver_says(tmp_path):
@@ -131,7 +135,7 @@ def test_timeout_is_what_the_driver_says(tmp_path):
     assert watchdog.status().timeout_s == 8 and watchdog.status().armed
 
 
-def test_a_driver_that_cannot_be_disarmed_gets_all_the_time_that_it_takes(tmp_path, monkeypatch):
+def test_a_driver_that_cannot_be_disarmed_gets_all_the_time_that_it_takes(tmp_path, monkeypatch, expect_message):
     """What else a shutdown has to stop may need longer than hamail's timeout."""
     (tmp_path / "watchdog").touch()
     timeouts = []
@@ -149,14 +153,15 @@ def test_a_driver_that_cannot_be_disarmed_gets_all_the_time_that_it_takes(tmp_pa
     watchdog.arm()
     watchdog.disarm()
     assert timeouts == [5, 120]
-    assert "cannot be disarmed" in watchdog.status().detail and "120 s" in watchdog.status().detail
+    expect_message(watchdog.status().detail, "120")
 
 
-def test_device_without_watchdog_ioctls_is_not_armed(tmp_path):
+def test_device_without_watchdog_ioctls_is_not_armed(tmp_path, expect_message):
     (tmp_path / "watchdog").touch()
     watchdog = Watchdog(str(tmp_path / "watchdog"), 5)
     watchdog.arm()
-    assert not watchdog.status().armed and "does not support the watchdog ioctls" in watchdog.status().detail
+    assert not watchdog.status().armed
+    expect_message(watchdog.status().detail)
 
 
 def test_driver_without_keepalive_is_fed_by_writing(tmp_path):
@@ -173,7 +178,7 @@ def test_driver_without_keepalive_is_fed_by_writing(tmp_path):
     assert (tmp_path / "watchdog").read_bytes() == b"\0"
 
 
-def test_late_feed_is_warned_about(tmp_path, caplog):
+def test_late_feed_is_warned_about(tmp_path, caplog, expect_message):
     (tmp_path / "watchdog").touch()
 
     def ioctl(_fd, request, _data):
@@ -183,7 +188,7 @@ def test_late_feed_is_warned_about(tmp_path, caplog):
     watchdog.arm()
     watchdog._fed_at_s -= 3.5
     watchdog.feed()
-    assert "fed late: after 3.50 s of 5 s" in caplog.text
+    expect_message(logged(caplog, "WARNING"), "3.50", "5")
 
 
 class Board:
@@ -201,7 +206,7 @@ class Board:
         return self.support if request == WDIOC_GETSUPPORT else struct.pack("=i", 5)
 
 
-def test_a_device_that_does_not_answer_holds_nobody_up(tmp_path, monkeypatch):
+def test_a_device_that_does_not_answer_holds_nobody_up(tmp_path, monkeypatch, expect_message):
     board = Board(tmp_path)
     board.watchdog.arm()
     board.watchdog.feed()
@@ -214,7 +219,8 @@ def test_a_device_that_does_not_answer_holds_nobody_up(tmp_path, monkeypatch):
             board.watchdog.feed()
     assert board.fed == 1 and sum(call.args[1] for call in asked.call_args_list) < 0.5
     board.watchdog._asked_s -= 1.5
-    assert not board.watchdog.status().armed and "does not answer" in board.watchdog.status().detail
+    assert not board.watchdog.status().armed
+    expect_message(board.watchdog.status().detail)
     board.answers.set()
     wait_for(lambda: board.watchdog.status().armed)
     assert board.fed == 2, "what was said meanwhile is void"
@@ -247,19 +253,20 @@ def test_opening_and_closing_do_not_hang_either(tmp_path, monkeypatch):
     wait_for(lambda: board.watchdog.status().detail == "disarmed")
 
 
-def test_a_watchdog_that_only_raises_an_alarm_does_not_count(tmp_path):
+def test_a_watchdog_that_only_raises_an_alarm_does_not_count(tmp_path, expect_message):
     board = Board(tmp_path, options=0x8000 | 0x0400 | 0x0080, identity=b"iamt_wdt")
     board.watchdog.arm()
-    assert not board.watchdog.status().armed and "only raises an alarm" in board.watchdog.status().detail
+    assert not board.watchdog.status().armed
+    expect_message(board.watchdog.status().detail)
 
 
-def test_what_stops_when_it_is_closed_does_not_count_unless_nothing_can_stop_it(tmp_path):
-    assert "stops automatically" in toothless("/dev/watchdog1", "some", 0x8080, tmp_path)
+def test_what_stops_when_it_is_closed_does_not_count_unless_nothing_can_stop_it(tmp_path, expect_message):
+    expect_message(toothless("/dev/watchdog1", "some", 0x8080, tmp_path))
     for number in (0, 1):
         (tmp_path / f"sys/class/watchdog/watchdog{number}").mkdir(parents=True)
     (tmp_path / "sys/class/watchdog/watchdog1/nowayout").write_text("1\n")
     assert toothless("/dev/watchdog1", "some", 0x8080, tmp_path) == ""
-    assert "stops automatically" in toothless("/dev/watchdog0", "some", 0x8080, tmp_path)
+    expect_message(toothless("/dev/watchdog0", "some", 0x8080, tmp_path))
 
 
 def test_a_management_board_counts_unless_it_is_told_to_do_nothing(tmp_path):
@@ -276,10 +283,10 @@ def test_a_management_board_counts_unless_it_is_told_to_do_nothing(tmp_path):
         ("proc/cmdline", "root=/dev/sda1 softdog.soft_noboot=1 quiet\n"),
     ],
 )
-def test_a_softdog_that_only_writes_to_the_log_does_not_count(tmp_path, file, text):
+def test_a_softdog_that_only_writes_to_the_log_does_not_count(tmp_path, file, text, expect_message):
     assert toothless("/dev/watchdog", "Software Watchdog", 0x8180, tmp_path) == ""
     (tmp_path / file).parent.mkdir(parents=True)
     (tmp_path / file).write_text(text)
-    assert "only writes to the log" in toothless("/dev/watchdog", "Software Watchdog", 0x8180, tmp_path)
+    expect_message(toothless("/dev/watchdog", "Software Watchdog", 0x8180, tmp_path))
     (tmp_path / file).write_text(text.replace("soft_noboot=1", "soft_noboot=0"))
     assert toothless("/dev/watchdog", "Software Watchdog", 0x8180, tmp_path) == ""
