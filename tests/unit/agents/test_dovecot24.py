@@ -89,13 +89,14 @@ def test_warnings_are_not_taken_for_settings(agent: ModuleType, tmp_path: Path) 
     assert call(agent, "validate-all", unit="none").code == 0
 
 
-def test_sessions_that_outlive_a_stop_are_refused(agent: ModuleType, tmp_path: Path) -> None:
+def test_sessions_that_outlive_a_stop_are_refused(agent: ModuleType, tmp_path: Path, expect_message) -> None:
     program = tmp_path / "bin" / "doveconf"
     program.write_text("#!/bin/sh\necho 'base_dir = /run/own'; echo 'shutdown_clients = no'\n")
     program.chmod(0o755)
     program.with_name("dovecot").symlink_to(program)
     answer = call(agent, "validate-all", unit="none")
-    assert answer.code == Code.ARGUMENTS and "shutdown_clients must be yes" in answer.reason
+    assert answer.code == Code.ARGUMENTS
+    expect_message(answer.reason, "shutdown_clients")
 
 
 @pytest.mark.parametrize(

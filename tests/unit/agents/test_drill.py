@@ -106,15 +106,16 @@ def test_a_lost_file_system_keeps_what_was_synced(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "code", "says"),
+    ("given", "code", "data"),
     [
-        ({"fault": "storage-loss", "directory": "/proc"}, Code.UNIMPLEMENTED, "not possible on this storage"),
-        ({"fault": "storage-loss", "directory": "/nosuch"}, Code.INSTALLED, "nothing is mounted at /nosuch"),
-        ({"fault": "fire"}, Code.CONFIGURED, "network-loss, storage-loss"),
-        ({"fault": "network-loss", "seconds": "soon"}, Code.CONFIGURED, "seconds"),
+        ({"fault": "storage-loss", "directory": "/proc"}, Code.UNIMPLEMENTED, ()),
+        ({"fault": "storage-loss", "directory": "/nosuch"}, Code.INSTALLED, ("/nosuch",)),
+        ({"fault": "fire"}, Code.CONFIGURED, ("network-loss", "storage-loss")),
+        ({"fault": "network-loss", "seconds": "soon"}, Code.CONFIGURED, ("seconds",)),
     ],
 )
 @pytest.mark.parametrize("action", ["start", "validate-all"])
-def test_what_cannot_be_done_is_refused(action: str, given: dict[str, str], code: Code, says: str) -> None:
+def test_what_cannot_be_done_is_refused(action: str, given: dict[str, str], code: Code, data, expect_message) -> None:
     answer = call(load("drill"), action, **given)
-    assert answer.code == code and says in answer.reason
+    assert answer.code == code
+    expect_message(answer.reason, *data)

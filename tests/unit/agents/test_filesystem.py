@@ -23,6 +23,7 @@ from hamail.ocf.ext4 import mmp_in_use, read_superblock
 from hamail.ocf.mountpoint import protect
 from hamail.ocf.mounts import mounted_at, parse_line
 from hamail.ocf.process import find
+from tests.messages import mentions
 from tests.unit.agents.disk import Disk, make_disk
 from tests.unit.agents.support import PATIENCE_S, call, load, loop_device, meta, sh
 
@@ -95,14 +96,16 @@ def test_mount_point_is_locked_while_unmounted(disk: Disk) -> None:
 
 
 @pytest.mark.parametrize("kind", ["disk", "xfs"])
-def test_older_epoch_is_refused_before_anything_is_written(kind: str, request: pytest.FixtureRequest) -> None:
+def test_older_epoch_is_refused_before_anything_is_written(
+    kind: str, request: pytest.FixtureRequest, expect_message
+) -> None:
     disk: Disk = request.getfixturevalue(kind)
     assert disk.call("start", epoch=9, node="n2").code == 0
     assert disk.call("stop", epoch=9, node="n2").code == 0
     before = digest(disk.image)
     refused = disk.call("start", epoch=8, node="n1")
     assert refused.code == 1
-    assert "'n2' has claimed the storage under epoch 9" in refused.reason
+    expect_message(refused.reason, "'n2'", "9")
     assert not os.path.ismount(disk.directory)
     assert digest(disk.image) == before
     assert disk.call("start", epoch=10, node="n1").code == 0
@@ -173,25 +176,28 @@ def test_claim_of_a_crashed_xfs_is_readable(xfs: Disk, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("found", "words"),
+    ("found", "data"),
     [
-        (Claim(cluster="c", group="mail", epoch=9, node="n2"), "epoch 9"),
-        (Claim(cluster="c", group="mail", epoch=8, node="n2"), "same epoch"),
-        (Claim(cluster="other", group="mail", epoch=1, node="n2"), "cluster 'other'"),
-        (Claim(cluster="c", group="web", epoch=1, node="n1"), "group 'web'"),
-        (Claim(cluster="c", group="mail", epoch=8, node="n1"), ""),
-        (Claim(cluster="c", group="mail", epoch=7, node="n2"), ""),
-        (None, ""),
+        (Claim(cluster="c", group="mail", epoch=9, node="n2"), ("9",)),
+        (Claim(cluster="c", group="mail", epoch=8, node="n2"), ()),
+        (Claim(cluster="other", group="mail", epoch=1, node="n2"), ("'other'",)),
+        (Claim(cluster="c", group="web", epoch=1, node="n1"), ("'web'",)),
+        (Claim(cluster="c", group="mail", epoch=8, node="n1"), None),
+        (Claim(cluster="c", group="mail", epoch=7, node="n2"), None),
+        (None, None),
     ],
 )
-def test_who_may_follow_whom(found: Claim | None, words: str) -> None:
+def test_who_may_follow_whom(found: Claim | None, data, expect_message) -> None:
     said = claims.conflict(found, Claim(cluster="c", group="mail", epoch=8, node="n1"))
-    assert (words in said) if words else said == ""
+    assert bool(said) == (data is not None)
+    if said:
+        expect_message(said, *data)
 
 
-def test_damaged_claim_is_refused() -> None:
-    with pytest.raises(claims.ClaimError, match="damaged"):
+def test_damaged_claim_is_refused(expect_message) -> None:
+    with pytest.raises(claims.ClaimError) as raised:
         claims.decode(b'{"cluster": "c"')
+    expect_message(raised.value)
     assert claims.decode(b"\0" * 4096) is None
 
 
@@ -231,7 +237,9 @@ def test_a_check_that_is_working_gets_more_time(disk: Disk, tmp_path: Path, monk
     program.chmod(0o755)
     start = Call("start", meta(progress="1"), {}, 600_000)
     start._began_ns -= 3600 * 10**9
-    monkeypatch.setattr(start, "say", lambda line: "pass 2 of 5, 42%" in line and (tmp_path / "seen").touch())
+    monkeypatch.setattr(
+        start, "say", lambda line: all(mentions(line, n) for n in (2, 5, "42%")) and (tmp_path / "seen").touch()
+    )
     fsck.repair(start, disk.device, {"PATH": f"{tmp_path}:{os.environ['PATH']}"})
     assert start.remaining_s() > 1
 
@@ -246,8 +254,8 @@ def test_a_stop_ends_a_check_and_leaves_none_of_its_writes_in_the_cache(disk: Di
             assert image.read(8) == b"repaired"
 
 
-def test_user_xattr_is_not_the_option_user() -> None:
-    assert load("filesystem").wrong_options("user_xattr,user") == "must not contain user"
+def test_user_xattr_is_not_the_option_user(expect_message) -> None:
+    expect_message(load("filesystem").wrong_options("user_xattr,user"), "user")
 
 
 def test_damage_beyond_that_is_left_to_a_human(disk: Disk) -> None:
@@ -319,12 +327,12 @@ def test_a_stubborn_holder_is_killed(disk: Disk, monkeypatch: pytest.MonkeyPatch
         assert stubborn.wait(PATIENCE_S) == -signal.SIGKILL
 
 
-def test_a_busy_mount_is_a_failed_stop_with_names_and_never_lazy(disk: Disk) -> None:
+def test_a_busy_mount_is_a_failed_stop_with_names_and_never_lazy(disk: Disk, expect_message) -> None:
     disk.call("start")
     held = (disk.directory / "held").open("w")  # by this very process, which is not to be killed
     answer = disk.call("stop")
     assert answer.code == 1
-    assert "stays mounted on this node" in answer.reason
+    expect_message(answer.reason)
     assert mounted_at(str(disk.directory)) is not None
     held.close()
     assert disk.call("stop").code == 0
@@ -374,21 +382,21 @@ def test_a_copy_of_the_mount_that_stays_is_a_failed_stop_with_its_holder(
     assert f"mount namespace of: {other.pid}" in answer.reason
 
 
-def test_read_only_after_errors_is_a_failure(disk: Disk) -> None:
+def test_read_only_after_errors_is_a_failure(disk: Disk, expect_message) -> None:
     disk.call("start")
     sh("mount", "-o", "remount,ro", disk.directory)
     found = disk.call("monitor")
     assert found.code == 1
-    assert "read-only" in found.reason
+    expect_message(found.reason)
 
 
-def test_a_hanging_write_is_a_failure_in_time_and_not_piled_up(disk: Disk) -> None:
+def test_a_hanging_write_is_a_failure_in_time_and_not_piled_up(disk: Disk, expect_message) -> None:
     disk.call("start")
     sh("fsfreeze", "-f", disk.directory)
     try:
         found = disk.call("monitor", probe_timeout="1")
         assert found.code == 1
-        assert "storage hangs" in found.reason
+        expect_message(found.reason)
         again = disk.call("monitor", probe_timeout="1")
         assert again.code == 1
     finally:
@@ -404,11 +412,11 @@ def test_a_file_system_left_frozen_is_thawed_and_released(disk: Disk) -> None:
 
 
 @pytest.mark.parametrize("name", ["/dev/sda1", "/dev/vdb", "/dev/nvme0n1p2", "/dev/loop3", "/dev/dm-4"])
-def test_unstable_device_names_are_refused(name: str) -> None:
+def test_unstable_device_names_are_refused(name: str, expect_message) -> None:
     agent = load("filesystem")
     refused = call(agent, "validate-all", device=name, directory="/srv/mail")
     assert refused.code == 6
-    assert "unstable name" in refused.reason
+    expect_message(refused.reason)
     assert call(agent, "validate-all", device=name, directory="/srv/mail", device_check="off").code == 0
 
 

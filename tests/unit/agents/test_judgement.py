@@ -129,11 +129,12 @@ def test_where_only_imaps_is_offered_the_probe_user_logs_in_there(
 
 
 def test_a_login_that_reaches_nobody_after_a_good_greeting_is_no_failure(
-    dovecot: ModuleType, monkeypatch: pytest.MonkeyPatch
+    dovecot: ModuleType, monkeypatch: pytest.MonkeyPatch, expect_message
 ) -> None:
     monkeypatch.setattr(dovecot, "greeted", lambda _call, settings: settings)
     answer = deep(dovecot, probe_user="joe", imap=f"127.0.0.1:{CLOSED}")
-    assert answer.code == Code.DEGRADED and "joe cannot log in for the check" in answer.reason, answer.err
+    assert answer.code == Code.DEGRADED, answer.err
+    expect_message(answer.reason, "joe")
 
 
 def test_a_port_that_a_reload_has_closed_is_no_failure(dovecot: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -180,7 +181,9 @@ def test_a_full_disk_of_the_active_node_is_named(
     assert "a disk of this node, is full" in answer.reason
 
 
-def test_what_the_node_lacks_says_nothing_of_the_service(postfix: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_the_node_lacks_says_nothing_of_the_service(
+    postfix: ModuleType, monkeypatch: pytest.MonkeyPatch, expect_message
+) -> None:
     """No port is free, or no memory for a socket: whether Postfix would answer is not known."""
 
     def cannot(*_given: object) -> socket.socket:
@@ -189,7 +192,8 @@ def test_what_the_node_lacks_says_nothing_of_the_service(postfix: ModuleType, mo
     monkeypatch.setattr(greeting.socket, "create_connection", cannot)
     monkeypatch.setattr(postfix, "trouble", well)
     answer = deep(postfix)
-    assert answer.code == Code.UNKNOWN and "cannot check whether" in answer.reason, answer.err
+    assert answer.code == Code.UNKNOWN, answer.err
+    expect_message(answer.reason)
 
 
 @pytest.mark.parametrize("error", [OSError(28, "no space"), OSError(11, "no process"), ValueError("odd")])
@@ -234,7 +238,7 @@ def test_a_search_that_fails_has_found_nothing(
         assert deep(agent, **{where: endpoint}).code == 0
 
 
-def test_all_processes_behind_postscreen_are_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_processes_behind_postscreen_are_taken(monkeypatch: pytest.MonkeyPatch, expect_message) -> None:
     """Its service and program have the same name, which Postfix then does not pass on."""
     table = "smtp inet n - y - 1 postscreen\nsmtpd pass - - y - 2 smtpd\nsubmission inet n - y - - smtpd -o x=y\n"
     monkeypatch.setattr(why_postfix, "need", lambda name: name)
@@ -252,7 +256,8 @@ def test_all_processes_behind_postscreen_are_taken(monkeypatch: pytest.MonkeyPat
         for process in running:
             process.kill()
             process.wait()
-    assert cause == "busy" and "all 2 processes of its service smtpd" in words
+    assert cause == "busy"
+    expect_message(words, "2", "smtpd")
 
 
 def test_the_warning_that_explains_may_stand_before_others() -> None:
@@ -262,7 +267,8 @@ def test_the_warning_that_explains_may_stand_before_others() -> None:
         "warning: see https://www.postfix.org/STRESS_README.html for examples of settings",
         "warning: hostname a.example does not resolve to address 192.0.2.1: Name or service not known",
     ]
-    assert clues.explained(told) == ("busy", f"its log shows: {told[0]}")
+    cause, explanation = clues.explained(told)
+    assert cause == "busy" and explanation.endswith(told[0])
     assert clues.explained(told[1:]) == ("", "")
 
 
@@ -299,15 +305,15 @@ def asked(text: str, queue: Path) -> str:
     return helpers.first_silent([helpers.milter(helpers.places(text, str(queue)), PATIENCE_S)], PATIENCE_S)[1]
 
 
-def test_a_socket_may_be_in_the_chroot_or_on_the_node(tmp_path: Path) -> None:
+def test_a_socket_may_be_in_the_chroot_or_on_the_node(tmp_path: Path, expect_message) -> None:
     queue, node = tmp_path / "q", tmp_path / "node.sock"
     queue.mkdir()
     with milter_at(queue / "opendkim/opendkim.sock"), milter_at(node):
         assert asked("unix:/opendkim/opendkim.sock", queue) == ""
         assert asked("unix:opendkim/opendkim.sock", queue) == ""
         assert asked(f"unix:{node}", queue) == ""
-    assert "opendkim.sock cannot be reached" in asked("unix:/opendkim/opendkim.sock", queue)
-    assert asked("unix:/absent.sock", queue) == "the milter /absent.sock cannot be reached: No such file or directory"
+    expect_message(asked("unix:/opendkim/opendkim.sock", queue), "opendkim.sock")
+    expect_message(asked("unix:/absent.sock", queue), "/absent.sock")
 
 
 def test_a_port_may_have_a_name() -> None:
@@ -317,25 +323,25 @@ def test_a_port_may_have_a_name() -> None:
     assert "not found" in asked("inet:127.0.0.1:no-such-service", Path("/q"))
 
 
-def test_a_helper_that_never_ends_is_not_waited_for() -> None:
+def test_a_helper_that_never_ends_is_not_waited_for(expect_message) -> None:
     never = threading.Event()
     stuck = helpers.Helper("milter", "the milter far.example:1", lambda: str(never.wait()))
     broken = helpers.Helper("database", "the table x", lambda: str(1 // 0))
     assert helpers.first_silent([broken], PATIENCE_S) == ("", "")
-    assert helpers.first_silent([stuck, broken], 0.2) == (
-        "milter",
-        "the milter far.example:1 has not answered within 0.2 s",
-    )
+    cause, why = helpers.first_silent([stuck, broken], 0.2)
+    assert cause == "milter"
+    expect_message(why, "far.example:1", "0.2")
     never.set()
 
 
 # -- is a port free for a start here? ----------------------------------------------------------------------------------
 
 
-def test_only_a_program_of_this_node_is_in_the_way(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_a_program_of_this_node_is_in_the_way(monkeypatch: pytest.MonkeyPatch, expect_message) -> None:
     with serving(smtp) as endpoint:
-        with pytest.raises(Failure, match="another program listens"):
+        with pytest.raises(Failure) as raised:
             local_ports.port_is_free(endpoint, "Postfix")
+        expect_message(raised.value)
     local_ports.port_is_free(f"127.0.0.1:{CLOSED}", "Postfix")
     asked: list[str] = []
     monkeypatch.setattr(local_ports, "Dialogue", lambda endpoint, _seconds: asked.append(endpoint))

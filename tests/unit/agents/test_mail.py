@@ -68,15 +68,15 @@ def test_start_and_monitor_name_the_master(name: str, request: pytest.FixtureReq
     assert len(steps["start"]["watched"]) == 1
 
 
-def test_a_queue_off_its_mount_is_not_started(postfix: dict[str, dict]) -> None:
-    assert "/nowhere is not mounted" in postfix["wrong mount"]["err"]
+def test_a_queue_off_its_mount_is_not_started(postfix: dict[str, dict], expect_message) -> None:
+    expect_message(postfix["wrong mount"]["err"], "/nowhere")
 
 
 @pytest.mark.parametrize("name", ["postfix", "dovecot"])
 def test_without_its_master_nothing_counts_as_running(name: str, request: pytest.FixtureRequest) -> None:
     seen = request.getfixturevalue(name)["master killed"]
     assert seen["code"] in {1, 7}  # 1 as long as children of the dead master linger
-    assert seen["code"] == 7 or "master is dead" in seen["err"]
+    assert seen["code"] == 7 or "/usr/lib/dovecot/" in seen["err"], "the processes that are left are named"
 
 
 def test_a_frozen_postfix_is_a_failure(postfix: dict[str, dict]) -> None:
@@ -92,13 +92,14 @@ def test_stop_is_honest_while_the_address_is_gone(postfix: dict[str, dict]) -> N
     assert postfix["start with main.cf back"]["code"] == 0
 
 
-def test_dovecot_stop_does_not_wait_for_the_masters_sleep(dovecot: dict[str, dict]) -> None:
-    assert "did not end within" not in dovecot["stop"]["err"], "its sleep before it exits is to be cut short"
+def test_dovecot_stop_does_not_wait_for_the_masters_sleep(dovecot: dict[str, dict], expect_message) -> None:
+    (warning,) = dovecot["stop"]["err"].splitlines()  # a second one would report that the stop had to wait
+    expect_message(warning, 1)
 
 
 def test_a_session_that_waits_for_mail_is_ended_in_order(dovecot: dict[str, dict]) -> None:
     assert dovecot["session"]["last"].startswith("* BYE"), "killed, it might leave its locks behind"
-    assert "killing it" not in dovecot["stop"]["err"]
+    assert len(dovecot["stop"]["err"].splitlines()) == 1, "a second warning would report a kill"
 
 
 def test_the_lock_of_a_dovecot_that_was_killed_while_it_started_is_not_waited_for(dovecot: dict[str, dict]) -> None:

@@ -25,19 +25,20 @@ def seen():
 
 
 @pytest.mark.parametrize(
-    ("case", "user", "way"),
+    ("case", "user", "data"),
     [
-        ("chosen", "ben@acme.test", "port 25 "),  # the postmaster's alias, mdbox
-        ("cleo", "cleo@acme.test", "port 25 "),  # mbox
-        ("proxied", "anna@acme.test", "port 2525 "),  # postscreen behind HAProxy, then a content filter
-        ("no port", "anna@acme.test", "sendmail"),  # not the filter's way back in
+        ("chosen", "ben@acme.test", ("25",)),  # the postmaster's alias, mdbox
+        ("cleo", "cleo@acme.test", ("25",)),  # mbox
+        ("proxied", "anna@acme.test", ("2525",)),  # postscreen behind HAProxy, then a content filter
+        ("no port", "anna@acme.test", ()),  # not the filter's way back in
     ],
 )
-def test_it_is_delivered_and_read_back(seen, case, user, way):
+def test_it_is_delivered_and_read_back(seen, case, user, data, expect_message):
     test = seen[case]
     assert (test["why"], test["result"], test["recipient"]) == ("", "passed", user)
-    assert way in test["steps"][0] and test["steps"][1] == f"delivered to INBOX of {user}"
-    assert test["steps"][-1] == "removed again"
+    expect_message(test["steps"][1], "INBOX", user)
+    expect_message(test["steps"][0], *data)
+    expect_message(test["steps"][-1])
 
 
 @pytest.mark.parametrize(
@@ -58,10 +59,10 @@ def test_a_deferred_mail_is_tried_again(seen):
     assert test["result"] == "passed" and "busy" in test["steps"][1]
 
 
-def test_nothing_is_sent_that_could_not_be_removed(seen):
-    reasons = {"team": "several recipients", "away": "far.test is not a domain", "nobody": "does not know the user"}
-    for case, words in reasons.items():
-        assert seen[case]["result"] == "skipped" and words in seen[case]["why"]
+def test_nothing_is_sent_that_could_not_be_removed(seen, expect_message):
+    for case, data in {"team": ("team@acme.test",), "away": ("far.test",), "nobody": ()}.items():
+        assert seen[case]["result"] == "skipped"
+        expect_message(seen[case]["why"], *data)
     assert "to=<x@far.test>" not in seen["log"]
 
 

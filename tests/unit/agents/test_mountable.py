@@ -20,13 +20,13 @@ def spare(disk: Disk, **given: str) -> str:
 
 
 @pytest.mark.parametrize("kind", ["disk", "xfs"])
-def test_a_healthy_device_and_its_options(kind: str, request: pytest.FixtureRequest) -> None:
+def test_a_healthy_device_and_its_options(kind: str, request: pytest.FixtureRequest, expect_message) -> None:
     found: Disk = request.getfixturevalue(kind)
     before = Path(found.image).read_bytes()
     assert spare(found) == "" and spare(found, options="noatime,nodiratime,_netdev") == ""
     assert found.image.read_bytes() == before
     other = {"ext4": "xfs", "xfs": "ext4"}[found.fstype]
-    assert spare(found, fstype=other).endswith(f"holds {found.fstype}, not {other}")
+    expect_message(spare(found, fstype=other), found.fstype, other)
     assert not found.call("start").code and spare(found) == "", "also where it is mounted"
 
 
@@ -37,12 +37,12 @@ def test_a_mistyped_option_is_told_in_the_kernel_s_words(disk: Disk) -> None:
         assert subprocess.run(mount, check=False, capture_output=True).returncode, "and mount(8) says so, too"
 
 
-def test_a_device_that_is_missing_empty_or_none(disk: Disk, tmp_path: Path) -> None:
-    assert "there is no block device /dev/lnu" in spare(disk, device="/dev/lnu")
+def test_a_device_that_is_missing_empty_or_none(disk: Disk, tmp_path: Path, expect_message) -> None:
+    expect_message(spare(disk, device="/dev/lnu"), "/dev/lnu")
     (tmp_path / "file").write_text("x")
-    assert "no block device" in spare(disk, device=str(tmp_path / "file"))
+    expect_message(spare(disk, device=str(tmp_path / "file")))
     subprocess.run(["dd", "if=/dev/zero", f"of={disk.loop}", "bs=64k", "count=1", "conv=fsync"], check=True)
-    assert "holds no file system that hamail mounts, not ext4" in spare(disk)
+    expect_message(spare(disk), "ext4")
 
 
 def test_what_mount_itself_understands_is_not_put_to_the_file_system() -> None:
@@ -52,11 +52,11 @@ def test_what_mount_itself_understands_is_not_put_to_the_file_system() -> None:
     assert mountable.refused_option("nosuchfs", ["whatever"]) == ""
 
 
-def test_the_disk_of_another_group_is_told_while_that_one_uses_it(disk: Disk) -> None:
+def test_the_disk_of_another_group_is_told_while_that_one_uses_it(disk: Disk, expect_message) -> None:
     assert not disk.call("start", epoch=7).code
     told = meta(epoch="0", node="n2", cluster="c", group="web", evidence="spare")
     given = {"device": disk.device, "directory": f"{disk.directory}-of-web"}
-    assert "belongs to group 'mail'" in call(disk.agent, "validate-all", told, **given).reason
+    expect_message(call(disk.agent, "validate-all", told, **given).reason, "'mail'")
 
 
 @pytest.mark.parametrize("fstype", ["ext4", "xfs"])
@@ -73,11 +73,11 @@ def test_a_slow_read_is_no_verdict(disk: Disk, monkeypatch: pytest.MonkeyPatch) 
     assert disk.call("validate-all", evidence="spare").code == 126
 
 
-def test_a_device_that_the_node_has_mounted_for_itself(disk: Disk, tmp_path: Path) -> None:
+def test_a_device_that_the_node_has_mounted_for_itself(disk: Disk, tmp_path: Path, expect_message) -> None:
     own = tmp_path / "own"
     own.mkdir()
     with unmounted_after(own):
         sh("mount", disk.loop, own)
-        assert f"is mounted at {own}" in spare(disk)
+        expect_message(spare(disk), own)
     assert not disk.call("start").code
     assert spare(disk, directory=str(own)) == "", "the group's own mount is gone before the new one is made"

@@ -25,11 +25,11 @@ def test_logins_behind_postscreen_are_those_of_its_smtpd(everywhere: str, behind
 
 
 @pytest.mark.parametrize(
-    ("answer", "verdict"),
-    [(b"\0\0\0\rO" + bytes(12), ""), (b"", "the milter m:1 closes the connection without an answer")],
+    ("answer", "data"),
+    [(b"\0\0\0\rO" + bytes(12), None), (b"", ("m:1",))],
 )
 def test_a_milter_is_offered_all_that_postfix_offers(
-    answer: bytes, verdict: str, monkeypatch: pytest.MonkeyPatch
+    answer: bytes, data, monkeypatch: pytest.MonkeyPatch, expect_message
 ) -> None:
     """libmilter hangs up if an action that its filter needs is not on offer."""
     ours, theirs = socket.socketpair()
@@ -37,5 +37,8 @@ def test_a_milter_is_offered_all_that_postfix_offers(
     with theirs, theirs.makefile("rb") as heard:
         theirs.sendall(answer)
         theirs.shutdown(socket.SHUT_WR)
-        assert helpers.milter(["m:1"], 1).silence() == verdict
+        silence = helpers.milter(["m:1"], 1).silence()
+        assert bool(silence) == (data is not None)
+        if silence:
+            expect_message(silence, *data)
         assert struct.unpack(">IcIIIIc", heard.read()) == (13, b"O", 6, 0x1FF, 0x1FFFFF, 1, b"Q")

@@ -18,15 +18,17 @@ from tests.unit.agents.support import open_folder
 
 
 @pytest.mark.root
-def test_ordinary_servers_need_no_parameters() -> None:
+def test_ordinary_servers_need_no_parameters(expect_message) -> None:
     require_programs("postfix")
     with open_folder() as folder, mail_room(folder) as environ:
         done = inside(environ, sys.executable, agents_postfix_room.__file__)
     assert done.returncode == 0, done.stderr
     seen = json.loads(done.stdout)
-    assert "cannot connect to 127.0.0.1:25" in seen.pop("named port")[0], "a parameter wins"
-    assert seen.pop("logins") == [0, "Postfix runs, but cannot reach Dovecot for logins at unix:private/auth", 0, 0]
-    assert seen.pop("asked") == ["the milter 127.0.0.1:8891", "the table mysql:/etc/postfix/sql/moved.cf"]
+    expect_message(seen.pop("named port")[0], "127.0.0.1:25")  # a parameter wins
+    before, trouble, *after = seen.pop("logins")
+    assert (before, after) == (0, [0, 0])
+    expect_message(trouble, "unix:private/auth")
+    assert [line.split()[-1] for line in seen.pop("asked")] == ["127.0.0.1:8891", "mysql:/etc/postfix/sql/moved.cf"]
     assert seen.pop("table fails") == [False, True], "a warning about main.cf says nothing about a table"
     assert seen.pop("changed") == [0, 0, 0, 0]
     assert seen.pop("second") == [0, 0, 0, 0, "0 left"], "a stop finds its own instance, whatever main.cf says now"

@@ -137,13 +137,14 @@ def test_a_move_of_the_former_owner_is_waited_for(pair: Pair, name: str) -> None
 
 
 @pytest.mark.parametrize("name", APIS)
-def test_a_late_request_of_the_former_owner_is_undone(pair: Pair, name: str) -> None:
+def test_a_late_request_of_the_former_owner_is_undone(pair: Pair, name: str, expect_message) -> None:
     pair.use(name)
     pair.mock.at = "n2"
     pair.mock.begin("n1", after_s=15)
     assert pair.run("start").code == 0
     noticed = pair.watch(20)[-1]
-    assert "has been moved to n1" in noticed.err and "hamail-cause: address-elsewhere" in noticed.out
+    assert "hamail-cause: address-elsewhere" in noticed.out
+    expect_message(noticed.err, "n1")
     assert pair.mock.at == "n1", "a node that has just woken up must not take the address at its first look"
     assert (pair.watch(20)[-1].code, pair.mock.at) == (0, "n2")
 
@@ -164,17 +165,18 @@ def test_trouble_with_the_api_is_only_reported(pair: Pair, name: str, answer: tu
 
 
 @pytest.mark.parametrize("name", APIS)
-def test_a_takeover_during_an_outage_gets_the_address_later(pair: Pair, name: str) -> None:
+def test_a_takeover_during_an_outage_gets_the_address_later(pair: Pair, name: str, expect_message) -> None:
     pair.use(name)
     pair.spare()
     pair.mock.broken = DOWN
     started = pair.run("start")
-    assert started.code == DEGRADED and "to n1 instead of n2; last error: it answers 503" in started.reason
+    assert started.code == DEGRADED
+    expect_message(started.reason, "n1", "n2", "503")
     pair.mock.broken = None
     assert (pair.watch(30)[-1].code, pair.mock.at) == (0, "n2")
 
 
-def test_a_switchover_during_an_outage_goes_back_but_only_once(pair: Pair) -> None:
+def test_a_switchover_during_an_outage_goes_back_but_only_once(pair: Pair, expect_message) -> None:
     pair.use("hetzner-cloud")
     pair.run("start", node="n1")
     pair.spare()
@@ -183,7 +185,8 @@ def test_a_switchover_during_an_outage_goes_back_but_only_once(pair: Pair) -> No
     assert pair.run("start", "released").code == 1
     pair.epoch += 1
     back = pair.run("start", "released", node="n1")
-    assert back.code == DEGRADED and "has not confirmed" in back.reason
+    assert back.code == DEGRADED
+    expect_message(back.reason)
     assert pair.run("start", "released").code == DEGRADED
 
 
@@ -292,21 +295,21 @@ def test_a_spare_node_notices_wrong_credentials_and_their_fix(pair: Pair, name: 
 
 
 @pytest.mark.parametrize(
-    ("name", "fault", "said"),
+    ("name", "fault", "data"),
     [
-        ("hetzner-cloud", "read_only", "token_readonly"),
-        ("ovh", "read_only", "lacks the right POST"),
-        ("aws-route", "read_only", "UnauthorizedOperation"),
-        ("aws-route", "filters_packets", "source/destination check"),
-        ("hetzner-cloud", "swapped", "is another machine"),
-        ("hetzner-robot", "swapped", "is this machine and not n1"),
-        ("hetzner-cloud", "unknown", "not_found"),
-        ("hetzner-robot", "unknown", "has no server"),
-        ("ovh", "unknown", "cannot be moved to"),
-        ("aws-route", "unknown", "InvalidNetworkInterfaceID"),
+        ("hetzner-cloud", "read_only", ("token_readonly",)),
+        ("ovh", "read_only", ("POST",)),
+        ("aws-route", "read_only", ()),
+        ("aws-route", "filters_packets", ("source/destination check",)),
+        ("hetzner-cloud", "swapped", ()),
+        ("hetzner-robot", "swapped", ("n1",)),
+        ("hetzner-cloud", "unknown", ("not_found",)),
+        ("hetzner-robot", "unknown", ()),
+        ("ovh", "unknown", ()),
+        ("aws-route", "unknown", ()),
     ],
 )
-def test_a_spare_node_notices_what_would_stop_a_move(pair: Pair, name: str, fault: str, said: str) -> None:
+def test_a_spare_node_notices_what_would_stop_a_move(pair: Pair, name: str, fault: str, data, expect_message) -> None:
     pair.use(name)
     n1, n2 = SERVERS[name]["n1"], SERVERS[name]["n2"]
     servers = {"swapped": f"n1={n2} n2={n1}", "unknown": f"n1={n1} n2={n2}0"}
@@ -315,7 +318,8 @@ def test_a_spare_node_notices_what_would_stop_a_move(pair: Pair, name: str, faul
     else:
         setattr(pair.mock, fault, True)
     found = pair.spare()
-    assert found.code == 1 and said in found.reason and not pair.mock.moves
+    assert found.code == 1 and not pair.mock.moves
+    expect_message(found.reason, *data)
 
 
 def test_a_spare_node_asks_again_at_once_after_one_error(pair: Pair) -> None:
@@ -327,21 +331,23 @@ def test_a_spare_node_asks_again_at_once_after_one_error(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "data"),
     [
-        (TOKEN, ""),
-        (f'\ufeff# ours\r\n[default]\r\nToken="{TOKEN}"\r', ""),
-        (f"tokn = {TOKEN}", "credentials:1: expected NAME = VALUE"),
-        (f"Bearer {TOKEN}", "credentials:1: token has a space"),
-        (f"{TOKEN}\n{TOKEN}", "credentials:2: token is given twice"),
-        ("", "has no line for token"),
+        (TOKEN, None),
+        (f'\ufeff# ours\r\n[default]\r\nToken="{TOKEN}"\r', None),
+        (f"tokn = {TOKEN}", ("credentials:1", "NAME = VALUE")),
+        (f"Bearer {TOKEN}", ("credentials:1", "token")),
+        (f"{TOKEN}\n{TOKEN}", ("credentials:2", "token")),
+        ("", ("token",)),
     ],
 )
-def test_credentials_as_people_write_them(pair: Pair, text: str, said: str) -> None:
+def test_credentials_as_people_write_them(pair: Pair, text: str, data, expect_message) -> None:
     pair.use("hetzner-cloud")
     pair.write(text)
     found = pair.spare()
-    assert found.code == bool(said) and said in found.reason
+    assert found.code == (data is not None)
+    if found.code:
+        expect_message(found.reason, *data)
 
 
 def test_the_token_only_goes_to_a_server_with_a_trusted_certificate(pair: Pair) -> None:
@@ -360,12 +366,12 @@ def test_a_script_that_only_moves_is_run_for_nothing_else(pair: Pair) -> None:
     assert calls == "move 192.168.77.10 eni-0a1b2c3d4e5f60012 aws_access_key_id = ACCESS-KEY-ID\n"
 
 
-def test_a_script_s_error_is_shown_without_secrets(pair: Pair) -> None:
+def test_a_script_s_error_is_shown_without_secrets(pair: Pair, expect_message) -> None:
     pair.script("grep secret >&2; exit 77")
-    assert "own move ended with 77: aws_secret_access_key = (secret)" in pair.run("start").reason
+    expect_message(pair.run("start").reason, "own", "77", "aws_secret_access_key =")
 
 
-def test_a_script_that_hangs_is_killed_with_its_children(pair: Pair) -> None:
+def test_a_script_that_hangs_is_killed_with_its_children(pair: Pair, expect_message) -> None:
     pair.script(f"sleep 1000 & echo $! >{pair.folder}/new; mv {pair.folder}/new {pair.folder}/pid; wait")
 
     def until_it_hangs(_self: object, ended, _limit_s: float) -> bool:
@@ -374,33 +380,35 @@ def test_a_script_that_hangs_is_killed_with_its_children(pair: Pair) -> None:
         return False
 
     pair.patch.setattr(api.Waiter, "until", until_it_hangs)
-    assert "did not end in time" in pair.watch(10)[0].reason
+    expect_message(pair.watch(10)[0].reason)
     pid = int((pair.folder / "pid").read_text())
     until(lambda: find(pid) is None or not find(pid).alive())
 
 
-def test_a_script_that_others_can_change_is_not_run(pair: Pair) -> None:
+def test_a_script_that_others_can_change_is_not_run(pair: Pair, expect_message) -> None:
     pair.script(f"touch {pair.folder}/ran").chmod(0o775)
-    assert "can be written by users other" in pair.run("start").reason and not (pair.folder / "ran").exists()
+    assert not (pair.folder / "ran").exists()
+    expect_message(pair.run("start").reason)
 
 
 @pytest.mark.parametrize(
-    ("name", "old", "new", "said"),
+    ("name", "old", "new", "data"),
     [
-        ("hetzner-cloud", " n2=4712", "", r":\d+: .*servers: has no entry for n2; add the server's numeric ID"),
-        ("hetzner-cloud", "n2=4712", "n2=4711", "names 4711 twice"),
-        ("hetzner-cloud", "n2=4712", "n2=mail2", "'mail2' is not a server's numeric ID"),
-        ("hetzner-cloud", '= "hetzner-cloud"', '= "hetzner"', "expected one of hetzner-cloud, hetzner-robot"),
-        ("hetzner-cloud", 'provider = "hetzner-cloud"', "", "has no effect without `provider`"),
-        ("hetzner-cloud", "10/32", "10/32 2001:db8::1/64", "one resource for each"),
-        ("hetzner-cloud", "credentials_file =", "token =", "a secret must not be written here"),
-        ("aws-route", 'move_command = "/etc/hamail/providers/', 'move_command = "/usr/bin/', "runs as root"),
-        ("aws-route", 'move_command = "/etc/hamail/providers/', 'move_command = "/etc/hamail/providers/../', "as root"),
+        ("hetzner-cloud", " n2=4712", "", ("servers", "n2")),
+        ("hetzner-cloud", "n2=4712", "n2=4711", ("4711",)),
+        ("hetzner-cloud", "n2=4712", "n2=mail2", ("'mail2'",)),
+        ("hetzner-cloud", '= "hetzner-cloud"', '= "hetzner"', ("hetzner-cloud", "hetzner-robot")),
+        ("hetzner-cloud", 'provider = "hetzner-cloud"', "", ("`provider`",)),
+        ("hetzner-cloud", "10/32", "10/32 2001:db8::1/64", ()),
+        ("hetzner-cloud", "credentials_file =", "token =", ()),
+        ("aws-route", 'move_command = "/etc/hamail/providers/', 'move_command = "/usr/bin/', ()),
+        ("aws-route", 'move_command = "/etc/hamail/providers/', 'move_command = "/etc/hamail/providers/../', ()),
     ],
 )
-def test_mistakes_in_the_configuration(name: str, old: str, new: str, said: str) -> None:
-    with pytest.raises(ConfigError, match=said):
+def test_mistakes_in_the_configuration(name: str, old: str, new: str, data, expect_message) -> None:
+    with pytest.raises(ConfigError) as raised:
         parse_cluster((EXAMPLES / f"{name}.toml").read_text().replace(old, new), name)
+    expect_message(raised.value, *data)
 
 
 def test_a_node_accepts_the_address_outside_its_network_but_no_file_outside_its_secrets() -> None:

@@ -92,13 +92,13 @@ def test_start_waits_until_it_is_active(agent: ModuleType, monkeypatch: pytest.M
 
 
 def test_start_of_a_unit_that_dies_at_once_fails_with_its_words(
-    agent: ModuleType, monkeypatch: pytest.MonkeyPatch
+    agent: ModuleType, monkeypatch: pytest.MonkeyPatch, expect_message
 ) -> None:
     systemctl = Systemctl("inactive", result="exit-code")
     systemctl.after = {"start": ["failed"]}
     answer = ask(agent, monkeypatch, systemctl, "start")
     assert answer.code == 1
-    assert "its last words" in answer.reason
+    expect_message(answer.reason)
 
 
 def test_a_unit_that_never_gets_done_is_a_failure_after_minutes(
@@ -112,13 +112,14 @@ def test_a_unit_that_never_gets_done_is_a_failure_after_minutes(
 
 
 def test_a_unit_that_comes_up_slowly_on_an_overloaded_machine_has_not_failed(
-    agent: ModuleType, monkeypatch: pytest.MonkeyPatch
+    agent: ModuleType, monkeypatch: pytest.MonkeyPatch, expect_message
 ) -> None:
     monkeypatch.setattr(agent.patience, "SILENCE_MAX_S", 0.0)
     monkeypatch.setattr(agent, "overload", lambda _processes: ("overloaded", "this machine is short of memory"))
     for _ in range(2):
         answer = ask(agent, monkeypatch, Systemctl("activating"), "monitor")
-        assert answer.code == 190 and "short of memory" in answer.reason
+        assert answer.code == 190
+        expect_message(answer.reason)
 
 
 def test_what_ran_before_the_grant_is_started_afresh(agent: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -147,12 +148,14 @@ def test_unknown_unit_is_not_installed_here_but_stopped(agent: ModuleType, monke
     assert ask(agent, monkeypatch, systemctl, "monitor").code == 7
 
 
-def test_stop_that_does_not_end_is_a_failure(agent: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stop_that_does_not_end_is_a_failure(
+    agent: ModuleType, monkeypatch: pytest.MonkeyPatch, expect_message
+) -> None:
     systemctl = Systemctl("active")
     systemctl.after = {"stop": ["deactivating"]}
     answer = ask(agent, monkeypatch, systemctl, "stop")
     assert answer.code == 1
-    assert "deactivating after its stop" in answer.reason
+    expect_message(answer.reason, "deactivating")
 
 
 def test_without_systemd_nothing_runs(agent: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,15 +16,15 @@ Steps = dict[str, dict]
 
 TROUBLE = {
     "postfix": {
-        "milter missing": ("milter", "none.sock cannot be reached"),
-        "milter hangs": ("milter", "127.0.0.1:11332 accepts connections, but does not answer"),
-        "table": ("database", "the table socketmap:inet:127.0.0.1:9:domains cannot be queried"),
-        "resolver": ("resolver", "no name server answers (127.0.0.1)"),
-        "full": ("storage-full", "there is no room for mail"),
-        "no inodes": ("storage-full", "no inodes are left"),
-        "busy": ("busy", "all 3 processes of its service smtp are taken"),
+        "milter missing": ("milter", "none.sock"),
+        "milter hangs": ("milter", "127.0.0.1:11332"),
+        "table": ("database", "socketmap:inet:127.0.0.1:9:domains"),
+        "resolver": ("resolver", "127.0.0.1"),
+        "full": ("storage-full",),
+        "no inodes": ("storage-full",),
+        "busy": ("busy", "3", "smtp"),
     },
-    "dovecot": {"logins": ("logins-used-up", "all 1 processes of imap-login are taken")},
+    "dovecot": {"logins": ("logins-used-up", "1", "imap-login")},
 }
 
 
@@ -39,12 +39,12 @@ def told(request: pytest.FixtureRequest) -> Iterator[tuple[str, Steps]]:
         yield name, {s["step"]: s for s in map(json.loads, done.stdout.splitlines())}
 
 
-def test_trouble_is_named_and_is_no_failure(told: tuple[str, Steps]) -> None:
+def test_trouble_is_named_and_is_no_failure(told: tuple[str, Steps], expect_message) -> None:
     name, steps = told
-    for step, (cause, words) in TROUBLE[name].items():
+    for step, (cause, *data) in TROUBLE[name].items():
         seen = steps[step]
         assert (seen["code"], seen["cause"]) == (190, cause), seen
-        assert words in seen["err"], seen
+        expect_message(seen["err"], *data, replace={r"\d+(\.\d+)?": "N"})
         assert seen["watched"] == steps["new grant"]["watched"], "its master is the same, and is watched"
     assert steps["well"]["code"] == 0, steps["well"]
     assert steps["stop"]["code"] == 0, steps["stop"]

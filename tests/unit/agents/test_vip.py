@@ -108,11 +108,11 @@ def test_neighbours_learn_the_new_place_without_asking(pair: Pair) -> None:
     assert fake not in neighbours
 
 
-def test_another_prefix_is_not_our_address(pair: Pair) -> None:
+def test_another_prefix_is_not_our_address(pair: Pair, expect_message) -> None:
     sh("ip", "-n", pair.a, "addr", "add", "10.9.7.100/32", "dev", "eth0")
     found = pair.run(pair.a, "monitor", address="10.9.7.100/24")
     assert found.returncode == 1
-    assert "10.9.7.100/32 instead of 10.9.7.100/24" in found.stderr
+    expect_message(found.stderr, "10.9.7.100/32", "10.9.7.100/24")
     assert pair.run(pair.a, "stop", address="10.9.7.100/24").returncode == 0
     assert "10.9.7.100" not in pair.shown(pair.a)
 
@@ -124,12 +124,12 @@ def test_a_similar_address_is_left_alone(pair: Pair) -> None:
     assert "10.9.7.10/24" in pair.shown(pair.a)
 
 
-def test_lost_carrier_is_a_failure(pair: Pair) -> None:
+def test_lost_carrier_is_a_failure(pair: Pair, expect_message) -> None:
     assert pair.run(pair.a, "start").returncode == 0
     sh("ip", "-n", pair.b, "link", "set", "eth0", "down")
     found = pair.run(pair.a, "monitor")
     assert found.returncode == 1
-    assert "lost its link" in found.stderr
+    expect_message(found.stderr)
     assert pair.run(pair.a, "stop").returncode == 0
 
 
@@ -148,29 +148,30 @@ def test_an_interface_that_is_down_for_a_moment_is_waited_for(pair: Pair) -> Non
     assert not list(pair.notes.glob("vip-eth0-10.9.7.100*.taken")), "nobody has taken anything off"
 
 
-def test_a_restart_does_not_wait_again_for_what_is_down_for_good(pair: Pair) -> None:
+def test_a_restart_does_not_wait_again_for_what_is_down_for_good(pair: Pair, expect_message) -> None:
     assert pair.run(pair.a, "start").returncode == 0
     sh("ip", "-n", pair.a, "link", "set", "eth0", "down")
     assert pair.run(pair.a, "monitor").returncode == 1
     since = {note: note.stat().st_mtime_ns for note in pair.notes.glob("*down*")}
     assert pair.run(pair.a, "stop").returncode == 0
     failed = pair.run(pair.a, "start")
-    assert failed.returncode == 1 and "interface eth0 is down" in failed.stderr
+    assert failed.returncode == 1
+    expect_message(failed.stderr, "eth0")
     assert "hamail-cause: link-down" in failed.stdout
     assert since and since == {note: note.stat().st_mtime_ns for note in since}, "the wait counts from the first look"
 
 
-def test_what_others_take_off_again_and_again_becomes_an_alert_that_names_them(pair: Pair) -> None:
+def test_what_others_take_off_again_and_again_becomes_an_alert_that_names_them(pair: Pair, expect_message) -> None:
     assert pair.run(pair.a, "start").returncode == 0
     for _time in range(4):
         assert pair.run(pair.a, "monitor").returncode == 0
         sh("ip", "-n", pair.a, "addr", "del", "10.9.7.100/24", "dev", "eth0")
         again = pair.run(pair.a, "start")
         assert again.returncode == 0
-        assert "hamail-warning: 10.9.7.100/24 was removed from eth0 by another program" in again.stderr
+        expect_message(again.stderr, "10.9.7.100/24", "eth0")
     told = pair.run(pair.a, "monitor")
     assert told.returncode == 190 and "hamail-cause: address-removed" in told.stdout
-    assert "was removed from eth0 4 times within 10 minutes" in told.stderr
+    expect_message(told.stderr, "eth0 4", "10")
 
 
 def test_the_nodes_own_address_and_connections_are_left_alone(pair: Pair) -> None:
@@ -187,13 +188,13 @@ def test_the_nodes_own_address_and_connections_are_left_alone(pair: Pair) -> Non
     assert "10.9.7.1/24" in pair.shown(pair.a) and "fd09:7::1/64" in pair.shown(pair.a)
 
 
-def test_failed_duplicate_detection_is_seen_and_repaired(pair: Pair) -> None:
+def test_failed_duplicate_detection_is_seen_and_repaired(pair: Pair, expect_message) -> None:
     sh("ip", "-n", pair.b, "addr", "add", "fd09:7::100/64", "dev", "eth0", "nodad")
     sh("ip", "-n", pair.a, "addr", "add", "fd09:7::100/64", "dev", "eth0")
     until(lambda: "dadfailed" in pair.shown(pair.a))
     found = pair.run(pair.a, "monitor", address="fd09:7::100/64")
     assert found.returncode == 1
-    assert "failed duplicate detection" in found.stderr
+    expect_message(found.stderr)
     sh("ip", "-n", pair.b, "addr", "del", "fd09:7::100/64", "dev", "eth0")
     assert pair.run(pair.a, "start", address="fd09:7::100/64").returncode == 0
     assert "dadfailed" not in pair.shown(pair.a)
@@ -210,16 +211,16 @@ def test_the_repeating_helper_dies_with_the_stop(pair: Pair) -> None:
     assert find(pid) is None
 
 
-def test_missing_interface(pair: Pair) -> None:
+def test_missing_interface(pair: Pair, expect_message) -> None:
     assert pair.run(pair.a, "start", interface="eth7").returncode == 5
     assert pair.run(pair.a, "monitor", interface="eth7").returncode == 7
     assert pair.run(pair.a, "stop", interface="eth7").returncode == 0
     refused = pair.run(pair.a, "start", address="10.9.7.100")
     assert refused.returncode == 6
-    assert "no prefix length" in refused.stderr
+    expect_message(refused.stderr)
 
 
-def test_each_node_finds_its_own_card_by_the_network(pair: Pair) -> None:
+def test_each_node_finds_its_own_card_by_the_network(pair: Pair, expect_message) -> None:
     """Beside it are a card in a wider network, and one in the same network without a cable."""
     script = """link set eth0 down; link set eth0 name ens18; link set ens18 up
         link add a0 type veth peer name vpn; link set vpn up
@@ -235,13 +236,15 @@ def test_each_node_finds_its_own_card_by_the_network(pair: Pair) -> None:
     assert pair.run(pair.b, "start", interface="").returncode == 0
     assert "10.9.7.100/24" in sh("ip", "-n", pair.b, "addr", "show", "ens18")
     refused = pair.run(pair.b, "validate-all", interface="", address="10.9.8.100/24")
-    assert refused.returncode == 1 and "no interface of this node is in the network of" in refused.stderr
+    assert refused.returncode == 1
+    expect_message(refused.stderr)
 
 
-def test_a_stop_finds_the_address_on_any_interface(pair: Pair) -> None:
+def test_a_stop_finds_the_address_on_any_interface(pair: Pair, expect_message) -> None:
     for card, address in zip(("lo", "eth0"), ADDRESSES.split(), strict=True):
         sh("ip", "-n", pair.a, "addr", "add", address, "dev", card)
-    assert "is on lo, eth0" in pair.run(pair.a, "monitor", interface="renamed0").stderr
+    expect_message(pair.run(pair.a, "monitor", interface="renamed0").stderr, "lo", "eth0")
     stopped = pair.run(pair.a, "stop", interface="renamed0")
-    assert stopped.returncode == 0 and "was on lo, not on renamed0" in stopped.stderr + stopped.stdout
+    assert stopped.returncode == 0
+    expect_message(stopped.stderr + stopped.stdout, "lo", "renamed0")
     assert "100/" not in sh("ip", "-n", pair.a, "addr") and "10.9.7.1/24" in pair.shown(pair.a)
