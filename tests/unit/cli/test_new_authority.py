@@ -1,0 +1,20 @@
+"""A change of the certificate authority waits for every node, so it begins only with a current list of them."""
+
+import pytest
+
+from hamail.pki.keep import Keep
+from tests.unit.cli.test_setup import first, root, run  # noqa: F401
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_the_list_of_nodes_is_updated_first(first, monkeypatch, fails):  # noqa: F811
+    def update(*_):
+        authorities_at_update.append(Keep(first / "keep").state.made)
+        if fails:
+            raise OSError("read-only")
+
+    authorities_at_update = []
+    monkeypatch.setattr("hamail.cli.authority_sync.update", update)
+    code = run("pki", "rotate", "--ca", "--yes").exit_code
+    assert authorities_at_update == [1]
+    assert (code, Keep(first / "keep").state.made) == ((1, 1) if fails else (0, 2))
