@@ -8,10 +8,11 @@ The data (names, paths, numbers, commands) is asserted. The whole text tells thi
 compared with a file by the fixture in tests/screens.py, and `make screens` regenerates that file.
 """
 
-import re
 import zlib
 
 import pytest
+
+from tests.screens import mentions
 
 # These differ from run to run. Tests of the executor and the agents make their own folders, outside of tmp_path.
 VARYING = {
@@ -30,12 +31,6 @@ FOREIGN = dict.fromkeys(
     ),
     "LIBRARY ERROR",
 )
-
-
-def mentions(text, datum):
-    """True if the text contains the datum, and not just as a part of a longer name or number."""
-    pattern = re.sub(r"^(?=\w)", r"(?<!\\w)", re.escape(str(datum))) + (r"(?!\w)" if str(datum)[-1].isalnum() else "")
-    return re.search(pattern, text) is not None
 
 
 @pytest.fixture

@@ -22,7 +22,6 @@ from ratchet import sources
 
 ROOT = Path(__file__).resolve().parents[1]
 LENGTH = 4
-ALLOWED = 219  # in all of tests; this number may only be lowered
 PRODUCT = ("hamail", "agents")
 EXEMPTION = "# not wording: "
 # A command runs to the next punctuation mark. Its words are an interface, which does not change with the wording.
@@ -132,7 +131,7 @@ def main(arguments: list[str]) -> int:
                 places += 1
                 functions.add((path, function))
     sys.stdout.write(f"quotes: {places} quotations of hamail's wording in {len(functions)} tests\n")
-    return places > (0 if arguments else ALLOWED)
+    return places > 0
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ import msgspec
 
 from hamail.control.api import DEFAULT_SOCKET
 from hamail.control.client import ControlClient
+from hamail.machine.run import TIMED_OUT
 from tests.lab import ordinary
 from tests.lab.cluster import MAIL_NODES, WITNESS
 from tests.lab.lab import Lab
@@ -112,7 +113,7 @@ def judge_doctor(lines: list[dict[str, str]], lost: str) -> str:
         for check in ("nodes-looked-at", "postfix-queue", "dovecot-mailboxes")
         for node in {*MAIL_NODES} - {lost}
     }
-    late = [line["reason"] for line in lines if "did not end within" in line["reason"]]
+    late = [line["reason"] for line in lines if TIMED_OUT in line["reason"]]
     if late or any("unknown" in found for found in verdicts.values()):
         return f"doctor could not look at everything: {late or verdicts}"
     failures = [line for line in lines if line["verdict"] == "fail" and line["check"] != SPEED_CHECK]

@@ -137,7 +137,7 @@ def test_a_hanging_disk_is_told_to_the_engine():
     victim.hang_disk(True)
     world.log.propose(victim.name, c.Annotate(at_ms=world.wall_ms, event="x"), lambda _: None)
     assert world.run_until(lambda: victim.daemon.engine.stalled_ms > 1000, 3000)
-    assert "has not answered a write" in victim.daemon.engine.hindrance
+    assert victim.daemon.engine.hindrance
     victim.hang_disk(False)
     assert world.run_until(lambda: victim.daemon.engine.stalled_ms == 0 and not victim.daemon.engine.hindrance, 3000)
 

@@ -25,7 +25,7 @@ NOT_IN_THE_WORLD = {  # rows of the fault table which this simulator has nothing
     16: "the simulated transport carries whole messages; frames are tested on real sockets",
     44: "the address agent's probe is tested against a real other host",
     46: "interfaces are tested in network namespaces",
-    47: "nothing on the path of a decision asks a name server",
+    47: "nothing on the path of a decision asks a name server",  # not wording: a note
     50: "limits of processes are tested on real ones",
     55: "locks of processes are tested on real ones",
     58: "the sweep of ordered pairs, below",

@@ -178,7 +178,7 @@ def test_a_full_disk_of_the_active_node_is_named(
     with serving(imap if name == "dovecot" else smtp) as endpoint:
         answer = deep(agent, **{"imap" if name == "dovecot" else "banner": endpoint})
     assert answer.code == Code.DEGRADED and "hamail-cause: disk-full" in answer.out, answer
-    assert "a disk of this node, is full" in answer.reason
+    assert str(tmp_path) in answer.reason
 
 
 def test_what_the_node_lacks_says_nothing_of_the_service(

@@ -82,7 +82,7 @@ def test_without_its_master_nothing_counts_as_running(name: str, request: pytest
 def test_a_frozen_postfix_is_a_failure(postfix: dict[str, dict]) -> None:
     """A connection is accepted by the kernel even then: only the missing banner tells."""
     assert postfix["frozen monitor"]["code"] == 1, postfix["frozen monitor"]
-    assert "SMTP does not work" in postfix["frozen monitor"]["err"]
+    assert "SMTP" in postfix["frozen monitor"]["err"]
     assert postfix["last stop"]["code"] == 0
 
 

@@ -71,11 +71,13 @@ def test_only_the_test_mail_is_removed(seen):
     assert seen["queue"] == ["waits"]
 
 
-def test_root_refuses_options_patterns_and_configuration_of_others(tmp_path, monkeypatch):
+def test_root_refuses_options_patterns_and_configuration_of_others(tmp_path, monkeypatch, expect_message):
     monkeypatch.setattr("hamail.mailtest.__main__.Journey", None)
     (tmp_path / "main.cf").touch()
     (tmp_path / "main.cf").chmod(0o666)
     order = {"to": "", "postfix": ["/etc/postfix"], "dovecot": "/etc/dovecot/dovecot.conf"}
     wrong = [{"to": to} for to in ("-A", "*", "a@b\n", "a%far.test@acme.test")]
     for change in (*wrong, {"postfix": [str(tmp_path)]}, {"postfix": []}, {"dovecot": f"{tmp_path}/main.cf"}):
-        assert answer(json.dumps(order | change).encode()).why.startswith("the test was refused")
+        expect_message(
+            answer(json.dumps(order | change).encode()).why, replace={r"/tmp\S* (can|belongs).*": "UNTRUSTED"}
+        )

@@ -60,4 +60,4 @@ def test_a_full_storage_keeps_nothing_from_starting(told: tuple[str, Steps]) -> 
 def test_a_new_grant_begins_with_fresh_processes(told: tuple[str, Steps]) -> None:
     _name, steps = told
     assert steps["start"]["watched"] == steps["again"]["watched"] != steps["new grant"]["watched"]
-    assert "not for this group: restarting it" in steps["new grant"]["err"]
+    assert steps["new grant"]["err"] != steps["again"]["err"], "the restart is logged"

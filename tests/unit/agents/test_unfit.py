@@ -67,7 +67,7 @@ def test_a_service_that_can_serve_nobody_has_failed(name: str) -> None:
         "no SASL authentication mechanisms",
         "LDAP: Can't contact LDAP server",
         "pgsql(db): Connect failed to database mail",
-        "host/service filter.example/8891 not found: Temporary failure in name resolution",
+        "host/service filter.example/8891 not found: Temporary failure in name resolution",  # not wording: Postfix
         "mymalloc: insufficient memory for 4096 bytes",
         "master: service(auth): child 7 killed with signal 9",
     ],

@@ -120,7 +120,7 @@ REFUSED = {
         "fencing.pdu.parameters.ip",
         ("11", "U+000A"),
     ),
-    "odd name of a parameter": (
+    "odd name of a parameter": (  # not wording: a label
         [("{ ip =", '{ "i p" = "x", ip =')],
         "fencing.pdu.parameters",
         ("'i p'",),
@@ -131,7 +131,7 @@ REFUSED = {
     "duration out of bounds": ([('"20s"', '"20h"')], "fencing.pdu.timeout", ("1s", "10m")),
     "bad restarts": ([('"2 in 5m"', '"often"')], "groups.mail.restarts", ("'often'",)),
     "restarts in no time": ([('"2 in 5m"', '"2 in 0s"')], "groups.mail.restarts", ()),
-    "odd name of the cluster": ([('name = "mail"', 'name = "Mail"')], "cluster.name", ("0-9",)),
+    "cluster name with a capital": ([('name = "mail"', 'name = "Mail"')], "cluster.name", ("0-9",)),
     "odd name of a node": ([("[nodes.n2]", "[nodes.N_2]")], "nodes.N_2", ("'N_2'",)),
     "long name": ([("[nodes.n2]", f"[nodes.{'n' * 33}]")], f"nodes.{'n' * 33}", ("32",)),
     "odd name of a group": ([(GROUP, '[groups."a b"]\n')], "groups.a b", ("'a b'",)),
@@ -276,7 +276,7 @@ REFUSED = {
         "groups.mail.requires",
         ("fencing", "watchdog", "lease", "'fencing'"),
     ),
-    "shared storage without a fence device": (
+    "shared storage without a fence device": (  # not wording: a label
         [(FENCING, "")],
         "groups.mail.requires",
         ("n1", "n2"),
@@ -306,7 +306,7 @@ REFUSED = {
         "groups.mail.unsafe_reason",
         (),
     ),
-    "watchdog for shared storage on a guest, whatever the reason": (
+    "watchdog for shared storage on a guest, whatever the reason": (  # not wording: a label
         [
             ('"10.0.0.11"', '"10.0.0.11"\nvirtual = true\nwatchdog_device = "/dev/watchdog"'),
             ('"10.0.0.12"', '"10.0.0.12"\nwatchdog_device = "/dev/watchdog"'),
@@ -315,7 +315,7 @@ REFUSED = {
         "groups.mail.requires",
         ("'watchdog'", "n1"),
     ),
-    "lease for shared storage on a guest, whatever the reason": (
+    "lease for shared storage on a guest, whatever the reason": (  # not wording: a label
         [
             ('"10.0.0.12"', '"10.0.0.12"\nvirtual = true'),
             (GROUP, GROUP + 'requires = "lease"\nunsafe_reason = "we never pause"\n'),
@@ -342,7 +342,7 @@ REFUSED = {
         ("'10.0.0.300/24'",),
     ),
     "no floating address": ([(VIP + ", ", "")], "groups.mail.resources.vip.parameters.address", ()),
-    "floating address of a node": (
+    "floating address of a node": (  # not wording: a label
         [("10.0.0.100/24", "10.0.0.12/24")],
         "groups.mail.resources.vip.parameters.address",
         ("10.0.0.12", "n2"),
@@ -352,12 +352,12 @@ REFUSED = {
         "groups.mail.resources.vip.parameters.address",
         ("10.0.0.13", "n3"),
     ),
-    "floating address of a node, network check off": (
+    "floating address of a node, network check off": (  # not wording: a label
         [("10.0.0.100/24", "10.0.0.12/24"), ('interface = "eth0" }', 'interface = "eth0" }\nnetwork_check = "off"')],
         "groups.mail.resources.vip.parameters.address",
         ("10.0.0.12", "n2"),
     ),
-    "second floating address of a node": (
+    "second floating address of a node": (  # not wording: a label
         [("10.0.0.100/24", "10.0.0.100/24 10.0.0.11/24")],
         "groups.mail.resources.vip.parameters.address",
         ("10.0.0.11", "n1"),
@@ -367,7 +367,7 @@ REFUSED = {
         "groups.mail.resources.vip.parameters.address",
         ("10.0.9.100/24", "10.0.0.11", "n1"),
     ),
-    "floating address with a prefix too long": (
+    "floating address with a prefix too long": (  # not wording: a label
         [("10.0.0.100/24", "10.0.0.100/28")],
         "groups.mail.resources.vip.parameters.address",
         ("10.0.0.100/28", "10.0.0.11"),

@@ -7,7 +7,7 @@ from hamail.config import load_cluster, parse_cluster, warnings
 from hamail.config.difference import diff
 from hamail.core.orders.config_effects import effects
 from hamail.core.state.apply import empty_state
-from tests.messages import mentions
+from tests.screens import mentions
 from tests.unit.config.samples import DEVICE, GOOD, changed, refused
 from tests.unit.reasons import because
 
@@ -71,7 +71,7 @@ REFUSED = {
         ("30s", "pdu", "20s"),
     ),
     **{
-        f"what does not exist counts as off, {value}": (
+        f"what does not exist counts as off, {value}": (  # not wording: a label
             [("verbose = false", f"missing_as_off = {value}")],
             "fencing.pdu.parameters.missing_as_off",
             (),

@@ -5,23 +5,18 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.core.decide.facts import NodeFacts
-from hamail.core.orders import preflight, schedule
+from hamail.core.orders import schedule
 from hamail.core.state import move_outcome
 from hamail.core.state.apply import apply
 from hamail.core.state.transaction import Transaction
 from hamail.model import actions as a
 from hamail.model import commands as c
-from hamail.model.machine import MachineFacts, StorageFacts
-from hamail.model.node_report import LinkFacts, NodeReport
-from hamail.model.preflight import PreflightAsk, Verdict
 from hamail.model.reason import Reason
 from hamail.model.spec import Requirement
 from hamail.model.state import ClusterState, Evidence, Failure, GroupState, Move, Phase, Trigger
 from hamail.wording import say
 from simulator.spec import cluster
-from tests.messages import mentions
 from tests.unit.core.bench import up
-from tests.unit.core.facts import CAN_FENCE as GOOD
 from tests.unit.core.facts import T
 from tests.unit.core.facts import facts_with_fencing as facts
 from tests.unit.core.states import active, began, grant, run
@@ -409,7 +404,7 @@ def move(**changes):
     return replace(base, **changes)
 
 
-FAILED = {"n2": "could not start it (postfix: x)"}
+FAILED = {"n2": "could not start it (postfix: x)"}  # not wording: input
 
 
 @pytest.mark.parametrize(
@@ -476,162 +471,3 @@ def test_a_state_of_before_can_be_read():
         for name in ("detail", "asked", "failures", "cancelled"):
             del m[name]
     assert msgspec.convert(raw, ClusterState, strict=False).scheduled == ()
-
-
-# --- preflight --------------------------------------------------------------------------------------------------------
-
-
-def look(order, state=None, known=None, report=None, **fields):
-    subject = {"node": "n1"} if order == "standby" else {"group": "mail"}
-    ask = PreflightAsk(order=order, **{**subject, **fields})
-    return preflight.look(state or active(), known or facts(), T, ask, report)
-
-
-def refused_for(*given, **named):
-    return look(*given, **named).causes(force=True)[0]
-
-
-def warned_of(*given, **named):
-    return next(check.cause for check in look(*given, **named).checks if check.verdict is Verdict.WARNING)
-
-
-def verdict(found, name):
-    return {x.name: x.verdict for x in found.checks}[name]
-
-
-def test_all_is_well():
-    found = look("switchover")
-    assert (found.source, found.target, found.refusals, found.warnings) == ("n1", "n2", (), ())
-    assert {x.verdict for x in found.checks} == {Verdict.GOOD, Verdict.UNKNOWN}
-    assert look("restart", resource="postfix").refusals == ()
-    assert look("standby").refusals == look("standby").warnings == ()
-
-
-def test_a_healthy_owner_is_not_failed_over():
-    assert look("failover").causes()[0] == because("check.owner_healthy")
-    assert "switchover mail" in look("failover").refusals[0]
-    sick = look("failover", known=facts(n1=SICK))
-    assert sick.refusals == () and sick.proof_cause == because("risk.proof_fence", owner="n1", devices=("pdu",))
-    assert because("risk.sessions_drop") in sick.loss_causes
-    assert [x.phase for x in sick.budget] == ["fence", "start"]
-    hung = replace(facts(), behind_ms={"n1": 60_000})
-    assert look("failover", known=hung).refusals == ()
-    assert "failover mail" in look("switchover", known=hung).refusals[0]
-
-
-def test_failover_that_nothing_can_prove_names_the_next_step():
-    bare = active(cluster(levels=0))
-    found = look("failover", bare, facts(n1=SICK))
-    assert found.causes(force=True) == (because("check.owner_no_device", owner="n1"),)
-    assert "hamailctl fence confirm n1" in found.refusals[0]
-    nobody = replace(GOOD, fence_ready={})
-    alone = look("failover", known=facts(n1=SICK, n2=replace(nobody, ready=False)))
-    assert because("check.nobody_can_fence") in alone.causes(force=True)
-    broken = look("failover", known=facts(n1=SICK, n2=replace(GOOD, fence_ready={"pdu": "timed out"})))
-    assert broken.refusals == () and "timed out" in broken.warnings[0]
-    lease = active(cluster(levels=0, requires=Requirement.LEASE))
-    waits = look("failover", lease, facts(n1=SICK))
-    assert waits.refusals == () and [x.phase for x in waits.budget] == ["wait", "start"]
-    assert waits.budget[0].limit_ms == T.wait_ms
-
-
-def test_failover_elsewhere_in_its_life():
-    assert refused_for("failover", began()) == because("check.no_owner")
-    stopping = run(active(), MOVE, start=20)
-    assert refused_for("failover", stopping) == because("check.owner_stopping", group="mail")
-    fencing = run(active(), failover(), start=20)
-    assert verdict(look("failover", fencing), "source") is Verdict.GOOD
-    assert "failover mail" in look("switchover", fencing).refusals[0]
-    assert "hamailctl cancel 20" in look("switchover", stopping).refusals[0]
-
-
-def test_without_shared_storage_a_failover_says_what_is_lost():
-    spec = cluster()
-    spec = replace(spec, groups={"mail": replace(spec.groups["mail"], shared_storage=False)})
-    assert because("risk.unreplicated_mail") in look("failover", active(spec), facts(n1=SICK)).loss_causes
-
-
-def report(present=True, offset_us=0, problem=""):
-    storage = {"mail/store": StorageFacts(directory="/srv", device="/dev/lun", present=present)}
-    return NodeReport(
-        at_ms=0,
-        links={"n1": LinkFacts(silent_ms=0, offset_us=offset_us)},
-        machine=None if problem else MachineFacts(storage=storage),
-        machine_problem=problem,
-    )
-
-
-@pytest.mark.parametrize(
-    ("told", "name", "expected"),
-    [
-        (report(), "storage", Verdict.GOOD),
-        (report(present=False), "storage", Verdict.BAD),
-        (report(problem="busy"), "storage", Verdict.UNKNOWN),
-        (report(), "clock", Verdict.GOOD),
-        (report(offset_us=2_000_000), "clock", Verdict.NOTE),
-        (report(offset_us=-40_000_000), "clock", Verdict.WARNING),
-        (None, "clock", Verdict.UNKNOWN),
-    ],
-)
-def test_what_the_target_tells_of_its_machine(told, name, expected):
-    assert verdict(look("switchover", report=told), name) is expected
-
-
-def test_a_recent_failure_on_the_target_is_a_warning_and_an_old_one_is_none():
-    state = active()
-    failed = replace(state.group("mail"), failures=(Failure(at_ms=1000, node="n2", resource="postfix"),))
-    state = replace(state, groups={"mail": failed})
-    found = look("switchover", state, facts(at_ms=60_000))
-    assert found.causes() == (because("candidate.recent_failure", group="mail", node="n2"),)
-    assert "--force" in found.warnings[0]
-    assert look("switchover", state, facts(at_ms=2 * 3_600_000)).warnings == ()
-
-
-def test_a_node_that_was_lost_and_is_back_may_have_the_group():
-    """After a power cut and a failover the way back is an ordinary switchover."""
-    state = active()
-    lost = replace(state.group("mail"), failures=(Failure(at_ms=1000, node="n2"),))
-    found = look("switchover", state=replace(state, groups={"mail": lost}))
-    assert not found.warnings and not found.refusals
-
-
-def test_the_fence_device_of_the_target():
-    blind = facts(n1=replace(GOOD, fence_ready={"pdu": "timed out"}))
-    assert warned_of("switchover", known=blind) == because("check.target_devices_failing", target="n2")
-    assert verdict(look("switchover", known=facts(n1=replace(GOOD, fence_ready={}))), "fence device") is Verdict.UNKNOWN
-    assert verdict(look("switchover", active(cluster(levels=0))), "fence device") is Verdict.NOTE
-
-
-def test_targets_that_cannot():
-    assert refused_for("switchover", to="n1") == because("check.already_owner", target="n1", group="mail")
-    assert mentions(look("switchover", to="n1").refusals[0], "n2")
-    assert refused_for("switchover", known=facts(n2=SICK)) == because("candidate.refused", "veto.not_ready", node="n2")
-    assert refused_for("switchover", to="n3") == because("veto.witness")
-    assert all(mentions(look("switchover", to="n3").refusals[0], word) for word in ("n1", "n2", "hamailctl status"))
-    off = run(active(), c.SetMaintenance(at_ms=0, on=True), start=20)
-    for order in ("switchover", "failover", "restart"):
-        assert refused_for(order, off) == because("hands_off.cluster")
-    starting = run(began(), grant())
-    assert warned_of("switchover", starting) == because("check.still_starting")
-    assert refused_for("restart", starting) == because("check.not_active")
-
-
-def test_standby_of_the_only_node_that_can_needs_force():
-    found = look("standby", known=facts(n2=SICK))
-    assert found.refusals == ()
-    assert warned_of("standby", known=facts(n2=SICK)) == because("check.would_stop", group="mail")
-    assert refused_for("standby", node="n3") == because("check.witness")
-    assert any(x.cause == because("check.owns_nothing") for x in look("standby", node="n2").checks)
-    assert any(
-        x.cause == because("check.no_spare_in_standby", group="mail", remaining="n1")
-        for x in look("standby", node="n2").checks
-    )
-
-
-def test_restart_tells_what_else_is_interrupted():
-    assert look("restart", resource="store").checks[-1].cause == because(
-        "check.dependents", resources=("postfix", "dovecot", "address")
-    )
-    assert look("restart", resource="address").checks[-1].cause == because("check.no_dependents", resource="address")
-    assert refused_for("restart", resource="nosuch") == because("check.unknown_resource", resource="nosuch")
-    assert refused_for("restart", run(active(), restart(), start=20)) == because("check.already_restarting", order=20)

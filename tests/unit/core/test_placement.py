@@ -34,7 +34,7 @@ def test_an_ordered_target_comes_first():
         (NodeFacts(silent_ms=1500), because("veto.not_heard", silent_ms=1500)),
         (replace(GOOD, suspected=True), because("veto.not_heard")),
         (replace(GOOD, restarting=True), because("veto.restarting")),
-        (NodeFacts(alive=True, detail="its disk is full"), because("veto.not_ready", why="its disk is full")),
+        (NodeFacts(alive=True, detail="no room left"), because("veto.not_ready", why="no room left")),
     ],
 )
 def test_health_is_a_veto_with_a_reason(heard, expected):

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from hamail.daemon.path_watch import FORGOTTEN_AFTER, PathWatch
 from hamail.model.status import DeadPath
 from hamail.monitoring import paths
-from tests.messages import mentions
+from tests.screens import mentions
 
 
 def engine(me):

@@ -23,7 +23,7 @@ from hamail.pki.verifier import KEPT, STATEMENT_BYTES_MAX, merged
 from hamail.transport import Certificates, Identity
 from hamail.transport.certificates import server_context
 from hamail.transport.channel import Channel
-from tests.messages import mentions
+from tests.screens import mentions
 from tests.steady import reserve_port
 from tests.unit.transport.kit import HOSTS, Node, message, until
 

@@ -35,7 +35,7 @@ def test_a_node_whose_disk_does_not_answer_is_not_ready(tmp_path: Path):
     """It applies nothing, so what is granted to it would never be started; and the status must not call it ready."""
     engine = Engine(me="n2", bootstrap=cluster(), source="", revoked_epochs={}, life="1", now_ns=0)
     shell = Shell(engine, RevokedEpochsFile(tmp_path / "barred"), lambda: None)
-    for hindrance in ("the disk has not answered a write of the journal for 1500 ms", ""):
+    for hindrance in ("the disk is slow", ""):
         shell.consensus = Log(ConsensusHealth(hindrance=hindrance))
         shell._run_log()
         told = engine.local.own_facts()

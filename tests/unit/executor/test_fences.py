@@ -21,7 +21,8 @@ from hamail.model.actions import (
     SwitchOn,
     SwitchPower,
 )
-from tests.messages import logged, mentions
+from tests.messages import logged
+from tests.screens import mentions
 
 POLICY = Policy(agents=(), mounts=(), units=(), secrets=("/etc/s",), fence_parameters=())
 

@@ -22,7 +22,8 @@ from hamail.executor.processes import Processes
 from hamail.model.actions import Accepted, Cleaned, CleanUp, Configure, GroupUp, Maintain, Refused, StartGroup
 from hamail.model.spec import GroupSpec, ResourceSpec
 from hamail.model.state import Evidence
-from tests.messages import logged, mentions
+from tests.messages import logged
+from tests.screens import mentions
 from tests.unit.executor.process import SERVICE, Process, remove_leftovers
 from tests.unit.executor.world import PATIENCE_S, Client, root_folder, write_agent
 

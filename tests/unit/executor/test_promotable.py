@@ -12,7 +12,7 @@ from hamail.model.copy_actions import CopyJob, CopySeen, TendCopy
 from hamail.model.copy_reports import CopyTerms, Link, Role
 from hamail.model.spec import Replication
 from hamail.model.state import Evidence
-from tests.messages import mentions
+from tests.screens import mentions
 from tests.unit.executor.process_clock import virtual_clock  # noqa: F401
 from tests.unit.executor.world import world, write_agent
 

@@ -6,18 +6,13 @@ import os
 import re
 import struct
 import time
-from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
-from hamail.executor import absence, intruders, pid1, units
-from hamail.executor.agents import result_of, warnings
+from hamail.executor import absence, pid1, units
+from hamail.executor.agents import warnings
 from hamail.executor.clock import boottime_ns
-from hamail.executor.processes import Finished
-from hamail.executor.resource import failure_of
 from hamail.model.actions import (
-    Configure,
     GroupDown,
     GroupStartFailed,
     GroupUp,
@@ -30,10 +25,8 @@ from hamail.model.actions import (
     RestartResource,
     StartGroup,
     StopGroup,
-    Stray,
 )
 from hamail.model.state import Evidence
-from hamail.ocf import marks
 from tests.unit.executor.process_clock import virtual_clock  # noqa: F401
 from tests.unit.executor.world import World, root_folder, service_agent, world, write_agent
 
@@ -445,7 +438,7 @@ async def test_what_was_stopped_in_maintenance_is_started_after_it_and_not_count
         assert not failures(w)
         assert w.ask(Maintain, on=False) == ""
         failed = await w.wait_for(ResourceFailed, wait_s=3)
-        assert (failed.detail, failed.cause) == ("smtp.service was stopped outside hamail", "restarting")
+        assert "smtp.service" in failed.detail and failed.cause == "restarting"
 
 
 async def test_where_systemd_does_not_answer_it_is_a_failure(folder, systemd):
@@ -457,148 +450,3 @@ async def test_where_systemd_does_not_answer_it_is_a_failure(folder, systemd):
         await w.wait_for(ResourceFailed)
         assert w.ask(RestartResource, group="mail", epoch=1, resource="smtp") == ""
         await w.wait_for(ResourceUp, lambda n: n.resource == "smtp")
-
-
-# -- services that run where their group is not held -------------------------------------------------------------------
-
-
-@pytest.fixture
-def quick(monkeypatch):
-    monkeypatch.setattr(intruders, "EVERY_S", 0.2)
-    monkeypatch.setattr(intruders, "SURE_S", 0.1)
-
-
-def alive(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
-    except FileNotFoundError:
-        return False
-
-
-async def patrols(w: World, seconds: float) -> None:
-    until = time.monotonic() + seconds
-    while time.monotonic() < until:
-        await w.executor._patrol()
-        await asyncio.sleep(0.02)
-
-
-async def test_a_service_of_a_group_that_is_not_held_is_stopped_and_told(folder, quick):
-    async with world(folder) as w:
-        assert (await w.clean(w.group(*mail(w)))).ok
-        comes_back(folder)
-        pid = w.pid("smtp")
-        await patrols(w, 1.5)
-        stray = await w.wait_for(Stray)
-        assert (stray.what, stray.removed) == ("service smtp", True)
-        assert not alive(pid)
-        assert w.log("store").count("stop") == 0, "nothing else was touched"
-
-
-async def test_it_is_left_alone_while_packages_are_upgraded(folder, quick, monkeypatch):
-    monkeypatch.setattr(units, "packages_change", lambda: True)
-    async with world(folder) as w:
-        assert (await w.clean(w.group(*mail(w)))).ok
-        comes_back(folder)
-        await patrols(w, 1)
-        assert alive(w.pid("smtp"))
-        monkeypatch.setattr(units, "packages_change", lambda: False)
-        await patrols(w, 1)
-        assert not alive(w.pid("smtp"))
-
-
-async def test_where_the_group_is_its_services_are_no_intruders(folder, quick):
-    async with world(folder) as w:
-        await up(w, *mail(w))
-        await patrols(w, 1)
-        assert alive(w.pid("smtp")) and not [n for n in w.notices if isinstance(n, Stray)]
-
-
-def pair(w: World):
-    """Two groups that name the same service."""
-    return w.group(told(w, "smtp"), name="mail"), w.group(told(w, "smtp"), name="lists")
-
-
-async def test_what_another_group_runs_here_is_no_intruder(folder, quick):
-    async with world(folder) as w:
-        mail, lists = pair(w)
-        assert (await w.clean(mail, lists)).ok
-        assert w.start(mail) == ""
-        await w.wait_for(GroupUp)
-        pid = w.pid("smtp")
-        await patrols(w, 1)
-        assert w.ask(StopGroup, group="lists", epoch=3, why="is it gone?") == ""
-        await w.wait_for(GroupDown)
-        assert (await w.clean(mail, lists)).ok
-        assert alive(pid) and not failures(w) and not [n for n in w.notices if isinstance(n, Stray)]
-        assert w.ask(StopGroup, group="mail", epoch=1, why="test") == ""
-        await w.wait_for(GroupDown)
-        assert not alive(pid)
-        comes_back(folder)  # now it is nobody's
-        await patrols(w, 1)
-        await w.wait_for(Stray)
-        assert not alive(w.pid("smtp"))
-
-
-async def test_what_a_start_of_another_group_has_just_made_is_no_intruder(folder, quick):
-    told_late = '    if mode != "silent":\n        print(f'
-    text = service_agent("late").replace(
-        told_late, f"    fcntl.flock(open(state + '.gate-end'), fcntl.LOCK_SH)\n{told_late}"
-    )
-    write_agent(folder / "agents", "hamail", "late", text)
-    async with world(folder) as w:
-        smtp = w.resource("smtp", agent="hamail:late")
-        mail, lists = w.group(smtp, name="mail"), w.group(smtp, name="lists")
-        assert (await w.clean(mail, lists)).ok
-        with w.gate("smtp", "end"):
-            assert w.start(mail) == ""
-            await patrols(w, 1.4)
-        pid = w.pid("smtp")
-        await w.wait_for(GroupUp)
-        await patrols(w, 0.5)
-        assert alive(pid) and not [n for n in w.notices if isinstance(n, Stray)]
-
-
-async def test_a_group_of_other_nodes_is_no_concern_here(folder, quick):
-    async with world(folder) as w:
-        theirs = replace(w.group(told(w, "smtp"), name="lists"), nodes=("n3", "n4"))
-        assert (await w.clean(theirs)).ok
-        comes_back(folder)
-        await patrols(w, 1)
-        assert alive(w.pid("smtp"))
-
-
-async def test_whoever_works_by_hand_keeps_his_service(folder, quick):
-    async with world(folder) as w:
-        mail = w.group(told(w, "smtp"))
-        assert (await w.clean(mail)).ok
-        assert w.ask(Configure, cluster="test", groups=(mail,), hands_off=("mail",)) == ""
-        comes_back(folder)
-        pid = w.pid("smtp")
-        await patrols(w, 1)
-        assert alive(pid)
-        assert w.ask(Configure, cluster="test", groups=(mail,)) == ""
-        await patrols(w, 1)
-        assert not alive(pid)
-
-
-async def test_systemd_may_start_what_is_no_concern_of_hamail_here(folder, monkeypatch):
-    monkeypatch.setattr(marks, "FOLDER", folder)
-    mark = folder / "only-hamail-starts-told"
-    async with world(folder) as w:
-        mail = w.group(told(w, "smtp"))
-        for given, kept in (
-            ({"groups": (mail,)}, True),
-            ({"groups": (mail,), "hands_off": ("mail",)}, False),
-            ({"groups": (replace(mail, nodes=("n3", "n4")),)}, False),
-            ({"groups": ()}, False),
-        ):
-            mark.touch()
-            assert w.ask(Configure, cluster="test", **given) == ""
-            assert mark.exists() == kept
-
-
-def test_what_hangs_in_the_kernel_is_no_case_for_a_restart():
-    """It would only wait for the stop, which waits for the same disk."""
-    ended = Finished(exit_code=1, stuck=("sync (12)",))
-    assert failure_of("storage", result_of("monitor", ended)).fatal
-    assert not failure_of("storage", result_of("monitor", Finished(exit_code=1))).fatal

@@ -28,7 +28,8 @@ from hamail.model.actions import (
 )
 from hamail.model.spec import GroupSpec, ResourceSpec
 from tests import ROOT
-from tests.messages import logged, mentions
+from tests.messages import logged
+from tests.screens import mentions
 from tests.unit.executor.process_clock import until, virtual_clock  # noqa: F401
 from tests.unit.executor.world import PATIENCE_S, WAIT_S, ip, root_folder, world, write_agent
 

@@ -5,6 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from hamail.machine.run import TIMED_OUT
 from tests.lab import profile
 from tests.lab.clients import Folder, Mail
 from tests.lab.image import SOURCE
@@ -75,7 +76,7 @@ def doctor(*lines: str) -> list[dict[str, str]]:
 
 def test_a_busy_host_does_not_fail_the_check_of_doctor() -> None:
     assert not judge_doctor(doctor("fail nodes-round-trip n1"), lost="")
-    assert judge_doctor(doctor("fail postfix-settings n1 postconf did not end within 4 s"), lost="")
+    assert judge_doctor(doctor(f"fail postfix-settings n1 postconf {TIMED_OUT}"), lost="")
     assert judge_doctor(doctor("unknown nodes-looked-at n2"), lost="")
     assert not judge_doctor(doctor("unknown nodes-looked-at n2", "fail nodes-links n2"), lost="n2")
 

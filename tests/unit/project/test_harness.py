@@ -1,6 +1,8 @@
 """The test harness, tried on a small project of its own: levels, skips, resuming and the verdict."""
 
+import contextlib
 import os
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -9,7 +11,7 @@ import pytest
 
 from tests import ROOT
 from tests.harness import __main__ as harness
-from tests.harness import levels, summary
+from tests.harness import levels, loopback, summary
 from tests.harness.results import Result, read_results
 
 CONFTEST = 'pytest_plugins = ["tests.harness.levels", "tests.harness.needs", "tests.harness.results"]'
@@ -137,3 +139,17 @@ def test_one_line_counts_the_skipped_tests_by_cause():
     line = summary.skipped_sentence([*results, Result("tests/cluster/a", "skipped", reason="needs fuse"), Result("b")])
     assert "\n" not in line and all(word in line.replace(";", " ").split() for word in ("13", "12", "root"))
     assert "fuse" in line and summary.skipped_sentence([Result("b")]) == ""
+
+
+@pytest.mark.parametrize(
+    ("host", "allowed"), [("127.0.0.2", True), ("::1", True), ("192.0.2.1", False), ("a.test", False)]
+)
+def test_only_loopback_can_be_reached(host, allowed):
+    called = []
+
+    def connect(_sock, address):
+        called.append(address)
+
+    with socket.socket() as sock, contextlib.suppress(pytest.fail.Exception):
+        loopback.guarded(connect, loopback.namespace_of(sock))(sock, (host, 25))
+    assert bool(called) == allowed

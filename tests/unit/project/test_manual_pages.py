@@ -120,7 +120,8 @@ def test_only_numbers_wrapping_and_cuts_may_differ(real, same):
 
 def test_cuts_survive_a_new_wording():
     real = ["checking", "mail is now active on n2", "details", "end"]
-    assert output.cut_like(["...", "mail is active on n2", "..."], real) == ["...", real[1], "..."]
+    shown = ["...", "mail is active on n2", "..."]  # not wording: input
+    assert output.cut_like(shown, real) == ["...", real[1], "..."]
     assert output.cut_like(["...", "something else", "..."], real) == real
 
 

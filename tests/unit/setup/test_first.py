@@ -14,7 +14,7 @@ from hamail.setup.draft import cluster_toml, node_toml
 from hamail.setup.place import RECORD, File, Placement
 from hamail.setup.problem import SetupError
 from hamail.transport.certificates import Certificates, own_identity
-from tests.messages import mentions
+from tests.screens import mentions
 from tests.unit.setup.kit import DEVICE, Bench, answers, layout, no_journal
 
 __all__ = ["no_journal"]

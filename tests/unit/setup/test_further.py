@@ -273,6 +273,8 @@ def test_a_node_takes_no_trust_in_which_it_would_not_believe_itself(
 
 def test_nobody_answers(room: Room, member: Own, expect_message) -> None:
     room.port += 1
+    on_loopback = room.cluster_file.read_text().replace('"10.0.0.11"', '"127.0.0.11"')
+    room.cluster_file.write_text(on_loopback.replace('"10.0.0.13"', '"127.0.0.13"'))  # Every node is asked.
     with pytest.raises(SetupError) as raised:
         ask(room, member)
     expect_message(raised.value, "127.0.0.1", replace={r"\(.*\)": "(ERRORS)"})

@@ -17,7 +17,7 @@ from hamail.setup.migration.merge import merge
 from hamail.setup.problem import SetupError
 from hamail.setup.storage import Storage
 from simulator import script
-from tests.messages import mentions
+from tests.screens import mentions
 from tests.unit.core.spare_node import answer, asked, fault, spare_node
 from tests.unit.machine.mail_server_support import DOVECOT_CONF, Server
 from tests.unit.setup.migration_kit import DEVICE, write

@@ -9,7 +9,7 @@ import pytest
 from hamail.setup import storage
 from hamail.setup.machine import Machine
 from hamail.setup.problem import SetupError
-from tests.messages import mentions
+from tests.screens import mentions
 from tests.unit.agents.dovecot24_program import RECORDED
 from tests.unit.setup.kit import Bench, make_bench
 

@@ -16,7 +16,7 @@ from structlog.testing import capture_logs
 from hamail.transport import dialer, listener
 from hamail.transport.dialer import WELCOME
 from hamail.transport.frames import FRAME_BYTES_MAX
-from tests.messages import mentions
+from tests.screens import mentions
 from tests.steady import reserve_port
 from tests.unit.transport.kit import HOSTS, Client, Node, context, message, until
 

@@ -12,7 +12,7 @@ from hamail.model.messages import Raft
 from hamail.transport import CertificateError, Certificates, dialer
 from hamail.transport.channel import QUEUE_BYTES_MAX
 from hamail.transport.dialer import WELCOME
-from tests.messages import mentions
+from tests.screens import mentions
 from tests.steady import reserve_port
 from tests.unit.transport.kit import HOSTS, Client, Node, context, message, until
 

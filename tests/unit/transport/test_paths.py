@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from hamail.transport.duplicates import DuplicateFilter
 from hamail.transport.peer import FIRST, SECOND
-from tests.messages import mentions
+from tests.screens import mentions
 from tests.steady import reserve_port
 from tests.unit.transport.kit import HOSTS, Node, message, until
 
