@@ -61,3 +61,10 @@ def test_hamail_is_stopped_only_for_a_removal_that_mail_survives(system, action,
     system.write("usr/lib/hamail/bin/python", f"#!/bin/sh\nexit {verdict}\n")
     assert system.run("prerm", action) == verdict
     assert (system.root / "systemctl.log").exists() is stops
+
+
+@pytest.mark.parametrize(("status", "expected"), [(5, 0), (1, 1)])
+def test_a_missing_unit_does_not_block_the_removal_but_a_failed_stop_does(system, status, expected):
+    system.write("usr/lib/hamail/bin/python", "#!/bin/sh\n")
+    system.write("bin/systemctl", f"#!/bin/sh\nexit {status}\n")
+    assert system.run("prerm", "remove") == expected
