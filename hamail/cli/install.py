@@ -30,14 +30,15 @@ dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would c
     epilog=examples("hamailctl install --dry-run", "hamailctl install"),
 )
 @dry_run_option
+@yes_option
 @json_option
 @pass_app
-def install(app: App, dry_run: bool) -> None:
+def install(app: App, dry_run: bool, yes: bool) -> None:
     """Give this machine what the Debian package would: users, folders, units, agents and the manual.
 
     Run it after every pip or pipx install of hamail. It copies hamail and its libraries to /usr/lib/hamail, from where
     the services run. A first installation starts nothing, and an upgrade keeps mail running. Configuration is never
-    overwritten, and after a failure the previous files are put back.
+    overwritten, and after a failure the previous files are put back. It asks only before it installs an older version.
     """
     from hamail.installation import environment, installer
 
@@ -47,9 +48,12 @@ def install(app: App, dry_run: bool) -> None:
         source = environment.current()
         if missing := [name for name in NEEDED_PROGRAMS if not shutil.which(name, path=installer.PATH)]:
             raise InstallError(f"hamail needs systemd, and this machine lacks {', '.join(missing)}")
+        if (old := record.read(record.ROOT)) and record.is_newer(old.version) and not dry_run:
+            click.echo("Once every node has been upgraded, an older version may be unable to read the log.", err=True)
+            app.confirm(f"Go back from hamail {old.version} to {__version__}?", yes)
         changes = here.install(installer.wanted(source), source.program, dry_run=dry_run)
     state = "is installed" if changes.written else "is already installed, and its files are unchanged"
-    _report(app, changes, dry_run, f"hamail {__version__} {state}.")
+    _report(app, changes, dry_run, f"hamail {__version__} from {source.program.parent.parent} {state}.")
 
 
 @click.command(
@@ -75,7 +79,7 @@ def uninstall(app: App, purge: bool, dry_run: bool, yes: bool) -> None:
     with _installer(app, needs_root=True) as here:
         changes = here.removal()
         if purge and not changes.removed:
-            hint = f"Run {record.own_program()} install, then repeat the command"
+            hint = f"Run {record.install_command()}, then repeat the command"
             raise InstallError("hamail is not installed, so nothing was purged", hint)
         if changes.removed and not dry_run:
             for note in changes.notes:
@@ -83,7 +87,9 @@ def uninstall(app: App, purge: bool, dry_run: bool, yes: bool) -> None:
             forgets = purge and record.below(record.ROOT, "/etc/hamail/forget-on-purge").exists()
             what = "hamail with its configuration, keys and state" if forgets else "hamail"
             app.confirm(f"Stop and remove {what} on this machine?", yes)
-            changes = here.uninstall(purge=purge)
+            shown, changes = changes.notes, here.uninstall(purge=purge)
+            if not app.json:  # the package's script repeats the warnings
+                changes = msgspec.structs.replace(changes, notes=tuple(n for n in changes.notes if n not in shown))
     _report(app, changes, dry_run, "hamail is removed." if changes.removed else "hamail is not installed.")
 
 
@@ -91,10 +97,11 @@ def uninstall(app: App, purge: bool, dry_run: bool, yes: bool) -> None:
 def _installer(app: App, *, needs_root: bool) -> Iterator["Installer"]:
     """Errors end the command. A lost terminal or a plain `kill` counts as Ctrl-C, so that changes are undone."""
     from hamail.installation.installer import Installer
+    from hamail.installation.replacement import INTERRUPTIONS
 
     if needs_root and os.geteuid():
         app.end(Exit.REFUSED, "this command must run as root; nothing was changed")
-    heeded = [number for number in (signal.SIGHUP, signal.SIGTERM) if signal.getsignal(number) != signal.SIG_IGN]
+    heeded = [number for number in INTERRUPTIONS if signal.getsignal(number) != signal.SIG_IGN]
     before = {number: signal.signal(number, signal.default_int_handler) for number in heeded}
     mask, here = os.umask(0o022), Installer(record.ROOT)
     try:
@@ -116,12 +123,15 @@ def _hand_over(app: App) -> None:
     from hamail.installation import environment
 
     found = record.read(record.ROOT)
-    if found is None or not Path(found.program).exists():
-        hint = "Run make install in a checkout, or use pip: see /usr/share/doc/hamail/docs/install.md"
-        raise InstallError("the environment from which hamail was installed is gone; nothing was changed", hint)
+    if found is None:
+        hint = "Run install with the hamailctl in pip's environment, such as /opt/hamail-venv/bin/hamailctl"
+        raise InstallError(f"{record.PATH} is missing, so pip's environment is unknown; nothing was changed", hint)
+    if not Path(found.program).exists():
+        hint = f"If you installed with make install, run that again. Otherwise:\n{environment.advice()}"
+        raise InstallError(f"hamail was installed from {found.program}, which is gone; nothing was changed", hint)
     prefix = Path(found.program).parents[1]
     if reasons := environment.untrusted([Path(found.program), *prefix.glob("lib*/python3*/*-packages/**/*")]):
-        hint = "Make a new environment: see /usr/share/doc/hamail/docs/install.md"
+        hint = environment.advice()
         raise InstallError(f"root cannot trust {found.program}; nothing was changed", hint, tuple(reasons[:1]))
     os.execv(found.program, [found.program, *app.words])  # noqa: S606 - no shell is wanted
 

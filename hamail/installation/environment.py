@@ -1,5 +1,6 @@
 """The Python environment into which pip has installed hamail: its files, and whether a server may run them."""
 
+import csv
 import json
 import os
 import re
@@ -38,15 +39,15 @@ class Environment(Struct, frozen=True, kw_only=True):
 
 def current() -> Environment:
     """The environment of this process. Raises InstallError, with commands that make a usable one."""
-    interpreter = Path(getattr(sys, "_base_executable", sys.executable)).resolve()
+    interpreter = _interpreter()
     try:
         recorded = dict(_recorded_files("hamail", set()))
     except metadata.PackageNotFoundError as error:
-        raise _refusal(interpreter, [f"pip has not installed {error.name} here"]) from None
+        raise _refusal([f"pip has not installed {error.name} here"]) from None
     program = next((file for place, file in recorded.items() if place.endswith("/bin/hamailctl")), None)
     agent = next((file for place, file in recorded.items() if place.endswith("/share/hamail/agents/vip")), None)
     if not (program and agent) or recorded.get("hamail/installation/environment.py") != Path(__file__).resolve():
-        raise _refusal(interpreter, ["hamail runs from a source tree or from an editable installation"])
+        raise _refusal(["hamail runs from a source tree or from an editable installation"])
     reasons = list(interpreter_problems(interpreter))
     if Path(__file__).is_relative_to(site.getusersitepackages()):
         reasons.append("hamail was installed with pip's option --user")
@@ -58,7 +59,7 @@ def current() -> Environment:
     used = [Path(sys.executable), *(file for file in recorded.values() if file.suffix != ".pyc" or file.exists())]
     reasons += untrusted([*used, *filter(Path.exists, loaded)]) or unreadable(used)
     if reasons:
-        raise _refusal(interpreter, reasons)
+        raise _refusal(reasons)
     return Environment(
         interpreter=interpreter,
         version=sysconfig.get_python_version(),
@@ -72,6 +73,10 @@ def current() -> Environment:
     )
 
 
+def _interpreter() -> Path:
+    return Path(getattr(sys, "_base_executable", sys.executable)).resolve()
+
+
 def _recorded_files(name: str, seen: set[str]) -> Iterator[tuple[str, Path]]:
     """What pip has installed for a distribution and for all that it depends on."""
     found = metadata.distribution(name)
@@ -79,8 +84,9 @@ def _recorded_files(name: str, seen: set[str]) -> Iterator[tuple[str, Path]]:
         return
     seen.add(found.name)
     folder = Path(str(found.locate_file("")))
-    if found.read_text("RECORD") is not None:
-        places = [str(file) for file in found.files or ()]
+    if (listing := found.read_text("RECORD")) is not None:
+        # Since Python 3.12, `found.files` leaves out missing files, so a damaged environment would go unnoticed.
+        places = [row[0] for row in csv.reader(listing.splitlines()) if row]
     elif legacy := found.read_text("installed-files.txt"):
         # Before version 23.1, pip ran setup.py for a library without a wheel. That list is relative to its own folder.
         info = next(folder.glob(f"{found.name.replace('-', '_')}-*.egg-info")).name
@@ -122,17 +128,19 @@ def unreadable(paths: Iterable[Path]) -> list[str]:
     return found
 
 
-def _refusal(interpreter: Path, reasons: list[str]) -> InstallError:
+def _refusal(reasons: list[str]) -> InstallError:
     reason = "a server must not run hamail from this Python environment; nothing was changed"
-    return InstallError(reason, advice(interpreter), tuple(dict.fromkeys(reasons))[:REASONS_MAX])
+    return InstallError(reason, advice(), tuple(dict.fromkeys(reasons))[:REASONS_MAX])
 
 
-def advice(interpreter: Path) -> str:
+def advice() -> str:
     """Commands that install the same hamail in a usable environment."""
-    pythons = (interpreter, *sorted(Path("/usr/bin").glob("python3.1[1-9]")))
+    pythons = (_interpreter(), *sorted(Path("/usr/bin").glob("python3.1[1-9]")))
     python = next((path for path in pythons if not any(interpreter_problems(path))), Path("/usr/bin/python3"))
-    source, venv, pipx = shlex.quote(_origin()), _unused("hamail-venv"), _unused("hamail-pipx")
-    return (
+    origin, venv, pipx = _origin(), _unused("hamail-venv"), _unused("hamail-pipx")
+    source = shlex.quote(origin)
+    absent = origin.startswith(("/", "./")) and not os.path.lexists(origin)
+    return (f"There is no {source}, so put the path of hamail's wheel in its place.\n" if absent else "") + (
         "Run these commands as root. With pip:\n"
         f"  umask 022\n  {python} -m venv {venv}\n  {venv}/bin/pip install {source}\n  {venv}/bin/hamailctl install\n"
         "Or with pipx:\n"

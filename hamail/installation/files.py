@@ -65,8 +65,9 @@ def _settings(data: Path) -> Iterator[tuple[str, File]]:
 def _manual(data: Path) -> Iterator[tuple[str, File]]:
     """A child process writes it, because the man pages need every command and both daemons imported."""
     with tempfile.TemporaryDirectory() as share:
-        words = [*memory.PYTHON, "-m", "hamail.manual", str(data), share]
-        subprocess.run(words, check=True, capture_output=True, text=True, timeout=MANUAL_TIMEOUT_S)
+        words = [*memory.PYTHON, "-m", "hamail.manual", str(data.absolute()), share]
+        # The caller's working directory may be gone: an upgrade replaces the folder of the manual.
+        subprocess.run(words, cwd=share, check=True, capture_output=True, text=True, timeout=MANUAL_TIMEOUT_S)
         for file in sorted(Path(share).rglob("*")):
             if found := on_disk(file):
                 yield f"/usr/share/{file.relative_to(share)}", found if found.link else File(found.content)

@@ -21,10 +21,15 @@ from hamail.installation import files, record
 from hamail.installation.environment import Environment
 from hamail.installation.files import OWN_FOLDERS, File
 from hamail.installation.record import HOME, InstallError, Record, below
-from hamail.installation.replacement import remove, remove_if_empty, spare, swapped
+from hamail.installation.replacement import ignore_interruptions, remove, remove_if_empty, spare, swapped
 
 SCRIPTS = f"{HOME}/scripts"
 PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
+RETURNING = (
+    "This machine is already set up as a node. To run it again, now and at every boot:",
+    "  systemctl enable --now hamail-executor hamaild hamail-renew.timer",
+    "Do the same for hamail-issuer.socket, hamail-page.socket and hamail-metrics.timer if this node used them.",
+)
 
 
 class Changes(Struct, frozen=True, kw_only=True):
@@ -51,7 +56,8 @@ def run(*words: str | Path) -> tuple[str, ...]:
     )
     lines = tuple(line.removeprefix("hamail: ") for line in done.stdout.splitlines())
     if done.returncode:
-        raise InstallError(f"{words[0]} ended with exit code {done.returncode}", "\n".join(lines), refused=False)
+        program = "hamail's script" if words[0] == "sh" else words[0]
+        raise InstallError(f"{program} ended with exit code {done.returncode}", "\n".join(lines), refused=False)
     return lines
 
 
@@ -113,6 +119,8 @@ class Installer:
         else:
             notes = self._script("postinst", "configure")  # restores missing users and folders, and restarts nothing
         write_whole(RealDisk(), self._at(record.PATH), msgspec.json.encode(replace(new, finished=True)), mode=0o644)
+        if not upgrade and self._at("/etc/hamail/node.toml").exists():
+            notes += RETURNING
         return replace(changes, notes=notes)
 
     def _is_edited(self, path: str, old: Record | None, shipped: bytes = b"") -> bool:
@@ -142,6 +150,7 @@ class Installer:
         configured = False
         try:
             self._prepare(wanted | {str(record.PATH): File(msgspec.json.encode(unfinished))}, paths)
+            ignore_interruptions()
             with swapped(paths):
                 run("sync", "--file-system", self._at(HOME))
                 configured = True
@@ -152,8 +161,9 @@ class Installer:
                     run("systemctl", "daemon-reload")
                     if upgrade:
                         self._script("postinst", "configure", __version__)
-            if isinstance(error, InstallError) and not error.refused:
-                raise InstallError("the installation failed and was undone", error.hint, refused=False) from error
+            if isinstance(error, OSError) or (isinstance(error, InstallError) and not error.refused):
+                cause = getattr(error, "hint", "") or str(error)
+                raise InstallError("the installation failed and was undone", cause, refused=False) from error
             raise
         finally:
             for path in paths:
@@ -191,7 +201,7 @@ class Installer:
         if old is None:
             if self._at(HOME).exists():
                 reason = f"{HOME} has no list of its files; nothing was changed"
-                raise InstallError(reason, f"Run {record.own_program()} install first, which writes that list")
+                raise InstallError(reason, f"To write that list, first run: {record.install_command()}")
             return Changes()
         notes = self._upkeep(self._at(HOME), "removing", "this node still needs hamail; nothing was changed")
         kept = tuple(path for path in old.configuration if self._is_edited(path, old))
@@ -202,6 +212,7 @@ class Installer:
         if old is None:
             return changes
         postrm = (self._at(SCRIPTS) / "postrm").read_text()
+        ignore_interruptions()
         notes = self._script("prerm", "remove")
         paths = [self._at(item) for item in reversed(changes.removed)]  # HOME with the record goes last
         for path in paths:

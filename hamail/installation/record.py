@@ -1,6 +1,8 @@
 """What is installed on this machine, and whether the installation is complete."""
 
 import os
+import re
+import shlex
 import sys
 from pathlib import Path
 
@@ -46,17 +48,29 @@ def read(root: Path) -> Record | None:
     except FileNotFoundError:
         return None
     except (OSError, ValueError) as error:
-        raise InstallError(f"{PATH} cannot be read: {error}", "Delete it, then run: hamailctl install") from error
+        raise InstallError(f"{PATH} cannot be read: {error}", f"Delete it, then run: {install_command()}") from error
 
 
-def own_program() -> str:
-    """The running hamailctl as a user can type it. An environment of pip is usually not on the PATH."""
-    return str(Path(sys.argv[0]).absolute()) if Path(sys.argv[0]).name == "hamailctl" else "hamailctl"
+def install_command() -> str:
+    """With the running hamailctl, as a user can type it. An environment of pip is usually not on the PATH."""
+    program = Path(sys.argv[0])
+    return f"{shlex.quote(str(program.absolute())) if program.name == 'hamailctl' else 'hamailctl'} install"
+
+
+def is_newer(version: str) -> bool:
+    """Whether that version is later than the running one. A pre-release such as 1.0.dev0 comes before 1.0."""
+
+    def order(text: str) -> tuple[list[int], bool]:
+        public = text.partition("+")[0]
+        release = re.split(r"[^\d.]", public)[0]
+        return [int(part) for part in release.split(".") if part], not re.search(r"a|b|rc|dev", public)
+
+    return order(version) > order(__version__)
 
 
 def incomplete() -> InstallError | None:
     """Why this machine cannot become a node yet, if it cannot."""
-    hint = f"To complete it, run as root: {own_program()} install"
+    hint = f"To complete it, run as root: {install_command()}"
     if below(ROOT, PACKAGE_LIST).exists():
         hint = "Install the Debian package again, or purge it before you use pip"
     # Unlike Path.exists, this does not raise for a folder that the user may not enter.
@@ -69,5 +83,7 @@ def incomplete() -> InstallError | None:
     if record and not record.finished:
         return InstallError("the installation of hamail was interrupted", hint)
     if record and record.version != __version__:
+        if is_newer(record.version):
+            hint = "Use the installed one: /usr/bin/hamailctl"
         return InstallError(f"this is hamailctl {__version__}, but the installation has version {record.version}", hint)
     return None

@@ -9,11 +9,19 @@ import ctypes
 import errno
 import os
 import shutil
+import signal
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 _AT_FDCWD = -100
 _RENAME_EXCHANGE = 2
+INTERRUPTIONS = (signal.SIGINT, signal.SIGHUP, signal.SIGTERM)
+
+
+def ignore_interruptions() -> None:
+    """From now on, finishing is safer than stopping. Child processes inherit this, and the caller restores it."""
+    for number in INTERRUPTIONS:
+        signal.signal(number, signal.SIG_IGN)
 
 
 def spare(path: Path) -> Path:

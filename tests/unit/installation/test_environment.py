@@ -157,3 +157,17 @@ def test_the_advice_installs_from_the_same_source(prefix, origin, source):
     prefix.chmod(0o700)
     commands = [line for line in refusal(prefix).hint.splitlines() if re.search(r"pipx? install", line)]
     assert len(commands) == 2 and all(line.endswith(f" {source}") for line in commands)
+
+
+def test_it_refuses_an_environment_that_has_lost_a_file(prefix):
+    (prefix / SITE / "second.py").unlink()
+    assert "second.py" in refusal(prefix).reasons[0]
+
+
+def test_the_advice_says_when_the_wheel_is_gone(prefix, tmp_path):
+    wheel = tmp_path / "hamail-1.whl"
+    (prefix / SITE / "hamail-1.dist-info/direct_url.json").write_text(json.dumps({"url": wheel.as_uri()}))
+    prefix.chmod(0o700)
+    warning, _, commands = refusal(prefix).hint.partition("\n")
+    wheel.touch()
+    assert str(wheel) in warning and refusal(prefix).hint == commands

@@ -2,6 +2,8 @@
 
 import json
 import os
+import shlex
+import signal
 import sys
 from pathlib import Path
 
@@ -249,3 +251,55 @@ def test_an_upgrade_with_pip_alone_is_incomplete(installed, monkeypatch):
     assert not record.incomplete()
     monkeypatch.setattr(record, "__version__", "9")
     assert record.incomplete()
+
+
+@pytest.mark.parametrize("number", replacement.INTERRUPTIONS)
+@pytest.mark.parametrize("words", [["install"], ["uninstall", "--yes"]])
+def test_a_signal_during_the_exchange_does_not_stop_it(installed, monkeypatch, words, number):
+    installed.files, swap, handler = version(2), replacement._swap, signal.getsignal(number)
+
+    def signalled(one, other):
+        swap(one, other)
+        signal.raise_signal(number)
+
+    monkeypatch.setattr(replacement, "_swap", signalled)
+    assert installed.ctl(*words)["result"] == "done"
+    assert installed.has(version(2)) if words == ["install"] else not installed.at(UNIT).exists()
+    assert signal.getsignal(number) == handler
+
+
+def test_a_downgrade_asks_first(installed, monkeypatch):
+    monkeypatch.setattr(record, "__version__", "0.0.1")
+    before, installed.files = installed.tree(), version(2)
+    assert record.install_command() not in record.incomplete().hint
+    installed.ctl("install", "--dry-run")
+    installed.ctl("install", code=NOT_DONE, typed="n\n")
+    assert installed.tree() == before
+    installed.ctl("install", "--yes")
+    assert installed.has(version(2))
+
+
+def test_the_order_of_versions(monkeypatch):
+    ordered = ["0.3.0.dev0", "0.3.0", "0.9.0", "0.10.0rc1", "0.10.0+build", "1.0.0"]
+    for position, running in enumerate(ordered):
+        monkeypatch.setattr(record, "__version__", running)
+        assert [other for other in ordered if record.is_newer(other)] == ordered[position + 1 :]
+
+
+def test_the_advised_command_can_be_typed_whatever_the_path(monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["/opt/my mäil/bin/hamailctl"])
+    assert shlex.split(record.install_command()) == [*sys.argv, "install"]
+
+
+def test_a_node_that_returns_is_told_how_to_start(server):
+    server.put("/etc/hamail/node.toml")
+    assert any("hamail-renew.timer" in note for note in server.ctl("install")["notes"])
+    assert server.ctl("install")["notes"] == []
+
+
+def test_a_deleted_environment_gets_commands_for_a_new_one(installed, monkeypatch):
+    gone = environment.Environment(interpreter=Path(), version="", program=Path("/gone"), data=Path(), libraries={})
+    monkeypatch.setattr(environment, "current", lambda: gone)
+    installed.ctl("install")
+    monkeypatch.setattr(sys, "prefix", record.HOME)
+    assert any("-m venv" in line for line in installed.ctl("install", code=REFUSED)["reasons"])
