@@ -14,7 +14,7 @@ from tests.steady import SteadyClock
 pytest_plugins = [
     "tests.screens",
     "tests.messages",
-    *(f"tests.harness.{name}" for name in ("levels", "needs", "results", "labs", "loopback")),
+    *(f"tests.harness.{name}" for name in ("levels", "needs", "results", "labs", "loopback", "mounts")),
 ]
 
 # A failed assertion in a helper module shows its values, as one in a test does.

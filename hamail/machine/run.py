@@ -6,7 +6,7 @@ from collections.abc import Container
 from pathlib import Path
 
 TIMEOUT_S = 4.0
-TIMED_OUT = f"did not end within {TIMEOUT_S:g} s"
+TIMED_OUT = "did not end within"
 FILE_BYTES_MAX = 1 << 20
 
 
@@ -32,7 +32,7 @@ def output(program: str, *arguments: str, codes: Container[int] = (0,)) -> str:
             [path, *arguments], stdin=subprocess.DEVNULL, capture_output=True, timeout=TIMEOUT_S, check=False
         )
     except subprocess.TimeoutExpired:
-        raise Failed(f"{program} {TIMED_OUT}") from None
+        raise Failed(f"{program} {TIMED_OUT} {TIMEOUT_S:g} s") from None
     except OSError as error:
         raise Failed(f"{program}: {error.strerror}") from error
     if done.returncode not in codes:

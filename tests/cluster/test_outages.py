@@ -44,4 +44,4 @@ def test_history_agrees_with_clients(world: World, lost: tuple[str, ...], dark_s
     seen_ms = outage(attempts, "smtp", fault_ns).ms
     told = told_ms(world)
     print(f"without {', '.join(lost)}: history {told:.0f} ms, clients {seen_ms:.0f} ms")
-    assert seen_ms - SLACK_MS <= told <= seen_ms + SLACK_MS + more_ms
+    assert seen_ms - SLACK_MS <= told <= seen_ms + SLACK_MS + more_ms, world.moves()[-1]

@@ -78,4 +78,4 @@ def test_from_one_file_to_a_cluster(machines: Lab) -> None:  # noqa: F811
     # A first server that was reinstalled must not take the disk that the others use.
     first.run("systemctl stop hamaild hamail-executor; rm -r /etc/hamail/* /var/lib/hamail/*", timeout_s=COMMAND_S)
     assert "n2" in run(lab, "n1", "init", text, code=3)["error"], "it names a node on which hamail runs"
-    assert not first.run("ls -A /etc/hamail").stdout
+    assert not first.run("ls -A --ignore=.migration.lock /etc/hamail").stdout

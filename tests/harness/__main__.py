@@ -17,7 +17,6 @@ import pytest
 from tests import ROOT
 from tests.harness import summary
 from tests.harness.levels import LEVELS, Level, Stage
-from tests.harness.needs import privileged
 from tools import programs
 
 NOT_SOURCES = ("build", "dist", "__pycache__")
@@ -25,10 +24,6 @@ INTERRUPTED = 130
 HANG_S = 1800  # A test that takes longer ends the run with a traceback of where it hangs.
 # With these statuses pytest has reported every test that it was given, so the recorded results tell the whole story.
 COMPLETE = (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO_TESTS_COLLECTED)
-
-# A booting node keeps a copy of every mount that it sees, and a test beside it could then never release its device.
-OWN_NETNS_FOLDER = 'mkdir -p /run/netns && mount -t tmpfs none /run/netns && exec "$@"'
-OWN_MOUNTS = ("unshare", "--mount", "sh", "-c", OWN_NETNS_FOLDER, "-")
 
 
 def hash_of_sources(root: Path) -> str:
@@ -73,7 +68,7 @@ def command(stage: Stage, folder: Path, sources: str, arguments: list[str]) -> l
     if stage.lab:
         return [*words, "--no-loadscope-reorder", "-vv", *arguments]
     # The labs measure real time, so they get the processors first.
-    return [*(OWN_MOUNTS if privileged() else ()), "nice", *words, *arguments]
+    return ["nice", *words, *arguments]
 
 
 def run(level: Level, folder: Path, sources: str, arguments: list[str]) -> list[int]:

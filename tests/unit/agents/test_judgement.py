@@ -17,6 +17,7 @@ from hamail.ocf.codes import Code, Failure
 from hamail.ocf.commands import run
 from hamail.ocf.process import own
 from tests.harness.needs import lacking, require_programs
+from tests.screens import mentions
 from tests.unit.agents.support import PATIENCE_S, Answer, call, load, meta, on_an_idle_machine, sh, without_hurry
 
 CLOSED = 9  # nobody listens at the port of the discard service
@@ -178,7 +179,7 @@ def test_a_full_disk_of_the_active_node_is_named(
     with serving(imap if name == "dovecot" else smtp) as endpoint:
         answer = deep(agent, **{"imap" if name == "dovecot" else "banner": endpoint})
     assert answer.code == Code.DEGRADED and "hamail-cause: disk-full" in answer.out, answer
-    assert str(tmp_path) in answer.reason
+    assert mentions(answer.reason, next(folder for folder in (tmp_path, *tmp_path.parents) if folder.is_mount()))
 
 
 def test_what_the_node_lacks_says_nothing_of_the_service(

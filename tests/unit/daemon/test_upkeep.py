@@ -146,7 +146,7 @@ def test_a_version_that_cannot_be_asked_would_not_start(monkeypatch: pytest.Monk
         raise subprocess.TimeoutExpired(words, 60)
 
     monkeypatch.setattr(upkeep.subprocess, "run", run)
-    expect_message(upkeep.refused_configuration())
+    expect_message(upkeep.refused_configuration(), "--check", replace={"Command .*": "PYTHON'S ERROR"})
 
 
 def test_0_1_0_is_known(tmp_path: Path) -> None:

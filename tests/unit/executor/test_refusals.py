@@ -221,10 +221,11 @@ def test_without_a_hierarchy_processes_are_marked(tmp_path, monkeypatch, expect_
     monkeypatch.setattr(cgroups, "_candidates", lambda: [("v2", tmp_path / "no" / "cgroup")])
     found = cgroups.detect(tmp_path)
     assert not found.by_cgroup
-    expect_message(found.detail)
+    hashed = {r"hamail-[0-9a-f]{8}": "hamail-HASH"}
+    expect_message(found.detail, replace=hashed)
     (tmp_path / "file").touch()
     monkeypatch.setattr(cgroups, "_candidates", lambda: [("v2", tmp_path / "file")])
-    expect_message(cgroups.detect(tmp_path).detail)
+    expect_message(cgroups.detect(tmp_path).detail, replace=hashed)
     found.remove()
 
 

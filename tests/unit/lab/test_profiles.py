@@ -76,7 +76,7 @@ def doctor(*lines: str) -> list[dict[str, str]]:
 
 def test_a_busy_host_does_not_fail_the_check_of_doctor() -> None:
     assert not judge_doctor(doctor("fail nodes-round-trip n1"), lost="")
-    assert judge_doctor(doctor(f"fail postfix-settings n1 postconf {TIMED_OUT}"), lost="")
+    assert judge_doctor(doctor(f"fail postfix-settings n1 postconf {TIMED_OUT} 4 s"), lost="")
     assert judge_doctor(doctor("unknown nodes-looked-at n2"), lost="")
     assert not judge_doctor(doctor("unknown nodes-looked-at n2", "fail nodes-links n2"), lost="n2")
 

@@ -18,13 +18,11 @@ PROSE = re.compile(r"[a-z] [a-z]|[;:.] | \(|^;$")
 ALLOWED = {
     # These only avoid printing the same words twice.
     "group.reason not in group.sentence",
-    "group.troubles[name].text.removeprefix(f'{name}: ')",
-    "say(_own_words(why)).removeprefix(f'{failure.resource}: ')",
+    "text.removeprefix(f'{resource}: ')",
     # A fixed marker that other versions of hamail write and read. It must never be reworded.
     "n.maintenance.reason == command(n.name)",
-    # Not hamail's sentences: a DNS record, and the key of a question.
+    # This is a DNS record, and not one of hamail's sentences.
     "record.split(';')",
-    "'Mounted at' in self._typed",
 }
 
 

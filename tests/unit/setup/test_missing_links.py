@@ -113,7 +113,7 @@ def test_local_mail_is_added_once(tmp_path: Path, expect_message) -> None:
     adoption.begin()
     with pytest.raises(SetupError) as raised:
         adoption.finish()
-    expect_message(raised.value)
+    expect_message(raised.value, replace={r"(postfix|dovecot)\.service": "UNIT"})
     assert not local.is_symlink()
     write(local / "new/5.host", "local")
     server.units.clear()
