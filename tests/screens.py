@@ -31,6 +31,7 @@ REQUEST_ID = re.compile(r"\bctl-[0-9a-f]{16}\b")
 
 def pytest_configure(config):
     config.option.snapshot_dirname = "screens"
+    config.option.include_snapshot_details = True  # names the sections that no test has used
     if os.environ.get("HAMAIL_REWRITE_SCREENS"):
         config.option.update_snapshots = True
 

@@ -105,6 +105,8 @@ def report(name: str, folder: Path, statuses: list[int], seconds: float) -> int:
     lines = [*summary.table(rows), *summary.failure_lines(results), summary.skipped_sentence(results)]
     if counts["failed"]:
         lines.append(f"The details of the failures are in {folder}/*.failures.")
+    elif not passed and INTERRUPTED not in statuses:
+        lines.append("No test has failed, but pytest reports a problem above, such as an unused screen.")
     if (versions := len({result.sources for result in results} - {""})) > 1:
         lines.append(f"These results come from {versions} versions of the sources.")
     if complete:
