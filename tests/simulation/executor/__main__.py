@@ -9,6 +9,7 @@ from collections import Counter
 from pathlib import Path
 
 from simulator.checkers.violation import Violation
+from tests.harness.needs import require_root
 from tests.simulation.executor.agents import write_agents
 from tests.simulation.executor.world import World
 
@@ -16,6 +17,7 @@ from tests.simulation.executor.world import World
 @contextlib.contextmanager
 def agent_folder():
     """Agents in a folder that root alone can write."""
+    require_root()
     folder = Path(tempfile.mkdtemp(prefix="hamail-sim-", dir="/run"))
     folder.chmod(0o755)
     try:

@@ -15,6 +15,7 @@ from hamail import trust
 from hamail.network.addresses import parse_addresses
 from hamail.ocf import claim, greeting, prepared
 from hamail.ocf.codes import Failure
+from tests.harness.needs import require_root
 from tests.simulation.mutants.mutant import Mutant
 
 ROOT = Path(__file__).parents[3]
@@ -223,6 +224,7 @@ def prepared_again_and_again(m):
 def hunt_trust(seed):
     """A program that others than root can change, itself or by a folder on its way, is not run."""
     rng = random.Random(seed)
+    require_root()
     with tempfile.TemporaryDirectory(dir="/run") as name:
         folder = Path(name) / "provider"
         folder.mkdir()

@@ -39,6 +39,7 @@ from hamail.model.actions import (
     Stray,
 )
 from hamail.model.spec import GroupSpec, ResourceSpec
+from tests.harness.needs import lacking
 from tests.steady import at_once
 from tests.unit.executor.process_clock import until, virtual_clock  # noqa: F401
 from tests.unit.executor.world import world, write_agent
@@ -205,10 +206,11 @@ async def test_epochs_that_are_over_stay_over_in_the_next_life(folder, expect_me
         await w.wait_for(GroupUp)
 
 
-@pytest.mark.privileged  # It puts a process into a control group.
 async def test_a_start_whose_agent_cannot_be_used_is_not_clean_unless_the_kernel_agrees(folder, expect_message):
     agent = write_agent(folder / "agents", "other", "service")
     async with world(folder) as w:
+        if not w.executor._tools.sets.by_cgroup:
+            lacking("control groups")
         group = w.group(w.resource("smtp", agent="other:service"))
         assert (await w.clean(group)).ok
         agent.chmod(0o777)
