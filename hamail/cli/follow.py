@@ -91,12 +91,20 @@ def follow_state(
 ) -> bool:
     """Print what happens from log index `index` on until `over` returns true. False when the time is up first."""
     client = app.client
-    for events in changes(client, index - 1, timeout_ms):
+    shown = index - 1
+
+    def show(events: Sequence[Event]) -> None:
+        nonlocal shown
         for event in events:
             if event.index != skip:
                 app.say(f"  {event.sentence}")
+            shown = event.index
+
+    for events in changes(client, shown, timeout_ms):
+        show(events)
         try:
             if over(client.state()):
+                show(client.events(shown, 0).events)  # The state may be newer than the events that were read.
                 return True
         except (Failed, SurelyNotDone):
             continue

@@ -296,11 +296,11 @@ def test_unknown_outcome_prints_the_retry_and_the_retry_works(run, backend):
     assert code == 0 and read(out)["request"] == request
 
 
-def test_standby_waits_until_the_groups_have_moved(run, backend, screen):
+def test_standby_waits_until_the_groups_have_moved(run, backend):
     code, out, _ = run("standby", "n1", "--yes", "--reason", "disk swap")
     assert code == 0
     assert "n1" in out.splitlines()[0] and mentions(out.splitlines()[-1], "mail", "n2")
-    screen(out)
+    assert backend.move_end in out, "the last step is shown, too"
     assert backend.st.node("n1").standby and backend.st.group("mail").owner == "n2"
     assert run("unstandby", "n1")[0] == 0 and not backend.st.node("n1").standby
 
