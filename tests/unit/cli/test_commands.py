@@ -334,7 +334,7 @@ def test_standby_by_force_ends_when_nobody_may_have_the_group(run, backend, scre
     backend.plan = [("stopped", Phase.IDLE, 310)]
     code, out, _ = run("standby", "n1", "--yes", "--force")
     assert code == 0
-    screen(out)
+    screen(out.splitlines()[-1])  # How many steps come before it depends on timing.
 
 
 def test_maintenance_waits_for_every_reachable_node(run, backend, screen):
