@@ -60,7 +60,7 @@ class Plugin:
 
 
 def is_in_a_test(events: Path) -> bool:
-    return any(line.startswith('["call"') for line in events.read_text().splitlines()[-1:])
+    return any(line.startswith(('["setup"', '["call"')) for line in events.read_text().splitlines()[-1:])
 
 
 def run_tests(

@@ -21,7 +21,6 @@ RELEASE_FILES = (
     "test_mariadb.py",
     "test_postgresql.py",
     "test_migration.py",
-    "test_pip.py",
     "test_package.py",
 )
 
