@@ -44,7 +44,7 @@ def test_what_a_kill_does_not_end_is_not_killed_again(room: dict, expect_message
     room["users"] = [Process(10, 1)]
     with pytest.raises(Failure) as raised:
         unmount._evict(MOUNT, 10, lambda _: None)
-    expect_message(raised.value, "10")
+    expect_message(raised.value, "10", replace={r"10 \(.*\);": "10 (PROGRAM);"})
     assert [signum for signum, _ in room["sent"]] == [signal.SIGTERM, signal.SIGKILL]
 
 
