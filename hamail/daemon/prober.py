@@ -23,7 +23,8 @@ from hamail.probe.services import Service
 from hamail.tasks import Supervisor
 
 TRY_EVERY_S = 0.05
-ANSWER_TIMEOUT_S = 1.0
+CONNECT_TIMEOUT_S = 1.0
+GREETING_TIMEOUT_S = 10.0
 ASK_OWNER_S = 3.0
 GIVE_UP_S = 30.0
 WAIT_S = 3600.0  # only an entry of the log brings news
@@ -105,8 +106,10 @@ async def _answers(service: Service) -> bool:
     end_s = loop.time() + GIVE_UP_S
     while loop.time() < end_s:
         try:
-            async with asyncio.timeout(ANSWER_TIMEOUT_S):
+            async with asyncio.timeout(CONNECT_TIMEOUT_S) as limit:
                 reader, writer = await connection.streams(service)
+                # A busy server greets late. A new connection would only wait at the end of its queue again.
+                limit.reschedule(loop.time() + GREETING_TIMEOUT_S)
                 try:
                     line = await reader.readline()
                 finally:

@@ -1,0 +1,20 @@
+"""The end of an outage is the first greeting, even if a busy server takes its time."""
+
+import asyncio
+
+from hamail.daemon import prober
+from hamail.probe.services import Service
+
+
+async def test_a_late_greeting_is_waited_for_on_the_same_connection(steady_clock):
+    clients = []
+
+    async def greet_late(_reader, writer):
+        clients.append(writer)
+        await asyncio.sleep(prober.CONNECT_TIMEOUT_S * 1.2)
+        writer.write(b"220 mail.example ESMTP\r\n")
+        writer.close()
+
+    async with await asyncio.start_server(greet_late, "127.0.0.1", 0) as server:
+        assert await prober._answers(Service("smtp", *server.sockets[0].getsockname()))
+    assert len(clients) == 1
