@@ -37,7 +37,7 @@ test: venv ## the quick tests, and failover, fencing and reboot on real nodes if
 unit-test: venv ## only the quick tests that need no lab
 	@$(HARNESS)
 
-release-test: venv ## the tests on real nodes that guard data and released promises; CI runs them too
+release-test: venv ## the longer tests that guard data and released promises; CI runs them too
 	@$(HARNESS)
 
 cluster-test: venv ## every test on real nodes; can be resumed like test-all

@@ -1,7 +1,7 @@
 """Says which tests belong to which level. This module is also the pytest plugin that marks and groups them.
 
-A test that needs no lab is part of `make test` unless it has the marker `slow`. A test on real nodes is slow unless
-its file is listed here.
+A test that needs no lab is part of `make test` unless it has the marker `slow` or is listed in LONG_TESTS. A test on
+real nodes is slow unless its file is listed in QUICK_LAB_FILES.
 """
 
 from dataclasses import dataclass
@@ -22,6 +22,26 @@ RELEASE_FILES = (
     "test_postgresql.py",
     "test_migration.py",
     "test_package.py",
+)
+
+# These tests need no lab, but take too long for `make test`. CI runs them for every commit, too.
+LONG_TESTS = (
+    "tests/fuzz/",
+    "tests/unit/agents/test_mailtest.py",
+    "tests/unit/agents/test_postfix_configured.py",
+    "tests/unit/agents/test_provider.py",
+    "tests/unit/agents/test_spare.py",
+    "tests/unit/agents/test_trouble.py",
+    "tests/unit/agents/test_unfit.py",
+    "tests/unit/compatibility/test_released_readers.py",
+    "tests/unit/core/test_plan.py::test_what_is_foretold_then_happens",
+    "tests/unit/ocf/test_pressure.py",
+    "tests/unit/project/test_package.py",
+    "tests/unit/transport/test_partition.py",
+    "tests/scenario/test_scenarios.py::test_story[ban_survives]",
+    "tests/scenario/test_scenarios.py::test_story[failback]",
+    "tests/scenario/test_scenarios.py::test_story[one_service_nowhere]",
+    "tests/scenario/test_scenarios.py::test_story[owner_disk_",
 )
 
 
@@ -53,7 +73,10 @@ EVERY_PACKAGE = ("tests", "lab", "drbd", "slow")
 LEVELS = {
     "unit-test": Level((QUICK,), ("tests",)),
     "test": Level((QUICK, Stage("lab", "lab and not slow", workers=1, lab=True)), ("tests", "lab"), side_by_side=True),
-    "release-test": Level((Stage("lab", "release", workers=2, lab=True),), ("tests", "lab", "drbd")),
+    "release-test": Level(
+        (Stage("no-lab", "release and not lab", workers=3), Stage("lab", "release and lab", workers=2, lab=True)),
+        ("tests", "lab", "drbd"),
+    ),
     "cluster-test": Level((EVERY_LAB_TEST,), EVERY_PACKAGE, resumable=True),
     "test-all": Level((Stage("no-lab", "not lab", workers=3), EVERY_LAB_TEST), EVERY_PACKAGE, resumable=True),
 }
@@ -82,6 +105,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
                 item.add_marker("slow")
             if item.path.name in RELEASE_FILES:
                 item.add_marker("release")
+        elif item.nodeid.startswith(LONG_TESTS) and not item.get_closest_marker("slow"):
+            item.add_marker("slow")
+            item.add_marker("release")
         if not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(group))
 
@@ -89,7 +115,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     first_seen = {group: number for number, group in enumerate(dict.fromkeys(map(group_of, items)))}
 
     def position(item: pytest.Item) -> tuple[int, int, str]:
-        rank = RELEASE_FILES.index(item.path.name) if item.get_closest_marker("release") else len(RELEASE_FILES)
+        listed = item.get_closest_marker("lab") and item.path.name in RELEASE_FILES
+        rank = RELEASE_FILES.index(item.path.name) if listed else len(RELEASE_FILES)
         return rank, first_seen[group_of(item)], shared_lab_of(item)
 
     items.sort(key=position)

@@ -76,7 +76,7 @@ def test_a_queue_off_its_mount_is_not_started(postfix: dict[str, dict], expect_m
 def test_without_its_master_nothing_counts_as_running(name: str, request: pytest.FixtureRequest) -> None:
     seen = request.getfixturevalue(name)["master killed"]
     assert seen["code"] in {1, 7}  # 1 as long as children of the dead master linger
-    assert seen["code"] == 7 or "/usr/lib/dovecot/" in seen["err"], "the processes that are left are named"
+    assert seen["code"] == 7 or f"/usr/lib/{name}/" in seen["err"], "the processes that are left are named"
 
 
 def test_a_frozen_postfix_is_a_failure(postfix: dict[str, dict]) -> None:
