@@ -4,6 +4,7 @@ import os
 import signal
 import time
 
+import click
 import pytest
 from hypothesis import HealthCheck, settings
 from msgspec.structs import replace
@@ -45,6 +46,22 @@ def administrator():
         if os.getuid() != 0:
             patch.setattr("hamail.control.actions.peer_of", as_root)
             patch.setattr("hamail.control.audited.peer_of", as_root)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def help_option_of_this_call():
+    """Click caches a command's help option. Without this, a test that inspects commands would remove -h for others."""
+    cached = click.Command.get_help_option
+
+    def get_help_option(command, context):
+        known = command._help_option
+        if known is not None and set(known.opts) != set(command.get_help_option_names(context)):
+            command._help_option = None
+        return cached(command, context)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(click.Command, "get_help_option", get_help_option)
         yield
 
 
