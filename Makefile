@@ -54,8 +54,8 @@ manual: packages venv ## type the manual's commands on real nodes and write thei
 	@tools/setup.sh packages drbd
 	@PAGES="$(PAGES)" HAMAIL_REWRITE_MANUAL=$(if $(CHECK),,1) $(BIN)/python -m pytest -qs --tb=short tests/cluster/test_manual.py
 
-profiles: packages venv ## ordinary mail servers become pairs and go back (PROFILES='a b' SUITES=trixie JOBS=2)
-	@$(BIN)/python -m tests.profiles --jobs $(or $(JOBS),2) $(if $(PROFILES),--profiles $(PROFILES)) $(if $(SUITES),--suites $(SUITES))
+profiles: packages venv ## ordinary mail servers become pairs and go back (PROFILES='a b' SUITES=trixie JOBS=2; MINUTES=20: stay healthy under load instead)
+	@$(BIN)/python -m tests.profiles --jobs $(or $(JOBS),2) $(if $(PROFILES),--profiles $(PROFILES)) $(if $(SUITES),--suites $(SUITES)) $(if $(MINUTES),--steady $(MINUTES))
 
 bench-migration: packages venv ## time and outage while a running server becomes a pair (GB=10 LUN_GB=15.5)
 	@$(BIN)/python -m tests.profiles.bench --gb $(or $(GB),10) $(if $(LUN_GB),--lun-gb $(LUN_GB))

@@ -168,9 +168,9 @@ class Journey:
 
 
 @contextmanager
-def started(lab_name: str, profile: Profile, keep: bool = False) -> Iterator[Journey]:
+def started(lab_name: str, profile: Profile, keep: bool = False, log_suffix: str = "") -> Iterator[Journey]:
     """A journey in a lab of its own. What was typed and the nodes' journals stay in LOGS."""
-    logs = LOGS / f"{profile.name}-{SUITE}"
+    logs = LOGS / f"{profile.name}-{SUITE}{log_suffix}"
     logs.mkdir(parents=True, exist_ok=True)
     began_s = time.monotonic()
     with ExitStack() as cleanup:
