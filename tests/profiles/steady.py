@@ -215,8 +215,8 @@ class Chores:
             command += f" && echo {address(name)} {DOMAIN}/{name}/ >>/etc/postfix/vmailbox"
             command += " && postmap /etc/postfix/vmailbox"
         else:
-            home = f"$(mountpoint -q {self.profile.mount} && echo --create-home || echo --no-create-home)"
-            command = f"useradd --uid {uid} {home} --shell /bin/bash --password '{hashed}' {name}"
+            self.on(MAIL_NODES, f"useradd -m -u {uid} -p '{hashed}' {name}", BETWEEN_SERVERS_S)
+            command = "hamailctl storage adopt --yes"  # see "Users added later" in docs/migration.md
         self.on(nodes, command, BETWEEN_SERVERS_S)
 
 
