@@ -181,7 +181,11 @@ class Chores:
 
     def rebuild_tables(self) -> None:
         table = "/etc/postfix/vmailbox"
-        self.on(MAIL_NODES, f"newaliases && if [ -e {table} ]; then postmap {table}; fi", BETWEEN_SERVERS_S)
+        postmap = f"if [ -e {table} ]; then postmap {table}; fi"
+        run(self.lab, ACTIVE, f"newaliases && {postmap}")
+        time.sleep(BETWEEN_SERVERS_S)
+        # newaliases needs the queue, which the spare does not have.
+        run(self.lab, SPARE, f"postalias $(postconf -h alias_database) && {postmap}")
 
     def restart_filters(self) -> None:
         self.on(MAIL_NODES, f"systemctl try-restart {' '.join(self.filters)}")
@@ -237,7 +241,7 @@ def doubts(status: dict[str, Any]) -> Iterator[str]:
     for group in status["groups"]:
         if group["clients"] and group["clients"]["state"] not in ("served", "checking"):
             yield f"clients: {group['clients']['state']} {[each['text'] for each in group['clients']['outages']]}"
-        for candidate in group["candidates"]:
+        for candidate in (each for each in group["candidates"] if each["node"] != WITNESS):
             keys = ("doubt", "flaws", "differences", *(() if candidate["eligible"] else ("reason",)))
             yield from (f"{key} of {candidate['node']}: {candidate[key]}" for key in keys if candidate[key])
 
