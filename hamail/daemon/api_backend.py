@@ -45,7 +45,7 @@ from hamail.core.wording import render_reason
 from hamail.daemon.config_checks import ConfigChecks, config_size_problem
 from hamail.daemon.engine_shell import EngineShell
 from hamail.daemon.node_reports import ReportCollector
-from hamail.monitoring.alerts import pending
+from hamail.monitoring.alerts import majority, pending
 from hamail.monitoring.alerts.tracker import AlertTracker
 
 MS = 1_000_000
@@ -90,7 +90,7 @@ class DaemonBackend:
             self._status_without_alerts(),
         )
         view = next((view for view in status.groups if view.name == group), None)
-        return known if status.quorum or view is None else pending.why_without_majority(view, status, known)
+        return known if status.quorum or view is None else majority.why_without_majority(view, status, known)
 
     def explain_entry(self, number: LogIndex) -> Why | None:
         state = self.state()

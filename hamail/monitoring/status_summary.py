@@ -25,7 +25,7 @@ from hamail.core.wording.render import (
     format_time,
     format_two_units,
 )
-from hamail.monitoring.alerts import clients, missing_spares, pending
+from hamail.monitoring.alerts import clients, groups, majority, missing_spares
 
 # Maps critical alerts to the short phrases that appear in the summary line of a group that is still running.
 SHORT_ALERT_TEXTS = {
@@ -131,15 +131,15 @@ def _state_line(group: GroupView, status: Status) -> SummaryLine:
             text = f"{group.name} was taken over by hand on {node.name}, and is not watched"
             return SummaryLine(level=Level.CRITICAL, text=text)
     if not status.quorum:
-        return SummaryLine(level=Level.CRITICAL, text=render_reason(pending.last_known_state(group, status)))
-    if text := pending.requested_state_text(group, status):
+        return SummaryLine(level=Level.CRITICAL, text=render_reason(majority.last_known_state(group, status)))
+    if text := groups.requested_state_text(group, status):
         step = f"hamailctl start {group.name}" if group.stopped is not None and group.phase is Phase.IDLE else ""
-        if pending.is_stopped_too_long(group, status):
+        if groups.is_stopped_too_long(group, status):
             return SummaryLine(level=Level.WARNING, text=text, step=step, alert="group-stopped-long")
         return SummaryLine(level=Level.NOTE, text=text, step=step)
-    if down := pending.group_down_alert(group, status):
+    if down := groups.group_down_alert(group, status):
         line = _alert_line(next((a for a in status.alerts if (a.name, a.subject) == (down.name, down.subject)), down))
-        return replace(line, level=Level.NOTE, step="") if pending.is_planned_move(group, status) else line
+        return replace(line, level=Level.NOTE, step="") if groups.is_planned_move(group, status) else line
     level, state = _service_state(group, status)
     spare_level, spare = _spare_state(group, status)
     return SummaryLine(level=min(level, spare_level, key=lambda each: each.rank), text=f"{state}; {spare}")
@@ -156,7 +156,7 @@ def _service_state(group: GroupView, status: Status) -> tuple[Level, str]:
         )
     down = {resource for resource, trouble in group.troubles.items() if trouble.down}
     failed = [resource for resource, state in group.resources.items() if state == "failed" or resource in down]
-    if storage := pending.failed_storage_resource(group):
+    if storage := groups.failed_storage_resource(group):
         what = "FAILED" if storage in failed else "is not running"
         return Level.CRITICAL, f"{name} is down on {owner}: {storage} {what} there"
     if failed:
@@ -252,7 +252,7 @@ def _headline_details(group: GroupView, status: Status) -> Iterator[tuple[str, s
         yield "address" if len(group.addresses) == 1 else "addresses", ", ".join(group.addresses)
     if not group.since_ms:
         return
-    unheard = not status.quorum or group.left_alone or pending.down_in_maintenance_text(group, status) or group.denied
+    unheard = not status.quorum or group.left_alone or groups.down_in_maintenance_text(group, status) or group.denied
     if unheard:
         where = f" on {group.owner}" if group.owner else ""
         yield "last known", f"{group.phase.value}{where} since {format_time(group.since_ms)}"
@@ -290,11 +290,11 @@ def _note_lines(status: Status) -> Iterator[SummaryLine]:
     alerted = {(alert.name, alert.subject) for alert in status.alerts}
     for group in status.groups:
         yield from _failure_lines(group)
-        yield from () if pending.requested_state_text(group, status) else _cannot_start_lines(group, status)
+        yield from () if groups.requested_state_text(group, status) else _cannot_start_lines(group, status)
         if group.clients is not None and group.clients.access.blind:
             text = f"no other node can check whether clients reach {group.name}"
             yield SummaryLine(level=Level.NOTE, text=text, step="hamailctl doctor --only nodes")
-        if group.changes_cause is not None and not pending.change_alert_name(group, status):
+        if group.changes_cause is not None and not groups.change_alert_name(group, status):
             yield SummaryLine(
                 level=Level.NOTE, text=render_statement(group.changes_cause), step=render_remedy(group.changes_cause)
             )

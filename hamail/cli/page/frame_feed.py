@@ -14,6 +14,7 @@ from hamail.api.client import ControlClient, ControlError
 from hamail.cli.page import history_view, status_html
 from hamail.cli.page.status_html import EMPTY_PAGE_BYTES, Frame, PagePart, versioned_section
 from hamail.cli.views.text_formatting import LocalTimeConverter
+from hamail.core.model.base import MINUTE_MS
 from hamail.core.model.plan import SITUATION_MOVES_MAX
 from hamail.core.model.state import MOVES_KEPT, ClusterState, Move, Phase
 from hamail.core.model.status import Status, StatusChange
@@ -22,7 +23,6 @@ from hamail.system.text.markup import Html
 
 # The size limit of the status page. Older moves are left out of the page to stay below this limit.
 PAGE_BYTES_MAX = 96_000
-MINUTE_MS = 60_000
 ANSWER_TIMEOUT_MS = 4000
 
 

@@ -9,7 +9,7 @@ from hamail.cli.page.status_html import badge, section, table
 from hamail.cli.views import moves as views_moves
 from hamail.cli.views.text_formatting import format_time_of_day, pluralize
 from hamail.core.decide.client_outages import recorded_outages
-from hamail.core.model.base import Evidence, Milestone
+from hamail.core.model.base import DAY_MS, Evidence, Milestone
 from hamail.core.model.drills import DrillRecord
 from hamail.core.model.state import MOVES_KEPT, Event, Move, Phase, Severity, Trigger
 from hamail.core.model.status import (
@@ -152,7 +152,6 @@ MOVES_SHOWN = 15
 # The most groups for which daily availability bars are drawn. More groups get a table, to keep the page small.
 GROUPS_WITH_DAY_BARS_MAX = 4
 DAYS = 30
-DAY_MS = 86_400_000
 PERIODS = (("Last 24 hours", DAY_MS), ("Last 7 days", 7 * DAY_MS), ("Last 30 days", 30 * DAY_MS))
 RESULT_TONES = {"done": "good", "failed": "bad", "stopped": "plain"}
 BAR_TONES: dict[str, str] = {

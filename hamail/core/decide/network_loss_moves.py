@@ -11,7 +11,7 @@ from msgspec import Struct
 from hamail.core.decide import failover_blockers, placement
 from hamail.core.decide.cluster_facts import Facts
 from hamail.core.model import log_commands as c
-from hamail.core.model.base import GroupName, NodeName
+from hamail.core.model.base import DAY_MS, GroupName, NodeName
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.core.model.reason import Reason, reason
 from hamail.core.model.resource_reports import Link
@@ -23,7 +23,6 @@ from hamail.core.state.proof_of_stop import HELD_PHASES
 # The minimum time between two moves of a group that are caused by a lost gateway. The time doubles with each further
 # such move within a day.
 MOVE_PAUSE_MS = 600_000
-DAY_MS = 86_400_000
 FIRST_NETWORK_CHECK = GatewaySpec(lost_after_ms=5000)
 # The longest time from the loss of a node's main network until the node begins to suspect that loss.
 LOSS_NOTICED_MS = 5000

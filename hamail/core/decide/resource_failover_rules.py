@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from hamail.core.decide import placement
 from hamail.core.decide.cluster_facts import Facts
-from hamail.core.model.base import GroupName, NodeName, ResourceName
+from hamail.core.model.base import DAY_MS, GroupName, NodeName, ResourceName
 from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.core.model.reason import Reason, reason
 from hamail.core.model.resource_kinds import (
@@ -24,7 +24,6 @@ from hamail.core.state.changes.failure_records import retry_pause_ms
 # How long a group with a failed resource waits before it moves, if it still serves some clients. Each further failover
 # doubles the wait, up to the maximum.
 PARTIAL_SERVICE_WAIT_MS, PARTIAL_SERVICE_WAIT_MS_MAX = 600_000, 3_600_000
-DAY_MS = 86_400_000
 
 
 class FailedResource(Struct, frozen=True, kw_only=True):

@@ -1,6 +1,7 @@
 """The table of all alerts. The reference pages are generated from it."""
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from hamail.core.model.reason import Reason
 from hamail.core.model.state import Severity
@@ -27,6 +28,10 @@ class Alert(Struct, frozen=True, kw_only=True):
     since_ms: int = 0
     # The reasons why the alert was raised. Alerts with the same `name` can have different reasons.
     causes: tuple[Reason, ...] = ()
+
+
+def with_next_step(alert: Alert, step: str) -> Alert:
+    return replace(alert, next_step=step.strip())
 
 
 def _critical_kind(about: str, meaning: str, step: str) -> AlertKind:

@@ -5,6 +5,9 @@ from typing import Annotated, TypeAlias
 
 from msgspec import Meta, Struct
 
+MINUTE_MS = 60_000
+DAY_MS = 86_400_000
+
 # These aliases of plain types make signatures easier to read. Unlike classes, they cost nothing at run time.
 NodeName: TypeAlias = str
 GroupName: TypeAlias = str

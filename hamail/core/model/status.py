@@ -266,6 +266,9 @@ class Status(Struct, frozen=True, kw_only=True):
         """Return the reporting node's view of itself, or None if the configuration does not name that node."""
         return next((n for n in self.nodes if n.name == self.node), None)
 
+    def is_alive(self, name: NodeName) -> bool:
+        return any(node.name == name and node.alive for node in self.nodes)
+
     @property
     def voters(self) -> tuple[NodeView, ...]:
         return tuple(node for node in self.nodes if not node.joining)

@@ -19,7 +19,7 @@ from hamail.core.model.peer_messages import AnyMessage, ReadingsReport
 from hamail.core.model.thresholds import GATEWAY, MEASURES, Reading
 from hamail.daemon.watch.network import GatewayWatch
 from hamail.monitoring.alerts import thresholds
-from hamail.monitoring.alerts.pending import STORAGE_FULL
+from hamail.monitoring.alerts.groups import STORAGE_FULL
 from hamail.system.tasks import BackgroundLoop, Supervisor, wait_for_event
 
 PRESSURE_PATTERN = re.compile(r"some .*\bavg60=([\d.]+)")

@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from decimal import Decimal
 from operator import itemgetter
 
+from hamail.core.model.base import DAY_MS
 from hamail.monitoring.probe.result_records import AnyRecord, ConnectionAttempt, Outage, OutageStart, RunStart, Tally
 
 Span = tuple[float, float]
-DAY_MS = 86_400_000
 PERIODS_MS = {"month": 30 * DAY_MS, "year": 365 * DAY_MS}
 
 

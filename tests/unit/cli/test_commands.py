@@ -18,7 +18,7 @@ from hamail.cli.main import cli
 from hamail.core.model import log_commands as c
 from hamail.core.model.state import Phase
 from hamail.core.model.status import Candidate
-from hamail.monitoring.alerts import pending
+from hamail.monitoring.alerts import majority
 from tests import ROOT
 from tests.screens import mentions
 from tests.steady import PATIENCE_S, wait_until
@@ -89,7 +89,7 @@ def test_status_without_a_majority_promises_nothing(run, backend, changes, cause
     backend.group_changes = changes
     _, out, _ = run("status")
     status = backend.status()
-    assert pending.last_known_state(status.groups[0], status).code == cause
+    assert majority.last_known_state(status.groups[0], status).code == cause
     assert out.splitlines()[0] == headline_of(backend) and not re.search(r"(?m)^n\d +active", out)
     screen(out)
 

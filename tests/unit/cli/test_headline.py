@@ -8,7 +8,7 @@ from hamail.core.model import manual_takeover
 from hamail.core.model.reason import Reason
 from hamail.core.model.state import Phase
 from hamail.core.model.status import Candidate
-from hamail.monitoring.alerts import pending
+from hamail.monitoring.alerts import groups
 from hamail.monitoring.status_summary import Level, headline
 from tests.unit.api.fake import FakeBackend
 
@@ -44,4 +44,4 @@ def test_a_takeover_by_hand_comes_before_what_the_log_says() -> None:
     status = backend.status()
     line = headline(status.groups[0], status)
     assert line.level is Level.CRITICAL and "n2" in line.text and "n1" not in line.text
-    assert pending.group_down_alert(replace(status.groups[0], phase=Phase.IDLE, owner=None), status) is None
+    assert groups.group_down_alert(replace(status.groups[0], phase=Phase.IDLE, owner=None), status) is None

@@ -7,7 +7,7 @@ import pytest
 from hamail.core.model.status import Status
 from hamail.core.wording import render_reason
 from hamail.daemon.api_backend import DaemonBackend
-from hamail.monitoring.alerts import pending
+from hamail.monitoring.alerts import majority
 from hamail.monitoring.status_summary import Level, headline, summarize
 from simulator.scenario import Script
 from tests.screens import mentions
@@ -227,13 +227,13 @@ def test_why_without_a_majority_says_what_status_says(screen) -> None:
 )
 def test_a_node_without_a_majority_claims_only_what_it_knows(story: str, cause: str, screen) -> None:
     status = seen(story, by="n1")
-    assert pending.last_known_state(status.groups[0], status).code == cause
+    assert majority.last_known_state(status.groups[0], status).code == cause
     screen(summarize(status).headlines[0].text)
 
 
 def test_an_owner_that_was_never_fenced_is_not_called_down(screen) -> None:
     status = seen("device pdu fails\ncut n1\nwait 30s\ncut n3\nwait 5s", by="n2")
-    assert pending.last_known_state(status.groups[0], status).code == "minority.was_in_doubt"
+    assert majority.last_known_state(status.groups[0], status).code == "minority.was_in_doubt"
     screen(summarize(status).headlines[0].text)
 
 
@@ -255,7 +255,7 @@ def test_the_former_active_node_is_the_first_to_switch_on() -> None:
 
 def test_maintenance_keeps_a_group_running_without_a_majority(screen) -> None:
     status = seen("maintenance on\nwait 2s\ncut n2\ncut n3\nwait 30s", by="n1")
-    assert pending.last_known_state(status.groups[0], status).code == "minority.in_maintenance"
+    assert majority.last_known_state(status.groups[0], status).code == "minority.in_maintenance"
     screen(headline(status.groups[0], status).text)
 
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from hamail.core.model.alerts import KINDS, REFUTED_FENCE_ADVICE, Alert, make_alert
+from hamail.core.model.base import DAY_MS
 from hamail.core.model.client_access import ClientAccess, ClientOutage, ClientView
 from hamail.core.model.cluster_spec import ChannelView, NotifyView
 from hamail.core.model.drills import Incident
@@ -17,7 +18,8 @@ from hamail.core.model.resource_reports import Trouble
 from hamail.core.model.state import FenceRecord, Maintenance, NodeShutdown, Phase, RefutedFence, Severity, TimedSetting
 from hamail.core.model.status import Candidate, CopyView, DeadPath, FailoverLimitView, PolicyView
 from hamail.monitoring.alerts.missing_spares import FORGOTTEN_MS
-from hamail.monitoring.alerts.pending import CERTIFICATE_WARNING_MS, DAY_MS, MAINTENANCE_LONG_MS, pending_alerts
+from hamail.monitoring.alerts.nodes import CERTIFICATE_WARNING_MS
+from hamail.monitoring.alerts.pending import MAINTENANCE_LONG_MS, pending_alerts
 from hamail.monitoring.alerts.tracker import AlertTracker
 from tests.screens import mentions
 from tests.unit.api.fake import T0, FakeBackend

@@ -3,6 +3,7 @@
 from msgspec.structs import replace
 
 from hamail.core.model import log_commands as c
+from hamail.core.model.base import DAY_MS
 from hamail.core.model.drills import (
     DRILL_MS_MAX,
     DRILL_MS_MIN,
@@ -168,9 +169,6 @@ def record_audit_head(tx: Transaction, command: c.ReportAudit) -> None:
     tx.audit = {**tx.audit, command.node: newest}
     if command.anew:
         tx.event("audit", reason("event.audit_restarted", node=command.node), node=command.node)
-
-
-DAY_MS = 86_400_000
 
 
 def record_backup(tx: Transaction, command: c.RecordBackup) -> None:

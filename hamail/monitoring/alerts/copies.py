@@ -1,0 +1,67 @@
+"""The alerts about the copies of a group's data."""
+
+from collections.abc import Iterator
+
+from hamail.core.decide import placement
+from hamail.core.model.alerts import Alert, make_alert
+from hamail.core.model.reason import reason_code
+from hamail.core.model.state import Phase
+from hamail.core.model.status import CopyView, GroupView, Status
+from hamail.core.wording import render_statement
+
+BACKLOG_MS = 30_000
+COPY_ALERT_NAMES = {
+    "standing.diverged": "copy-diverged",
+    "standing.diskless": "primary-disk-failed",
+    "standing.old": "copy-old",
+    "standing.never": "copy-old",
+    "standing.doubted": "copy-old",
+    "standing.suspended": "copy-suspended",
+    "standing.catching_up": "copy-catching-up",
+    "standing.seeding": "copy-catching-up",
+}
+
+
+def replica_alerts(group: GroupView, status: Status) -> Iterator[Alert]:
+    """Yield alerts for the group's replicas, except on unreachable nodes, which already have an alert."""
+    for copy in group.copies if group.phase is Phase.ACTIVE and not group.left_alone else ():
+        if copy.waiting:
+            text = f"writes to {copy.resource} on {copy.node} wait for a copy"
+            yield _replica_alert("writes-wait", group, copy, text)
+        if status.is_alive(copy.node) and (name := COPY_ALERT_NAMES.get(reason_code(copy.cause))):
+            detail = f" ({copy.detail})" if copy.detail and copy.detail not in copy.state else ""
+            for primary in (c for c in group.copies if (c.resource, c.node) == (copy.resource, group.owner)):
+                if primary.detail not in ("", copy.detail):
+                    detail += f" (on {primary.node}: {primary.detail})"
+            text = f"the copy of {copy.resource} on {copy.node} is {render_statement(copy.cause)}{detail}"
+            yield _replica_alert(name, group, copy, text)
+        elif copy.role == "copy" and (copy.replay_ms or 0) > copy.delay_ms + BACKLOG_MS:
+            late = f"more than {BACKLOG_MS // 1000} s later than it should"
+            text = f"the copy of {copy.resource} on {copy.node} has every write, but applies them {late}"
+            yield _replica_alert("copy-slow", group, copy, text)
+
+
+def _replica_alert(name: str, group: GroupView, copy: CopyView, text: str) -> Alert:
+    subject = f"{group.name}/{copy.resource}@{copy.node}"
+    return make_alert(name, subject, text, copy.cause, group=group.name, node=copy.node, resource=copy.resource)
+
+
+def outdated_replica_alert(group: GroupView, status: Status) -> Alert | None:
+    """Return an alert if the group is down because the reachable nodes have only outdated replicas."""
+    unserved = group.phase is Phase.IDLE or bool(group.left_alone)
+    others = [c for c in group.candidates if c.node != group.owner]
+    stale = [c for c in others if status.is_alive(c.node) and reason_code(c.cause) in placement.COPY_VETO_CODES]
+    if not unserved or not stale or (any(c.eligible for c in others) and not group.retry):
+        return None
+    lacking = {c.node for c in stale} | {copy.node for copy in group.copies if not copy.current}
+    better = [node for node in group.nodes if node not in lacking]
+    present = any(status.is_alive(node) and node != group.owner for node in better)
+    if present and not group.retry:
+        return None  # A node with current data is reachable, so something else keeps the group from starting.
+    whys = "; ".join(f"{c.node} is not used, because {render_statement(c.cause)}" for c in stale)
+    where = f"the current data is on {' and '.join(better)}" if better else "no copy is known to be complete"
+    text = f"{group.name} is down: {where}; {whys}"
+    wait = f"bring {' or '.join(better)} back; or " if better else ""
+    if present:
+        text, wait = f"{text}; {group.retry}", f"repair {' or '.join(better)}, then: hamailctl clear {group.name}; or "
+    return make_alert("only-old-copy", group.name, text, *(c.cause for c in stale), wait=wait, node=stale[0].node)

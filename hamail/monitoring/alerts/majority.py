@@ -1,0 +1,96 @@
+"""What a node that cannot reach a majority of the voters reports about itself and the groups."""
+
+from collections.abc import Iterator
+
+from hamail.core.model.alerts import Alert, make_alert, with_next_step
+from hamail.core.model.base import NodeName
+from hamail.core.model.reason import Reason, reason, reason_code
+from hamail.core.model.state import Phase
+from hamail.core.model.status import GroupView, NodeView, Status
+from hamail.core.state.proof_of_stop import DOUBTFUL_PHASES
+from hamail.core.wording import render_remedy, render_statement
+
+
+def quorum_alerts(status: Status) -> Iterator[Alert]:
+    """Yield at most one alert: that this node has left Raft after an error, has no majority, or knows no leader."""
+    me, why = status.node, status.why_not_ready
+    if status.fault:
+        yield make_alert("fail-stop", me, f"{me} has stopped taking part: {status.fault}")
+    elif not reaches_majority(status):
+        whom = _missing_voters_reason(status)
+        yield with_next_step(make_alert("no-majority", me, render_statement(whom), whom), render_remedy(whom))
+    elif not status.quorum:
+        yield make_alert("no-coordinator", me, f"nothing is decided: {me} knows of no coordinator{why and f' ({why})'}")
+
+
+def reaches_majority(status: Status) -> bool:
+    return sum(node.alive for node in status.voters) * 2 > len(status.voters)
+
+
+def _missing_voters_reason(status: Status) -> Reason:
+    """Return a Reason that lists the voters which this node cannot reach, and advises what to do about them."""
+    silent = sorted(
+        (node for node in status.voters if not node.alive), key=lambda node: _switch_on_sort_key(node, status)
+    )
+    names: tuple[NodeName, ...] = tuple(node.name for node in silent)
+    needed = len(status.voters) // 2 + 1 - (len(status.voters) - len(silent))
+    # This node has no configuration, so either the cluster is new or the node has lost its state.
+    if not status.config_revision:
+        join = reason("minority.join", nodes=names)
+        return reason("minority.waiting", node=status.node, nodes=names, remedy=join)
+    step = reason("minority.switch_on", nodes=names, count="one is" if needed == 1 else f"{needed} are")
+    since = tuple(reason("minority.silent", node=node.name, silent_ms=node.silent_ms) for node in silent)
+    return reason("minority.missing", node=status.node, nodes=since, remedy=step)
+
+
+def _switch_on_sort_key(node: NodeView, status: Status) -> tuple[bool, bool]:
+    """Return a sort key for the order in which to switch unreachable nodes on.
+
+    The former active node comes first, because it has the newest data and need not be fenced once it is back.
+    """
+    return not any(group.owner == node.name for group in status.groups), node.witness
+
+
+def last_known_state(group: GroupView, status: Status) -> Reason:
+    """Describe the group's state as far as this node knows it while the node has no majority.
+
+    Without a majority, a node is certain only about the groups that it runs itself.
+    """
+    name, me = group.name, status.node
+    unsure = reason("minority.passive", node=me) if status.fault else reason("minority.alone", node=me)
+    if group.owner is None:
+        return reason("minority.was_idle", group=name, why=unsure)
+    if group.owner == me and group.phase is Phase.ACTIVE:
+        if group.held or group.lease_ms:
+            return _still_running_reason(group, status)
+        others = tuple(node for node in group.nodes if node != me)
+        if status.own_node is not None and reason_code(status.own_node.cause) == "unready.behind":
+            return reason("minority.restarted", group=name, node=me, others=others)
+        if not status.fault:
+            return reason("minority.stopped", group=name, node=me, others=others)
+    if group.phase in DOUBTFUL_PHASES:
+        return reason("minority.was_in_doubt", group=name, owner=group.owner, why=unsure)
+    return reason("minority.was", group=name, phase=group.phase.value, owner=group.owner, why=unsure)
+
+
+def _still_running_reason(group: GroupView, status: Status) -> Reason:
+    if status.maintenance.on:  # In maintenance, the group keeps running even without a lease.
+        return reason("minority.in_maintenance", group=group.name, node=status.node)
+    if group.lease_ms:
+        return reason("minority.must_stop", group=group.name, node=status.node, lease_ms=group.lease_ms)
+    return reason("minority.not_stopped", group=group.name, node=status.node)
+
+
+def why_without_majority(group: GroupView, status: Status, known: tuple[Reason, ...]) -> tuple[Reason, ...]:
+    """Return the lines that `hamailctl why` prints on a node that has no majority.
+
+    `known` holds the explanations derived from this node's Raft log, which may be outdated.
+    """
+    lines = [reason("why.minority", why=last_known_state(group, status))]
+    if status.fault:
+        lines.append(reason("why.minority", why=status.fault.rstrip(".")))
+    elif not reaches_majority(status):
+        whom = _missing_voters_reason(status)
+        lines += [reason("why.minority", why=Reason(whom.code, whom.values)), reason("why.next", step=whom.remedy)]
+    past = [line for line in known if line.code in ("why.last_step", "why.last_move")]
+    return (*lines, *([reason("why.last_known")] if past else []), *past)
