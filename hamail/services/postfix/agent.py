@@ -34,6 +34,7 @@ from hamail.services.base.mail_agent_helpers import (
 )
 from hamail.services.mail import digests
 from hamail.services.postfix import client_view, dependency_probes, diagnose, flaws, outages, units_and_chroot
+from hamail.services.postfix.dependency_probes import Late
 from hamail.services.postfix.diagnose import RunningPostfix, fail_on_crash_loop, find_trouble
 from hamail.services.postfix.settings import (
     CONFIG,
@@ -285,7 +286,7 @@ def start(call: Call) -> None:
         start_guard.before_start(call, SERVER.note_name(call), drop_in_name(settings.unit))
         launch(call, settings)
     await_banner(call, settings)
-    delete_note(outages.HANDSHAKES_PASSED.format(folder=call.text("config_dir")))
+    outages.make_all_due(call.text("config_dir"))
     write_note(SERVER.note_name(call), json.dumps(asdict(settings)))
     mail_agent_helpers.report_to_executor(call, find_masters(settings), settings.unit)
 
@@ -354,7 +355,7 @@ def await_banner(call: Call, settings: PostfixSettings) -> None:
     If Postfix is running but too busy to greet, the start still succeeds. The monitor action later reports the cause.
     """
     listener = listener_to_check(call, settings)
-    if listener is None or dependency_probes.is_dovecot_unreachable(listener.sasl, settings.queue):
+    if listener is None or dependency_probes.dovecot_problem(listener.sasl, settings.queue):
         if not find_masters(settings):
             warning = diagnose.last_warning(settings.unit)
             raise Failure(Code.GENERIC, f"Postfix was started, but its master has died: {warning}")
@@ -441,17 +442,18 @@ def check_service(call: Call, settings: PostfixSettings, master: Process) -> Non
     try:
         check_greeting(call, settings)
     except NoAnswer as error:
-        delete_note(outages.HANDSHAKES_PASSED.format(folder=call.text("config_dir")))
+        outages.make_all_due(call.text("config_dir"))
         SERVER.fail_if_halted(master)
         raise classify_bad_answer(call, settings, error) from None
     except Trouble as trouble:
         # A search of the files can name the certificate or key, which Postfix's log often does not.
         named = find_hidden_trouble(call, settings) if trouble.cause == "tls" else None
-        delete_note(outages.HANDSHAKES_PASSED.format(folder=call.text("config_dir")))
+        outages.make_all_due(call.text("config_dir"))
         found = outages.explain(running_instance(call, settings), named if named and named.outage else trouble)
         raise SERVER.trouble_with_cause(call, found.cause, found.reason, found.outage) from None
     unresponsive.record_answer(SERVER.note_name(call))
-    if call.level >= DEEP_CHECK_LEVEL and (hidden := find_hidden_trouble(call, settings)):
+    due = call.level >= DEEP_CHECK_LEVEL and any(outages.is_due(call.text("config_dir"), c) for c in outages.PAUSES_S)
+    if due and (hidden := find_hidden_trouble(call, settings)):
         raise SERVER.trouble_with_cause(call, hidden.cause, hidden.reason, hidden.outage)
 
 
@@ -461,15 +463,17 @@ def find_hidden_trouble(call: Call, settings: PostfixSettings) -> Trouble | None
     checked = listener_to_check(call, settings)
     searches = [
         lambda: [Trouble(*full)] if (full := find_full_disk())[0] else [],
+        lambda: outages.unheard_addresses(instance, call.meta("hamail_addresses").split()),
         *outages.searches(running, instance),
         *outages.check_other_listeners(running, instance, checked.endpoint if checked else ""),
     ]
     found = outages.worst(searches, call.remaining_s(SEARCH_RESERVE_S))
-    note = outages.HANDSHAKES_PASSED.format(folder=instance.folder)
     if found and (found.outage or found.cause == "tls"):
-        delete_note(note)
-    elif outages.are_handshakes_due(instance.folder):
-        write_note(note)
+        outages.make_all_due(instance.folder)
+    elif outages.is_due(instance.folder, "handshakes"):
+        write_note(f"postfix-{instance.folder}.handshakes")
+    if not found:
+        write_note(f"postfix-{instance.folder}.searches")
     return found
 
 
@@ -499,7 +503,8 @@ def running_instance(call: Call, settings: PostfixSettings) -> RunningPostfix:
 
 def classify_bad_answer(call: Call, settings: PostfixSettings, error: NoAnswer) -> Failure:
     if isinstance(error, DovecotUnreachable):
-        return SERVER.trouble_with_cause(call, outages.cause_of_dead_socket(), str(error), Outage.LOGIN)
+        outage = None if error.kind is NoAnswerKind.LATE else Outage.LOGIN
+        return SERVER.trouble_with_cause(call, outages.cause_of_dead_socket(), str(error), outage)
     fail_on_crash_loop(running_instance(call, settings), call.remaining_s())
     running = running_instance(call, settings)
     if error.kind not in {NoAnswerKind.REFUSED, NoAnswerKind.UNASKED}:
@@ -560,8 +565,8 @@ def probe_smtp(call: Call, settings: PostfixSettings) -> None:
     listener = listener_to_check(call, settings)
     if listener is None:
         return
-    if dependency_probes.is_dovecot_unreachable(listener.sasl, settings.queue):
-        raise DovecotUnreachable(f"cannot reach Dovecot for logins at {listener.sasl}")
+    if problem := dependency_probes.dovecot_problem(listener.sasl, settings.queue):
+        raise DovecotUnreachable(problem, NoAnswerKind.LATE if isinstance(problem, Late) else NoAnswerKind.SAID)
     seconds = call.number("banner_timeout") + (0 if call.given("banner_timeout") else listener.delay_s)
     began_s = boottime_s()
     with MailSession(listener.endpoint, seconds, proxy=listener.proxy, tls=listener.tls) as talk:
@@ -579,7 +584,7 @@ def try_recipients(call: Call, talk: MailSession) -> None:
     """Begin a mail without sending it. Most 5xx replies pass, because the server may want a login first."""
     instance, named = diagnose.configured_instance(call.text("config_dir")), call.text("probe_recipient")
     talk.allow(min(call.number("banner_timeout"), call.remaining_s(SEARCH_RESERVE_S)))
-    entrances = flaws.entrances(instance) if outages.are_handshakes_due(instance.folder) else ()
+    entrances = flaws.entrances(instance) if outages.is_due(instance.folder, "handshakes") else ()
     client_view.greet(talk, next((one for one in entrances if one.listener.endpoint == talk.endpoint), None))
     if not client_view.ask(talk, "MAIL FROM:<> SIZE=2000").startswith("2"):
         return

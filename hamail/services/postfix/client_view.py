@@ -49,6 +49,13 @@ def resolve(instance: PostfixInstance, address: str) -> Route:
     return Route()
 
 
+def own_route(instance: PostfixInstance, address: str) -> str:
+    """Return the transport:nexthop for an address in a domain with mailboxes, or "" for any other address."""
+    target, flags = resolve(instance, address)
+    target = (target.startswith("local:") and instance.value("mailbox_transport")) or target
+    return "" if flags & (FAILED | ALIAS_DOMAIN | FOREIGN_DOMAIN) else target
+
+
 def greet(talk: MailSession, entrance: Entrance | None) -> None:
     """Send EHLO, start TLS if it is offered, and check that users could log in. Raises NoAnswer or Trouble."""
     ask(talk, HELLO)

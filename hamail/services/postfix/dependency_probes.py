@@ -3,6 +3,7 @@
 The services are probed in parallel, so the whole check takes only as long as the slowest one.
 """
 
+import re
 import socket
 import struct
 from collections.abc import Callable, Sequence
@@ -26,6 +27,11 @@ DNS_QUESTION = struct.pack(">HHHHHH", DNS_ID, 0x0100, 1, 0, 0, 0) + b"\0" + stru
 # OpenDMARC would close the connection if an action or step that it needs were not offered.
 SMFIC_OPTNEG = struct.pack(">IcIII", 13, b"O", 6, 0x1FF, 0x1FFFFF)  # 13 is the packet's length.
 SMFIC_QUIT = struct.pack(">Ic", 1, b"Q")
+POLICY_REQUEST = (
+    b"request=smtpd_access_policy\nprotocol_state=RCPT\nprotocol_name=ESMTP\nclient_address=127.0.0.1\n"
+    b"client_name=localhost\nhelo_name=localhost\nsender=\nrecipient=postmaster@localhost\ninstance=hamail\n"
+    b"reverse_client_name=localhost\nqueue_id=\nrecipient_count=0\nsize=0\nsasl_method=\nsasl_username=\n\n"
+)
 SASL_S, CONNECT_S = 1.0, 3.0
 
 
@@ -46,11 +52,6 @@ class Late(str):
     """An error message about a service that has not answered in time, and may merely be busy."""
 
     __slots__ = ()
-
-
-def first_failing(helpers: Sequence[Dependency], seconds: float) -> tuple[str, str]:
-    """Return (fault code, error message) for the first dependency that fails, or ("", "") if all work."""
-    return next(((helper.cause, problem) for helper, problem in failing(helpers, seconds).items()), ("", ""))
 
 
 def failing(helpers: Sequence[Dependency], seconds: float) -> dict[Dependency, str]:
@@ -76,26 +77,30 @@ def failing(helpers: Sequence[Dependency], seconds: float) -> dict[Dependency, s
     return {h: problem for h in helpers if (problem := problems.get(h, Late(f"{h.name} {late}")))}
 
 
-def milter_dependency(places: Sequence[str], seconds: float) -> Dependency:
-    """Return a Dependency whose probe greets a milter as Postfix would, at the endpoints in `places`."""
+def filter_dependency(what: str, setting: str, places: Sequence[str], seconds: float) -> Dependency:
+    """Return a Dependency whose probe talks to a "milter" or a "policy service" as Postfix would."""
+    milter = what == "milter"
 
     def silence(endpoint: str) -> str:
         try:
             with _connect(endpoint, seconds) as link:
-                link.sendall(SMFIC_OPTNEG)
-                answer = link.recv(64)
+                link.sendall(SMFIC_OPTNEG if milter else POLICY_REQUEST)
+                answer = link.recv(4096)
                 with suppress(OSError):
-                    link.sendall(SMFIC_QUIT)
-        except TimeoutError:
-            return Late(f"the milter {endpoint} accepts connections, but does not answer")
+                    link.sendall(SMFIC_QUIT * milter)
+        except (TimeoutError, BlockingIOError):
+            return Late(f"the {what} {endpoint} accepts connections, but does not answer")
         except OSError as error:
-            return f"the milter {endpoint} cannot be reached: {error.strerror or error}"
-        return "" if answer else f"the milter {endpoint} closes the connection without an answer"
+            return f"the {what} {endpoint} cannot be reached: {error.strerror or error}"
+        # A policy service hangs up on a request that it does not like.
+        return "" if answer or not milter else f"the milter {endpoint} closes the connection without an answer"
 
-    return Dependency("milter", f"the milter {places[-1]}", lambda: _probe_endpoints(places, silence))
+    return Dependency("milter", f"the {what} {places[-1]}", lambda: _probe_endpoints(places, silence), setting)
 
 
-def listener_dependency(cause: str, what: str, places: Sequence[str], seconds: float = CONNECT_S) -> Dependency:
+def listener_dependency(
+    cause: str, what: str, places: Sequence[str], setting: str = "", seconds: float = CONNECT_S
+) -> Dependency:
     """Return a Dependency whose probe only checks that a program listens, because a query might change data."""
 
     def silence(endpoint: str) -> str:
@@ -108,15 +113,39 @@ def listener_dependency(cause: str, what: str, places: Sequence[str], seconds: f
             return Late(text) if isinstance(error, TimeoutError | BlockingIOError) else text
         return ""
 
-    return Dependency(cause, f"{what} {places[-1]}", lambda: _probe_endpoints(places, silence))
+    return Dependency(cause, f"{what} {places[-1]}", lambda: _probe_endpoints(places, silence), setting)
 
 
-def is_dovecot_unreachable(sasl: str, queue: str) -> bool:
-    """True if Dovecot's SASL socket does not answer.
+def blocklist_dependency(site: str, keys: Sequence[str]) -> Dependency:
+    """Return a Dependency that fails if a DNS blocklist, given as zone or zone=replies, lists all of `keys`."""
+    zone, _, wanted = site.partition("=")
+    name = "the blocklist at " + ".".join(zone.split(".")[-2:])  # The zone may begin with a secret.
+
+    def probe() -> str:
+        for key in keys:  # The error for a key that is not listed ends the probe, which then passes.
+            if not _matches_reply(reply := socket.gethostbyname(f"{key}.{zone.rstrip('.')}."), wanted):
+                return ""
+        return f"{name} lists everybody, with the reply {reply}. Remove it, or use a name server that it accepts"
+
+    return Dependency("configuration", name, probe)
+
+
+def _matches_reply(reply: str, wanted: str) -> bool:
+    """True if an address matches a pattern such as 127.0.0.[2;4..7]. An empty pattern matches every address."""
+    for number, part in zip(reply.split("."), re.findall(r"\[.*?\]|\d+", wanted), strict=False):
+        spans = (span.split("..") for span in part.strip("[]").split(";"))
+        if not any(int(span[0]) <= int(number) <= int(span[-1]) for span in spans):
+            return False
+    return True
+
+
+def dovecot_problem(sasl: str, queue: str) -> str:
+    """Return an error message if Dovecot's SASL socket does not answer, or else "".
 
     In that state, an SMTP connection can make smtpd exit, and Postfix then waits a minute before restarting smtpd.
     """
-    return bool(sasl and failing([listener_dependency("", "", possible_endpoints(sasl, queue), SASL_S)], SASL_S))
+    helper = listener_dependency("", "Dovecot's socket for logins", possible_endpoints(sasl, queue), sasl, SASL_S)
+    return failing([helper] if sasl else [], SASL_S).get(helper, "")
 
 
 def _probe_endpoints(places: Sequence[str], probe: Callable[[str], str]) -> str:
@@ -158,7 +187,7 @@ def dns_dependencies(seconds: float) -> list[Dependency]:
     def silence() -> str:
         if any(_name_server_answers(server, seconds / len(servers)) for server in servers):
             return ""
-        return f"no name server answers ({', '.join(servers)})"
+        return Late(f"no name server answers ({', '.join(servers)})")
 
     return [Dependency("resolver", "the name server", silence)] if servers else []
 

@@ -101,7 +101,8 @@ def _find_crash_loop(instance: RunningPostfix) -> FoundCause:
 
 
 def _find_failing_dependency(instance: RunningPostfix) -> FoundCause:
-    return dependency_probes.first_failing(list_dependencies(instance.folder, instance.queue), DEPENDENCIES_TIMEOUT_S)
+    found = dependency_probes.failing(list_dependencies(instance.folder, instance.queue), DEPENDENCIES_TIMEOUT_S)
+    return next(((helper.cause, problem) for helper, problem in found.items()), NO_CAUSE)
 
 
 def list_dependencies(folder: str, queue: str) -> list[dependency_probes.Dependency]:
@@ -112,13 +113,13 @@ def list_dependencies(folder: str, queue: str) -> list[dependency_probes.Depende
     postmap = require_program("postmap")
     # The DNS probe comes first, because many other dependencies fail if DNS fails.
     found = dependency_probes.dns_dependencies(PROBE_TIMEOUT_S)
-    for spec in sorted(milters):
-        found.append(dependency_probes.milter_dependency(place(spec), PROBE_TIMEOUT_S)._replace(setting=spec))
-    for spec in sorted(set(POLICIES.findall(text))):
-        policy = dependency_probes.listener_dependency("milter", "the policy service", place(spec))
-        found.append(policy._replace(setting=spec))
+    for what, specs in (("milter", milters), ("policy service", set(POLICIES.findall(text)))):
+        found += [dependency_probes.filter_dependency(what, one, place(one), PROBE_TIMEOUT_S) for one in sorted(specs)]
     for name in sorted(set(TABLES.findall(text))):
-        found.append(dependency_probes.table_dependency(postmap, folder, name, PROBE_TIMEOUT_S))
+        if table := re.match(r"socketmap:(unix:[^:]+)", name):  # postmap would not look in the queue folder.
+            found.append(dependency_probes.listener_dependency("database", "the table", place(table[1]), name))
+        else:
+            found.append(dependency_probes.table_dependency(postmap, folder, name, PROBE_TIMEOUT_S))
     return found[:DEPENDENCIES_MAX]
 
 
@@ -141,7 +142,7 @@ def _find_full_storage(instance: RunningPostfix) -> FoundCause:
 
 def _find_exhausted_process_limit(instance: RunningPostfix) -> FoundCause:
     """Find an SMTP service that has reached its process limit. A limit of 0 means unlimited."""
-    configured = read_instance(ProgramRunner(POSTCONF_S), instance.folder, "default_process_limit")
+    configured = configured_instance(instance.folder)
     running = Counter(_service_and_program(process) for process in instance.processes)
     for service in configured.services_running("smtpd"):
         limits = (service.process_limit, configured.value("default_process_limit"))
@@ -215,20 +216,9 @@ def last_warning(unit: str) -> str:
 ANY_QUERY = ("-q", "x", "static:x")
 # The file name suffix that postmap gives to each type of compiled table.
 COMPILED_TABLE_SUFFIXES = {"hash": ".db", "btree": ".db", "lmdb": ".lmdb", "cdb": ".cdb"}
-UNCOMPILED_TABLE_TYPES = (
-    "cidr",
-    "pcre",
-    "regexp",
-    "texthash",
-    "ldap",
-    "memcache",
-    "mongodb",
-    "mysql",
-    "pgsql",
-    "sqlite",
-)
+OTHER_TABLE_TYPES = ("cidr", "pcre", "regexp", "texthash", "ldap", "memcache", "mongodb", "mysql", "pgsql", "sqlite")
 TABLE_FILE = re.compile(
-    rf"(?<![\w/.-])({'|'.join((*COMPILED_TABLE_SUFFIXES, *UNCOMPILED_TABLE_TYPES))}):(/(?!/)[^\s,{{}}$]+)(?![^\s,}}])"
+    rf"(?<![\w/.-])({'|'.join((*COMPILED_TABLE_SUFFIXES, *OTHER_TABLE_TYPES))}):(/(?!/)[^\s,{{}}$]+)(?![^\s,}}])"
 )
 
 
@@ -380,7 +370,7 @@ def measure_queue(queue: str) -> Values:
     counts, sample, unfinished = dict.fromkeys(QUEUE_COUNT_LIMITS_S, 0), [], set()
     for name, seconds in QUEUE_COUNT_LIMITS_S.items():
         end_s = time.monotonic() + seconds
-        for path in _queue_files(f"{queue}/{name}"):
+        for path in queue_files(f"{queue}/{name}"):
             counts[name] += 1
             if counts[name] <= OPENED_MAX:
                 sample.append(path)
@@ -397,11 +387,11 @@ def measure_queue(queue: str) -> Values:
     ]
 
 
-def _queue_files(folder: str) -> Iterator[str]:
+def queue_files(folder: str) -> Iterator[str]:
     with suppress(FileNotFoundError, NotADirectoryError), os.scandir(folder) as entries:
         for entry in entries:
             if entry.is_dir(follow_symlinks=False):
-                yield from _queue_files(entry.path)
+                yield from queue_files(entry.path)
             elif entry.is_file(follow_symlinks=False):
                 yield entry.path
 

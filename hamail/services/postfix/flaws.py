@@ -28,6 +28,8 @@ LOGGED_IN, TRUSTED = "permit_sasl_authenticated", "permit_mynetworks"
 # The services without which no mail is accepted or delivered, by the settings that name them.
 CORE_SERVICES = {"cleanup": Outage.MAIL, "rewrite": Outage.MAIL, "queue": Outage.DELIVERY}
 MAILBOX_LIMITS = {"local": "mailbox_size_limit", "virtual": "virtual_mailbox_limit"}
+# The keys for blocklists of addresses and of names: the one that RFC 5782 forbids them to list, and a harmless one.
+NEVER_LISTED = (("1.0.0.127", "4.0.41.198"), ("invalid", "iana.org"))
 _RESTRICTION = re.compile(r"(permit|reject|defer|check|warn|sleep)[a-z_]*")
 _TAKES_A_WORD = re.compile(r"sleep|(reject|permit)_(rbl|rhsbl|dnswl|rhswl)\w*")
 _REFUSING_ACTION = re.compile(r"[45]\d\d|defer|reject|tempfail|shutdown|quarantine", re.I)
@@ -39,6 +41,7 @@ class Entrance(NamedTuple):
     listener: Listener
     port: int
     own: Mapping[str, str]
+    chroot: bool
 
     def is_on(self, name: str) -> bool:
         return self.own.get(name, "").lower() not in {"", "no", "none"}
@@ -55,6 +58,34 @@ class Entrance(NamedTuple):
             words = split_list_value(self.own.get(name, ""))
             yield name, words[: next((at + 1 for at, word in enumerate(words) if word.lower() in final), None)]
 
+    def is_screened_by(self, test: str) -> bool:
+        """True if postscreen turns away the clients that fail this test."""
+        return bool(self.listener.delay_s) and self.own.get(f"postscreen_{test}_action") in {"enforce", "drop"}
+
+    def blocklists(self) -> Iterator[tuple[str, Sequence[str], Outage | None]]:
+        """Yield each DNS blocklist that can refuse a client on its own, with the keys that it must not list."""
+        outage = self.outage(Outage.MAIL) if self.port == SMTP_PORT or self.listener.proxy else None
+        for _, words in self.restrictions():
+            for before, word, site in zip(["", *words], words, words[1:], strict=False):
+                if word.startswith(("reject_rbl", "reject_rhsbl")) and before != "warn_if_reject":
+                    allowed = "permit_dnswl_client" in words[: words.index(word)]
+                    yield site, NEVER_LISTED["rhsbl" in word], None if allowed else outage
+        sites = self.own["postscreen_dnsbl_sites"] if self.is_screened_by("dnsbl") else ""
+        for site, _, weight in (entry.partition("*") for entry in split_list_value(sites)):
+            points, threshold = weight or "1", self.own["postscreen_dnsbl_threshold"]
+            if points.isdecimal() and threshold.isdecimal() and int(points) >= int(threshold):
+                yield site, NEVER_LISTED[False], None if "*-" in sites else outage
+
+    def saslauthd(self, instance: PostfixInstance) -> str:
+        """Return the path of saslauthd's socket if all logins depend on it, or else ""."""
+        if not self.is_on("smtpd_sasl_auth_enable") or self.own["smtpd_sasl_type"] != "cyrus":
+            return ""
+        folders = (self.own["cyrus_sasl_config_path"] or f"{instance.folder}/sasl").split(":")
+        texts = (read_head(Path(folder, self.own["smtpd_sasl_path"] + ".conf")) for folder in (*folders, "/etc/sasl2"))
+        options = dict(re.findall(r"(?m)^(\w+):[ \t]*(.*\S)", next(filter(None, texts), "")))
+        path = instance.queue * self.chroot + options.get("saslauthd_path", "/var/run/saslauthd/mux")
+        return path if options.get("pwcheck_method") == "saslauthd" else ""
+
 
 def entrances(instance: PostfixInstance) -> Iterator[Entrance]:
     behind = [service for service in instance.services if service.kind == "pass"]
@@ -63,7 +94,9 @@ def entrances(instance: PostfixInstance) -> Iterator[Entrance]:
         if any(one.everywhere or one.proxy or not is_loopback(split_endpoint(one.endpoint)[0]) for one in found):
             name = instance.value("smtpd_service_name", service) if service.command == "postscreen" else ""
             smtpd = next((other for other in behind if other.name == name), service)
-            yield Entrance(found[0], split_endpoint(found[0].endpoint)[1], instance.settings | smtpd.options)
+            yield Entrance(
+                found[0], split_endpoint(found[0].endpoint)[1], instance.settings | smtpd.options, smtpd.chroot
+            )
 
 
 def outage_without(instance: PostfixInstance, needed: str) -> Outage | None:
@@ -86,6 +119,9 @@ def restriction_flaws(instance: PostfixInstance) -> Iterator[Trouble]:
     smtpd = Path(instance.value("daemon_directory"), "smtpd").read_bytes()
     classes = split_list_value(instance.value("smtpd_restriction_classes"))
     lists = [(name, words, entrance) for entrance in entrances(instance) for name, words in entrance.restrictions()]
+    for screened in (one for one in entrances(instance) if one.is_screened_by("denylist")):
+        if set(words := split_list_value(screened.own["postscreen_access_list"])) <= {TRUSTED, "reject"}:
+            lists.append(("postscreen_access_list", words, screened))
     for name, words, entrance in (*lists, *((name, split_list_value(instance.value(name)), None) for name in classes)):
         outage, lower = entrance.outage(Outage.MAIL) if entrance else None, [word.lower() for word in words]
         own_classes = split_list_value(entrance.own["smtpd_restriction_classes"]) if entrance else classes

@@ -6,36 +6,37 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from math import inf
 from pathlib import Path
 
 from hamail.ocf.codes import Failure, Outage
-from hamail.ocf.saved_state import read_note_time_s
+from hamail.ocf.saved_state import delete_note, read_note, read_note_time_s, write_note
 from hamail.ocf.trouble import Trouble
 from hamail.ocf.unmounted_paths import is_below
-from hamail.services.base.mail_agent_helpers import CRASH_LOG_WINDOW_S, ProgramRunner
-from hamail.services.postfix import client_view, dependency_probes, diagnose, flaws
+from hamail.services.base.mail_agent_helpers import CRASH_LOG_WINDOW_S, ProgramRunner, is_local_host, is_taken
+from hamail.services.postfix import client_view, dependency_probes, diagnose, flaws, traffic
 from hamail.services.postfix.dependency_probes import Dependency, Late
 from hamail.services.postfix.diagnose import POSTCONF_S, PROBE_TIMEOUT_S, RunningPostfix
 from hamail.services.postfix.settings import PostfixInstance
+from hamail.system import mail_client
 from hamail.system.mail_client import MailSession, NoAnswer, NoAnswerKind, TlsFailed, expect_220
 from hamail.system.processes import boottime_s, running_programs_below
 from hamail.system.programs import read_head
 from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
 
 Search = Callable[[], Iterable[Trouble]]
-HANDSHAKES_PASSED, HANDSHAKES_S = "postfix-{folder}.handshakes", 300.0
+# The seconds for which a costly check is skipped once it has passed. "searches" runs in every other deep check.
+PAUSES_S = {"handshakes": 300.0, "searches": 45.0}
 FILES_S = 4.0
 FLAWS_SHOWN = 5
+ANSWERED = "answered"  # The note about a service holds this word, or the time since which it has been silent.
 EDITING_S = 30.0  # The time that an administrator has for compiling a table on the active node.
-# Delivery is stuck if the log of the last STUCK_WINDOW_S ends in nothing but failures, for at least STUCK_S.
-STUCK_WINDOW_S, STUCK_S = 120, 30
+SILENT_S = 50.0  # A filter or name server that has not answered any check for this long counts as dead.
 NEED_DNS = ("sender_domain", "client", "reverse_client", "helo")
 # Matches the log lines of a Postfix that cannot take any mail.
 BLOCKED = re.compile(r"mail_queue_enter|to subsystem|(smtpd|cleanup|rewrite|proxymap|tlsmgr): bad command startup")
 # Matches the warnings that can explain a temporary error, but not those that clients cause all the time.
 FAULT = re.compile(r"fatal:|error:|lookup|restriction|unavailable|denied|space|problem talking")
-_ATTEMPT = re.compile(r"(?=.*?\bto=<(.+?)>)(?:.*? status=(sent|deferred) |\w+: (hold): )")
-_PERSONAL = re.compile(r"dsn=4\.2\.2|quota|mailbox.*full|spam|virus", re.I)
 _LOCAL_PORT = re.compile(r"(?:inet:)?\[?(127[\d.]+|localhost|::1)\]?:(\d+)")
 # Matches the resources of a group that cannot be mail filters.
 _NO_FILTER = re.compile(r"hamail:\w+|heartbeat:(IPaddr2|Filesystem|LVM-activate)|\S+\.(timer|mount|path)")
@@ -73,14 +74,14 @@ def searches(running: RunningPostfix, instance: PostfixInstance) -> list[Search]
 
     def in_files_and_queue() -> Iterator[Trouble]:
         yield from file_flaws(instance, route(), (), EDITING_S)
-        yield from _stuck_queue(running, instance, route())
+        yield from _stuck_manager(running)
+        with suppress(Failure, OSError, ProbeFailed, ProbeHung):  # Queue files vanish, and the log can be slow.
+            yield from traffic.troubles(running, instance, route())
 
     def route() -> str:
         """Return the route that a real user's mail takes."""
-        found = client_view.resolve(instance, user) if (user := client_view.known_recipient(instance)) else None
-        if found is None or found.flags & (client_view.FAILED | client_view.ALIAS_DOMAIN | client_view.FOREIGN_DOMAIN):
-            return _configured_route(instance)
-        return (found.target.startswith("local:") and instance.value("mailbox_transport")) or found.target
+        user = client_view.known_recipient(instance)
+        return (user and client_view.own_route(instance, user)) or _configured_route(instance)
 
     return [partial(_in_child, in_files_and_queue), lambda: _failing(running, instance, _helpers(instance, route()))]
 
@@ -94,20 +95,19 @@ def _helpers(instance: PostfixInstance, route: str = "") -> dict[Dependency, Out
     found = {}
     # Each connection to one of these would start a program. `flaws.service_flaws` checks that it exists.
     spawned = {f"unix:private/{service.name}" for service in instance.services_running("spawn")}
-    for listed in diagnose.list_dependencies(instance.folder, instance.queue):
-        if (helper := listed).setting in spawned:
-            continue
-        if table := re.match(r"socketmap:(unix:[^:]+)", listed.setting):  # postmap does not look in the queue folder.
-            places = dependency_probes.possible_endpoints(table[1], instance.queue)
-            helper = dependency_probes.listener_dependency("database", "the table", places)._replace(
-                setting=table.string
-            )
+    for helper in diagnose.list_dependencies(instance.folder, instance.queue):
         needs = [helper.setting] if helper.setting else [f"reject_unknown_{name}" for name in NEED_DNS]
-        found[helper] = next(filter(None, (flaws.outage_without(instance, name) for name in needs)), None)
+        if helper.setting not in spawned:
+            found[helper] = next(filter(None, (flaws.outage_without(instance, name) for name in needs)), None)
     hops = {route: ("delivery", "the delivery service", Outage.DELIVERY)}
     for entrance in flaws.entrances(instance):
         hops[entrance.own["content_filter"]] = ("milter", "the content filter", Outage.DELIVERY)
         hops[":" + entrance.own["smtpd_proxy_filter"]] = ("milter", "the proxy filter", Outage.MAIL)
+        if place := entrance.saslauthd(instance):
+            helper = dependency_probes.listener_dependency("configuration", "saslauthd's socket", [place])
+            found[helper] = entrance.outage(Outage.LOGIN)
+        for zone, keys, outage in entrance.blocklists():
+            found[dependency_probes.blocklist_dependency(zone, keys)] = outage
     for each, (cause, what, outage) in hops.items():
         name, _, hop = each.partition(":")
         if local := _LOCAL_PORT.fullmatch(hop):
@@ -115,18 +115,29 @@ def _helpers(instance: PostfixInstance, route: str = "") -> dict[Dependency, Out
         if local or hop.startswith("unix:"):
             chroot = any(service.chroot for service in instance.services if service.name == name)
             places = dependency_probes.possible_endpoints(hop, instance.queue)[: 1 if chroot else None]
-            found[dependency_probes.listener_dependency(cause, what, places)._replace(setting=hop)] = outage
+            found[dependency_probes.listener_dependency(cause, what, places, hop)] = outage
     return found
 
 
 def _failing(
     running: RunningPostfix, instance: PostfixInstance, helpers: dict[Dependency, Outage | None]
 ) -> Iterator[Trouble]:
-    for helper, problem in dependency_probes.failing(list(helpers), diagnose.DEPENDENCIES_TIMEOUT_S).items():
-        # A slow service may merely be busy. It counts as dead once Postfix itself has given up on it.
-        slow = isinstance(problem, Late) and not (helper.setting and last_error(running, re.escape(helper.setting)))
+    problems = dependency_probes.failing(list(helpers), diagnose.DEPENDENCIES_TIMEOUT_S)
+    for helper, outage in helpers.items():
+        problem, note = problems.get(helper), f"postfix-{instance.folder}.silent-{helper.name[-80:]}"
+        if not (late := isinstance(problem, Late)):
+            write_note(note, ANSWERED)
+        # A policy service that has never answered the test request may be ignoring only that request.
+        elif read_note(note) == ANSWERED or not (read_note(note) or helper.name.startswith("the policy")):
+            write_note(note)
+        if not problem or (late and helper.cause == "configuration"):
+            continue
+        # A slow service may merely be busy. It counts as dead once it stays silent, or Postfix has given up on it.
+        dead = helper.cause in {"milter", "resolver"} and boottime_s() - (read_note_time_s(note) or inf) > SILENT_S
+        logged_as = re.escape(re.sub(r"^(inet|unix):", "", helper.setting))
+        slow = late and not dead and not (logged_as and last_error(running, logged_as))
         cause = cause_of_dead_socket() if helper.cause == "delivery" else helper.cause
-        yield Trouble(cause, problem, None if slow else helpers[helper])
+        yield Trouble(cause, problem, None if slow else outage)
 
 
 def cause_of_dead_socket() -> str:
@@ -149,11 +160,16 @@ def explain(running: RunningPostfix, trouble: Trouble) -> Trouble:
     return Trouble(trouble.cause, trouble.reason + detail, trouble.outage)
 
 
-def are_handshakes_due(folder: str) -> bool:
-    """True if TLS should be tried, which is costly: now and then, and at every check after a change or a fault."""
-    passed_s = read_note_time_s(HANDSHAKES_PASSED.format(folder=folder))
+def is_due(folder: str, check: str) -> bool:
+    """True if a check from PAUSES_S should run: now and then, and every time after a change or a fault."""
+    passed_s, pause_s = read_note_time_s(f"postfix-{folder}.{check}"), PAUSES_S[check]
     changed = max((path.stat().st_mtime for path in Path(folder).glob("ma*.cf") if path.exists()), default=0)
-    return passed_s is None or boottime_s() - passed_s > HANDSHAKES_S or time.time() - changed < HANDSHAKES_S
+    return passed_s is None or boottime_s() - passed_s > pause_s or time.time() - changed < pause_s
+
+
+def make_all_due(folder: str) -> None:
+    for check in PAUSES_S:
+        delete_note(f"postfix-{folder}.{check}")
 
 
 def check_other_listeners(running: RunningPostfix, instance: PostfixInstance, checked: str) -> list[Search]:
@@ -161,10 +177,9 @@ def check_other_listeners(running: RunningPostfix, instance: PostfixInstance, ch
 
     def visit(entrance: flaws.Entrance) -> Iterator[Trouble]:
         listener, login = entrance.listener, entrance.outage(Outage.LOGIN)
-        if dependency_probes.is_dovecot_unreachable(listener.sasl, instance.queue):
-            yield Trouble(cause_of_dead_socket(), f"cannot reach Dovecot for logins at {listener.sasl}", login)
-            return
-        if not are_handshakes_due(instance.folder):
+        if problem := dependency_probes.dovecot_problem(listener.sasl, instance.queue):
+            yield Trouble(cause_of_dead_socket(), problem, None if isinstance(problem, Late) else login)
+        if problem or not is_due(instance.folder, "handshakes"):
             return
         try:
             with MailSession(listener.endpoint, PROBE_TIMEOUT_S, proxy=listener.proxy, tls=listener.tls) as talk:
@@ -185,37 +200,22 @@ def check_other_listeners(running: RunningPostfix, instance: PostfixInstance, ch
     return [partial(visit, one) for one in others if one.listener.endpoint != checked]
 
 
-def _stuck_queue(running: RunningPostfix, instance: PostfixInstance, route: str) -> Iterator[Trouble]:
+def unheard_addresses(instance: PostfixInstance, floating: Sequence[str]) -> Iterator[Trouble]:
+    """Find a Postfix with mailboxes that listens on no floating address, and has no proxy in front of it that does."""
+    listeners = instance.listeners()
+    if flaws.mailbox_route(instance.settings) and listeners and not any(one.everywhere for one in listeners):
+        ports = {flaws.SMTP_PORT, *(mail_client.split_endpoint(one.endpoint)[1] for one in listeners)}
+        here = [mail_client.join_endpoint(ip, port) for ip in filter(is_local_host, floating) for port in sorted(ports)]
+        if here and not any(map(is_taken, here)):
+            yield Trouble("configuration", f"nothing listens at {here[0]}: set inet_interfaces = all", Outage.MAIL)
+
+
+def _stuck_manager(running: RunningPostfix) -> Iterator[Trouble]:
     managers = [process for process in running.processes if process.exe().endswith("qmgr")]
     if any(manager.is_stopped() for manager in managers):
         yield Trouble("delivery", "its queue manager qmgr was halted by a signal", Outage.DELIVERY)
     if not managers and (fatal := last_error(running, "qmgr: bad command startup")):
         yield Trouble("delivery", f"its queue manager dies{last_error(running, 'fatal:') or fatal}", Outage.DELIVERY)
-    folders = (Path(instance.queue, "hold"), Path(instance.queue, "defer"), *Path(instance.queue).glob("defer/?"))
-    if not route or all(time.time() - folder.stat().st_mtime > STUCK_WINDOW_S for folder in folders):
-        return  # No mail was held or deferred recently, so the log need not be read.
-    failures: list[tuple[float, str, str]] = []
-    for moment, line in reversed(diagnose.recent_log(running, STUCK_WINDOW_S)):
-        if not (attempt := _ATTEMPT.match(line)) or _PERSONAL.search(line.replace(attempt[1], "")):
-            continue
-        # Skip mail for other servers or mailing lists, and mail that a filter has only passed on.
-        passed_on = "queued as" in line and not route.startswith(("smtp:", "relay:"))
-        if passed_on or not _shares_route(instance, attempt[1], route):
-            continue
-        if attempt[2] == "sent":
-            break
-        failures.append((moment, attempt[1].lower(), line))
-        if len({user for _, user, _ in failures}) > 1 and len(failures) > 2 and failures[0][0] - moment >= STUCK_S:
-            reason = f"no mail reaches a mailbox; its log shows: {failures[0][2][:300]}"
-            yield Trouble("temporary-failure", reason, Outage.DELIVERY)
-            return
-
-
-def _shares_route(instance: PostfixInstance, address: str, route: str) -> bool:
-    target = client_view.resolve(instance, address).target
-    target = (target.startswith("local:") and instance.value("mailbox_transport")) or target
-    # A transport that needs no next hop gets the recipient's domain instead.
-    return target == route or target == f"{route.partition(':')[0]}:{address.partition('@')[2].lower()}"
 
 
 def check_spare(instance: PostfixInstance, unmounted: Sequence[str], resources: Sequence[str]) -> None:

@@ -22,11 +22,7 @@ LISTENER_KEYS = (
     *("smtpd_sasl_auth_enable", "smtpd_sasl_type", "smtpd_sasl_path", "smtpd_service_name"),
 )
 # The health check prefers these ports, which clients use, to internal ports such as a content filter's return port.
-PREFERRED_PORTS = (
-    25,
-    587,
-    465,
-)
+PREFERRED_PORTS = (25, 587, 465)
 GREET_WAIT_S = 6
 # The longest wait for postscreen's delayed greeting. It is capped because the monitor action must finish within 30 s.
 GREET_WAIT_MAX_S = 15

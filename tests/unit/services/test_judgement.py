@@ -315,10 +315,8 @@ def milter_at(path: Path) -> Iterator[None]:
 
 
 def asked(text: str, queue: Path) -> str:
-    return dependency_probes.first_failing(
-        [dependency_probes.milter_dependency(dependency_probes.possible_endpoints(text, str(queue)), PATIENCE_S)],
-        PATIENCE_S,
-    )[1]
+    places = dependency_probes.possible_endpoints(text, str(queue))
+    return dependency_probes.filter_dependency("milter", text, places, PATIENCE_S).probe()
 
 
 def test_a_socket_may_be_in_the_chroot_or_on_the_node(tmp_path: Path, expect_message) -> None:
@@ -343,9 +341,9 @@ def test_a_helper_that_never_ends_is_not_waited_for(expect_message) -> None:
     never = threading.Event()
     stuck = dependency_probes.Dependency("milter", "the milter far.example:1", lambda: str(never.wait()))
     broken = dependency_probes.Dependency("database", "the table x", lambda: str(1 // 0))
-    assert dependency_probes.first_failing([broken], PATIENCE_S) == ("", "")
-    cause, why = dependency_probes.first_failing([stuck, broken], 0.2)
-    assert cause == "milter"
+    assert not dependency_probes.failing([broken], PATIENCE_S)
+    ((helper, why),) = dependency_probes.failing([stuck, broken], 0.2).items()
+    assert helper == stuck
     expect_message(why, "far.example:1", "0.2")
     never.set()
 

@@ -12,7 +12,7 @@ import pytest
 import tests.unit.services.postfix.postfix_room as agents_postfix_room
 from hamail.ocf import systemd_units
 from hamail.services.postfix import units_and_chroot
-from hamail.services.postfix.dependency_probes import is_dovecot_unreachable
+from hamail.services.postfix.dependency_probes import dovecot_problem
 from hamail.services.postfix.settings import Listener, PostfixInstance, choose_listener, parse_services
 from tests.harness.needs import require_programs
 from tests.unit.services.mail.mail_room import inside, mail_room
@@ -132,9 +132,9 @@ def test_a_port_that_needs_dovecot_is_not_greeted_without_it(tmp_path):
     main = {"smtpd_sasl_type": "dovecot", "smtpd_sasl_path": "auth"}
     services = "25 inet n - y - - smtpd\n465 inet n - y - - smtpd -o smtpd_sasl_auth_enable=yes"
     plain, with_login = listeners(services, main)
-    assert not is_dovecot_unreachable(plain.sasl, str(tmp_path))
+    assert not dovecot_problem(plain.sasl, str(tmp_path))
     with socket.socket(socket.AF_UNIX) as auth:
         auth.bind(str(tmp_path / "auth"))
-        assert is_dovecot_unreachable(with_login.sasl, str(tmp_path))
+        assert dovecot_problem(with_login.sasl, str(tmp_path))
         auth.listen()
-        assert not is_dovecot_unreachable(with_login.sasl, str(tmp_path))
+        assert not dovecot_problem(with_login.sasl, str(tmp_path))

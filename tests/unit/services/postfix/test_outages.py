@@ -1,12 +1,18 @@
-"""Ways to break a real Postfix that keeps running, and ordinary things that must not be taken for them."""
+"""Ways to break a real Postfix that keeps running, and ordinary things that must not be taken for them.
+
+HAMAIL_CASES is a regular expression that selects cases by name.
+"""
 
 import json
 import os
+import re
 import signal
 import smtplib
 import socket
+import struct
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
@@ -14,11 +20,12 @@ from typing import NamedTuple
 
 import pytest
 
-from hamail.services.postfix import facts, flaws, outages
+from hamail.ocf import saved_state
+from hamail.services.postfix import diagnose, facts, flaws, outages, traffic
 from hamail.services.postfix.settings import PostfixInstance, parse_services
 from hamail.system.processes import send_signal, wait_gone
 from tests.harness.needs import require_programs
-from tests.unit.services.mail.mail_room import inside, mail_room, postfix_parameters
+from tests.unit.services.mail.mail_room import dovecot_configuration, inside, mail_room, postfix_parameters
 from tests.unit.services.mail.test_keys import make_pair
 from tests.unit.services.support import PATIENCE_S, call, load, meta, open_folder, sh, until, without_hurry
 from tests.unit.services.trouble_room import running
@@ -70,6 +77,7 @@ class Case(NamedTuple):
     main: str = ""
     master: tuple[str, str] = ("", "")
     during: Callable[[Path], object] = nullcontext
+    cause: str = ""
 
 
 @contextmanager
@@ -93,12 +101,14 @@ def emptied(room: Path) -> Iterator[None]:
 
 
 @contextmanager
-def serving(address: str | tuple[str, int], greeting: bytes = b"", reply: bytes = b"") -> Iterator[None]:
+def serving(
+    address: str | tuple[str, int], greeting: bytes = b"", reply: bytes | Callable[[bytes], bytes] = b""
+) -> Iterator[None]:
     def talk(client: socket.socket) -> None:
         with client, suppress(OSError):
             client.sendall(greeting)
-            while client.recv(4096):
-                client.sendall(reply)
+            while asked := client.recv(4096):
+                client.sendall(reply(asked) if callable(reply) else reply)
 
     def serve() -> None:
         with suppress(OSError):
@@ -123,15 +133,140 @@ def halted(_room: Path) -> Iterator[None]:
 
 
 @contextmanager
-def mail_for(room: Path, *names: str) -> Iterator[None]:
-    for name in names:
-        logged = (room / "log").read_text().count(f"to=<{name}@example.test>")
-        with smtplib.SMTP("127.0.0.1", local_hostname="localhost") as client:
-            client.sendmail("", f"{name}@example.test", "Subject: test\n\ntest")
-        until(lambda name=name, logged=logged: (room / "log").read_text().count(f"to=<{name}@example.test>") > logged)
+def mail_for(room: Path, *names: str, sender: str = "", logins: bool = False) -> Iterator[None]:
+    (room / "log").write_text("")
+    for at, name in enumerate(names):
+        address = name if "@" in name else f"{name}@example.test"
+        with smtplib.SMTP("127.0.0.1", local_hostname="localhost") as client, suppress(smtplib.SMTPDataError):
+            if logins:
+                client.docmd("XCLIENT", f"LOGIN={name}")
+                client.ehlo()
+            client.sendmail(sender, address, "Subject: test\n\ntest")
+        until(lambda at=at: (room / "log").read_text().count(" to=<") > at)
     yield
     sh("postsuper", "-d", "ALL")
     (room / "log").write_text("")
+
+
+@contextmanager
+def held(room: Path, *, for_s: int = 90, released: bool = False) -> Iterator[None]:
+    with three_mails(room):
+        until(lambda: len(list(room.glob("mail/queue/hold/*"))) == 3)
+        for path in room.glob("mail/queue/hold/*"):
+            os.utime(path, (time.time() - for_s,) * 2)
+        os.utime(room / "mail/queue/active", (1, 1))
+        if released:
+            sh("postsuper", "-H", "ALL")
+        yield
+
+
+@contextmanager
+def name_server(listed: str, reply: str) -> Iterator[None]:
+    """Answer the queries whose first labels are `listed`, and deny that any other name exists."""
+
+    def serve() -> None:
+        while (got := server.recvfrom(512))[0]:
+            query, start = got[0], b"".join(bytes([len(part)]) + part.encode() for part in listed.split(".") if part)
+            record = b"\xc0\x0c" + struct.pack(">HHIH", 1, 1, 0, 4) + socket.inet_aton(reply)
+            found = query[12:].startswith(start)
+            head = query[:2] + struct.pack(">5H", 0x8180 if found else 0x8183, 1, found, 0, 0)
+            server.sendto(head + query[12:] + record * found, got[1])
+
+    with socket.socket(type=socket.SOCK_DGRAM) as server:
+        server.bind(("127.0.0.1", 53))
+        (thread := threading.Thread(target=serve, daemon=True)).start()
+        yield
+        server.sendto(b"", ("127.0.0.1", 53))
+        thread.join()
+
+
+def lists(listed: str = "", reply: str = "127.255.255.254") -> Callable[[Path], object]:
+    return lambda _room: name_server(listed, reply)
+
+
+@contextmanager
+def filtered(room: Path, verdict: bytes, *, logins: bool) -> Iterator[None]:
+    def milter(asked: bytes) -> bytes:
+        if asked[4:5] == b"O":
+            return struct.pack(">IcIII", 13, b"O", 6, 0, 0x37F)  # It wants to see only the end of each mail.
+        return b"\0\0\0\1" + verdict if asked.endswith(b"\0\0\0\1E") else b""
+
+    with serving(("127.0.0.1", 8891), reply=milter), mail_for(room, "anna", "bert", "anna", logins=logins):
+        os.utime(room / "mail/queue/active", (1, 1))
+        yield
+
+
+@contextmanager
+def frozen(room: Path, port: int, *, answer: bytes = b"", for_long: bool = True) -> Iterator[None]:
+    """The service on this port gives one check the `answer`, if there is one, and is then silent."""
+    for note in saved_state.RUN.glob("*.silent-*"):
+        note.unlink()
+    if answer:
+        with serving(("127.0.0.1", port), reply=answer):
+            assert call(sys.modules["hamail_agent_postfix"], "monitor", DEEP, **postfix_parameters(str(room))).code == 0
+        outages.make_all_due("/etc/postfix")
+    with serving(("127.0.0.1", port)), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(diagnose, "PROBE_TIMEOUT_S", 0.2)
+        patch.setattr(outages, "SILENT_S", -1 if for_long else 3600)
+        yield
+
+
+@contextmanager
+def saslauthd(room: Path, *, alive: bool) -> Iterator[None]:
+    (room / "smtpd.conf").write_text(f"pwcheck_method: saslauthd\nmech_list: plain\nsaslauthd_path: {room}/mux\n")
+    with serving(str(room / "mux")) if alive else nullcontext():
+        yield
+
+
+@contextmanager
+def dovecot(room: Path, *, socket_gone: bool) -> Iterator[None]:
+    settings = dovecot_configuration(room) + f"service imap-login {{\nunix_listener {room}/lmtp {{\n}}\n}}\n"
+    (room / "dovecot.conf").write_text(settings)
+    assert os.spawnlp(os.P_WAIT, "sh", "sh", "-c", f"dovecot -c {room}/dovecot.conf >/dev/null 2>&1") == 0
+    until(lambda: (room / "lmtp").exists() and running("log"))
+    if socket_gone:
+        (room / "lmtp").unlink()
+    yield
+    send_signal(running("dovecot"), signal.SIGTERM)
+    until(lambda: not running("dovecot") and not running("log") and not running("imap-login"))
+
+
+@contextmanager
+def relay(room: Path) -> Iterator[None]:
+    def answer(asked: bytes) -> bytes:
+        return b"250-relay\r\n250 AUTH CRAM-MD5\r\n" if asked.startswith(b"EHLO") else b"535 5.7.8 No\r\n"
+
+    with serving(("127.0.0.2", 2525), b"220 relay\r\n", answer), mail_for(room, "a@a.test"):
+        yield
+
+
+@contextmanager
+def restored(room: Path) -> Iterator[None]:
+    """A folder of the queue belongs to root."""
+    sh("chown", "root", folder := room / "mail/queue/active")
+    send_signal(running("qmgr"), signal.SIGKILL)
+    with smtplib.SMTP("127.0.0.1", local_hostname="localhost") as client:
+        client.sendmail("", "anna@example.test", "test")
+    until(lambda: "qmgr: bad command startup" in (room / "log").read_text())
+    yield
+    sh("chown", "postfix", folder)
+    sh("postsuper", "-d", "ALL")
+    (room / "log").write_text("")
+
+
+@contextmanager
+def full(room: Path) -> Iterator[None]:
+    space = os.statvfs(room / "mail")
+    sh("fallocate", "-l", str(space.f_bavail * space.f_frsize - (1 << 20)), room / "mail/filler")
+    yield
+    (room / "mail/filler").unlink()
+
+
+@contextmanager
+def read_only(room: Path) -> Iterator[None]:
+    sh("mount", "--bind", "-o", "ro", folder := room / "mail/queue/incoming", folder)
+    yield
+    sh("umount", "-l", folder)
 
 
 @contextmanager
@@ -152,6 +287,7 @@ def three_mails(room: Path) -> object:
 @contextmanager
 def socket_map(room: Path) -> Iterator[None]:
     with serving(str(path := room / "mail/queue/srs"), reply=b"9:NOTFOUND ,"):
+        assert not any(helper.probe() for helper in diagnose.list_dependencies("/etc/postfix", str(path.parent)))
         yield
     path.unlink()
 
@@ -171,6 +307,19 @@ def more(*options: str, port: int) -> tuple[str, str]:
 ONLY_TRUSTED = "permit_mynetworks,reject"
 SRS = "sender_canonical_maps = socketmap:unix:srs:forward"
 ASKED = "smtpd_recipient_restrictions = check_policy_service inet:127.0.0.1:10023"
+ASKED_LAST = f"{OUTSIDE} check_policy_service inet:127.0.0.1:10023"
+FLOATING, DUNNO, DEEP = "127.0.0.9", b"action=DUNNO\n\n", {"OCF_CHECK_LEVEL": "10"}
+BLOCKLIST = f"{OUTSIDE} reject_rbl_client secret.list.test"
+SCREEN = ("\n25 inet n - n - - smtpd", "\n25 inet n - n - 1 postscreen\nsmtpd pass - - n - - smtpd")
+SCORED = "postscreen_dnsbl_action = enforce\npostscreen_dnsbl_threshold = 2\npostscreen_dnsbl_sites = list.test"
+CYRUS = "smtpd_sasl_type = cyrus\nsmtpd_sasl_path = smtpd\ncyrus_sasl_config_path = ROOM"
+MILTER = "smtpd_milters = inet:127.0.0.1:8891\nsmtpd_authorized_xclient_hosts = 127.0.0.1"
+HOLD_ALL = "header_checks = regexp:{ {/^Received:/ HOLD} }"
+LMTP = "virtual_transport = lmtp:unix:ROOM/lmtp"
+RELAY = "relayhost = [127.0.0.2]:2525"
+PASSWORD = f"{RELAY}\nsmtp_sasl_auth_enable = yes\nsmtp_sasl_password_maps = static:me:wrong"
+ABROAD = ("a@a.test", "b@b.test", "c@c.test")
+BOUNCING = "virtual_transport = smtp:[127.0.0.1]:25"
 CASES = {
     "healthy": Case(WELL, WELL),
     "ordinary restrictions": Case(
@@ -252,19 +401,75 @@ CASES = {
     "no qmgr": Case("delivery", "delivery", "qmgr", master=("qmgr unix", "#qmgr unix")),
     "halted qmgr": Case("delivery", None, "qmgr", during=halted),
     "all deferred": Case("delivery", None, "anna", "virtual_uid_maps = static:9", during=three_mails),
-    "all held": Case("delivery", None, "anna", "header_checks = static:HOLD", during=three_mails),
+    "all held": Case("delivery", None, "Received", HOLD_ALL, during=held),
+    "all held by a restriction": Case(
+        "delivery", None, "static:HOLD", "smtpd_data_restrictions = check_client_access static:HOLD", during=held
+    ),
+    "some held": Case(WELL, None, main="header_checks = regexp:{ {/^Subject:.test/ HOLD} }", during=held),
+    "held for a moment": Case(WELL, None, main=HOLD_ALL, during=lambda room: held(room, for_s=0)),
+    "held and released": Case(WELL, None, main=HOLD_ALL, during=lambda room: held(room, released=True)),
+    "mail loop": Case("delivery", None, "5.4.6", BOUNCING, during=three_mails),
+    "dictionary attack": Case(
+        WELL,
+        None,
+        main="virtual_transport = local\nvirtual_mailbox_maps = static:all",
+        master=("qmgr unix", "local unix - n n - - local\nqmgr unix"),
+        during=lambda room: mail_for(room, "x", "y", "z"),
+    ),
+    "blocklist lists everybody": Case("mail", None, "at list.test", BLOCKLIST, during=lists()),
+    "blocklist works": Case(WELL, None, main=BLOCKLIST, during=lists("2.0.0.127")),
+    "blocklist of reserved addresses": Case(WELL, None, main=BLOCKLIST, during=lists("1.0.0.127")),
+    "blocklist's error ignored": Case(WELL, None, main=f"{BLOCKLIST}=127.0.0.[2..11]", during=lists()),
+    "blocklist of postscreen": Case(
+        "mail", None, "list.test", f"{SCORED}=127.0.0.[2;4..7]*2", SCREEN, lists(reply="127.0.0.5")
+    ),
+    "blocklist with little weight": Case(WELL, None, main=SCORED, master=SCREEN, during=lists()),
+    "postscreen refuses all": Case(
+        "mail",
+        "mail",
+        "postscreen_access_list",
+        "postscreen_access_list = permit_mynetworks, reject\npostscreen_blacklist_action = drop",
+        SCREEN,
+    ),
+    "clients refused": Case("mail", "mail", "smtpd_client", f"smtpd_client_restrictions = {ONLY_TRUSTED}"),
+    "milter rejects all": Case("mail", None, "reject", MILTER, during=lambda room: filtered(room, b"r", logins=True)),
+    "milter discards all": Case("mail", None, "discard", MILTER, during=lambda room: filtered(room, b"d", logins=True)),
+    "milter rejects spam": Case(WELL, None, main=MILTER, during=lambda room: filtered(room, b"r", logins=False)),
+    "frozen milter": Case("mail", None, "8891", MILTER, during=lambda room: frozen(room, 8891)),
+    "frozen policy": Case("mail", None, "10023", ASKED_LAST, during=lambda room: frozen(room, 10023, answer=DUNNO)),
+    "policy ignores the test": Case(WARNING, None, "10023", ASKED_LAST, during=lambda room: frozen(room, 10023)),
+    "busy policy": Case(
+        WARNING, None, "10023", ASKED_LAST, during=lambda room: frozen(room, 10023, answer=DUNNO, for_long=False)
+    ),
+    "saslauthd runs": Case(WELL, None, main=CYRUS, during=lambda room: saslauthd(room, alive=True)),
+    "saslauthd is dead": Case("login", None, "mux", CYRUS, during=lambda room: saslauthd(room, alive=False)),
+    "Dovecot listens": Case(WELL, None, main=LMTP, during=lambda room: dovecot(room, socket_gone=False)),
+    "Dovecot's socket is gone": Case(
+        "delivery", None, "/lmtp", LMTP, during=lambda room: dovecot(room, socket_gone=True), cause="configuration"
+    ),
+    "Dovecot is down": Case("delivery", None, "/lmtp", LMTP, cause="temporary-failure"),
+    "password refused": Case(WARNING, None, "535", PASSWORD, during=relay),
+    "port blocked": Case(WARNING, None, "2525", RELAY, during=lambda room: mail_for(room, *ABROAD, sender="anna")),
+    "bounces for dead servers": Case(WELL, None, main=RELAY, during=lambda room: mail_for(room, *ABROAD)),
+    "loopback only": Case("mail", None, "inet_interfaces", "inet_interfaces = loopback-only"),
+    "floating address only": Case(WELL, None, main=f"inet_interfaces = 127.0.0.1, {FLOATING}"),
+    "queue restored": Case("delivery", None, "Permission denied", during=restored),
+    "disk full": Case("mail", None, "queue", during=full, cause="storage-full"),
+    "disk read-only": Case("mail", None, "Read-only", during=read_only),
+    "program missing": Case("delivery", "delivery", "virtul", master=("- - virtual", "- - virtul")),
     "port taken": Case(None, CANNOT_START, "python", during=lambda _room: serving(("127.0.0.2", 465))),
     "healthy again": Case(WELL, WELL),
 }
 
 
-def story(room: Path) -> None:
+def story(room: Path, chosen: dict[str, Case]) -> None:
     without_hurry(pytest.MonkeyPatch())
-    outages.STUCK_S = outages.EDITING_S = 0
+    traffic.STUCK_S = outages.EDITING_S = 0
     outages.FILES_S = PATIENCE_S
     agent, given = load("postfix"), postfix_parameters(str(room))
     agent.find_full_disk = lambda: ("", "")  # The disks of the machine that runs the tests do not count.
     make_pair(room, "a"), make_pair(room, "b")
+    sh("ip", "address", "add", FLOATING, "dev", "lo")
     (room / "log").touch()
     (room / "users").write_text(USERS)
     (room / "names").write_text(f"other.test {room}/b.key\n  {room}/a.pem\n")
@@ -279,12 +484,12 @@ def story(room: Path) -> None:
         answer = call(agent, action, environ | {"OCF_RESKEY_CRM_meta_timeout": "120000"}, **given)
         outage = answer.out.partition("hamail-outage: ")[2].strip()
         seen = {0: WELL, 190: outage or WARNING, 2: CANNOT_START}.get(answer.code, answer.code)
-        print(json.dumps([name, role, seen, answer.reason]), flush=True)
+        print(json.dumps([name, role, seen, answer.reason, answer.out]), flush=True)
 
     configure(CASES["healthy"])
     sh("postmap", room / "users")
     sh("postmap", "-F", room / "names")
-    for name, case in CASES.items():
+    for name, case in chosen.items():
         if case.spare is not None:
             configure(case)
             with case.during(room):
@@ -292,12 +497,12 @@ def story(room: Path) -> None:
     configure(CASES["milter"])
     ask("milter of the group", "spare", "validate-all", meta(evidence="spare", resources="hamail:postfix rspamd"))
     with serving(str(room / "auth"), b"VERSION\t1\t2\nMECH\tPLAIN\tplaintext\nSPID\t1\nCUID\t1\nDONE\n"):
-        for name, case in CASES.items():
+        for name, case in chosen.items():
             if case.active is not None:
                 configure(case)
                 assert call(agent, "start", meta(evidence="released"), **given).code == 0, name
                 with case.during(room):
-                    ask(name, "active", "monitor", {"OCF_CHECK_LEVEL": "10"})
+                    ask(name, "active", "monitor", DEEP | meta(addresses=FLOATING))
                 call(agent, "stop", **given)
                 wait_gone(running("master"), PATIENCE_S)
 
@@ -307,13 +512,13 @@ def story(room: Path) -> None:
 def test_each_fault_is_named_with_what_users_cannot_do() -> None:
     require_programs("postfix", "openssl")
     with open_folder() as folder, mail_room(folder) as environ:
-        done = inside(environ, sys.executable, __file__, folder)
+        done = inside(environ, sys.executable, __file__, folder, os.environ.get("HAMAIL_CASES", ""))
     print(done.stdout)
     assert done.returncode == 0, done.stderr
     wrong = []
-    for name, role, seen, reason in map(json.loads, done.stdout.splitlines()):
+    for name, role, seen, reason, out in map(json.loads, done.stdout.splitlines()):
         case = CASES.get(name, CASES["healthy"])
-        if seen != getattr(case, role) or case.named not in reason:
+        if seen != getattr(case, role) or case.named not in reason or case.cause not in out or "secret" in reason:
             wrong.append(f"{name} ({role}): {seen!r} {reason}")
     assert not wrong, "\n".join(wrong)
 
@@ -337,16 +542,23 @@ def test_the_settings_of_a_database_name_no_certificates(tmp_path: Path) -> None
 
 @pytest.mark.parametrize(("route", "stuck"), [("smtp:[store.test]", False), ("lmtp:unix:private/lmtp", True)])
 def test_mail_that_was_passed_on_has_arrived_only_if_another_server_has_the_mailboxes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, route: str, stuck: bool
+    monkeypatch: pytest.MonkeyPatch, route: str, stuck: bool
 ) -> None:
-    log = [(at * 20.0, f"A: to=<{name}@example.test>, status=deferred (later)") for at, name in enumerate("aba")]
-    log.append((60.0, "B: to=<c@example.test>, status=sent (250 2.0.0 Ok: queued as C)"))
-    (tmp_path / "hold").mkdir()
-    monkeypatch.setattr(outages.diagnose, "recent_log", lambda *_given: log)
+    log = [(at * 20.0, f"A: to=<{name}@example.test>, delay=1, status=deferred (x)") for at, name in enumerate("aba")]
+    log.append((60.0, "B: to=<c@example.test>, delay=1, status=sent (250 2.0.0 Ok: queued as C)"))
     monkeypatch.setattr(outages.client_view, "resolve", lambda *_given: outages.client_view.Route(route, 0))
-    monkeypatch.setattr(outages, "last_error", lambda *_given: "")
-    instance = PostfixInstance("", {"queue_directory": str(tmp_path)})
-    assert bool(list(outages._stuck_queue(outages.RunningPostfix("", "", "", ()), instance, route))) == stuck
+    assert bool(list(traffic._none_delivered(PostfixInstance("", {}), route, log[::-1]))) == stuck
+
+
+def test_the_searches_run_in_every_other_deep_check_and_after_a_fault(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(saved_state, "RUN", tmp_path)
+    for ago_s, due in ((61, True), (31, False)):
+        saved_state.write_note(f"postfix-{tmp_path}.searches", str(outages.boottime_s() - ago_s))
+        assert outages.is_due(str(tmp_path), "searches") == due
+    outages.make_all_due(str(tmp_path))
+    assert outages.is_due(str(tmp_path), "searches")
 
 
 def test_files_that_aliases_deliver_to_are_found(tmp_path: Path) -> None:
@@ -358,4 +570,4 @@ def test_files_that_aliases_deliver_to_are_found(tmp_path: Path) -> None:
 
 
 if __name__ == "__main__":
-    story(Path(sys.argv[1]))
+    story(Path(sys.argv[1]), {name: case for name, case in CASES.items() if re.search(sys.argv[2], name)})

@@ -37,7 +37,7 @@ def test_a_milter_is_offered_all_that_postfix_offers(
     with theirs, theirs.makefile("rb") as heard:
         theirs.sendall(answer)
         theirs.shutdown(socket.SHUT_WR)
-        silence = dependency_probes.milter_dependency(["m:1"], 1).probe()
+        silence = dependency_probes.filter_dependency("milter", "", ["m:1"], 1).probe()
         assert bool(silence) == (data is not None)
         if silence:
             expect_message(silence, *data)
