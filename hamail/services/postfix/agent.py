@@ -485,28 +485,23 @@ def take_readings(call: Call, settings: PostfixSettings) -> None:
 
     digests.record_postfix(call)
     if not call.probe and not call.spare:
-        measurements.measure_if_due(
-            call, "queue", partial(diagnose.measure_queue, settings.queue), diagnose.MEASURE_EVERY_S
-        )
+        queue = partial(diagnose.measure_queue, settings.queue)
+        measurements.measure_if_due(call, "queue", queue, diagnose.MEASURE_EVERY_S)
     if not call.probe:
         measurements.measure_if_due(call, "certificate", certificate, measurements.CERTIFICATE_EVERY_S)
 
 
 def running_instance(call: Call, settings: PostfixSettings) -> RunningPostfix:
-    on_storage = bool(call.text("mount")) or unmounted_paths.is_below(
-        settings.queue, unmounted_paths.mount_points(call)
-    )
-    return RunningPostfix(
-        call.text("config_dir"), settings.queue, settings.unit, tuple(find_processes(settings)), on_storage
-    )
+    shared = bool(call.text("mount")) or unmounted_paths.is_below(settings.queue, unmounted_paths.mount_points(call))
+    processes = tuple(find_processes(settings))
+    return RunningPostfix(call.text("config_dir"), settings.queue, settings.unit, processes, shared)
 
 
 def classify_bad_answer(call: Call, settings: PostfixSettings, error: NoAnswer) -> Failure:
     if isinstance(error, DovecotUnreachable):
         outage = None if error.kind is NoAnswerKind.LATE else Outage.LOGIN
         return SERVER.trouble_with_cause(call, outages.cause_of_dead_socket(), str(error), outage)
-    fail_on_crash_loop(running_instance(call, settings), call.remaining_s())
-    running = running_instance(call, settings)
+    fail_on_crash_loop(running := running_instance(call, settings), call.remaining_s())
     if error.kind not in {NoAnswerKind.REFUSED, NoAnswerKind.UNASKED}:
         searches = outages.searches(running, diagnose.configured_instance(running.folder))
         found = outages.worst(searches, call.remaining_s(SEARCH_RESERVE_S))
@@ -522,9 +517,7 @@ def classify_bad_answer(call: Call, settings: PostfixSettings, error: NoAnswer) 
     certain = client_view.SYSTEM_ERROR.search(str(error)) or failure.cause == "storage-full"
     logged = outages.last_error(running, outages.FAULT if certain else outages.BLOCKED)
     if certain:
-        return Trouble(
-            failure.cause, failure.reason + ("" if "its log shows" in failure.reason else logged), Outage.MAIL
-        )
+        return Trouble(failure.cause, failure.reason + logged * ("its log shows" not in failure.reason), Outage.MAIL)
     cause = "permissions" if "Permission denied" in logged else "configuration"
     known = failure.cause not in {"slow", "overloaded", "configuration"}
     if logged and known:

@@ -270,11 +270,7 @@ def _fix_outgoing_bind_address(
             proposal.remarks.append(f"mail over IPv{family} leaves from each server's own address: list both in SPF")
     outgoing = _split_off_outside_transport(editor, service) if sender.local else service
     # Set the options in a fixed order, so that master.cf ends up identical on both servers.
-    for key in (
-        *BIND_SETTINGS.values(),
-        ENFORCE,
-        "inet_protocols",
-    ):
+    for key in (*BIND_SETTINGS.values(), ENFORCE, "inet_protocols"):
         if key in wanted:
             editor.set_option(outgoing, key, wanted[key])
     if wanted.keys() - {"inet_protocols"}:

@@ -8,6 +8,7 @@ import socket
 import struct
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 from threading import Thread
 from typing import NamedTuple
@@ -17,6 +18,7 @@ from hamail.ocf.commands import run
 from hamail.services.base.mail_agent_helpers import is_taken
 from hamail.system.mail_socket import connect
 from hamail.system.processes import boottime_s
+from hamail.system.programs import read_head
 
 RESOLV_CONF = Path("/etc/resolv.conf")
 DNS_PORT = 53
@@ -62,10 +64,10 @@ def failing(helpers: Sequence[Dependency], seconds: float) -> dict[Dependency, s
     problems: dict[Dependency, str] = {}
 
     def ask(helper: Dependency) -> None:
-        try:
-            problems[helper] = helper.probe()
-        except Exception:  # noqa: BLE001 - A probe that crashes is no evidence against the service.
-            problems[helper] = ""
+        problem = ""
+        with suppress(Exception):  # A probe that crashes is no evidence against the service.
+            problem = helper.probe()
+        problems[helper] = problem
 
     threads = [Thread(target=ask, args=(helper,), daemon=True) for helper in helpers]
     end_s = boottime_s() + seconds
@@ -98,16 +100,14 @@ def filter_dependency(what: str, setting: str, places: Sequence[str], seconds: f
     return Dependency("milter", f"the {what} {places[-1]}", lambda: _probe_endpoints(places, silence), setting)
 
 
-def listener_dependency(
-    cause: str, what: str, places: Sequence[str], setting: str = "", seconds: float = CONNECT_S
-) -> Dependency:
+def listener_dependency(cause: str, what: str, places: Sequence[str], setting: str = "") -> Dependency:
     """Return a Dependency whose probe only checks that a program listens, because a query might change data."""
 
     def silence(endpoint: str) -> str:
         try:
             # A local port is tested without a connection, which would be logged and would occupy a process.
             if not (endpoint.startswith("127.") and endpoint[-1].isdigit() and is_taken(endpoint)):
-                _connect(endpoint, seconds).close()
+                _connect(endpoint, CONNECT_S).close()
         except OSError as error:
             text = f"{what} {endpoint} cannot be reached: {error.strerror or error}"
             return Late(text) if isinstance(error, TimeoutError | BlockingIOError) else text
@@ -132,11 +132,9 @@ def blocklist_dependency(site: str, keys: Sequence[str]) -> Dependency:
 
 def _matches_reply(reply: str, wanted: str) -> bool:
     """True if an address matches a pattern such as 127.0.0.[2;4..7]. An empty pattern matches every address."""
-    for number, part in zip(reply.split("."), re.findall(r"\[.*?\]|\d+", wanted), strict=False):
-        spans = (span.split("..") for span in part.strip("[]").split(";"))
-        if not any(int(span[0]) <= int(number) <= int(span[-1]) for span in spans):
-            return False
-    return True
+    parts = (re.findall(r"(\d+)(?:\.\.(\d+))?", part) for part in re.findall(r"\[.*?\]|\d+", wanted))
+    pairs = zip(map(int, reply.split(".")), parts, strict=False)
+    return all(any(int(low) <= number <= int(high or low) for low, high in spans) for number, spans in pairs)
 
 
 def dovecot_problem(sasl: str, queue: str) -> str:
@@ -144,20 +142,15 @@ def dovecot_problem(sasl: str, queue: str) -> str:
 
     In that state, an SMTP connection can make smtpd exit, and Postfix then waits a minute before restarting smtpd.
     """
-    helper = listener_dependency("", "Dovecot's socket for logins", possible_endpoints(sasl, queue), sasl, SASL_S)
+    helper = listener_dependency("", "Dovecot's socket for logins", possible_endpoints(sasl, queue))
     return failing([helper] if sasl else [], SASL_S).get(helper, "")
 
 
 def _probe_endpoints(places: Sequence[str], probe: Callable[[str], str]) -> str:
     """Probe the endpoints in `places`. Return "" if any answers, or else the error of the first existing endpoint."""
     existing = [place for place in places if not place.startswith("/") or Path(place).exists()] or places[-1:]
-    first_problem = ""
-    for place in existing:
-        problem = probe(place)
-        if not problem:
-            return ""
-        first_problem = first_problem or problem
-    return first_problem
+    problems = list(takewhile(bool, map(probe, existing)))
+    return problems[0] if len(problems) == len(existing) else ""
 
 
 def table_dependency(postmap: str, folder: str, name: str, seconds: float) -> Dependency:
@@ -178,29 +171,22 @@ def table_dependency(postmap: str, folder: str, name: str, seconds: float) -> De
 
 def dns_dependencies(seconds: float) -> list[Dependency]:
     """Return a single Dependency that passes if any name server answers, or [] if no name server is configured."""
-    try:
-        lines = [line.split() for line in RESOLV_CONF.read_text().splitlines()]
-    except OSError:
-        return []
-    servers = [words[1] for words in lines if len(words) > 1 and words[0] == "nameserver"]
+    servers = re.findall(r"(?m)^[ \t]*nameserver[ \t]+(\S+)", read_head(RESOLV_CONF))
 
     def silence() -> str:
-        if any(_name_server_answers(server, seconds / len(servers)) for server in servers):
-            return ""
-        return Late(f"no name server answers ({', '.join(servers)})")
+        answered = any(_name_server_answers(server, seconds / len(servers)) for server in servers)
+        return "" if answered else Late(f"no name server answers ({', '.join(servers)})")
 
     return [Dependency("resolver", "the name server", silence)] if servers else []
 
 
 def _name_server_answers(server: str, seconds: float) -> bool:
     """True if the name server sends any answer, even a refusal."""
-    address, _, zone = server.partition("%")
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    target = (server if zone else address, DNS_PORT)
+    family = socket.AF_INET6 if ":" in server else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as link:
             link.settimeout(seconds)
-            link.connect(target)
+            link.connect((server, DNS_PORT))
             link.send(DNS_QUESTION)
             return link.recv(512)[:2] == DNS_QUESTION[:2]
     except OSError:

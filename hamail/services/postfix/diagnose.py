@@ -35,7 +35,6 @@ from hamail.services.postfix.settings import (
     MasterService,
     PostfixInstance,
     read_instance,
-    read_main,
     read_master_cf,
     read_settings_in_use,
     read_table_types,
@@ -44,9 +43,7 @@ from hamail.services.postfix.settings import (
 from hamail.system.processes import PROC, Process, boottime_s, read_proc_text
 from hamail.system.timed_probe import ANSWER_BYTES, run_with_deadline
 
-PROBE_TIMEOUT_S = 3.0
-SPACE_S = 1.0
-POSTCONF_S = 5.0
+PROBE_TIMEOUT_S, SPACE_S, POSTCONF_S = 3.0, 1.0, 5.0
 # The time limit for probing all services that Postfix depends on. It allows for a service with two sockets to try.
 DEPENDENCIES_TIMEOUT_S = 6.5
 DEFAULT_PROCESS_LIMIT = 100
@@ -125,8 +122,8 @@ def list_dependencies(folder: str, queue: str) -> list[dependency_probes.Depende
 
 def _find_full_storage(instance: RunningPostfix) -> FoundCause:
     """Report a fault if the queue's disk has less free space than Postfix needs: 1.5 times the maximum message size."""
-    values = read_main(ProgramRunner(POSTCONF_S), instance.folder, "message_size_limit", "queue_minfree")
-    numbers = {name: int(value) for name, value in values.items() if value.isdigit()}
+    values = configured_instance(instance.folder).settings
+    numbers = {name: int(value) for name, value in values.items() if value.isdecimal()}
     least = max(numbers.get("queue_minfree", 0), numbers.get("message_size_limit", MESSAGE_SIZE) * 3 // 2)
 
     def look() -> str:
@@ -168,12 +165,11 @@ def _service_and_program(process: Process) -> tuple[str, str]:
     return argv[argv.index("-n") + 1] if "-n" in argv[:-1] else program, program
 
 
-def journal_warnings(unit: str, since_s: float = LOG_WINDOW_S) -> list[str]:
+def journal_warnings(unit: str) -> list[str]:
     """Return the latest warnings in the journal of a unit, the newest last."""
     command = ("journalctl", "--no-pager", "-q", "-o", "cat", "-n", str(LOG_LINES), "-p", "warning")
-    return (
-        mail_agent_helpers.log_lines(*command, "--since", f"@{time.time() - since_s:.3f}", "-u", unit) if unit else []
-    )
+    scope = ("--since", f"@{time.time() - LOG_WINDOW_S:.3f}", "-u", unit)
+    return mail_agent_helpers.log_lines(*command, *scope) if unit else []
 
 
 def recent_warnings(instance: RunningPostfix, since_s: float) -> list[str]:
@@ -285,9 +281,7 @@ def source_address_problem(folder: str, floating: Sequence[str], seconds: float)
     `floating` lists the group's floating addresses, which are allowed. If it is empty, nothing is checked.
     """
     for name, value in settings_in_use(folder, seconds).items() if floating else ():
-        if name.rpartition("/")[2] in ("smtp_bind_address", "smtp_bind_address6") and _is_foreign_address(
-            value, floating
-        ):
+        if name.endswith(("smtp_bind_address", "smtp_bind_address6")) and _is_foreign_address(value, floating):
             return f"{name} is {value}, which is neither an address of this group nor one of this server"
     return ""
 
@@ -295,15 +289,10 @@ def source_address_problem(folder: str, floating: Sequence[str], seconds: float)
 def _is_foreign_address(value: str, floating: Sequence[str]) -> bool:
     try:
         address = ipaddress.ip_address(value.strip("[]"))
-    except ValueError:
-        return False
-    if str(address) in floating:
-        return False
-    try:
         with socket.socket(socket.AF_INET if address.version == 4 else socket.AF_INET6, socket.SOCK_DGRAM) as probe:
             probe.bind((str(address), 0))
-    except OSError as error:
-        return error.errno == errno.EADDRNOTAVAIL
+    except (ValueError, OSError) as error:
+        return isinstance(error, OSError) and error.errno == errno.EADDRNOTAVAIL and str(address) not in floating
     return False
 
 
@@ -353,8 +342,7 @@ def _cached(folder: str, name: str, seconds: float, read: Callable[[ProgramRunne
 # The time limit in seconds for counting the mail in each queue. The "hold" queue is not counted, because mail is put
 # there on purpose.
 QUEUE_COUNT_LIMITS_S = {"deferred": 0.8, "active": 0.3, "incoming": 0.3, "maildrop": 0.1}
-MEASURE_EVERY_S = 55.0
-OPENING_S = 0.6
+MEASURE_EVERY_S, OPENING_S = 55.0, 0.6
 OPENED_MAX = 2000  # The most files to open in each queue to read their arrival times.
 HEAD_BYTES = 256
 # Matches the arrival time at the start of a Postfix queue file. It is in the T record, which may follow a C (size)

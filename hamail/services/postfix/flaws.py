@@ -94,9 +94,8 @@ def entrances(instance: PostfixInstance) -> Iterator[Entrance]:
         if any(one.everywhere or one.proxy or not is_loopback(split_endpoint(one.endpoint)[0]) for one in found):
             name = instance.value("smtpd_service_name", service) if service.command == "postscreen" else ""
             smtpd = next((other for other in behind if other.name == name), service)
-            yield Entrance(
-                found[0], split_endpoint(found[0].endpoint)[1], instance.settings | smtpd.options, smtpd.chroot
-            )
+            own = instance.settings | smtpd.options
+            yield Entrance(found[0], split_endpoint(found[0].endpoint)[1], own, smtpd.chroot)
 
 
 def outage_without(instance: PostfixInstance, needed: str) -> Outage | None:

@@ -201,13 +201,19 @@ def frozen(room: Path, port: int, *, answer: bytes = b"", for_long: bool = True)
     """The service on this port gives one check the `answer`, if there is one, and is then silent."""
     for note in saved_state.RUN.glob("*.silent-*"):
         note.unlink()
+
+    def monitor() -> int:
+        outages.make_all_due("/etc/postfix")
+        given = postfix_parameters(str(room)) | {"banner_timeout": "5" if answer else "1"}
+        return call(sys.modules["hamail_agent_postfix"], "monitor", DEEP, **given).code
+
     if answer:
         with serving(("127.0.0.1", port), reply=answer):
-            assert call(sys.modules["hamail_agent_postfix"], "monitor", DEEP, **postfix_parameters(str(room))).code == 0
-        outages.make_all_due("/etc/postfix")
+            assert monitor() == 0
     with serving(("127.0.0.1", port)), pytest.MonkeyPatch.context() as patch:
         patch.setattr(diagnose, "PROBE_TIMEOUT_S", 0.2)
-        patch.setattr(outages, "SILENT_S", -1 if for_long else 3600)
+        patch.setattr(outages, "SILENT_S", 0 if for_long else 3600)
+        assert monitor() != 0
         yield
 
 
@@ -451,7 +457,7 @@ CASES = {
     "password refused": Case(WARNING, None, "535", PASSWORD, during=relay),
     "port blocked": Case(WARNING, None, "2525", RELAY, during=lambda room: mail_for(room, *ABROAD, sender="anna")),
     "bounces for dead servers": Case(WELL, None, main=RELAY, during=lambda room: mail_for(room, *ABROAD)),
-    "loopback only": Case("mail", None, "inet_interfaces", "inet_interfaces = loopback-only"),
+    "loopback only": Case("mail", None, "inet_interfaces", "inet_interfaces = 127.0.0.1"),
     "floating address only": Case(WELL, None, main=f"inet_interfaces = 127.0.0.1, {FLOATING}"),
     "queue restored": Case("delivery", None, "Permission denied", during=restored),
     "disk full": Case("mail", None, "queue", during=full, cause="storage-full"),
