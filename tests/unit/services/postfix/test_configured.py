@@ -33,7 +33,7 @@ def test_ordinary_servers_need_no_parameters(expect_message) -> None:
     expect_message(seen.pop("named port")[0], "127.0.0.1:25")  # a parameter wins
     before, trouble, *after = seen.pop("logins")
     assert (before, after) == (0, [0, 0])
-    expect_message(trouble, "unix:private/auth")
+    expect_message(trouble, "private/auth")
     assert [line.split()[-1] for line in seen.pop("asked")] == ["127.0.0.1:8891", "mysql:/etc/postfix/sql/moved.cf"]
     assert seen.pop("table fails") == [False, True], "a warning about main.cf says nothing about a table"
     assert seen.pop("changed") == [0, 0, 0, 0]

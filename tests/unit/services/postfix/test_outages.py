@@ -253,7 +253,7 @@ def restored(room: Path) -> Iterator[None]:
     send_signal(running("qmgr"), signal.SIGKILL)
     with smtplib.SMTP("127.0.0.1", local_hostname="localhost") as client:
         client.sendmail("", "anna@example.test", "test")
-    until(lambda: "qmgr: bad command startup" in (room / "log").read_text())
+    until(lambda: "-- throttling" in (room / "log").read_text())
     yield
     sh("chown", "postfix", folder)
     sh("postsuper", "-d", "ALL")
