@@ -28,6 +28,7 @@ class Outage(StrEnum):
 
     MAIL = "mail"  # No mail is accepted.
     DELIVERY = "delivery"  # Accepted mail does not reach the mailboxes.
+    SENDING = "sending"  # Users cannot log in to send mail, or their mail does not leave.
     LOGIN = "login"  # Nobody can log in.
     MAILBOX = "mailbox"  # No mailbox can be opened.
     TLS = "tls"  # Encrypted connections fail.

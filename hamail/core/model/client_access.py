@@ -12,6 +12,7 @@ OUTAGE_TEXTS = {
     "connect": "clients cannot connect",
     "mail": "no mail is accepted",
     "delivery": "mail does not reach the mailboxes",
+    "sending": "users cannot send mail",
     "login": "nobody can log in",
     "mailbox": "no mailbox can be opened",
     "tls": "encrypted connections fail",

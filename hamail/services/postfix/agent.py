@@ -467,13 +467,14 @@ def find_hidden_trouble(call: Call, settings: PostfixSettings) -> Trouble | None
         *outages.searches(running, instance),
         *outages.check_other_listeners(running, instance, checked.endpoint if checked else ""),
     ]
+    write_note(f"postfix-{instance.folder}.searches")  # A search that has a suspicion deletes this note again.
     found = outages.worst(searches, call.remaining_s(SEARCH_RESERVE_S))
     if found and (found.outage or found.cause == "tls"):
         outages.make_all_due(instance.folder)
     elif outages.is_due(instance.folder, "handshakes"):
         write_note(f"postfix-{instance.folder}.handshakes")
-    if not found:
-        write_note(f"postfix-{instance.folder}.searches")
+    if found:
+        delete_note(f"postfix-{instance.folder}.searches")
     return found
 
 
@@ -499,7 +500,7 @@ def running_instance(call: Call, settings: PostfixSettings) -> RunningPostfix:
 
 def classify_bad_answer(call: Call, settings: PostfixSettings, error: NoAnswer) -> Failure:
     if isinstance(error, DovecotUnreachable):
-        outage = None if error.kind is NoAnswerKind.LATE else Outage.LOGIN
+        outage = None if error.kind is NoAnswerKind.LATE else Outage.SENDING
         return SERVER.trouble_with_cause(call, outages.cause_of_dead_socket(), str(error), outage)
     fail_on_crash_loop(running := running_instance(call, settings), call.remaining_s())
     if error.kind not in {NoAnswerKind.REFUSED, NoAnswerKind.UNASKED}:
@@ -517,7 +518,8 @@ def classify_bad_answer(call: Call, settings: PostfixSettings, error: NoAnswer) 
     certain = client_view.SYSTEM_ERROR.search(str(error)) or failure.cause == "storage-full"
     logged = outages.last_error(running, outages.FAULT if certain else outages.BLOCKED)
     if certain:
-        return Trouble(failure.cause, failure.reason + logged * ("its log shows" not in failure.reason), Outage.MAIL)
+        text = failure.reason if "its log shows" in failure.reason else failure.reason + logged
+        return Trouble(failure.cause, text, Outage.MAIL)
     cause = "permissions" if "Permission denied" in logged else "configuration"
     known = failure.cause not in {"slow", "overloaded", "configuration"}
     if logged and known:

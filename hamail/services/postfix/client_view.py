@@ -73,10 +73,10 @@ def greet(talk: MailSession, entrance: Entrance | None) -> None:
     hiding = ("sasl_exceptions_networks", "discard_ehlo_keyword_address_maps")
     expected = entrance.is_on("smtpd_sasl_auth_enable") and not any(entrance.is_on(f"smtpd_{key}") for key in hiding)
     # An additional port, such as that for a filter, often inherits the setting without being meant for logins.
-    for_users = entrance.port != SMTP_PORT and entrance.outage(Outage.LOGIN)
+    for_users = entrance.port != SMTP_PORT and entrance.outage(Outage.SENDING)
     if expected and for_users and talk.offers("ENHANCEDSTATUSCODES") and not talk.offers("AUTH"):
         reason = f"{talk.endpoint} offers no login, although smtpd_sasl_auth_enable is set"
-        raise Trouble("configuration", reason, Outage.LOGIN)
+        raise Trouble("configuration", reason, Outage.SENDING)
 
 
 def ask(talk: MailSession, command: str) -> str:

@@ -85,11 +85,12 @@ def filter_dependency(what: str, setting: str, places: Sequence[str], seconds: f
 
     def silence(endpoint: str) -> str:
         try:
-            with _connect(endpoint, seconds) as link:
+            with connect_to(endpoint, seconds) as link:
                 link.sendall(SMFIC_OPTNEG if milter else POLICY_REQUEST)
                 answer = link.recv(4096)
-                with suppress(OSError):
-                    link.sendall(SMFIC_QUIT * milter)
+                if milter:
+                    with suppress(OSError):
+                        link.sendall(SMFIC_QUIT)
         except (TimeoutError, BlockingIOError):
             return Late(f"the {what} {endpoint} accepts connections, but does not answer")
         except OSError as error:
@@ -107,7 +108,7 @@ def listener_dependency(cause: str, what: str, places: Sequence[str], setting: s
         try:
             # A local port is tested without a connection, which would be logged and would occupy a process.
             if not (endpoint.startswith("127.") and endpoint[-1].isdigit() and is_taken(endpoint)):
-                _connect(endpoint, CONNECT_S).close()
+                connect_to(endpoint, CONNECT_S).close()
         except OSError as error:
             text = f"{what} {endpoint} cannot be reached: {error.strerror or error}"
             return Late(text) if isinstance(error, TimeoutError | BlockingIOError) else text
@@ -193,7 +194,7 @@ def _name_server_answers(server: str, seconds: float) -> bool:
         return False
 
 
-def _connect(endpoint: str, seconds: float) -> socket.socket:
+def connect_to(endpoint: str, seconds: float) -> socket.socket:
     if endpoint.startswith("/"):
         return connect(endpoint, seconds)
     host, _, port = endpoint.rpartition(":")

@@ -43,7 +43,9 @@ from hamail.services.postfix.settings import (
 from hamail.system.processes import PROC, Process, boottime_s, read_proc_text
 from hamail.system.timed_probe import ANSWER_BYTES, run_with_deadline
 
-PROBE_TIMEOUT_S, SPACE_S, POSTCONF_S = 3.0, 1.0, 5.0
+PROBE_TIMEOUT_S = 3.0
+SPACE_S = 1.0
+POSTCONF_S = 5.0
 # The time limit for probing all services that Postfix depends on. It allows for a service with two sockets to try.
 DEPENDENCIES_TIMEOUT_S = 6.5
 DEFAULT_PROCESS_LIMIT = 100
@@ -342,7 +344,8 @@ def _cached(folder: str, name: str, seconds: float, read: Callable[[ProgramRunne
 # The time limit in seconds for counting the mail in each queue. The "hold" queue is not counted, because mail is put
 # there on purpose.
 QUEUE_COUNT_LIMITS_S = {"deferred": 0.8, "active": 0.3, "incoming": 0.3, "maildrop": 0.1}
-MEASURE_EVERY_S, OPENING_S = 55.0, 0.6
+MEASURE_EVERY_S = 55.0
+OPENING_S = 0.6
 OPENED_MAX = 2000  # The most files to open in each queue to read their arrival times.
 HEAD_BYTES = 256
 # Matches the arrival time at the start of a Postfix queue file. It is in the T record, which may follow a C (size)

@@ -13,10 +13,11 @@ from typing import NamedTuple
 
 from hamail.ocf import saved_state
 from hamail.ocf.codes import Outage
+from hamail.ocf.commands import require_program, run
 from hamail.ocf.trouble import Trouble
 from hamail.ocf.unmounted_paths import is_below, is_missing
 from hamail.services.base.listen_addresses import is_loopback
-from hamail.services.postfix.diagnose import COMPILED_TABLE_SUFFIXES, TABLE_FILE
+from hamail.services.postfix.diagnose import COMPILED_TABLE_SUFFIXES, POSTCONF_S, TABLE_FILE
 from hamail.services.postfix.settings import PREFERRED_PORTS, Listener, PostfixInstance, split_list_value
 from hamail.system.key_pairs import key_note
 from hamail.system.mail_client import split_endpoint
@@ -29,9 +30,20 @@ LOGGED_IN, TRUSTED = "permit_sasl_authenticated", "permit_mynetworks"
 CORE_SERVICES = {"cleanup": Outage.MAIL, "rewrite": Outage.MAIL, "queue": Outage.DELIVERY}
 MAILBOX_LIMITS = {"local": "mailbox_size_limit", "virtual": "virtual_mailbox_limit"}
 # The keys for blocklists of addresses and of names: the one that RFC 5782 forbids them to list, and a harmless one.
-NEVER_LISTED = (("1.0.0.127", "4.0.41.198"), ("invalid", "iana.org"))
+UNLISTED_ADDRESSES = ("1.0.0.127", "4.0.41.198")
+UNLISTED_NAMES = ("invalid", "iana.org")
+# Pairs of ordinary lines of a mail. A rule that refuses both lines of a pair refuses every mail.
+ORDINARY_LINES = {
+    "header_checks": (
+        ("Subject: Our meeting", "Subject: 17 Fotos"),
+        ("Received: from a.iana.org (a.iana.org [192.0.43.8])", "Received: by b.ripe.net with ESMTPS id 4Xw"),
+        ("Message-ID: <4Xw.17@iana.org>", "Message-Id: <ca9f@ripe.net>"),
+    ),
+    "body_checks": (("See you tomorrow.", "17 Fotos"),),
+}
 _RESTRICTION = re.compile(r"(permit|reject|defer|check|warn|sleep)[a-z_]*")
 _TAKES_A_WORD = re.compile(r"sleep|(reject|permit)_(rbl|rhsbl|dnswl|rhswl)\w*")
+_DROPS = re.compile(r"reject|discard", re.I)
 _REFUSING_ACTION = re.compile(r"[45]\d\d|defer|reject|tempfail|shutdown|quarantine", re.I)
 
 
@@ -69,12 +81,12 @@ class Entrance(NamedTuple):
             for before, word, site in zip(["", *words], words, words[1:], strict=False):
                 if word.startswith(("reject_rbl", "reject_rhsbl")) and before != "warn_if_reject":
                     allowed = "permit_dnswl_client" in words[: words.index(word)]
-                    yield site, NEVER_LISTED["rhsbl" in word], None if allowed else outage
+                    yield site, UNLISTED_NAMES if "rhsbl" in word else UNLISTED_ADDRESSES, None if allowed else outage
         sites = self.own["postscreen_dnsbl_sites"] if self.is_screened_by("dnsbl") else ""
         for site, _, weight in (entry.partition("*") for entry in split_list_value(sites)):
             points, threshold = weight or "1", self.own["postscreen_dnsbl_threshold"]
             if points.isdecimal() and threshold.isdecimal() and int(points) >= int(threshold):
-                yield site, NEVER_LISTED[False], None if "*-" in sites else outage
+                yield site, UNLISTED_ADDRESSES, None if "*-" in sites else outage
 
     def saslauthd(self, instance: PostfixInstance) -> str:
         """Return the path of saslauthd's socket if all logins depend on it, or else ""."""
@@ -83,7 +95,7 @@ class Entrance(NamedTuple):
         folders = (self.own["cyrus_sasl_config_path"] or f"{instance.folder}/sasl").split(":")
         texts = (read_head(Path(folder, self.own["smtpd_sasl_path"] + ".conf")) for folder in (*folders, "/etc/sasl2"))
         options = dict(re.findall(r"(?m)^(\w+):[ \t]*(.*\S)", next(filter(None, texts), "")))
-        path = instance.queue * self.chroot + options.get("saslauthd_path", "/var/run/saslauthd/mux")
+        path = (instance.queue if self.chroot else "") + options.get("saslauthd_path", "/var/run/saslauthd/mux")
         return path if options.get("pwcheck_method") == "saslauthd" else ""
 
 
@@ -145,11 +157,40 @@ def _lets_nobody_in(entrance: Entrance, words: Sequence[str]) -> bool:
     return ways_in <= useless
 
 
+def content_rule_flaws(instance: PostfixInstance, unmounted: Sequence[str]) -> Iterator[Trouble]:
+    """Find a rule for headers or bodies that matches every mail, as a stray `|` in a pattern does."""
+    for name, pairs in ORDINARY_LINES.items():
+        tables = split_list_value(instance.value(name))
+        files = [Path(path) for _, path in TABLE_FILE.findall(instance.value(name))]
+        note = f"postfix-{instance.folder}.{name}"
+        if not tables or any(is_below(str(file), unmounted) for file in files):
+            continue
+        if saved_state.cached_result(note, *files) == instance.value(name):
+            continue
+        mark, actions = saved_state.fingerprint(*files), {}
+        for table in reversed(tables):  # The first table that matches decides.
+            actions |= look_up(instance, table, [line for pair in pairs for line in pair])
+        refused = (one for one, other in pairs if all(_DROPS.match(actions.get(line, "")) for line in (one, other)))
+        if line := next(refused, ""):
+            text = f"{name} = {instance.value(name)} gives {actions[line]!r} for ordinary lines such as {line!r}"
+            yield Trouble("configuration", text, Outage.MAIL)
+        else:
+            saved_state.cache_result(note, instance.value(name), mark)
+
+
+def look_up(instance: PostfixInstance, table: str, keys: Sequence[str]) -> dict[str, str]:
+    """Return the value of each key that the table knows. Raises Failure."""
+    query = (require_program("postmap"), "-c", instance.folder, "-q", "-", table)
+    found = run(query, POSTCONF_S, "".join(f"{key}\n" for key in keys).encode()).stdout
+    return dict(re.findall(r"(?m)^(.*?)\t(.*)", found))
+
+
 def mailbox_route(settings: Mapping[str, str]) -> str:
     """Return the transport:nexthop that leads to the users' mailboxes, or "" if the settings do not show one."""
     if settings.get("virtual_mailbox_domains"):
         return settings["virtual_transport"]
-    return settings.get("mailbox_transport") or (settings["local_transport"] if settings.get("home_mailbox") else "")
+    is_local = settings.get("home_mailbox") or settings.get("mailbox_command")
+    return settings.get("mailbox_transport") or (settings["local_transport"] if is_local else "")
 
 
 def service_flaws(instance: PostfixInstance, route: str, unmounted: Sequence[str]) -> Iterator[Trouble]:
@@ -169,6 +210,10 @@ def service_flaws(instance: PostfixInstance, route: str, unmounted: Sequence[str
         for program in (Path(instance.value("daemon_directory"), service.command), Path(service.program or "/")):
             if program.is_absolute() and is_missing(str(program), unmounted):
                 yield Trouble("configuration", f"the service {name} in master.cf needs the missing {program}", outage)
+        command = instance.value("mailbox_command", service).partition(" ")[0] if service.command == "local" else ""
+        command = f"/usr/bin/{command}" if command in ("procmail", "maildrop") else command
+        if re.fullmatch(r"/[\w./+-]+", command) and is_missing(command, unmounted):
+            yield Trouble("configuration", f"mailbox_command needs the missing {command}", outage)
         if name in split_list_value(instance.value("defer_transports")):
             yield Trouble("configuration", f"defer_transports keeps all mail for {name} in the queue", outage)
         limit = instance.value(setting := MAILBOX_LIMITS.get(service.command, ""), service)

@@ -43,15 +43,20 @@ _NO_FILTER = re.compile(r"hamail:\w+|heartbeat:(IPaddr2|Filesystem|LVM-activate)
 
 
 def worst(searches: Sequence[Search], seconds: float) -> Trouble | None:
-    """Return the first outage that a search finds, or else the first other fault. None starts after `seconds`."""
-    end_s, first = boottime_s() + seconds, None
+    """Return the first outage that a search finds, or else all other faults as one. None starts after `seconds`."""
+    end_s, lesser = boottime_s() + seconds, []
     for search in searches:
         with suppress(Failure, OSError, ProbeFailed, ProbeHung):  # A failed search is no evidence against Postfix.
             for trouble in search() if boottime_s() < end_s else ():
                 if trouble.outage:
                     return trouble
-                first = first or trouble
-    return first
+                lesser.append(trouble)
+    return _combine(lesser) if lesser else None
+
+
+def _combine(found: Sequence[Trouble]) -> Trouble:
+    reasons = list(dict.fromkeys(trouble.reason for trouble in found))
+    return Trouble(found[0].cause, "; ".join(reasons[:FLAWS_SHOWN]), found[0].outage)
 
 
 def _in_child(search: Search) -> list[Trouble]:
@@ -64,6 +69,7 @@ def file_flaws(instance: PostfixInstance, route: str, unmounted: Sequence[str], 
     yield from flaws.restriction_flaws(instance)
     yield from flaws.service_flaws(instance, route, unmounted)
     yield from flaws.key_flaws(instance, unmounted)
+    yield from flaws.content_rule_flaws(instance, unmounted)
     yield from flaws.table_flaws(instance, diagnose.settings_in_use(instance.folder, POSTCONF_S), unmounted, grace_s)
 
 
@@ -105,7 +111,7 @@ def _helpers(instance: PostfixInstance, route: str = "") -> dict[Dependency, Out
         hops[":" + entrance.own["smtpd_proxy_filter"]] = ("milter", "the proxy filter", Outage.MAIL)
         if place := entrance.saslauthd(instance):
             helper = dependency_probes.listener_dependency("configuration", "saslauthd's socket", [place])
-            found[helper] = entrance.outage(Outage.LOGIN)
+            found[helper] = entrance.outage(Outage.SENDING)
         for zone, keys, outage in entrance.blocklists():
             found[dependency_probes.blocklist_dependency(zone, keys)] = outage
     for each, (cause, what, outage) in hops.items():
@@ -176,7 +182,7 @@ def check_other_listeners(running: RunningPostfix, instance: PostfixInstance, ch
     """Return a search for each listener, other than the endpoint `checked`, which tries TLS and the offer to log in."""
 
     def visit(entrance: flaws.Entrance) -> Iterator[Trouble]:
-        listener, login = entrance.listener, entrance.outage(Outage.LOGIN)
+        listener, login = entrance.listener, entrance.outage(Outage.SENDING)
         if problem := dependency_probes.dovecot_problem(listener.sasl, instance.queue):
             yield Trouble(cause_of_dead_socket(), problem, None if isinstance(problem, Late) else login)
         if problem or not is_due(instance.folder, "handshakes"):
@@ -236,9 +242,8 @@ def check_spare(instance: PostfixInstance, unmounted: Sequence[str], resources: 
         for helper, problem in dependency_probes.failing(list(filters), diagnose.DEPENDENCIES_TIMEOUT_S).items():
             if not _starts_with_group(instance, helper.setting, unmounted):
                 found.append(Trouble("milter", problem, None if isinstance(problem, Late) else filters[helper]))
-    if found := sorted(found, key=lambda trouble: not trouble.outage):
-        reasons = list(dict.fromkeys(trouble.reason for trouble in found))
-        raise Trouble(found[0].cause, "; ".join(reasons[:FLAWS_SHOWN]), found[0].outage)
+    if found:
+        raise _combine(sorted(found, key=lambda trouble: not trouble.outage))
 
 
 def _starts_with_group(instance: PostfixInstance, endpoint: str, unmounted: Sequence[str]) -> bool:

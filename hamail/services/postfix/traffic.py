@@ -3,25 +3,34 @@
 import re
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
+from math import inf
 from pathlib import Path
 
 from hamail.ocf.codes import Outage
-from hamail.ocf.commands import require_program, run
+from hamail.ocf.saved_state import delete_note, read_note, read_note_time_s, write_note
 from hamail.ocf.trouble import Trouble
 from hamail.services.postfix import client_view, diagnose, flaws
+from hamail.services.postfix.dependency_probes import possible_endpoints
 from hamail.services.postfix.settings import PostfixInstance, split_list_value
+from hamail.system.processes import boottime_s
 
 Log = Sequence[tuple[float, str]]  # The time and the text of each line, the newest first.
 # Delivery is stuck if the log of the last STUCK_WINDOW_S ends in nothing but failures, for at least STUCK_S.
 STUCK_WINDOW_S, STUCK_S = 120, 30
 SENDING_WINDOW_S = 600
+FILTERED_S = 5  # The milters are suspected only if no mail has passed for this long.
+MILTER_S = 2.0
+MILTER_RETRY_S = 3600  # How often a milter that has never accepted the harmless mail is shown it again.
+ACCEPTED = "accepted"  # The note about a milter holds this word, or the time of the last try.
 HELD_S = 60  # The time that a scanner such as MailScanner has for taking mail out of the hold queue.
 _ATTEMPT = re.compile(r"(\w+): to=<(.+?)>.*? delay=(\d+).*? status=(sent|deferred|bounced) ")
 # Matches the results that one recipient or one mail can cause: most bounces, except for loops and broken transports.
 _PERSONAL = re.compile(r"dsn=(4\.2\.2|5\.(?!3\.[05]|4\.[046]))|quota|mailbox.*full|spam|virus|forwarding loop", re.I)
 # A client, a sender and some headers, which only a rule for all mail would match.
-_ANY_MAIL = b"198.41.0.4\na@example.org\nFrom: a@example.org\nSubject: Hello\nReceived: from mail.example.org\n"
+_ANY_MAIL = ("198.41.0.4", "a@example.org", "From: a@example.org", "Subject: Hello", "Received: from mail.example.org")
+_MILTER_REFUSAL = re.compile(r"(?m)^(\w+): milter-(reject|discard): .*")
 
 
 def troubles(running: diagnose.RunningPostfix, instance: PostfixInstance, route: str) -> Iterator[Trouble]:
@@ -31,12 +40,16 @@ def troubles(running: diagnose.RunningPostfix, instance: PostfixInstance, route:
 
     if quiet_s("hold") < (nothing_passed_s := quiet_s("active")):
         yield from _all_held(instance, nothing_passed_s)
-    filtered = nothing_passed_s > STUCK_S and any(one.own["smtpd_milters"] for one in flaws.entrances(instance))
+    named = " ".join(one.own["smtpd_milters"] for one in flaws.entrances(instance))
+    milters = sorted(set(diagnose.MILTERS.findall(named)))
+    filtered = milters and nothing_passed_s > FILTERED_S
     if filtered or quiet_s("defer") < SENDING_WINDOW_S or quiet_s("bounce") < STUCK_WINDOW_S:
         log = diagnose.recent_log(running, SENDING_WINDOW_S)[::-1]
-        yield from _all_filtered(log)
+        yield from _all_filtered(instance, milters, log)
         yield from _none_delivered(instance, route, [one for one in log if time.time() - one[0] < STUCK_WINDOW_S])
         yield from _none_sent(instance, log)
+    for milter in milters:
+        _remember_verdict(instance, milter)
 
 
 def _all_held(instance: PostfixInstance, nothing_passed_s: float) -> Iterator[Trouble]:
@@ -45,23 +58,59 @@ def _all_held(instance: PostfixInstance, nothing_passed_s: float) -> Iterator[Tr
         return
     reached = (word for one in flaws.entrances(instance) for _, words in one.restrictions() for word in words)
     for table in {*split_list_value(instance.value("header_checks")), *reached}:
-        if table.startswith(("static:", "regexp:", "pcre:", "cidr:")):
-            query = (require_program("postmap"), "-c", instance.folder, "-q", "-", table)
-            if "\thold" in run(query, client_view.LOOKUP_S, _ANY_MAIL).stdout.lower():
-                yield Trouble("configuration", f"{table} holds all mail, and nothing releases it", Outage.DELIVERY)
+        general = table.startswith(("static:", "regexp:", "pcre:", "cidr:"))
+        if general and any(
+            one.lower().startswith("hold") for one in flaws.look_up(instance, table, _ANY_MAIL).values()
+        ):
+            yield Trouble("configuration", f"{table} holds all mail, and nothing releases it", Outage.DELIVERY)
 
 
-def _all_filtered(log: Log) -> Iterator[Trouble]:
-    """Find a milter that lets nothing pass. Only mail from users who logged in counts, because the rest may be spam."""
+def _all_filtered(instance: PostfixInstance, milters: Sequence[str], log: Log) -> Iterator[Trouble]:
+    """Find a milter that lets nothing pass.
+
+    Refused mail may all be spam. So it has to come from several users who logged in, or the milter has to refuse a
+    harmless mail that it used to accept.
+    """
     text = "\n".join(line for _, line in log).partition("(queue active)")[0]
     senders = dict(re.findall(r"(?m)^(\w+): client=.*sasl_username=([^\s,]+)", text))
-    refused = [one for one in re.finditer(r"(?m)^(\w+): milter-(reject|discard): .*", text) if one[1] in senders]
-    if len(refused) > 2 and len({senders[one[1]] for one in refused}) > 1:
-        yield Trouble("configuration", f"a milter lets no mail pass; its log shows: {refused[0][0][:300]}", Outage.MAIL)
+    if len(refused := list(_MILTER_REFUSAL.finditer(text))) < 2:
+        return
+    logged = f"lets no mail pass; its log shows: {refused[0][0][:300]}"
+    for milter in milters:
+        if read_note(_milter_note(instance, milter)) == ACCEPTED and _milter_accepts(instance, milter) is False:
+            yield Trouble("configuration", f"the milter {milter} {logged}", Outage.MAIL)
+    users = [senders[one[1]] for one in refused if one[1] in senders]
+    if len(users) > 2 and len(set(users)) > 1:
+        yield Trouble("configuration", f"a milter {logged}", Outage.MAIL)
+
+
+def _remember_verdict(instance: PostfixInstance, milter: str) -> None:
+    """Find out once whether the milter accepts the harmless mail. Otherwise a later refusal would prove nothing."""
+    note = _milter_note(instance, milter)
+    if read_note(note) != ACCEPTED and boottime_s() - (read_note_time_s(note) or -inf) > MILTER_RETRY_S:
+        write_note(note)
+        if _milter_accepts(instance, milter):
+            write_note(note, ACCEPTED)
+
+
+def _milter_note(instance: PostfixInstance, milter: str) -> str:
+    return f"postfix-{instance.folder}.verdict-{milter[-80:]}"
+
+
+def _milter_accepts(instance: PostfixInstance, milter: str) -> bool | None:
+    from hamail.services.postfix.milter_trial import accepts_mail  # The import is slow, and rarely needed.
+
+    host = instance.value("myhostname")
+    for place in possible_endpoints(milter, instance.queue):
+        with suppress(OSError):
+            return accepts_mail(place, host, client_view.known_recipient(instance) or f"postmaster@{host}", MILTER_S)
+    return None
 
 
 def _none_delivered(instance: PostfixInstance, route: str, log: Log) -> Iterator[Trouble]:
+    """Find out whether all mail for the mailboxes fails. One broken mailbox or one bad mail is not enough."""
     failures: list[tuple[float, str, str]] = []
+    filters = {"]:" + one.own["content_filter"].rpartition(":")[2] + "," for one in flaws.entrances(instance)}
     for moment, line in log:
         if not (attempt := _ATTEMPT.match(line)) or _PERSONAL.search(line.replace(attempt[2], "")):
             continue
@@ -73,8 +122,10 @@ def _none_delivered(instance: PostfixInstance, route: str, log: Log) -> Iterator
             continue
         if attempt[4] == "sent":
             break
-        failures.append((moment, attempt[2].lower(), line))
-        if len({user for _, user, _ in failures}) > 1 and len(failures) > 2 and failures[0][0] - moment >= STUCK_S:
+        # A content filter treats all recipients alike, so there it is enough that several mails fail.
+        failures.append((moment, attempt[1] if any(port in line for port in filters) else attempt[2].lower(), line))
+        delete_note(f"postfix-{instance.folder}.searches")  # Look again in the next deep check.
+        if len({what for _, what, _ in failures}) > 1 and len(failures) > 2 and failures[0][0] - moment >= STUCK_S:
             reason = f"no mail reaches a mailbox; its log shows: {failures[0][2][:300]}"
             yield Trouble("temporary-failure", reason, Outage.DELIVERY)
             return
@@ -91,5 +142,7 @@ def _none_sent(instance: PostfixInstance, log: Log) -> Iterator[Trouble]:
         if "(connect to " in attempt.string and attempt[1] not in bounces and int(attempt[3]) < SENDING_WINDOW_S:
             domains.add(attempt[2].partition("@")[2].lower())
         if len(domains) > 2 or "(SASL authentication failed" in attempt.string:
-            yield Trouble("temporary-failure", f"outgoing mail is stuck; its log shows: {attempt.string[:300]}")
+            personal = len(domains) <= 2 and instance.value("smtp_sender_dependent_authentication") == "yes"
+            reason = f"outgoing mail is stuck; its log shows: {attempt.string[:300]}"
+            yield Trouble("temporary-failure", reason, None if personal else Outage.SENDING)
             return

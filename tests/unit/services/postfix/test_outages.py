@@ -185,15 +185,35 @@ def lists(listed: str = "", reply: str = "127.255.255.254") -> Callable[[Path], 
 
 
 @contextmanager
-def filtered(room: Path, verdict: bytes, *, logins: bool) -> Iterator[None]:
+def filtered(
+    room: Path, verdict: bytes, *, logins: bool, before: bytes = b"", afterwards: bytes = b""
+) -> Iterator[None]:
+    """The milter gives three mails the `verdict`. It can have other verdicts for the checks before and afterwards."""
+    verdicts = [before or verdict]
+
     def milter(asked: bytes) -> bytes:
         if asked[4:5] == b"O":
             return struct.pack(">IcIII", 13, b"O", 6, 0, 0x37F)  # It wants to see only the end of each mail.
-        return b"\0\0\0\1" + verdict if asked.endswith(b"\0\0\0\1E") else b""
+        return b"\0\0\0\1" + verdicts[-1] if asked.endswith(b"\0\0\0\1E") else b""
 
-    with serving(("127.0.0.1", 8891), reply=milter), mail_for(room, "anna", "bert", "anna", logins=logins):
-        os.utime(room / "mail/queue/active", (1, 1))
-        yield
+    for note in saved_state.RUN.glob("*.verdict-*"):
+        note.unlink()
+    with serving(("127.0.0.1", 8891), reply=milter):
+        assert call(sys.modules["hamail_agent_postfix"], "monitor", DEEP, **postfix_parameters(str(room))).code == 0
+        outages.make_all_due("/etc/postfix")
+        verdicts.append(verdict)
+        with mail_for(room, "anna", "bert", "anna", logins=logins):
+            verdicts.append(afterwards or verdict)
+            os.utime(room / "mail/queue/active", (1, 1))
+            yield
+
+
+@contextmanager
+def refusing_filter(room: Path) -> Iterator[None]:
+    """A content filter that listens, but cannot pass anything on."""
+    with serving(("127.0.0.1", 10024), b"220 filter\r\n", b"451 4.5.0 Cannot connect to port 10025\r\n"):
+        with mail_for(room, "anna", "anna", "anna"):
+            yield
 
 
 @contextmanager
@@ -396,8 +416,8 @@ CASES = {
     "wrong key on 465": Case("tls", "tls", "b.key", master=("mode=yes", "mode=yes -o smtpd_tls_key_file=ROOM/b.key")),
     "no TLS version": Case("tls", None, "587", "smtpd_tls_mandatory_protocols = <=TLSv1"),
     "wrong key for a name": Case(WARNING, WARNING, "b.key", "tls_server_sni_maps = hash:ROOM/names"),
-    "login socket": Case("login", None, "gone", "smtpd_sasl_path = private/gone"),
-    "login hidden": Case("login", None, "587", "smtpd_discard_ehlo_keywords = auth"),
+    "login socket": Case("sending", None, "gone", "smtpd_sasl_path = private/gone"),
+    "login hidden": Case("sending", None, "587", "smtpd_discard_ehlo_keywords = auth"),
     "login off": Case("mail", "mail", "587", master=("auth_enable=yes", "auth_enable=no")),
     "LMTP socket": Case("delivery", None, "private/gone", "virtual_transport = lmtp:unix:private/gone"),
     "no such transport": Case("delivery", "delivery", "dovcot", "virtual_transport = dovcot"),
@@ -441,6 +461,27 @@ CASES = {
     "milter rejects all": Case("mail", None, "reject", MILTER, during=lambda room: filtered(room, b"r", logins=True)),
     "milter discards all": Case("mail", None, "discard", MILTER, during=lambda room: filtered(room, b"d", logins=True)),
     "milter rejects spam": Case(WELL, None, main=MILTER, during=lambda room: filtered(room, b"r", logins=False)),
+    "milter rejects spam, but not a harmless mail": Case(
+        WELL, None, main=MILTER, during=lambda room: filtered(room, b"r", logins=False, before=b"c", afterwards=b"c")
+    ),
+    "milter begins to reject all": Case(
+        "mail", None, "8891", MILTER, during=lambda room: filtered(room, b"r", logins=False, before=b"c")
+    ),
+    "rule for every subject": Case(
+        "mail", "mail", "header_checks", "header_checks = regexp:{ {/^Subject:.*(x|)/ REJECT} }"
+    ),
+    "rule for every body": Case("mail", "mail", "body_checks", "body_checks = regexp:{ {/./ DISCARD} }"),
+    "rule for one subject": Case(WELL, WELL, main="header_checks = regexp:{ {/^Subject:.*meeting/ REJECT} }"),
+    "filter cannot pass mail on": Case(
+        "delivery", None, "10025", "content_filter = smtp:[127.0.0.1]:10024", during=refusing_filter
+    ),
+    "delivery command missing": Case(
+        None,
+        "delivery",
+        "/usr/bin/none",
+        "virtual_transport = local\nmailbox_command = /usr/bin/none -a $EXTENSION",
+        ("qmgr unix", "local unix - n n - - local\nqmgr unix"),
+    ),
     "frozen milter": Case("mail", None, "8891", MILTER, during=lambda room: frozen(room, 8891)),
     "frozen policy": Case("mail", None, "10023", ASKED_LAST, during=lambda room: frozen(room, 10023, answer=DUNNO)),
     "policy ignores the test": Case(WARNING, None, "10023", ASKED_LAST, during=lambda room: frozen(room, 10023)),
@@ -448,14 +489,14 @@ CASES = {
         WARNING, None, "10023", ASKED_LAST, during=lambda room: frozen(room, 10023, answer=DUNNO, for_long=False)
     ),
     "saslauthd runs": Case(WELL, None, main=CYRUS, during=lambda room: saslauthd(room, alive=True)),
-    "saslauthd is dead": Case("login", None, "mux", CYRUS, during=lambda room: saslauthd(room, alive=False)),
+    "saslauthd is dead": Case("sending", None, "mux", CYRUS, during=lambda room: saslauthd(room, alive=False)),
     "Dovecot listens": Case(WELL, None, main=LMTP, during=lambda room: dovecot(room, socket_gone=False)),
     "Dovecot's socket is gone": Case(
         "delivery", None, "/lmtp", LMTP, during=lambda room: dovecot(room, socket_gone=True), cause="configuration"
     ),
     "Dovecot is down": Case("delivery", None, "/lmtp", LMTP, cause="temporary-failure"),
-    "password refused": Case(WARNING, None, "535", PASSWORD, during=relay),
-    "port blocked": Case(WARNING, None, "2525", RELAY, during=lambda room: mail_for(room, *ABROAD, sender="anna")),
+    "password refused": Case("sending", None, "535", PASSWORD, during=relay),
+    "port blocked": Case("sending", None, "2525", RELAY, during=lambda room: mail_for(room, *ABROAD, sender="anna")),
     "bounces for dead servers": Case(WELL, None, main=RELAY, during=lambda room: mail_for(room, *ABROAD)),
     "loopback only": Case("mail", None, "inet_interfaces", "inet_interfaces = 127.0.0.1"),
     "floating address only": Case(WELL, None, main=f"inet_interfaces = 127.0.0.1, {FLOATING}"),
