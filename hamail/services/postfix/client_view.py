@@ -49,6 +49,13 @@ def resolve(instance: PostfixInstance, address: str) -> Route:
     return Route()
 
 
+def own_route(instance: PostfixInstance, address: str) -> str:
+    """Return the transport:nexthop for an address in a domain with mailboxes, or "" for any other address."""
+    target, flags = resolve(instance, address)
+    target = (target.startswith("local:") and instance.value("mailbox_transport")) or target
+    return "" if flags & (FAILED | ALIAS_DOMAIN | FOREIGN_DOMAIN) else target
+
+
 def greet(talk: MailSession, entrance: Entrance | None) -> None:
     """Send EHLO, start TLS if it is offered, and check that users could log in. Raises NoAnswer or Trouble."""
     ask(talk, HELLO)
@@ -66,10 +73,10 @@ def greet(talk: MailSession, entrance: Entrance | None) -> None:
     hiding = ("sasl_exceptions_networks", "discard_ehlo_keyword_address_maps")
     expected = entrance.is_on("smtpd_sasl_auth_enable") and not any(entrance.is_on(f"smtpd_{key}") for key in hiding)
     # An additional port, such as that for a filter, often inherits the setting without being meant for logins.
-    for_users = entrance.port != SMTP_PORT and entrance.outage(Outage.LOGIN)
+    for_users = entrance.port != SMTP_PORT and entrance.outage(Outage.SENDING)
     if expected and for_users and talk.offers("ENHANCEDSTATUSCODES") and not talk.offers("AUTH"):
         reason = f"{talk.endpoint} offers no login, although smtpd_sasl_auth_enable is set"
-        raise Trouble("configuration", reason, Outage.LOGIN)
+        raise Trouble("configuration", reason, Outage.SENDING)
 
 
 def ask(talk: MailSession, command: str) -> str:

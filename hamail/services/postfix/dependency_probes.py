@@ -3,10 +3,12 @@
 The services are probed in parallel, so the whole check takes only as long as the slowest one.
 """
 
+import re
 import socket
 import struct
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 from threading import Thread
 from typing import NamedTuple
@@ -16,6 +18,7 @@ from hamail.ocf.commands import run
 from hamail.services.base.mail_agent_helpers import is_taken
 from hamail.system.mail_socket import connect
 from hamail.system.processes import boottime_s
+from hamail.system.programs import read_head
 
 RESOLV_CONF = Path("/etc/resolv.conf")
 DNS_PORT = 53
@@ -26,6 +29,11 @@ DNS_QUESTION = struct.pack(">HHHHHH", DNS_ID, 0x0100, 1, 0, 0, 0) + b"\0" + stru
 # OpenDMARC would close the connection if an action or step that it needs were not offered.
 SMFIC_OPTNEG = struct.pack(">IcIII", 13, b"O", 6, 0x1FF, 0x1FFFFF)  # 13 is the packet's length.
 SMFIC_QUIT = struct.pack(">Ic", 1, b"Q")
+POLICY_REQUEST = (
+    b"request=smtpd_access_policy\nprotocol_state=RCPT\nprotocol_name=ESMTP\nclient_address=127.0.0.1\n"
+    b"client_name=localhost\nhelo_name=localhost\nsender=\nrecipient=postmaster@localhost\ninstance=hamail\n"
+    b"reverse_client_name=localhost\nqueue_id=\nrecipient_count=0\nsize=0\nsasl_method=\nsasl_username=\n\n"
+)
 SASL_S, CONNECT_S = 1.0, 3.0
 
 
@@ -48,11 +56,6 @@ class Late(str):
     __slots__ = ()
 
 
-def first_failing(helpers: Sequence[Dependency], seconds: float) -> tuple[str, str]:
-    """Return (fault code, error message) for the first dependency that fails, or ("", "") if all work."""
-    return next(((helper.cause, problem) for helper, problem in failing(helpers, seconds).items()), ("", ""))
-
-
 def failing(helpers: Sequence[Dependency], seconds: float) -> dict[Dependency, str]:
     """Probe all dependencies, and return the error message of each one that fails.
 
@@ -61,10 +64,10 @@ def failing(helpers: Sequence[Dependency], seconds: float) -> dict[Dependency, s
     problems: dict[Dependency, str] = {}
 
     def ask(helper: Dependency) -> None:
-        try:
-            problems[helper] = helper.probe()
-        except Exception:  # noqa: BLE001 - A probe that crashes is no evidence against the service.
-            problems[helper] = ""
+        problem = ""
+        with suppress(Exception):  # A probe that crashes is no evidence against the service.
+            problem = helper.probe()
+        problems[helper] = problem
 
     threads = [Thread(target=ask, args=(helper,), daemon=True) for helper in helpers]
     end_s = boottime_s() + seconds
@@ -76,59 +79,79 @@ def failing(helpers: Sequence[Dependency], seconds: float) -> dict[Dependency, s
     return {h: problem for h in helpers if (problem := problems.get(h, Late(f"{h.name} {late}")))}
 
 
-def milter_dependency(places: Sequence[str], seconds: float) -> Dependency:
-    """Return a Dependency whose probe greets a milter as Postfix would, at the endpoints in `places`."""
+def filter_dependency(what: str, setting: str, places: Sequence[str], seconds: float) -> Dependency:
+    """Return a Dependency whose probe talks to a "milter" or a "policy service" as Postfix would."""
+    milter = what == "milter"
 
     def silence(endpoint: str) -> str:
         try:
-            with _connect(endpoint, seconds) as link:
-                link.sendall(SMFIC_OPTNEG)
-                answer = link.recv(64)
-                with suppress(OSError):
-                    link.sendall(SMFIC_QUIT)
-        except TimeoutError:
-            return Late(f"the milter {endpoint} accepts connections, but does not answer")
+            with connect_to(endpoint, seconds) as link:
+                link.sendall(SMFIC_OPTNEG if milter else POLICY_REQUEST)
+                answer = link.recv(4096)
+                if milter:
+                    with suppress(OSError):
+                        link.sendall(SMFIC_QUIT)
+        except (TimeoutError, BlockingIOError):
+            return Late(f"the {what} {endpoint} accepts connections, but does not answer")
         except OSError as error:
-            return f"the milter {endpoint} cannot be reached: {error.strerror or error}"
-        return "" if answer else f"the milter {endpoint} closes the connection without an answer"
+            return f"the {what} {endpoint} cannot be reached: {error.strerror or error}"
+        # A policy service hangs up on a request that it does not like.
+        return "" if answer or not milter else f"the milter {endpoint} closes the connection without an answer"
 
-    return Dependency("milter", f"the milter {places[-1]}", lambda: _probe_endpoints(places, silence))
+    return Dependency("milter", f"the {what} {places[-1]}", lambda: _probe_endpoints(places, silence), setting)
 
 
-def listener_dependency(cause: str, what: str, places: Sequence[str], seconds: float = CONNECT_S) -> Dependency:
+def listener_dependency(cause: str, what: str, places: Sequence[str], setting: str = "") -> Dependency:
     """Return a Dependency whose probe only checks that a program listens, because a query might change data."""
 
     def silence(endpoint: str) -> str:
         try:
             # A local port is tested without a connection, which would be logged and would occupy a process.
             if not (endpoint.startswith("127.") and endpoint[-1].isdigit() and is_taken(endpoint)):
-                _connect(endpoint, seconds).close()
+                connect_to(endpoint, CONNECT_S).close()
         except OSError as error:
             text = f"{what} {endpoint} cannot be reached: {error.strerror or error}"
             return Late(text) if isinstance(error, TimeoutError | BlockingIOError) else text
         return ""
 
-    return Dependency(cause, f"{what} {places[-1]}", lambda: _probe_endpoints(places, silence))
+    return Dependency(cause, f"{what} {places[-1]}", lambda: _probe_endpoints(places, silence), setting)
 
 
-def is_dovecot_unreachable(sasl: str, queue: str) -> bool:
-    """True if Dovecot's SASL socket does not answer.
+def blocklist_dependency(site: str, keys: Sequence[str]) -> Dependency:
+    """Return a Dependency that fails if a DNS blocklist, given as zone or zone=replies, lists all of `keys`."""
+    zone, _, wanted = site.partition("=")
+    name = "the blocklist at " + ".".join(zone.split(".")[-2:])  # The zone may begin with a secret.
+
+    def probe() -> str:
+        for key in keys:  # The error for a key that is not listed ends the probe, which then passes.
+            if not _matches_reply(reply := socket.gethostbyname(f"{key}.{zone.rstrip('.')}."), wanted):
+                return ""
+        return f"{name} lists everybody, with the reply {reply}. Remove it, or use a name server that it accepts"
+
+    return Dependency("configuration", name, probe)
+
+
+def _matches_reply(reply: str, wanted: str) -> bool:
+    """True if an address matches a pattern such as 127.0.0.[2;4..7]. An empty pattern matches every address."""
+    parts = (re.findall(r"(\d+)(?:\.\.(\d+))?", part) for part in re.findall(r"\[.*?\]|\d+", wanted))
+    pairs = zip(map(int, reply.split(".")), parts, strict=False)
+    return all(any(int(low) <= number <= int(high or low) for low, high in spans) for number, spans in pairs)
+
+
+def dovecot_problem(sasl: str, queue: str) -> str:
+    """Return an error message if Dovecot's SASL socket does not answer, or else "".
 
     In that state, an SMTP connection can make smtpd exit, and Postfix then waits a minute before restarting smtpd.
     """
-    return bool(sasl and failing([listener_dependency("", "", possible_endpoints(sasl, queue), SASL_S)], SASL_S))
+    helper = listener_dependency("", "Dovecot's socket for logins", possible_endpoints(sasl, queue))
+    return failing([helper] if sasl else [], SASL_S).get(helper, "")
 
 
 def _probe_endpoints(places: Sequence[str], probe: Callable[[str], str]) -> str:
     """Probe the endpoints in `places`. Return "" if any answers, or else the error of the first existing endpoint."""
     existing = [place for place in places if not place.startswith("/") or Path(place).exists()] or places[-1:]
-    first_problem = ""
-    for place in existing:
-        problem = probe(place)
-        if not problem:
-            return ""
-        first_problem = first_problem or problem
-    return first_problem
+    problems = list(takewhile(bool, map(probe, existing)))
+    return problems[0] if len(problems) == len(existing) else ""
 
 
 def table_dependency(postmap: str, folder: str, name: str, seconds: float) -> Dependency:
@@ -149,36 +172,29 @@ def table_dependency(postmap: str, folder: str, name: str, seconds: float) -> De
 
 def dns_dependencies(seconds: float) -> list[Dependency]:
     """Return a single Dependency that passes if any name server answers, or [] if no name server is configured."""
-    try:
-        lines = [line.split() for line in RESOLV_CONF.read_text().splitlines()]
-    except OSError:
-        return []
-    servers = [words[1] for words in lines if len(words) > 1 and words[0] == "nameserver"]
+    servers = re.findall(r"(?m)^[ \t]*nameserver[ \t]+(\S+)", read_head(RESOLV_CONF))
 
     def silence() -> str:
-        if any(_name_server_answers(server, seconds / len(servers)) for server in servers):
-            return ""
-        return f"no name server answers ({', '.join(servers)})"
+        answered = any(_name_server_answers(server, seconds / len(servers)) for server in servers)
+        return "" if answered else Late(f"no name server answers ({', '.join(servers)})")
 
     return [Dependency("resolver", "the name server", silence)] if servers else []
 
 
 def _name_server_answers(server: str, seconds: float) -> bool:
     """True if the name server sends any answer, even a refusal."""
-    address, _, zone = server.partition("%")
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    target = (server if zone else address, DNS_PORT)
+    family = socket.AF_INET6 if ":" in server else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as link:
             link.settimeout(seconds)
-            link.connect(target)
+            link.connect((server, DNS_PORT))
             link.send(DNS_QUESTION)
             return link.recv(512)[:2] == DNS_QUESTION[:2]
     except OSError:
         return False
 
 
-def _connect(endpoint: str, seconds: float) -> socket.socket:
+def connect_to(endpoint: str, seconds: float) -> socket.socket:
     if endpoint.startswith("/"):
         return connect(endpoint, seconds)
     host, _, port = endpoint.rpartition(":")

@@ -35,7 +35,6 @@ from hamail.services.postfix.settings import (
     MasterService,
     PostfixInstance,
     read_instance,
-    read_main,
     read_master_cf,
     read_settings_in_use,
     read_table_types,
@@ -101,7 +100,8 @@ def _find_crash_loop(instance: RunningPostfix) -> FoundCause:
 
 
 def _find_failing_dependency(instance: RunningPostfix) -> FoundCause:
-    return dependency_probes.first_failing(list_dependencies(instance.folder, instance.queue), DEPENDENCIES_TIMEOUT_S)
+    found = dependency_probes.failing(list_dependencies(instance.folder, instance.queue), DEPENDENCIES_TIMEOUT_S)
+    return next(((helper.cause, problem) for helper, problem in found.items()), NO_CAUSE)
 
 
 def list_dependencies(folder: str, queue: str) -> list[dependency_probes.Dependency]:
@@ -112,20 +112,20 @@ def list_dependencies(folder: str, queue: str) -> list[dependency_probes.Depende
     postmap = require_program("postmap")
     # The DNS probe comes first, because many other dependencies fail if DNS fails.
     found = dependency_probes.dns_dependencies(PROBE_TIMEOUT_S)
-    for spec in sorted(milters):
-        found.append(dependency_probes.milter_dependency(place(spec), PROBE_TIMEOUT_S)._replace(setting=spec))
-    for spec in sorted(set(POLICIES.findall(text))):
-        policy = dependency_probes.listener_dependency("milter", "the policy service", place(spec))
-        found.append(policy._replace(setting=spec))
+    for what, specs in (("milter", milters), ("policy service", set(POLICIES.findall(text)))):
+        found += [dependency_probes.filter_dependency(what, one, place(one), PROBE_TIMEOUT_S) for one in sorted(specs)]
     for name in sorted(set(TABLES.findall(text))):
-        found.append(dependency_probes.table_dependency(postmap, folder, name, PROBE_TIMEOUT_S))
+        if table := re.match(r"socketmap:(unix:[^:]+)", name):  # postmap would not look in the queue folder.
+            found.append(dependency_probes.listener_dependency("database", "the table", place(table[1]), name))
+        else:
+            found.append(dependency_probes.table_dependency(postmap, folder, name, PROBE_TIMEOUT_S))
     return found[:DEPENDENCIES_MAX]
 
 
 def _find_full_storage(instance: RunningPostfix) -> FoundCause:
     """Report a fault if the queue's disk has less free space than Postfix needs: 1.5 times the maximum message size."""
-    values = read_main(ProgramRunner(POSTCONF_S), instance.folder, "message_size_limit", "queue_minfree")
-    numbers = {name: int(value) for name, value in values.items() if value.isdigit()}
+    values = configured_instance(instance.folder).settings
+    numbers = {name: int(value) for name, value in values.items() if value.isdecimal()}
     least = max(numbers.get("queue_minfree", 0), numbers.get("message_size_limit", MESSAGE_SIZE) * 3 // 2)
 
     def look() -> str:
@@ -141,7 +141,7 @@ def _find_full_storage(instance: RunningPostfix) -> FoundCause:
 
 def _find_exhausted_process_limit(instance: RunningPostfix) -> FoundCause:
     """Find an SMTP service that has reached its process limit. A limit of 0 means unlimited."""
-    configured = read_instance(ProgramRunner(POSTCONF_S), instance.folder, "default_process_limit")
+    configured = configured_instance(instance.folder)
     running = Counter(_service_and_program(process) for process in instance.processes)
     for service in configured.services_running("smtpd"):
         limits = (service.process_limit, configured.value("default_process_limit"))
@@ -167,12 +167,11 @@ def _service_and_program(process: Process) -> tuple[str, str]:
     return argv[argv.index("-n") + 1] if "-n" in argv[:-1] else program, program
 
 
-def journal_warnings(unit: str, since_s: float = LOG_WINDOW_S) -> list[str]:
+def journal_warnings(unit: str) -> list[str]:
     """Return the latest warnings in the journal of a unit, the newest last."""
     command = ("journalctl", "--no-pager", "-q", "-o", "cat", "-n", str(LOG_LINES), "-p", "warning")
-    return (
-        mail_agent_helpers.log_lines(*command, "--since", f"@{time.time() - since_s:.3f}", "-u", unit) if unit else []
-    )
+    scope = ("--since", f"@{time.time() - LOG_WINDOW_S:.3f}", "-u", unit)
+    return mail_agent_helpers.log_lines(*command, *scope) if unit else []
 
 
 def recent_warnings(instance: RunningPostfix, since_s: float) -> list[str]:
@@ -215,20 +214,9 @@ def last_warning(unit: str) -> str:
 ANY_QUERY = ("-q", "x", "static:x")
 # The file name suffix that postmap gives to each type of compiled table.
 COMPILED_TABLE_SUFFIXES = {"hash": ".db", "btree": ".db", "lmdb": ".lmdb", "cdb": ".cdb"}
-UNCOMPILED_TABLE_TYPES = (
-    "cidr",
-    "pcre",
-    "regexp",
-    "texthash",
-    "ldap",
-    "memcache",
-    "mongodb",
-    "mysql",
-    "pgsql",
-    "sqlite",
-)
+OTHER_TABLE_TYPES = ("cidr", "pcre", "regexp", "texthash", "ldap", "memcache", "mongodb", "mysql", "pgsql", "sqlite")
 TABLE_FILE = re.compile(
-    rf"(?<![\w/.-])({'|'.join((*COMPILED_TABLE_SUFFIXES, *UNCOMPILED_TABLE_TYPES))}):(/(?!/)[^\s,{{}}$]+)(?![^\s,}}])"
+    rf"(?<![\w/.-])({'|'.join((*COMPILED_TABLE_SUFFIXES, *OTHER_TABLE_TYPES))}):(/(?!/)[^\s,{{}}$]+)(?![^\s,}}])"
 )
 
 
@@ -295,9 +283,7 @@ def source_address_problem(folder: str, floating: Sequence[str], seconds: float)
     `floating` lists the group's floating addresses, which are allowed. If it is empty, nothing is checked.
     """
     for name, value in settings_in_use(folder, seconds).items() if floating else ():
-        if name.rpartition("/")[2] in ("smtp_bind_address", "smtp_bind_address6") and _is_foreign_address(
-            value, floating
-        ):
+        if name.endswith(("smtp_bind_address", "smtp_bind_address6")) and _is_foreign_address(value, floating):
             return f"{name} is {value}, which is neither an address of this group nor one of this server"
     return ""
 
@@ -305,15 +291,10 @@ def source_address_problem(folder: str, floating: Sequence[str], seconds: float)
 def _is_foreign_address(value: str, floating: Sequence[str]) -> bool:
     try:
         address = ipaddress.ip_address(value.strip("[]"))
-    except ValueError:
-        return False
-    if str(address) in floating:
-        return False
-    try:
         with socket.socket(socket.AF_INET if address.version == 4 else socket.AF_INET6, socket.SOCK_DGRAM) as probe:
             probe.bind((str(address), 0))
-    except OSError as error:
-        return error.errno == errno.EADDRNOTAVAIL
+    except (ValueError, OSError) as error:
+        return isinstance(error, OSError) and error.errno == errno.EADDRNOTAVAIL and str(address) not in floating
     return False
 
 
@@ -380,7 +361,7 @@ def measure_queue(queue: str) -> Values:
     counts, sample, unfinished = dict.fromkeys(QUEUE_COUNT_LIMITS_S, 0), [], set()
     for name, seconds in QUEUE_COUNT_LIMITS_S.items():
         end_s = time.monotonic() + seconds
-        for path in _queue_files(f"{queue}/{name}"):
+        for path in queue_files(f"{queue}/{name}"):
             counts[name] += 1
             if counts[name] <= OPENED_MAX:
                 sample.append(path)
@@ -397,11 +378,11 @@ def measure_queue(queue: str) -> Values:
     ]
 
 
-def _queue_files(folder: str) -> Iterator[str]:
+def queue_files(folder: str) -> Iterator[str]:
     with suppress(FileNotFoundError, NotADirectoryError), os.scandir(folder) as entries:
         for entry in entries:
             if entry.is_dir(follow_symlinks=False):
-                yield from _queue_files(entry.path)
+                yield from queue_files(entry.path)
             elif entry.is_file(follow_symlinks=False):
                 yield entry.path
 

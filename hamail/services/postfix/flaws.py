@@ -13,10 +13,11 @@ from typing import NamedTuple
 
 from hamail.ocf import saved_state
 from hamail.ocf.codes import Outage
+from hamail.ocf.commands import require_program, run
 from hamail.ocf.trouble import Trouble
 from hamail.ocf.unmounted_paths import is_below, is_missing
 from hamail.services.base.listen_addresses import is_loopback
-from hamail.services.postfix.diagnose import COMPILED_TABLE_SUFFIXES, TABLE_FILE
+from hamail.services.postfix.diagnose import COMPILED_TABLE_SUFFIXES, POSTCONF_S, TABLE_FILE
 from hamail.services.postfix.settings import PREFERRED_PORTS, Listener, PostfixInstance, split_list_value
 from hamail.system.key_pairs import key_note
 from hamail.system.mail_client import split_endpoint
@@ -28,8 +29,21 @@ LOGGED_IN, TRUSTED = "permit_sasl_authenticated", "permit_mynetworks"
 # The services without which no mail is accepted or delivered, by the settings that name them.
 CORE_SERVICES = {"cleanup": Outage.MAIL, "rewrite": Outage.MAIL, "queue": Outage.DELIVERY}
 MAILBOX_LIMITS = {"local": "mailbox_size_limit", "virtual": "virtual_mailbox_limit"}
+# The keys for blocklists of addresses and of names: the one that RFC 5782 forbids them to list, and a harmless one.
+UNLISTED_ADDRESSES = ("1.0.0.127", "4.0.41.198")
+UNLISTED_NAMES = ("invalid", "iana.org")
+# Pairs of ordinary lines of a mail. A rule that refuses both lines of a pair refuses every mail.
+ORDINARY_LINES = {
+    "header_checks": (
+        ("Subject: Our meeting", "Subject: 17 Fotos"),
+        ("Received: from a.iana.org (a.iana.org [192.0.43.8])", "Received: by b.ripe.net with ESMTPS id 4Xw"),
+        ("Message-ID: <4Xw.17@iana.org>", "Message-Id: <ca9f@ripe.net>"),
+    ),
+    "body_checks": (("See you tomorrow.", "17 Fotos"),),
+}
 _RESTRICTION = re.compile(r"(permit|reject|defer|check|warn|sleep)[a-z_]*")
 _TAKES_A_WORD = re.compile(r"sleep|(reject|permit)_(rbl|rhsbl|dnswl|rhswl)\w*")
+_DROPS = re.compile(r"reject|discard", re.I)
 _REFUSING_ACTION = re.compile(r"[45]\d\d|defer|reject|tempfail|shutdown|quarantine", re.I)
 
 
@@ -39,6 +53,7 @@ class Entrance(NamedTuple):
     listener: Listener
     port: int
     own: Mapping[str, str]
+    chroot: bool
 
     def is_on(self, name: str) -> bool:
         return self.own.get(name, "").lower() not in {"", "no", "none"}
@@ -55,6 +70,34 @@ class Entrance(NamedTuple):
             words = split_list_value(self.own.get(name, ""))
             yield name, words[: next((at + 1 for at, word in enumerate(words) if word.lower() in final), None)]
 
+    def is_screened_by(self, test: str) -> bool:
+        """True if postscreen turns away the clients that fail this test."""
+        return bool(self.listener.delay_s) and self.own.get(f"postscreen_{test}_action") in {"enforce", "drop"}
+
+    def blocklists(self) -> Iterator[tuple[str, Sequence[str], Outage | None]]:
+        """Yield each DNS blocklist that can refuse a client on its own, with the keys that it must not list."""
+        outage = self.outage(Outage.MAIL) if self.port == SMTP_PORT or self.listener.proxy else None
+        for _, words in self.restrictions():
+            for before, word, site in zip(["", *words], words, words[1:], strict=False):
+                if word.startswith(("reject_rbl", "reject_rhsbl")) and before != "warn_if_reject":
+                    allowed = "permit_dnswl_client" in words[: words.index(word)]
+                    yield site, UNLISTED_NAMES if "rhsbl" in word else UNLISTED_ADDRESSES, None if allowed else outage
+        sites = self.own["postscreen_dnsbl_sites"] if self.is_screened_by("dnsbl") else ""
+        for site, _, weight in (entry.partition("*") for entry in split_list_value(sites)):
+            points, threshold = weight or "1", self.own["postscreen_dnsbl_threshold"]
+            if points.isdecimal() and threshold.isdecimal() and int(points) >= int(threshold):
+                yield site, UNLISTED_ADDRESSES, None if "*-" in sites else outage
+
+    def saslauthd(self, instance: PostfixInstance) -> str:
+        """Return the path of saslauthd's socket if all logins depend on it, or else ""."""
+        if not self.is_on("smtpd_sasl_auth_enable") or self.own["smtpd_sasl_type"] != "cyrus":
+            return ""
+        folders = (self.own["cyrus_sasl_config_path"] or f"{instance.folder}/sasl").split(":")
+        texts = (read_head(Path(folder, self.own["smtpd_sasl_path"] + ".conf")) for folder in (*folders, "/etc/sasl2"))
+        options = dict(re.findall(r"(?m)^(\w+):[ \t]*(.*\S)", next(filter(None, texts), "")))
+        path = (instance.queue if self.chroot else "") + options.get("saslauthd_path", "/var/run/saslauthd/mux")
+        return path if options.get("pwcheck_method") == "saslauthd" else ""
+
 
 def entrances(instance: PostfixInstance) -> Iterator[Entrance]:
     behind = [service for service in instance.services if service.kind == "pass"]
@@ -63,7 +106,8 @@ def entrances(instance: PostfixInstance) -> Iterator[Entrance]:
         if any(one.everywhere or one.proxy or not is_loopback(split_endpoint(one.endpoint)[0]) for one in found):
             name = instance.value("smtpd_service_name", service) if service.command == "postscreen" else ""
             smtpd = next((other for other in behind if other.name == name), service)
-            yield Entrance(found[0], split_endpoint(found[0].endpoint)[1], instance.settings | smtpd.options)
+            own = instance.settings | smtpd.options
+            yield Entrance(found[0], split_endpoint(found[0].endpoint)[1], own, smtpd.chroot)
 
 
 def outage_without(instance: PostfixInstance, needed: str) -> Outage | None:
@@ -86,6 +130,9 @@ def restriction_flaws(instance: PostfixInstance) -> Iterator[Trouble]:
     smtpd = Path(instance.value("daemon_directory"), "smtpd").read_bytes()
     classes = split_list_value(instance.value("smtpd_restriction_classes"))
     lists = [(name, words, entrance) for entrance in entrances(instance) for name, words in entrance.restrictions()]
+    for screened in (one for one in entrances(instance) if one.is_screened_by("denylist")):
+        if set(words := split_list_value(screened.own["postscreen_access_list"])) <= {TRUSTED, "reject"}:
+            lists.append(("postscreen_access_list", words, screened))
     for name, words, entrance in (*lists, *((name, split_list_value(instance.value(name)), None) for name in classes)):
         outage, lower = entrance.outage(Outage.MAIL) if entrance else None, [word.lower() for word in words]
         own_classes = split_list_value(entrance.own["smtpd_restriction_classes"]) if entrance else classes
@@ -110,11 +157,40 @@ def _lets_nobody_in(entrance: Entrance, words: Sequence[str]) -> bool:
     return ways_in <= useless
 
 
+def content_rule_flaws(instance: PostfixInstance, unmounted: Sequence[str]) -> Iterator[Trouble]:
+    """Find a rule for headers or bodies that matches every mail, as a stray `|` in a pattern does."""
+    for name, pairs in ORDINARY_LINES.items():
+        tables = split_list_value(instance.value(name))
+        files = [Path(path) for _, path in TABLE_FILE.findall(instance.value(name))]
+        note = f"postfix-{instance.folder}.{name}"
+        if not tables or any(is_below(str(file), unmounted) for file in files):
+            continue
+        if saved_state.cached_result(note, *files) == instance.value(name):
+            continue
+        mark, actions = saved_state.fingerprint(*files), {}
+        for table in reversed(tables):  # The first table that matches decides.
+            actions |= look_up(instance, table, [line for pair in pairs for line in pair])
+        refused = (one for one, other in pairs if all(_DROPS.match(actions.get(line, "")) for line in (one, other)))
+        if line := next(refused, ""):
+            text = f"{name} = {instance.value(name)} gives {actions[line]!r} for ordinary lines such as {line!r}"
+            yield Trouble("configuration", text, Outage.MAIL)
+        else:
+            saved_state.cache_result(note, instance.value(name), mark)
+
+
+def look_up(instance: PostfixInstance, table: str, keys: Sequence[str]) -> dict[str, str]:
+    """Return the value of each key that the table knows. Raises Failure."""
+    query = (require_program("postmap"), "-c", instance.folder, "-q", "-", table)
+    found = run(query, POSTCONF_S, "".join(f"{key}\n" for key in keys).encode()).stdout
+    return dict(re.findall(r"(?m)^(.*?)\t(.*)", found))
+
+
 def mailbox_route(settings: Mapping[str, str]) -> str:
     """Return the transport:nexthop that leads to the users' mailboxes, or "" if the settings do not show one."""
     if settings.get("virtual_mailbox_domains"):
         return settings["virtual_transport"]
-    return settings.get("mailbox_transport") or (settings["local_transport"] if settings.get("home_mailbox") else "")
+    is_local = settings.get("home_mailbox") or settings.get("mailbox_command")
+    return settings.get("mailbox_transport") or (settings["local_transport"] if is_local else "")
 
 
 def service_flaws(instance: PostfixInstance, route: str, unmounted: Sequence[str]) -> Iterator[Trouble]:
@@ -134,6 +210,10 @@ def service_flaws(instance: PostfixInstance, route: str, unmounted: Sequence[str
         for program in (Path(instance.value("daemon_directory"), service.command), Path(service.program or "/")):
             if program.is_absolute() and is_missing(str(program), unmounted):
                 yield Trouble("configuration", f"the service {name} in master.cf needs the missing {program}", outage)
+        command = instance.value("mailbox_command", service).partition(" ")[0] if service.command == "local" else ""
+        command = f"/usr/bin/{command}" if command in ("procmail", "maildrop") else command
+        if re.fullmatch(r"/[\w./+-]+", command) and is_missing(command, unmounted):
+            yield Trouble("configuration", f"mailbox_command needs the missing {command}", outage)
         if name in split_list_value(instance.value("defer_transports")):
             yield Trouble("configuration", f"defer_transports keeps all mail for {name} in the queue", outage)
         limit = instance.value(setting := MAILBOX_LIMITS.get(service.command, ""), service)
