@@ -14,7 +14,6 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from hamail.ocf import measurements, saved_state, start_guard, systemd_units, unmounted_paths, unresponsive
 from hamail.ocf.agent import Action, Agent, Call
@@ -31,16 +30,14 @@ from hamail.services.base.mail_agent_helpers import (
     REFUSED_RETRY_S,
     MailServerProfile,
     ProgramRunner,
-    cause_in_log,
 )
 from hamail.services.dovecot import diagnose
 from hamail.services.dovecot import settings as dovecot_settings
 from hamail.services.dovecot.diagnose import RunningDovecot, fail_on_crash_loop, find_hidden_trouble, find_trouble
-from hamail.services.dovecot.login import PasswordRefused, ServerFault, logged_in, open_inbox, pop3_command
+from hamail.services.dovecot.login import Account, PasswordRefused, open_inbox, pop3_command
 from hamail.services.dovecot.settings import CONFIG, LISTENER_KEYS, PROTOCOLS, STOCK_BASE, ConfigBlock, Listener
 from hamail.services.dovecot.stale_locks import finish_search, mail_store_folder, remove_stale_locks
-from hamail.services.dovecot.tls_check import check_tls
-from hamail.services.dovecot.user_check import UserCheck
+from hamail.services.dovecot.troubles import troubles_of, troubles_within
 from hamail.services.filesystem import restore_detection
 from hamail.services.mail import digests
 from hamail.system.mail_client import (
@@ -82,11 +79,7 @@ LOG_DRAIN_S = 0.02
 LOG_WAIT_S = 0.5
 STRAY_SEARCH_S = 10.0
 STRAY_EVERY_S = 300.0
-USER_CHECK_S = 14.0
 FLAW_SEARCH_S = 4.0
-TLS_EVERY_S = 600.0
-ROUND_TRIP_EVERY_S = 300.0
-ROUND_TRIP_STEP_S = 8.0
 PASSWD_FILE = Path("/etc/passwd")
 
 SERVER = MailServerProfile(
@@ -487,24 +480,18 @@ def check_service(call: Call, settings: DovecotSettings, master: Process) -> Non
     unresponsive.record_answer(SERVER.note_name(call))
     if deep:
         running = running_instance(call, settings)
-        found += troubles_of(partial(check_round_trip, call, settings)) if not found else []
+        if call.text("probe_address") and not found:
+            found += troubles_of(partial(check_round_trip, call, settings))
         found += find_client_troubles(call, settings, running)
         if outage := next((one for one in found if one.outage), None):
             raise outage
-        cause, detail = find_hidden_trouble(running, call.remaining_s(SEARCH_RESERVE_S))
+        user_found = bool(read_note(f"{SERVER.note_name(call)}.served"))
+        cause, detail = find_hidden_trouble(running, call.remaining_s(SEARCH_RESERVE_S), user_found)
         if cause:
             raise SERVER.trouble_with_cause(call, cause, detail)
         if found:
             raise found[0]
         search_stray_mail_if_due(call)
-
-
-def troubles_of(check: Callable[[], object]) -> list[Trouble]:
-    try:
-        check()
-    except Trouble as trouble:
-        return [trouble]
-    return []
 
 
 def judge_bad_answer(call: Call, settings: DovecotSettings, master: Process, error: NoAnswer, greeted: bool) -> Failure:
@@ -529,88 +516,26 @@ def judge_bad_answer(call: Call, settings: DovecotSettings, master: Process, err
 def find_client_troubles(
     call: Call, settings: DovecotSettings, running: RunningDovecot, error: NoAnswer | None = None, greeted: bool = True
 ) -> list[Trouble]:
-    """Check TLS, and that real users are served. `error` is from a greeting or login that has just failed."""
-    name, socket = SERVER.note_name(call), f"{settings.base}/config"
-    if not Path(socket).is_socket():
-        return []
-    # Only a new config process reads certificates and listeners again, so TLS is rarely checked while that one lives.
-    loaded = f"{[p.pid for p in running.processes if program_name(p) == 'config']} {boottime_s() // TLS_EVERY_S}"
+    """Check that clients are served. `error` is from a greeting or login that has just failed."""
+    from hamail.services.dovecot.client_checks import ClientChecks
 
-    def tls() -> None:
-        if error or read_note(f"{name}.tls") != loaded:
-            listeners = settings.listeners
-            with suppress(Failure):
-                listeners = read_settings(call).listeners
-            saved_state.delete_note(f"{name}.tls")
-            if check_tls(listeners, socket):
-                write_note(f"{name}.tls", loaded)
-
-    def users() -> None:
-        imap = f"{settings.libexec}/imap" if any(one.protocol == "imap" for one in settings.listeners) else ""
-        check = UserCheck(running, socket, imap, f"{name}.users", call.text("probe_user"), seconds)
-        check.run("" if error else loaded)
-        if greeted and error and (isinstance(error, ServerFault) or error.kind is NoAnswerKind.BROKEN):
-            errors = diagnose.logged_errors(socket, mail_agent_helpers.CRASH_LOG_WINDOW_S)
-            # The account's own data is fine, so the fault is in a step that all logins share.
-            if errors and cause_in_log(errors)[0] not in diagnose.BUSY and check.opens(check.test_account):
-                raise Trouble("configuration", f"Dovecot runs, but nobody can log in: {errors[-1]}", Outage.LOGIN)
-
-    found = troubles_of(tls)
-    seconds = min(USER_CHECK_S, call.remaining_s(SEARCH_RESERVE_S))
-    if any(one.protocol in {"imap", "pop3"} for one in settings.listeners):
-        found += troubles_within(seconds, users)
-    return found
-
-
-def troubles_within(seconds: float, check: Callable[[], object]) -> list[Trouble]:
-    """Run a check in a child process, because storage may hang. A check that fails or hangs has found nothing."""
-    with suppress(ProbeFailed, ProbeHung):
-        return decode_troubles(run_with_deadline(partial(encode_troubles, check), seconds))
-    return []
-
-
-def encode_troubles(check: Callable[[], object]) -> str:
-    """Run a check, and return its result in a form that can be passed to another process."""
-    return json.dumps([(one.cause, one.reason, one.outage) for one in troubles_of(check)])
-
-
-def decode_troubles(text: str) -> list[Trouble]:
-    return [Trouble(cause, reason, outage and Outage(outage)) for cause, reason, outage in json.loads(text)]
+    name, account = SERVER.note_name(call), call.text("probe_user")
+    checks = ClientChecks(running, settings.base, settings.libexec, name, account, error, greeted)
+    return checks.run(call.remaining_s(SEARCH_RESERVE_S))
 
 
 def check_round_trip(call: Call, settings: DovecotSettings) -> None:
-    """Send a test mail or look for it, if that is due. Raise Trouble if the last two have failed."""
-    address, name = call.text("probe_address"), SERVER.note_name(call)
-    if not address:
-        return
+    from hamail.services.dovecot.client_checks import advance_round_trip
+
     if not call.text("probe_user"):
         raise Trouble("configuration", "probe_address is set, but no test mail is sent, because probe_user is not")
-    fresh = {"occasion": f"{call.epoch} {address}", "due_s": 0, "failures": 0, "sent": None}
 
-    def load() -> dict[str, Any]:
-        saved = json.loads(read_note(f"{name}.trip") or "{}")
-        return saved if saved.get("occasion") == fresh["occasion"] else fresh
+    def account() -> Account:
+        listener = login_listener(call, settings)
+        return Account(listener, call.text("probe_user"), read_probe_password(call), call.number("login_timeout"))
 
-    def save(**changes: object) -> None:
-        write_note(f"{name}.trip", json.dumps(load() | changes))
-
-    def step() -> None:
-        from hamail.services.dovecot.round_trip import RoundTrip
-
-        listener, sent, began_s = login_listener(call, settings), load()["sent"], time.time()
-        account = (call.text("probe_user"), read_probe_password(call), call.number("login_timeout"))
-        trip = RoundTrip(address, listener.protocol, lambda: logged_in(listener, *account))
-        if not sent:
-            save(due_s=boottime_s() + ROUND_TRIP_EVERY_S)  # If sending hangs, it is not repeated at once.
-            save(sent=(trip.send(), began_s), due_s=0)
-        elif trip.has_arrived(*sent):
-            save(sent=None, failures=0, due_s=boottime_s() + ROUND_TRIP_EVERY_S)
-
-    if boottime_s() >= load()["due_s"]:
-        for one in troubles_within(min(ROUND_TRIP_STEP_S, call.remaining_s(SEARCH_RESERVE_S)), step):
-            save(sent=None, due_s=0, failures=load()["failures"] + 1, trouble=(one.cause, one.reason, one.outage))
-    if load()["failures"] > 1:
-        raise decode_troubles(json.dumps([load()["trouble"]]))[0]
+    note, seconds = f"{SERVER.note_name(call)}.trip", call.remaining_s(SEARCH_RESERVE_S)
+    advance_round_trip(note, call.epoch, call.text("probe_address"), account, seconds)
 
 
 def search_stray_mail_if_due(call: Call) -> None:

@@ -52,9 +52,9 @@ def find_trouble(instance: RunningDovecot, seconds: float) -> FoundCause:
     return first_cause(searches, seconds)
 
 
-def find_hidden_trouble(instance: RunningDovecot, seconds: float) -> FoundCause:
+def find_hidden_trouble(instance: RunningDovecot, seconds: float, user_found: bool = False) -> FoundCause:
     """Search for faults that Dovecot's greeting does not reveal: a full disk, or an unresponsive user database."""
-    return first_cause((find_full_disk, lambda: _find_userdb_trouble(instance)), seconds)
+    return first_cause((find_full_disk, lambda: NO_CAUSE if user_found else _find_userdb_trouble(instance)), seconds)
 
 
 def fail_on_crash_loop(instance: RunningDovecot, answer: str, seconds: float) -> None:

@@ -2,9 +2,17 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import NamedTuple
 
 from hamail.services.dovecot.settings import Listener
 from hamail.system.mail_client import MailSession, NoAnswer, expect_imap_ok
+
+
+class Account(NamedTuple):
+    listener: Listener
+    user: str
+    password: str
+    seconds: float
 
 
 class PasswordRefused(NoAnswer):

@@ -146,6 +146,13 @@ def tcp_listeners(config: ConfigBlock, *protocols: str) -> list[Listener]:
     ]
 
 
+def sieve_listeners(config: ConfigBlock) -> list[Listener]:
+    """Return the ManageSieve listeners that this node can connect to, the most suitable one first."""
+    services = (one for one in config.child_blocks("service") if one.name == "managesieve-login")
+    found = (one for service in services for one in _service_listeners(config, service, "sieve"))
+    return sorted(found, key=_listener_rank) if "sieve" in config.list_value("protocols") else []
+
+
 def bound_addresses(config: ConfigBlock) -> list[tuple[str, int]]:
     """Return every host and port that Dovecot binds, including those of ManageSieve, doveadm and other services."""
     protocols = ("", *config.list_value("protocols"))

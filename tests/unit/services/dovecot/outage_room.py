@@ -9,11 +9,12 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
+from unittest.mock import patch
 
 from hamail.ocf import saved_state, unresponsive
-from hamail.services.dovecot import tls_check, user_check
+from hamail.services.dovecot import client_checks, real_logins, tls_check, user_probe
 from tests.unit.services.support import call, load, meta, sh, until
 
 ROOM = Path(sys.argv[1])
@@ -152,6 +153,30 @@ FAULTS: dict[str, Callable[[], object]] = {
     "first uid": add("first_valid_uid = 500"),
     "permissions": lambda: lock_out(*NAMES),
     "location": edit("~/Maildir", "~/Maildri"),
+    "home": edit(f"{BOX}/%", f"{BOX.parent}/bxo/%"),
+    "memory": add("service imap {\nvsz_limit = 2M\n}"),
+    "proxy": lambda: (write_users(*NAMES, password="{PLAIN}secret::::::proxy=y host=127.0.0.2"), lock_out(*NAMES)),
+    "master user": add(
+        PASSDB.replace("passdb passwd-file {", "passdb boss {\ndriver = passwd-file").replace(
+            f"{USERS}", f"{ROOM}/absent\nmaster = yes"
+        )
+    ),
+    "over quota": add(
+        pick(
+            "mail_plugins = quota\nplugin {\nquota = maildir\nquota_rule = *:bytes=1\n}",
+            "mail_plugins = quota\nquota a {\nstorage_size = 1B\n}",
+        )
+        + "protocol imap {\nmail_plugins = quota\n}"
+    ),
+    "user keys": add(
+        pick(
+            "plugin {\nmail_crypt_curve = secp521r1\nmail_crypt_save_version = 2\n"
+            "mail_crypt_require_encrypted_user_key = yes\n}\nmail_attribute_dict = file:%h/dovecot-keys",
+            "crypt_user_key_curve = secp521r1\ncrypt_user_key_require_encrypted = yes\n"
+            "mail_attribute {\ndict file {\npath = %{home}/dovecot-keys\n}\n}",
+        )
+        + "protocol imap {\nmail_plugins = mail_crypt\n}"
+    ),
     "key": add(certificate("a", "b")),
     "key with only imaps": lambda: renew_half(ONLY_IMAPS),
     "key with only starttls": lambda: renew_half(NO_IMAPS),
@@ -164,6 +189,12 @@ FAULTS: dict[str, Callable[[], object]] = {
 }
 FAULTS |= {"sql": lambda: use_sql("password"), "sql query": lambda: use_sql("pasword")} if SQLITE else {}
 FAULTS |= {"only pop3": add("protocols = pop3")} if POP3 else {}
+
+
+def monitor_with(memory: str = "{}") -> list:
+    saved_state.write_note(f"{NOTE}.users", memory)
+    saved_state.delete_note(f"{NOTE}.served")
+    return act("monitor")
 
 
 def active() -> dict[str, object]:
@@ -180,12 +211,13 @@ def active() -> dict[str, object]:
         for number in (1, 2):  # A session that logs out would expunge one of them.
             (trash / f"cur/{number}.mail:2,S").write_text("Subject: old\n\n")
     before = files()
-    saved_state.delete_note(f"{NOTE}.users")
-    seen |= {"healthy": act("monitor"), "changed": sorted(before ^ files())}
+    seen |= {"healthy": monitor_with(), "changed": sorted(before ^ files())}
     known = saved_state.read_note(f"{NOTE}.users")
     for name in ("empty file", "permissions"):
         assert not act("monitor")[0]
         FAULTS[name]()
+        if name == "permissions":
+            saved_state.delete_note(f"{NOTE}.served")  # A minute passes.
         until(lambda: act("monitor")[0])  # Dovecot looks at the password file only once a second.
         seen[f"{name}, while running"] = act("monitor")
         restore()
@@ -196,9 +228,8 @@ def active() -> dict[str, object]:
         restore()
         if fault() != "loaded":
             restart()
-        for title, note in ((name, known), (f"{name}, at once", "null")):
-            saved_state.write_note(f"{NOTE}.users", note)
-            seen[title] = act("monitor")
+        for title, note in ((name, known), (f"{name}, at once", "{}")):
+            seen[title] = monitor_with(note)
     restore()
     restart()
     (ROOM / "password").write_text("wrong\n")
@@ -209,6 +240,120 @@ def active() -> dict[str, object]:
     add(script + "unix_listener after {\n}\n}")()
     restart()
     seen["login script"] = act("monitor", **PROBE)
+    return seen
+
+
+def log_in(*names: str, password: str = "secret") -> None:
+    for name in names:
+        with suppress(imaplib.IMAP4.error, OSError), imaplib.IMAP4("127.0.0.1") as client:
+            client.login(name, password)
+
+
+def post_login_script(text: str) -> list:
+    """Return the monitor's answer after one user, all users and then three users have tried to log in."""
+    (ROOM / "after").write_text(f'#!/bin/sh\n{text}\nexec "$@"\n')
+    (ROOM / "after").chmod(0o755)
+    script = f"service imap {{\nexecutable = imap after\n}}\nservice after {{\nexecutable = script-login {ROOM}/after\n"
+    add(script + "unix_listener after {\n}\n}")()
+    restart()
+    saved_state.delete_note(f"{NOTE}.refused")
+    answers = []
+    for names in (NAMES[:1], NAMES, NAMES[:3]):
+        count = (ROOM / "log").read_text().count("denied access") + len(
+            set(names) - ({NAMES[3]} if "dora" in text else set())
+        )
+        log_in(*names)
+        until(lambda count=count: (ROOM / "log").read_text().count("denied access") >= count)
+        answers.append(act("monitor"))
+    return answers[-1]
+
+
+def real_users() -> dict[str, object]:
+    restore()
+    seen = {"blocked users": post_login_script(f'[ "$USER" = {NAMES[3]} ] || exit 1')}
+    seen["failing script"] = post_login_script("exit 1")
+    (ROOM / "after").write_text('#!/bin/sh\nexec "$@"\n')
+    log_in(NAMES[0])
+    seen["repaired script"] = act("monitor")
+    add("service anvil {\nunix_listener anvil-auth-penalty {\nmode = 0\n}\n}")()
+    restart()
+    for _ in range(2):
+        log_in(*NAMES, "root", password="guess")
+        seen["guessed passwords"] = act("monitor")
+    with imaplib.IMAP4("127.0.0.1") as client:
+        client.login(NAMES[0], "secret")
+        with patch.object(real_logins, "is_local_host", return_value=False):
+            act("monitor")
+    FAULTS["no tls"]()
+    restart()
+    seen["no tls for remote clients"] = act("monitor")
+    saved_state.delete_note(f"{NOTE}.remote")
+    sieve = "service managesieve-login {\nprotocol = sieve\ninet_listener sieve {\nport = 4190\n}\n"
+    sieve = "protocols = imap sieve\n" + sieve
+    if Path("/usr/lib/dovecot/managesieve-login").exists():
+        add(sieve + "}")()
+        restart()
+        seen["managesieve"] = act("monitor")
+    add(sieve + "executable = /bin/false\n}")()
+    restart()
+    with patch.object(client_checks, "ANSWER_S", 2):
+        act("monitor")
+        until(lambda: "service(managesieve-login)" in (ROOM / "log").read_text())
+        seen["dead managesieve"] = act("monitor")
+    return seen
+
+
+def commands_of_check(memory: str = "{}") -> list[str]:
+    """Return the IMAP commands that a check sends for real users."""
+    real, log = user_probe._ask_imap, ROOM / "commands"
+    log.write_text("")
+
+    def ask(command: list[str], request: str, limit: int) -> str:
+        log.write_text(f"{log.read_text()} {request.split(maxsplit=1)[0]}")
+        return real(command, request, limit)
+
+    with patch.object(user_probe, "_ask_imap", ask):
+        assert not monitor_with(memory)[0]
+    return sorted(set(log.read_text().split()))
+
+
+def mailboxes() -> dict[str, object]:
+    restore()
+    restart()
+    seen: dict[str, object] = {"small inbox": commands_of_check()}
+    known = saved_state.read_note(f"{NOTE}.users")
+    with patch.object(user_probe, "SMALL_BYTES", 1):
+        seen["large inbox"] = commands_of_check()
+    with patch.object(user_probe, "_ask_imap", side_effect=TimeoutError):
+        for _ in NAMES:
+            monitor_with(saved_state.read_note(f"{NOTE}.users"))
+    seen["slow inbox"] = commands_of_check(saved_state.read_note(f"{NOTE}.users"))
+    seen["recent"] = doveadm("mailbox", "status", "-u", NAMES[1], "recent", "INBOX").split()
+    seen["locks"] = [str(path) for path in BOX.rglob("*.lock")]
+    only = json.dumps({"users": dict([json.loads(known)["users"].popitem()])})
+    write_users("renamed@x.test")
+    restart()
+    seen["only user renamed"] = monitor_with(only)
+    restore()
+    FAULTS["location"]()
+    restart()
+    for name in NAMES:
+        doveadm("mailbox", "status", "-u", name, "messages", "INBOX")
+    seen["location, after logins"] = monitor_with(known)
+    for home in BOX.glob("x.test/*/Maildri"):
+        sh("cp", "-aT", home.with_name("Maildir"), home)
+    seen["copied mailboxes"] = monitor_with(known)
+    CONFIG.write_text(BASE.replace("~/Maildir", "~/mbox").replace("maildir", "mbox"))
+    restart()
+    doveadm("save", "-u", NAMES[0], given="Subject: hello\n\n")
+    seen["mbox"] = commands_of_check()
+    CONFIG.write_text(BASE.replace(f"{BOX}/%", f"{BOX}/alone/%"))
+    restart()
+    doveadm("save", "-u", NAMES[0], given="Subject: hello\n\n")
+    assert not monitor_with()[0]
+    write_users()
+    restart()
+    seen["only user deleted"] = act("monitor")
     return seen
 
 
@@ -224,7 +369,7 @@ def trip(times: int = 1, **given: str) -> list:
 
 
 def round_trips() -> dict[str, object]:
-    AGENT.ROUND_TRIP_STEP_S = 60
+    client_checks.ROUND_TRIP_STEP_S = 60
     lda = f"dovecot unix - n n - - pipe user=mail argv=/usr/lib/dovecot/dovecot-lda -c {CONFIG} -d ${{recipient}}"
     sh("postconf", "-Me", f"dovecot/unix = {lda}")
     sh("postconf", "-Fe", "*/*/chroot = n")
@@ -298,8 +443,9 @@ def spare() -> dict[str, object]:
 def main() -> None:
     # How full and busy the testing machine is does not matter.
     AGENT.find_hidden_trouble = unresponsive.find_overload = lambda *_given: ("", "")
-    user_check.ANSWER_S, AGENT.USER_CHECK_S, tls_check.ANSWER_S = 60, 240, 60
-    AGENT.FLAW_SEARCH_S, AGENT.TLS_EVERY_S, user_check.REPEAT_S = 60, 1e9, 1e9
+    user_probe.ANSWER_S, client_checks.USER_CHECK_S, tls_check.ANSWER_S, client_checks.ANSWER_S = 60, 240, 60, 20
+    AGENT.FLAW_SEARCH_S, client_checks.TLS_EVERY_S, client_checks.USERS_EVERY_S = 60, 1e9, 1e9
+    real_logins.PROBE_TIMEOUT_S = 60
     for name in "ab":
         key = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-keyout", ROOM / f"{name}.key")
         sh("openssl", "req", "-x509", *key, "-subj", "/CN=mail.example", "-out", ROOM / f"{name}.pem")
@@ -307,7 +453,7 @@ def main() -> None:
     (ROOM / "log").chmod(0o666)
     (ROOM / "a.key").chmod(0o644)  # dovecot-lda reads the settings as the user mail
     restore()
-    print(json.dumps(active() | round_trips() | spare()))
+    print(json.dumps(active() | real_users() | mailboxes() | round_trips() | spare()))
 
 
 if __name__ == "__main__":

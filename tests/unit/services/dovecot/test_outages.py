@@ -41,6 +41,9 @@ def answer(seen: dict, case: str) -> list:
         ("plugin", "configuration", "mailbox", "qouta"),
         ("uid", "permissions", "mailbox", "4711"),
         ("first uid", "configuration", "mailbox", "first_valid_uid"),
+        ("location", "configuration", "mailbox", "Maildri"),
+        ("home", "configuration", "mailbox", "bxo"),
+        ("memory", "configuration", "mailbox", "vsz_limit"),
         ("key", "tls", "tls", "ssl_"),
         ("key with only imaps", "tls", "tls", ":993"),
         ("key with only starttls", "tls", "tls", ":143"),
@@ -59,7 +62,11 @@ def test_an_outage_is_found_even_if_no_user_is_remembered(
         ("permissions", "temporary-failure", "mailbox", "/mail/box"),
         ("permissions, while running", "temporary-failure", "mailbox", "/mail/box"),
         ("empty file, while running", "configuration", "login", "/users"),
-        ("location", "configuration", "mailbox", "Maildri"),
+        ("location, after logins", "configuration", "mailbox", "Maildri"),
+        ("failing script", "temporary-failure", "login", "script"),
+        ("no tls for remote clients", "configuration", "login", "ssl"),
+        ("dead managesieve", "temporary-failure", None, "managesieve"),
+        ("only user deleted", "configuration", None, "anna@x.test"),
         ("wrong password", "configuration", None, "probe@x.test"),
         ("login script", "configuration", "login", "script"),
         ("stuck", "temporary-failure", "delivery", "/run/nothing"),
@@ -81,7 +88,21 @@ def test_a_fault_is_named(seen: dict, case: str, cause: str, outage: str | None,
 
 
 @pytest.mark.parametrize(
-    "case", ["most mailboxes", "most users", "other users", "pam", "no tls", "sql", "only pop3", "allowed networks"]
+    "case",
+    [
+        "most mailboxes",
+        "most users",
+        "other users",
+        "pam",
+        "no tls",
+        "sql",
+        "only pop3",
+        "allowed networks",
+        "proxy",
+        "master user",
+        "over quota",
+        "user keys",
+    ],
 )
 def test_no_outage_is_reported_while_somebody_is_served(seen: dict, case: str) -> None:
     assert answer(seen, case) == seen[f"{case}, at once"] == WELL
@@ -92,6 +113,12 @@ def test_no_outage_is_reported_while_somebody_is_served(seen: dict, case: str) -
     [
         "no users",
         "not reloaded",
+        "blocked users",
+        "repaired script",
+        "guessed passwords",
+        "managesieve",
+        "only user renamed",
+        "copied mailboxes",
         "one failure",
         "spare: nothing",
         "spare: good script",
@@ -101,11 +128,20 @@ def test_no_outage_is_reported_while_somebody_is_served(seen: dict, case: str) -
     ],
 )
 def test_nothing_is_reported(seen: dict, case: str) -> None:
-    assert seen[case] == WELL
+    assert answer(seen, case) == WELL
 
 
 def test_the_check_creates_no_mailbox_expunges_nothing_and_records_no_login(seen: dict) -> None:
     assert (seen["no mailboxes"], seen["created"], seen["healthy"], seen["changed"]) == (WELL, [], WELL, [])
+
+
+def test_only_an_inbox_that_opens_quickly_and_needs_no_rewrite_is_opened(seen: dict) -> None:
+    assert [seen[case] for case in ("small inbox", "large inbox", "mbox")] == [["EXAMINE"], ["LIST"], ["LIST"]]
+    assert seen["slow inbox"] == ["LIST"]
+
+
+def test_the_check_keeps_new_mail_recent_and_leaves_no_lock(seen: dict) -> None:
+    assert (seen["recent"], seen["locks"]) == (["INBOX", "recent=1"], [])
 
 
 def test_no_mail_is_sent_without_an_address(seen: dict) -> None:

@@ -1,0 +1,81 @@
+"""Finds outages from the logins of real users. Wrong passwords never count, because strangers guess all the time."""
+
+import json
+import re
+import socket
+import time
+from pathlib import Path
+
+from hamail.ocf.codes import Outage
+from hamail.ocf.saved_state import delete_note, read_note, write_note
+from hamail.ocf.trouble import Trouble
+from hamail.services.base.mail_agent_helpers import ProgramRunner, is_local_host
+from hamail.services.dovecot.diagnose import PROBE_TIMEOUT_S, RunningDovecot
+from hamail.services.dovecot.settings import ConfigBlock, tcp_listeners
+
+KEYS = ("disable_plaintext_auth", "auth_allow_cleartext", "auth_mechanisms", "login_trusted_networks")
+CLEARTEXT = {"plain", "login", "oauthbearer", "xoauth2"}
+USERS_MIN = 3
+WINDOW_S = 300
+# The share of logins that may be under way, so that they have a process but no log line yet.
+UNDER_WAY = 0.1
+
+
+def check_sessions_start(base: str, note: str) -> None:
+    """Raise Trouble if the post-login script has refused several users, and has let nobody in since then.
+
+    Each login with the right password starts an imap process. So nobody got in if there are as many refusals as new
+    processes. Users who were refused while others got in do not count, because a script may block them on purpose.
+    """
+    saved, now_s = json.loads(read_note(note) or "{}"), time.time()
+    if not (recent := [one for one in _refusals(base) if one[0] > now_s - WINDOW_S]):
+        delete_note(note)
+        return
+    status = ProgramRunner(PROBE_TIMEOUT_S)("doveadm", "-c", f"{base}/config", "service", "status", "imap")
+    total = int("".join(re.findall(r"(?m)^process_total: (\d+)", status)) or 0)
+    new = [user for at_s, user, _ in recent if at_s > saved.get("at_s", now_s)]
+    refused, blocked = set(saved.get("refused", ())), set(saved.get("blocked", ()))
+    if abs(total - saved.get("total", total) - len(new)) <= UNDER_WAY * len(new):
+        refused |= set(new) - blocked
+    else:
+        refused, blocked = set(), blocked | (refused | set(new) if len(refused) < USERS_MIN else set())
+    write_note(note, json.dumps({"at_s": now_s, "total": total, "refused": [*refused], "blocked": [*blocked]}))
+    if len(refused) >= USERS_MIN:
+        text = f"Dovecot runs, but has refused {len(refused)} users with the right password, and has let nobody in"
+        raise Trouble("temporary-failure", f"{text}: {recent[-1][2]}", Outage.LOGIN)
+
+
+def _refusals(base: str) -> list[tuple[float, str, str]]:
+    """Return the time, user and text of each refusal. This reads what `doveadm log errors` shows, at less cost."""
+    with socket.socket(socket.AF_UNIX) as link:
+        link.settimeout(PROBE_TIMEOUT_S)
+        link.connect(f"{base}/log-errors")
+        text = link.makefile(errors="replace").read()
+    line = r"(?m)^\w+\t([\d.]+)\timap[:(][^\t]*\t(?:[^\t]*?: )?(Post-login script denied access to user (\S+))"
+    return [(float(at), user, said) for at, said, user in re.findall(line, text)]
+
+
+def why_closed_to_remote_clients(config: ConfigBlock) -> str:
+    """Return the settings that leave clients on other machines no way to log in, or ""."""
+    rules = {"disable_plaintext_auth": "yes", "auth_allow_cleartext": "no"}
+    rule = next((f"{key} = {value}" for key, value in rules.items() if config.get(key) == value), "")
+    proxied = config.list_value("login_trusted_networks") or any(one.proxy for one in tcp_listeners(config, "imap"))
+    cleartext = {name.lower() for name in config.list_value("auth_mechanisms")} <= CLEARTEXT
+    return f"ssl = no and {rule}" if rule and config.get("ssl") == "no" and cleartext and not proxied else ""
+
+
+def check_remote_clients(running: RunningDovecot, config: str, note: str, closed: str) -> None:
+    """Raise Trouble if the settings `closed` shut out clients on other machines, and such clients have logged in.
+
+    Without such clients the settings are fine, for example on a server that only serves its own webmail.
+    """
+    seen = read_note(note)
+    if (closed and seen) or (not seen and any(Path(one.exe()).name in {"imap", "pop3"} for one in running.processes)):
+        sessions = ProgramRunner(PROBE_TIMEOUT_S)("doveadm", "-c", config, "who", "-1").splitlines()[1:]
+        addresses = {word for line in sessions for word in line.split()[3:4] if re.fullmatch(r"[\da-f.:]{3,}", word)}
+        if not all(map(is_local_host, addresses)):
+            write_note(note)
+        elif closed and seen:
+            text = f"Dovecot runs, but clients on other machines cannot log in any more, because of {closed}"
+            # Local sessions may come from a new proxy on this node, through which all users get in.
+            raise Trouble("configuration", text, None if addresses else Outage.LOGIN)

@@ -1,0 +1,281 @@
+"""Looks up one user without a password, and opens that user's inbox read-only.
+
+Dovecot's programs get the master's configuration socket instead of the file. So they use the settings that sessions
+use, even if the file has been edited since the last reload.
+"""
+
+import os
+import re
+import resource
+import select
+import subprocess
+from collections.abc import Sequence
+from contextlib import suppress
+from enum import Enum, auto
+from functools import cached_property, partial
+from pathlib import Path
+from typing import NamedTuple
+
+from hamail.ocf.codes import Failure, Outage
+from hamail.ocf.commands import require_program, run
+from hamail.ocf.trouble import Trouble
+from hamail.ocf.unresponsive import find_overload
+from hamail.services.base.mail_agent_helpers import ProgramRunner, cause_of_log_line
+from hamail.services.dovecot.diagnose import BUSY, EX_TEMPFAIL, UNKNOWN_USER, RunningDovecot, logged_errors
+from hamail.services.dovecot.mailbox_paths import INBOX, MAILBOXES, NO_SUCH_USER, expand_variables, path_templates
+from hamail.services.dovecot.settings import ConfigBlock, password_files, read_settings
+from hamail.system.processes import boottime_s
+from hamail.system.programs import CLEAN_ENVIRONMENT, Result, read_head
+
+ANSWER_S = 4.0
+LOG_WINDOW_S = 45
+MAILBOX_MARKS = ("cur", "mailboxes", ".imap", ".subscriptions")  # One of these shows that a folder is a mailbox.
+# These folders and files grow with the number of mails. SMALL_BYTES stands for a few thousand mails.
+GROWING = ("cur", "new", "mailboxes/INBOX/dbox-Mails", "storage/dovecot.map.index")
+SMALL_BYTES = 256 * 1024
+BAD_HASH = re.compile(r"Unknown scheme|not valid for scheme")
+# This skips the errors of listings, of idle connections, and of clients' logins, whose lines have an IP address.
+LOOKUP_ERROR = re.compile(
+    r"(?i)^(?!.*(iterat|reconnecting|\([^()]*,[\da-f]*[.:][\da-f.:]+[,)]))"
+    r".*Error: auth.*(passwd-file|sql|ldap|query|Invalid [ug]id)"
+)
+CAUSES = {
+    "permissions": re.compile(r"Permission denied|Operation not permitted"),
+    "configuration": re.compile(
+        r"(?i)syntax|column|access denied|authentication failed|scheme|passwd-file|[ug]id value"
+    ),
+}
+
+
+class Working(NamedTuple):
+    """What is remembered of a user whose inbox has opened."""
+
+    uid: str
+    folder: str
+    in_passdb: bool  # False for password databases that need the password for a lookup, such as PAM.
+
+
+class Skipped(Enum):
+    NO_USER = auto()
+    NO_MAILBOX = auto()  # The user exists, but has no mailbox here that says anything about other users.
+
+
+class Vanished(Trouble):
+    """A database no longer has a user."""
+
+
+class Misplaced(Trouble):
+    """A user's mail is not where Dovecot looks for it."""
+
+
+class UserProbe:
+    def __init__(self, running: RunningDovecot, socket: str, imap: str, memory_limit: int) -> None:
+        """`imap` is the path of Dovecot's imap program, or "" if only POP3 is served."""
+        self._running, self._socket, self._imap, self._memory_limit = running, socket, imap, memory_limit
+        self.known: dict[str, Working] = {}
+        self.slow: list[str] = []
+        self.expected: Sequence[str] = ()  # Further names that the password database has to know.
+        self.owners: Sequence[str] = ()  # The names that the paths of existing mailboxes show.
+        self.login_works = False
+        self.timeouts = 0
+
+    @cached_property
+    def config(self) -> ConfigBlock:
+        return read_settings(ProgramRunner(ANSWER_S), self._running.config, "-n")
+
+    def visit(self, user: str) -> Working | Trouble | Skipped:
+        """Return how a user is served. Raises TimeoutError if the server is too busy to tell."""
+        try:
+            passdb = self._ask_passdb(user)
+            if re.search(r"(?m)^\s*proxy\s*(:|$)", passdb.stdout):  # Another server has this user's mailbox.
+                self.login_works = True
+                return Skipped.NO_MAILBOX
+            if (fields := self._ask_userdb(user)) is None or user == UNKNOWN_USER:
+                return Skipped.NO_USER
+            self.login_works |= passdb.code != NO_SUCH_USER
+            return self._open(user, fields, not passdb.code)
+        except Trouble as trouble:
+            return trouble
+
+    def doveadm(self, *words: str) -> Result:
+        """Run doveadm. The exit code is negative if it does not end in time."""
+        program = require_program("doveadm")
+        try:
+            return run([program, "-c", self._socket, *words], ANSWER_S)
+        except Failure:
+            return Result(program, -1)
+
+    def _look_up(self, user: str, *command: str) -> Result:
+        # SQL queries often depend on the protocol, for which Dovecot 2.3 and 2.4 have different names.
+        protocol = "imap" if self._imap else "pop3"
+        return self.doveadm(*command, "-x", f"service={protocol}", "-x", f"protocol={protocol}", user)
+
+    def _ask_passdb(self, user: str) -> Result:
+        done = self._look_up(user, "auth", "lookup")
+        if done.code < 0:
+            self.timeouts += 1
+            errors = self._logged(LOOKUP_ERROR)
+            if not errors and find_overload(self._running.processes)[0]:
+                raise TimeoutError
+            raise _login_fault(user, ": ".join((f"no answer within {ANSWER_S:g} s", *errors[-1:])), "database")
+        if done.code == EX_TEMPFAIL:
+            self._raise_logged_error(user, done)
+        if done.code == NO_SUCH_USER and (user in self.expected or (user in self.known and self.known[user].in_passdb)):
+            self._raise_vanished(user, "password")
+        return done
+
+    def _ask_userdb(self, user: str) -> dict[str, str] | None:
+        done = self._look_up(user, "user")
+        if not done.code:
+            return dict(re.findall(r"(?m)^(\S+)\t(.*)$", done.stdout))
+        if done.code < 0:
+            raise TimeoutError
+        if done.code == NO_SUCH_USER:
+            if user in self.known:
+                self._raise_vanished(user, "user")
+            return None
+        self._raise_logged_error(user, done)
+        if user in (*self.known, *self.owners):  # doveadm does not show why it refuses a uid or gid, but imap does.
+            error = self._start_session(user, "userdb lookup:" in done.output, examine=False)
+            if re.search(r"(?i)\b[ug]id\b", error):
+                raise _mailbox_fault(user, error)
+        return None
+
+    def _logged(self, pattern: re.Pattern[str]) -> list[str]:
+        return list(filter(pattern.search, logged_errors(self._socket, LOG_WINDOW_S)))
+
+    def _raise_logged_error(self, user: str, done: Result) -> None:
+        """Raise the logged reason for a failed lookup. Without one, the database may just not support lookups."""
+        if "support credentials lookups" in done.output:
+            errors = [line for line in self._logged(BAD_HASH) if user in line]
+        else:
+            errors = self._logged(LOOKUP_ERROR)
+        if errors:
+            raise _login_fault(user, errors[-1])
+
+    def _raise_vanished(self, user: str, kind: str) -> None:
+        """Raise Vanished, unless logins are limited to certain networks. A lookup comes from none, so it fails then."""
+        files = list(filter(None, password_files(self.config)))
+        texts = [f"{key}={value}" for _, key, value in self.config.all_settings()]
+        texts += [read_head(Path(file)) for file in files]
+        if not any(re.search(r"(?m)^(?!#).*allow_(real_)?nets\b", text) for text in texts):
+            where = f" ({', '.join(files)})" if files else ""
+            text = f"Dovecot runs, but nobody can log in. The {kind} database{where} does not return {user}"
+            raise Vanished("configuration" if files else "database", text, Outage.LOGIN)
+
+    def _open(self, user: str, fields: dict[str, str], in_passdb: bool) -> Working | Skipped:
+        """Open the user's inbox, but only if it exists, because Dovecot would otherwise create it."""
+        was, home = self.known.get(user), fields.get("home", "")
+        templates = path_templates(fields | {"mail_location": fields.get("mail", "")})
+        places = {each.what: expand_variables(each.path, user, home, {}) for each in templates}
+        folder = places.get(MAILBOXES) or f"{home}/Maildir"
+        if MAILBOXES in places and (actual := self._mail_elsewhere(user, folder, was)):
+            text = f"the mail of {user} is in {actual}, but Dovecot now expects it in {folder}"
+            raise Misplaced("configuration", f"Dovecot runs, but {text}", Outage.MAILBOX)
+        if not (_is_mailbox(folder) and Path(places.get(INBOX, folder)).exists()):
+            return Skipped.NO_MAILBOX
+        # Opening an inbox may rebuild its index or rewrite an mbox file, which must not be cut off. So for an mbox,
+        # which has none of the growing files, and for a large or slow inbox, the session is only started.
+        sizes = [path.stat().st_size for name in GROWING if (path := Path(folder, name)).exists()]
+        examine = bool(sizes) and sum(sizes) < SMALL_BYTES and user not in self.slow
+        if not (error := self._start_session(user, "mail_path" in fields, examine=examine)):
+            return Working(fields.get("uid", ""), folder, in_passdb)
+        if re.search(r"(?i)quota exceeded|OVERQUOTA", error):
+            return Skipped.NO_MAILBOX
+        raise _mailbox_fault(user, error, same_uid=was is not None and was.uid == fields.get("uid"))
+
+    def _mail_elsewhere(self, user: str, folder: str, was: Working | None) -> str:
+        """Return the folder that has the user's mail if `folder` does not, or else ""."""
+        if was and was.folder != folder and _is_mailbox(was.folder):
+            created = Path(folder, "cur").exists() and 2 * _count_mails(folder) < _count_mails(was.folder)
+            return was.folder if created or not _is_mailbox(folder) else ""
+        missing = next((one for one in (*reversed(Path(folder).parents), Path(folder)) if not one.exists()), None)
+        # A similar name is a sign of a typo, unless it is another user's or a namespace has a location of its own.
+        if not (missing and missing.is_absolute()) or any(
+            part.lower() in missing.name.lower() for part in user.split("@")
+        ):
+            return ""
+        if any(
+            one.get("location") or one.get("mail_path")
+            for one in self.config.walk("namespace")
+            if one.get("inbox") == "yes"
+        ):
+            return ""
+        from difflib import get_close_matches
+
+        names = {one.name.lower(): one for one in missing.parent.iterdir()}
+        similar = get_close_matches(missing.name.lower(), names, cutoff=0.65)
+        return next(filter(_is_mailbox, (str(names[name] / Path(folder).relative_to(missing)) for name in similar)), "")
+
+    def _start_session(self, user: str, is_2_4: bool, *, examine: bool) -> str:
+        """Return why the session or the inbox does not open, or "". This does not count as the user's last login."""
+        if examine:
+            self.slow.append(user)  # The name stays there if the inbox does not open in time.
+        if self._imap:
+            quiet = "last_login/dict=" if is_2_4 else "plugin/last_login_dict="
+            command = (self._imap, "-c", self._socket, "-o", quiet, "-u", user)
+            error = _ask_imap(command, "EXAMINE INBOX" if examine else 'LIST "" INBOX', self._memory_limit)
+        else:
+            words = ("status", "-u", user, "messages") if examine else ("list", "-u", user)
+            if (done := self.doveadm("mailbox", *words, "INBOX")).code < 0:
+                raise TimeoutError
+            error = done.last_line if done.code else ""
+        if examine:
+            self.slow.pop()
+        return error
+
+
+def _is_mailbox(folder: str) -> bool:
+    return folder.startswith("/") and any(Path(folder, mark).exists() for mark in MAILBOX_MARKS)
+
+
+def _count_mails(maildir: str) -> int:
+    return sum(1 for part in ("cur", "new") for _ in Path(maildir, part).glob("*"))
+
+
+def _login_fault(user: str, error: str, cause: str = "") -> Trouble:
+    cause = cause or next((name for name, pattern in CAUSES.items() if pattern.search(error)), "database")
+    return Trouble(cause, f"Dovecot runs, but nobody can log in. The lookup of {user} fails: {error}", Outage.LOGIN)
+
+
+def _mailbox_fault(user: str, error: str, same_uid: bool = False) -> Trouble:
+    cause = cause_of_log_line(error)
+    if cause in BUSY:
+        raise TimeoutError
+    if CAUSES["permissions"].search(error):
+        # If the same uid has opened this mailbox before, the permissions on the storage have changed for both nodes.
+        cause = "temporary-failure" if same_uid else "permissions"
+    text = f"Dovecot runs, but no mailbox opens. For {user}: {error}"
+    return Trouble(cause if cause not in ("", "milter") else "configuration", text, Outage.MAILBOX)
+
+
+def _ask_imap(command: Sequence[str], request: str, memory_limit: int) -> str:
+    """Send one request to Dovecot's imap program, and return its error or "". Raises TimeoutError.
+
+    The program needs pipes. It is killed after its reply, because a logout would expunge mail (see autoexpunge).
+    """
+    pipe, text, end_s = subprocess.PIPE, "", boottime_s() + ANSWER_S
+    limit = partial(resource.setrlimit, resource.RLIMIT_AS, (memory_limit, memory_limit)) if memory_limit else None
+    try:
+        child = subprocess.Popen(command, 0, None, pipe, pipe, subprocess.STDOUT, limit, env=CLEAN_ENVIRONMENT)
+    except (FileNotFoundError, PermissionError) as error:
+        return f"{command[0]}: {error.strerror}"
+    assert child.stdin and child.stdout
+    with child:
+        try:
+            with suppress(BrokenPipeError):
+                child.stdin.write(f"a {request}\r\n".encode())
+            while not re.search(r"(?m)^a \w+ .*\n", text):
+                if not select.select([child.stdout], [], [], max(0, end_s - boottime_s()))[0]:
+                    raise TimeoutError
+                if not (chunk := os.read(child.stdout.fileno(), 4096)):
+                    break
+                text += chunk.decode(errors="replace")
+        finally:
+            child.kill()
+    if re.search(r"(?m)^a (OK|NO \[INUSE)", text):
+        return ""
+    errors = re.findall(r"(?:Error|Fatal|Panic): (?!Raw backtrace)(.*)", text) or text.splitlines()
+    last = errors[-1].strip()[:300] if errors else f"{command[0]} ended without a reply"
+    short = memory_limit and re.search(r"memory|failed to map|without a reply", last)
+    return f"{last} (vsz_limit is {memory_limit >> 20} MB)" if short else last
