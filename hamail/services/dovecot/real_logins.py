@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 from hamail.ocf.codes import Outage
-from hamail.ocf.saved_state import delete_note, read_note, write_note
+from hamail.ocf.saved_state import read_note, write_note
 from hamail.ocf.trouble import Trouble
 from hamail.services.base.mail_agent_helpers import ProgramRunner, is_local_host
 from hamail.services.dovecot.diagnose import PROBE_TIMEOUT_S, RunningDovecot
@@ -26,23 +26,26 @@ def check_sessions_start(base: str, note: str) -> None:
 
     Each login with the right password starts an imap process. So nobody got in if there are as many refusals as new
     processes. Users who were refused while others got in do not count, because a script may block them on purpose.
+    It is only a warning while there are as many sessions as refused users, because such a server may just be quiet.
     """
-    saved, now_s = json.loads(read_note(note) or "{}"), time.time()
-    if not (recent := [one for one in _refusals(base) if one[0] > now_s - WINDOW_S]):
-        delete_note(note)
+    saved, log = json.loads(read_note(note) or "{}"), _refusals(base)
+    refused, blocked, now_s = set(saved.get("refused", ())), set(saved.get("blocked", ())), int(time.time())
+    if not log or log[-1][0] < now_s - WINDOW_S:
+        write_note(note, json.dumps({"blocked": [*blocked]}))
         return
     status = ProgramRunner(PROBE_TIMEOUT_S)("doveadm", "-c", f"{base}/config", "service", "status", "imap")
-    total = int("".join(re.findall(r"(?m)^process_total: (\d+)", status)) or 0)
-    new = [user for at_s, user, _ in recent if at_s > saved.get("at_s", now_s)]
-    refused, blocked = set(saved.get("refused", ())), set(saved.get("blocked", ()))
+    total, sessions = (int("".join(re.findall(rf"process_{key}: (\d+)", status)) or 0) for key in ("total", "count"))
+    # The log has only whole seconds, so the lines that were already counted are skipped.
+    new = [user for at_s, user, _ in log if at_s >= saved.get("at_s", now_s + 1)][saved.get("counted", 0) :]
     if abs(total - saved.get("total", total) - len(new)) <= UNDER_WAY * len(new):
         refused |= set(new) - blocked
     else:
         refused, blocked = set(), blocked | (refused | set(new) if len(refused) < USERS_MIN else set())
-    write_note(note, json.dumps({"at_s": now_s, "total": total, "refused": [*refused], "blocked": [*blocked]}))
+    saved = {"at_s": now_s, "counted": sum(at_s >= now_s for at_s, _, _ in log), "total": total}
+    write_note(note, json.dumps(saved | {"refused": [*refused], "blocked": [*blocked]}))
     if len(refused) >= USERS_MIN:
         text = f"Dovecot runs, but has refused {len(refused)} users with the right password, and has let nobody in"
-        raise Trouble("temporary-failure", f"{text}: {recent[-1][2]}", Outage.LOGIN)
+        raise Trouble("temporary-failure", f"{text}: {log[-1][2]}", Outage.LOGIN if len(refused) > sessions else None)
 
 
 def _refusals(base: str) -> list[tuple[float, str, str]]:

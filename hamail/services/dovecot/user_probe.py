@@ -160,7 +160,7 @@ class UserProbe:
         texts += [read_head(Path(file)) for file in files]
         if not any(re.search(r"(?m)^(?!#).*allow_(real_)?nets\b", text) for text in texts):
             where = f" ({', '.join(files)})" if files else ""
-            text = f"Dovecot runs, but nobody can log in. The {kind} database{where} does not return {user}"
+            text = f"Dovecot runs, but its {kind} database{where} does not return {user} or any other known user"
             raise Vanished("configuration" if files else "database", text, Outage.LOGIN)
 
     def _open(self, user: str, fields: dict[str, str], in_passdb: bool) -> Working | Skipped:
