@@ -120,7 +120,7 @@ class ClientChecks(NamedTuple):
         except NoAnswer as error:
             logged = [line for line in logged_errors(self.socket, CRASH_LOG_WINDOW_S) if "managesieve" in line]
             if logged or not (error.kind is NoAnswerKind.UNASKED or find_overload(self.running.processes)[0]):
-                text = f"Dovecot runs, but users cannot edit their filters by ManageSieve: {(logged or [error])[-1]}"
+                text = f"Dovecot runs, but users cannot edit their filters by ManageSieve: {[error, *logged][-1]}"
                 raise Trouble(cause_in_log(logged)[0] or "temporary-failure", text) from None
 
 
