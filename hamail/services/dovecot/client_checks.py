@@ -121,7 +121,7 @@ class ClientChecks(NamedTuple):
             logged = [line for line in logged_errors(self.socket, CRASH_LOG_WINDOW_S) if "managesieve" in line]
             if logged or not (error.kind is NoAnswerKind.UNASKED or find_overload(self.running.processes)[0]):
                 text = f"Dovecot runs, but users cannot edit their filters by ManageSieve: {[error, *logged][-1]}"
-                raise Trouble(cause_in_log(logged)[0] or "temporary-failure", text) from None
+                raise Trouble("busy" if cause_in_log(logged)[0] in BUSY else "configuration", text) from None
 
 
 def _imap_memory_limit(config: settings.ConfigBlock) -> int:

@@ -65,7 +65,7 @@ def test_an_outage_is_found_even_if_no_user_is_remembered(
         ("location, after logins", "configuration", "mailbox", "Maildri"),
         ("failing script", "temporary-failure", "login", "script"),
         ("no tls for remote clients", "configuration", "login", "ssl"),
-        ("dead managesieve", "temporary-failure", None, "managesieve"),
+        ("dead managesieve", "configuration", None, "managesieve"),
         ("only user deleted", "configuration", None, "anna@x.test"),
         ("wrong password", "configuration", None, "probe@x.test"),
         ("login script", "configuration", "login", "script"),
