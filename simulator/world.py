@@ -15,6 +15,7 @@ from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.core.model.peer_messages import AnyMessage, Heartbeat
 from hamail.core.model.state import ClusterState
 from hamail.core.node import engine_interfaces
+from simulator.client_checks import ClientChecks
 from simulator.context import Context, Signal
 from simulator.event_queue import MS
 from simulator.infrastructure.fence_device import FenceDevice, PowerGrid
@@ -81,6 +82,7 @@ class World(Context):
         self.devices = {name: FenceDevice(name) for name in spec.fencing}
         self._site = Site(self.network, self.switch, self.luns, self.stores, self.grid, self.devices)
         self.uplinks = Uplinks(self, self.network, self.machines, lambda: self.members)
+        self.client_checks = ClientChecks(self, self.machines)
         self.clients: dict[GroupName, Clients] = {}
         self.log_kind = log
         self.log = build(log, self, self.machines, self.network, reference=self)
@@ -120,11 +122,12 @@ class World(Context):
 
     def begin_mail(self, group: GroupName, every_ms: int = EVERY_MS) -> Clients:
         """Start clients that keep sending mail to the group."""
-        clients = self.clients[group] = Clients(
-            self, self._site, self.machines, self.uplinks.reaches_clients, group, every_ms
-        )
+        clients = self.clients[group] = Clients(self, self._site, self.machines, self._reaches_clients, group, every_ms)
         clients.begin()
         return clients
+
+    def _reaches_clients(self, node: NodeName) -> bool:
+        return self.uplinks.reaches_clients(node) and self.client_checks.serves(node)
 
     @property
     def log_index(self) -> LogIndex:

@@ -9,6 +9,7 @@ from hamail.core.model import executor_messages as a
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import GroupName, NodeName, ResourceName
 from hamail.core.model.state import ClusterState
+from simulator.checkers.client_moves import ClientMoveChecker
 from simulator.checkers.commands import CommandChecker
 from simulator.checkers.configuration import ConfigurationChecker
 from simulator.checkers.copies import CopyChecker
@@ -54,6 +55,7 @@ class Checker(Findings):
         self.shutdowns = ShutdownChecker(self)
         self.harm = HealthyServiceChecker(self)
         self.gateway = GatewayChecker(self)
+        self.client_moves = ClientMoveChecker(self)
         self.expiry = ExpiryChecker(self)
         self.outages = OutageChecker(self, self.expiry)
         self.copies = CopyChecker(self)
@@ -137,6 +139,7 @@ class Checker(Findings):
     def proposed(self, machine: Machine, command: c.AnyCommand) -> None:
         self.stop_reports.proposed(machine, command)
         self.gateway.proposed(machine, command)
+        self.client_moves.proposed(machine, command)
         if isinstance(command, c.FenceDone) and command.ok:
             self.fences.proposed(machine.name, command)
 
@@ -151,6 +154,7 @@ class Checker(Findings):
         self.audit.committed(before, command, index, state)
         self.shutdowns.committed(before, command, index, state)
         self.harm.committed(command)
+        self.client_moves.committed(command)
         self.expiry.committed(before, command)
         self.outages.committed(command, state)
         self.copies.committed(before, command)

@@ -6,6 +6,7 @@ The name of a fault's function, and the names of its parameters, appear in `--on
 from hamail.core.model.cluster_spec import RequiredProof
 from simulator.faults.agents import agents
 from simulator.faults.catalogue import Fault, Kind
+from simulator.faults.clients import clients
 from simulator.faults.clocks import clocks
 from simulator.faults.commands import operators, orders, policies
 from simulator.faults.configuration import configuration
@@ -38,7 +39,7 @@ TOPICS = (
 KINDS: dict[str, Kind] = {kind.name: kind for topic in TOPICS for kind in topic.kinds}
 assert len(KINDS) == sum(len(topic.kinds) for topic in TOPICS), "two kinds of one name"
 # These are only drawn if a trial asks for them.
-FURTHER_TOPICS = (copies, nodes, groups, gateway, second_addresses, versions)
+FURTHER_TOPICS = (copies, nodes, groups, gateway, second_addresses, versions, clients)
 EVERY_KIND = KINDS | {kind.name: kind for topic in FURTHER_TOPICS for kind in topic.kinds}
 
 

@@ -167,6 +167,7 @@ def command_line() -> argparse.ArgumentParser:
     add("--nodes", action="store_true", help="add, remove, replace and renumber nodes between the faults")
     add("--gateway", action="store_true", help="check a gateway, which gets lost, flaps or ignores pings")
     add("--second-addresses", action="store_true", help="give nodes a second network, and cut either network")
+    add("--clients", action="store_true", help="shut out the clients of one node or of all, while the services run")
     add("--versions", action="store_true", help="begin with a released version, and upgrade node by node")
     add(
         "--crossed",

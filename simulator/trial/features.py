@@ -11,6 +11,7 @@ from hamail.core.model.thresholds import GatewaySpec
 from simulator.checkers.feature_coverage import FEATURES
 from simulator.faults import FURTHER_TOPICS, Fault, uplinks
 from simulator.faults.catalogue import FaultRandom
+from simulator.faults.clients import clients
 from simulator.faults.groups import groups
 from simulator.faults.nodes import nodes
 from simulator.faults.versions import versions
@@ -54,7 +55,7 @@ def thinned(plan: Plan, usual: int) -> Plan:
         return plan
     rng = random.Random(f"thinned {plan.settings.seed}")  # noqa: S311 - reproducible on purpose
     faults = list(plan.faults)
-    for topic in (topic for topic in FURTHER_TOPICS if topic is not versions):
+    for topic in (topic for topic in FURTHER_TOPICS if topic not in (versions, clients)):
         names = {kind.name for kind in topic.kinds}
         added = [number for number, fault in enumerate(faults) if fault.kind in names]
         dropped = set(rng.sample(added, max(0, len(added) - int(usual * RAPID_SHARE))))
@@ -104,6 +105,17 @@ def with_uplinks(plan: Plan, *, gateway: bool, second_addresses: bool) -> Plan:
         losses += ("first network", "first network", "first network", "second network")
     faults = mixed_in(plan.faults, FaultRandom(rng, s.spec()), kinds, rng.choice(UPLINK_SHARES))
     return replace(plan, settings=s, faults=faults, last_loss=rng.choice(losses))
+
+
+# This module adds faults that shut out clients.
+
+CLIENT_SHARES = (0.05, 0.15, 0.4)  # One of these shares of the faults is accompanied by such a fault.
+
+
+def with_client_faults(plan: Plan) -> Plan:
+    rng = random.Random(f"clients {plan.settings.seed}")  # noqa: S311 - reproducible on purpose
+    rand = FaultRandom(rng, plan.settings.spec())
+    return replace(plan, faults=mixed_in(plan.faults, rand, clients.kinds, rng.choice(CLIENT_SHARES)))
 
 
 # This module makes a plan begin with a released version, and adds upgrades between its faults.

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from hamail.core.model.cluster_spec import RequiredProof
 from simulator.checkers import feature_coverage
 from simulator.faults import EVERY_KIND, uplinks
+from simulator.faults.clients import clients
 from simulator.faults.copies import copies
 from simulator.faults.nodes import nodes
 from simulator.faults.versions import versions
@@ -39,6 +40,7 @@ class Options(Struct, frozen=True, kw_only=True):
     nodes: bool = False
     gateway: bool = False
     second_addresses: bool = False
+    clients: bool = False
     versions: bool = False
     crossed: bool = False
     probes: int = PROBES
@@ -50,6 +52,7 @@ class Options(Struct, frozen=True, kw_only=True):
             ("--copies", self.copies, copies),
             ("--nodes", self.nodes, nodes),
             ("--versions", self.versions, versions),
+            ("--clients", self.clients, clients),
             ("--gateway", self.gateway, uplinks.gateway),
             ("--second-addresses", self.second_addresses, uplinks.second_addresses),
         ):
@@ -84,6 +87,8 @@ class Options(Struct, frozen=True, kw_only=True):
             drawn = with_copies(drawn)
         if self.gateway or second:
             drawn = with_uplinks(drawn, gateway=self.gateway, second_addresses=second)
+        if self.clients:
+            drawn = features.with_client_faults(drawn)
         if self.crossed and pace == "rapid":
             drawn = features.thinned(drawn, count)
         if self.versions or feature_coverage.VERSIONS in also:  # Stop and start need edition 1.

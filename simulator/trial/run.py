@@ -80,6 +80,7 @@ class Run:
         if administrators is not None:
             administrators.stop()
         world.faults_ended = True
+        world.client_checks.heal()
         if self.plan.settings.log != "malicious":
             self._probe(self.plan.probes[:-1])
         for store in world.stores.values():

@@ -3,6 +3,7 @@
 from msgspec import Struct, field
 
 from hamail.core.model.base import GroupName, LogIndex
+from hamail.core.model.reason import reason_code
 from hamail.core.model.state import ClusterState, Trigger
 from simulator.checkers.feature_coverage import PAIRS, PLANNED_TRIGGERS
 from simulator.faults import EVERY_KIND, KINDS
@@ -23,6 +24,7 @@ class Tally(Struct, kw_only=True):
     excused: int = 0  # This counts the seeds in which a hazard excused a broken rule.
     voter_changes: int = 0
     gateway_moves: int = 0
+    client_moves: int = 0
     # This counts correct forecasts, by the fault and its result.
     forecasts: dict[str, int] = field(default_factory=dict)
     # This counts the failovers during which two features were both in use.
@@ -49,6 +51,7 @@ class Tally(Struct, kw_only=True):
         self.excused += other.excused
         self.voter_changes += other.voter_changes
         self.gateway_moves += other.gateway_moves
+        self.client_moves += other.client_moves
         self.cpu_s += other.cpu_s
 
 
@@ -66,6 +69,7 @@ class MoveCounter:
                 continue
             self._seen.add(key)
             self._tally.gateway_moves += move.trigger is Trigger.GATEWAY_LOST
+            self._tally.client_moves += reason_code(move.reason) == "clients.move"
             if move.trigger in PLANNED_TRIGGERS:
                 self._tally.ordered += move.trigger is not Trigger.FIRST_START
             elif move.source in (None, move.target):
@@ -107,6 +111,7 @@ def table(total: Tally, first: int, wall_s: float) -> str:
         ("ordered moves", f"{total.ordered}"),
         ("changes of the voters", f"{total.voter_changes}"),
         ("moves for a lost gateway", f"{total.gateway_moves}"),
+        ("moves for clients that were shut out", f"{total.client_moves}"),
         ("forecasts that came true", f"{sum(total.forecasts.values())}"),
         *((f"  {name}", f"{count}") for name, count in sorted(total.forecasts.items())),
         ("pairs of features crossed", f"{len(total.crossed)} of {len(PAIRS)}, in this many failovers each:"),

@@ -80,13 +80,36 @@ def assert_no_ban(world: World) -> None:
     assert not [line for line in lines if BANNED_FOR.search(line)]
 
 
-def test_checks_cause_no_ban_and_a_witness_that_is_shut_out_causes_no_alert(world: World) -> None:
+def test_checks_cause_no_ban_and_a_witness_that_is_shut_out_is_only_a_warning(world: World) -> None:
     node, addresses = world.nodes[world.active], world.lab.addresses
     with firewall(world, node.name, f"ip saddr {addresses.v4(WITNESS)} tcp dport {{ {PORTS} }} drop"):
         node.run("systemctl restart dovecot; postconf -MX smtps/inet; postfix reload")
-        world.never(lambda: world.alert(NOT_SERVED, WITNESS) or world.moves(), 45, "all clients are served")
+        world.never(lambda: world.alert(NOT_SERVED, WITNESS) or world.moves(), 55, "all clients are served")
+        world.until(lambda: world.alert("ports-restricted", WITNESS), 35, "the warning")
+        print(world.ctl(WITNESS, "status", code=None).stdout)
+        world.ctl(WITNESS, "clear mail")
+        world.until(lambda: not world.alert("ports-restricted", WITNESS), 20, "the end of the warning")
     node.run("postconf -M 'smtps/inet=smtps inet n - n - - smtpd -o smtpd_tls_wrappermode=yes'; postfix reload")
     assert_no_ban(world)
+
+
+def test_a_listener_that_is_removed_on_both_nodes_is_critical_until_clear(world: World) -> None:
+    nodes, active = [world.nodes[name] for name in MAIL_NODES], world.nodes[world.active]
+    for node in nodes:
+        node.run("cp /etc/postfix/master.cf /root/master.cf; postconf -M# smtp/inet")
+    active.run("postfix reload")
+    try:
+        print("alert after", world.until(lambda: world.alert(NOT_SERVED, WITNESS), 90, "the alert"))
+        print(world.ctl(WITNESS, "status", code=1).stdout)
+        assert [(outage["missing"], outage["ports"]) for outage in clients(world)["outages"]] == [(True, [25])]
+        world.never(world.moves, 30, "the spare has the same settings")
+        world.ctl(WITNESS, "clear mail")
+        world.until_recorded("clients.served", 30)
+        assert not world.alert(NOT_SERVED, WITNESS)
+    finally:
+        for node in nodes:
+            node.run("cp /root/master.cf /etc/postfix/master.cf")
+        active.run("postfix reload")
 
 
 def test_a_firewall_on_the_active_node_is_critical_and_moves_the_group(world: World) -> None:

@@ -65,6 +65,7 @@ def test_every_ordinary_kind_can_be_chosen_alone(monkeypatch):
         ("--probes -1", "--probes"),
         ("--only no_such_fault", "no_such_fault"),
         ("--only copy_crashes", "copy_crashes --copies"),
+        ("--only clients_shut_out", "clients_shut_out --clients"),
         ("--only replace_node", "replace_node --nodes"),
         ("--only gateway_lost --second-addresses", "gateway_lost --gateway"),
         ("--only first_network_cut --gateway", "first_network_cut --second-addresses"),

@@ -56,11 +56,13 @@ def client_view(state: ClusterState, facts: Facts, group: GroupName) -> ClientVi
         return None
     access, faults = owner.clients.get(group, ClientAccess(checked=True)), faults_inside(state, facts, group)
     outages = tuple(fault for fault in faults if abs(facts.at_ms - fault.since_ms) >= LASTING_MS)
-    if outages := outages + ((access.outage,) if access.outage else ()):
+    # `hamailctl clear` gives up missing ports. They must not move the group before the next check has dropped them.
+    given_up = access.outage is not None and access.outage.missing and last_cleared_ms(state, group) > access.cleared_ms
+    if outages := outages + ((access.outage,) if access.outage and not given_up else ()):
         found = outage_verdict(state, facts, group, outages)
         stays = None if found.target else found.why
         return ClientView(state="not served", outages=outages, target=found.target, stays=stays, access=access)
-    now = "doubt" if faults or access.doubt else "served" if access.checked else "checking"
+    now = "doubt" if faults or access.doubt or given_up else "served" if access.checked else "checking"
     return ClientView(state=now, access=access)
 
 
@@ -75,6 +77,14 @@ def faults_inside(state: ClusterState, facts: Facts, group: GroupName) -> tuple[
         for name, t in sorted(troubles.items())
         if t.outage and name not in optional
     )
+
+
+def serves_nobody(state: ClusterState, facts: Facts, group: GroupName) -> bool:
+    """True if a critical resource is down on the active node, or if a fault other than overload shuts out all users."""
+    view, owner = client_view(state, facts, group), facts.node(state.group(group).owner or "")
+    troubles = owner.troubles.get(group, {})
+    down = any(r.critical and r.name in troubles and troubles[r.name].down for r in state.spec.groups[group].resources)
+    return down or (view is not None and any(not each.partial and not each.busy for each in view.outages))
 
 
 def outage_verdict(

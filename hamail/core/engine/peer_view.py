@@ -5,7 +5,7 @@ from typing import Any
 
 from hamail.core.model.base import Epoch, GroupName, LogIndex, NodeName
 from hamail.core.model.plan import NodeFacts
-from hamail.core.model.reason import reason, truncate_reason
+from hamail.core.model.reason import Reason, reason, truncate_reason
 from hamail.core.model.resource_reports import mail_outside_storage
 from hamail.core.model.state import Phase
 from hamail.core.model.thresholds import Reachability
@@ -21,6 +21,15 @@ from hamail.core.wording import render_reason
 # The length limit for a problem description from a peer's heartbeat, because log commands of limited size carry it.
 DETAIL_CHARS_MAX = 500
 NEVER_HEARD = reason("unready.never_heard")
+FOUNDING_MARGIN_MS = 5000  # This allows for a difference between this node's clock and that of the first coordinator.
+
+
+def _why_not_heard(ctx: EngineContext, name: NodeName) -> Reason:
+    """The log has no record of a witness's join. It has not joined if it has been silent since the cluster began."""
+    first, node = (*ctx.state.revisions, ctx.state.config)[0], ctx.state.spec.nodes.get(name)
+    listening_since_ms = ctx.at_ms - failure_detector.total_silence_ms(ctx.members, name, ctx.now_ns)
+    always = first.revision == 1 and listening_since_ms <= first.applied_at_ms + FOUNDING_MARGIN_MS
+    return reason("unready.joining", node=name) if node is not None and node.witness and always else NEVER_HEARD
 
 
 def peer_facts(ctx: EngineContext, clocks: ClusterClock, name: NodeName) -> NodeFacts:
@@ -34,7 +43,7 @@ def peer_facts(ctx: EngineContext, clocks: ClusterClock, name: NodeName) -> Node
         silent_ms=failure_detector.total_silence_ms(ctx.members, name, ctx.now_ns),
         ready=beat is not None and beat.ready,
         detail=decision_record.ellipsize(beat.detail, DETAIL_CHARS_MAX) if beat else render_reason(NEVER_HEARD),
-        cause=(beat.cause and truncate_reason(beat.cause, DETAIL_CHARS_MAX)) if beat else NEVER_HEARD,
+        cause=(beat.cause and truncate_reason(beat.cause, DETAIL_CHARS_MAX)) if beat else _why_not_heard(ctx, name),
         watchdog_armed=beat is not None and beat.watchdog_armed,
         fence_ready=beat.fence_ready if beat else {},
         restarting=ctx.now_ns < peer.excused_until_ns,

@@ -210,6 +210,11 @@ KINDS: dict[str, AlertKind] = {
         "a firewall blocks mail ports on a spare that are open on the active node; a failover would still use it",
         "on {nodes}: allow these ports in the firewall (nft list ruleset)",
     ),
+    "ports-restricted": _warning_kind(
+        "group",
+        "one node can no longer connect to mail ports that another node reaches, so clients may be shut out too",
+        "on {node}: check the firewall (nft list ruleset) and fail2ban; if you meant that: hamailctl clear {subject}",
+    ),
     "address-conflict": _warning_kind(
         "group",
         "another machine answers for a floating address: it takes clients away, and the group could not move",

@@ -50,6 +50,7 @@ class ClientOutage(Struct, frozen=True, kw_only=True):
     shared: bool = False  # True if the other nodes would have the same fault.
     busy: bool = False  # True if the service is only overloaded, which never moves the group.
     partial: bool = False  # True if clients can still use another port for the same purpose.
+    missing: bool = False  # True if nothing listens on the ports any more, although the services run.
     ports: tuple[int, ...] = ()  # The ports that fail for other nodes. Empty if the active node found the fault.
 
 
@@ -61,6 +62,9 @@ class ClientAccess(Struct, frozen=True, kw_only=True, omit_defaults=True):
     outage: ClientOutage | None = None
     unchecked: tuple[int, ...] = ()  # The ports that no other node can check.
     blind: bool = False  # True if that applies to all ports.
+    # For each node, the ports to which it can no longer connect, although another node can.
+    shut_out: dict[NodeName, tuple[int, ...]] = {}
+    cleared_ms: int = 0  # The time of the last `hamailctl clear` that these results take into account.
     # For each spare, the ports that a firewall blocks at its own address. That may be intended.
     filtered: dict[NodeName, tuple[int, ...]] = {}
     # For each spare, the ports that are blocked at its own address, but not at that of the active node.

@@ -118,6 +118,10 @@ class SpareFlaw(Struct, frozen=True, kw_only=True, omit_defaults=True):
     resource: ResourceName = ""
     outage: str = ""  # What no user could do after a move, from `hamail.ocf.codes.Outage`; "" if only some are hit.
 
+    def is_part_of(self, trouble: "Trouble | None") -> bool:
+        """True if the active node's agent reports all of these findings too."""
+        return trouble is not None and set(self.text.split("; ")) <= set(trouble.text.split("; "))
+
 
 def describe_flaws(flaws: tuple[SpareFlaw, ...]) -> str:
     return "; ".join(flaw.text for flaw in flaws)

@@ -1,6 +1,6 @@
 """The individual preflight checks: of the target node, of the group and its owner, and of a command's risks."""
 
-from hamail.core.decide import cluster_facts, failover_check, placement
+from hamail.core.decide import client_outages, cluster_facts, failover_check, placement
 from hamail.core.decide.cluster_facts import Facts
 from hamail.core.decide.coordinator import fence_attempts
 from hamail.core.model.base import GroupName, NodeName, ResourceName
@@ -70,7 +70,7 @@ def check_target(
     return [
         able,
         _check_start_test(facts, group, target, report),
-        *_check_same_users(facts, group, target, owner, report, planned=gone is None),
+        *_check_same_users(state, facts, group, target, report, planned=gone is None),
         *_check_mail_outside_storage(facts, group, owner),
         _check_recent_failure(state, facts, group, target),
         *_check_gateway(facts, group, target),
@@ -119,29 +119,32 @@ def _check_start_test(facts: Facts, group: GroupName, target: NodeName, report: 
 
 
 def _check_same_users(
-    facts: Facts,
-    group: GroupName,
-    target: NodeName,
-    owner: NodeName | None,
-    report: NodeReport | None,
-    *,
-    planned: bool,
+    state: ClusterState, facts: Facts, group: GroupName, target: NodeName, report: NodeReport | None, *, planned: bool
 ) -> list[PreflightCheck]:
-    """Check that the target would serve the same users. A finding stops a planned move, but never a failover."""
+    """Check that the target would serve the same users.
+
+    A finding stops a planned move that could make things worse, or that would serve nobody. It never stops a failover.
+    """
     newest = report if report is not None and group in report.spare else facts.node(target)
+    owner, serving = state.group(group).owner, not client_outages.serves_nobody(state, facts, group)
     found = []
-    if flaws := describe_flaws(newest.flaws.get(group, ())):
-        cause = reason("check.target_flawed", target=target, detail=flaws)
-        found.append(("users", cause, reason("advice.correct_target", target=target)))
+    if flaws := newest.flaws.get(group, ()):
+        troubles = facts.node(owner or "").troubles.get(group, {})
+        stops = any(flaw.outage or (serving and not flaw.is_part_of(troubles.get(flaw.resource))) for flaw in flaws)
+        cause = reason("check.target_flawed", target=target, detail=describe_flaws(flaws))
+        found.append(("users", cause, reason("advice.correct_target", target=target), stops))
     if owner and (names := newest.differences.get(group)):
         cause = reason("check.target_differs", target=target, owner=owner, names=names)
-        found.append(("settings", cause, reason("advice.sync")))
+        found.append(("settings", cause, reason("advice.sync"), serving))
     if owner and (ports := facts.node(owner).clients.get(group, ClientAccess()).closed.get(target)):
         cause = reason("clients.closed", node=target, ports=describe_ports(ports))
-        found.append(("firewall", cause, reason("advice.open_ports", node=target)))
-    if planned:
-        return [make_check(name, PreflightVerdict.WARNING, cause, step) for name, cause, step in found]
-    return [make_check(name, PreflightVerdict.NOTE, cause) for name, cause, _ in found]
+        found.append(("firewall", cause, reason("advice.open_ports", node=target), True))
+    return [
+        make_check(name, PreflightVerdict.WARNING, cause, step)
+        if planned and stops
+        else make_check(name, PreflightVerdict.NOTE, cause)
+        for name, cause, step, stops in found
+    ]
 
 
 def _check_mail_outside_storage(facts: Facts, group: GroupName, owner: NodeName | None) -> list[PreflightCheck]:

@@ -1,6 +1,6 @@
 """Has other nodes check the mail ports of the groups that this node runs, and passes the results to the engine.
 
-One node checks, preferably a spare. The others are asked only about ports that do not work for it (ADR 54).
+All nodes knock on the ports. One of them also talks to the services, and the others do so if that fails (ADR 54).
 """
 
 import asyncio
@@ -20,18 +20,20 @@ from hamail.core.model.client_access import (
     PortState,
     describe_ports,
 )
-from hamail.core.model.node_report import MailPort
+from hamail.core.model.node_report import MailPort, floating_addresses
 from hamail.core.model.peer_messages import PortCheckRequest, PortCheckResponse
 from hamail.core.model.state import Phase
 from hamail.core.model.thresholds import Reading
+from hamail.core.state.placement_vetoes import maintenance_reason
 from hamail.daemon.engine_shell import EngineShell
 from hamail.daemon.node_reports import ReportCollector
 from hamail.daemon.peer_rpc import PeerRpc, PeerUnavailable
 from hamail.daemon.watch.port_prober import PORTS_MAX, PortProber
-from hamail.daemon.watch.public_ports import PublicPorts, offers_mail, resource_of
+from hamail.daemon.watch.public_ports import PublicPorts, can_replace, offers_mail, resource_of
 from hamail.system.tasks import BackgroundLoop
 
-ROUND_S = 15.0  # How often each port is knocked on. The service does not notice that.
+ROUND_S = 30.0  # How often each port is knocked on. The service does not notice that.
+OUTAGE_ROUND_S = 15.0
 DOUBT_ROUND_S = 7.5
 FAILED_ROUNDS_MIN = 3
 TALK_EVERY_S = 55.0  # How often a port is talked to, which costs the service a process and a log line or two.
@@ -89,9 +91,12 @@ class GroupWatch:
         self._request = PortCheckRequest(nonce=0, group=group, epoch=epoch)
         self._access = ClientAccess()
         self._ports: dict[MailPort, int] = {}
+        self._missing: list[MailPort] = []  # The ports that were offered earlier, and on which nothing listens now.
         self._failing: Results = {}
+        # Since when each node has been unable to connect to a port that works for another node.
+        self._shut_out_ms: dict[tuple[NodeName, MailPort], int] = {}
         self._checked: list[MailPort] = []  # The ports on which the last round had a result.
-        self._failing_since_ms = self._failed_rounds = self._cleared_ms = 0
+        self._failing_since_ms = self._failed_rounds = 0
         self._reaching: set[NodeName] = set()  # The nodes from which a port has worked.
         self._suspects: dict[NodeName, tuple[int, ...]] = {}  # The spares' closed ports, as found by the last round.
         self._surveyed: object = None
@@ -105,10 +110,21 @@ class GroupWatch:
             self._publish(checked=True)
         while True:
             if self._access.checked:
-                await asyncio.sleep(DOUBT_ROUND_S if self._access.doubt else ROUND_S)
+                await self._pause()
             await self._check_ports()
             await self._check_spares()
             self._publish(checked=True)
+
+    async def _pause(self) -> None:
+        """Wait for the next round. It comes early after `hamailctl clear`, and when a spare must repeat its test."""
+        engine, access = self._engine, self._access
+        pause_s = DOUBT_ROUND_S if access.doubt else OUTAGE_ROUND_S if self._failing or not self._checked else ROUND_S
+        for _ in range(round(pause_s / DOUBT_ROUND_S)):
+            await asyncio.sleep(DOUBT_ROUND_S)
+            if client_outages.last_cleared_ms(engine.state, self._group) != access.cleared_ms or (
+                not access.retested and client_outages.faults_inside(engine.state, engine.facts(), self._group)
+            ):
+                return
 
     def _publish(self, **changes: object) -> None:
         self._access = replace(self._access, **changes)
@@ -134,30 +150,64 @@ class GroupWatch:
         reread = self._failed_rounds == 1 and not _states(self._failing) <= NOT_CONNECTED
         group = self._engine.spec.groups[self._group]
         self._ports = await self._parts.ports.current(group, reread=reread, assumed=assumed)
-        ports = tuple(self._ports)[:PORTS_MAX]
-        survey = (ports, nodes) != self._surveyed or now_s >= self._survey_due_s
+        cleared_ms = client_outages.last_cleared_ms(self._engine.state, self._group)
+        forget = self._closed_on_purpose() if cleared_ms > self._access.cleared_ms else ()
+        self._missing = [port for port in self._find_missing() if port not in forget]
+        ports = tuple(sorted((*self._ports, *self._missing), key=_place))[:PORTS_MAX]
+        survey = (ports, nodes) != self._surveyed or now_s >= self._survey_due_s or bool(forget)
         talk = tuple(port for port in ports if survey or port in self._failing or self._is_talk_due(port, now_s))
         if survey:
             self._surveyed, self._survey_due_s = (ports, nodes), now_s + SURVEY_EVERY_S
         if survey or now_s >= self._talk_due_s:
             self._talk_due_s = now_s + TALK_EVERY_S
         results: Results = {port: {} for port in ports}
-        forget = self._closed_on_purpose()
 
         async def ask(node: NodeName, talk: tuple[MailPort, ...]) -> None:
             answer = await self._ask(node, ports=ports, talk=talk, forget=forget, brief=brief)
             for port, result in zip(ports, answer.results, strict=False):
-                if port in open_ports:
-                    results[port][node] = result
+                results[port][node] = result
 
-        for batch in [nodes] if survey or forget else [nodes[:1], nodes[1:]]:
-            open_ports = [port for port in ports if PortState.WORKS not in _states({port: results[port]})]
-            await asyncio.gather(
-                *(ask(node, tuple(p for p in talk if p in open_ports)) for node in batch if open_ports)
-            )
+        for batch in [nodes] if survey else [nodes[:1], nodes[1:]]:
+            talk = tuple(port for port in talk if PortState.WORKS not in _states({port: results[port]}))
+            await asyncio.gather(*(ask(node, talk) for node in batch if ports or survey))
         if brief and PortState.BUSY in _states(results):
             self._surveyed = None
+        self._excuse_missing(results)
         self._conclude(results, began_ms)
+        self._publish(shut_out=self._find_shut_out(results, began_ms), cleared_ms=cleared_ms)
+
+    def _find_missing(self) -> list[MailPort]:
+        """Return the ports that the group has had on any node, and that this node does not offer now."""
+        group, offered = self._engine.spec.groups[self._group], set(map(_place, self._ports))
+        former = (port for port in self._parts.prober.last_ports.get(self._group, ()) if _place(port) not in offered)
+        return [port for port in former if port.address in floating_addresses(group) and resource_of(group, port)]
+
+    def _excuse_missing(self, results: Results) -> None:
+        """Give up each missing port that has a working alternative. Ignore the others while a service is down."""
+        works = [port for port in results if PortState.WORKS in _states({port: results[port]})]
+        for port in self._missing:
+            if port not in works and any(can_replace(other, port) for other in works):
+                results.pop(port, None)
+        self._parts.prober.keep(self._group, tuple(results))
+        held, group = self._engine.local.held.get(self._group), self._engine.spec.groups[self._group]
+        running = held is not None and all(
+            held.resources.get(r.name) in ("up", "degraded") for r in group.resources if r.critical
+        )
+        restarting = held is not None and any(t.cause == "restarting" for t in held.troubles.values())
+        if not running or restarting or maintenance_reason(self._engine.state, self._group):
+            for port in self._missing:
+                results.pop(port, None)
+
+    def _find_shut_out(self, results: Results, began_ms: int) -> dict[NodeName, tuple[int, ...]]:
+        """Return the ports to which a node can no longer connect, although another node can."""
+        self._shut_out_ms = {
+            (node, port): self._shut_out_ms.get((node, port), began_ms)
+            for port, found in results.items()
+            for node, result in found.items()
+            if result.state in NOT_CONNECTED and port not in self._failing and not self._ports.get(port)
+        }
+        lasting = [key for key, since_ms in self._shut_out_ms.items() if began_ms - since_ms >= LASTING_MS]
+        return {node: _numbers(port for other, port in lasting if other == node) for node, _ in lasting}
 
     def _is_talk_due(self, port: MailPort, now_s: float) -> bool:
         """Between surveys, a port that is also offered over IPv4 is only knocked on over IPv6."""
@@ -165,10 +215,11 @@ class GroupWatch:
         return now_s >= self._talk_due_s and not twin
 
     def _closed_on_purpose(self) -> tuple[MailPort, ...]:
-        """Return the blocked ports if an administrator has just run `hamailctl clear`, and each has an alternative."""
-        before, self._cleared_ms = self._cleared_ms, client_outages.last_cleared_ms(self._engine.state, self._group)
-        accepted = self._cleared_ms != before and self._access.outage is not None and self._access.outage.partial
-        return tuple(self._failing) if accepted and _states(self._failing) <= NOT_CONNECTED else ()
+        """Return the ports that `hamailctl clear` accepts as closed. An alert must have named them."""
+        outage, shut_out = self._access.outage, self._access.shut_out
+        blocked = outage is not None and outage.partial and _states(self._failing) <= NOT_CONNECTED
+        failing = (port for port in self._failing if blocked or (outage is not None and port in self._missing))
+        return (*failing, *(port for node, port in self._shut_out_ms if port.number in shut_out.get(node, ())))
 
     def _conclude(self, results: Results, began_ms: int) -> None:
         states = {port: _states({port: found}) for port, found in results.items()}
@@ -198,7 +249,7 @@ class GroupWatch:
         self._publish(
             doubt=bool(failing) and not lasting,
             outage=self._describe_outage(checked) if self._failing and lasting else None,
-            unchecked=_numbers(port for port in results if port.number not in known),
+            unchecked=_numbers(port for port in results if port.number not in known and port in self._ports),
             blind=not known and offers_mail(self._engine.spec.groups[self._group]),
         )
 
@@ -206,23 +257,28 @@ class GroupWatch:
         failing, states = self._failing, _states(self._failing)
         by_error: dict[str, list[MailPort]] = {}
         for port, found in failing.items():
-            by_error.setdefault(next(iter(found.values())).detail, []).append(port)
+            error = "nothing listens there any more" if port in self._missing else next(iter(found.values())).detail
+            by_error.setdefault(error, []).append(port)
         errors = (
             f"{describe_ports(_numbers(ports))} at {' and '.join(dict.fromkeys(p.address for p in ports))}: {error}"
             for error, ports in by_error.items()
         )
         nodes = " and ".join(sorted({node for found in failing.values() for node in found}))
         tls = states <= {PortState.TLS, PortState.EXPIRED}
-        working = {_purpose(port) for port in checked if port not in failing}
+        working = [port for port in checked if port not in failing]
+        missing = all(port in self._missing for port in failing)
+        # A spare with the same settings would not listen either.
+        alike = not any(self._engine.facts().node(spare).differences.get(self._group) for spare in self._spares())
         return ClientOutage(
             kind="tls" if tls else "connect",
             text=f"{'; '.join(errors)[:400]} (tried from {nodes})",
             resource=resource_of(self._engine.spec.groups[self._group], next(iter(failing))),
             since_ms=self._failing_since_ms,
-            shared=PortState.EXPIRED in states and not self._spares_have_valid_certificates(),
+            shared=alike if missing else PortState.EXPIRED in states and not self._spares_have_valid_certificates(),
             # The kernel also drops connections when too many of them are waiting for the service.
-            busy=all(self._ports[port] or _states({port: failing[port]}) == {PortState.SILENT} for port in failing),
-            partial=all(_purpose(port) in working or port.service.startswith("pop3") for port in failing),
+            busy=all(self._ports.get(port) or _states({port: failing[port]}) == {PortState.SILENT} for port in failing),
+            partial=all(any(can_replace(other, port) for other in working) for port in failing),
+            missing=missing,
             ports=_numbers(failing),
         )
 
@@ -284,5 +340,5 @@ def _numbers(ports: Iterable[MailPort]) -> tuple[int, ...]:
     return tuple(sorted({port.number for port in ports}))
 
 
-def _purpose(port: MailPort) -> tuple[str, str]:
-    return port.address, port.service.removesuffix("s")
+def _place(port: MailPort) -> tuple[str, int]:
+    return port.address, port.number

@@ -20,7 +20,7 @@ from hamail.daemon.peer_rpc import PeerRpc
 from hamail.monitoring.probe import connection, port_check
 from hamail.system.tasks import Supervisor, run_in_thread
 
-REACHED_FILE = "ports"  # The file in the state folder that remembers across restarts which ports have worked from here.
+REACHED_FILE = "ports"  # The file in the state folder that remembers the groups' ports, and which have worked.
 KNOCK_S = 2.0  # This allows for one lost packet.
 BRIEF_S = 0.3  # The wait for a port that has never worked, and for a conversation while an administrator is waiting.
 TALK_S = 8.0  # This is longer than postscreen keeps a new client waiting by default.
@@ -31,15 +31,18 @@ PORTS_MAX = 64
 PEER_REQUESTS_MAX = 64
 UNKNOWN = PortResult(PortState.UNKNOWN)
 
+GroupPorts = dict[GroupName, tuple[MailPort, ...]]
+Memory = tuple[set[str], GroupPorts]
+
 
 class PortProber:
     def __init__(self, engine: Engine, rpc: PeerRpc, reports: ReportCollector, state_dir: Path) -> None:
         self._engine, self._reports, self._file = engine, reports, state_dir / REACHED_FILE
-        self.last_ports: dict[GroupName, tuple[MailPort, ...]] = {}  # The ports that the active node has named last.
+        self.last_ports: GroupPorts = {}  # The ports that the active node has named last.
         self._reached: set[str] = set()
         with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError):
-            self._reached = msgspec.json.decode(self._file.read_bytes(), type=set[str])
-        self._saved = set(self._reached)
+            self._reached, self.last_ports = msgspec.json.decode(self._file.read_bytes(), type=Memory)
+        self._saved: Memory = (set(self._reached), dict(self.last_ports))
         self._talks: dict[MailPort, tuple[Epoch, asyncio.Task[PortResult]]] = {}
         self._waiting_since_s: dict[MailPort, float] = {}
         self._paused_until_s: dict[MailPort, float] = {}
@@ -57,13 +60,17 @@ class PortProber:
         floating = floating_addresses(spec.groups[request.group]) if request.group in spec.groups else []
         if request.node or any(p.address not in floating or p.service not in connection.PROTOCOLS for p in ports):
             return PortCheckResponse(nonce=0)
-        self.last_ports[request.group] = ports
         self._reached -= {key for port in request.forget for key in _keys(port)}
         results = await asyncio.gather(*(self._check_port(port, request) for port in ports))
-        if self._reached != self._saved:
-            self._saved = set(self._reached)
-            run_in_thread("reached ports", self._save)
+        self.keep(request.group, ports)
         return PortCheckResponse(nonce=0, results=tuple(results))
+
+    def keep(self, group: GroupName, ports: tuple[MailPort, ...]) -> None:
+        """Remember the group's ports, so that a missing one is noticed even after a restart or a move."""
+        self.last_ports[group] = ports
+        if (self._reached, self.last_ports) != self._saved:
+            self._saved = (set(self._reached), dict(self.last_ports))
+            run_in_thread("reached ports", self._save)
 
     async def _check_port(self, port: MailPort, request: PortCheckRequest) -> PortResult:
         opened, served = _keys(port)

@@ -52,8 +52,15 @@ def resource_of(group: GroupSpec, port: MailPort) -> ResourceName:
     return next((r.name for r in group.resources if r.critical and r.agent.endswith(agents)), "")
 
 
+def can_replace(other: MailPort, port: MailPort) -> bool:
+    """True if the clients of `port` could use `other`. They do not find a port with an unusual number."""
+    mine, theirs = port.service.removesuffix("s"), other.service.removesuffix("s")
+    findable = other.number == PROTOCOLS[other.service].port or port.number != PROTOCOLS[port.service].port
+    return other.address == port.address and findable and (mine == theirs or (mine, theirs) == ("pop3", "imap"))
+
+
 class PublicPorts:
-    """Lists the ports that are configured and on which a program listens, so a removed port drops out at once.
+    """Lists the ports that are configured and on which a program listens.
 
     Reading the services' settings takes a process of its own. It is repeated only for a new listener, or on request.
     """

@@ -26,6 +26,10 @@ def client_alerts(group: GroupView, owner: str) -> Iterator[Alert]:
         text = f"{group.name} runs on {owner}, but {describe_outages(outages)}: {details}. {then}"
         found = make_alert(NOT_SERVED, group.name, text, view.stays, node=owner)
         yield replace(found, next_step=_advice(group, view, outages[0], owner))
+    if shut_out := view.access.shut_out:
+        who = "; ".join(f"{node} can no longer connect to {describe_ports(ports)}" for node, ports in shut_out.items())
+        text = f"clients of {group.name} on {owner} may be shut out: {who}, although another node can"
+        yield make_alert("ports-restricted", group.name, text, node=owner)
     if closed := view.access.closed:
         blocked = "; ".join(f"{describe_ports(ports)} on {node}" for node, ports in closed.items())
         text = f"a firewall blocks {blocked}, but not on {owner}: clients could not reach {group.name} after a move"
@@ -35,6 +39,11 @@ def client_alerts(group: GroupView, owner: str) -> Iterator[Alert]:
 def _advice(group: GroupView, view: ClientView, outage: ClientOutage, owner: str) -> str:
     if outage.busy:
         step = f"on {owner}: see who uses up the connections (ss -tn), and check the load and the process limits"
+    elif outage.missing:
+        step = (
+            f"on {owner}: restore the listener (Postfix: master.cf, inet_interfaces; Dovecot: protocols, listen; "
+            f"or your proxy); if you have removed it on purpose: hamailctl clear {group.name}"
+        )
     elif outage.kind == "tls":
         step = f"on {owner}: install a valid certificate with its key, then reload Postfix and Dovecot"
     elif outage.ports:

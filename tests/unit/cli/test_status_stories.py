@@ -265,3 +265,11 @@ def test_a_server_that_has_never_joined_is_not_reported_as_switched_off() -> Non
     (alert,) = status.alerts
     assert alert.name == "no-standby" and "hamailctl token create --node n2" in alert.next_step
     assert not any("token" in alert.next_step for alert in seen("cut n2\nwait 20s").alerts)
+
+
+def test_a_witness_that_has_never_joined_is_not_reported_as_silent() -> None:
+    begin = "cluster nodes=n1,n2 witness=n3 devices=1\nstart n1,n2\nrun until mail active on n1\n"
+    (alert,) = backend("wait 20s", by="n1", begin=begin).status().alerts
+    assert alert.name == "node-not-ready" and "hamailctl token create --node n3" in alert.next_step
+    restarted = seen("cut n3\nhamaild on n2 is restarted, taking 1s\nwait 20s", by="n2")
+    assert "witness-lost" in [alert.name for alert in restarted.alerts]

@@ -188,6 +188,7 @@ def test_an_outage_is_one_critical_alert_that_quotes_the_error(screen):
         (facts(replace(MILTER, cause="storage-full")), ["storage-full"]),
         (facts(Trouble(text="MAC 02:00:00:00:00:09", cause="address-conflict")), ["address-conflict"]),
         (facts(closed={"n2": (25,)}), ["spare-ports-closed"]),
+        (facts(shut_out={"n3": (25,)}), ["ports-restricted"]),
         (facts(filtered={"n2": (25,)}, blind=True), []),
     ],
 )
@@ -202,3 +203,41 @@ def test_a_closed_port_on_the_spare_stops_a_switchover_but_no_failover():
         (preflight.check_failover, PreflightVerdict.NOTE),
     ):
         assert [x.verdict for x in check(active(), known, T, "mail").checks if x.name == "firewall"] == [verdict]
+
+
+def test_clear_ends_the_outage_of_a_missing_listener_at_once_but_only_until_the_next_check():
+    missing, cleared = (
+        replace(BLOCKED, missing=True),
+        run(active(), c.ClearFailures(at_ms=BEGAN, group="mail"), start=20),
+    )
+    assert "hamailctl clear mail" in shown(facts(outage=missing)).alerts[0].next_step
+    assert client_view(cleared, facts(outage=missing), "mail").state == "doubt"
+    assert client_view(cleared, facts(outage=missing, cleared_ms=BEGAN), "mail").state == "not served"
+    assert client_view(cleared, facts(outage=BLOCKED), "mail").state == "not served"
+
+
+STALE = Trouble(text="virtual.db is older than virtual", cause="configuration")
+LESSER = SpareFlaw(text=STALE.text, resource="postfix")
+
+
+@pytest.mark.parametrize(
+    ("troubles", "outage", "flaw", "refused"),
+    [
+        ((), None, LESSER, {"users", "settings"}),
+        ((MILTER,), None, LESSER, set()),
+        ((), BLOCKED, LESSER, set()),
+        ((Trouble(text="it does not start", down=True),), None, LESSER, set()),
+        ((MILTER,), None, replace(LESSER, outage="login"), {"users"}),
+        ((), replace(BLOCKED, partial=True), LESSER, {"users", "settings"}),
+        ((), replace(BLOCKED, busy=True), LESSER, {"users", "settings"}),
+        ((STALE,), None, LESSER, {"settings"}),
+        ((STALE,), None, replace(LESSER, text=f"{STALE.text}; aliases.db is missing"), {"users", "settings"}),
+    ],
+)
+def test_a_switchover_is_refused_only_for_what_it_could_make_worse(troubles, outage, flaw, refused):
+    spare = replace(FIT, flaws={"mail": (flaw,)}, differences={"mail": "/etc/aliases"})
+    checks = preflight.check_switchover(active(), facts(*troubles, spare=spare, outage=outage), T, "mail").checks
+    verdicts = {check.name: check.verdict for check in checks if check.name in ("users", "settings")}
+    assert verdicts == {
+        name: PreflightVerdict.WARNING if name in refused else PreflightVerdict.NOTE for name in ("users", "settings")
+    }

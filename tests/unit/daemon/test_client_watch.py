@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from hamail.core.model import log_commands as c
 from hamail.core.model.client_access import PortResult, PortState
 from hamail.core.model.cluster_spec import ResourceSpec
+from hamail.core.model.executor_messages import GroupStatus
 from hamail.core.model.node_report import MailPort
 from hamail.core.model.peer_messages import PortCheckRequest, PortCheckResponse
 from hamail.daemon.watch import clients, port_prober
@@ -24,7 +25,7 @@ from hamail.monitoring.probe.connection import service_for_port
 from hamail.monitoring.probe.port_check import Conversation, knock
 from simulator.spec import cluster, with_resource
 from tests.steady import PATIENCE_S
-from tests.unit.core.facts import facts
+from tests.unit.core.facts import READY, facts
 from tests.unit.core.states import active, run
 
 HERE = "127.0.0.1"
@@ -177,13 +178,21 @@ class Cluster:
 
     def __init__(self):
         self.sees, self.asked, self.now_ms, self.ports = {}, [], 10**6, dict.fromkeys(PORTS, 0)
-        local = SimpleNamespace(clients=SimpleNamespace(record=lambda *given: setattr(self, "access", given[-1])))
+        self.resources, self.last_ports = {r.name: "up" for r in SPEC.groups["mail"].resources}, {}
+        local = SimpleNamespace(
+            clients=SimpleNamespace(record=lambda *given: setattr(self, "access", given[-1])),
+            held={"mail": GroupStatus(epoch=10, state="up", resources=self.resources)},
+        )
         peers = SimpleNamespace(peers=("n3", "n2"))
         self.engine = SimpleNamespace(me="n1", spec=SPEC, state=active(SPEC), members=peers, local=local, facts=facts)
         parts = SimpleNamespace(
             shell=SimpleNamespace(engine=self.engine, time_ms=lambda: self.now_ms),
             rpc=SimpleNamespace(is_online=lambda _: True, understands=lambda *_: True, ask=self.answer),
-            prober=SimpleNamespace(check=lambda request: self.answer("n1", request)),
+            prober=SimpleNamespace(
+                check=lambda request: self.answer("n1", request),
+                last_ports=self.last_ports,
+                keep=self.last_ports.__setitem__,
+            ),
             ports=SimpleNamespace(current=lambda *_, **__: asyncio.sleep(0, dict(self.ports))),
             readings=tuple,
         )
@@ -194,6 +203,16 @@ class Cluster:
         usual = PortState.REFUSED if request.node == "n2" else PortState.WORKS
         found = (PortResult(self.sees.get((by, request.node, port.number), usual)) for port in request.ports)
         return PortCheckResponse(nonce=0, results=tuple(found), tested=request.retest)
+
+    def stop_listening(self, *numbers):
+        self.ports = {port: waiting for port, waiting in self.ports.items() if port.number not in numbers}
+        self.sees |= fails(PortState.REFUSED, *numbers)
+
+    def command(self, command):
+        self.engine.state = run(self.engine.state, command, start=self.engine.state.applied + 1)
+
+    def clear(self):
+        self.command(c.ClearFailures(at_ms=self.now_ms, group="mail"))
 
     async def rounds(self, count=3):
         for _ in range(count):
@@ -216,9 +235,10 @@ def fails(state, *numbers, by=("n2", "n3"), at=""):
     return {(node, at, number): state for node in by for number in numbers}
 
 
-async def test_only_the_spare_checks_while_all_is_well(net):
+async def test_only_the_spare_talks_to_the_services_while_all_is_well(net):
+    net.watch._talk_due_s = 0
     assert (await net.rounds()).outage is None
-    assert {by for by, request in net.asked if not request.node} == {"n2"}
+    assert {by for by, request in net.asked if request.talk} == {"n2"}
 
 
 async def test_a_failure_counts_when_it_has_lasted_and_no_other_node_disagrees(net):
@@ -229,7 +249,7 @@ async def test_a_failure_counts_when_it_has_lasted_and_no_other_node_disagrees(n
     outage = (await net.rounds(1)).outage
     assert (outage.kind, outage.ports, outage.resource) == ("connect", (25,), "postfix")
     assert not (outage.partial or outage.busy or outage.shared) and net.access.retested == ("n2",)
-    del net.ports[PORTS[0]]
+    net.sees = {}
     assert (await net.rounds(1)).outage is None and net.access.retested == ()
 
 
@@ -265,3 +285,88 @@ async def test_a_spare_is_closed_only_where_the_active_node_is_open(net):
     net.sees = {}
     await net.watch.recheck_spares()
     assert net.access.closed == {}
+
+
+SENDING = (MailPort(HERE, 587, "submission"), MailPort(HERE, 465, "submissions"))
+UNUSUAL = (MailPort(HERE, 2525, "smtp"), MailPort(HERE, 10143, "imap", proxy=True), MailPort(HERE, 995, "pop3s"))
+
+
+@pytest.mark.parametrize(
+    ("numbers", "reported"),
+    [
+        ((25,), (25,)),
+        ((143, 993), (143, 993)),
+        ((465, 587), (465, 587)),
+        ((25, 143), (25,)),
+        ((143, 465, 995, 2525, 10143), None),
+    ],
+)
+async def test_a_listener_that_disappears_is_an_outage_unless_clients_have_an_alternative(net, numbers, reported):
+    net.ports |= dict.fromkeys((*SENDING, *UNUSUAL), 0)
+    await net.rounds(1)
+    net.stop_listening(*numbers)
+    outage = (await net.rounds()).outage
+    assert (outage and outage.ports) == reported and not net.access.shut_out and not net.access.unchecked
+    assert outage is None or (outage.missing and not outage.partial)
+
+
+async def test_a_port_behind_a_firewall_is_no_alternative(net):
+    net.sees = fails(PortState.UNKNOWN, 143)
+    net.stop_listening(993)
+    assert (await net.rounds()).outage.ports == (993,)
+
+
+async def test_clear_gives_up_a_missing_listener_only_after_the_alert(net):
+    net.stop_listening(25)
+    await net.rounds(1)
+    net.clear()
+    assert (await net.rounds(2)).outage.missing
+    net.clear()
+    assert (await net.rounds(1)).outage is None and (await net.rounds()).outage is None
+    assert net.last_ports["mail"] == net.asked[-3][1].ports == PORTS[1:]
+
+
+async def test_a_missing_listener_is_blamed_on_this_node_only_if_the_spare_has_other_settings(net):
+    net.stop_listening(25)
+    assert (await net.rounds()).outage.shared
+    net.engine.facts = lambda: facts(n2=replace(READY, differences={"mail": "/etc/postfix/master.cf"}))
+    assert not (await net.rounds(1)).outage.shared
+
+
+async def test_a_missing_listener_does_not_count_while_its_service_is_down_or_in_maintenance(net):
+    net.stop_listening(25)
+    net.resources["postfix"] = "failed"
+    assert (await net.rounds()).outage is None and not net.access.doubt
+    net.resources["postfix"] = "up"
+    net.command(c.SetMaintenance(at_ms=0, on=True))
+    assert (await net.rounds()).outage is None
+    net.command(c.SetMaintenance(at_ms=0, on=False))
+    assert (await net.rounds()).outage.ports == (25,)
+
+
+async def test_the_list_of_ports_survives_a_restart_on_the_node_that_was_asked(new_prober, tls):
+    async with serving("smtp", SMTP, tls) as (port, _):
+        await checked(new_prober(), port)
+    assert new_prober().last_ports == {"mail": (port,)}
+
+
+async def test_a_witness_that_no_longer_gets_through_is_reported_until_clear(net):
+    net.sees = fails(PortState.BLOCKED, 25, 993, by=["n3"]) | fails(PortState.UNKNOWN, 143, by=["n3"])
+    assert not (await net.rounds(2)).shut_out
+    assert (await net.rounds(1)).shut_out == {"n3": (25, 993)} and not net.access.outage and not net.access.doubt
+    net.clear()
+    await net.rounds(1)
+    assert {request.forget for by, request in net.asked if by == "n3"} == {(), (PORTS[0], PORTS[2])}
+
+
+async def test_the_pause_between_rounds_ends_early_after_clear(net, monkeypatch):
+    steps = []
+
+    async def sleep(seconds):
+        steps.append(seconds)
+
+    monkeypatch.setattr(clients, "asyncio", SimpleNamespace(sleep=sleep))
+    await net.watch._pause()
+    net.clear()
+    await net.watch._pause()
+    assert sum(steps) == clients.ROUND_S + clients.DOUBT_ROUND_S

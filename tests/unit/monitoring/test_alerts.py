@@ -180,6 +180,8 @@ def test_a_healthy_cluster_has_none():
          "clients-not-served", "mail", ("n1", "ldap")),
         ({"group": {"clients": ClientView(state="served", access=ClientAccess(closed={"n2": (25, 993)}))}},
          "spare-ports-closed", "mail", ("n2", "993")),
+        ({"group": {"clients": ClientView(state="served", access=ClientAccess(shut_out={"n3": (25, 993)}))}},
+         "ports-restricted", "mail", ("n1", "n3", "993")),
     ],
 )  # fmt: skip
 def test_each_is_told_alone_with_what_to_do_next(seen, name, subject, named, screen):

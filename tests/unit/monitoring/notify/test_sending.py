@@ -174,6 +174,12 @@ def test_only_files_that_root_has_meant_for_notifications_are_used(tmp_path, scr
         screen(result.error)
 
 
+def test_the_text_for_programs_begins_with_the_title_and_nothing_else_changes():
+    sent = NOTE.for_programs()
+    assert sent.text.startswith(f"{NOTE.title}\n") and sent.text.endswith(NOTE.text)
+    assert replace(sent, text=NOTE.text) == NOTE and webhook._BODIES["json"](NOTE) == sent
+
+
 def test_a_program_gets_the_text_as_data(tmp_path, monkeypatch):
     monkeypatch.setattr(c, "COMMAND_FOLDER", str(tmp_path))
     program = tmp_path / "sms"
@@ -186,6 +192,7 @@ def test_a_program_gets_the_text_as_data(tmp_path, monkeypatch):
     monkeypatch.setattr(notify_send, "trusted_executable", lambda path: None)
     assert notify.send_or_check(order, {}).sent
     assert ((tmp_path / "title").read_text(), json.loads((tmp_path / "in").read_text())["id"]) == (NOTE.title, "1")
+    assert json.loads((tmp_path / "in").read_text())["text"] == NOTE.for_programs().text
     program.write_text('#!/bin/sh\necho "bad key $(cat "$HAMAIL_SECRET_FILE")" >&2; exit 3\n')
     assert notify.send_or_check(order, {"secret_file": TOKEN}).error.endswith(" 3: bad key (secret)")
 
