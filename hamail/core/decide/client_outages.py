@@ -81,10 +81,10 @@ def faults_inside(state: ClusterState, facts: Facts, group: GroupName) -> tuple[
 
 def serves_nobody(state: ClusterState, facts: Facts, group: GroupName) -> bool:
     """True if a critical resource is down on the active node, or if a fault other than overload shuts out all users."""
-    view, owner = client_view(state, facts, group), facts.node(state.group(group).owner or "")
-    troubles = owner.troubles.get(group, {})
+    troubles = facts.node(state.group(group).owner or "").troubles.get(group, {})
     down = any(r.critical and r.name in troubles and troubles[r.name].down for r in state.spec.groups[group].resources)
-    return down or (view is not None and any(not each.partial and not each.busy for each in view.outages))
+    outages = view.outages if (view := client_view(state, facts, group)) else ()
+    return down or any(not each.partial and not each.busy for each in outages)
 
 
 def outage_verdict(

@@ -121,10 +121,7 @@ def _check_start_test(facts: Facts, group: GroupName, target: NodeName, report: 
 def _check_same_users(
     state: ClusterState, facts: Facts, group: GroupName, target: NodeName, report: NodeReport | None, *, planned: bool
 ) -> list[PreflightCheck]:
-    """Check that the target would serve the same users.
-
-    A finding stops a planned move that could make things worse, or that would serve nobody. It never stops a failover.
-    """
+    """Check that the target would serve the same users. Only a planned move is refused, and only if it could harm."""
     newest = report if report is not None and group in report.spare else facts.node(target)
     owner, serving = state.group(group).owner, not client_outages.serves_nobody(state, facts, group)
     found = []
@@ -139,10 +136,9 @@ def _check_same_users(
     if owner and (ports := facts.node(owner).clients.get(group, ClientAccess()).closed.get(target)):
         cause = reason("clients.closed", node=target, ports=describe_ports(ports))
         found.append(("firewall", cause, reason("advice.open_ports", node=target), True))
+    refusal, note = PreflightVerdict.WARNING, PreflightVerdict.NOTE
     return [
-        make_check(name, PreflightVerdict.WARNING, cause, step)
-        if planned and stops
-        else make_check(name, PreflightVerdict.NOTE, cause)
+        make_check(name, refusal, cause, step) if planned and stops else make_check(name, note, cause)
         for name, cause, step, stops in found
     ]
 

@@ -33,7 +33,6 @@ from hamail.daemon.watch.public_ports import PublicPorts, can_replace, offers_ma
 from hamail.system.tasks import BackgroundLoop
 
 ROUND_S = 30.0  # How often each port is knocked on. The service does not notice that.
-OUTAGE_ROUND_S = 15.0
 DOUBT_ROUND_S = 7.5
 FAILED_ROUNDS_MIN = 3
 TALK_EVERY_S = 55.0  # How often a port is talked to, which costs the service a process and a log line or two.
@@ -118,12 +117,12 @@ class GroupWatch:
     async def _pause(self) -> None:
         """Wait for the next round. It comes early after `hamailctl clear`, and when a spare must repeat its test."""
         engine, access = self._engine, self._access
-        pause_s = DOUBT_ROUND_S if access.doubt else OUTAGE_ROUND_S if self._failing or not self._checked else ROUND_S
+        unsettled = self._failing or not self._checked or self._suspects != access.closed
+        pause_s = DOUBT_ROUND_S if access.doubt else ROUND_S / 2 if unsettled else ROUND_S
         for _ in range(round(pause_s / DOUBT_ROUND_S)):
             await asyncio.sleep(DOUBT_ROUND_S)
-            if client_outages.last_cleared_ms(engine.state, self._group) != access.cleared_ms or (
-                not access.retested and client_outages.faults_inside(engine.state, engine.facts(), self._group)
-            ):
+            untested = not access.retested and client_outages.faults_inside(engine.state, engine.facts(), self._group)
+            if untested or client_outages.last_cleared_ms(engine.state, self._group) != access.cleared_ms:
                 return
 
     def _publish(self, **changes: object) -> None:
@@ -172,9 +171,8 @@ class GroupWatch:
             await asyncio.gather(*(ask(node, talk) for node in batch if ports or survey))
         if brief and PortState.BUSY in _states(results):
             self._surveyed = None
-        self._excuse_missing(results)
-        self._conclude(results, began_ms)
-        self._publish(shut_out=self._find_shut_out(results, began_ms), cleared_ms=cleared_ms)
+        self._conclude(counted := self._excuse_missing(results), began_ms)
+        self._publish(shut_out=self._find_shut_out(counted, began_ms), cleared_ms=cleared_ms)
 
     def _find_missing(self) -> list[MailPort]:
         """Return the ports that the group has had on any node, and that this node does not offer now."""
@@ -182,21 +180,16 @@ class GroupWatch:
         former = (port for port in self._parts.prober.last_ports.get(self._group, ()) if _place(port) not in offered)
         return [port for port in former if port.address in floating_addresses(group) and resource_of(group, port)]
 
-    def _excuse_missing(self, results: Results) -> None:
+    def _excuse_missing(self, results: Results) -> Results:
         """Give up each missing port that has a working alternative. Ignore the others while a service is down."""
         works = [port for port in results if PortState.WORKS in _states({port: results[port]})]
-        for port in self._missing:
-            if port not in works and any(can_replace(other, port) for other in works):
-                results.pop(port, None)
-        self._parts.prober.keep(self._group, tuple(results))
-        held, group = self._engine.local.held.get(self._group), self._engine.spec.groups[self._group]
-        running = held is not None and all(
-            held.resources.get(r.name) in ("up", "degraded") for r in group.resources if r.critical
-        )
-        restarting = held is not None and any(t.cause == "restarting" for t in held.troubles.values())
-        if not running or restarting or maintenance_reason(self._engine.state, self._group):
-            for port in self._missing:
-                results.pop(port, None)
+        replaced = [p for p in self._missing if p not in works and any(can_replace(other, p) for other in works)]
+        self._parts.prober.keep(self._group, kept := tuple(port for port in results if port not in replaced))
+        held, resources = self._engine.local.held.get(self._group), self._engine.spec.groups[self._group].resources
+        down = not held or any(held.resources.get(r.name) not in ("up", "degraded") for r in resources if r.critical)
+        restarting = held and any(trouble.cause == "restarting" for trouble in held.troubles.values())
+        excused = down or restarting or maintenance_reason(self._engine.state, self._group)
+        return {port: results[port] for port in kept if not (excused and port in self._missing)}
 
     def _find_shut_out(self, results: Results, began_ms: int) -> dict[NodeName, tuple[int, ...]]:
         """Return the ports to which a node can no longer connect, although another node can."""

@@ -30,15 +30,13 @@ RETEST_S = 13.0
 PORTS_MAX = 64
 PEER_REQUESTS_MAX = 64
 UNKNOWN = PortResult(PortState.UNKNOWN)
-
-GroupPorts = dict[GroupName, tuple[MailPort, ...]]
-Memory = tuple[set[str], GroupPorts]
+Memory = tuple[set[str], dict[GroupName, tuple[MailPort, ...]]]
 
 
 class PortProber:
     def __init__(self, engine: Engine, rpc: PeerRpc, reports: ReportCollector, state_dir: Path) -> None:
         self._engine, self._reports, self._file = engine, reports, state_dir / REACHED_FILE
-        self.last_ports: GroupPorts = {}  # The ports that the active node has named last.
+        self.last_ports: dict[GroupName, tuple[MailPort, ...]] = {}  # The ports that the active node has named last.
         self._reached: set[str] = set()
         with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError):
             self._reached, self.last_ports = msgspec.json.decode(self._file.read_bytes(), type=Memory)

@@ -40,10 +40,8 @@ def _advice(group: GroupView, view: ClientView, outage: ClientOutage, owner: str
     if outage.busy:
         step = f"on {owner}: see who uses up the connections (ss -tn), and check the load and the process limits"
     elif outage.missing:
-        step = (
-            f"on {owner}: restore the listener (Postfix: master.cf, inet_interfaces; Dovecot: protocols, listen; "
-            f"or your proxy); if you have removed it on purpose: hamailctl clear {group.name}"
-        )
+        step = f"on {owner}: restore the listener (Postfix: master.cf, inet_interfaces; Dovecot: protocols, listen; "
+        step += f"or your proxy); if you have removed it on purpose: hamailctl clear {group.name}"
     elif outage.kind == "tls":
         step = f"on {owner}: install a valid certificate with its key, then reload Postfix and Dovecot"
     elif outage.ports:

@@ -359,14 +359,22 @@ async def test_a_witness_that_no_longer_gets_through_is_reported_until_clear(net
     assert {request.forget for by, request in net.asked if by == "n3"} == {(), (PORTS[0], PORTS[2])}
 
 
-async def test_the_pause_between_rounds_ends_early_after_clear(net, monkeypatch):
+async def test_the_pause_between_rounds_is_shorter_for_a_suspected_spare_and_after_clear(net, monkeypatch):
     steps = []
 
     async def sleep(seconds):
         steps.append(seconds)
 
-    monkeypatch.setattr(clients, "asyncio", SimpleNamespace(sleep=sleep))
-    await net.watch._pause()
+    async def pause_s():
+        steps.clear()
+        with monkeypatch.context() as patch:
+            patch.setattr(clients, "asyncio", SimpleNamespace(sleep=sleep))
+            await net.watch._pause()
+        return sum(steps)
+
+    assert await pause_s() == clients.ROUND_S
+    net.sees = fails(PortState.BLOCKED, 993, at="n2")
+    await net.rounds(1)
+    assert await pause_s() == clients.ROUND_S / 2
     net.clear()
-    await net.watch._pause()
-    assert sum(steps) == clients.ROUND_S + clients.DOUBT_ROUND_S
+    assert await pause_s() == clients.DOUBT_ROUND_S
