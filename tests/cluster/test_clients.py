@@ -88,7 +88,7 @@ def test_checks_cause_no_ban_and_a_witness_that_is_shut_out_is_only_a_warning(wo
         world.until(lambda: world.alert("ports-restricted", WITNESS), 35, "the warning")
         print(world.ctl(WITNESS, "status", code=None).stdout)
         world.ctl(WITNESS, "clear mail")
-        world.until(lambda: not world.alert("ports-restricted", WITNESS), 20, "the end of the warning")
+        world.until(lambda: not world.alert("ports-restricted", WITNESS), 20, "no warning")
     node.run("postconf -M 'smtps/inet=smtps inet n - n - - smtpd -o smtpd_tls_wrappermode=yes'; postfix reload")
     assert_no_ban(world)
 
