@@ -163,8 +163,12 @@ class ReportCollector:
         """Have the executor check the storage, addresses and mail servers, and wait for the result."""
         if self._executor is not None and self._engine.local.held and self._engine.local.knows_outlets:
             request = CheckSpare(id=self._executor.next_id(), groups=(), monitor_now=True)
-            with contextlib.suppress(ExecutorFailed):
-                await self._executor.ask(request, SpareChecked, MONITOR_TIMEOUT_S)
+            self._differences.refreshed.clear()
+            try:
+                with contextlib.suppress(ExecutorFailed):
+                    await self._executor.ask(request, SpareChecked, MONITOR_TIMEOUT_S)
+            finally:
+                self._differences.refreshed.set()
 
     async def _build_report(self) -> NodeReport:
         peers = tuple(self._engine.members.peers)

@@ -60,9 +60,8 @@ class PreviewHandlers:
             found.target if examine == "yes" and order in ("switchover", "failover") and not found.refusals else None
         )
         if target is not None or order in ORDERS_THAT_STOP:
-            # The active node comes first, because the target compares its files with what that node has found.
-            await recheck_active_node(self._backend, order, ask.group, ask.node)
-            report = await self._fetch_report(target)
+            source = recheck_active_node(self._backend, order, ask.group, ask.node)
+            _, report = await asyncio.gather(source, self._fetch_report(target))
             # Run the preflight checks again, because the target node's self-test report may now be available and the
             # cluster may have changed during the wait.
             found = self._backend.preflight(ask, report)

@@ -25,7 +25,8 @@ from hamail.system.tasks import BackgroundLoop, wait_for_event
 COMPARE_EVERY_S = 15.0
 LASTING_S = 12.0
 RETEST_MS = 15_000
-ASK_TIMEOUT_S = 2.0
+MONITORS_WAIT_S = 3.0
+ASK_TIMEOUT_S = MONITORS_WAIT_S + 2.0
 VALID_S = 200.0  # Digests that no agent has confirmed for this long are ignored.
 DIGESTS_MAX = 600  # The digests travel over the same link as heartbeats, so their number is limited.
 NAMES_SHOWN_MAX = 5
@@ -61,6 +62,8 @@ class DifferenceWatch(BackgroundLoop):
         self._since_s: dict[GroupName, float] = {}  # When each group's difference was first seen.
         self._tested = asyncio.Event()
         self._tested_s = 0.0
+        self.refreshed = asyncio.Event()  # This is cleared while monitors bring the digests up to date on request.
+        self.refreshed.set()
         rpc.serve(DigestsRequest, self._answer, PEER_REQUESTS_MAX, per_peer=True)
         super().__init__("difference watch")
 
@@ -105,6 +108,7 @@ class DifferenceWatch(BackgroundLoop):
         return self._fetched[group].digests
 
     async def _answer(self, request: DigestsRequest) -> DigestsResponse:
+        await wait_for_event(self.refreshed, MONITORS_WAIT_S)
         digests = {name: dict(islice(each.items(), DIGESTS_MAX)) for name, each in self._read(request.group).items()}
         checksum = zlib.crc32(msgspec.json.encode(digests))
         return DigestsResponse(nonce=0, checksum=checksum, digests={} if checksum == request.known else digests)

@@ -1,5 +1,6 @@
 """A spare compares its files and accounts with those of the active node."""
 
+import asyncio
 import json
 import os
 from types import SimpleNamespace
@@ -97,3 +98,14 @@ async def test_old_or_damaged_digests_are_not_compared(pair, damage):
     active.record({"/etc/aliases": "bbbb"})
     damage(active.file)
     assert not await spare.watch.compare()
+
+
+async def test_the_active_node_answers_only_when_its_requested_monitors_have_ended(tmp_path, monkeypatch):
+    monkeypatch.setattr(differences, "MONITORS_WAIT_S", 10**6)
+    active = Node("n1", tmp_path)
+    active.watch.refreshed.clear()
+    compared = asyncio.ensure_future(Node("n2", tmp_path, active).watch.compare())
+    await asyncio.sleep(0)
+    active.record(SAME | {"/etc/aliases": "bbbb"})
+    active.watch.refreshed.set()
+    assert mentions((await compared)["mail"], "/etc/aliases")
