@@ -124,6 +124,18 @@ def test_changes_arrive_compiled_and_the_spare_keeps_what_is_its_own(n1: Node, n
     assert changes(sync(n1)) == {}
 
 
+def test_a_new_rule_and_debian_s_mydestination_leave_the_spare_its_own_values(n1: Node, n2: Node) -> None:
+    for node in (n1, n2):
+        node.run(["postconf", f"mydestination=$myhostname, {node.name}.example.test, localhost"])
+    assert changes(sync(n1)) == {}
+    n2.run("postconf mail_name=two")
+    n1.run("postconf mail_name=one; echo 'keep mail_name  # ours' >/etc/hamail/sync.conf")
+    n1.run(f"sed -i '/^mydestination/s/$/, lists.example.test/' {MAIN_CF}")
+    sync(n1, "--force --yes")
+    assert all(has(n2, text, MAIN_CF) for text in ("mail_name = two", "lists.example.test", "n2.example.test"))
+    assert changes(sync(n1)) == {}
+
+
 def test_what_fails_the_test_on_either_side_changes_nothing(n1: Node, n2: Node) -> None:
     before, extra = n2.run(SNAPSHOT).stdout, "/etc/dovecot/conf.d/99-extra.conf"
     n1.run(f"echo 'late: root' >>/etc/aliases; echo 'protocolls = imap' >{extra}")
@@ -155,7 +167,7 @@ def test_a_new_user_logs_in_and_gets_mail_after_a_power_cut(lab: Lab, n1: Node, 
     n2.run("cat >>/root/.ssh/authorized_keys", input=key)
     n1.run(f"hamailctl sync enable {lab.addresses.v4('n2')}")
     for node in (n1, n2):
-        until(lambda: node.run("find /run/hamail-sync/due -newermt '10 min'", check=False).stdout, "a first sync")
+        until(lambda: has(node, "120", "/run/hamail-sync/turns"), "a first sync")
     n2.run("echo 'spare: root' >>/etc/aliases; postalias /etc/aliases")
     n1.run(["sh", "-c", ADD_USER, "dave"])
     until(lambda: has(n2, "dave", USERS), "the user is copied")
@@ -178,7 +190,7 @@ def test_a_returning_server_never_overwrites_newer_files(lab: Lab, n1: Node, n2:
     until(lambda: n1.run("hamailctl sync --dry-run", check=False).returncode == 0, "n1 is back")
     assert changes(sync(n1, "--from-here --yes", 1))[USERS] == "newer"
     assert has(n2, "frank", USERS)
-    n1.run("systemctl start hamail-sync.service", timeout_s=120)
+    n1.run("hamailctl sync --timer --yes", timeout_s=120)
     assert has(n1, "frank", USERS) and has(n1, "spare", "/etc/aliases")
 
 

@@ -87,6 +87,7 @@ def _write_draft(path: Path, entry: Entry) -> None:
         safe_walk.remove(folder, draft)
         if stat.S_ISLNK(entry.mode):
             os.symlink(entry.content, draft, dir_fd=folder)
+            os.chown(draft, *ids, dir_fd=folder, follow_symlinks=False)
         else:
             with open_descriptor(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, folder) as handle:
                 with os.fdopen(handle, "wb", closefd=False) as file:

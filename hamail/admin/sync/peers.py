@@ -1,17 +1,19 @@
 """Sets up the trust between mail servers, and reaches them over SSH.
 
-Two servers exchange cards, which hold a node's name, its key for sync and its host key. Only root hands a card over.
+Two servers exchange cards, which hold a node's names, its key for sync and its host key. Only root hands a card over.
 hamaild supplies the addresses, but a wrong address leads nowhere, because the host key is tied to the node's name.
 """
 
 import re
 import shutil
+import socket
 from pathlib import Path
 
 from hamail.config.node_settings import load_node
 from hamail.core.model.base import NAME_PATTERN
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.services.base.setup_host import Machine
+from hamail.services.mail.shared_files import KNOWN_HOSTS
 from hamail.system import programs
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
@@ -19,13 +21,16 @@ from hamail.system.install_record import HOME
 from hamail.system.programs import read_head
 
 STATE = Path("/var/lib/hamail-sync")
-JOURNAL, KEY, KNOWN_HOSTS = STATE / "unfinished.json", STATE / "key", STATE / "known_hosts"
+JOURNAL, KEY = STATE / "unfinished.json", STATE / "key"
+PENDING = Path("/run/hamail-executor/sync-pending")  # If this file stays, hamaild warns that automatic sync fails.
 NODE_CONFIG = Path("/etc/hamail/node.toml")
 HOST_KEY = Path("/etc/ssh/ssh_host_ed25519_key.pub")
 AUTHORIZED_KEYS = "/root/.ssh/authorized_keys"
 HOOK = "/etc/letsencrypt/renewal-hooks/deploy/hamail-sync"
 TIMER, FINISH = "hamail-sync.timer", "hamail-sync-finish.service"
-CARD = re.compile(rf"hamail-sync:(?P<node>{NAME_PATTERN}):(?P<key>[A-Za-z0-9+/]{{68}}):(?P<host>[A-Za-z0-9+/]{{68}})")
+CARD = re.compile(
+    rf"hamail-sync:(?P<node>{NAME_PATTERN}):(?P<hostname>[\w.-]+):(?P<key>[A-Za-z0-9+/]{{68}}):(?P<host>[A-Za-z0-9+/]{{68}})"
+)
 ANSWER_S = 600
 SSH_OPTIONS = (
     *("BatchMode=yes", "IdentitiesOnly=yes", "IdentityAgent=none", "ControlPath=none", "ClearAllForwardings=yes"),
@@ -55,7 +60,8 @@ def own_card(machine: Machine) -> str:
     STATE.mkdir(0o700, exist_ok=True)
     if not KEY.exists():
         machine.run_checked("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(KEY))
-    return ":".join(("hamail-sync", own_name(), *(read_head(key).split()[1] for key in (Path(f"{KEY}.pub"), HOST_KEY))))
+    keys = (read_head(key).split()[1] for key in (Path(f"{KEY}.pub"), HOST_KEY))
+    return ":".join(("hamail-sync", own_name(), socket.gethostname(), *keys))
 
 
 def _replace_lines(file: Path, pattern: str, new: str = "") -> None:
@@ -73,11 +79,13 @@ def trust(machine: Machine, card: re.Match[str], *, automatic: bool) -> None:
     forced = f'restrict,command="{HOME}/bin/python -I -m hamail.admin.sync {node}"'
     line = f"{forced} ssh-ed25519 {card['key']} hamail-sync:{node}"
     _replace_lines(machine.path(AUTHORIZED_KEYS), f" hamail-sync:{node}$", line)
-    _replace_lines(KNOWN_HOSTS, f"^hamail-{node} ", f"hamail-{node} ssh-ed25519 {card['host']}")
+    _replace_lines(KNOWN_HOSTS, f"^hamail-{node} ", f"hamail-{node} ssh-ed25519 {card['host']} {card['hostname']}")
     machine.path(HOOK).parent.mkdir(parents=True, exist_ok=True)
     write_atomically(RealDisk(), machine.path(HOOK), HOOK_SCRIPT.encode(), mode=0o755)
     machine.run_checked("systemctl", "enable", FINISH)
     machine.run_checked("systemctl", "enable" if automatic else "disable", "--now", TIMER)
+    machine.run_checked("systemctl", "stop", "hamail-sync.service")  # If the timer is on, it starts a new attempt.
+    machine.path(str(PENDING)).unlink(missing_ok=True)
 
 
 def disable(machine: Machine) -> None:
@@ -87,7 +95,8 @@ def disable(machine: Machine) -> None:
         machine.run_checked("systemctl", "stop", "hamail-sync.service")
         machine.run_checked("systemctl", "start", FINISH)
         _replace_lines(machine.path(AUTHORIZED_KEYS), r" hamail-sync:\S+$")
-        machine.path(HOOK).unlink(missing_ok=True)
+        for file in (HOOK, str(PENDING)):
+            machine.path(file).unlink(missing_ok=True)
         shutil.rmtree(state)
 
 

@@ -9,6 +9,7 @@ import os
 import shutil
 import stat
 import time
+import zlib
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal
@@ -54,6 +55,7 @@ class Request(Struct, frozen=True, kw_only=True):
     digests: dict[str, str] = {}  # The files in question, with the digests that they must still have.
     entries: Entries = {}
     versions: dict[str, Version] = {}  # The versions to be recorded.
+    keep: list[str] = []  # The settings that the source's rules leave to each node. Those rules may be new.
     compile: bool = False
 
 
@@ -62,6 +64,7 @@ class Answer(Struct, frozen=True, kw_only=True):
     outdated: list[str] = []  # The compiled lookup tables that are older than their sources.
     accounts: dict[str, tuple[int, int, str]] = {}  # Each system user's ids, and a digest of the password's hash.
     entries: Entries = {}
+    keep: list[str] = []
     installed: bool = False
     backup: str = ""
     error: str = ""
@@ -75,6 +78,10 @@ def services_of(group: GroupSpec) -> list[Service]:
 
 def digest(path: str, entry: Entry) -> str:
     content = shared_files.comparable(Path(path), entry.content) if stat.S_ISREG(entry.mode) else entry.content
+    if path.endswith("/main.cf") and "mydestination" not in shared_files.read_rules().keep:
+        content += " ".join(
+            name for name, needed in shared_files.destinations(entry.content).items() if needed
+        ).encode()
     attributes = f"{entry.mode} {entry.owner} {entry.group}\n".encode()
     return hashlib.sha256(attributes + content).hexdigest() if entry.mode else ""
 
@@ -107,14 +114,14 @@ class Server:
             trusted_path(Path(service.config, "main.cf" if service.agent == "postfix" else ""))
         return found
 
-    def listed_files(self, groups: list[str], only: list[str]) -> set[str]:
+    def listed_files(self, groups: list[str], only: list[str], visited: set[str] | None = None) -> set[str]:
         """Return the real paths of the shared files, and the links that lead to them."""
-        search = shared_files.Search(self._mounts)
-        named = {str(path) for one in self._services(groups) for path in LISTS[one.agent](one.config, self._mounts)}
+        search, services = shared_files.Search(self._mounts, visited), self._services(groups)
+        named = {str(path) for one in services for path in LISTS[one.agent](one.config, self._mounts, visited)}
         for lineage in {Path(path).parent for path in named if "/letsencrypt/live/" in path}:
             named.update(search.add(str(lineage), 1))  # certbot refuses a certificate whose four links do not agree.
         wanted = (path for path in named if any(is_below(path, folder) for folder in only or ["/"]))
-        return {step for path in wanted if path.isprintable() for step in search.trace(path)}
+        return {step for path in wanted for step in search.trace(path)}
 
     def _entries(self, paths: set[str]) -> Entries:
         """Read those of the paths that this node shares."""
@@ -142,10 +149,12 @@ class Server:
 
     def _describe(self, request: Request) -> Answer:
         recorded, versions = self._recorded(), {}
+        # A reinstalled node has a new key. Its files must not seem to follow those of the node that it replaces.
+        author = f"{self.name} {zlib.crc32(read_head(STATE / 'key.pub').encode())}"
         for path, entry in self._entries(self.listed_files(request.groups, request.only) | {*request.digests}).items():
             old, now = recorded.get(path, Version()), digest(path, entry)
             # The time is used as the counter, so that a node that was restored from a backup repeats no number.
-            mine = {self.name: max(old.seen.get(self.name, 0) + 1, time.time_ns() // 1000)}
+            mine = {author: max(old.seen.get(author, 0) + 1, time.time_ns() // 1000)}
             versions[path] = old if now == old.digest else Version(now, old.seen | mine, entry.mtime_s)
         if recorded | versions != recorded:
             self._record(versions, {})
@@ -168,19 +177,19 @@ class Server:
                 raise SetupError(f"its own configuration fails the test: {'; '.join(flaws)}")
         found = self._unchanged(request.digests)
         folders = {str(folder) for path, entry in found.items() if entry.mode for folder in Path(path).parents[:-1]}
-        return Answer(entries=found | {folder: files.read(folder) for folder in folders})
+        found |= {folder: files.read(folder) for folder in folders}
+        return Answer(entries=found, keep=shared_files.read_rules().keep)
 
     def _install(self, request: Request) -> Answer:
         old, services = self._unchanged(request.digests), self._services(request.groups)
         new = {path: entry for path, entry in request.entries.items() if stat.S_ISDIR(entry.mode)}
         new = {path: new[path] for path in new if any(is_below(file, path) for file in old) and not Path(path).exists()}
-        versions = dict(request.versions)
+        versions, keep = dict(request.versions), request.keep + shared_files.read_rules().keep
         for path, present in old.items():
             entry = replace(request.entries[path], mtime_s=min(request.entries[path].mtime_s, time.time() - SETTLED_S))
             if stat.S_ISREG(entry.mode) and stat.S_ISREG(present.mode):
-                entry = replace(
-                    entry, content=shared_files.with_own_settings(Path(path), entry.content, present.content)
-                )
+                content = shared_files.with_own_settings(Path(path), entry.content, present.content, keep)
+                entry = replace(entry, content=content)
             versions[path] = replace(versions[path], digest=digest(path, entry))
             new[path] = entry
         if not (new or request.compile):
@@ -229,7 +238,11 @@ def _back_up(entries: Entries) -> str:
         return ""
     folder = BACKUPS / f"sync-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}-{os.getpid()}"
     folder.mkdir(0o700, parents=True)
-    files.put_in_place(files.write_drafts({f"{folder}{path}": entry for path, entry in entries.items()}))
+    try:
+        files.put_in_place(files.write_drafts({f"{folder}{path}": entry for path, entry in entries.items()}))
+    except OSError as error:
+        shutil.rmtree(folder)  # Otherwise the empty folders of failed attempts would push out the real backups.
+        raise SetupError(f"the old files cannot be kept in {BACKUPS}: {error.strerror}") from None
     for expired in sorted(set(BACKUPS.glob("sync-*")) - {folder})[: 1 - BACKUPS_KEPT]:
         shutil.rmtree(expired)
     return str(folder)

@@ -133,8 +133,9 @@ class Pair:
         source, target = self.transfer.source, self.transfer.target
         paths = [change.path for change in changes if change.action != "compile"]
         new, old = ({path: versions[path].digest for path in paths} for versions in (self._ours, self._theirs))
-        entries = self._ask(source, "test and read", digests=new).entries if paths else {}
-        answer = self._ask(target, "install", digests=old, entries=entries, versions=self._agreed(paths), compile=True)
+        read = self._ask(source, "test and read", digests=new) if paths else Answer()
+        content = {"entries": read.entries, "keep": read.keep, "versions": self._agreed(paths)}
+        answer = self._ask(target, "install", digests=old, compile=True, **content)
         self.transfer.copied, self.transfer.backup = True, answer.backup
         self.transfer.error = answer.error and f"{target}: {answer.error}"
         self._ask(source, "install", versions=self._agreed(paths))

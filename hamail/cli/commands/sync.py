@@ -1,9 +1,8 @@
 """`hamailctl sync` copies the mail configuration between the mail servers. `sync enable` sets that up."""
 
 import os
-import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import click
@@ -15,12 +14,13 @@ from hamail.admin.sync.transfer import Pair, Transfer
 from hamail.cli.app import App, ExitCode, format_examples, json_command, pass_app, yes_option
 from hamail.cli.root_command_helpers import running_as_root
 from hamail.services.base.setup_host import Machine
+from hamail.services.mail.shared_files import KNOWN_HOSTS
 from hamail.system import programs
 from hamail.system.errors import HamailError, SetupError
 
-# hamail-sync.service runs a sync if a file that is listed in `watched` is newer than that list, or if `due` has passed.
+# hamail-sync.service waits for as many turns as `turns` says, or until a file in `watched` is newer than that list.
 RUN = Path("/run/hamail-sync")
-RETRY_S, RECHECK_S = 90, 1800
+TURN_S, RETRY_S, RECHECK_S = 15, 90, 1800
 CONFLICTS = {"": "", "newer": "  (changed only on {})", "both": "  (may have been changed on {} too)"}
 EXAMPLES = ("hamailctl sync --dry-run --diff", "hamailctl sync", "hamailctl sync --from-here --only /etc/aliases")
 
@@ -50,12 +50,15 @@ def sync(app: App, /, only: tuple[str, ...], **flag: bool) -> None:
     with running_as_root(app, "sync"):
         if flag["timer"]:
             _schedule(RETRY_S, watched=set())
+            with suppress(OSError):
+                peers.PENDING.touch()
         here = _this_server(app)
-        if not peers.KNOWN_HOSTS.exists():
+        if not KNOWN_HOSTS.exists():
             raise SetupError("sync is not set up on this node", "Set it up: hamailctl sync enable OTHER-SERVER")
         if flag["timer"]:
             mine = [group.name for group in here.state.spec.groups.values() if here.name in group.nodes]
-            _schedule(RETRY_S, watched=here.listed_files(mine, []))
+            here.listed_files(mine, [], visited := set[str]())
+            _schedule(RETRY_S, watched=visited)
         paths = [os.path.normpath(Path(path).absolute()) for path in only]
         pairs = _compare(app, here, paths, flag)
         work = [(pair, [c for c in pair.transfer.changes if flag["force"] or not c.conflict]) for pair in pairs]
@@ -84,6 +87,7 @@ def sync(app: App, /, only: tuple[str, ...], **flag: bool) -> None:
             raise SystemExit(int(ExitCode.FAILED))
         if flag["timer"]:
             _schedule(RECHECK_S)
+            peers.PENDING.unlink(missing_ok=True)
 
 
 def _this_server(app: App) -> Server:
@@ -133,13 +137,13 @@ def _compare(app: App, here: Server, only: list[str], flag: dict[str, bool]) -> 
     return pairs
 
 
-def _schedule(due_s: float, watched: set[str] | None = None) -> None:
+def _schedule(due_s: int, watched: set[str] | None = None) -> None:
     """Set the time of the next automatic sync, and the files whose change starts one earlier."""
     RUN.mkdir(0o700, exist_ok=True)
-    (RUN / "due").touch()
-    os.utime(RUN / "due", (time.time() + due_s,) * 2)
-    if watched is not None:
-        (RUN / "watched").write_text("\0".join({*watched, "/etc/hamail", *(str(Path(p).parent) for p in watched)}))
+    (RUN / "turns").write_text(f"{due_s // TURN_S}\n")
+    if watched is not None:  # For a missing file, the nearest folder is watched.
+        paths = {next(p for p in (path, *path.parents) if os.path.lexists(p)) for path in map(Path, watched)}
+        (RUN / "watched").write_text("\0".join({"/etc/hamail", *map(str, paths)}))
 
 
 @sync.command(short_help="Set up sync with another server.", epilog=format_examples("hamailctl sync enable 10.0.0.12"))

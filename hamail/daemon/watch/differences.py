@@ -24,6 +24,9 @@ from hamail.system.tasks import BackgroundLoop, wait_for_event
 
 COMPARE_EVERY_S = 15.0
 LASTING_S = 12.0
+SYNC_S = 15.0  # A change on the active node gets this much longer, so that automatic sync can copy it first.
+# Automatic sync creates this file before each attempt, and deletes it after a success. It tries every two minutes.
+SYNC_PENDING, SYNC_FAILING_S, SYNC_VALID_S = "sync-pending", 200.0, 1200.0
 RETEST_MS = 15_000
 ASK_TIMEOUT_S = 2.0
 VALID_S = 200.0  # Digests that no agent has confirmed for this long are ignored.
@@ -44,9 +47,12 @@ def describe_differences(active: Digests, spare: Digests) -> str:
     found: dict[str, str] = {}
     for resource in active.keys() & spare.keys():
         theirs, mine = active[resource], spare[resource]
-        found |= {name: "" if name in mine else " (missing)" for name in theirs if theirs[name] != mine.get(name)}
+        # An empty digest stands for a node's own name, which the other node may have or lack.
+        differing = (name for name in theirs if theirs[name] and mine.get(name) not in ("", theirs[name]))
+        found |= {name: "" if name in mine else " (missing)" for name in differing}
         if len(theirs) < DIGESTS_MAX:
-            found |= {name: " (only there)" for name in mine.keys() - theirs.keys() if name.startswith("/")}
+            extra = (name for name in mine.keys() - theirs.keys() if not name.startswith(("user ", "group ")))
+            found |= {name: " (only there)" for name in extra if mine[name]}
     names = [f"{name[-NAME_CHARS_MAX:]}{how}" for name, how in sorted(found.items())]
     more = len(names) - NAMES_SHOWN_MAX
     return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
@@ -58,7 +64,9 @@ class DifferenceWatch(BackgroundLoop):
         self._engine, self._rpc, self._folder = engine, rpc, folder
         self._tester = engine.local.preparation.spare
         self._fetched: dict[GroupName, DigestsResponse] = {}
-        self._since_s: dict[GroupName, float] = {}  # When each group's difference was first seen.
+        self._since_s: dict[GroupName, float] = {}  # When each group's difference began to count.
+        self._lasting: dict[GroupName, str] = {}
+        self._failing_s: dict[tuple[GroupName, NodeName], float] = {}  # Since when a node's sync has not succeeded.
         self._tested = asyncio.Event()
         self._tested_s = 0.0
         rpc.serve(DigestsRequest, self._answer, PEER_REQUESTS_MAX, per_peer=True)
@@ -71,19 +79,27 @@ class DifferenceWatch(BackgroundLoop):
     async def compare(self) -> dict[GroupName, str]:
         """Return the present differences, even new ones. A group that could not be compared keeps its last result."""
         state, me = self._engine.state, self._engine.me
-        found = {}
+        found, failing, earlier, now_s = {}, list[tuple[GroupName, NodeName]](), dict(self._fetched), time.monotonic()
         for name, spec in state.spec.groups.items():
             g = state.group(name)
             if g.owner in (None, me) or me not in spec.nodes or not (mine := self._read(name)):
                 continue
-            found[name] = self._tester.differences.get(name, "")
+            found[name] = self._lasting.get(name, "")
             if g.owner is not None and g.phase is Phase.ACTIVE:
                 with contextlib.suppress(PeerUnavailable):
-                    found[name] = describe_differences(await self._fetch(name, g.owner), mine)
+                    theirs = await self._fetch(name, g.owner)
+                    found[name] = describe_differences(theirs, mine)
+                    failing += [(name, n) for n, each in ((me, mine), (g.owner, theirs)) if SYNC_PENDING in each]
         found = {name: text for name, text in found.items() if text}
-        self._since_s = {name: self._since_s.get(name, time.monotonic()) for name in found}
+        changed = {name for name in found if self._fetched.get(name) is not earlier.get(name)}
+        self._since_s = {name: self._since_s.get(name, now_s + SYNC_S * (name in changed)) for name in found}
+        self._failing_s = {key: self._failing_s.get(key, now_s) for key in failing}
         # This node's digests are only as new as its last test, so a later test must confirm a difference.
-        lasting = {name: text for name, text in found.items() if self._tested_s >= self._since_s[name] + LASTING_S}
+        self._lasting = {name: found[name] for name in found if self._tested_s >= self._since_s[name] + LASTING_S}
+        # A failing sync is only a warning. The check before a switchover uses the returned differences.
+        broken = (key for key, since_s in self._failing_s.items() if now_s >= since_s + SYNC_FAILING_S)
+        lasting = {name: f"new changes do not arrive, because automatic sync fails on {n}" for name, n in broken}
+        lasting |= self._lasting
         if lasting != self._tester.differences:
             self._tester.differences = lasting
             self._engine.request_tick()
@@ -122,4 +138,7 @@ class DifferenceWatch(BackgroundLoop):
             with contextlib.suppress(OSError, ValueError):
                 if abs(time.time() - file.stat().st_mtime) < VALID_S:
                     found[resource] = msgspec.json.decode(file.read_bytes(), type=RecordedDigests).digests
+        with contextlib.suppress(OSError):
+            if found and abs(time.time() - (self._folder / SYNC_PENDING).stat().st_mtime) < SYNC_VALID_S:
+                found[SYNC_PENDING] = {}
         return found

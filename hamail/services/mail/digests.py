@@ -1,14 +1,17 @@
 """Records digests of the files and accounts that a mail service needs, so that hamaild can compare the nodes.
 
-The agents call this in each monitor and in each test of the spare. A monitor reads files only after one has changed.
+The agents call this in each monitor and in each test of the spare. Files are read only after one has changed.
 """
 
 import grp
 import hashlib
 import json
+import math
 import os
 import pwd
 import re
+import stat
+import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
@@ -24,15 +27,17 @@ from hamail.system.programs import read_head
 from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
 
 LIMIT_S = 3.0
-REREAD_S = 300.0  # A file that appears in a folder without other shared files is noticed after this long.
+CLOCK_TICK_S = 0.02  # The time stamps of files lag behind the clock by at most this much.
+REREAD_S = 900.0  # What no watched file shows, such as a system user's first mail folder, is noticed after this long.
 ACCOUNT_FILES = ("/etc/passwd", "/etc/group")
 FILE_BYTES_MAX = 64 << 20
 DIGEST_CHARS = 4  # Two bytes are enough to show a difference, but too few to test guesses of a password in the file.
+EXACT_CHARS, EXACT_BYTES_MAX = 16, 8 << 20
 MAIL_OWNERS = ("vmail", "mail")
 MAIL_FOLDERS = ("Maildir", "mail", "mdbox", "sdbox")
 _NAMED_OWNER = re.compile(r"(?m)^[^#\n]*?(?:\b|_)[ug]id\s*=\s*([a-z_][\w-]*)")
 
-Needs = tuple[list[Path], dict[str, str]]  # The files that a service needs on every node, and the ids of its accounts.
+Needs = tuple[list[Path], dict[str, str]]  # The files that a service needs on every node, and its accounts and domains.
 
 
 def record_postfix(call: Call) -> None:
@@ -43,25 +48,37 @@ def record_dovecot(call: Call) -> None:
     _record(call, partial(_dovecot_needs, call))
 
 
-def file_digest(path: Path) -> str:
-    """Return a digest of what must be equal in this file on all nodes, or "" if the file cannot be read."""
+def file_digest(path: Path, *, exact: bool = False) -> str:
+    """Return a digest of what must be equal in this file on all nodes, or "" if the file cannot be read.
+
+    With `exact`, every byte counts, and the digest is longer if everybody may read the file.
+    """
     try:
         with path.open("rb") as file:
+            found = os.fstat(file.fileno())
+            if not stat.S_ISREG(found.st_mode) or (exact and found.st_size > EXACT_BYTES_MAX):
+                return ""
             content = file.read(FILE_BYTES_MAX)
     except OSError:
         return ""
+    if exact:
+        return hashlib.sha256(content).hexdigest()[: EXACT_CHARS if found.st_mode & stat.S_IROTH else DIGEST_CHARS]
     return hashlib.sha256(shared_files.comparable(path, content)).hexdigest()[:DIGEST_CHARS]
 
 
-def _postfix_needs(call: Call) -> Needs:
+def _postfix_needs(call: Call, visited: set[str]) -> Needs:
     folder = call.text("config_dir")
     named = [v.strip() for name, v in shared_files.postfix_settings(folder) if name in ("mail_owner", "setgid_group")]
-    files = shared_files.postfix_files(folder, unmounted_paths.mount_points(call))
-    return files, _account_ids((*registry.BY_NAME["postfix"].accounts, *MAIL_OWNERS, *named))
+    files = shared_files.postfix_files(folder, unmounted_paths.mount_points(call), visited)
+    ids, main_cf = _account_ids((*registry.BY_NAME["postfix"].accounts, *MAIL_OWNERS, *named)), Path(folder, "main.cf")
+    if main_cf not in files or "mydestination" in shared_files.read_rules().keep:
+        return files, ids
+    domains = shared_files.destinations(main_cf.read_bytes())
+    return files, ids | {f"{name} in mydestination": "needed" * needed for name, needed in domains.items()}
 
 
-def _dovecot_needs(call: Call) -> Needs:
-    files = shared_files.dovecot_files(call.text("config_file"), unmounted_paths.mount_points(call))
+def _dovecot_needs(call: Call, visited: set[str]) -> Needs:
+    files = shared_files.dovecot_files(call.text("config_file"), unmounted_paths.mount_points(call), visited)
     named = [
         name for file in files if file.suffix in (".conf", ".ext") for name in _NAMED_OWNER.findall(read_head(file))
     ]
@@ -99,38 +116,42 @@ def _account_ids(names: Iterable[str]) -> dict[str, str]:
     return found
 
 
-def _record(call: Call, find_needs: Callable[[], Needs]) -> None:
+def _record(call: Call, find_needs: Callable[[set[str]], Needs]) -> None:
     """Bring the resource's digests up to date. If that fails, they grow old, and hamaild ignores them."""
     path = measurements.file_for_hamaild(call, "digests")
     if path is None or call.probe or call.remaining_s(measurements.RESERVE_S) < LIMIT_S:
         return
     with suppress(OSError, ValueError, KeyError):
         last = json.loads(path.read_bytes())
-        if not call.spare and boottime_s() < last["until_s"] and last["mark"] == _change_mark(last["watched"]):
+        if boottime_s() < last["until_s"] and last["mark"] == _change_mark(last["watched"], spare=call.spare):
             os.utime(path)
             return
     if saved_state.find_background(path.name):
         return  # The previous attempt still hangs.
     try:
-        run_with_deadline(lambda: _write(path, *find_needs(), 0 if call.spare else boottime_s() + REREAD_S), LIMIT_S)
+        run_with_deadline(lambda: _write(path, find_needs, spare=call.spare), LIMIT_S)
     except (ProbeFailed, ProbeHung) as error:
         if isinstance(error, ProbeHung) and error.child is not None:
             saved_state.write_note(path.name, f"{error.child.pid} {error.child.start_ticks}")
 
 
-def _write(path: Path, files: list[Path], accounts: dict[str, str], until_s: float) -> str:
-    # A file that is added or replaced changes its folder.
-    watched = sorted({*map(str, files), *(str(file.parent) for file in files), *ACCOUNT_FILES})
-    mark = _change_mark(watched)  # It is taken first, so that a change while the files are read is noticed next time.
-    digests = {str(file): digest for file in files if (digest := file_digest(file))} | accounts
+def _write(path: Path, find_needs: Callable[[set[str]], Needs], *, spare: bool) -> str:
+    began_s, visited = time.time(), {*ACCOUNT_FILES, str(shared_files.KNOWN_HOSTS)}
+    files, others = find_needs(visited)
+    digests = {str(file): digest for file in files if (digest := file_digest(file))} | others
+    watched, until_s = sorted(visited), boottime_s() + REREAD_S
+    mark = _change_mark(watched, spare=spare, before_s=began_s - CLOCK_TICK_S)
     measurements.write_for_hamaild(path, {"until_s": until_s, "mark": mark, "watched": watched, "digests": digests})
     return ""
 
 
-def _change_mark(paths: Iterable[str]) -> str:
-    mark = hashlib.sha256()
+def _change_mark(paths: Iterable[str], *, spare: bool, before_s: float = math.inf) -> str:
+    """Return a text that changes with these files, or "" if one may have changed while it was read."""
+    mark = hashlib.sha256(bytes([spare]))
     for path in paths:
         with suppress(OSError):
-            found = os.stat(path)  # noqa: PTH116 - This runs for every file in every monitor, and Path is slower.
+            found = os.lstat(path)
+            if before_s <= found.st_ctime <= time.time():
+                return ""
             mark.update(f"{path!r} {found.st_ino} {found.st_ctime_ns}\n".encode())
     return mark.hexdigest()

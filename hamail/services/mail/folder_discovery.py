@@ -5,14 +5,13 @@ users, the result is each mail folder inside the home. The home itself must stay
 log in to the spare node.
 """
 
-import hashlib
 import os
 import re
-import stat
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import pairwise
-from pathlib import Path, PurePosixPath
+from pathlib import PurePosixPath
 
 from hamail.core.model.reason import Reason, reason
 from hamail.services.dovecot.mailbox_paths import (
@@ -30,6 +29,7 @@ from hamail.services.dovecot.mailbox_paths import (
     user_templates,
 )
 from hamail.services.dovecot.settings import ConfigBlock
+from hamail.services.mail import digests
 from hamail.services.postfix.settings import PostfixInstance
 from hamail.system.host import Host, User, is_below
 
@@ -40,8 +40,8 @@ SYSTEM_FOLDERS = re.compile(
 SPOOLS = ("/var/mail", "/var/spool/mail")
 AUTODETECTED = ("mdbox", "sdbox", "Maildir", "mail", "Mail")
 ROOT = User("root", 0, 0, "/root")
-FILE_BYTES_MAX = 8 << 20
-DIGEST_CHARS, PRIVATE_DIGEST_CHARS = 16, 4
+PRIVATE_DIGEST_CHARS = digests.DIGEST_CHARS
+file_digest = partial(digests.file_digest, exact=True)  # For users' rule files, which older versions compare too.
 
 
 @dataclass(frozen=True)
@@ -94,23 +94,6 @@ def personal_rule_files(host: Host, people: Sequence[User], mounts: Sequence[str
     homes = [user.home for user in people if not any(is_below(host.real_path(user.home), mount) for mount in mounts)]
     paths = (f"{home}/{name}" for home in homes for name in (".forward", ".procmailrc", ".dovecot.sieve"))
     return [path for path in paths if os.path.lexists(host.path(path))]
-
-
-def file_digest(path: Path) -> str:
-    """Return a digest by which two nodes can compare a file, or "" if the file is too large or cannot be read.
-
-    A file that is not world-readable may hold a password, so only two bytes of its digest are returned. That is enough
-    to show a difference, but too little to test guesses of the password.
-    """
-    try:
-        with path.open("rb") as file:
-            found = os.fstat(file.fileno())
-            if found.st_size > FILE_BYTES_MAX or not stat.S_ISREG(found.st_mode):
-                return ""
-            value = hashlib.sha256(file.read(FILE_BYTES_MAX)).hexdigest()
-    except OSError:
-        return ""
-    return value[: DIGEST_CHARS if found.st_mode & stat.S_IROTH else PRIVATE_DIGEST_CHARS]
 
 
 class _FolderSearch:

@@ -6,8 +6,10 @@ cheap and does not depend on a valid configuration. The groups' storage is never
 
 import os
 import re
+import socket
 import stat
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import NamedTuple
@@ -16,14 +18,16 @@ from hamail.system import mounts as mount_table
 from hamail.system.programs import read_head
 
 RULES = Path("/etc/hamail/sync.conf")
+KNOWN_HOSTS = Path("/var/lib/hamail-sync/known_hosts")  # Each line ends with another mail server's host name.
 STEPS_MAX = 200  # The most folders and links on the way to a file. This ends a loop of links.
 DEPTH_MAX = 6
 SYSTEM_MOUNTS = ("/", "/etc", "/usr", "/usr/local", "/opt", "/var", "/var/lib", "/tmp")  # noqa: S108
 # Files of packages, of the running system or of one machine. They are left out even if a setting names them.
 _LOCAL = re.compile(
     r"/(usr/(?!local/)|s?bin/|lib(64)?/|proc/|sys/|dev/|run/|var/(log|cache|run|spool|lib/(postfix|unbound|hamail[^/]*))/)"
-    r"|/etc/(hamail[/-](?!sync\.conf$)|ssh/|(passwd|g?shadow|group|mailname|hostname|hosts)$|amavis/conf.d/05-node_id)"
-    r"|.*/(ssl-cert-snakeoil\.\w+|ca-certificates\.crt)$"
+    r"|/etc/(hamail[/-](?!sync\.conf$)|(ssh|network|netplan|NetworkManager|systemd/network|iscsi)/|amavis/conf.d/05-node_id"
+    r"|(passwd|g?shadow|group|mailname|hostname|hosts|machine-id|fstab|crypttab|resolv\.conf)-?$)"
+    r"|.*/\.ssh/|.*/(ssl-cert-snakeoil\.\w+|ca-certificates\.crt)$"
 )
 # Compiled tables, backups and files of packages. They are left out when a folder is searched.
 _CLUTTER = re.compile(
@@ -73,18 +77,23 @@ class Rules(NamedTuple):
 
 def read_rules() -> Rules:
     rules = Rules([], [], [*OWN_SETTINGS], [])
-    for number, line in enumerate(read_head(RULES).splitlines(), 1):
-        if found := re.fullmatch(r"\s*(?:(add|skip)\s+(/.*?[^/\s])/?|keep\s+(\w+))\s*", line):
-            getattr(rules, found[1] or "keep").append(found[2] or found[3])
-        elif line.strip()[:1] not in ("", "#"):
+    for number, line in enumerate(read_head(RULES).replace("\ufeff", "").splitlines(), 1):
+        rule = re.sub(r"(^|\s)#.*", "", line).strip()
+        if found := re.fullmatch(r"(add|skip)\s+(/+[^/](?:(?!\s/).)*)|keep\s+(\w+)", rule):
+            getattr(rules, found[1] or "keep").append(found[3] or os.path.normpath(found[2]))
+        elif rule:
             rules.wrong.append(number)
     return rules
 
 
 class Search:
-    """Collects files. `mounts` are the groups' mount points. Without them, every unusual mount counts as storage."""
+    """Collects files. `mounts` are the groups' mount points. Without them, every unusual mount counts as storage.
 
-    def __init__(self, mounts: Sequence[str] | None = None) -> None:
+    `visited` receives each path that was looked at, even a missing one. The result changes only if one of them does.
+    """
+
+    def __init__(self, mounts: Sequence[str] | None = None, visited: set[str] | None = None) -> None:
+        self._visited = set() if visited is None else visited
         if mounts is None:
             mounts = [mount.point for mount in mount_table.mounts() if mount.point not in SYSTEM_MOUNTS]
         self._storage = tuple(f"{point.rstrip('/')}/" for point in mounts)
@@ -93,7 +102,8 @@ class Search:
 
     def is_excluded(self, path: str) -> bool:
         skipped = any(fnmatchcase(path, rule) or fnmatchcase(path, f"{rule}/*") for rule in self._rules.skip)
-        return skipped or f"{path}/".startswith(self._storage) or bool(_LOCAL.match(path))
+        # A name that is not valid text could be neither reported nor sent.
+        return skipped or not path.isprintable() or f"{path}/".startswith(self._storage) or bool(_LOCAL.match(path))
 
     def trace(self, path: str) -> list[str]:
         """Return the links on the way to `path`, and then its real path, which may be missing.
@@ -123,10 +133,10 @@ class Search:
         """
         owner, added = Path(named_by).stat().st_uid if named_by else 0, []
         for path in self._matches(os.path.normpath(pattern)):
-            try:
+            way, status = list[str](), None
+            with suppress(OSError):
                 status = Path(way[-1]).stat() if (way := self.trace(path)) else None
-            except OSError:
-                continue
+            self._visited.update(way[:-1] if status and stat.S_ISDIR(status.st_mode) else way)
             if status and stat.S_ISREG(status.st_mode) and owner in (0, status.st_uid):
                 added.append(path)
             elif status and stat.S_ISDIR(status.st_mode) and depth:
@@ -142,8 +152,9 @@ class Search:
         for folder in self._matches(parent):
             if "*" not in name:
                 yield f"{folder}/{name}"
-            elif self.trace(folder) and os.path.isdir(folder):  # noqa: PTH112
-                names = sorted(os.listdir(folder))  # noqa: PTH208
+            elif way := self.trace(folder):
+                self._visited.update(way)
+                names = sorted(os.listdir(folder)) if os.path.isdir(folder) else []  # noqa: PTH112, PTH208
                 yield from (f"{folder}/{n}" for n in names if fnmatchcase(n, name) and not _CLUTTER.fullmatch(n))
 
     def result(self) -> list[Path]:
@@ -167,13 +178,13 @@ def postfix_settings(config_dir: str) -> list[tuple[str, str]]:
     return [(name, value) for name, value in found if not _POSTFIX_STATE.fullmatch(name)]
 
 
-def postfix_files(config_dir: str, mounts: Sequence[str] | None = None) -> list[Path]:
+def postfix_files(config_dir: str, mounts: Sequence[str] | None = None, visited: set[str] | None = None) -> list[Path]:
     """Return the existing files of a Postfix instance and its local filters that must be equal on all mail servers.
 
-    A path may be a link, as with certbot. It then counts with the content that it leads to. Pass the groups' mount
-    points as `mounts` if they are known.
+    A path may be a link, as with certbot. It then counts with the content that it leads to. See `Search` for the
+    other arguments.
     """
-    search, settings = Search(mounts), postfix_settings(config_dir)
+    search, settings = Search(mounts, visited), postfix_settings(config_dir)
     search.add(config_dir, DEPTH_MAX)
     for name, value in settings:
         for file in (file for path in _PATH.findall(value) for file in search.add(path.rstrip("}"))):
@@ -199,9 +210,9 @@ def _add_filter(search: Search, files: list[str]) -> None:
             files += [new for new in search.add(_PLACEHOLDER.sub("*", table or key), 0, file) if new not in files]
 
 
-def dovecot_files(config_file: str, mounts: Sequence[str] | None = None) -> list[Path]:
+def dovecot_files(config_file: str, mounts: Sequence[str] | None = None, visited: set[str] | None = None) -> list[Path]:
     """Return the existing files of Dovecot that must be equal on all mail servers. See `postfix_files`."""
-    search, folder = Search(mounts), Path(config_file).parent
+    search, folder = Search(mounts, visited), Path(config_file).parent
     if "dovecot" in folder.name:
         search.add(str(folder), DEPTH_MAX)
     files = search.add(config_file)
@@ -223,10 +234,21 @@ def _has_settings(path: Path, content: bytes) -> bool:
     return path.suffix in (".cf", ".conf", ".ext") and b"\0" not in content
 
 
+def destinations(main_cf: bytes) -> dict[str, bool]:
+    """Map each entry of mydestination to whether all nodes need it. Debian also puts the machine's own names there."""
+    value = dict(_ENTRY.findall(main_cf)).get(b"mydestination", b"$myhostname localhost.$mydomain localhost")
+    hosts = [socket.gethostname(), *(line.split(" ")[-1] for line in read_head(KNOWN_HOSTS).splitlines())]
+    labels = "|".join(re.escape(host.partition(".")[0]) for host in hosts)
+    own = re.compile(rf"(?i)localhost\..*|({labels})(\.localdomain|\..+\..+)?")
+    names = re.findall(r"[^\s,]+", _COMMENT.sub(b"", value + b"\n").decode(errors="replace"))
+    return {name: not own.fullmatch(name) for name in names}
+
+
 def comparable(path: Path, content: bytes) -> bytes:
     """Return a file's content without comments, spacing and the settings that are specific to a node.
 
-    The result depends only on the content and on RULES, so that equal files are equal on every node.
+    The result depends only on the content and on RULES, so that equal files are equal on every node. That is why
+    mydestination is left out. Compare `destinations` too.
     """
     if b"\0" in content:
         return content
@@ -235,7 +257,7 @@ def comparable(path: Path, content: bytes) -> bytes:
     content = b"".join(line.rstrip() + b"\n" for line in _COMMENT.sub(b"", content + b"\n").splitlines())
     if not _has_settings(path, content):
         return content
-    keep = read_rules().keep
+    keep = [*read_rules().keep, *["mydestination"] * (path.name == "main.cf")]
 
     def shared(entry: re.Match[bytes]) -> bytes:
         value = b"(address)" if _OWN_ADDRESS.match(entry[0]) else b" ".join(entry[2].split())
@@ -249,17 +271,19 @@ def comparable(path: Path, content: bytes) -> bytes:
     return content
 
 
-def with_own_settings(path: Path, new: bytes, old: bytes) -> bytes:
+def with_own_settings(path: Path, new: bytes, old: bytes, keep: Sequence[str]) -> bytes:
     """Return another node's file `new` with the node-specific settings of this node's file `old`."""
-    if not old or not _has_settings(path, new):
+    if not _has_settings(path, new):
         return new
-    keep = read_rules().keep
     own = {entry[1]: entry[0].rstrip(b"\n") + b"\n" for entry in _ENTRY.finditer(old)}
 
     def merged(entry: re.Match[bytes]) -> bytes:
         if entry[1].decode() in keep:
             return own.get(entry[1], b"")
-        return own.get(entry[1], entry[0]) if _OWN_ADDRESS.match(entry[0]) else entry[0]
+        if entry[1] == b"mydestination" and entry[1] in own:
+            mine = [name for name, needed in destinations(old).items() if not needed and name not in destinations(new)]
+            return b", ".join([entry[0].rstrip(b", \t\r\n"), *map(str.encode, mine)]) + b"\n"
+        return own[entry[1]] if all(map(_OWN_ADDRESS.match, (entry[0], own.get(entry[1], b"")))) else entry[0]
 
     named = {entry[1] for entry in _ENTRY.finditer(new)}
     rest = b"".join(line for name, line in own.items() if name.decode() in keep and name not in named)

@@ -14,6 +14,7 @@ from hamail.admin.sync.server import Request, Server, Version
 from hamail.admin.sync.transfer import Change, Pair, find_conflict, render_diff
 from hamail.cli.commands import sync as command
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
+from hamail.services.mail import shared_files
 from hamail.system.errors import SetupError
 
 OLD, NEW = {"a": "old", "b": "old", "gone": "old"}, {"a": "new", "b": "new", "more": "new"}
@@ -88,6 +89,39 @@ def test_a_configuration_that_others_can_change_is_not_used(tmp_path, monkeypatc
     client = SimpleNamespace(state=lambda: SimpleNamespace(spec=spec))
     answer = Server("n1", client).answer(Request(action="describe", groups=["mail"]))
     assert answer.error and not answer.versions
+
+
+def test_a_reinstalled_node_s_file_does_not_count_as_the_newer_one(tmp_path, monkeypatch):
+    monkeypatch.setattr(server, "STATE", tmp_path)
+    monkeypatch.setattr(server, "JOURNAL", tmp_path / "journal")
+    client = SimpleNamespace(state=lambda: SimpleNamespace(spec=SimpleNamespace(groups={})))
+    users, versions = tmp_path / "users", []
+    for text in ("anna", "empty"):
+        for file in (users, tmp_path / "key.pub"):
+            file.write_text(text)
+        (tmp_path / "versions.json").unlink(missing_ok=True)
+        answer = Server("n2", client).answer(Request(action="describe", groups=[], digests={str(users): ""}))
+        versions.append(answer.versions[str(users)])
+    assert find_conflict(versions[1], versions[0], trust_times=False) == "both"
+
+
+def test_a_domain_is_copied_and_each_node_keeps_its_name_in_mydestination(tmp_path, monkeypatch):
+    path, new = "/etc/postfix/main.cf", entry("mydestination = a.test, mx1.a.test, b.test\n")
+    old = entry("mydestination = a.test,\n mx2.a.test\n")
+    monkeypatch.setattr(shared_files, "KNOWN_HOSTS", tmp_path / "known_hosts")
+    monkeypatch.setattr(shared_files.socket, "gethostname", lambda: "mx2")
+    shared_files.KNOWN_HOSTS.write_text("hamail-n1 ssh-ed25519 AAAA mx1\n")
+    merged = entry(shared_files.with_own_settings(Path(path), new.content, old.content, []).decode())
+    assert server.digest(path, merged) == server.digest(path, new) != server.digest(path, old)
+    assert b"mx2.a.test" in merged.content
+
+
+def test_a_failed_backup_leaves_no_folder_that_would_push_out_a_real_one(tmp_path, monkeypatch):
+    monkeypatch.setattr(server, "BACKUPS", tmp_path)
+    monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(28, "No space left on device")))
+    with pytest.raises(SetupError):
+        server._back_up({"/etc/aliases": entry("old")})
+    assert not content(tmp_path)
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from hamail.admin.sync import peers
 from hamail.core.model.state import Phase
 from hamail.daemon.peer_rpc import PeerUnavailable
 from hamail.daemon.watch import differences
@@ -81,6 +82,8 @@ async def test_a_difference_is_reported_once_a_later_test_has_confirmed_it(pair)
     active.record(SAME | {"/etc/aliases": "bbbb"})
     assert await spare.watch.compare() == {"mail": "/etc/aliases"} and not await spare.after_a_test()
     clock.now += differences.LASTING_S
+    assert not await spare.after_a_test(), "automatic sync gets time to copy a change of the active node"
+    clock.now += differences.SYNC_S
     await spare.watch.compare()
     assert not spare.tester.differences, "the spare may have been changed since its last test"
     assert await spare.after_a_test() == {"mail": "/etc/aliases"}
@@ -88,6 +91,22 @@ async def test_a_difference_is_reported_once_a_later_test_has_confirmed_it(pair)
     assert await spare.after_a_test() == {"mail": "/etc/aliases"}, "silence does not end the warning"
     spare.peer = active
     spare.record(SAME | {"/etc/aliases": "bbbb"})
+    assert not await spare.after_a_test()
+
+
+@pytest.mark.parametrize("failing", [0, 1])
+async def test_a_sync_that_keeps_failing_is_a_warning_but_no_difference(pair, failing):
+    active, spare, clock = pair
+    (pending := pair[failing].file.with_name(peers.PENDING.name)).touch()
+    assert not await spare.after_a_test()
+    clock.now += differences.SYNC_FAILING_S
+    assert mentions((await spare.after_a_test())["mail"], f"n{failing + 1}")
+    spare.peer = None
+    assert not await spare.watch.compare(), "a switchover stays possible"
+    spare.peer = active
+    assert not await spare.after_a_test(), "a sync may fail while a node is away"
+    pending.unlink()
+    clock.now += differences.SYNC_FAILING_S
     assert not await spare.after_a_test()
 
 

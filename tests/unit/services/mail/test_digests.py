@@ -1,12 +1,14 @@
 """The agents record digests of a service's files, by which hamaild compares the nodes."""
 
-import json
+import os
 
+import msgspec
 import pytest
 
+from hamail.daemon.watch.differences import describe_differences
 from hamail.ocf import unit_inhibit
 from hamail.ocf.agent import Call
-from hamail.services.mail import digests
+from hamail.services.mail import digests, shared_files
 
 ENVIRONMENT = {"OCF_RESKEY_CRM_meta_hamail_group": "mail", "OCF_RESKEY_CRM_meta_interval": "10000"}
 
@@ -14,6 +16,7 @@ ENVIRONMENT = {"OCF_RESKEY_CRM_meta_hamail_group": "mail", "OCF_RESKEY_CRM_meta_
 @pytest.fixture
 def folder(tmp_path, monkeypatch):
     monkeypatch.setattr(unit_inhibit, "FOLDER", tmp_path)
+    monkeypatch.setattr(digests, "CLOCK_TICK_S", 0)
     (config := tmp_path / "postfix").mkdir()
     (tmp_path / "tables").mkdir()
     (tmp_path / "tables/users").write_text("anna ok\n")
@@ -23,10 +26,11 @@ def folder(tmp_path, monkeypatch):
     return config
 
 
-def recorded(folder):
+def recorded(folder, evidence=""):
     values = {"config_dir": str(folder), "mount": ""}
-    digests.record_postfix(Call("monitor", ENVIRONMENT | {"OCF_RESOURCE_INSTANCE": "smtp"}, values, 3_600_000))
-    return json.loads((folder.parent / "digests.mail.smtp").read_text())["digests"]
+    more = {"OCF_RESOURCE_INSTANCE": "smtp", "OCF_RESKEY_CRM_meta_hamail_evidence": evidence}
+    digests.record_postfix(Call("validate-all" if evidence else "monitor", ENVIRONMENT | more, values, 3_600_000))
+    return msgspec.json.decode((folder.parent / "digests.mail.smtp").read_bytes())["digests"]
 
 
 def test_a_table_outside_the_configuration_folder_and_the_owner_are_recorded(folder):
@@ -45,7 +49,45 @@ def test_a_comment_or_the_node_s_own_name_changes_no_digest(folder):
     assert recorded(folder) == before
 
 
-def test_a_monitor_reads_nothing_while_no_file_has_changed(folder, monkeypatch):
+@pytest.mark.parametrize(
+    ("active", "spare", "differs"),
+    [
+        ("a.test, mx1.a.test, localhost.a.test", "a.test, mx2.b.test, localhost.b.test", False),
+        ("a.test, mx1.a.test", "a.test, mx1.a.test", False),
+        ("a.test, mx2.a.test", "a.test, mx2.a.test", False),
+        ("a.test, mx1", "a.test, mx2", False),
+        ("a.test, lists.a.test", "a.test", True),
+        ("a.test", "a.test, b.test", True),
+        ("mx1.test", "mx2.test", True),
+    ],
+)
+def test_only_the_node_s_own_names_may_differ_in_mydestination(folder, monkeypatch, active, spare, differs):
+    found = []
+    for host, value, evidence in (("mx1", active, ""), ("mx2", spare, "spare")):
+        monkeypatch.setattr(shared_files.socket, "gethostname", lambda host=host: host)
+        (folder / "main.cf").write_text(f"mydestination = $myhostname, {value}, localhost\n")
+        found.append({"smtp": recorded(folder, evidence)})
+    assert bool(describe_differences(*found)) is differs
+
+
+def test_a_name_that_is_not_utf_8_does_not_end_the_comparison(folder):
     before = recorded(folder)
-    monkeypatch.setattr(digests, "file_digest", lambda _: "read")
+    (folder / os.fsdecode(b"caf\xe9")).touch()
     assert recorded(folder) == before
+
+
+@pytest.mark.parametrize("name", ["postfix/sasl/smtpd.conf", "certificates/mail.pem"])
+def test_a_file_is_noticed_at_once_in_a_folder_that_was_empty_or_missing(folder, name):
+    (folder / "sasl").mkdir()
+    (folder / "main.cf").write_text(f"smtpd_tls_cert_file = {folder.parent}/certificates/mail.pem\n")
+    recorded(folder, "spare")
+    (file := folder.parent / name).parent.mkdir(exist_ok=True)
+    file.touch()
+    assert str(file) in recorded(folder, "spare")
+
+
+@pytest.mark.parametrize("evidence", ["", "spare"])
+def test_nothing_is_read_while_no_file_has_changed(folder, monkeypatch, evidence):
+    before = recorded(folder, evidence)
+    monkeypatch.setattr(digests, "file_digest", lambda _: "read")
+    assert recorded(folder, evidence) == before

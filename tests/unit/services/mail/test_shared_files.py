@@ -122,9 +122,40 @@ def test_only_meaningful_differences_count(root, one, other, equal):
 def test_the_target_keeps_exactly_what_is_not_compared(root):
     new = b"# note\nmyhostname = n1.test\nproxy_interfaces = 10.0.0.1\nsmtp_bind_address = 10.0.0.9\na = 2"
     old = b"a = 1\nproxy_interfaces =\n  10.0.0.2\nalternate_config_directories = /x\nmyhostname = n2.test"
-    merged = with_own_settings(MAIN_CF, new, old)
+    merged = with_own_settings(MAIN_CF, new, old, shared_files.OWN_SETTINGS)
     assert comparable(MAIN_CF, merged) == comparable(MAIN_CF, new)
     assert all(part in merged for part in (b"# note", b"n2.test\n", b"10.0.0.2", b"= /x")) and b"n1" not in merged
+
+
+def test_an_address_replaces_a_value_that_is_not_the_node_s_own():
+    new = b"inet_interfaces = 127.0.0.1, 10.0.0.100\n"
+    assert with_own_settings(MAIN_CF, new, b"inet_interfaces = all\n", []) == new
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "\ufeffskip /etc/a b\r\nkeep relayhost\r\n",
+        "skip /etc/a b  # Each server writes its own.\nkeep relayhost # ours",
+        "\tskip\t/etc//a b/ \n\nkeep\u00a0relayhost",
+    ],
+)
+def test_rules_are_read_as_people_write_them(root, text):
+    write(root, {"sync.conf": text})
+    assert shared_files.read_rules() == ([], ["/etc/a b"], [*shared_files.OWN_SETTINGS, "relayhost"], [])
+
+
+@pytest.mark.parametrize("line", ["skip /etc/a /etc/b", "keep a b", "add /", 'skip "/etc/a"'])
+def test_an_ambiguous_rule_is_refused(root, line):
+    write(root, {"sync.conf": line})
+    assert shared_files.read_rules().wrong == [1]
+
+
+@pytest.mark.parametrize(
+    "path", ["/etc/network/interfaces", "/etc/machine-id", "/etc/fstab", "/etc/shadow-", "/root/.ssh/authorized_keys"]
+)
+def test_no_rule_shares_a_machine_s_own_files(path):
+    assert shared_files.Search([]).is_excluded(path)
 
 
 def test_the_trust_anchor_that_each_node_s_resolver_rewrites_is_left_out(root):
