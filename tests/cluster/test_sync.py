@@ -173,8 +173,10 @@ def test_a_new_user_logs_in_and_gets_mail_after_a_power_cut(lab: Lab, n1: Node, 
     until(lambda: has(n2, "dave", USERS), "the user is copied")
     assert has(n2, "spare", "/etc/aliases")
     until(lambda: "/etc/aliases" in n1.run("journalctl -u hamail-sync").stdout, "the conflict is logged")
+    n1.run("test -e /run/hamail-executor/sync-pending")
     for node in (n1, n2):
-        node.run("systemctl stop hamail-sync.timer hamail-sync.service")
+        node.run("systemctl stop hamail-sync.timer")
+        until(lambda: node.run("systemctl is-active hamail-sync", check=False).returncode, "sync ends with its timer")
     n1.run(INTERRUPTED)
     lab.cut("n1")
     until(lambda: (g := witness(lab).status().groups[0]).owner == "n2" and g.phase == "active", "n2 takes over")

@@ -22,6 +22,8 @@ from hamail.system.programs import read_head
 
 STATE = Path("/var/lib/hamail-sync")
 JOURNAL, KEY = STATE / "unfinished.json", STATE / "key"
+# hamail-sync.service waits for as many turns as `turns` says, or until a file in `watched` is newer than that list.
+RUN = Path("/run/hamail-sync")
 PENDING = Path("/run/hamail-executor/sync-pending")  # If this file stays, hamaild warns that automatic sync fails.
 NODE_CONFIG = Path("/etc/hamail/node.toml")
 HOST_KEY = Path("/etc/ssh/ssh_host_ed25519_key.pub")
@@ -84,8 +86,9 @@ def trust(machine: Machine, card: re.Match[str], *, automatic: bool) -> None:
     write_atomically(RealDisk(), machine.path(HOOK), HOOK_SCRIPT.encode(), mode=0o755)
     machine.run_checked("systemctl", "enable", FINISH)
     machine.run_checked("systemctl", "enable" if automatic else "disable", "--now", TIMER)
-    machine.run_checked("systemctl", "stop", "hamail-sync.service")  # If the timer is on, it starts a new attempt.
-    machine.path(str(PENDING)).unlink(missing_ok=True)
+    machine.run_checked("systemctl", "stop", "hamail-sync.service")
+    for file in (PENDING, RUN / "turns"):  # If the timer is on, it now starts a new attempt.
+        machine.path(str(file)).unlink(missing_ok=True)
 
 
 def disable(machine: Machine) -> None:
@@ -108,5 +111,7 @@ def ask(node: str, address: str, request: bytes) -> bytes:
     done = programs.run(["ssh", "-Ta", "-i", KEY, "-l", "root", *options, address, "false"], ANSWER_S, stdin=request)
     if done.code:
         cause = done.stderr.strip().rpartition("\n")[2] or "it does not accept this node's key for sync"
+        if "Permission denied" in cause:
+            cause += f" Check PermitRootLogin there. If it was reinstalled, run: hamailctl sync enable {address}"
         raise SetupError("its hamail is too old for sync: upgrade it" if "No module named" in cause else cause)
     return done.data.rpartition(b"\n")[2]  # Root's shell may print something first.

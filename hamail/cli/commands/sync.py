@@ -9,6 +9,7 @@ import click
 from msgspec import Struct
 
 from hamail.admin.sync import peers
+from hamail.admin.sync.peers import RUN
 from hamail.admin.sync.server import Server, services_of
 from hamail.admin.sync.transfer import Pair, Transfer
 from hamail.cli.app import App, ExitCode, format_examples, json_command, pass_app, yes_option
@@ -18,8 +19,6 @@ from hamail.services.mail.shared_files import KNOWN_HOSTS
 from hamail.system import programs
 from hamail.system.errors import HamailError, SetupError
 
-# hamail-sync.service waits for as many turns as `turns` says, or until a file in `watched` is newer than that list.
-RUN = Path("/run/hamail-sync")
 TURN_S, RETRY_S, RECHECK_S = 15, 90, 1800
 CONFLICTS = {"": "", "newer": "  (changed only on {})", "both": "  (may have been changed on {} too)"}
 EXAMPLES = ("hamailctl sync --dry-run --diff", "hamailctl sync", "hamailctl sync --from-here --only /etc/aliases")
