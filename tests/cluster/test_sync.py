@@ -167,7 +167,7 @@ def test_a_new_user_logs_in_and_gets_mail_after_a_power_cut(lab: Lab, n1: Node, 
     n2.run("cat >>/root/.ssh/authorized_keys", input=key)
     n1.run(f"hamailctl sync enable {lab.addresses.v4('n2')}")
     for node in (n1, n2):
-        until(lambda: has(node, "120", "/run/hamail-sync/turns"), "a first sync")
+        until(lambda: has(node, "540", "/run/hamail-sync/turns"), "a first sync")
     n2.run("echo 'spare: root' >>/etc/aliases; postalias /etc/aliases")
     n1.run(["sh", "-c", ADD_USER, "dave"])
     until(lambda: has(n2, "dave", USERS), "the user is copied")

@@ -19,7 +19,7 @@ from hamail.services.mail.shared_files import KNOWN_HOSTS
 from hamail.system import programs
 from hamail.system.errors import HamailError, SetupError
 
-TURN_S, RETRY_S, RECHECK_S = 15, 90, 1800
+TURN_S, RETRY_S, RECHECK_S = 20, 100, 3 * 3600
 CONFLICTS = {"": "", "newer": "  (changed only on {})", "both": "  (may have been changed on {} too)"}
 EXAMPLES = ("hamailctl sync --dry-run --diff", "hamailctl sync", "hamailctl sync --from-here --only /etc/aliases")
 
