@@ -165,6 +165,7 @@ def test_a_certificate_is_renewed_on_the_spare_and_served_by_the_active_node(n1:
 def test_a_new_user_logs_in_and_gets_mail_after_a_power_cut(lab: Lab, n1: Node, n2: Node) -> None:
     key = n1.run("ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519; cat /root/.ssh/id_ed25519.pub").stdout
     n2.run("cat >>/root/.ssh/authorized_keys", input=key)
+    n1.run("echo StrictHostKeyChecking accept-new >/root/.ssh/config")
     n1.run(f"hamailctl sync enable {lab.addresses.v4('n2')}")
     for node in (n1, n2):
         until(lambda: has(node, "540", "/run/hamail-sync/turns"), "a first sync")
