@@ -13,7 +13,7 @@ from hamail.config.node_settings import load_node
 from hamail.core.model.base import NAME_PATTERN
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.services.base.setup_host import Machine
-from hamail.services.mail.shared_files import KNOWN_HOSTS
+from hamail.services.mail import shared_files
 from hamail.system import programs
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import SetupError
@@ -21,7 +21,7 @@ from hamail.system.install_record import HOME
 from hamail.system.programs import read_head
 
 STATE = Path("/var/lib/hamail-sync")
-JOURNAL, KEY = STATE / "unfinished.json", STATE / "key"
+JOURNAL, KEY, KNOWN_HOSTS = STATE / "unfinished.json", STATE / "key", shared_files.KNOWN_HOSTS
 # hamail-sync.service waits for as many turns as `turns` says, or until a file in `watched` is newer than that list.
 RUN = Path("/run/hamail-sync")
 PENDING = Path("/run/hamail-executor/sync-pending")  # If this file stays, hamaild warns that automatic sync fails.

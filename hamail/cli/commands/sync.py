@@ -15,7 +15,6 @@ from hamail.admin.sync.transfer import Pair, Transfer
 from hamail.cli.app import App, ExitCode, format_examples, json_command, pass_app, yes_option
 from hamail.cli.root_command_helpers import running_as_root
 from hamail.services.base.setup_host import Machine
-from hamail.services.mail.shared_files import KNOWN_HOSTS
 from hamail.system import programs
 from hamail.system.errors import HamailError, SetupError
 
@@ -52,7 +51,7 @@ def sync(app: App, /, only: tuple[str, ...], **flag: bool) -> None:
             with suppress(OSError):
                 peers.PENDING.touch()
         here = _this_server(app)
-        if not KNOWN_HOSTS.exists():
+        if not peers.KNOWN_HOSTS.exists():
             raise SetupError("sync is not set up on this node", "Set it up: hamailctl sync enable OTHER-SERVER")
         if flag["timer"]:
             mine = [group.name for group in here.state.spec.groups.values() if here.name in group.nodes]
