@@ -278,8 +278,6 @@ def try_on_one_pair(lab_name: str, waiting: list[Fault], outcomes: dict[str, str
                 outcomes[fault.name] = result.outcome
                 head = f"{fault.name} on {node.name}: {result.outcome} ({result.seconds:.0f} s)"
                 print(head, fault.story, *result.details, sep="\n    ", flush=True)
-                if not waiting:
-                    return
                 try:
                     trial.mend(fault, node)
                     trial.recover()
