@@ -147,6 +147,18 @@ def test_what_fails_the_test_on_either_side_changes_nothing(n1: Node, n2: Node) 
     assert changes(sync(n1)) == {"/etc/aliases": "replace"}
 
 
+def test_a_change_that_shuts_out_the_users_of_the_active_node_is_not_copied(n1: Node, n2: Node) -> None:
+    """Only the running Postfix shows this fault, so the files pass their test on both sides."""
+    before = n2.run(SNAPSHOT).stdout
+    n1.run("cp -p /etc/postfix/main.cf /root/; postconf message_size_limit=50; sleep 2; postfix reload")
+    try:
+        assert sync(n1, code=1)["error"].startswith("n1: ")
+        assert n2.run(SNAPSHOT).stdout == before
+    finally:
+        n1.run("cp -p /root/main.cf /etc/postfix/; postfix reload")
+    assert not changes(sync(n1))
+
+
 def test_a_certificate_is_renewed_on_the_spare_and_served_by_the_active_node(n1: Node, n2: Node) -> None:
     n1.run(["sh", "-ec", RENEW + USE_CERTIFICATE, "1"])
     sync(n1)

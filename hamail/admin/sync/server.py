@@ -57,6 +57,7 @@ class Request(Struct, frozen=True, kw_only=True):
     versions: dict[str, Version] = {}  # The versions to be recorded.
     keep: list[str] = []  # The settings that the source's rules leave to each node. Those rules may be new.
     compile: bool = False
+    despite_outage: bool = False  # True if the files are wanted even while their node shuts out its users.
 
 
 class Answer(Struct, frozen=True, kw_only=True):
@@ -175,10 +176,25 @@ class Server:
                 flaws = {str(error): True}
             if any(flaws.values()):
                 raise SetupError(f"its own configuration fails the test: {'; '.join(flaws)}")
+            if not request.despite_outage:
+                self._require_served_clients(request.groups)
         found = self._unchanged(request.digests)
         folders = {str(folder) for path, entry in found.items() if entry.mode for folder in Path(path).parents[:-1]}
         found |= {folder: files.read(folder) for folder in folders}
         return Answer(entries=found, keep=shared_files.read_rules().keep)
+
+    def _require_served_clients(self, groups: list[str]) -> None:
+        """Raise SetupError if this node shuts out users. The new files may be the cause, and the spare the cure."""
+        running = [name for name in groups if self.state.group(name).owner == self.name]
+        for name in running:
+            self._client.preflight("switchover", name, examine=False)  # This runs the deep monitors at once.
+        for group in self._client.status().groups:
+            failing = any(trouble.outage for trouble in group.troubles.values())
+            if group.name in running and (failing or (group.clients and group.clients.state == "not served")):
+                raise SetupError(
+                    f"{group.name} does not serve all its clients here, and the changed files may be the cause. "
+                    "See hamailctl status. To copy them anyway, use --only FILE or --force"
+                )
 
     def _install(self, request: Request) -> Answer:
         old, services = self._unchanged(request.digests), self._services(request.groups)

@@ -129,11 +129,11 @@ class Pair:
         for path, change in changes.items():
             change.diff = render_diff(path, old[path], new[path])
 
-    def copy(self, changes: list[Change]) -> None:
+    def copy(self, changes: list[Change], *, despite_outage: bool) -> None:
         source, target = self.transfer.source, self.transfer.target
         paths = [change.path for change in changes if change.action != "compile"]
         new, old = ({path: versions[path].digest for path in paths} for versions in (self._ours, self._theirs))
-        read = self._ask(source, "test and read", digests=new) if paths else Answer()
+        read = self._ask(source, "test and read", digests=new, despite_outage=despite_outage) if paths else Answer()
         content = {"entries": read.entries, "keep": read.keep, "versions": self._agreed(paths)}
         answer = self._ask(target, "install", digests=old, compile=True, **content)
         self.transfer.copied, self.transfer.backup = True, answer.backup

@@ -33,7 +33,7 @@ class SyncDocument(Struct, frozen=True, kw_only=True):
 @click.option("--diff", is_flag=True, help="Show the changed lines too, unless they may hold secrets.")
 @click.option("--only", metavar="PATH", multiple=True, type=click.Path(), help="Only this file or folder. Repeatable.")
 @click.option("--from-here", is_flag=True, help="Copy from this node, even if it is not the active one.")
-@click.option("--force", is_flag=True, help="Also overwrite files that were changed on the other side.")
+@click.option("--force", is_flag=True, help="Also overwrite changes of the other side, and copy during an outage.")
 @click.option("--timer", is_flag=True, help="Run as automatic sync does. For hamail-sync.timer.")
 @yes_option
 @json_command
@@ -68,7 +68,7 @@ def sync(app: App, /, only: tuple[str, ...], **flag: bool) -> None:
             app.is_mutating = True
         for pair, changes in work:
             with _noting_errors(app, pair.transfer):
-                pair.copy(changes)
+                pair.copy(changes, despite_outage=flag["force"] or bool(only))
                 app.print(f"{pair.transfer.target} has tested and applied the changes.", "green")
                 if backup := pair.transfer.backup:
                     app.print(f"To get an old file back, run there: cp -a {backup}/FILE /FILE")

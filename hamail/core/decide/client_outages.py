@@ -3,6 +3,7 @@
 The services still run, so the group moves only to a spare that is known to be better, and only once for each outage.
 """
 
+import re
 from collections.abc import Iterable
 
 from msgspec import Struct
@@ -28,6 +29,10 @@ AFTER_SWITCHOVER_MS = 60_000  # An outage that begins this soon after a switchov
 SHARED_AFTER_SWITCHOVER_MS = 20_000  # The same, for a cause that usually affects all nodes, such as a database.
 FOLLOWED_MS = 600_000  # An outage that begins this soon after a move for an outage has followed the group.
 BUSY_CAUSES = frozenset({"busy", "overloaded", "logins-used-up"})
+# Matches how an agent begins to describe an outage. The reports of the outage say the same before they quote it.
+_AGENT_PREAMBLE = re.compile(
+    r"^(\w+) runs, but (?:(?:is slow or refuses[\w ]*|nobody can log in|no mailbox opens)[.:] )?"
+)
 # With one of these problems, the stop could end in a fence, or the group could not start or would lose mail elsewhere.
 RISKY_CAUSES = frozenset(
     {
@@ -72,7 +77,12 @@ def faults_inside(state: ClusterState, facts: Facts, group: GroupName) -> tuple[
     optional = {r.name for r in state.spec.groups[group].resources if not r.critical}
     return tuple(
         ClientOutage(
-            kind=t.outage, text=t.text, resource=name, since_ms=t.since_ms, shared=t.shared, busy=t.cause in BUSY_CAUSES
+            kind=t.outage,
+            text=_AGENT_PREAMBLE.sub(r"\1: ", t.text),
+            resource=name,
+            since_ms=t.since_ms,
+            shared=t.shared,
+            busy=t.cause in BUSY_CAUSES,
         )
         for name, t in sorted(troubles.items())
         if t.outage and name not in optional
@@ -163,7 +173,7 @@ def _why_no_move(
     if going_back:
         return None
     if any(each.shared for each in outages):
-        return reason("stay.shared")
+        return reason("clients.shared")
     if all(each.partial for each in outages):
         return reason("clients.partial")
     full = failure_policy.exhausted_limit(state.spec.groups[group], g, facts.at_ms)

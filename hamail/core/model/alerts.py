@@ -208,7 +208,7 @@ KINDS: dict[str, AlertKind] = {
     "spare-differs": _warning_kind(
         "group",
         "mail settings, accounts or certificates of a spare differ from those of the active node",
-        "hamailctl sync; if automatic sync is on, its log has the cause: journalctl -u hamail-sync",
+        "if the change is right, copy it: hamailctl sync --diff; if automatic sync is on: journalctl -u hamail-sync",
     ),
     "spare-ports-closed": _warning_kind(
         "group",

@@ -50,10 +50,10 @@ def describe_differences(active: Digests, spare: Digests) -> str:
         theirs, mine = active[resource], spare[resource]
         # An empty digest stands for a node's own name, which the other node may have or lack.
         differing = (name for name in theirs if theirs[name] and mine.get(name) not in ("", theirs[name]))
-        found |= {name: "" if name in mine else " (missing)" for name in differing}
+        found |= {name: "" if name in mine else " (not on the spare)" for name in differing}
         if len(theirs) < DIGESTS_MAX:
             extra = (name for name in mine.keys() - theirs.keys() if not name.startswith(("user ", "group ")))
-            found |= {name: " (only there)" for name in extra if mine[name]}
+            found |= {name: " (only on the spare)" for name in extra if mine[name]}
     names = [f"{name[-NAME_CHARS_MAX:]}{how}" for name, how in sorted(found.items())]
     more = len(names) - NAMES_SHOWN_MAX
     return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")

@@ -14,6 +14,8 @@ NOT_SERVED = "clients-not-served"
 CAUSES_WITH_CRITICAL_ALERTS = ("storage-full", "address-elsewhere")
 # For these reasons hamail does not move a group, although an administrator's switchover may well cure the outage.
 WORTH_A_SWITCHOVER = ("policy.used_up", "clients.partial", "clients.upgrading")
+BUSY_STEP = "see who uses up the connections (ss -tn), and check the load and the process limits"
+MAIL_LOG_STEP = "fix what the error names; the mail log has more: journalctl --facility=mail -p warning -e"
 
 
 def client_alerts(group: GroupView, owner: str) -> Iterator[Alert]:
@@ -38,20 +40,24 @@ def client_alerts(group: GroupView, owner: str) -> Iterator[Alert]:
 
 def _advice(group: GroupView, view: ClientView, outage: ClientOutage, owner: str) -> str:
     if outage.busy:
-        step = f"on {owner}: see who uses up the connections (ss -tn), and check the load and the process limits"
+        step = f"on {owner}: {BUSY_STEP}"
     elif outage.missing:
         step = f"on {owner}: restore the listener (Postfix: master.cf, inet_interfaces; Dovecot: protocols, listen; "
         step += f"or your proxy); if you have removed it on purpose: hamailctl clear {group.name}"
     elif outage.kind == "tls":
-        step = f"on {owner}: install a valid certificate with its key, then reload Postfix and Dovecot"
+        step = f"on {owner}: correct the certificate, its key or the TLS settings, then reload Postfix and Dovecot"
     elif outage.ports:
-        step = f"on {owner}: allow {describe_ports(outage.ports)} in the firewall (nft list ruleset)"
+        step = (
+            f"on {owner}: let clients reach {describe_ports(outage.ports)}; check firewall and NAT (nft list ruleset)"
+        )
         if outage.partial:
             step += f"; if you have closed that on purpose: hamailctl clear {group.name}"
     else:
-        step = f"on {owner}: fix what the error names; the mail log has more: journalctl --facility=mail -p warning -e"
+        step = f"on {owner}: {MAIL_LOG_STEP}"
     good = (c.node for c in group.candidates if c.can_take_over and not c.flaws and c.node != owner)
     spare = next((node for node in good if node not in view.access.filtered), None)
     if spare and reason_code(view.stays) in WORTH_A_SWITCHOVER:
         return f"{step}; or: hamailctl switchover {group.name} --to {spare}"
+    if spare and reason_code(view.stays) == "clients.shared":
+        return f"{step}; if the cause is only on {owner}: hamailctl switchover {group.name} --to {spare}"
     return step

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamail.core.model.alerts import KINDS, Alert, make_alert
+from hamail.core.model.alerts import KINDS, Alert, make_alert, with_next_step
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import Timings
 from hamail.core.model.reason import Reason, reason, reason_code
@@ -76,7 +76,10 @@ def spare_alerts(group: GroupView, status: Status, node_problems: Mapping[NodeNa
         yield make_alert("spare-flawed", name, text, node=flawed[0].node)
     if differing := [c for c in others if c.differences]:
         text = "; ".join(f"{c.node} differs from {group.owner}, which runs {name}: {c.differences}" for c in differing)
-        yield make_alert("spare-differs", name, text)
+        found = make_alert("spare-differs", name, text)
+        outage = group.clients is not None and group.clients.state == "not served"
+        step = "this change may be the cause of the outage, so do not copy it. Look: hamailctl sync --dry-run --diff"
+        yield with_next_step(found, step) if outage else found
     expected = recent_restrictions(takeover_restrictions(group, status), status) or reachable_only_by_others(
         group, status
     )

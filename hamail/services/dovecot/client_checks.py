@@ -17,7 +17,7 @@ from hamail.ocf.saved_state import delete_note, fingerprint, read_note, write_no
 from hamail.ocf.trouble import Trouble
 from hamail.ocf.unresponsive import find_overload
 from hamail.services.base.mail_agent_helpers import CRASH_LOG_WINDOW_S, ProgramRunner, cause_in_log
-from hamail.services.dovecot import real_logins, settings
+from hamail.services.dovecot import pam, real_logins, settings
 from hamail.services.dovecot.diagnose import BUSY, RunningDovecot, logged_errors
 from hamail.services.dovecot.login import Account, ServerFault, logged_in
 from hamail.services.dovecot.settings import Listener
@@ -73,6 +73,7 @@ class ClientChecks(NamedTuple):
                     loaded = {"pids": pids, "listeners": settings.checkable_listeners(config)}
                     loaded |= {"sieve": settings.sieve_listeners(config), "memory": _imap_memory_limit(config)}
                     loaded["closed"] = real_logins.why_closed_to_remote_clients(config)
+                    loaded["pam"] = pam.pam_use(settings.read_settings(ask, self.running.config, "-n"))
                     write_note(f"{self.note}.loaded", json.dumps(loaded))
         return loaded
 
@@ -101,6 +102,8 @@ class ClientChecks(NamedTuple):
 
         imap = f"{self.libexec}/imap" if any(protocol == "imap" for protocol, *_ in loaded["listeners"]) else ""
         probe, error = UserProbe(self.running, self.socket, imap, loaded["memory"]), self.error
+        for missing in pam.missing_modules(pam.PamUse(*loaded["pam"])):
+            raise Trouble(missing.cause, f"Dovecot runs, but {missing.reason}", missing.outage)
         served = check_users(probe, f"{self.note}.users", self.test_account, USER_CHECK_S)
         if self.greeted and error and (isinstance(error, ServerFault) or error.kind is NoAnswerKind.BROKEN):
             lines = logged_errors(self.socket, CRASH_LOG_WINDOW_S)

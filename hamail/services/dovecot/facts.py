@@ -21,7 +21,7 @@ from hamail.ocf.measurements import Values
 from hamail.services.base.listen_addresses import is_reachable_at, split_list
 from hamail.services.dovecot import mailbox_paths, settings
 from hamail.services.dovecot.settings import CONFIG, ConfigBlock, Listener
-from hamail.services.mail import certificates, folder_discovery
+from hamail.services.mail import certificates, digests, folder_discovery
 from hamail.services.postfix.settings import PostfixInstance
 from hamail.system.host import Host, is_below
 from hamail.system.mail_client import MailSession, NoAnswer, split_endpoint
@@ -194,8 +194,8 @@ def _rule_file_digest(host: Host, name: str) -> str:
     """
     path = host.path(name)
     if path.is_symlink():
-        return hashlib.sha256(os.fsencode(path.readlink())).hexdigest()[: folder_discovery.PRIVATE_DIGEST_CHARS]
-    return folder_discovery.file_digest(path) if path.is_file() else ""
+        return hashlib.sha256(os.fsencode(path.readlink())).hexdigest()[: digests.DIGEST_CHARS]
+    return digests.file_digest(path, exact=True) if path.is_file() else ""
 
 
 def _truncate_with_digest(values: dict[str, str]) -> dict[str, str]:

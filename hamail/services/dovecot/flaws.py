@@ -12,6 +12,7 @@ from hamail.ocf.codes import Outage
 from hamail.ocf.trouble import Trouble
 from hamail.ocf.unmounted_paths import is_below, is_missing
 from hamail.services.base.mail_agent_helpers import ProgramRunner
+from hamail.services.dovecot import pam
 from hamail.services.dovecot.diagnose import ACCOUNT
 from hamail.services.dovecot.mailbox_paths import parse_mail_location
 from hamail.services.dovecot.settings import ConfigBlock, database_file, read_settings
@@ -50,6 +51,7 @@ def check_flaws(file: str, values: ConfigBlock, seconds: float, unmounted: Seque
         *_plugins(config, modules, values.list_value("protocols")),
         *_databases(config, modules, values.get("default_internal_user"), unmounted),
         *_accounts(config),
+        *pam.missing_modules(pam.pam_use(config)),
         *_sieve_scripts(config, file, ask, unmounted),
     ]
     if found := sorted(found, key=lambda flaw: flaw.outage is None):

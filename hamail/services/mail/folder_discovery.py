@@ -9,7 +9,6 @@ import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 from itertools import pairwise
 from pathlib import PurePosixPath
 
@@ -29,7 +28,6 @@ from hamail.services.dovecot.mailbox_paths import (
     user_templates,
 )
 from hamail.services.dovecot.settings import ConfigBlock
-from hamail.services.mail import digests
 from hamail.services.postfix.settings import PostfixInstance
 from hamail.system.host import Host, User, is_below
 
@@ -40,8 +38,6 @@ SYSTEM_FOLDERS = re.compile(
 SPOOLS = ("/var/mail", "/var/spool/mail")
 AUTODETECTED = ("mdbox", "sdbox", "Maildir", "mail", "Mail")
 ROOT = User("root", 0, 0, "/root")
-PRIVATE_DIGEST_CHARS = digests.DIGEST_CHARS
-file_digest = partial(digests.file_digest, exact=True)  # For users' rule files, which older versions compare too.
 
 
 @dataclass(frozen=True)

@@ -503,6 +503,7 @@ def classify_bad_answer(call: Call, settings: PostfixSettings, error: NoAnswer) 
         outage = None if error.kind is NoAnswerKind.LATE else Outage.SENDING
         return SERVER.trouble_with_cause(call, outages.cause_of_dead_socket(), str(error), outage)
     fail_on_crash_loop(running := running_instance(call, settings), call.remaining_s())
+    found = None
     if error.kind not in {NoAnswerKind.REFUSED, NoAnswerKind.UNASKED}:
         searches = outages.searches(running, diagnose.configured_instance(running.folder))
         found = outages.worst(searches, call.remaining_s(SEARCH_RESERVE_S))
@@ -519,6 +520,8 @@ def classify_bad_answer(call: Call, settings: PostfixSettings, error: NoAnswer) 
     logged = outages.last_error(running, outages.FAULT if certain else outages.BLOCKED)
     if certain:
         text = failure.reason if "its log shows" in failure.reason else failure.reason + logged
+        if found and found.cause == "configuration":  # A fault in this node's files, such as a missing table.
+            return Trouble(found.cause, text if found.reason in text else f"{text}; {found.reason}", Outage.MAIL)
         return Trouble(failure.cause, text, Outage.MAIL)
     cause = "permissions" if "Permission denied" in logged else "configuration"
     known = failure.cause not in {"slow", "overloaded", "configuration"}

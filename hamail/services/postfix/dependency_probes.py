@@ -165,7 +165,9 @@ def table_dependency(postmap: str, folder: str, name: str, seconds: float) -> De
         # Require "fatal:" or "panic:" in the error output. The exit code is not enough, because postmap also exits with
         # 1 for "not found". Other error output may be mere warnings about main.cf.
         failed = done.code and any(word in done.stderr for word in ("fatal:", "panic:"))
-        return f"the table {name} cannot be queried: {done.last_line}" if failed else ""
+        # The database's own error comes in a warning before the last line.
+        errors = re.findall(r"(?m)warning: (.*(?:connect to|query failed|bind to).*)", done.stderr)
+        return f"the table {name} cannot be queried: {(errors or [done.last_line])[0]}" if failed else ""
 
     return Dependency("database", f"the table {name}", silence, name)
 

@@ -167,7 +167,7 @@ def content_rule_flaws(instance: PostfixInstance, unmounted: Sequence[str]) -> I
             continue
         if saved_state.cached_result(note, *files) == instance.value(name):
             continue
-        mark, actions = saved_state.fingerprint(*files), {}
+        mark, actions = saved_state.fingerprint(*files), dict[str, str]()
         for table in reversed(tables):  # The first table that matches decides.
             actions |= look_up(instance, table, [line for pair in pairs for line in pair])
         refused = (one for one, other in pairs if all(_DROPS.match(actions.get(line, "")) for line in (one, other)))

@@ -143,7 +143,8 @@ def _failing(
         logged_as = re.escape(re.sub(r"^(inet|unix):", "", helper.setting))
         slow = late and not dead and not (logged_as and last_error(running, logged_as))
         cause = cause_of_dead_socket() if helper.cause == "delivery" else helper.cause
-        yield Trouble(cause, problem, None if slow else outage)
+        no_driver = "unsupported dictionary type" in problem  # That is a fault of this node, not of the database.
+        yield Trouble("configuration" if no_driver else cause, problem, None if slow else outage)
 
 
 def cause_of_dead_socket() -> str:

@@ -15,8 +15,8 @@ from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.core.model.machine_facts import FACTS_BYTES_MAX, FILES_MAX, ProgramFacts, UpgradeFacts
 from hamail.services.base import conflicting_software
 from hamail.services.filesystem import settings as filesystem_settings
+from hamail.services.mail import digests
 from hamail.services.mail import facts as mail_facts
-from hamail.services.mail import folder_discovery
 from hamail.services.vip import settings as vip_settings
 from hamail.system import programs as system_programs
 
@@ -91,11 +91,11 @@ def test_a_private_file_shows_that_it_differs_and_no_more(tmp_path: Path) -> Non
     private.write_text(f"password = {CANARY}\n")
     open_file.chmod(0o644)
     private.chmod(0o640)
-    assert len(folder_discovery.file_digest(open_file)) == 16
-    before = folder_discovery.file_digest(private)
+    assert len(digests.file_digest(open_file, exact=True)) == 16
+    before = digests.file_digest(private, exact=True)
     assert len(before) == 4
     private.write_text("password = another\n")
-    assert folder_discovery.file_digest(private) != before
+    assert digests.file_digest(private, exact=True) != before
 
 
 def test_digests_are_limited_and_compiled_tables_left_out(tmp_path: Path) -> None:

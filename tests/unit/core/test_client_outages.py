@@ -80,7 +80,7 @@ def test_a_fault_is_an_outage_only_once_it_has_lasted():
 @pytest.mark.parametrize(
     ("known", "code"),
     [
-        (facts(replace(MILTER, shared=True)), "stay.shared"),
+        (facts(replace(MILTER, shared=True)), "clients.shared"),
         (facts(replace(MILTER, cause="logins-used-up")), "clients.busy"),
         (facts(Trouble(text="", cause="overloaded"), outage=BLOCKED), "clients.busy"),
         (facts(outage=replace(BLOCKED, busy=True)), "clients.busy"),
@@ -127,7 +127,7 @@ def test_the_move_counts_as_a_failover_and_a_fault_that_follows_moves_nothing_ev
 def test_a_switchover_goes_back_even_for_a_cause_that_is_usually_shared_but_only_once():
     state, shared = moved(active(), BEGAN - 1), replace(MILTER, shared=True)
     assert client_view(state, facts(shared, owner="n2"), "mail").target == "n1"
-    assert stays(state, facts(replace(shared, since_ms=BEGAN + 30_000), owner="n2", at_ms=10**7)) == "stay.shared"
+    assert stays(state, facts(replace(shared, since_ms=BEGAN + 30_000), owner="n2", at_ms=10**7)) == "clients.shared"
     back = moved(state, BEGAN + LASTING_MS, move_reason(back=True))
     assert [move.result for move in back.moves[-2:]] == ["rolled back", "done"]
     assert stays(back, facts(MILTER)) == "clients.followed"

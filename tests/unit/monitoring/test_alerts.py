@@ -178,7 +178,7 @@ def test_a_healthy_cluster_has_none():
          "spare-differs", "mail", ("n1", "n2", "/etc/aliases")),
         ({"group": {"troubles": {"vip": Trouble(text="MAC 02:00:00:00:00:09", cause="address-conflict")}}},
          "address-conflict", "mail", ("02:00:00:00:00:09",)),
-        ({"group": {"clients": ClientView(state="not served", outages=(NO_LOGIN,), stays=Reason("stay.shared"))}},
+        ({"group": {"clients": ClientView(state="not served", outages=(NO_LOGIN,), stays=Reason("clients.shared"))}},
          "clients-not-served", "mail", ("n1", "ldap")),
         ({"group": {"clients": ClientView(state="served", access=ClientAccess(closed={"n2": (25, 993)}))}},
          "spare-ports-closed", "mail", ("n2", "993")),

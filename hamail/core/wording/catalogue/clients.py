@@ -12,6 +12,7 @@ WORDING = {
     "clients.restarting": "a service is being restarted",
     "clients.busy": "it is overloaded, and its clients would follow it",
     "clients.risky": "a move would be risky ({details:semicolons})",
+    "clients.shared": "such a cause usually affects all nodes",
     "clients.partial": "clients can still use other ports",
     "clients.untested": "{node} has not been tested since the fault began",
     "clients.closed": "a firewall blocks {ports} on {node}",
