@@ -186,6 +186,7 @@ UNITS = (
     "hamail-mailtest",
     "hamail-ping",
     "hamail-sync",
+    "hamail-sync-finish",
     "hamail-notify@*",
     "hamail-page",
     "hamail-system-mail",

@@ -153,7 +153,6 @@ class Chores:
         self.all: dict[str, Callable[[], object]] = {
             "renew the certificate": self.renew_certificate,
             "postfix reload": lambda: run(lab, ACTIVE, "postfix reload"),
-            "add a user": self.add_user,
             "doveadm reload": lambda: run(lab, ACTIVE, "doveadm reload"),
             "logrotate": lambda: self.on(lab.nodes, "logrotate -f /etc/logrotate.conf"),
             "systemctl reload postfix": lambda: services.reload_postfix(lab.nodes[ACTIVE]),
@@ -161,6 +160,8 @@ class Chores:
             "systemctl reload dovecot": lambda: run(lab, ACTIVE, "systemctl reload dovecot"),
             "rotate the journal": lambda: self.on(lab.nodes, "journalctl --rotate"),
         }
+        if "@" in profile.users[0]:  # A new system user rightly raises an alert until `storage adopt` has run.
+            self.all["add a user"] = self.add_user
         if self.filters:
             self.all["restart the filters"] = self.restart_filters
         if profile.proxy:
@@ -212,15 +213,12 @@ class Chores:
             client = "mariadb mail -e" if database == "mariadb" else "cd /; runuser -u postgres -- psql mail -c"
             command = f'{client} "INSERT INTO users VALUES ({row})"'
             nodes = [ACTIVE] if self.profile.name in DATABASES else MAIL_NODES  # hamail replicates it, or nobody does
-        elif "@" in self.profile.users[0]:
+        else:
             line = f"{address(name)}:{{SHA512-CRYPT}}{hashed}:5000:5000::"
             home = f"$(getent passwd vmail | cut -d: -f6)/{DOMAIN}/{name}"
             command = f"echo '{line}'{home}:: >>/etc/dovecot/users"
             command += f" && echo {address(name)} {DOMAIN}/{name}/ >>/etc/postfix/vmailbox"
             command += " && postmap /etc/postfix/vmailbox"
-        else:
-            self.on(MAIL_NODES, f"useradd -m -u {uid} -p '{hashed}' {name}", BETWEEN_SERVERS_S)
-            command = "hamailctl storage adopt --yes"  # see "Users added later" in docs/migration.md
         self.on(nodes, command, BETWEEN_SERVERS_S)
 
 
@@ -392,7 +390,8 @@ class Steady:
             return rf"(?:\[|rip=)(?:{'|'.join(map(re.escape, hosts))})[\],]"
 
         spare, witness = (source(at.v4(node), at.v6(node)) for node in (SPARE, WITNESS))
-        for service in ("postfix", "dovecot"):
+        # Behind a proxy, the spare only knocks, which leaves no line.
+        for service in () if self.journey.profile.proxy else ("postfix", "dovecot"):
             # The spare talks to each port once a minute.
             if (count := lines(f"{service}.*{spare}")) < max(1, int(minutes / 2)):
                 self.failures.add(f"{service} has logged only {count} lines about the spare's checks")

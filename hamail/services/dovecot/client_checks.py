@@ -29,6 +29,7 @@ ANSWER_S = 2.0
 USER_CHECK_S = 14.0
 USERS_EVERY_S = 60.0
 TLS_EVERY_S = 600.0
+OUTAGE_KEPT_S = 90.0
 ROUND_TRIP_EVERY_S = 300.0
 ROUND_TRIP_STEP_S = 8.0
 
@@ -78,12 +79,23 @@ class ClientChecks(NamedTuple):
         return loaded
 
     def _if_due(self, name: str, occasion: str, check: Callable[[], bool], seconds: float) -> list[Trouble]:
-        """Run a check, unless it has passed on the same occasion. A check without a clear result returns False."""
+        """Run a check, unless it has passed on the same occasion.
+
+        A check without a clear result returns False. That does not end an outage that was found a moment ago.
+        """
         note = f"{self.note}.{name}"
         if not self.error and read_note(note) == occasion:
             return []
         delete_note(note)
-        return troubles_within(min(USER_CHECK_S, seconds), lambda: write_note(note, occasion) if check() else None)
+        found = troubles_within(min(USER_CHECK_S, seconds), lambda: write_note(note, occasion) if check() else None)
+        settings_mark = occasion.partition("]")[0]  # An occasion begins with the list of config processes.
+        if found or read_note(note):
+            write_note(
+                f"{note}.last", json.dumps([boottime_s(), settings_mark, encode([t for t in found if t.outage])])
+            )
+            return found
+        found_s, mark, outages = json.loads(read_note(f"{note}.last") or '[0, "", "[]"]')
+        return decode(outages) if mark == settings_mark and 0 <= boottime_s() - found_s < OUTAGE_KEPT_S else []
 
     def _mark_of_password_files(self) -> str:
         saved = json.loads(read_note(f"{self.note}.users") or "{}")

@@ -6,13 +6,12 @@ use, even if the file has been edited since the last reload.
 
 import os
 import re
-import resource
 import select
 import subprocess
 from collections.abc import Sequence
 from contextlib import suppress
 from enum import Enum, auto
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
@@ -45,6 +44,9 @@ CAUSES = {
         r"(?i)syntax|column|access denied|authentication failed|scheme|passwd-file|[ug]id value"
     ),
 }
+
+# Matches the note on a memory limit that is too small for any session. That is no sign of a busy machine.
+TINY_LIMIT = re.compile(r"\(vsz_limit is [0-5]?\d MB\)")
 
 
 class Working(NamedTuple):
@@ -239,7 +241,7 @@ def _login_fault(user: str, error: str, cause: str = "") -> Trouble:
 
 
 def _mailbox_fault(user: str, error: str, same_uid: bool = False) -> Trouble:
-    cause = cause_of_log_line(error)
+    cause = "configuration" if TINY_LIMIT.search(error) else cause_of_log_line(error)
     if cause in BUSY:
         raise TimeoutError
     if CAUSES["permissions"].search(error):
@@ -255,9 +257,11 @@ def _ask_imap(command: Sequence[str], request: str, memory_limit: int) -> str:
     The program needs pipes. It is killed after its reply, because a logout would expunge mail (see autoexpunge).
     """
     pipe, text, end_s = subprocess.PIPE, "", boottime_s() + ANSWER_S
-    limit = partial(resource.setrlimit, resource.RLIMIT_AS, (memory_limit, memory_limit)) if memory_limit else None
+    limit = ("prlimit", f"--as={memory_limit}") if memory_limit and Path(command[0]).exists() else ()
     try:
-        child = subprocess.Popen(command, 0, None, pipe, pipe, subprocess.STDOUT, limit, env=CLEAN_ENVIRONMENT)
+        child = subprocess.Popen(
+            (*limit, *command), 0, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, env=CLEAN_ENVIRONMENT
+        )
     except (FileNotFoundError, PermissionError) as error:
         return f"{command[0]}: {error.strerror}"
     assert child.stdin and child.stdout

@@ -4,7 +4,6 @@ The agents call this in each monitor and in each test of the spare. Files are re
 """
 
 import grp
-import hashlib
 import json
 import math
 import os
@@ -12,6 +11,7 @@ import pwd
 import re
 import stat
 import time
+import zlib
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
@@ -53,6 +53,8 @@ def file_digest(path: Path, *, exact: bool = False) -> str:
 
     With `exact`, every byte counts, and the digest is longer if everybody may read the file.
     """
+    import hashlib  # It loads OpenSSL, which the agents' server does not need.
+
     try:
         with path.open("rb") as file:
             found = os.fstat(file.fileno())
@@ -147,11 +149,11 @@ def _write(path: Path, find_needs: Callable[[set[str]], Needs], *, spare: bool) 
 
 def _change_mark(paths: Iterable[str], *, spare: bool, before_s: float = math.inf) -> str:
     """Return a text that changes with these files, or "" if one may have changed while it was read."""
-    mark = hashlib.sha256(bytes([spare]))
+    marks = [f"{spare}"]
     for path in paths:
         with suppress(OSError):
             found = os.lstat(path)
             if before_s <= found.st_ctime <= time.time():
                 return ""
-            mark.update(f"{path!r} {found.st_ino} {found.st_ctime_ns}\n".encode())
-    return mark.hexdigest()
+            marks.append(f"{path!r} {found.st_ino} {found.st_ctime_ns}")
+    return str(zlib.crc32("\n".join(marks).encode()))

@@ -20,6 +20,16 @@ ALLOWED = {
     "group.reason not in group.sentence",
     "f'{event.actor} ' not in sentence",
     "text.removeprefix(f'{resource}: ')",
+    "'its log shows' in failure.reason",
+    # This only chooses the words of a subject line.
+    "text[:end.start()].rpartition(': ')",
+    # An agent lists its findings in one line, with semicolons between them. They are only compared with each other.
+    "reason.split('; ')",
+    "self.text.split('; ')",
+    "trouble.text.split('; ')",
+    # These are Postfix's words.
+    "'too many' in line.lower()",
+    "' 4.3.5 ' not in str(error)",
     # A fixed marker that other versions of hamail write and read. It must never be reworded.
     "n.maintenance.reason == dissolve_command(n.name)",
     # This is a DNS record, and not one of hamail's sentences.

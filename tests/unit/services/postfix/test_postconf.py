@@ -33,7 +33,7 @@ def test_a_milter_is_offered_all_that_postfix_offers(
 ) -> None:
     """libmilter hangs up if an action that its filter needs is not on offer."""
     ours, theirs = socket.socketpair()
-    monkeypatch.setattr(dependency_probes, "_connect", lambda *_given: ours)
+    monkeypatch.setattr(dependency_probes, "connect_to", lambda *_given: ours)
     with theirs, theirs.makefile("rb") as heard:
         theirs.sendall(answer)
         theirs.shutdown(socket.SHUT_WR)
