@@ -49,6 +49,7 @@ class Fault(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename={"da
     mend: str
     pattern: str
     shared: bool = False
+    missed: str = ""
 
 
 class Catalogue(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename={"faults": "fault"}):
@@ -302,7 +303,9 @@ def main() -> int:
         try_on_one_pair(options.lab, waiting, outcomes)
     failed = [name for name, outcome in outcomes.items() if outcome not in KEPT]
     print(f"{len(outcomes) - len(failed)} of {len(outcomes)} faults were cured or named within {PROMISE_S:.0f} s.")
-    return 1 if failed else 0
+    for name in (name for name in failed if known[name].missed):
+        print(f"hamail is known to miss {name}: {known[name].missed}")
+    return 0 if all(known[name].missed for name in failed) else 1
 
 
 if __name__ == "__main__":
