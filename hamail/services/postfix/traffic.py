@@ -126,9 +126,15 @@ def _none_delivered(instance: PostfixInstance, route: str, log: Log) -> Iterator
         failures.append((moment, attempt[1] if any(port in line for port in filters) else attempt[2].lower(), line))
         delete_note(f"postfix-{instance.folder}.searches")  # Look again in the next deep check.
         if len({what for _, what, _ in failures}) > 1 and len(failures) > 2 and failures[0][0] - moment >= STUCK_S:
-            reason = f"no mail reaches a mailbox; its log shows: {failures[0][2][:300]}"
+            reason = f"no mail reaches a mailbox; {_quote_failure(failures[0][2])}"
             yield Trouble("temporary-failure", reason, Outage.DELIVERY)
             return
+
+
+def _quote_failure(line: str) -> str:
+    """Return the recipient and the error from a log line. The rest would push the error out of an alert."""
+    found = re.search(r"to=(<.*?>).*? status=\w+ \((?:host \S+ said: )?(.*?)\)?$", line)
+    return f"for {found[1]}: {found[2][:300]}" if found else line[:300]
 
 
 def _none_sent(instance: PostfixInstance, log: Log) -> Iterator[Trouble]:
@@ -143,6 +149,6 @@ def _none_sent(instance: PostfixInstance, log: Log) -> Iterator[Trouble]:
             domains.add(attempt[2].partition("@")[2].lower())
         if len(domains) > 2 or "(SASL authentication failed" in attempt.string:
             personal = len(domains) <= 2 and instance.value("smtp_sender_dependent_authentication") == "yes"
-            reason = f"outgoing mail is stuck; its log shows: {attempt.string[:300]}"
+            reason = f"outgoing mail is stuck; {_quote_failure(attempt.string)}"
             yield Trouble("temporary-failure", reason, None if personal else Outage.SENDING)
             return

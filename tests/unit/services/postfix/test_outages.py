@@ -434,7 +434,7 @@ CASES = {
     "some held": Case(WELL, None, main="header_checks = regexp:{ {/^Subject:.test/ HOLD} }", during=held),
     "held for a moment": Case(WELL, None, main=HOLD_ALL, during=lambda room: held(room, for_s=0)),
     "held and released": Case(WELL, None, main=HOLD_ALL, during=lambda room: held(room, released=True)),
-    "mail loop": Case("delivery", None, "5.4.6", BOUNCING, during=three_mails),
+    "mail loop": Case("delivery", None, "loop", BOUNCING, during=three_mails),
     "dictionary attack": Case(
         WELL,
         None,
