@@ -90,10 +90,10 @@ def test_a_device_that_does_not_exist_never_takes_effect(world: World) -> None:
 
 
 def test_a_node_that_can_serve_nobody_sends_the_group_back(world: World) -> None:
-    """Only smtpd reads this value, so the test of the spare node passes and Postfix's master starts."""
+    """Only smtpd reads this value, so Postfix's master starts. The difference between the nodes needs --force."""
     active, epoch = world.active, world.epoch()
     with line_added(world, other(active), MAIN_CF, "smtpd_tls_auth_only = yse"):
-        said = world.ctl(active, "switchover mail --yes", None)
+        said = world.ctl(active, "switchover mail --force --yes", None)
         assert said.returncode, said.stdout
         world.until_recorded("move.resource_error", detail=mentions("smtpd_tls_auth_only = yse"))
         world.until(lambda: world.active == active and world.epoch() > epoch, 60, "it is back")
