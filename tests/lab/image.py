@@ -75,6 +75,11 @@ chroot "$ROOT" /bin/sh -e -c "$SCRIPT"
 """
 
 
+def _build_of(layer: Path) -> str:
+    """Name one build of a layer. A second build differs, as a database's files do, and needs new layers above it."""
+    return layer.name + subprocess.check_output(["stat", "--format=%w", layer], text=True)
+
+
 class Images:
     """The cache of layers in one folder. `say` gets a line before each thing that takes time."""
 
@@ -93,14 +98,14 @@ class Images:
         else:
             below = self._software(base, packages) if packages else [base]
         kind, script = ("installed", mailhost.MACHINE) if profile else ("hamail", mailhost.SCRIPT)
-        key = [below[0].name, content, script, (FILES / "fence_lab").read_text()]
+        key = [_build_of(below[0]), content, script, (FILES / "fence_lab").read_text()]
         return [self._cached(kind, key, lambda to: self._build_hamail(to, below, package, script)), *below]
 
     def _server(self, profile: Profile, base: Path) -> list[Path]:
         """The layers of a profile's mail server, without hamail."""
         below = self._software(base, profile.packages)
         script = f"cd /tmp/package/{profile.name}; . ../common.sh; . ./setup.sh"
-        key = [below[0].name, *(file.read_text() for file in profile.files())]
+        key = [_build_of(below[0]), *(file.read_text() for file in profile.files())]
         return [self._cached("server", key, lambda to: self._run_in_layer(to, below, PROFILES, script)), *below]
 
     def _software(self, base: Path, packages: Sequence[str]) -> list[Path]:
