@@ -21,6 +21,7 @@ from tests.unit.project.test_installed_documents import broken_links
 TARGET = "3.11"
 LIBRARIES = f"usr/lib/hamail/lib/python{TARGET}/site-packages"
 KINDS = (".service", ".socket", ".timer", ".path")
+ESSENTIAL_PROGRAMS = ("/bin/sh", "/usr/bin/flock")  # Every Debian system has them.
 UNITS = sorted(unit.name for unit in (ROOT / "systemd").iterdir() if unit.suffix in KINDS)
 AGENTS = {agent.name for agent in (ROOT / "agents").iterdir() if agent.is_file()}
 PROVIDERS = {sample.name for sample in (ROOT / "etc" / "providers").iterdir()}
@@ -189,20 +190,25 @@ def test_checksums(root: Path) -> None:
 @pytest.mark.needs("systemd-analyze")
 @pytest.mark.parametrize("unit", UNITS)
 def test_units_are_understood(root: Path, unit: str) -> None:
-    python = root / f"usr/bin/python{TARGET}"  # of another package
-    shutil.copy(shutil.which("true") or "", python)
+    others = [root / program.lstrip("/") for program in (f"/usr/bin/python{TARGET}", *ESSENTIAL_PROGRAMS)]
+    for program in others:  # They belong to other packages.
+        program.parent.mkdir(exist_ok=True)
+        shutil.copy(shutil.which("true") or "", program)
     try:
         words = ["systemd-analyze", "verify", "--man=no", "--recursive-errors=no", f"--root={root}", unit]
         done = subprocess.run(words, check=False, capture_output=True, text=True, timeout=60)
     finally:
-        python.unlink()
+        for program in others:
+            program.unlink()
+        (root / "bin").rmdir()
     assert (done.returncode, done.stderr) == (0, "")
 
 
 def test_programs_of_the_units_are_there(root: Path) -> None:
     for unit in (ROOT / "systemd").glob("*.service"):
         for program in re.findall(r"(?m)^Exec(?:Start|Stop)=[+-]*(\S+)", unit.read_text()):
-            assert os.access(root / program.lstrip("/"), os.X_OK), f"{unit.name}: {program}"
+            there = program in ESSENTIAL_PROGRAMS or os.access(root / program.lstrip("/"), os.X_OK)
+            assert there, f"{unit.name}: {program}"
         for title, section in re.findall(r"man:([a-z-]+)\((\d)\)", unit.read_text()):
             assert (root / f"usr/share/man/man{section}/{title}.{section}.gz").exists()
 
