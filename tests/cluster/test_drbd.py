@@ -10,9 +10,9 @@ from tests.cluster.conftest import BARE_NAME, SAY, missing
 from tests.cluster.reasons import find
 from tests.cluster.world import BUILD, World
 from tests.lab import drbd
-from tests.lab.cluster import WITNESS
+from tests.lab.cluster import MAIL_NODES, WITNESS
 from tests.lab.instruments import other
-from tests.lab.lab import Lab, Missing
+from tests.lab.lab import Lab, LabError, Missing
 from tests.lab.pdu import Mode
 
 PATIENCE_S = 120.0  # DRBD runs on emulated processors
@@ -44,6 +44,9 @@ def pair(cluster: World, request: pytest.FixtureRequest) -> Iterator[World]:
         cluster.wait_healthy(PATIENCE_S)
         cluster.check_evidence(cluster.began_ns)
         assert drbd.state(cluster.nodes[cluster.active]) == "Connected Primary/Secondary UpToDate/UpToDate"
+    except LabError as error:
+        error.add_note("\n".join([cluster.story(), *(drbd.story(cluster.nodes[name]) for name in MAIL_NODES)]))
+        raise
     finally:
         cluster.save_logs(BUILD / "cluster-logs" / f"{request.node.name}.txt", mail=False)
 
@@ -118,7 +121,8 @@ def test_a_power_cut_moves_mail_and_the_old_copy_alone_is_never_promoted(pair: W
     pair.until_active(second, PATIENCE_S)
 
 
-def test_a_frozen_owner_without_a_majority_lets_go_by_itself(pair: World) -> None:
+@pytest.mark.parametrize("turn", range(ROUNDS))
+def test_a_frozen_owner_without_a_majority_lets_go_by_itself(pair: World, turn: int) -> None:
     active, standby = pair.active, other(pair.active)
     node, generation = pair.nodes[active], pair.nodes[active].generation
     mail_flows(pair)

@@ -104,6 +104,15 @@ def state(node: Node) -> str:
     return " ".join(word[3:] for word in words if word[:3] in ("cs:", "ro:", "ds:"))
 
 
+def story(node: Node) -> str:
+    """What the kernel says about DRBD, for the report of a failure."""
+    try:
+        return f"-- DRBD on {node.name}:\n{run(node, 'drbdsetup events2 --now --statistics; dmesg | tail -n 40', 10)}"
+    except (NodeError, OSError, EOFError) as error:
+        console = (node.folder / "console.log").read_text(errors="replace")
+        return f"-- The storage machine of {node.name} does not answer ({error}):\n{console[-3000:]}"
+
+
 def _in_old_words(events: str) -> str:
     """DRBD 9 has no states in /proc/drbd."""
     seen = dict(re.findall(r"(\S+?):(\S+)", events))
