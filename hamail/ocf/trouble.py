@@ -5,6 +5,8 @@ gives the details in an `ocf-exit-reason:` line. An action that fails may also p
 depend only on the code, so that no program has to parse a sentence.
 """
 
+import json
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from hamail.ocf.codes import Code, Failure, Outage
@@ -62,3 +64,12 @@ class Trouble(Failure):
         super().__init__(Code.DEGRADED, reason, cause)
         assert cause in CAUSES, cause
         self.outage = outage
+
+
+def encode(troubles: Iterable[Trouble]) -> str:
+    """Return the troubles as text, so that a child process can return them or a note can keep them."""
+    return json.dumps([(one.cause, one.reason, one.outage) for one in troubles])
+
+
+def decode(text: str) -> list[Trouble]:
+    return [Trouble(cause, reason, outage and Outage(outage)) for cause, reason, outage in json.loads(text)]

@@ -14,14 +14,14 @@ from typing import Any, NamedTuple
 
 from hamail.ocf.codes import Failure, Outage
 from hamail.ocf.saved_state import delete_note, fingerprint, read_note, write_note
-from hamail.ocf.trouble import Trouble
+from hamail.ocf.trouble import Trouble, decode, encode
 from hamail.ocf.unresponsive import find_overload
 from hamail.services.base.mail_agent_helpers import CRASH_LOG_WINDOW_S, ProgramRunner, cause_in_log
 from hamail.services.dovecot import pam, real_logins, settings
 from hamail.services.dovecot.diagnose import BUSY, RunningDovecot, logged_errors
 from hamail.services.dovecot.login import Account, ServerFault, logged_in
 from hamail.services.dovecot.settings import Listener
-from hamail.services.dovecot.troubles import decode, encode, troubles_of, troubles_within
+from hamail.services.dovecot.troubles import troubles_of, troubles_within
 from hamail.system.mail_client import MailSession, NoAnswer, NoAnswerKind
 from hamail.system.processes import boottime_s
 

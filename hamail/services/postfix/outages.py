@@ -1,6 +1,5 @@
 """Decides whether Postfix serves its users, on the active node and on a spare, and which fault to report."""
 
-import json
 import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -11,7 +10,7 @@ from pathlib import Path
 
 from hamail.ocf.codes import Failure, Outage
 from hamail.ocf.saved_state import delete_note, read_note, read_note_time_s, write_note
-from hamail.ocf.trouble import Trouble
+from hamail.ocf.trouble import Trouble, decode, encode
 from hamail.ocf.unmounted_paths import is_below
 from hamail.services.base.mail_agent_helpers import CRASH_LOG_WINDOW_S, ProgramRunner, is_local_host, is_taken
 from hamail.services.postfix import client_view, dependency_probes, diagnose, flaws, traffic
@@ -61,8 +60,7 @@ def _combine(found: Sequence[Trouble]) -> Trouble:
 
 def _in_child(search: Search) -> list[Trouble]:
     """Run a search that may hang on dead storage. Raises ProbeFailed or ProbeHung."""
-    found = run_with_deadline(lambda: json.dumps([(t.cause, t.reason, t.outage) for t in search()][:100]), FILES_S)
-    return [Trouble(cause, reason, outage and Outage(outage)) for cause, reason, outage in json.loads(found)]
+    return decode(run_with_deadline(lambda: encode([*search()][:100]), FILES_S))
 
 
 def file_flaws(instance: PostfixInstance, route: str, unmounted: Sequence[str], grace_s: float) -> Iterator[Trouble]:
