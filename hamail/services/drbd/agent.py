@@ -41,6 +41,7 @@ POLL_S = 0.05
 MIN_TIMEOUT_S = 2.0
 HANDLER_WAIT_S = 2.0
 CONNECT_WAIT_S = 5.0
+DETACH_WAIT_S = 1.0  # The wait is short, because a disk that hangs is never detached, and the stop must go on.
 # How long to wait until no process has the DRBD device open. udev opens the device briefly after the last writer has
 # closed it.
 CLOSE_WAIT_S = 3.0
@@ -236,6 +237,7 @@ class DrbdResource:
         """Make the frozen writes of a disconnected primary fail with an I/O error.
 
         The backing disk is detached before I/O resumes, so that DRBD cannot start a new data generation (UUID) on it.
+        It would later take that for a split brain.
         """
         if not (state.primary and state.suspended):
             return
@@ -245,6 +247,10 @@ class DrbdResource:
         # two nodes' disks would differ without DRBD knowing.
         if state.disk not in LOST_DISK_STATES:
             self._run("drbdsetup", "detach", self.minor, "--force")
+        # A forced detach returns while the disk is still "Failed", and in that state DRBD can still write to it.
+        end_s = time.monotonic() + DETACH_WAIT_S
+        while self._read_state().disk != "Diskless" and time.monotonic() < end_s:
+            time.sleep(POLL_S)
         self._run("drbdsetup", "resume-io", self.minor)
 
     def _kill_writers(self) -> None:
