@@ -239,6 +239,12 @@ class Findings(Struct, frozen=True, kw_only=True):
         facts = self.machine(node)
         return facts.program(program) if facts is not None else None
 
+    def is_node_hostname(self, name: str) -> bool:
+        """True if `name` is the host name of a node. A node called "example" does not own the name example.org."""
+        machines = {*self.spec.nodes, *(machine.hostname.lower() for machine in self.machines().values())}
+        first, _, rest = name.partition(".")
+        return ("." in rest or rest in ("", "localdomain")) and (name in machines or first in machines)
+
     def settings_by_node(self, program: str) -> dict[NodeName, dict[str, str]]:
         """Return each node's settings for Postfix or Dovecot, if a resource group runs that program."""
         found = {

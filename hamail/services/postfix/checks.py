@@ -370,12 +370,12 @@ def check_identity(f: Findings) -> CheckResults:
     readable = f.settings_by_node("postfix")
     for key in ("myhostname", "myorigin", "mydestination", "virtual_mailbox_domains"):
         values = {node: values.get(key, "") for node, values in readable.items()}
+        if key == "mydestination":
+            values = {node: _without_own_names(f, value) for node, value in values.items()}
         if values_differ(values):
             make_result = fail if key == "myhostname" else warn
-            text = (
-                f"{key} is not the same everywhere ({format_by_node(values)}): "
-                "the mail server would change its name at a move"
-            )
+            effect = "change its name" if key in ("myhostname", "myorigin") else "accept mail for other domains"
+            text = f"{key} is not the same everywhere ({format_by_node(values)}): a move would make the server {effect}"
             yield make_result(key, text, f"postconf -e '{key} = ...' with the same value on {' and '.join(values)}")
         elif values and key == "myhostname":
             name = next(iter(values.values()))
@@ -385,6 +385,12 @@ def check_identity(f: Findings) -> CheckResults:
                 yield warn(key, text, "give the service a name of its own, the one whose address is the floating one")
             else:
                 yield ok(key, f"{name} on {' and '.join(values)}")
+
+
+def _without_own_names(f: Findings, destinations: str) -> str:
+    """Remove the names of the machines, which Debian adds to mydestination for system mail."""
+    shared = (name for name in split_list(destinations.lower()) if not name.startswith("localhost."))
+    return ", ".join(sorted(name for name in shared if not f.is_node_hostname(name)))
 
 
 @check("postfix-bounces", "soft_bounce is off", "mail that should be refused stays in the senders' queues for days")

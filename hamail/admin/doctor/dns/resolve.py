@@ -221,18 +221,11 @@ def mail_domains(f: Findings) -> tuple[str, ...]:
             assert program is not None
             for word in program.settings.get(key, "").replace(",", " ").split():
                 name = word.lower().rstrip(".")
-                if name.endswith(LOCAL_SUFFIXES) or (key == "mydestination" and _is_node_hostname(f, name)):
+                if name.endswith(LOCAL_SUFFIXES) or (key == "mydestination" and f.is_node_hostname(name)):
                     continue
                 if "." in name and not set(name) & set(":/$!") and name != own and not name.startswith("localhost."):
                     found.append(name)
     return tuple(dict.fromkeys(found))[:DOMAINS_MAX]
-
-
-def _is_node_hostname(f: Findings, name: str) -> bool:
-    """True if `name` is the full host name of a node, which Debian adds to mydestination for system mail."""
-    machines = {*f.spec.nodes, *(machine.hostname.lower() for machine in f.machines().values())}
-    first, _, rest = name.partition(".")
-    return "." in rest and (name in machines or first in machines)
 
 
 def dkim_selectors(f: Findings, given: tuple[str, ...], names: tuple[str, ...]) -> tuple[DkimSelector, ...]:

@@ -556,3 +556,11 @@ def test_a_node_that_is_off_is_one_failure_and_no_closed_port() -> None:
     """Each of the others was told to open its port."""
     failures = [line for line in check_reachability(lost("n1")) if line.verdict is FAIL]
     assert [line.subject for line in failures] == ["n1"] and "port" not in failures[0].remedy
+
+
+@pytest.mark.parametrize(("more", "verdict"), [("n2, n2.hosts.example.org", OK), ("n2.org", WARN)])
+def test_each_node_may_have_its_own_name_in_mydestination(more, verdict):
+    ours = with_settings("postfix", mydestination="example.org, n1.hosts.example.org, localhost.localdomain")
+    theirs = with_settings("postfix", mydestination=f"{more}, example.org")
+    results = opinions("postfix-identity", findings(n1=ours, n2=theirs))
+    assert (WARN in {result.verdict for result in results}) == (verdict is WARN)
