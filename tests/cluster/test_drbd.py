@@ -132,7 +132,8 @@ def test_a_frozen_owner_without_a_majority_lets_go_by_itself(pair: World, turn: 
     pair.until(lambda: slowly(pair.group(active).get("held") is False), PATIENCE_S, "it verifies its stop")
     assert node.generation == generation, "its watchdog has reset it"
     assert not pair.holds(active) and "Primary/" not in drbd.state(node)
-    print(drbd.story(node))
+    since_detach = drbd.run(node, "dmesg").rpartition("disk( UpToDate -> ")[2]
+    assert "new current UUID" not in since_detach, "DRBD will take that for a split brain"
     pair.lab.pdu_mode = Mode.OK
     pair.until_active(standby, PATIENCE_S)
     mail_flows(pair)
