@@ -410,9 +410,9 @@ def stop_all_processes(call: Call, settings: PostfixSettings) -> None:
     mail_agent_helpers.prevent_systemd_restart(settings.unit, alone=True)
     found = find_masters(settings)
     send_signal(found, signal.SIGTERM)
-    stuck = wait_gone(found, min(TERM_WAIT_S, call.remaining_s(reserve_s=KILL_WAIT_S + 1)))
-    if stuck:
-        call.warn(f"Postfix's master {describe_processes(stuck)} did not end within {TERM_WAIT_S:.0f} s: killing it")
+    wait_s = min(TERM_WAIT_S, call.remaining_s(reserve_s=KILL_WAIT_S + 1))
+    if stuck := wait_gone(found, wait_s):
+        call.warn(f"Postfix's master {describe_processes(stuck)} did not end within {wait_s:.1f} s: killing it")
     elif found:
         wait_gone(find_processes(settings), CHILDREN_WAIT_S)
     kill_orphaned_children(call, settings)

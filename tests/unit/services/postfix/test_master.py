@@ -1,10 +1,12 @@
-"""Which process is Postfix's master, while it forks."""
+"""Which process is Postfix's master while it forks, and what a stop reports if the master does not end."""
 
 import os
+import re
 import shutil
 import signal
 import subprocess
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -28,3 +30,14 @@ def test_a_child_that_was_just_forked_is_no_master(tmp_path: Path, monkeypatch: 
     finally:
         os.killpg(started.pid, signal.SIGKILL)
         started.wait()
+
+
+def test_a_stop_reports_the_wait_that_its_timeout_allowed(monkeypatch: pytest.MonkeyPatch) -> None:
+    postfix, call = load("postfix"), Mock(remaining_s=lambda reserve_s: 2.5)
+    for name in ("mail_agent_helpers", "find_masters", "find_processes", "send_signal", "wait_gone", "SERVER"):
+        monkeypatch.setattr(postfix, name, Mock())
+    monkeypatch.setattr(postfix, "kill_orphaned_children", Mock())
+    monkeypatch.setattr(postfix, "describe_processes", lambda _found: "")
+    postfix.stop_all_processes(call, Mock(unit=""))
+    reported = [float(number) for number in re.findall(r"\d[\d.]*", call.warn.call_args.args[0])]
+    assert reported == [postfix.wait_gone.call_args.args[1]] == [2.5]
