@@ -32,6 +32,8 @@ FLAWS_SHOWN = 5
 ANSWERED = "answered"  # The note about a service holds this word, or the time since which it has been silent.
 EDITING_S = 30.0  # The time that an administrator has for compiling a table on the active node.
 SILENT_S = 50.0  # A filter or name server that has not answered any check for this long counts as dead.
+# This file shows that Postfix has listened to other machines. It is in the queue, so that it moves with the mail.
+LISTENED = "hamail-has-listened"
 NEED_DNS = ("sender_domain", "client", "reverse_client", "helo")
 # Matches the log lines of a Postfix that cannot take any mail.
 BLOCKED = re.compile(r"mail_queue_enter|to subsystem|(smtpd|cleanup|rewrite|proxymap|tlsmgr): bad command startup")
@@ -208,13 +210,27 @@ def check_other_listeners(running: RunningPostfix, instance: PostfixInstance, ch
 
 
 def unheard_addresses(instance: PostfixInstance, floating: Sequence[str]) -> Iterator[Trouble]:
-    """Find a Postfix with mailboxes that listens on no floating address, and has no proxy in front of it that does."""
-    listeners = instance.listeners()
-    if flaws.mailbox_route(instance.settings) and listeners and not any(one.everywhere for one in listeners):
+    """Find a Postfix that listens on no floating address, and has no proxy in front of it that does.
+
+    A server that has never listened to other machines is healthy, because a program such as fetchmail may feed it.
+    """
+    listeners, has_mailboxes = instance.listeners(), bool(flaws.mailbox_route(instance.settings))
+    is_open, here = any(flaws.entrances(instance)), []
+    if instance.services and not any(one.everywhere for one in listeners):
         ports = {flaws.SMTP_PORT, *(mail_client.split_endpoint(one.endpoint)[1] for one in listeners)}
         here = [mail_client.join_endpoint(ip, port) for ip in filter(is_local_host, floating) for port in sorted(ports)]
-        if here and not any(map(is_taken, here)):
-            yield Trouble("configuration", f"nothing listens at {here[0]}: set inet_interfaces = all", Outage.MAIL)
+    unheard = bool(here) and not any(map(is_taken, here))
+    mark, note = Path(instance.queue, LISTENED), f"postfix-{instance.folder}.listened"
+    if unheard and not is_open:
+        delete_note(note)
+        if run_with_deadline(lambda: "yes" if mark.exists() else "", FILES_S):
+            remedy = f"check inet_interfaces and master.cf, or delete {mark} if that is intended"
+            yield Trouble("configuration", f"nothing listens at {here[0]} any more: {remedy}", Outage.MAIL)
+    elif unheard and has_mailboxes:
+        yield Trouble("configuration", f"nothing listens at {here[0]}: set inet_interfaces = all", Outage.MAIL)
+    elif (is_open or (here and has_mailboxes)) and not read_note(note):
+        run_with_deadline(lambda: str(mark.write_text("")), FILES_S)
+        write_note(note)
 
 
 def _stuck_manager(running: RunningPostfix) -> Iterator[Trouble]:
