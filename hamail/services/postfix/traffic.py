@@ -11,9 +11,10 @@ from pathlib import Path
 from hamail.ocf.codes import Outage
 from hamail.ocf.saved_state import delete_note, read_note, read_note_time_s, write_note
 from hamail.ocf.trouble import Trouble
-from hamail.services.postfix import client_view, diagnose, flaws
+from hamail.services.postfix import client_view, diagnose, firewall, flaws
 from hamail.services.postfix.dependency_probes import possible_endpoints
 from hamail.services.postfix.settings import PostfixInstance, split_list_value
+from hamail.system.mail_socket import connect
 from hamail.system.processes import boottime_s
 
 Log = Sequence[tuple[float, str]]  # The time and the text of each line, the newest first.
@@ -21,7 +22,7 @@ Log = Sequence[tuple[float, str]]  # The time and the text of each line, the new
 STUCK_WINDOW_S, STUCK_S = 120, 30
 SENDING_WINDOW_S = 600
 FILTERED_S = 5  # The milters are suspected only if no mail has passed for this long.
-MILTER_S = 2.0
+MILTER_S, RELAY_S = 2.0, 1.5
 MILTER_RETRY_S = 3600  # How often a milter that has never accepted the harmless mail is shown it again.
 ACCEPTED = "accepted"  # The note about a milter holds this word, or the time of the last try.
 HELD_S = 60  # The time that a scanner such as MailScanner has for taking mail out of the hold queue.
@@ -30,6 +31,7 @@ _ATTEMPT = re.compile(r"(\w+): to=<(.+?)>.*? delay=(\d+).*? status=(sent|deferre
 _PERSONAL = re.compile(r"dsn=(4\.2\.2|5\.(?!3\.[05]|4\.[046]))|quota|mailbox.*full|spam|virus|forwarding loop", re.I)
 # A client, a sender and some headers, which only a rule for all mail would match.
 _ANY_MAIL = ("198.41.0.4", "a@example.org", "From: a@example.org", "Subject: Hello", "Received: from mail.example.org")
+_UNREACHED = re.compile(r"\(connect to \S*\[([\da-f.:]+)\]:(\d+): ")
 _MILTER_REFUSAL = re.compile(r"(?m)^(\w+): milter-(reject|discard): .*")
 
 
@@ -139,16 +141,39 @@ def _quote_failure(line: str) -> str:
 
 def _none_sent(instance: PostfixInstance, log: Log) -> Iterator[Trouble]:
     """Find a refused password or a blocked port. Bounces and old mail often go to dead servers, so they are skipped."""
-    bounces, domains = {line.partition(":")[0] for _, line in log if ": from=<>," in line}, set()
+    bounces, domains = {line.partition(":")[0] for _, line in log if ": from=<>," in line}, set[str]()
     for attempt in (found for _, line in log if (found := _ATTEMPT.match(line)) and "[127.0.0.1]" not in line):
         if not client_view.resolve(instance, attempt[2]).flags & client_view.FOREIGN_DOMAIN:
             continue
         if attempt[4] == "sent":
             return
         if "(connect to " in attempt.string and attempt[1] not in bounces and int(attempt[3]) < SENDING_WINDOW_S:
+            if not domains and (obstacle := _obstacle_for_all(instance, attempt[2], attempt.string)):
+                yield Trouble("temporary-failure", f"{obstacle}; {_quote_failure(attempt.string)}", Outage.SENDING)
+                return
             domains.add(attempt[2].partition("@")[2].lower())
         if len(domains) > 2 or "(SASL authentication failed" in attempt.string:
             personal = len(domains) <= 2 and instance.value("smtp_sender_dependent_authentication") == "yes"
             reason = f"outgoing mail is stuck; {_quote_failure(attempt.string)}"
             yield Trouble("temporary-failure", reason, None if personal else Outage.SENDING)
             return
+
+
+def _obstacle_for_all(instance: PostfixInstance, recipient: str, line: str) -> str:
+    """Return why the failed connection in this log line would fail for any other domain too, or "" if it might not."""
+    by_sender = any(instance.value(f"sender_dependent_{name}_maps") for name in ("relayhost", "default_transport"))
+    if by_sender or not (unreached := _UNREACHED.search(line)):
+        return ""
+    address, port = unreached[1], int(unreached[2])
+    usual = client_view.resolve(instance, "postmaster@any.invalid").target
+    if client_view.resolve(instance, recipient).target != usual.replace("any.invalid", recipient.partition("@")[2]):
+        return ""
+    if ":" not in address and (chain := firewall.blocking_chain(port)):
+        return f"this node's firewall blocks all outgoing connections to port {port} in the chain {chain}"
+    if "any.invalid" in usual:
+        return ""
+    try:
+        connect((address, port), RELAY_S).close()  # The relay may have been down for only a moment.
+    except OSError:
+        return "the relay for all outgoing mail cannot be reached"
+    return ""

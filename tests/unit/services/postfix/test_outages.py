@@ -302,6 +302,39 @@ def closed(folder: Path) -> Iterator[None]:
     folder.chmod(0o700)
 
 
+@contextmanager
+def listened(room: Path, *, before: bool) -> Iterator[None]:
+    """Postfix has listened to other machines before the last reboot, or it never has."""
+    (room / "mail/queue" / "hamail-has-listened").unlink(missing_ok=True)
+    saved_state.delete_note("postfix-/etc/postfix.listened")
+    if before:
+        now = diagnose.configured_instance("/etc/postfix")
+        settings = {**now.settings, "inet_interfaces": "all", "master_service_disable": ""}
+        earlier = PostfixInstance(now.folder, settings, now.services)
+        assert not list(outages.unheard_addresses(earlier, [FLOATING]))
+        saved_state.delete_note("postfix-/etc/postfix.listened")
+    yield
+
+
+@contextmanager
+def walled(room: Path, rules: str) -> Iterator[None]:
+    """One mail fails to reach a server in the room, while the room's firewall has these rules."""
+    sh("nft", f"table inet egress {{ chain out {{ type filter hook output priority 0; {rules}; }}; }}")
+    with mail_for(room, "a@[127.0.0.2]", sender="anna"):
+        yield
+    sh("nft", "delete table inet egress")
+
+
+def wall(rules: str) -> Callable[[Path], object]:
+    return lambda room: walled(room, rules)
+
+
+@contextmanager
+def relay_returns(room: Path) -> Iterator[None]:
+    with mail_for(room, "a@a.test", sender="anna"), serving(("127.0.0.2", 2525)):
+        yield
+
+
 def policy(action: str) -> Callable[[Path], object]:
     return lambda _room: serving(("127.0.0.1", 10023), reply=f"action={action}\n\n".encode())
 
@@ -346,6 +379,9 @@ RELAY = "relayhost = [127.0.0.2]:2525"
 PASSWORD = f"{RELAY}\nsmtp_sasl_auth_enable = yes\nsmtp_sasl_password_maps = static:me:wrong"
 ABROAD = ("a@a.test", "b@b.test", "c@c.test")
 BOUNCING = "virtual_transport = smtp:[127.0.0.1]:25"
+# Postfix listens at the floating address and on loopback, so that nothing answers at 127.0.0.2.
+NARROW, LOOPBACK = f"inet_interfaces = 127.0.0.1, {FLOATING}", "inet_interfaces = 127.0.0.1"
+INSIDE, NO_SMTP = 'oifname "lo" accept', 'oifname != "lo" tcp dport 25'
 CASES = {
     "healthy": Case(WELL, WELL),
     "ordinary restrictions": Case(
@@ -498,7 +534,41 @@ CASES = {
     "password refused": Case("sending", None, "535", PASSWORD, during=relay),
     "port blocked": Case("sending", None, "2525", RELAY, during=lambda room: mail_for(room, *ABROAD, sender="anna")),
     "bounces for dead servers": Case(WELL, None, main=RELAY, during=lambda room: mail_for(room, *ABROAD)),
-    "loopback only": Case("mail", None, "inet_interfaces", "inet_interfaces = 127.0.0.1"),
+    "relay is down": Case("sending", None, "2525", RELAY, during=lambda room: mail_for(room, "a@a.test", sender="a")),
+    "relay is back": Case(WELL, None, main=RELAY, during=relay_returns),
+    "relay of one domain is down": Case(
+        WELL,
+        None,
+        main="transport_maps = inline:{ a.test=smtp:[127.0.0.2]:2525 }",
+        during=lambda room: mail_for(room, "a@a.test", sender="anna"),
+    ),
+    "firewall rejects": Case("sending", None, "egress", NARROW, during=wall(f"{NO_SMTP} reject with tcp reset")),
+    "firewall drops by default": Case(
+        "sending",
+        None,
+        "egress",
+        NARROW,
+        during=wall(f"policy drop; {INSIDE}; ct state established,related accept; tcp dport {{ 80, 443 }} accept"),
+    ),
+    "firewall lets only Postfix out": Case(
+        WELL, None, main=NARROW, during=wall(f"meta skuid postfix accept; {NO_SMTP} drop")
+    ),
+    "firewall blocks one server": Case(WELL, None, main=NARROW, during=wall("ip daddr 127.0.0.2 tcp dport 25 reject")),
+    "firewall blocks IPv6": Case(
+        WELL, None, main=NARROW, during=wall("meta nfproto ipv6 tcp dport 25 reject with tcp reset")
+    ),
+    "three servers are unreachable": Case(
+        "sending",
+        None,
+        "127.0.0.",
+        NARROW,
+        during=lambda room: mail_for(room, *(f"a@[127.0.0.{n}]" for n in (2, 3, 4)), sender="anna"),
+    ),
+    "loopback only": Case("mail", None, "inet_interfaces", LOOPBACK, during=lambda room: listened(room, before=True)),
+    "loopback only, as always": Case(WELL, None, main=LOOPBACK, during=lambda room: listened(room, before=False)),
+    "no listener left": Case(
+        "mail", None, "master.cf", "master_service_disable = inet", during=lambda room: listened(room, before=True)
+    ),
     "floating address only": Case(WELL, None, main=f"inet_interfaces = 127.0.0.1, {FLOATING}"),
     "queue restored": Case("delivery", None, "Permission denied", during=restored),
     "disk full": Case("mail", None, "queue", during=full, cause="storage-full"),
@@ -557,7 +627,7 @@ def story(room: Path, chosen: dict[str, Case]) -> None:
 @pytest.mark.root
 @pytest.mark.slow
 def test_each_fault_is_named_with_what_users_cannot_do() -> None:
-    require_programs("postfix", "openssl")
+    require_programs("postfix", "openssl", "nft")
     with open_folder() as folder, mail_room(folder) as environ:
         done = inside(environ, sys.executable, __file__, folder, os.environ.get("HAMAIL_CASES", ""))
     print(done.stdout)
