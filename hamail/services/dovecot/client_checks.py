@@ -19,10 +19,11 @@ from hamail.ocf.unresponsive import find_overload
 from hamail.services.base.mail_agent_helpers import CRASH_LOG_WINDOW_S, ProgramRunner, cause_in_log
 from hamail.services.dovecot import pam, real_logins, settings
 from hamail.services.dovecot.diagnose import BUSY, RunningDovecot, logged_errors
+from hamail.services.dovecot.error_log import LoggedError, read_errors
 from hamail.services.dovecot.login import Account, ServerFault, logged_in
 from hamail.services.dovecot.settings import Listener
 from hamail.services.dovecot.troubles import decode, encode, troubles_of, troubles_within
-from hamail.system.mail_client import MailSession, NoAnswer, NoAnswerKind
+from hamail.system.mail_client import MailSession, NoAnswer, NoAnswerKind, expect_220
 from hamail.system.processes import boottime_s
 
 ANSWER_S = 2.0
@@ -51,15 +52,17 @@ class ClientChecks(NamedTuple):
         end_s = boottime_s() + seconds
         if not Path(self.socket).is_socket() or not (loaded := self._loaded_settings()):
             return []
+        errors = read_errors(self.base)
         occasion = f"{loaded['pids']} {boottime_s() // TLS_EVERY_S}"
         found = self._if_due("tls", occasion, partial(self._tls, loaded), seconds)
         if any(protocol in {"imap", "pop3"} for protocol, *_ in loaded["listeners"]):
             occasion = f"{loaded['pids']} {boottime_s() // USERS_EVERY_S} {self._mark_of_password_files()}"
-            found += self._if_due("served", occasion, partial(self._users, loaded), end_s - boottime_s())
+            found += self._if_due("served", occasion, partial(self._users, loaded, errors), end_s - boottime_s())
         with suppress(Failure, OSError):
-            found += troubles_of(partial(real_logins.check_sessions_start, self.base, f"{self.note}.refused"))
+            found += troubles_of(partial(real_logins.check_sessions_start, self.base, f"{self.note}.refused", errors))
             remote = (self.running, self.socket, f"{self.note}.remote", loaded["closed"])
             found += troubles_of(partial(real_logins.check_remote_clients, *remote))
+        found += troubles_of(partial(self._check_lmtp, [Listener(*one) for one in loaded["listeners"]], errors))
         return found + troubles_of(partial(self._check_sieve, [Listener(*one) for one in loaded["sieve"]]))
 
     def _loaded_settings(self) -> dict[str, Any]:
@@ -108,12 +111,13 @@ class ClientChecks(NamedTuple):
 
         return check_tls([Listener(*one) for one in loaded["listeners"]], self.socket)
 
-    def _users(self, loaded: dict[str, Any]) -> bool:
+    def _users(self, loaded: dict[str, Any], errors: list[LoggedError]) -> bool:
         from hamail.services.dovecot.user_check import check_users
         from hamail.services.dovecot.user_probe import UserProbe, Working
 
         imap = f"{self.libexec}/imap" if any(protocol == "imap" for protocol, *_ in loaded["listeners"]) else ""
         probe, error = UserProbe(self.running, self.socket, imap, loaded["memory"]), self.error
+        probe.doubts_hashes = self._hashes_are_in_doubt(errors)
         for missing in pam.missing_modules(pam.PamUse(*loaded["pam"])):
             raise Trouble(missing.cause, f"Dovecot runs, but {missing.reason}", missing.outage)
         served = check_users(probe, f"{self.note}.users", self.test_account, USER_CHECK_S)
@@ -123,6 +127,37 @@ class ClientChecks(NamedTuple):
             if lines and cause_in_log(lines)[0] not in BUSY and isinstance(probe.visit(self.test_account), Working):
                 raise Trouble("configuration", f"Dovecot runs, but nobody can log in: {lines[-1]}", Outage.LOGIN)
         return served
+
+    def _hashes_are_in_doubt(self, errors: list[LoggedError]) -> bool:
+        """Return True if a login has met an unusable hash since the last check, and nobody is logged in.
+
+        That alone is no fault, because strangers also try locked accounts. While the fault lasts, the test of the
+        hashes logs new errors, and so it is repeated.
+        """
+        note, times = f"{self.note}.hashes", [str(one.at_s) for one in errors if one.is_unusable_hash]
+        if not times or read_note(note) == (mark := f"{len(times)} {times[-1]}"):
+            return False
+        write_note(note, mark)
+        return not any(Path(one.exe()).name in {"imap", "pop3"} for one in self.running.processes)
+
+    def _check_lmtp(self, listeners: list[Listener], errors: list[LoggedError]) -> None:
+        """Raise Trouble if an LMTP process has died and LMTP does not greet now.
+
+        This is only a warning, because Postfix may deliver mail in another way.
+        """
+        deaths = [one for one in errors if (one.program, one.level) == ("lmtp", "fatal")]
+        listener = next((one for one in listeners if one.protocol == "lmtp" and one.is_reachable()), None)
+        note, mark = f"{self.note}.lmtp", str(deaths[-1:])
+        if not (deaths and listener) or read_note(note) == mark:
+            return
+        try:
+            with MailSession(listener.endpoint, ANSWER_S, proxy=listener.proxy, tls=listener.tls) as talk:
+                expect_220(talk)
+                talk.quit("QUIT")
+        except NoAnswer:
+            text = f"Dovecot runs, but it accepts no mail by LMTP at {listener.endpoint}: {deaths[-1].message}"
+            raise Trouble("busy" if cause_in_log([deaths[-1].message])[0] in BUSY else "configuration", text) from None
+        write_note(note, mark)  # Each greeting is logged, so the next one waits for a new error.
 
     def _check_sieve(self, listeners: list[Listener]) -> None:
         if not (listener := next(filter(Listener.is_reachable, listeners), None)):

@@ -2,8 +2,8 @@
 
 import json
 import re
-import socket
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from hamail.ocf.codes import Outage
@@ -11,6 +11,7 @@ from hamail.ocf.saved_state import read_note, write_note
 from hamail.ocf.trouble import Trouble
 from hamail.services.base.mail_agent_helpers import ProgramRunner, is_local_host
 from hamail.services.dovecot.diagnose import PROBE_TIMEOUT_S, RunningDovecot
+from hamail.services.dovecot.error_log import LoggedError
 from hamail.services.dovecot.settings import ConfigBlock, tcp_listeners
 
 KEYS = ("disable_plaintext_auth", "auth_allow_cleartext", "auth_mechanisms", "login_trusted_networks")
@@ -21,14 +22,14 @@ WINDOW_S = 300
 UNDER_WAY = 0.1
 
 
-def check_sessions_start(base: str, note: str) -> None:
+def check_sessions_start(base: str, note: str, errors: Sequence[LoggedError]) -> None:
     """Raise Trouble if the post-login script has refused several users, and has let nobody in since then.
 
     Each login with the right password starts an imap process. So nobody got in if there are as many refusals as new
     processes. Users who were refused while others got in do not count, because a script may block them on purpose.
     It is only a warning while there are as many sessions as refused users, because such a server may just be quiet.
     """
-    saved, log = json.loads(read_note(note) or "{}"), _refusals(base)
+    saved, log = json.loads(read_note(note) or "{}"), _refusals(errors)
     refused, blocked, now_s = set(saved.get("refused", ())), set(saved.get("blocked", ())), int(time.time())
     if not log or log[-1][0] < now_s - WINDOW_S:
         write_note(note, json.dumps({"blocked": [*blocked]}))
@@ -48,14 +49,11 @@ def check_sessions_start(base: str, note: str) -> None:
         raise Trouble("temporary-failure", f"{text}: {log[-1][2]}", Outage.LOGIN if len(refused) > sessions else None)
 
 
-def _refusals(base: str) -> list[tuple[float, str, str]]:
-    """Return the time, user and text of each refusal. This reads what `doveadm log errors` shows, at less cost."""
-    with socket.socket(socket.AF_UNIX) as link:
-        link.settimeout(PROBE_TIMEOUT_S)
-        link.connect(f"{base}/log-errors")
-        text = link.makefile(errors="replace").read()
-    line = r"(?m)^\w+\t([\d.]+)\timap[:(][^\t]*\t(?:[^\t]*?: )?(Post-login script denied access to user (\S+))"
-    return [(float(at), user, said) for at, said, user in re.findall(line, text)]
+def _refusals(errors: Sequence[LoggedError]) -> list[tuple[float, str, str]]:
+    """Return the time, user and text of each refusal."""
+    refusal = re.compile(r"(?:.*?: )?(Post-login script denied access to user (\S+))")
+    found = ((one.at_s, refusal.match(one.message)) for one in errors if one.program == "imap")
+    return [(at_s, match[2], match[1]) for at_s, match in found if match]
 
 
 def why_closed_to_remote_clients(config: ConfigBlock) -> str:

@@ -8,6 +8,7 @@ import os
 import re
 import select
 import subprocess
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from enum import Enum, auto
@@ -21,12 +22,14 @@ from hamail.ocf.trouble import Trouble
 from hamail.ocf.unresponsive import find_overload
 from hamail.services.base.mail_agent_helpers import ProgramRunner, cause_of_log_line
 from hamail.services.dovecot.diagnose import BUSY, EX_TEMPFAIL, UNKNOWN_USER, RunningDovecot, logged_errors
+from hamail.services.dovecot.error_log import read_errors
 from hamail.services.dovecot.mailbox_paths import INBOX, MAILBOXES, NO_SUCH_USER, expand_variables, path_templates
 from hamail.services.dovecot.settings import ConfigBlock, password_files, read_settings
 from hamail.system.processes import boottime_s
 from hamail.system.programs import CLEAN_ENVIRONMENT, Result, read_head
 
 ANSWER_S = 4.0
+HASH_TEST_S = 0.4  # Dovecot logs the result at once, but delays its reply to a wrong password.
 LOG_WINDOW_S = 45
 MAILBOX_MARKS = ("cur", "mailboxes", ".imap", ".subscriptions")  # One of these shows that a folder is a mailbox.
 # These folders and files grow with the number of mails. SMALL_BYTES stands for a few thousand mails.
@@ -78,6 +81,7 @@ class UserProbe:
         self.slow: list[str] = []
         self.expected: Sequence[str] = ()  # Further names that the password database has to know.
         self.owners: Sequence[str] = ()  # The names that the paths of existing mailboxes show.
+        self.doubts_hashes = False  # True if logins have met stored passwords that do not fit their scheme.
         self.login_works = False
         self.timeouts = 0
 
@@ -94,23 +98,38 @@ class UserProbe:
                 return Skipped.NO_MAILBOX
             if (fields := self._ask_userdb(user)) is None or user == UNKNOWN_USER:
                 return Skipped.NO_USER
+            # With several password databases, another one may accept the user.
+            if self.doubts_hashes and not passdb.code and len(password_files(self.config)) == 1:
+                self._test_hash(user)
             self.login_works |= passdb.code != NO_SUCH_USER
             return self._open(user, fields, not passdb.code)
         except Trouble as trouble:
             return trouble
 
-    def doveadm(self, *words: str) -> Result:
+    def doveadm(self, *words: str, seconds: float = 0) -> Result:
         """Run doveadm. The exit code is negative if it does not end in time."""
         program = require_program("doveadm")
         try:
-            return run([program, "-c", self._socket, *words], ANSWER_S)
+            return run([program, "-c", self._socket, *words], seconds or ANSWER_S)
         except Failure:
             return Result(program, -1)
 
-    def _look_up(self, user: str, *command: str) -> Result:
+    def _as_client(self) -> tuple[str, ...]:
         # SQL queries often depend on the protocol, for which Dovecot 2.3 and 2.4 have different names.
         protocol = "imap" if self._imap else "pop3"
-        return self.doveadm(*command, "-x", f"service={protocol}", "-x", f"protocol={protocol}", user)
+        return "-x", f"service={protocol}", "-x", f"protocol={protocol}"
+
+    def _look_up(self, user: str, *command: str) -> Result:
+        return self.doveadm(*command, *self._as_client(), user)
+
+    def _test_hash(self, user: str) -> None:
+        """Raise Trouble if no password can match the user's stored hash. A wrong password is enough to show that."""
+        base = str(Path(self._socket).parent)
+        before = read_errors(base)
+        self.doveadm("auth", "test", *self._as_client(), user, os.urandom(8).hex(), seconds=HASH_TEST_S)
+        for error in Counter(read_errors(base)) - Counter(before):
+            if error.is_unusable_hash and error.is_about(user):
+                raise _login_fault(user, f"{error.message}. Check the default password scheme", "configuration")
 
     def _ask_passdb(self, user: str) -> Result:
         done = self._look_up(user, "auth", "lookup")
@@ -184,6 +203,8 @@ class UserProbe:
             return Working(fields.get("uid", ""), folder, in_passdb)
         if re.search(r"(?i)quota exceeded|OVERQUOTA", error):
             return Skipped.NO_MAILBOX
+        if self._imap and f"{self._imap}: " in error:  # The program is on this node, not on the storage.
+            raise _mailbox_fault(user, error)
         raise _mailbox_fault(user, error, same_uid=was is not None and was.uid == fields.get("uid"))
 
     def _mail_elsewhere(self, user: str, folder: str, was: Working | None) -> str:

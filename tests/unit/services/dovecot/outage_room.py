@@ -14,7 +14,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from hamail.ocf import saved_state, unresponsive
-from hamail.services.dovecot import client_checks, real_logins, tls_check, user_probe
+from hamail.services.dovecot import client_checks, error_log, real_logins, tls_check, user_probe
 from tests.unit.services.support import call, load, meta, sh, until
 
 ROOM = Path(sys.argv[1])
@@ -303,6 +303,60 @@ def real_users() -> dict[str, object]:
     return seen
 
 
+def hashes() -> dict[str, object]:
+    """Make MD5 the default scheme for SHA-512 hashes. Only a login shows that they do not fit."""
+    stored = sh("openssl", "passwd", "-6", "secret").strip()
+    passdb = PASSDB.replace("args = ", "args = scheme=MD5 ").replace("passwd_", "default_password_scheme=MD5\npasswd_")
+    second = pick("passdb {\ndriver = static\nargs = password=secret\n}", "passdb static {\npassword = secret\n}")
+    no_penalty = "service anvil {\nunix_listener anvil-auth-penalty {\nmode = 0\n}\n}\n"
+    seen: dict[str, object] = {}
+    for case, databases, usable in (
+        ("default scheme", passdb, ""),
+        ("one usable hash", passdb, f"{NAMES[3]}:{{PLAIN}}secret\n"),
+        ("second password database", passdb + second, ""),
+    ):
+        restore()
+        USERS.write_text("".join(f"{name}:{stored}\n" for name in NAMES[:3]) + usable)
+        edit(PASSDB, databases + no_penalty)()
+        restart()
+        log_in(NAMES[0], password="guess")
+        until(lambda: "Invalid password" in doveadm("log", "errors"))
+        seen[case] = monitor_with()
+        seen[f"{case}, later"] = monitor_with(saved_state.read_note(f"{NOTE}.users"))
+    return seen
+
+
+def programs() -> dict[str, object]:
+    restore()
+    restart()
+    assert not monitor_with()[0]
+    known = saved_state.read_note(f"{NOTE}.users")
+    sh("mount", "--bind", USERS, "/usr/lib/dovecot/imap")
+    seen: dict[str, object] = {"imap not executable": monitor_with(known)}
+    with patch.object(user_probe.UserProbe, "visit", side_effect=TimeoutError):
+        seen["outage, then unclear"] = monitor_with(known)
+        with patch.object(client_checks, "OUTAGE_KEPT_S", 0):
+            seen["unclear for long"] = monitor_with(known)
+        sh("umount", "/usr/lib/dovecot/imap")
+        restart()
+        seen["unclear after a restart"] = monitor_with(known)
+    sh("mount", "--bind", USERS, "/usr/lib/dovecot/imap")
+    assert monitor_with(known)[2]
+    sh("umount", "/usr/lib/dovecot/imap")
+    assert not monitor_with(known)[0]
+    with patch.object(user_probe.UserProbe, "visit", side_effect=TimeoutError):
+        seen["unclear after a repair"] = monitor_with(known)
+    if Path("/usr/lib/dovecot/lmtp").exists():
+        add("protocols = imap lmtp\nprotocol lmtp {\nmail_plugins = seive\n}")()
+        restart()
+        with socket.socket(socket.AF_UNIX) as link:
+            link.connect("/run/dovecot/lmtp")
+            until(lambda: "seive" in doveadm("log", "errors"))
+        with patch.object(client_checks, "ANSWER_S", 2):
+            seen["dead lmtp"] = act("monitor")
+    return seen
+
+
 def commands_of_check(memory: str = "{}") -> list[str]:
     """Return the IMAP commands that a check sends for real users."""
     real, log = user_probe._ask_imap, ROOM / "commands"
@@ -445,7 +499,7 @@ def main() -> None:
     AGENT.find_hidden_trouble = unresponsive.find_overload = lambda *_given: ("", "")
     user_probe.ANSWER_S, client_checks.USER_CHECK_S, tls_check.ANSWER_S, client_checks.ANSWER_S = 60, 240, 60, 20
     AGENT.FLAW_SEARCH_S, client_checks.TLS_EVERY_S, client_checks.USERS_EVERY_S = 60, 1e9, 1e9
-    real_logins.PROBE_TIMEOUT_S = 60
+    real_logins.PROBE_TIMEOUT_S = error_log.PROBE_TIMEOUT_S = user_probe.HASH_TEST_S = 60
     for name in "ab":
         key = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-keyout", ROOM / f"{name}.key")
         sh("openssl", "req", "-x509", *key, "-subj", "/CN=mail.example", "-out", ROOM / f"{name}.pem")
@@ -453,7 +507,7 @@ def main() -> None:
     (ROOM / "log").chmod(0o666)
     (ROOM / "a.key").chmod(0o644)  # dovecot-lda reads the settings as the user mail
     restore()
-    print(json.dumps(active() | real_users() | mailboxes() | round_trips() | spare()))
+    print(json.dumps(active() | real_users() | hashes() | programs() | mailboxes() | round_trips() | spare()))
 
 
 if __name__ == "__main__":

@@ -65,6 +65,10 @@ def test_an_outage_is_found_even_if_no_user_is_remembered(
         ("location, after logins", "configuration", "mailbox", "Maildri"),
         ("failing script", "temporary-failure", "login", "script"),
         ("no tls for remote clients", "configuration", "login", "ssl"),
+        ("default scheme", "configuration", "login", "MD5"),
+        ("default scheme, later", "configuration", "login", "MD5"),
+        ("imap not executable", "permissions", "mailbox", "/usr/lib/dovecot/imap"),
+        ("dead lmtp", "configuration", None, "seive"),
         ("dead managesieve", "configuration", None, "managesieve"),
         ("only user deleted", "configuration", None, "anna@x.test"),
         ("wrong password", "configuration", None, "probe@x.test"),
@@ -116,6 +120,8 @@ def test_no_outage_is_reported_while_somebody_is_served(seen: dict, case: str) -
         "blocked users",
         "repaired script",
         "guessed passwords",
+        "one usable hash",
+        "second password database",
         "managesieve",
         "only user renamed",
         "copied mailboxes",
@@ -129,6 +135,11 @@ def test_no_outage_is_reported_while_somebody_is_served(seen: dict, case: str) -
 )
 def test_nothing_is_reported(seen: dict, case: str) -> None:
     assert answer(seen, case) == WELL
+
+
+def test_an_unclear_check_keeps_only_a_recent_outage_of_the_same_settings(seen: dict) -> None:
+    assert seen["outage, then unclear"] == seen["imap not executable"] != WELL
+    assert seen["unclear for long"] == seen["unclear after a restart"] == seen["unclear after a repair"] == WELL
 
 
 def test_the_check_creates_no_mailbox_expunges_nothing_and_records_no_login(seen: dict) -> None:
