@@ -310,13 +310,13 @@ def hashes() -> dict[str, object]:
     second = pick("passdb {\ndriver = static\nargs = password=secret\n}", "passdb static {\npassword = secret\n}")
     no_penalty = "service anvil {\nunix_listener anvil-auth-penalty {\nmode = 0\n}\n}\n"
     seen: dict[str, object] = {}
-    for case, databases, usable in (
+    for case, databases, last_line in (
         ("default scheme", passdb, ""),
         ("one usable hash", passdb, f"{NAMES[3]}:{{PLAIN}}secret\n"),
-        ("second password database", passdb + second, ""),
+        ("second password database", passdb + second, f"{NAMES[3]}:{stored}\n"),
     ):
         restore()
-        USERS.write_text("".join(f"{name}:{stored}\n" for name in NAMES[:3]) + usable)
+        USERS.write_text("".join(f"{name}:{stored}\n" for name in NAMES[:3]) + last_line)
         edit(PASSDB, databases + no_penalty)()
         restart()
         log_in(NAMES[0], password="guess")
