@@ -126,11 +126,13 @@ def _find_full_storage(instance: RunningPostfix) -> FoundCause:
     """Report a fault if the queue's disk has less free space than Postfix needs: 1.5 times the maximum message size."""
     values = configured_instance(instance.folder).settings
     numbers = {name: int(value) for name, value in values.items() if value.isdecimal()}
-    least = max(numbers.get("queue_minfree", 0), numbers.get("message_size_limit", MESSAGE_SIZE) * 3 // 2)
+    for_message = numbers.get("message_size_limit", MESSAGE_SIZE) * 3 // 2
+    least, setting = max((numbers.get("queue_minfree", 0), "queue_minfree"), (for_message, "message_size_limit"))
 
     def look() -> str:
         space = free_space(instance.queue)
-        return space.full or ("too little space is left for a message" if space.free_bytes <= least else "")
+        too_little = f"too little space is left for a message: {setting} requires {least // 10**6} MB"
+        return space.full or (too_little if space.free_bytes <= least else "")
 
     lacking = run_with_deadline(look, SPACE_S)
     if not lacking:
