@@ -76,11 +76,11 @@ def _replace_lines(file: Path, pattern: str, new: str = "") -> None:
 
 
 def trust(machine: Machine, card: re.Match[str], *, automatic: bool) -> None:
-    """Let the node on this card sync with this one. An earlier card of the same node is replaced."""
+    """Let the node on this card sync with this one. An earlier card with the same name or key is replaced."""
     node = card["node"]
     forced = f'restrict,command="{HOME}/bin/python -I -m hamail.admin.sync {node}"'
     line = f"{forced} ssh-ed25519 {card['key']} hamail-sync:{node}"
-    _replace_lines(machine.path(AUTHORIZED_KEYS), f" hamail-sync:{node}$", line)
+    _replace_lines(machine.path(AUTHORIZED_KEYS), rf" {re.escape(card['key'])} | hamail-sync:{node}$", line)
     _replace_lines(KNOWN_HOSTS, f"^hamail-{node} ", f"hamail-{node} ssh-ed25519 {card['host']} {card['hostname']}")
     machine.path(HOOK).parent.mkdir(parents=True, exist_ok=True)
     write_atomically(RealDisk(), machine.path(HOOK), HOOK_SCRIPT.encode(), mode=0o755)
@@ -112,6 +112,8 @@ def ask(node: str, address: str, request: bytes) -> bytes:
     if done.code:
         cause = done.stderr.strip().rpartition("\n")[2] or "it does not accept this node's key for sync"
         if "Permission denied" in cause:
-            cause += f" Check PermitRootLogin there. If it was reinstalled, run: hamailctl sync enable {address}"
+            cause += " Check PermitRootLogin there."
+        if "Permission denied" in cause or "Host key" in cause:
+            cause += f" If it was reinstalled, run: hamailctl sync enable {address}"
         raise SetupError("its hamail is too old for sync: upgrade it" if "No module named" in cause else cause)
     return done.data.rpartition(b"\n")[2]  # Root's shell may print something first.
