@@ -11,6 +11,7 @@ import stat
 import time
 import zlib
 from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal
 
@@ -110,7 +111,11 @@ class Server:
     def _services(self, groups: list[str]) -> list[Service]:
         if unknown := set(groups) - self.state.spec.groups.keys():
             raise SetupError(f"there is no group {min(unknown)} yet")
-        found = [service for group in groups for service in services_of(self.state.spec.groups[group])]
+        found = [
+            service._replace(running=self.state.group(group).owner == self.name)
+            for group in groups
+            for service in services_of(self.state.spec.groups[group])
+        ]
         for service in found:  # Otherwise hamaild could name a configuration that it has written itself.
             trusted_path(Path(service.config, "main.cf" if service.agent == "postfix" else ""))
         return found
@@ -121,14 +126,25 @@ class Server:
         named = {str(path) for one in services for path in LISTS[one.agent](one.config, self._mounts, visited)}
         for lineage in {Path(path).parent for path in named if "/letsencrypt/live/" in path}:
             named.update(search.add(str(lineage), 1))  # certbot refuses a certificate whose four links do not agree.
-        wanted = (path for path in named if any(is_below(path, folder) for folder in only or ["/"]))
-        return {step for path in wanted for step in search.trace(path)}
+        ways = [(path, step) for path in named for step in search.trace(path)]
+        return {step for path, step in ways for top in only or ["/"] if is_below(path, top) or is_below(step, top)}
+
+    def _running_users_of(self, paths: Entries) -> list[str]:
+        """Return the groups that run here and use one of these files, or would find it in one of their folders."""
+        self.state = self._client.state()  # A group may have arrived in the meantime.
+        places, found = {*paths, *(str(Path(path).parent) for path in paths)}, []
+        for group in self.state.spec.groups:
+            if self.state.group(group).owner == self.name:
+                self.listed_files([group], [], visited := set[str]())
+                found += [group] if visited & places else []
+        return found
 
     def _entries(self, paths: set[str]) -> Entries:
         """Read those of the paths that this node shares."""
         search = shared_files.Search(self._mounts)
         direct = (p for p in paths if search.trace(str(Path(p).parent)) == [str(Path(p).parent)])
-        found = {path: files.read(path) for path in direct if not search.is_excluded(path)}
+        possible = (path for path in direct if not any(folder.is_file() for folder in Path(path).parents))
+        found = {path: files.read(path) for path in possible if not search.is_excluded(path)}
         return {path: e for path, e in found.items() if stat.S_IFMT(e.mode) in (0, stat.S_IFREG, stat.S_IFLNK)}
 
     def _unchanged(self, digests: dict[str, str]) -> Entries:
@@ -197,7 +213,7 @@ class Server:
                 )
 
     def _install(self, request: Request) -> Answer:
-        old, services = self._unchanged(request.digests), self._services(request.groups)
+        old = self._unchanged(request.digests)
         new = {path: entry for path, entry in request.entries.items() if stat.S_ISDIR(entry.mode)}
         new = {path: new[path] for path in new if any(is_below(file, path) for file in old) and not Path(path).exists()}
         versions, keep = dict(request.versions), request.keep + shared_files.read_rules().keep
@@ -211,10 +227,18 @@ class Server:
         if not (new or request.compile):
             self._record(versions, {})
             return Answer()
-        compiled = self._test(services, new)
+        compiled = self._test(self._services(sorted({*request.groups, *self._running_users_of(new)})), new)
         backup = _back_up(self._unchanged(request.digests))
-        self._record(versions, new | compiled)
-        return Answer(installed=True, backup=backup, error=self._reload(new))
+        try:
+            self._record(versions, new | compiled)
+        except (HamailError, OSError):
+            with suppress(SetupError):  # If nothing has changed, the retries must not push out the real backups.
+                if backup and self._unchanged(request.digests):
+                    shutil.rmtree(backup)
+            raise
+        for expired in sorted(set(BACKUPS.glob("sync-*")) - {Path(backup)})[: 1 - BACKUPS_KEPT] if backup else ():
+            shutil.rmtree(expired, ignore_errors=True)
+        return Answer(installed=True, backup=backup, error=self._reload(request.groups, new))
 
     def _test(self, services: list[Service], new: Entries) -> Entries:
         """Return the files that are compiled from the new ones. Raises SetupError if the new files fail the test."""
@@ -230,15 +254,14 @@ class Server:
             raise SetupError(f"the new files fail the test: {'; '.join(flaws)}")
         return compiled
 
-    def _reload(self, changed: Entries) -> str:
-        """Reload the programs that run here, and return any errors. The group may have arrived in the meantime."""
+    def _reload(self, groups: list[str], changed: Entries) -> str:
+        """Reload the programs that run here and belong to these groups or use these files. Return any errors."""
         commands: list[tuple[str, ...]] = [
             ("systemctl", "try-reload-or-restart", name) for name in trial.filters_of(changed)
         ]
         try:
-            state = self._client.state()
-            for group in (group for group in state.spec.groups if state.group(group).owner == self.name):
-                for service in self._services([group]):
+            for service in self._services(sorted({*groups, *self._running_users_of(changed)})):
+                if service.running:
                     program = "postfix" if service.agent == "postfix" else "doveadm"
                     commands.append((program, "-c", service.config, "reload"))
             for command in commands:
@@ -252,13 +275,11 @@ def _back_up(entries: Entries) -> str:
     """Keep the files that are about to be replaced, and return their folder, or "" if there are none."""
     if not any(entry.mode for entry in entries.values()):
         return ""
-    folder = BACKUPS / f"sync-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}-{os.getpid()}"
+    folder = BACKUPS / f"sync-{datetime.now(UTC):%Y%m%d-%H%M%S-%f}"[:-3]
     folder.mkdir(0o700, parents=True)
     try:
         files.put_in_place(files.write_drafts({f"{folder}{path}": entry for path, entry in entries.items()}))
     except OSError as error:
         shutil.rmtree(folder)  # Otherwise the empty folders of failed attempts would push out the real backups.
         raise SetupError(f"the old files cannot be kept in {BACKUPS}: {error.strerror}") from None
-    for expired in sorted(set(BACKUPS.glob("sync-*")) - {folder})[: 1 - BACKUPS_KEPT]:
-        shutil.rmtree(expired)
     return str(folder)

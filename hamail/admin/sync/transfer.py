@@ -46,7 +46,8 @@ def find_conflict(source: Version, target: Version, *, trust_times: bool) -> Con
     def follows(one: Version, other: Version) -> bool:
         return one.seen != other.seen and all(one.seen.get(node, 0) >= n for node, n in other.seen.items())
 
-    never_equal = source.digest and not source.seen.keys() & target.seen.keys()
+    # A file that the target has already agreed on with another node never gives way to a new server's younger one.
+    never_equal = source.digest and len(target.seen) == 1 and not source.seen.keys() & target.seen.keys()
     if follows(source, target) or (trust_times and never_equal and source.mtime_s > target.mtime_s):
         return ""
     return "newer" if follows(target, source) else "both"
@@ -67,7 +68,7 @@ class Pair:
 
     def __init__(self, here: Server, transfer: Transfer) -> None:
         self._here, self.transfer = here, transfer
-        self._ours: dict[str, Version] = {}
+        self.ours: dict[str, Version] = {}
         self._theirs: dict[str, Version] = {}
 
     def _ask(self, node: str, action: Any, **fields: Any) -> Answer:
@@ -91,9 +92,9 @@ class Pair:
         theirs = self._ask(target, "describe", only=only, digests=dict.fromkeys(ours.versions, ""))
         if theirs.versions.keys() - ours.versions.keys():
             ours = self._ask(source, "describe", only=only, digests=dict.fromkeys(theirs.versions, ""))
-        self._ours, self._theirs, equal = ours.versions, theirs.versions, []
-        for path in sorted(self._ours.keys() & self._theirs.keys()):
-            new, old = self._ours[path], self._theirs[path]
+        self.ours, self._theirs, equal = ours.versions, theirs.versions, []
+        for path in sorted(self.ours.keys() & self._theirs.keys()):
+            new, old = self.ours[path], self._theirs[path]
             if new.digest != old.digest:
                 action: Any = "replace" if new.digest and old.digest else "add" if new.digest else "delete"
                 conflict = find_conflict(new, old, trust_times=trust_times)
@@ -117,14 +118,28 @@ class Pair:
 
     def _agreed(self, paths: list[str]) -> dict[str, Version]:
         """Return versions with the source's content that follow the changes of both nodes."""
-        both = {path: [*self._ours[path].seen.items(), *self._theirs[path].seen.items()] for path in paths}
-        return {path: replace(self._ours[path], seen=dict(sorted(seen))) for path, seen in both.items()}
+        both = {path: [*self.ours[path].seen.items(), *self._theirs[path].seen.items()] for path in paths}
+        return {path: replace(self.ours[path], seen=dict(sorted(seen))) for path, seen in both.items()}
+
+    def is_disputed(self, path: str, pairs: list["Pair"]) -> bool:
+        """True if another group's active node has a different version of this file, which is not known to be older."""
+        ours = self.ours.get(path, Version())
+        others = (pair.ours[path] for pair in pairs if path in pair.ours)
+        return any(other.digest != ours.digest and find_conflict(ours, other, trust_times=False) for other in others)
+
+    def require_all_compared(self) -> None:
+        """Raise HamailError if the source has a file for which the target has no place."""
+        if paths := sorted(path for path in self.ours.keys() - self._theirs.keys() if self.ours[path].digest):
+            raise HamailError(
+                f"{self.transfer.target}: {', '.join(paths)} cannot be copied, because a skip rule, "
+                "or a folder, file or link that the other server does not have, is in the way"
+            )
 
     def add_diffs(self) -> None:
         changes = {change.path: change for change in self.transfer.changes if change.action != "compile"}
         new, old = (
             self._ask(node, "read", digests={path: versions[path].digest for path in changes}).entries
-            for node, versions in ((self.transfer.source, self._ours), (self.transfer.target, self._theirs))
+            for node, versions in ((self.transfer.source, self.ours), (self.transfer.target, self._theirs))
         )
         for path, change in changes.items():
             change.diff = render_diff(path, old[path], new[path])
@@ -132,7 +147,7 @@ class Pair:
     def copy(self, changes: list[Change], *, despite_outage: bool) -> None:
         source, target = self.transfer.source, self.transfer.target
         paths = [change.path for change in changes if change.action != "compile"]
-        new, old = ({path: versions[path].digest for path in paths} for versions in (self._ours, self._theirs))
+        new, old = ({path: versions[path].digest for path in paths} for versions in (self.ours, self._theirs))
         read = self._ask(source, "test and read", digests=new, despite_outage=despite_outage) if paths else Answer()
         content = {"entries": read.entries, "keep": read.keep, "versions": self._agreed(paths)}
         answer = self._ask(target, "install", digests=old, compile=True, **content)

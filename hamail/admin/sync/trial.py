@@ -37,6 +37,7 @@ class Service(NamedTuple):
     agent: str  # Either "postfix" or "dovecot".
     config: str  # Postfix's folder, or Dovecot's main file.
     addresses: str  # The floating addresses of its group.
+    running: bool = False  # True if its group is active on this node.
 
 
 def run(*words: str, **environment: str) -> programs.Result:
@@ -49,15 +50,20 @@ def filters_of(paths: Entries) -> list[str]:
 
 
 def tables_to_compile(services: list[Service], mounts: list[str], changed: Entries) -> dict[str, tuple[str, ...]]:
-    """Map each compiled lookup table that is missing or outdated to the command that writes it."""
+    """Map each compiled lookup table that is missing or outdated to the command that writes it.
+
+    An outdated table of a running service is left alone, because the administrator may still be editing its source.
+    """
     found, search = dict[str, tuple[str, ...]](), shared_files.Search(mounts)
-    for folder in (service.config for service in services if service.agent == "postfix"):
+    for folder, running in ((s.config, s.running) for s in services if s.agent == "postfix"):
         for name, value in shared_files.postfix_settings(folder):
             for kind, source in re.findall(rf"\b({'|'.join(COMPILED_TABLE_SUFFIXES)}):(/[^\s,{{}}]+)", value):
                 table, has_keys = source + COMPILED_TABLE_SUFFIXES[kind], name == "tls_server_sni_maps"
                 program = ("postalias",) if name.startswith("alias_") else ("postmap", *["-F"] * has_keys)
                 if search.add(source) and search.trace(table):
-                    outdated = not Path(table).exists() or Path(table).stat().st_mtime < Path(source).stat().st_mtime
+                    outdated = not Path(table).exists() or (
+                        not running and Path(table).stat().st_mtime < Path(source).stat().st_mtime
+                    )
                     if outdated or search.trace(source)[-1] in changed or (has_keys and changed):
                         found.setdefault(table, (*program, "-c", folder, f"{kind}:{source}"))
     return found

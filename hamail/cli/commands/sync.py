@@ -10,13 +10,14 @@ from msgspec import Struct
 
 from hamail.admin.sync import peers
 from hamail.admin.sync.peers import RUN
-from hamail.admin.sync.server import Server, services_of
-from hamail.admin.sync.transfer import Pair, Transfer
+from hamail.admin.sync.server import Server, Version, services_of
+from hamail.admin.sync.transfer import Change, Pair, Transfer
 from hamail.cli.app import App, ExitCode, format_examples, json_command, pass_app, yes_option
 from hamail.cli.root_command_helpers import running_as_root
 from hamail.services.base.setup_host import Machine
 from hamail.system import programs
 from hamail.system.errors import HamailError, SetupError
+from hamail.system.host import is_below
 
 TURN_S, RETRY_S, RECHECK_S = 20, 100, 3 * 3600
 CONFLICTS = {"": "", "newer": "  (changed only on {})", "both": "  (may have been changed on {} too)"}
@@ -59,33 +60,54 @@ def sync(app: App, /, only: tuple[str, ...], **flag: bool) -> None:
             _schedule(RETRY_S, watched=visited)
         paths = [os.path.normpath(Path(path).absolute()) for path in only]
         pairs = _compare(app, here, paths, flag)
-        work = [(pair, [c for c in pair.transfer.changes if flag["force"] or not c.conflict]) for pair in pairs]
-        work = [(pair, changes) for pair, changes in work if changes and not (flag["dry_run"] or pair.transfer.error)]
-        if work:
-            app.confirm(
-                f"Test and apply these changes on {' and '.join(p.transfer.target for p, _ in work)}?", flag["yes"]
-            )
-            app.is_mutating = True
-        for pair, changes in work:
+        transfers, compared = [pair.transfer for pair in pairs], {file for pair in pairs for file in pair.ours}
+        for path in paths if not any(t.error for t in transfers) else ():
+            if not any(is_below(file, top) for top in (path, os.path.realpath(path)) for file in compared):
+                if not os.path.lexists(path):  # certbot's hook may name a certificate that exists, but is not for mail.
+                    raise SetupError(f"{path} does not exist, so nothing was copied")
+                app.print(f"{path} is not among the files that sync copies.", "yellow")
+        left = _copy(app, pairs, flag, despite_outage=flag["force"] or bool(only))
+        for pair in (pair for pair in pairs if not pair.transfer.error):
             with _noting_errors(app, pair.transfer):
-                pair.copy(changes, despite_outage=flag["force"] or bool(only))
-                app.print(f"{pair.transfer.target} has tested and applied the changes.", "green")
-                if backup := pair.transfer.backup:
-                    app.print(f"To get an old file back, run there: cp -a {backup}/FILE /FILE")
-        transfers = [pair.transfer for pair in pairs]
-        left = [c for t in transfers for c in t.changes if not t.copied or (c.conflict and not flag["force"])]
+                pair.require_all_compared()
         failed = any(t.error for t in transfers)
-        if any(change.conflict for change in left) and not flag["force"]:
-            app.print(
-                "Marked files are left alone. To keep one, run on its node: hamailctl sync --from-here --only FILE"
-            )
-            app.print("Add --force if it was changed on both nodes. To overwrite them all: hamailctl sync --force")
         app.print_json(SyncDocument(equal=not (left or failed), transfers=transfers), "sync")
         if failed or (left and not flag["dry_run"]):
             raise SystemExit(int(ExitCode.FAILED))
         if flag["timer"]:
             _schedule(RECHECK_S)
             peers.PENDING.unlink(missing_ok=True)
+
+
+def _copy(app: App, pairs: list[Pair], flag: dict[str, bool], *, despite_outage: bool) -> bool:
+    """Ask, and copy what may be copied. Return True if a difference is left."""
+    done: set[tuple[str, str, str]] = set()  # Two groups may bring the same file to the same node.
+
+    def key(pair: Pair, change: Change) -> tuple[str, str, str]:
+        return pair.transfer.target, change.path, pair.ours.get(change.path, Version()).digest
+
+    def due(pair: Pair) -> list[Change]:
+        changes = (c for c in pair.transfer.changes if key(pair, c) not in done)
+        return [c for c in changes if not c.conflict or (flag["force"] and not pair.is_disputed(c.path, pairs))]
+
+    work = [pair for pair in pairs if due(pair) and not (flag["dry_run"] or pair.transfer.error)]
+    if work:
+        targets = dict.fromkeys(pair.transfer.target for pair in work)
+        app.confirm(f"Test and apply these changes on {' and '.join(targets)}?", flag["yes"])
+        app.is_mutating = True
+    for pair in work:
+        with _noting_errors(app, pair.transfer):
+            pair.copy(changes := due(pair), despite_outage=despite_outage)
+            done.update(key(pair, change) for change in changes)
+            app.print(f"{pair.transfer.target} has tested and applied the changes.", "green")
+            if backup := pair.transfer.backup:
+                app.print(f"To get an old file back, run there: cp -a {backup}/FILE /FILE")
+    left = [(pair, change) for pair in pairs for change in pair.transfer.changes if key(pair, change) not in done]
+    if any(change.conflict and change not in due(pair) for pair, change in left):
+        app.print("Marked files are left alone. To keep one, run on its node: hamailctl sync --from-here --only FILE")
+        overwrite = "" if flag["force"] else " To overwrite those of the spares: hamailctl sync --force"
+        app.print(f"Add --force if it was changed on both nodes.{overwrite}")
+    return bool(left)
 
 
 def _this_server(app: App) -> Server:
@@ -109,7 +131,8 @@ def _compare(app: App, here: Server, only: list[str], flag: dict[str, bool]) -> 
     routes: dict[tuple[str, str], list[str]] = {}
     for group in filter(services_of, here.state.spec.groups.values()):
         state = here.state.group(group.name)
-        source = here.name if flag.get("from_here") else state.owner or state.former or group.nodes[0]
+        usual = next(node for node in (state.owner, state.former, *group.nodes) if node in group.nodes)
+        source = here.name if flag.get("from_here") else usual
         for target in group.nodes if {here.name, source} <= {*group.nodes} else ():
             if target != source:
                 routes.setdefault((source, target), []).append(group.name)
@@ -120,9 +143,12 @@ def _compare(app: App, here: Server, only: list[str], flag: dict[str, bool]) -> 
             if flag.get("diff"):
                 pair.add_diffs()
     # If groups on different nodes share a file, it is copied from the node on which it was changed.
-    copied = {(p.transfer.source, c.path) for p in pairs for c in p.transfer.changes if not c.conflict}
-    for transfer in (pair.transfer for pair in pairs if not pair.transfer.error):
-        transfer.changes = [c for c in transfer.changes if not c.conflict or (transfer.target, c.path) not in copied]
+    transfers = [pair.transfer for pair in pairs if not pair.transfer.error]
+    copies = [(t, c.path) for t in transfers for c in t.changes if not c.conflict and c.action != "compile"]
+    for transfer in transfers:
+        senders = {transfer.target, *(source for source, target in routes if target == transfer.target)}
+        outdated = {path for t, path in copies if t.target == transfer.source and t.source in senders}
+        transfer.changes = [change for change in transfer.changes if change.path not in outdated]
         if transfer.changes or not flag.get("timer"):
             app.print(f"From {transfer.source} to {transfer.target}:{'' if transfer.changes else ' nothing to copy'}")
         for change in transfer.changes:

@@ -1,4 +1,4 @@
-"""The parts of `hamailctl sync` that need no second server. tests/cluster/test_sync.py has the rest."""
+"""The parts of `hamailctl sync` that need no second server. test_sync_servers.py and the lab have the rest."""
 
 import os
 import stat
@@ -11,8 +11,7 @@ import pytest
 from hamail.admin.sync import files, server
 from hamail.admin.sync.files import Entry
 from hamail.admin.sync.server import Request, Server, Version
-from hamail.admin.sync.transfer import Change, Pair, find_conflict, render_diff
-from hamail.cli.commands import sync as command
+from hamail.admin.sync.transfer import find_conflict, render_diff
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.services.mail import shared_files
 from hamail.system.errors import SetupError
@@ -86,7 +85,7 @@ def test_a_configuration_that_others_can_change_is_not_used(tmp_path, monkeypatc
     config.chmod(0o666)
     imap = ResourceSpec(name="imap", agent="hamail:dovecot", parameters={"config_file": str(config)})
     spec = SimpleNamespace(groups={"mail": GroupSpec(name="mail", nodes=("n1",), resources=(imap,))})
-    client = SimpleNamespace(state=lambda: SimpleNamespace(spec=spec))
+    client = SimpleNamespace(state=lambda: SimpleNamespace(spec=spec, group=Mock()))
     answer = Server("n1", client).answer(Request(action="describe", groups=["mail"]))
     assert answer.error and not answer.versions
 
@@ -156,17 +155,3 @@ def test_only_a_later_version_replaces_a_file(source, target, automatic, by_hand
 )
 def test_a_diff_shows_no_secret(name, new, shown):
     assert ("canary" in render_diff(str(Path("/etc", name)), Entry(), new)) is shown
-
-
-def test_each_group_is_copied_from_its_own_node_and_a_shared_file_from_where_it_changed(monkeypatch):
-    def compare(pair, *_, **__):
-        conflict = "newer" if pair.transfer.source == "n1" else ""
-        pair.transfer.changes.append(Change(path="/etc/aliases", action="replace", conflict=conflict))
-
-    monkeypatch.setattr(Pair, "compare", compare)
-    smtp, owners = (ResourceSpec(name="smtp", agent="hamail:postfix"),), {"in": "n1", "out": "n2"}
-    spec = SimpleNamespace(groups={name: GroupSpec(name=name, nodes=("n1", "n2"), resources=smtp) for name in owners})
-    state = SimpleNamespace(spec=spec, group=lambda name: SimpleNamespace(owner=owners[name]))
-    pairs = command._compare(Mock(), SimpleNamespace(name="n1", state=state), [], {})
-    found = [(t.groups, t.source, t.target, len(t.changes)) for t in (pair.transfer for pair in pairs)]
-    assert found == [(["in"], "n1", "n2", 0), (["out"], "n2", "n1", 1)]
