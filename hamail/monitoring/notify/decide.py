@@ -19,11 +19,14 @@ from hamail.core.model.notifications import Notification, NotificationLedger, No
 from hamail.core.model.state import ClusterState, Move, Phase, Severity, Trigger
 from hamail.core.model.status import SERVED_RESULTS, Status
 from hamail.core.state.failure_policy import FAILURE_TRIGGERS
+from hamail.monitoring.alerts.clients import NOT_SERVED
 from hamail.monitoring.notify import compose, ledger
 from hamail.monitoring.notify.ledger import alert_key
 
 UNPLANNED_TRIGGERS = FAILURE_TRIGGERS | {Trigger.FAILOVER, Trigger.FENCE_REQUESTED, Trigger.TRIED_AGAIN}
 SELF_REPORTED_ALERTS = ("fail-stop", "no-majority")  # The alerts that only the affected node can detect.
+# The alerts that rest on a test of a spare. They disappear, without being fixed, when no spare is left to be tested.
+SPARE_ALERTS = ("spare-flawed", "spare-differs", "spare-ports-closed", "standby-unfit", "mail-not-linked")
 # A failover's notification is delayed this long, so that it includes the failover's final timestamps and alerts.
 SETTLE_MS = 1000
 # A new Raft leader waits this long before it creates notifications, so that it first learns what was already sent.
@@ -188,7 +191,9 @@ class NotificationDecider:
         status: Status,
     ) -> None:
         for name, reported in known.alerts.items():
-            if reported.alert is None or name in pending or _is_hidden_by_worse_problem(reported.alert, status):
+            if reported.alert is None or name in pending:
+                continue
+            if _is_hidden_by_worse_problem(reported.alert, status) or _awaits_check(reported.alert, status):
                 continue
             critical = reported.alert.severity is Severity.CRITICAL
             lasted_ms = self._track_duration_ms("over", name)
@@ -263,6 +268,16 @@ def _is_hidden_by_worse_problem(alert: Alert, status: Status) -> bool:
     if alert.severity is Severity.CRITICAL and alert.name not in SELF_REPORTED_ALERTS:
         return any(a.name == "service-failed" and a.subject == alert.subject for a in status.alerts)
     return not silent.isdisjoint(names)
+
+
+def _awaits_check(alert: Alert, status: Status) -> bool:
+    """True if the alert has disappeared, but the check that raised it has not passed since."""
+    group = next((g for g in status.groups if g.name == alert.subject), None)
+    if group is None:
+        return False
+    if alert.name == NOT_SERVED:
+        return group.clients is not None and group.clients.state in ("checking", "doubt")
+    return alert.name in SPARE_ALERTS and not any(status.is_alive(node) for node in group.nodes if node != group.owner)
 
 
 def _is_reminder_due(known: NotificationLedger, alert: Alert, spec: NotifySpec, at_ms: int) -> bool:

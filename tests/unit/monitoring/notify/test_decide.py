@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.core.model.alerts import make_alert
+from hamail.core.model.client_access import ClientView
 from hamail.core.model.cluster_spec import CommandChannel, NotifySpec
 from hamail.core.model.notifications import NotificationLedger, NotifierState
 from hamail.core.model.state import Phase, Trigger
@@ -189,3 +190,25 @@ def test_a_fault_that_only_its_node_sees_is_reported(night):
 def test_mail_servers_send_first_unless_they_have_failed():
     assert candidate_senders(status(node="n3")) == ["n1", "n2", "n3"]
     assert candidate_senders(status({"n1": OFF}, node="n2"), failing=["n2"]) == ["n3", "n2"]
+
+
+@pytest.mark.parametrize("state", ["checking", "doubt"])
+def test_an_outage_of_clients_ends_only_when_they_are_found_to_be_served(night, state):
+    shut_out = make_alert("clients-not-served", "mail", "nobody can log in", node="n2")
+    assert night.kinds(10, shut_out) == ["alert"]
+    night.move()
+    (moved,) = night.run(30, base=status(group={"clients": ClientView(state=state)}))
+    assert moved.takeovers and not moved.resolved
+    served = status(group={"clients": ClientView(state="served")})
+    assert [n.resolved for n in night.run(10, base=served)] == [(shut_out,)]
+
+
+@pytest.mark.parametrize("name", ["spare-flawed", "spare-differs", "spare-ports-closed", "standby-unfit"])
+@pytest.mark.parametrize(("lost", "active"), [("n2", "n1"), ("n1", "n2")], ids=["the spare fails", "it takes over"])
+def test_the_fault_of_a_spare_is_not_over_because_no_spare_is_left(night, name, lost, active):
+    fault = make_alert(name, "mail", "n2 is unfit", node="n2", nodes="n2")
+    assert night.kinds(70, fault) == ["alert"]
+    night.coordinator = "n3"
+    told = night.run(100, NO_STANDBY, base=status({lost: OFF}, {"owner": active}), nodes=(active, "n3"))
+    assert [(n.alerts, n.resolved) for n in told] == [((NO_STANDBY,), ())]
+    assert [set(n.resolved) for n in night.run(100)] == [{fault, NO_STANDBY}]
