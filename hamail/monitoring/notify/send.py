@@ -125,7 +125,7 @@ def run_command(channel: CommandChannel, notification: Notification | None, secr
     try:
         done = _run_program(channel, notification.for_programs(), secret)
     except programs.TimedOut as error:
-        raise SendError(error.reason, SendFailureKind.RECEIVER) from None
+        raise SendError(error.reason, SendFailureKind.RECEIVER, unconfirmed=True) from None
     except programs.ProgramError as error:
         why = f"{program}: its interpreter is missing" if isinstance(error, programs.NotInstalled) else error.reason
         raise SendError(f"{why}; check its first line (#!)", SendFailureKind.RECEIVER) from None

@@ -215,6 +215,19 @@ def test_a_program_that_fails_is_tried_again_later(tmp_path, monkeypatch, script
     screen(result.error)
 
 
+def test_a_program_that_runs_out_of_time_may_have_sent_the_message(tmp_path, monkeypatch):
+    monkeypatch.setattr(c, "COMMAND_FOLDER", str(tmp_path))
+    monkeypatch.setattr(notify_send, "trusted_executable", lambda path: None)
+    monkeypatch.setattr(notify_send, "COMMAND_TIMEOUT_S", 0.05)
+    program = tmp_path / "sms"
+    program.write_text("#!/bin/sh\nexec sleep 600\n")
+    program.chmod(0o755)
+    result = notify.send_or_check(
+        SendOrder(channel=c.CommandChannel(name="x", program=str(program)), notification=NOTE), {}
+    )
+    assert (result.sent, result.unconfirmed) == (False, True)
+
+
 def test_the_check_of_a_channel_finds_a_sender_that_can_never_send(mail, relay):
     assert "hamail@a.test." in mail(None, sender="hamail@a.test.").error and not relay.got
 
