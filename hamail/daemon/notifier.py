@@ -224,7 +224,7 @@ class Notifier:
             errors[status.node] = self._sender.results.get(channel)
             awaited = [name for through, name in pending if through == channel]
             found = [
-                n
+                compose.mark_delayed(n) if ledger.is_outdated(self.ledger, n, status.at_ms) else n
                 for n in ledger.due_notifications(self.ledger, channel, status.at_ms, works="" in errors.values())
                 if n.id not in awaited
                 and len(awaited) < PENDING_MAX * (2 if ledger.is_urgent(n) else 1)

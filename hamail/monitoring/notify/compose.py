@@ -139,6 +139,12 @@ def without_details(notification: Notification) -> Notification:
     return replace(notification, text=text, takeovers=(), alerts=(), resolved=())
 
 
+def mark_delayed(notification: Notification) -> Notification:
+    """Keep a late notification from being read as the latest news."""
+    notice = "This message was delayed, and there are newer ones. For the present state: hamailctl status"
+    return replace(notification, title=f"{notification.title} (delayed)", text=f"{notice}\n\n{notification.text}")
+
+
 def shorten_alert(alert: Alert) -> Alert:
     """Shorten the alert's description and advice to one line each, because they may quote long or multi-line text."""
     return replace(alert, text=to_single_line(alert.text), next_step=to_single_line(alert.next_step), causes=())

@@ -22,6 +22,7 @@ VERSION_MAX = 1 << 62
 # The pause after a slow or unconfirmed delivery has failed, by the number of unconfirmed deliveries so far. The last
 # attempt also waits until the channel works, so that a receiver that hangs for hours loses no message.
 REPEAT_PAUSES_MS = (30_000, 30_000, 600_000, 0)
+LATE_MS = 10_000  # A notification normally leaves within this time.
 
 
 def alert_key(alert: Alert) -> str:
@@ -70,6 +71,12 @@ def due_notifications(ledger: NotificationLedger, channel: ChannelName, at_ms: i
         return abs(at_ms - last_ms) >= pause_ms and (works or bool(later))
 
     return sorted(filter(is_due, waiting_notifications(ledger, channel)), key=lambda n: not is_urgent(n))
+
+
+def is_outdated(ledger: NotificationLedger, notification: Notification, at_ms: int) -> bool:
+    """True if the notification is late and there is a newer one, which may arrive first."""
+    version = ledger.outbox[notification.id].version
+    return at_ms - notification.at_ms > LATE_MS and any(entry.version > version for entry in ledger.outbox.values())
 
 
 def is_urgent(notification: Notification) -> bool:

@@ -22,6 +22,7 @@ from hamail.core.model.notifications import (
     SendOrder,
     SendResult,
 )
+from hamail.core.model.state import Severity
 from hamail.daemon import notifier
 from hamail.monitoring.notify import compose, ledger
 from tests.unit.daemon.world import NODES, World
@@ -205,3 +206,18 @@ async def test_no_node_sends_during_the_pause_that_the_receiver_asked_for(world:
     monkeypatch.setattr(notifier, "_now_ms", lambda now_ms=notifier._now_ms: now_ms() + 3_000_000)
     await polled(world, lambda: not backlog(world))
     assert channel.tried[:3] == ["a", "B", "a"]
+
+
+async def test_an_all_clear_that_arrives_after_a_newer_alarm_is_marked(world: World, channel: Channel):
+    witness = world.daemons["n3"]
+    status, alert = witness.backend.status(), make_alert("service-slow", "mail", "logins are slow", node="n1", where="")
+    earlier = replace(status, at_ms=status.at_ms - 60_000)
+    over = compose.build_notification("over", earlier, resolved=[alert])
+    again = compose.build_notification("again", earlier, new=[replace(alert, severity=Severity.CRITICAL)])
+    outbox = {
+        n.id: OutboxEntry(version=v, at_ms=0, notification=n, waiting=("chat",)) for v, n in enumerate((over, again))
+    }
+    witness.notifications.ledger = NotificationLedger(outbox=outbox)
+    await polled(world, lambda: len(channel.sent) == 2)
+    assert [name for _, name in channel.sent] == ["again", "over"] and channel.texts["again"] == again.text
+    assert channel.texts["over"] != over.text and channel.texts["over"].endswith(over.text)
