@@ -224,6 +224,9 @@ def _failover_caveat(group: GroupView, able: tuple[str, ...]) -> str:
         return f", but some mail would be hidden on {' and '.join(unlinked)}"
     if group.clients is not None and all(c.node in group.clients.access.closed for c in rated):
         return ", but a firewall would shut out clients there"
+    match group.clients and group.clients.stays:
+        case Reason("clients.followed", {"source": source}) if able == (source,):
+            return ", but did not serve clients either"
     if all(c.flaws for c in rated):
         return ", but would not serve all users"
     if all(c.flaws or c.differences for c in rated):

@@ -4,6 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.core.model.alerts import KINDS, Alert, make_alert
+from hamail.core.model.client_access import ClientView
+from hamail.core.model.reason import reason
 from hamail.core.model.state import Phase, Severity
 from hamail.monitoring.notify import compose
 from hamail.monitoring.status_summary import summarize
@@ -58,6 +60,15 @@ def test_the_present_state_is_the_headline_of_the_status(seen):
     (headline,) = summarize(seen).headlines
     assert headline.level != "good"
     assert headline.text in compose.build_test_notification("1", seen, "chat", "n2").text
+
+
+def test_a_spare_from_which_the_fault_has_followed_is_not_offered_without_a_caveat():
+    def now(stays):
+        return summarize(status(group={"clients": ClientView(state="not served", stays=stays)})).headlines[0].text
+
+    plain = now(reason("clients.shared"))
+    assert now(reason("clients.followed", group="mail", source="n2")).startswith(f"{plain}, ")
+    assert now(reason("clients.followed", group="mail", source="n4")) == plain
 
 
 def test_a_dead_node_in_maintenance(screen):
