@@ -122,7 +122,7 @@ def show_help(ctx: click.Context, words: tuple[str, ...], show_all: bool) -> Non
     ctx.meta["all_commands"] = show_all
     for word in words:
         if not isinstance(ctx.command, click.Group):
-            ctx.fail(f"No such command '{word}'.")
+            break  # The remaining words are arguments, as in `maintenance status`.
         name, command, _ = ctx.command.resolve_command(ctx, [word])
         assert command is not None
         ctx = click.Context(command, info_name=name, parent=ctx)

@@ -29,6 +29,7 @@ def test_help_begins_with_status_and_cuts_no_line_short(run):
     assert listed(everything) == list(main.SUMMARIES) and "...\n" not in everything.partition("\n")[2]
     assert run("help", columns=80)[1] == out
     assert run("help", "config", "edit")[1] == run("config", "edit", "--help")[1]
+    assert run("help", "maintenance", "status") == run("maintenance", "status", "--help")
     assert run("help", "config", "nosuch")[0] == 2
 
 
