@@ -3,6 +3,7 @@
 # To export the metrics, install prometheus-node-exporter on every node, and run
 #   systemctl enable --now hamail-metrics.timer
 # A sample is up to 30 s old when it is scraped, so each `for` covers at least two samples and two scrapes of 15 s.
+# If two clusters have the same name, give the targets of each their own `cluster` label, or the rules treat them as one.
 #
 # The first two rules forward the alerts that `hamailctl status` shows. The others detect problems that a single node
 # cannot report, or that only show over time. `severity` is "page" or "ticket".
