@@ -224,5 +224,13 @@ def environment_variable(process: Process, name: str) -> str:
     return next((entry.partition("=")[2] for entry in entries if entry.startswith(f"{name}=")), "")
 
 
+def command_line(process: Process) -> list[str]:
+    """Return the program's name and its arguments. The list is empty while the process begins or ends."""
+    try:
+        return read_proc_text(PROC / str(process.pid) / "cmdline").split("\0")[:-1]
+    except OSError:
+        return []
+
+
 def boottime_s() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)

@@ -57,6 +57,14 @@ def test_the_outage_is_named_with_the_error_from_the_journal(
     world.until(lambda: not world.unhealthy(), TOLD_S, "it is over")
 
 
+def test_postfix_status_is_not_taken_for_a_second_postfix(world: World) -> None:
+    """That command runs the program `master` for a moment."""
+    monitors = f"for _ in $(seq 60); do {DEEP.replace('LEVEL=10', 'LEVEL=0')} || failed=1; done"
+    script = f"while :; do postfix status; done >/dev/null 2>&1 &\n{monitors}; kill $!; exit ${{failed:-0}}"
+    world.nodes[world.active].run(script, timeout_s=TOLD_S)
+    assert not [event for event in world.events() if event["kind"] == "restart"]
+
+
 def test_a_table_that_was_not_compiled_reaches_the_status(world: World) -> None:
     table = "/etc/postfix/moved"
     stale = f"touch {table}; postmap {table}; touch -d @1 {table}.db; touch -d @9 {table}"

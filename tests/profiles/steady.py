@@ -180,6 +180,11 @@ class Chores:
             time.sleep(apart_s if index else 0)
             run(self.lab, node, command)
 
+    def monitor(self, _number: int) -> None:
+        """Ask as a monitoring system does. Some of these commands start the services' own programs for a moment."""
+        for name in MAIL_NODES:
+            self.lab.nodes[name].run("postfix status; mailq; dovecot --version; doveadm who", check=False)
+
     def rebuild_tables(self) -> None:
         table = "/etc/postfix/vmailbox"
         postmap = f"if [ -e {table} ]; then postmap {table}; fi"
@@ -274,7 +279,8 @@ class Steady:
         self.say(f"The set-up is over. The steady phase begins at {time.strftime('%T')} and lasts {minutes:g} min.")
         since, before = time.time(), cpu_seconds(self.lab)
         began_s = self.failures.began_s = self.remarks.began_s = time.monotonic()
-        with self.repeating(status=(self.look, POLL_S), history=(self.read_history, HISTORY_S)):
+        watchers = {"status": (self.look, POLL_S), "history": (self.read_history, HISTORY_S)}
+        with self.repeating(**watchers, monitoring=(self.chores.monitor, STRANGER_S)):
             mails, logins = (self.load.send, pause_s), (self.load.read, pause_s)
             with self.repeating(mails=mails, logins=logins, strangers=(self.load.be_refused, STRANGER_S)):
                 self.do_chores(began_s, minutes * 60)

@@ -60,6 +60,7 @@ from hamail.system.mounts import mount_of
 from hamail.system.processes import (
     Process,
     boottime_s,
+    command_line,
     environment_variable,
     running_programs_below,
     send_signal,
@@ -253,7 +254,15 @@ def find_processes(settings: PostfixSettings) -> list[Process]:
         )
         if working_directory(process).removesuffix(" (deleted)") in folders
         or os.path.normpath(environment_variable(process, "MAIL_CONFIG")) == settings.config
+        if not is_lock_test(process)
     ]
+
+
+def is_lock_test(process: Process) -> bool:
+    """True for `master -t`, with which commands such as `postfix status` and `postfix reload` ask if Postfix runs."""
+    if Path(process.exe()).name not in ("master", ""):
+        return False
+    return "-t" in (words := command_line(process)) or not words
 
 
 def find_masters(settings: PostfixSettings) -> list[Process]:

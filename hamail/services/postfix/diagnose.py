@@ -40,7 +40,7 @@ from hamail.services.postfix.settings import (
     read_table_types,
     read_trusted_networks,
 )
-from hamail.system.processes import PROC, Process, boottime_s, read_proc_text
+from hamail.system.processes import Process, boottime_s, command_line
 from hamail.system.timed_probe import ANSWER_BYTES, run_with_deadline
 
 PROBE_TIMEOUT_S = 3.0
@@ -161,9 +161,7 @@ def _service_and_program(process: Process) -> tuple[str, str]:
 
     The service's name is on the command line, after -n, only if it differs from the program's name.
     """
-    try:
-        argv = read_proc_text(PROC / str(process.pid) / "cmdline").split("\0")
-    except OSError:
+    if not (argv := command_line(process)):
         return "", ""
     program = Path(argv[0]).name
     return argv[argv.index("-n") + 1] if "-n" in argv[:-1] else program, program

@@ -32,6 +32,18 @@ def test_a_child_that_was_just_forked_is_no_master(tmp_path: Path, monkeypatch: 
         started.wait()
 
 
+@pytest.mark.parametrize(("option", "counts"), [("-t", False), ("-u", True)])
+def test_the_lock_test_of_postfix_status_is_no_master(tmp_path: Path, option: str, counts: bool) -> None:
+    program = shutil.copy(shutil.which("bash") or "/bin/bash", tmp_path / "master")
+    postfix = load("postfix")
+    settings = postfix.PostfixSettings(str(tmp_path), "", str(tmp_path), "postfix", "all", config="/etc/none")
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([program, option, "-c", "echo; read"], cwd=tmp_path, **pipes) as started:
+        started.stdout.readline()
+        found = [[p.pid for p in search(settings)] for search in (postfix.find_masters, postfix.find_processes)]
+    assert found == [[started.pid] * counts] * 2
+
+
 def test_a_stop_reports_the_wait_that_its_timeout_allowed(monkeypatch: pytest.MonkeyPatch) -> None:
     postfix, call = load("postfix"), Mock(remaining_s=lambda reserve_s: 2.5)
     for name in ("mail_agent_helpers", "find_masters", "find_processes", "send_signal", "wait_gone", "SERVER"):
