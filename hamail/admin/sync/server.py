@@ -12,6 +12,7 @@ import time
 import zlib
 from contextlib import suppress
 from datetime import UTC, datetime
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Literal
 
@@ -26,6 +27,7 @@ from hamail.admin.sync.trial import Service
 from hamail.api.client import ControlClient
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.node_report import floating_addresses
+from hamail.services.base.mail_agent_helpers import is_local_host
 from hamail.services.dovecot import settings as dovecot
 from hamail.services.mail import shared_files
 from hamail.services.postfix import settings as postfix
@@ -222,6 +224,7 @@ class Server:
             if stat.S_ISREG(entry.mode) and stat.S_ISREG(present.mode):
                 content = shared_files.with_own_settings(Path(path), entry.content, present.content, keep)
                 entry = replace(entry, content=content)
+            self._refuse_foreign_addresses(Path(path), entry.content, present.content)
             versions[path] = replace(versions[path], digest=digest(path, entry))
             new[path] = entry
         if not (new or request.compile):
@@ -239,6 +242,18 @@ class Server:
         for expired in sorted(set(BACKUPS.glob("sync-*")) - {Path(backup)})[: 1 - BACKUPS_KEPT] if backup else ():
             shutil.rmtree(expired, ignore_errors=True)
         return Answer(installed=True, backup=backup, error=self._reload(request.groups, new))
+
+    def _refuse_foreign_addresses(self, path: Path, new: bytes, old: bytes) -> None:
+        """Raise SetupError if a service would have to use an address that only the other server has."""
+        floating = {ip_address(one) for group in self.state.spec.groups.values() for one in floating_addresses(group)}
+        added = shared_files.bound_addresses(path, new) - shared_files.bound_addresses(path, old)
+        for setting, address in sorted(added):
+            with suppress(ValueError):  # The test of the new files judges what is no address at all.
+                if ip_address(address) not in floating and not is_local_host(address):
+                    raise SetupError(
+                        f"{setting} in {path} names {address}, which is not an address of {self.name}. "
+                        "Add that setting there by hand, with the server's own address"
+                    )
 
     def _test(self, services: list[Service], new: Entries) -> Entries:
         """Return the files that are compiled from the new ones. Raises SetupError if the new files fail the test."""

@@ -60,6 +60,7 @@ FILTERS: dict[str, tuple[str, ...]] = {
 # Each node has its own value of these settings, or none. `hamailctl system-mail` sets the second one.
 OWN_SETTINGS = ("myhostname", "alternate_config_directories")
 # Matches a setting that names an address other than loopback. Each node may have its own address there.
+_ADDRESS = re.compile(rb"(?<![\w.:])((?!0\.)\d+\.\d+\.\d+\.\d+|[0-9a-fA-F]{4}:[0-9a-fA-F:]+)")
 _OWN_ADDRESS = re.compile(
     rb"(inet_interfaces|proxy_interfaces|smtp_bind_address6?|listen)\s*=[^#]*?(?<![\w.:])"
     rb"((?!127\.|0\.)\d+\.\d+\.\d+\.\d+|[0-9a-fA-F]{4}:)"
@@ -288,3 +289,10 @@ def with_own_settings(path: Path, new: bytes, old: bytes, keep: Sequence[str]) -
     named = {entry[1] for entry in _ENTRY.finditer(new)}
     rest = b"".join(line for name, line in own.items() if name.decode() in keep and name not in named)
     return _ENTRY.sub(merged, new) + (b"\n" + rest if rest else b"")
+
+
+def bound_addresses(path: Path, content: bytes) -> set[tuple[str, str]]:
+    """Return (setting, address) for each IP address at which this file makes a service listen or send."""
+    entries = _ENTRY.finditer(_COMMENT.sub(b"", content + b"\n") if _has_settings(path, content) else b"")
+    binding = (entry for entry in entries if _OWN_ADDRESS.match(entry[0]) and entry[1] != b"proxy_interfaces")
+    return {(entry[1].decode(), found.decode()) for entry in binding for found in _ADDRESS.findall(entry[2])}

@@ -270,3 +270,23 @@ def test_a_renamed_server_s_key_is_trusted_only_under_its_new_name(tmp_path, mon
         peers.trust(machine, peers.CARD.search(f"hamail-sync:{node}:mx:{key * 34}:{key * 34}"), automatic=False)
     lines = (tmp_path / "authorized_keys").read_text().splitlines()
     assert [line.rpartition(":")[2] for line in lines] == ["other", "new"]
+
+
+@pytest.mark.parametrize(
+    ("line", "copied"),
+    [
+        ("smtp_bind_address = 192.0.2.11", False),
+        ("inet_interfaces = 127.0.0.1,\n  [2001:db8::11]", False),
+        ("smtp_bind_address = 192.0.2.100", True),
+        ("proxy_interfaces = 192.0.2.11", True),
+        ("# smtp_bind_address = 192.0.2.11", True),
+    ],
+)
+def test_a_server_never_gets_another_server_s_own_address(cluster, line, copied):
+    address = ResourceSpec(name="vip", agent="hamail:vip", parameters={"address": "192.0.2.100/24"})
+    group = cluster.groups["a"]
+    cluster.groups["a"] = msgspec.structs.replace(group, resources=(*group.resources, address))
+    before = cluster.read("a/main.cf")[0]
+    cluster.write("n1", "a/main.cf", changed := f"{before}biff = no\n{line}\n")
+    assert cluster.sync() == (0 if copied else 1)
+    assert cluster.read("a/main.cf")[1:] == [changed if copied else before] * 2
