@@ -232,7 +232,9 @@ def archive_parts(client: ControlClient, since: str, etc: Path = ETC) -> Iterato
 def diagnostic_commands(since: str) -> dict[str, tuple[str, ...]]:
     units = tuple(word for unit in UNITS for word in ("-u", unit))
     mail = tuple(word for unit in MAIL_UNITS for word in ("-u", unit))
-    journal = ("journalctl", "--no-pager", "-o", "short-iso-precise", "--since", since, "-n", str(LOG_LINES))
+    # Without --reverse, Debian 12 would print the oldest lines after `since`, and leave out the newest.
+    journal: tuple[str, ...] = ("journalctl", "--no-pager", "--reverse", "-o", "short-iso-precise")
+    journal += ("--since", since, "-n", str(LOG_LINES))
     return {
         "logs/hamail.txt": (*journal, *units),
         "logs/mail.txt": (*journal, *mail),

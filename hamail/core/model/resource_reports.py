@@ -124,7 +124,7 @@ class SpareFlaw(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def describe_flaws(flaws: tuple[SpareFlaw, ...]) -> str:
-    return "; ".join(flaw.text for flaw in flaws)
+    return "; ".join(dict.fromkeys(flaw.text for flaw in flaws))
 
 
 class DiskTest(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -169,9 +169,14 @@ def _service_and_program(process: Process) -> tuple[str, str]:
 
 def journal_warnings(unit: str) -> list[str]:
     """Return the latest warnings in the journal of a unit, the newest last."""
-    command = ("journalctl", "--no-pager", "-q", "-o", "cat", "-n", str(LOG_LINES), "-p", "warning")
-    scope = ("--since", f"@{time.time() - LOG_WINDOW_S:.3f}", "-u", unit)
-    return mail_agent_helpers.log_lines(*command, *scope) if unit else []
+    command = _journal_command(unit, time.time() - LOG_WINDOW_S, LOG_LINES, "warning", "cat")
+    return mail_agent_helpers.log_lines(*command)[::-1] if unit else []
+
+
+def _journal_command(unit: str, since: float, count: int, priority: str, style: str) -> list[str]:
+    """The lines come newest first. Without --reverse, Debian 12 would print the oldest lines after `since`."""
+    scope = ("-u", unit, "-p", priority, "--since", f"@{since:.3f}", "-n", str(count))
+    return ["journalctl", "--no-pager", "-q", "--reverse", "-o", style, *scope]
 
 
 def recent_warnings(instance: RunningPostfix, since_s: float) -> list[str]:
@@ -185,10 +190,9 @@ def recent_log(instance: RunningPostfix, since_s: float, priority: str = "info")
     now, path = time.time(), configured_instance(instance.folder).value("maillog_file")
     since = now - min(since_s, boottime_s() - started_s)
     if not path or path.startswith("/dev/"):
-        command = ("journalctl", "-q", "-o", "short-unix", "-n", str(JOURNAL_LINES), "-p", priority)
-        scope = ("-u", instance.unit, "--since", f"@{since:.3f}")
-        text = run([*command, *scope], LOG_TIMEOUT_S).stdout if instance.unit else ""
-        return [(float(moment), line) for moment, line in re.findall(r"(?m)^([\d.]+) .*?\]: (.*)", text)]
+        command = _journal_command(instance.unit, since, JOURNAL_LINES, priority, "short-unix")
+        text = run(command, LOG_TIMEOUT_S).stdout if instance.unit else ""
+        return [(float(moment), line) for moment, line in re.findall(r"(?m)^([\d.]+) .*?\]: (.*)", text)][::-1]
     seconds = range(int(since), int(now + LOG_TIMEOUT_S) + 1)
     stamps = {time.strftime("%b %d %H:%M:%S", time.localtime(second)): second for second in seconds}
 
