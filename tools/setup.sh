@@ -23,6 +23,7 @@ arping:iputils-arping
 ping:iputils-ping
 pgrep:procps
 curl:curl
+restic:restic
 openssl:openssl
 /etc/services:netbase
 nft:nftables

@@ -53,6 +53,9 @@ SECTIONS = {
         "incident": ("commands.incident:incident", "Keep the record of an incident."),
         "report": ("commands.report_and_runbook:report", "Collect an archive for troubleshooting."),
     },
+    "Backups and jobs": {
+        "backup": ("commands.backup:backup", "Set up, make, list and test backups."),
+    },
     "Check and practise": {
         "doctor": ("commands.doctor:doctor", "Find what would go wrong later, and say how to fix it."),
         "test": ("commands.mailtest:tests", "Test whether mail is delivered."),
@@ -64,7 +67,6 @@ SECTIONS = {
     "Monitoring and records": {
         "notify": ("commands.monitoring:notify", "Test the notifications, and see whether they work."),
         "readings": ("commands.monitoring:readings", "Show disk space, queue, load and other readings."),
-        "backup": ("commands.monitoring:backup", "Report backups to hamail."),
         "metrics": ("commands.monitoring:metrics", "Print the state of the cluster for Prometheus."),
         "availability": (
             "commands.availability:availability",

@@ -148,12 +148,7 @@ def _replace_file(app: App, file: Path, text: str) -> None:
         write_atomically(RealDisk(), file, text.encode(), mode=0o644, durable=False)
 
 
-@click.group(epilog=format_examples("hamailctl backup done"))
-def backup() -> None:
-    """hamail makes no backups, but it raises an alert when the last one is too old."""
-
-
-@backup.command(
+@click.command(
     short_help="Report that a backup has succeeded.",
     epilog=format_examples("hamailctl backup done", 'hamailctl backup done --reason "nightly, to the NAS"'),
 )

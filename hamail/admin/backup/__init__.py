@@ -1,0 +1,1 @@
+"""Makes, tests and restores backups, with restic and doveadm."""

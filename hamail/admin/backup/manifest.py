@@ -1,0 +1,47 @@
+"""The layout of a backup, and the manifest that describes its contents.
+
+Each mount point has a folder FOLDER, which only root can enter. Its subfolder TREE mirrors that file system. The first
+mount point's FOLDER also has the manifest, cluster.toml and the database dumps. A backup holds these folders under
+their real paths, together with /etc and some other files.
+"""
+
+from pathlib import Path
+
+from msgspec import Struct
+
+FOLDER, TREE, MANIFEST, CONFIGURATION, DUMPS = ".hamail-backup", "tree", "manifest.json", "cluster.toml", "databases"
+
+
+class User(Struct, frozen=True, kw_only=True):
+    """What Dovecot needs to read a user's mail without the user database."""
+
+    uid: int
+    gid: int
+    home: str
+    paths: list[str]  # The real paths of the user's mail, indexes and Sieve scripts.
+    settings: dict[str, str] = {}  # The Dovecot settings that locate the mail, without variables or symbolic links.
+
+
+class Dump(Struct, frozen=True, kw_only=True):
+    resource: str
+    agent: str
+    file: str  # The file's name in DUMPS.
+    sha256: str
+
+
+class Manifest(Struct, kw_only=True):
+    edition: int = 1
+    cluster: str
+    group: str
+    mounts: list[str]
+    users: dict[str, User] = {}
+    dumps: list[Dump] = []
+    queues: list[str] = []  # The real paths of Postfix's queues. Only their deferred and held mail is in the tree.
+    files: list[str] = []  # What was backed up from the node's own disk, such as /etc.
+    restless: list[str] = []  # The users whose mail changed without a pause, so that their copy may lack a mail.
+    problems: list[str] = []  # The parts that have failed. A backup with problems is not good.
+
+    def in_tree(self, path: str | Path) -> Path | None:
+        """Return the path in the backup of a real path on the storage, or None if it lies elsewhere."""
+        mount = max((mount for mount in self.mounts if Path(path).is_relative_to(mount)), key=len, default=None)
+        return Path(mount, FOLDER, TREE, Path(path).relative_to(mount)) if mount else None

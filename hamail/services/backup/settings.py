@@ -1,0 +1,110 @@
+"""The parameters of hamail:backup, the name of its secret, and the record that its runs keep on the mail disk."""
+
+import shlex
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from hamail.ocf.parameters import PREFIX, Kind, Parameter, absolute_path, parse
+from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.text.durations import BadDuration, parse_duration
+
+AGENT_NAME = "hamail:backup"
+FIRST = "backup"  # The name of the resource for the first repository.
+SECRETS = Path("/etc/hamail/secrets")
+RECORDS = ".hamail-jobs"  # The folder on the mail disk in which jobs and backups record their runs.
+TIERS = {"hourly": 48, "daily": 30, "monthly": 12, "yearly": 0}
+
+
+def interval_problem(text: str) -> str:
+    try:
+        return "" if parse_duration(text) >= 1000 else "must be at least 1s"
+    except BadDuration as error:
+        return f"must be a duration ({error})"
+
+
+def _paths_problem(text: str) -> str:
+    try:
+        return next(filter(None, map(absolute_path, shlex.split(text))), "")
+    except ValueError:
+        return "has a quotation mark that is not closed"
+
+
+PARAMETERS = (
+    Parameter(name="every", short="Time between backups", default="1h", check=interval_problem),
+    *(
+        Parameter(name=tier, short=f"Number of {tier} backups to keep", kind=Kind.INTEGER, default=str(n), minimum=0)
+        for tier, n in TIERS.items()
+    ),
+    Parameter(
+        name="expire",
+        short="Remove old backups",
+        long="Set this to false for an append-only repository, from which another machine removes the old backups.",
+        kind=Kind.BOOLEAN,
+        default="true",
+    ),
+    Parameter(
+        name="also",
+        short="More paths to back up",
+        long="Absolute paths, separated by spaces. Put a path that contains a space in quotation marks.",
+        check=_paths_problem,
+    ),
+)
+
+
+class Policy(Struct, frozen=True, kw_only=True):
+    every_s: float
+    tiers: dict[str, int]
+    expire: bool
+    also: list[str]
+
+
+def read_policy(parameters: Mapping[str, str]) -> Policy:
+    """Raises BadParameter."""
+    values = parse(PARAMETERS, {PREFIX + name: value for name, value in parameters.items()})
+    return Policy(
+        every_s=parse_duration(str(values["every"])) / 1000,
+        tiers={tier: int(values[tier]) for tier in TIERS},
+        expire=bool(values["expire"]),
+        also=shlex.split(str(values["also"])),
+    )
+
+
+def secret_file(resource: str) -> Path:
+    """Return the file with the repository's address and password. cluster.toml cannot point to any other file."""
+    return SECRETS / (resource if resource.startswith(FIRST) else f"{FIRST}-{resource}")
+
+
+class BackupRecord(Struct, kw_only=True):
+    """What is known about one repository. Times are Unix times, and 0 means never."""
+
+    good_at: float = 0  # When the newest good backup began.
+    kept: int = 0  # The number of good backups.
+    oldest_at: float = 0
+    expired_at: float = 0
+    pruned_at: float = 0
+    tested_at: float = 0  # When the last restore test ended, whether or not it passed.
+    test_error: str = ""
+    tests_passed: int = 0  # This chooses the users and the part of the repository for the next test.
+    test_users: int = 0
+    test_mails: int = 0
+    restore_s: float = 0  # How long a full restore would take, estimated from the last test or drill.
+
+
+def _record_file(mount: Path, resource: str) -> Path:
+    return mount / RECORDS / f"{resource}.backup.json"
+
+
+def load_record(mount: Path, resource: str) -> BackupRecord:
+    """`mount` is the first of the group's mount points in alphabetical order."""
+    with suppress(FileNotFoundError, ValueError):
+        return msgspec.json.decode(_record_file(mount, resource).read_bytes(), type=BackupRecord)
+    return BackupRecord()
+
+
+def save_record(mount: Path, resource: str, record: BackupRecord) -> None:
+    (mount / RECORDS).mkdir(0o700, exist_ok=True)
+    write_atomically(RealDisk(), _record_file(mount, resource), msgspec.json.encode(record))
