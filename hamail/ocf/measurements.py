@@ -44,8 +44,8 @@ def file_for_hamaild(call: Call, kind: str, *topic: str) -> Path | None:
     return unit_inhibit.FOLDER / name if group and resource and "/" not in name else None
 
 
-def write_readings(call: Call, topic: str, values: Values, pause_s: float = 0) -> None:
-    """Write readings for hamaild. `pause_s` is the time until the next measurement."""
+def write_readings(call: Call, topic: str, values: Values, pause_s: float = 0, **more: object) -> None:
+    """Write readings for hamaild. `pause_s` is the time until the next measurement, and `more` has further fields."""
     if (path := file_for_hamaild(call, "reading", topic)) is None:
         return
     interval = call.meta("interval")
@@ -57,6 +57,7 @@ def write_readings(call: Call, topic: str, values: Values, pause_s: float = 0) -
         "due_s": due_s,
         "until_s": due_s + pause_s + VALID_S + (2 * int(interval) / 1000 if interval.isdecimal() else 0),
         "readings": values,
+        **more,
     }
     write_for_hamaild(path, content)
 

@@ -1,0 +1,38 @@
+"""Lets the monitors of jobs and backups pass on to hamaild what their records contain.
+
+They pass on times instead of ages, so that a backup keeps growing older on every node when the monitors stop.
+"""
+
+from hamail.ocf.agent import Call
+from hamail.ocf.measurements import write_readings
+from hamail.services.backup.settings import BackupRecord, Policy
+
+ERROR_CHARACTERS_MAX = 400
+
+
+def _one_line(error: str) -> str:
+    return "".join(c if c.isprintable() else "?" for c in " ".join(error.split())[:ERROR_CHARACTERS_MAX])
+
+
+def report_job(call: Call, error: str, since: float) -> None:
+    """Report why the job has been failing since the Unix time `since`. An empty `error` means that it is not."""
+    write_readings(
+        call, "job", [], failure={"error": _one_line(error), "since_ms": round(since * 1000) if error else 0}
+    )
+
+
+def report_backup(call: Call, policy: Policy, record: BackupRecord, expected_since: float) -> None:
+    """Report the state of a repository. `expected_since` is the Unix time at which its backups were set up."""
+    facts = {
+        "every_ms": round(policy.every_s * 1000),
+        "expected_ms": round(expected_since * 1000),
+        "good_ms": round(record.good_at * 1000),
+        "kept": record.kept,
+        "oldest_ms": round(record.oldest_at * 1000),
+        "tested_ms": round(record.tested_at * 1000),
+        "test_error": _one_line(record.test_error),
+        "test_users": record.test_users,
+        "test_mails": record.test_mails,
+        "restore_ms": round(record.restore_s * 1000),
+    }
+    write_readings(call, "backup", [], backup=facts)
