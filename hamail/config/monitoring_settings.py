@@ -176,6 +176,8 @@ def read_objectives(root: TomlSection) -> Objectives:
         rto_ms=section.optional_duration_ms("rto", "100ms", "1h"),
         rpo=_read_rpo(section),
         availability=_read_availability(section),
+        backup_age_ms=section.optional_duration_ms("backup_age", "1s", "365d") or UNSET,
+        restore_time_ms=section.optional_duration_ms("restore_time", "1s", "30d") or UNSET,
     )
     section.report_unknown_keys()
     return found

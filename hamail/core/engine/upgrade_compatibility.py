@@ -101,7 +101,8 @@ def edition_needed_by(command: c.AnyCommand) -> int:
 
 def _needs_edition_2(spec: ClusterSpec) -> bool:
     """True if the configuration uses a setting that hamail 0.2.0 would ignore."""
-    return any(device.kind for device in spec.fencing.values())
+    for_backups = spec.objectives.backup_age_ms or spec.objectives.restore_time_ms
+    return bool(for_backups) or any(device.kind for device in spec.fencing.values())
 
 
 def _needs_edition_1(spec: ClusterSpec) -> bool:

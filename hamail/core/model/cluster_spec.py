@@ -318,6 +318,10 @@ class Objectives(Struct, frozen=True, kw_only=True):
     rto_ms: int | None = None  # The longest outage that one failure may cause.
     rpo: int = 0  # The number of acknowledged mails that may be lost.
     availability: str = ""  # A percentage as it was written, such as "99.999".
+    # The greatest acceptable age of a group's last good backup, and the longest acceptable time for a full restore. An
+    # UNSET value is left out of messages, because hamail 0.1.0 refuses these fields.
+    backup_age_ms: int | UnsetType = UNSET
+    restore_time_ms: int | UnsetType = UNSET
 
 
 class ClusterSpec(Struct, frozen=True, kw_only=True):
