@@ -10,6 +10,7 @@ from pathlib import Path
 from msgspec import Struct
 
 FOLDER, TREE, MANIFEST, CONFIGURATION, DUMPS = ".hamail-backup", "tree", "manifest.json", "cluster.toml", "databases"
+EDITION = 1  # This grows when an older hamail could no longer restore a backup.
 
 
 class User(Struct, frozen=True, kw_only=True):
@@ -30,7 +31,7 @@ class Dump(Struct, frozen=True, kw_only=True):
 
 
 class Manifest(Struct, kw_only=True):
-    edition: int = 1
+    edition: int = EDITION
     cluster: str
     group: str
     mounts: list[str]

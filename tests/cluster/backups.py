@@ -1,0 +1,120 @@
+"""A lab pair with restic, and a server for repositories on the lab's client, which outlives the nodes.
+
+    with pair() as backups:
+        backups.set_up()
+        backups.ctl("backup run")
+
+HAMAIL_RESTIC names a restic program that replaces the one of the nodes' Debian release.
+"""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from tests.cluster.conftest import NAME, SAY, missing
+from tests.lab.cluster import MAIL_NODES
+from tests.lab.image import SOURCE
+from tests.lab.lab import Lab, Missing
+from tests.lab.node import Node
+
+PORT = 8000
+PASSWORD = "the lab's password"
+COMMAND_S = 180
+
+
+class RestServer:
+    """Serves any number of repositories from `folder`. See `tests/lab/rest_server.py` for the faults."""
+
+    def __init__(self, lab: Lab, folder: Path) -> None:
+        self.lab, self.folder = lab, folder
+
+    def address(self, name: str = "backup") -> str:
+        return f"rest:http://{self.lab.addresses.v4('client')}:{PORT}/{name}/"
+
+    def secret(self, name: str = "backup") -> str:
+        return f'RESTIC_REPOSITORY={self.address(name)}\nRESTIC_PASSWORD="{PASSWORD}"\n'
+
+    def set_mode(self, mode: str = "") -> None:
+        (self.folder / "busy").unlink(missing_ok=True)
+        (self.folder / "mode").write_text(mode)
+
+    def is_delaying(self) -> bool:
+        return (self.folder / "busy").exists()
+
+
+@contextmanager
+def serving(lab: Lab, folder: Path) -> Iterator[RestServer]:
+    """Serve repositories to a running lab. After a new `lab.up`, serve the same folder again."""
+    words = [sys.executable, "-m", "tests.lab.rest_server", str(folder), lab.addresses.v4("client"), str(PORT)]
+    with subprocess.Popen(lab.enter("client", words), cwd=SOURCE, stdout=subprocess.PIPE) as server:
+        try:
+            assert server.stdout.readline(), "the server for repositories did not start"
+            yield RestServer(lab, folder)
+        finally:
+            server.kill()
+
+
+class Backups:
+    def __init__(self, lab: Lab, server: RestServer) -> None:
+        self.lab, self.server = lab, server
+
+    @property
+    def active(self) -> Node:
+        return self.lab.nodes[self.lab.active()]
+
+    @property
+    def spare(self) -> Node:
+        return self.lab.nodes["n2" if self.lab.active() == "n1" else "n1"]
+
+    def ctl(self, words: str, code: int | None = 0, node: Node | None = None) -> subprocess.CompletedProcess[str]:
+        """Run hamailctl, by default on the active node, and check its exit code unless `code` is None."""
+        done = (node or self.active).run(f"hamailctl {words}", check=False, timeout_s=COMMAND_S)
+        assert code in (None, done.returncode), f"hamailctl {words}: {done.returncode}\n{done.stdout}{done.stderr}"
+        return done
+
+    def ctl_json(self, words: str, code: int | None = 0, node: Node | None = None) -> dict[str, Any]:
+        return json.loads(self.ctl(f"{words} --json", code, node).stdout)
+
+    def restic(self, words: str, resource: str = "backup") -> str:
+        return self.active.run(f"set -a; . /etc/hamail/secrets/{resource}; restic {words}").stdout
+
+    def set_up(self, parameters: str = "", resource: str = "backup") -> None:
+        """Do by hand what `backup setup` does. `parameters` is TOML, such as 'every = "10s"'."""
+        for name in MAIL_NODES:
+            write = f"umask 077; cat >/etc/hamail/secrets/{resource}"
+            self.lab.nodes[name].run(write, input=self.server.secret(resource))
+        self.restic("init", resource)
+        source = self.ctl("config show").stdout + f'\n[groups.mail.resources.{resource}]\nagent = "hamail:backup"\n'
+        self.apply(f'{source}after = ["storage"]\nparameters = {{ {parameters} }}\n')
+
+    def apply(self, source: str) -> None:
+        self.active.run("cat >/root/new.toml", input=source)
+        self.ctl("config apply /root/new.toml --yes")
+
+    def record(self, resource: str = "backup") -> dict[str, Any]:
+        """Return the repository's record on the mail disk, or {} if there is none yet."""
+        return json.loads(self.active.run(f"cat /srv/mail/.hamail-jobs/{resource}.backup.json", False).stdout or "{}")
+
+
+@contextmanager
+def pair(name: str = f"{NAME[:7]}b", packages: Sequence[str] = (), **options: Any) -> Iterator[Backups]:
+    """Yield a healthy pair without backups. `options` go to `Lab.up`."""
+    lab = Lab(name, **SAY)
+    try:
+        lab.up(packages=("restic", *packages), **options)
+        for node in MAIL_NODES if "HAMAIL_RESTIC" in os.environ else ():
+            shutil.copy(os.environ["HAMAIL_RESTIC"], lab.nodes[node].root / "usr/bin/restic")
+        lab.wait_healthy()
+        with tempfile.TemporaryDirectory() as folder, serving(lab, Path(folder)) as server:
+            yield Backups(lab, server)
+    except Missing as error:
+        missing(error)
+    finally:
+        lab.down()
