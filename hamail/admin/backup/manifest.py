@@ -28,6 +28,13 @@ class Dump(Struct, frozen=True, kw_only=True):
     agent: str
     file: str  # The file's name in DUMPS.
     sha256: str
+    parameters: dict[str, str] = {}  # They select the server, as in its resource.
+    # "replicated" by hamail, on the "storage" under another agent, or on each "node" for itself.
+    place: str = "replicated"
+
+    @property
+    def kind(self) -> str:
+        return self.agent.rpartition(":")[2]
 
 
 class Manifest(Struct, kw_only=True):

@@ -1,0 +1,146 @@
+"""Turns a PostgreSQL or MariaDB server into an SQL script, and runs such a script. Errors are HamailError or OSError.
+
+A script leaves out hamail's own accounts, and is replicated like any other change. It locks the other accounts until
+its last lines. So after an interrupted load, Postfix defers mail instead of rejecting it for users that are missing.
+"""
+
+import os
+import re
+import select
+import subprocess
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import IO, Any
+
+from hamail.services.mariadb import client as mariadb
+from hamail.services.mariadb.settings import OPTION_FILE, paths_from
+from hamail.services.mariadb.setup import BUILT_IN_DATABASES
+from hamail.services.postgresql.server import find_server
+from hamail.services.postgresql.settings import AGENT_ROLE, COPY_ROLE, select_cluster
+from hamail.system.errors import SetupError
+from hamail.system.programs import CLEAN_ENVIRONMENT
+
+SILENCE_S = 600  # A dump that prints nothing for this long has failed, for example because it waits for a lock.
+QUERY_S = 30
+CHUNK_BYTES, TAIL_BYTES = 1 << 20, 500
+
+
+def _output(
+    words: Sequence[str], options: Mapping[str, Any], end: bytes = b"", script: IO[bytes] | None = None
+) -> Iterator[bytes]:
+    """Yield a program's output. It must succeed, and print `end` in its last lines. `script` is its input."""
+    name, tail = Path(words[0]).name, b""
+    with (
+        os.fdopen(os.memfd_create("errors"), "w+b") as errors,
+        subprocess.Popen(
+            words, stdin=script or subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors, cwd="/", **options
+        ) as child,
+    ):
+        assert child.stdout
+        try:
+            while select.select([child.stdout], [], [], None if script else SILENCE_S)[0]:
+                if not (part := os.read(child.stdout.fileno(), CHUNK_BYTES)):
+                    break
+                tail = (tail + part)[-TAIL_BYTES:]
+                yield part
+            else:
+                raise SetupError(f"{name} has printed nothing for {SILENCE_S} s")
+            if child.wait():
+                errors.seek(0)
+                raise SetupError(f"{name}: {' '.join(errors.read().decode(errors='replace').split())[-400:]}")
+        finally:
+            child.kill()
+    if end not in tail:
+        raise SetupError(f"the output of {name} is cut short")
+
+
+class Postgresql:
+    def __init__(self, parameters: Mapping[str, str]) -> None:
+        cluster = select_cluster(parameters.get("cluster", ""))
+        if cluster is None or (running := find_server(cluster)) is None:
+            raise SetupError(f"{cluster or 'PostgreSQL ' + parameters.get('cluster', '')} does not run on this machine")
+        self._cluster, self.folder, self.is_replicated = cluster, cluster.data, cluster.is_prepared
+        host, _, port = running.socket.rpartition("/.s.PGSQL.")
+        self._environment = {**CLEAN_ENVIRONMENT, "HOME": "/", "PGHOST": host, "PGPORT": port}
+        self._environment["PGOPTIONS"] = "-c statement_timeout=0 -c client_min_messages=warning"
+
+    def _run(
+        self, program: str, *words: str, database: str = "postgres", script: IO[bytes] | None = None
+    ) -> Iterator[bytes]:
+        (user, group), environment = self._cluster.owner, self._environment | {"PGDATABASE": database}
+        options = {"user": user, "group": group, "extra_groups": [], "env": environment}
+        end = b"" if program == "psql" else b"dump complete"
+        return _output([self._cluster.program(program), "--no-password", *words], options, end, script)
+
+    def script(self) -> Iterator[bytes]:
+        if self.is_replicated and not self._cluster.in_production:
+            raise SetupError(f"{self._cluster} is not the primary on this node")
+        roles = b"".join(self._run("pg_dumpall", "--roles-only", "--encoding=UTF8"))
+        roles = re.sub(rf"(?m)^.*(ROLE|TO) ({AGENT_ROLE}|{COPY_ROLE})[ ;].*\n".encode(), b"", roles)
+        creation = rb"DO $hamail$ BEGIN \g<0> EXCEPTION WHEN duplicate_object THEN END $hamail$;"
+        roles = re.sub(rb"(?m)^CREATE ROLE .*;$", creation, roles)
+        yield re.sub(rb"(?m)^(ALTER ROLE .* WITH NOSUPERUSER .*?) LOGIN ", rb"\1 NOLOGIN ", roles)
+        query = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate AND datname <> 'postgres'"
+        for name in b"".join(self._run("psql", "-XAt0", "-c", f"{query} ORDER BY 1")).split(b"\0")[:-1]:
+            yield b'DROP DATABASE IF EXISTS "%s" WITH (FORCE);\n' % name.replace(b'"', b'""')
+            yield from self._run("pg_dump", "--create", database=os.fsdecode(name))
+            yield b"\\connect postgres\n"
+        # This database is never dropped, because the agent is connected to it. Its catalogue has hamail's grants.
+        yield from self._run("pg_dump", "--clean", "--if-exists", "--exclude-schema=pg_catalog")
+        yield roles
+
+    def load(self, file: Path) -> None:
+        with file.open("rb") as script:
+            list(self._run("psql", "-Xq", "--set=ON_ERROR_STOP=1", script=script))
+
+
+class Mariadb:
+    OWN_ACCOUNTS = re.compile(
+        rf"(root|mysql|mariadb\.sys|debian-sys-maint|{mariadb.AGENT_USER})@localhost|{mariadb.PEER_USER_PREFIX}.*@%"
+    )
+    # A grant outlives the table, column or routine that it is for, but cannot be given again without it.
+    GRANT = "BEGIN NOT ATOMIC DECLARE CONTINUE HANDLER FOR 1146, 1054, 1305 BEGIN END; {}; END"
+
+    def __init__(self, parameters: Mapping[str, str]) -> None:
+        paths = paths_from(parameters)
+        self._socket, self.folder, self.is_replicated = paths.socket, paths.datadir.resolve(), OPTION_FILE.exists()
+
+    def _run(self, program: str, *words: str, script: IO[bytes] | None = None) -> Iterator[bytes]:
+        with mariadb.Session(self._socket, QUERY_S) as session:
+            if self.is_replicated and not session.is_writable():
+                raise SetupError("MariaDB is not the primary on this node")
+        password = {"MYSQL_PWD": mariadb.PASSWORD_FILE.read_text()} if session.user == mariadb.AGENT_USER else {}
+        login = ["--no-defaults", f"--socket={self._socket}", f"--user={session.user}", "--max-allowed-packet=1G"]
+        end = b"" if script else b"-- Dump completed"
+        return _output([program, *login, *words], {"env": CLEAN_ENVIRONMENT | password}, end, script)
+
+    def script(self) -> Iterator[bytes]:
+        locks, accounts, grants = ["SET NAMES utf8mb4"], ["SET NAMES utf8mb4"], list[str]()
+        with mariadb.Session(self._socket, QUERY_S) as session:
+            names = {row["Database"] for row in session.query("SHOW DATABASES")} - BUILT_IN_DATABASES
+            for row in session.query("SELECT User, Host, is_role FROM mysql.user ORDER BY 1, 2"):
+                if self.OWN_ACCOUNTS.fullmatch(f"{row['User']}@{row['Host']}"):
+                    continue
+                account = mariadb.quoted(row["User"])
+                if row["is_role"] != "Y":
+                    account += f"@{mariadb.quoted(row['Host'])}"
+                    (creation,) = session.first_row(f"SHOW CREATE USER {account}").values()
+                    accounts.append(creation.replace("CREATE", "CREATE OR REPLACE", 1))
+                    locks.append(f"ALTER USER IF EXISTS {account} ACCOUNT LOCK")
+                elif row["User"] != "PUBLIC":
+                    accounts.append(f"CREATE OR REPLACE ROLE {account}")
+                shown = session.query(f"SHOW GRANTS FOR {account}")
+                grants += [self.GRANT.format(grant) for line in shown for grant in line.values()]
+        yield "".join(f"{statement};\n" for statement in locks).encode()
+        if names := {name for name in names if not name.startswith("#mysql50#")}:  # Those are stray folders.
+            options = ("--single-transaction", "--routines", "--events", "--hex-blob", "--add-drop-database")
+            yield from self._run("mariadb-dump", *options, "--databases", "--", *sorted(names))
+        yield ("DELIMITER ;;\n" + "".join(f"{statement};;\n" for statement in (*accounts, *grants))).encode()
+
+    def load(self, file: Path) -> None:
+        with file.open("rb") as script:
+            list(self._run("mariadb", "--binary-mode", "--comments", script=script))
+
+
+def server(kind: str, parameters: Mapping[str, str]) -> Postgresql | Mariadb:
+    return Postgresql(parameters) if kind == "postgresql" else Mariadb(parameters)
