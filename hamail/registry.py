@@ -12,6 +12,7 @@ class Role(Enum):
     MAIL = auto()  # A mail server has its own area in doctor, and starts after the databases.
     DATABASE = auto()  # A database is always replicated, and init can set it up.
     MIRROR = auto()  # A mirrored disk is always replicated.
+    JOB = auto()  # A job runs on a schedule. It serves no client, and never moves its group or keeps it from starting.
     OTHER = auto()
 
 
@@ -46,6 +47,8 @@ SERVICES = (
     Service("filesystem", "File system", Role.OTHER, 120, 60),
     Service("vip", "Floating address", Role.OTHER, 20, 20),
     Service("systemd", "systemd unit", Role.OTHER, 100, 100),
+    Service("job", "Job", Role.JOB, 5, 5),
+    Service("backup", "Backup", Role.JOB, 5, 5),
 )
 
 BY_NAME = {service.name: service for service in SERVICES}
@@ -54,4 +57,5 @@ MAIL_SERVERS = {service.name: service for service in SERVICES if service.role is
 MAIL_AGENTS = tuple(service.agent for service in MAIL_SERVERS.values())
 DATABASES = {service.name: service for service in SERVICES if service.role is Role.DATABASE}
 REPLICATED_AGENTS = tuple(service.agent for service in SERVICES if service.role in (Role.DATABASE, Role.MIRROR))
+JOB_AGENTS = tuple(service.agent for service in SERVICES if service.role is Role.JOB)
 ACCOUNTS = tuple(account for service in SERVICES for account in service.accounts)

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from msgspec import UNSET
 
+from hamail import registry
 from hamail.config import group_settings, monitoring_settings, rules
 from hamail.config.problem import ConfigError, KeyLineIndex, Problem, ProblemCollector
 from hamail.config.toml_reader import FILE_BYTES_MAX, TomlSection, parse_with_reader, read_file, read_watchdog_timeout_s
@@ -174,7 +175,7 @@ def _read_resource(name: ResourceName, section: TomlSection) -> ResourceSpec:
         monitor_timeout_ms=section.optional_duration_ms("monitor_timeout", "100ms", "1h"),
         start_timeout_ms=section.optional_duration_ms("start_timeout", "100ms", "1h"),
         stop_timeout_ms=section.optional_duration_ms("stop_timeout", "100ms", "1h"),
-        critical=section.boolean("critical", True),
+        critical=section.boolean("critical", agent not in registry.JOB_AGENTS),
         network_check=section.one_of("network_check", ("on", "off"), "on") == "on",
         replicated=group_settings.read_replication(section, agent) or UNSET,
     )

@@ -112,7 +112,8 @@ class Policy:
     def _refuse_mount_or_unit(self, spec: ResourceSpec) -> str:
         mount, unit = mount_of(spec), spec.parameters.get("unit", "")
         refused = self._refuse_mount(mount.device, mount.directory) if mount is not None else ""
-        if refused or not is_hamail_agent(spec.agent) or not unit or unit in _UNIT_KEYWORDS:
+        keyword = unit in _UNIT_KEYWORDS and short_agent_name(spec.agent) != "hamail:job"
+        if refused or not is_hamail_agent(spec.agent) or not unit or keyword:
             return refused
         return self._refuse_unit(unit)
 

@@ -151,8 +151,10 @@ class SpareChecks:
     async def _test_group(self, group: GroupSpec, *, here: bool) -> tuple[SpareFault | SpareFlaw, ...]:
         """Test each resource of a group. `here` means that the group runs on this node, so its storage is mounted."""
         lacking_storage = frozenset[ResourceName]() if here else dependent_on_storage(group.resources)
-        found = []
+        found, proposed = [], self._request is not None and self._request.proposed
         for spec in group.resources:
+            if resource_kind(spec) is ResourceKind.JOB and not proposed:
+                continue  # A fault would hold up a move, although the group can run without its jobs.
             blind = spec.name in lacking_storage and (
                 resource_kind(spec) is ResourceKind.STORAGE or not is_hamail_agent(spec.agent)
             )

@@ -35,6 +35,7 @@ RULES_FOR_NEW = (
     fencing.check_off_reports_are_reliable,
     fencing.check_loss_limits,
     groups.check_drbd_devices,
+    groups.check_jobs,
     cluster.check_size_limits,
     cluster.check_curly_quotes,
     group_settings.check_time_zones,

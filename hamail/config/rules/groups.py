@@ -100,6 +100,27 @@ def check_no_shared_devices(spec: ClusterSpec, problems: ProblemCollector) -> No
                     problems.add((*here, "parameters", key), f"{value} is also the {key} of {other}")
 
 
+def check_jobs(spec: ClusterSpec, problems: ProblemCollector) -> None:
+    """Refuse a job that has no schedule or no place for its record, or that could hold up its group."""
+    everything = [resource for group in spec.groups.values() for resource in group.resources]
+    units = [resource.parameters.get("unit", "").removesuffix(".service") for resource in everything]
+    for name, group in sorted(spec.groups.items()):
+        for job in (resource for resource in group.resources if resource.agent in registry.JOB_AGENTS):
+            path = ("groups", name, "resources", job.name)
+            if job.critical:
+                problems.add((*path, "critical"), "a job never moves its group: remove `critical`")
+            if not any(other.agent.lower().endswith(":filesystem") for other in group.resources):
+                problems.add(path, f"a job records its runs on its group's file system, and {name} has none")
+            for other in resource_order.direct_dependents(group.resources, job.name):
+                problems.add((*path[:-1], other.name, "after"), f"{job.name} is a job, and nothing can wait for a job")
+            if job.agent != "hamail:job":
+                continue
+            if bool(job.parameters.get("at")) == bool(job.parameters.get("every")):
+                problems.add((*path, "parameters"), 'needs either `at`, such as "03:30", or `every`, such as "1h"')
+            if (unit := job.parameters.get("unit", "").removesuffix(".service")) and units.count(unit) > 1:
+                problems.add((*path, "parameters", "unit"), f"another resource uses {unit} too")
+
+
 DRBD = "hamail:drbd"
 _DRBD_DEVICE = re.compile(r"/dev/drbd[0-9]+")
 TWO_NODE_AGENTS = tuple(service.agent for service in registry.SERVICES if service.single_copy_only)

@@ -60,7 +60,12 @@ EMERGENCY_RETRY_MS = 500
 EMERGENCY_TRIES_MAX = 120
 # The phases of an emergency stop, in order. Each pair is the kind of resource to stop, and the share of the time left
 # until the hard deadline that the phase may use.
-EMERGENCY_PHASES = ((ResourceKind.ADDRESS, 0.2), (ResourceKind.SERVICE, 0.5), (ResourceKind.STORAGE, 0.8))
+EMERGENCY_PHASES = (
+    (ResourceKind.ADDRESS, 0.2),
+    (ResourceKind.JOB, 0.1),
+    (ResourceKind.SERVICE, 0.5),
+    (ResourceKind.STORAGE, 0.8),
+)
 ABORT_SHARE = 0.8
 _STAMPS = {
     ResourceKind.STORAGE: Milestone.STORAGE,
@@ -260,8 +265,8 @@ class RunningGroup:
         """Return why the resource is not up, or None if it is up or the group does not need it."""
         resources = self.resources
         if resources.states[name] is ResourceState.UP:
-            stamp = _STAMPS[resources.kinds[name]]
-            self._stamps[stamp] = max(self._run.wall_ms, self._stamps.get(stamp, 0))
+            if stamp := _STAMPS.get(resources.kinds[name]):
+                self._stamps[stamp] = max(self._run.wall_ms, self._stamps.get(stamp, 0))
             resources.report_up(name, result.took_ms)
             return None
         if result.ok:
@@ -335,7 +340,7 @@ class RunningGroup:
     async def _run_emergency_stop(self, hard_ns: int) -> None:
         """Stop the group in an emergency, retrying until done.
 
-        Addresses go first, so that no new mail is acknowledged. Services follow, then storage.
+        Addresses go first, so that no new mail is acknowledged. Jobs and services follow, then storage.
         """
         began_ns, parts = self._run.now_ns, effective_kinds(self.spec.resources)
         self.state = "stopping"

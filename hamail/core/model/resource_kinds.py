@@ -1,4 +1,4 @@
-"""Classifies resources as addresses, storage or services, and chooses the interface for a floating address."""
+"""Classifies resources as addresses, storage, services or jobs, and chooses the interface for a floating address."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from enum import StrEnum
 from ipaddress import IPv4Interface, IPv6Interface
 from typing import TYPE_CHECKING, TypeAlias
 
+from hamail import registry
 from hamail.core.model.base import ResourceName
 
 if TYPE_CHECKING:  # Import for type checks only, so that the agent server need not load the configuration's types.
@@ -22,9 +23,12 @@ class ResourceKind(StrEnum):
     ADDRESS = "address"
     STORAGE = "storage"
     SERVICE = "service"
+    JOB = "job"
 
 
 def resource_kind(spec: ResourceSpec) -> ResourceKind:
+    if spec.agent in registry.JOB_AGENTS:
+        return ResourceKind.JOB
     kind = spec.agent.rpartition(":")[2].lower()
     if kind in _ADDRESS_TYPES:
         return ResourceKind.ADDRESS
@@ -50,7 +54,7 @@ def effective_kinds(resources: tuple[ResourceSpec, ...]) -> dict[ResourceName, R
 def essential_resources(resources: tuple[ResourceSpec, ...]) -> set[ResourceName]:
     """Return the names of the critical storage and address resources, without which the whole group is unusable."""
     parts = effective_kinds(resources)
-    return {r.name for r in resources if r.critical and parts[r.name] is not ResourceKind.SERVICE}
+    return {r.name for r in resources if r.critical and parts[r.name] in (ResourceKind.STORAGE, ResourceKind.ADDRESS)}
 
 
 def service_resources(resources: tuple[ResourceSpec, ...]) -> set[ResourceName]:

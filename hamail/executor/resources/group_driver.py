@@ -12,9 +12,10 @@ from hamail import registry
 from hamail.core.executor import effects as fx
 from hamail.core.executor.events import AddressesVanished, Observation, ResourceState
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
-from hamail.core.model.resource_kinds import ResourceKind
+from hamail.core.model.resource_kinds import ResourceKind, resource_kind
 from hamail.core.model.resource_reports import CopyInstructions
 from hamail.executor.resources.addresses_and_mounts import is_hamail_agent, mount_of
+from hamail.executor.resources.job import JobResource
 from hamail.executor.resources.promotable import PromotableResource
 from hamail.executor.resources.resource import Resource, ResourceTools, failure_of, shows_running
 from hamail.executor.runner.agents import INSTALLED, NOT_RUNNING, AgentContext, AgentError, Severity
@@ -43,6 +44,7 @@ class GroupDriver:
         self._report = report
         self._copies = copies or {}
         self._agents: dict[str, tuple[Path, Metadata]] = {}  # The path and meta-data of each validated agent.
+        self._refused_jobs: dict[str, str] = {}  # Why a job cannot be used on this node, by its name.
 
     async def perform(self, action: fx.GroupAction[Any]) -> object:
         match action:
@@ -84,6 +86,8 @@ class GroupDriver:
             resource.state = ResourceState.UP
         if effect.after_ms is None:
             resource.end_monitoring()
+            if isinstance(resource, JobResource):  # Maintenance begins, during which no job may run.
+                resource.interrupt()
         else:
             resource.begin_monitoring(effect.after_ms)
 
@@ -141,12 +145,16 @@ class GroupDriver:
         )
 
     async def _validate_agents(self, specs: Iterable[ResourceSpec]) -> str:
-        try:
-            for spec in specs:
+        for spec in specs:
+            try:
                 metadata = await self._tools.agents.check(spec)
                 self._agents[spec.agent] = (self._tools.agents.locate(spec.agent), metadata)
-        except AgentError as error:
-            return str(error)
+                self._refused_jobs.pop(spec.name, None)
+            except AgentError as error:
+                if resource_kind(spec) is not ResourceKind.JOB:
+                    return str(error)
+                self._refused_jobs[spec.name] = str(error)
+                self._agents.setdefault(spec.agent, (Path(), _NO_METADATA))
         return ""
 
     async def _load(self) -> str:
@@ -170,8 +178,12 @@ class GroupDriver:
             resource.close()
 
     def _make_resource(self, spec: ResourceSpec, path: Path, metadata: Metadata) -> Resource:
-        kind = Resource if spec.replication is None else PromotableResource
         context = replace(self._context, copy=self._copies.get(spec.name))
+        if resource_kind(spec) is ResourceKind.JOB:
+            job = JobResource(spec, path, metadata, context, self._tools, partial(self._report, spec.name))
+            job.refusal = self._refused_jobs.get(spec.name, "")
+            return job
+        kind = Resource if spec.replication is None else PromotableResource
         return kind(spec, path, metadata, context, self._tools, partial(self._report, spec.name))
 
     async def _find_active(self) -> list[str]:

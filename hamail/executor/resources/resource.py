@@ -51,6 +51,7 @@ from hamail.executor.runner.process_sets import ProcessSet, ProcessSets, cgroup_
 from hamail.ocf.codes import LONG_ACTIONS
 from hamail.ocf.parameters import FALSE_WORDS
 from hamail.services.filesystem.claim_file import Claim
+from hamail.services.job import units as job_units
 from hamail.system.tasks import Supervisor
 
 
@@ -137,6 +138,7 @@ TERM_GRACE_MS = 500  # The time between SIGTERM and SIGKILL for processes that a
 VERIFY_WAIT_MS = 1_000  # How long the kernel may take to release processes, mounts and addresses after a stop.
 FORCED_GRACE_MS = 50
 PREPARE_TIMEOUT_MS = 2_000
+JOB_EXIT_S = 0.2  # How long an unmount waits for killed jobs to exit.
 ADOPT_S = 10.0  # A service restarted outside hamail must pass its monitor within this time.
 # How much longer than its wait for a network link (the setting `detection`) the address agent's action may take.
 LINK_RESERVE_MS = 3_000
@@ -264,6 +266,8 @@ class Resource:
             began_s = time.monotonic()
             limit_ms = self.timeout_ms("stop") if budget_ms is None else min(budget_ms, self.timeout_ms("stop"))
             grace_ms = GRACE_MS if budget_ms is None else FORCED_GRACE_MS
+            if self._mount is not None:
+                await self._kill_jobs()
             result = await self._run("stop", limit_ms, grace_ms=grace_ms)
             self._record_result(result)
             await self._kill_leftovers(TERM_GRACE_MS if budget_ms is None else 0)
@@ -279,6 +283,12 @@ class Resource:
             self._forget_processes()
             self.state = ResourceState.DOWN
             return []
+
+    async def _kill_jobs(self) -> None:
+        """Kill the group's jobs, and the backups and restores that were started by hand, so that none holds a mount."""
+        until_s = time.monotonic() + JOB_EXIT_S
+        while job_units.kill(self._context.group) and time.monotonic() < until_s:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
 
     async def is_gone(self) -> bool:
         """Wait for any running action, then return whether the resource is definitely not active here."""

@@ -1,0 +1,1 @@
+"""Jobs, which run on a schedule on the active node, once per cluster."""

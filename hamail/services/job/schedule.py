@@ -1,0 +1,118 @@
+"""Decides when a job is due, and keeps the record of its runs on the mail disk, where it moves with the group."""
+
+import os
+import re
+import time
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from hamail.ocf import commands
+from hamail.ocf.codes import Code, Failure
+from hamail.services.backup.settings import RECORDS
+from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.open_files import open_descriptor
+from hamail.system.text.times import utc_offset_s
+
+DAY_S = 86_400
+_WITH_ZONE = re.compile(r"(.*?)(?: +(UTC|[A-Z][A-Za-z_]+/[A-Za-z][\w/+-]*))?")
+
+
+class Record(Struct, kw_only=True):
+    """What is known about a job's runs. Times are Unix times, and 0 means never."""
+
+    added_at: float = 0
+    began_at: float = 0  # When the last run began that has come to an end, whether or not it succeeded.
+    ended_at: float = 0
+    error: str = ""
+    failing_since: float = 0
+    attempts: int = 0  # The runs that have begun since then. All but a running one were interrupted.
+    at: str = ""  # The calendar expression from which `next_clock` was computed.
+    next_clock: float = 0  # What the wall clock will show when the next run is due. See `wall_clock`.
+
+    def finish(self, began_at: float, now: float, error: str) -> None:
+        self.began_at, self.ended_at, self.error, self.attempts = began_at, now, error, 0
+        self.failing_since = (self.failing_since or now) if error else 0
+
+
+class Job(Struct, frozen=True, kw_only=True):
+    """A job runs either `unit` or `command`, and either `at` certain times or `every_s` seconds."""
+
+    group: str
+    name: str
+    mounts: list[str]  # These are sorted. The first holds the record.
+    unit: str = ""
+    command: list[str] = []
+    at: str = ""
+    every_s: float = 0
+    retry_s: float = 0  # If this is set, a failed run is repeated after this time instead of at the next regular time.
+    limit_s: float = DAY_S
+
+    @property
+    def file(self) -> Path:
+        return Path(self.mounts[0], RECORDS, f"{self.name}.job.json")
+
+
+def _split_zone(at: str) -> tuple[str, str]:
+    found = _WITH_ZONE.fullmatch(at.strip())
+    assert found is not None
+    return found[1], found[2] or ""
+
+
+def wall_clock(at: str, now: float) -> float:
+    """Return the date and time that a clock in the schedule's zone shows, in seconds since it showed 1970.
+
+    Schedules count in this time. So the run for 03:30 of a certain day happens once, even if daylight saving time skips
+    or repeats that hour, or if the group moves to a server in another zone.
+    """
+    zone = _split_zone(at)[1]
+    time.tzset()  # The machine's zone may have changed since the agent server started.
+    offset_s = utc_offset_s(zone, int(now * 1000)) if zone else time.localtime(now).tm_gmtoff
+    if offset_s is None:
+        raise Failure(Code.CONFIGURED, f"the time zone {zone!r} is not known: check its spelling, or install tzdata")
+    return now + offset_s
+
+
+def next_clock(at: str, now: float) -> float:
+    """Return the first wall-clock time after `now` that matches the calendar expression. Raises Failure."""
+    base = f"--base-time=@{wall_clock(at, now):.0f}"
+    done = commands.run(["env", "TZ=UTC", "systemd-analyze", "calendar", base, "--", f"{_split_zone(at)[0]} UTC"], 5)
+    if not (found := re.search(r"Next elapse: \w+ (\S+ \S+) UTC", done.stdout)):
+        raise Failure(Code.CONFIGURED, f'at = "{at}" names no time in the future; write it as "03:30" or "Sun 03:30"')
+    return datetime.fromisoformat(found[1]).replace(tzinfo=UTC).timestamp()
+
+
+def needs_plan(job: Job, record: Record, now: float) -> bool:
+    """True if `next_clock` is unknown, or was computed while the clock was far ahead."""
+    return bool(job.at) and (record.at != job.at or max(record.added_at, record.began_at) > now + DAY_S)
+
+
+def is_due(job: Job, record: Record, now: float, up_since: float) -> bool:
+    """`up_since` is when the resource started on this node. A move or a restart gives a failed job another try."""
+    if record.attempts or (record.error and record.ended_at < up_since <= now):
+        return True
+    if record.error and job.retry_s and abs(now - record.ended_at) >= job.retry_s:
+        return True
+    if job.at:
+        return not needs_plan(job, record, now) and wall_clock(job.at, now) >= record.next_clock
+    return abs(now - record.began_at) >= job.every_s  # The last run lies in the future if the clock was set back.
+
+
+def load(file: Path) -> Record | None:
+    with suppress(FileNotFoundError, ValueError):
+        return msgspec.json.decode(file.read_bytes(), type=Record)
+    return None
+
+
+def save(job: Job, record: Record) -> None:
+    """Write the record to the mail disk. Raises OSError. The mail's owner may own the mount, so no link is followed."""
+    job.file.parent.mkdir(0o700, exist_ok=True)
+    with open_descriptor(str(job.file.parent), os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW) as folder:
+        os.fchown(folder, 0, 0)
+        os.fchmod(folder, 0o700)
+        file = Path(f"/proc/self/fd/{folder}", job.file.name)
+        file.with_name(f"{file.name}.new").unlink(missing_ok=True)
+        write_atomically(RealDisk(), file, msgspec.json.encode(record))

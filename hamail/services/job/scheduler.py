@@ -1,0 +1,167 @@
+"""The actions that hamail:job and hamail:backup share. None of them waits for a job, or fails because of one.
+
+The recurring monitor launches the runner when a run is due. It runs only on the active node and not during
+maintenance, so no timer is needed. While the resource is up, a copy of the job's record is kept in /run. An idle
+monitor reads only that copy, and a full mail disk cannot make a job run again and again.
+"""
+
+import os
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+
+from hamail.ocf import commands, saved_state, systemd_units
+from hamail.ocf.agent import Call
+from hamail.ocf.codes import Code, Failure
+from hamail.services.job import schedule, units
+from hamail.services.job.schedule import Job, Record
+from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.mounts import mounted_at
+from hamail.system.processes import boottime_s
+from hamail.system.text.durations import format_duration
+from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
+
+SETTLE_MONITORS, SETTLE_S_MAX = 3, 60  # After a start, jobs wait for this many monitor intervals, or for this time.
+ATTEMPTS_MAX = 3  # A job that is interrupted this often in a row has failed. It may be what brings the node down.
+READ_S, KILL_S = 2.0, 0.3
+LOW_PRIORITY = ("Nice=10", "IOSchedulingClass=best-effort", "IOSchedulingPriority=7", "OOMScoreAdjust=500")
+T = TypeVar("T")
+
+
+def job_of(call: Call, **what: Any) -> Job:
+    mounts = sorted(map(os.path.normpath, call.meta("hamail_mounts").splitlines()))
+    return Job(
+        group=call.meta("hamail_group"), name=call.environ.get("OCF_RESOURCE_INSTANCE", ""), mounts=mounts, **what
+    )
+
+
+def note(job: Job, topic: str) -> str:
+    return f"job:{job.group}:{job.name}:{topic}"
+
+
+def note_file(job: Job, topic: str) -> Path:
+    return saved_state.note_path(note(job, topic))
+
+
+def remember(job: Job, record: Record) -> None:
+    write_atomically(RealDisk(), note_file(job, "record"), msgspec.json.encode(record), durable=False)
+
+
+def up_since(job: Job) -> float:
+    """Return the Unix time at which the resource started on this node."""
+    return time.time() - boottime_s() + (saved_state.read_note_time_s(note(job, "up")) or 0)
+
+
+def start(call: Call) -> None:
+    saved_state.delete_note(note(job_of(call), "record"))
+    saved_state.write_note(note(job_of(call), "up"))
+
+
+def stop(call: Call) -> None:
+    job = job_of(call)
+    for topic in ("up", "record"):  # A runner that is only just starting exits if these notes are missing.
+        saved_state.delete_note(note(job, topic))
+    _end_run(job)
+
+
+def _end_run(job: Job) -> None:
+    if not units.kill(job.group, job.name):
+        return
+    with suppress(Failure, OSError):  # This cancels the start of a unit that is still waiting for another one.
+        systemd_units.systemctl(["stop", "--no-block", units.slice_name(job.group, job.name)], KILL_S)
+    end_s = boottime_s() + KILL_S
+    while units.kill(job.group, job.name) and boottime_s() < end_s:
+        time.sleep(0.005)
+
+
+def probe(call: Call) -> Code | None:
+    job = job_of(call)
+    return None if note_file(job, "up").exists() or units.processes(job.group, job.name) else Code.NOT_RUNNING
+
+
+def require_storage(job: Job) -> None:
+    if not job.mounts:
+        raise Failure(Code.CONFIGURED, "a job needs a file system in its group, on which it records its runs")
+    for mount in job.mounts:
+        if mounted_at(os.path.realpath(mount)) is None:
+            raise Failure(Code.GENERIC, f"the storage is not mounted at {mount}")
+
+
+def read_from_storage(job: Job, read: Callable[[], T], kind: type[T]) -> T:
+    """Call `read` in a child process, because the storage may hang. Raises Failure."""
+
+    def work() -> str:
+        require_storage(job)
+        return msgspec.json.encode(read()).decode()
+
+    if saved_state.find_background(note(job, "reader")):
+        raise Failure(Code.GENERIC, "its record cannot be read: the storage does not answer")
+    try:
+        return msgspec.json.decode(run_with_deadline(work, READ_S), type=kind)
+    except (ProbeFailed, ProbeHung) as error:
+        if isinstance(error, ProbeHung) and error.child is not None:
+            saved_state.write_note(note(job, "reader"), f"{error.child.pid} {error.child.start_ticks}")
+        raise Failure(Code.GENERIC, f"its record cannot be read: {error}") from None
+
+
+def advance(call: Call, job: Job, done_at: float = 0) -> Record:
+    """Launch or end a run if it is time, and return the record. `done_at` is when a good run by hand last began."""
+    running, now = bool(units.processes(job.group, job.name)), time.time()
+    record = schedule.load(note_file(job, "record"))
+    try:
+        if record is None:
+            record = read_from_storage(job, lambda: schedule.load(job.file) or Record(added_at=now), Record)
+            remember(job, record)
+        if record.ended_at < done_at <= now and not running:
+            record.finish(done_at, done_at, "")
+            remember(job, record)
+        if running:
+            _end_if_overdue(job, record, now)
+        elif now - up_since(job) >= min(SETTLE_S_MAX, SETTLE_MONITORS * int(call.meta("interval") or 0) / 1000):
+            _launch_if_due(job, record, now)
+    except (Failure, OSError) as error:
+        record = record or Record(added_at=up_since(job))
+        record.error, record.failing_since = str(error), record.failing_since or now
+    return record
+
+
+def _end_if_overdue(job: Job, record: Record, now: float) -> None:
+    took_s = boottime_s() - (saved_state.read_note_time_s(note(job, "launched")) or boottime_s())
+    if record.attempts and took_s > job.limit_s:
+        _end_run(job)
+        _give_up(job, record, now, f"it had not ended after {format_duration(int(job.limit_s * 1000))}, and was killed")
+
+
+def _give_up(job: Job, record: Record, now: float, error: str) -> None:
+    record.finish(now, now, error)
+    remember(job, record)
+
+
+def _launch_if_due(job: Job, record: Record, now: float) -> None:
+    if record.attempts >= ATTEMPTS_MAX:
+        _give_up(job, record, now, f"it was interrupted {record.attempts} times in a row")
+        _launch(job)
+    elif schedule.needs_plan(job, record, now) or schedule.is_due(job, record, now, up_since(job)):
+        record.attempts += schedule.is_due(job, record, now, up_since(job))
+        if job.at:
+            record.at, record.next_clock = job.at, schedule.next_clock(job.at, now)
+            record.added_at, record.began_at = min(record.added_at, now), min(record.began_at, now)
+        remember(job, record)
+        _launch(job)
+
+
+def _launch(job: Job) -> None:
+    """Start the runner. It writes the record to the mail disk, and runs the job if an attempt is noted there."""
+    note_file(job, "settings").write_bytes(msgspec.json.encode(job))
+    saved_state.write_note(note(job, "launched"))
+    argv = ["systemd-run", "--quiet", "--collect", f"--unit=hamail-job-{job.group}:{job.name}.service"]
+    argv += [f"--slice={units.slice_name(job.group, job.name)}", f"--description=hamail job {job.name} of {job.group}"]
+    argv += [f"--property={one}" for one in (*LOW_PRIORITY, "KillSignal=SIGKILL")]
+    done = commands.run([*argv, sys.executable, "-Im", f"{__package__}.runner", str(note_file(job, "settings"))], 5)
+    if done.code:
+        raise Failure(Code.GENERIC, f"systemd cannot start it: {done.last_line}")

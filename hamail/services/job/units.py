@@ -1,0 +1,77 @@
+"""Keeps the processes of a group's jobs in one systemd slice, so that a stop can kill them all at once.
+
+Each job has a slice of its own inside that of its group. Commands that were started by hand join the group's slice.
+"""
+
+import os
+import signal
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+
+from hamail.ocf import systemd_units, unit_inhibit
+from hamail.system.errors import SetupError
+from hamail.system.processes import Process, send_signal
+from hamail.system.programs import CLEAN_ENVIRONMENT
+
+ALL_JOBS = "hamailjobs"
+# This script runs outside the slice. Its input ends when the command ends, and the file $1 shows that it was killed.
+_EXPLAIN = 'cd /; read -r _; [ ! -e "$1" ] || echo "$2" >&2'
+
+
+def slice_name(*names: str) -> str:
+    """Return the slice of all jobs, of a group's jobs, or of one job if the group's name is followed by the job's."""
+    return "-".join(("system", ALL_JOBS, *(name.replace("-", r"\x2d") for name in names))) + ".slice"
+
+
+def _folders(*names: str) -> list[Path]:
+    path = Path("system.slice", *(slice_name(*names[:depth]) for depth in range(len(names) + 1)))
+    return [root / path for root in systemd_units.CGROUP_ROOTS if os.path.isdir(root / path)]
+
+
+def processes(*names: str) -> list[Process]:
+    return [process for folder in _folders(*names)[:1] for process in systemd_units.cgroup_processes(folder)]
+
+
+def kill(*names: str) -> bool:
+    """Send SIGKILL to the processes of a job or group, and return whether there were any. Repeat it until none is."""
+    found = processes(*names)
+    if found and len(names) == 1:
+        with suppress(OSError):
+            _killed_mark(names[0]).touch()
+    with suppress(OSError):
+        send_signal(found, signal.SIGKILL)
+    return bool(found)
+
+
+def _killed_mark(group: str) -> Path:
+    return unit_inhibit.FOLDER / f"jobs-killed.{group}"
+
+
+def join_group(group: str) -> None:
+    """Have this process and its future children killed as soon as the group's storage stops. Raises SetupError.
+
+    Check after this call that the storage is mounted, because the group may have stopped just before it.
+    """
+    if not systemd_units.systemd_runs() or slice_name(group) in Path("/proc/self/cgroup").read_text():
+        return
+    _killed_mark(group).unlink(missing_ok=True)
+    why = f"hamailctl: this command was killed before it had finished, because {group} is stopping on this node."
+    message = f"\n{why}\nRun it again on the active node, which hamailctl status shows."
+    reader, _open_until_exit = os.pipe()
+    words = ["sh", "-c", _EXPLAIN, "sh", str(_killed_mark(group)), message]
+    os.posix_spawn("/bin/sh", words, {}, file_actions=[(os.POSIX_SPAWN_DUP2, reader, 0)])
+    os.close(reader)
+    # systemd-run cannot adopt a running process. So a placeholder opens the scope, and this process then moves in.
+    scope = f"hamail-command-{os.getpid()}.scope"
+    argv = ["systemd-run", "--quiet", "--scope", "--collect", f"--unit={scope}", f"--slice={slice_name(group)}"]
+    argv += ["--property=Delegate=yes", "sh", "-c", "echo ready; read -r _"]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(argv, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, env=CLEAN_ENVIRONMENT) as holder:
+        assert holder.stdout is not None
+        answer = holder.stdout.readline().decode(errors="replace").strip()
+        scopes = [folder / scope for folder in _folders(group) if (folder / scope).is_dir()]
+        if answer != "ready" or not scopes:
+            raise SetupError(f"systemd cannot tie this command to {group}, so it could delay a move: {answer}")
+        for folder in scopes:
+            (folder / "cgroup.procs").write_text(str(os.getpid()))
