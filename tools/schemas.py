@@ -15,6 +15,7 @@ from hamail.cli.app import JSON_SCHEMA
 from hamail.cli.commands import (
     audit,
     availability,
+    backup_setup,
     config,
     copies,
     doctor,
@@ -73,6 +74,7 @@ DOCUMENTS: dict[str, tuple[type[Struct], str]] = {
     "copies-seed": (order_progress.OrderDocument, "The result of asking for a copy to be rebuilt from the primary."),
     "copies-suspend": (order_progress.OrderDocument, "The result of suspending a copy."),
     "copies-use": (order_progress.OrderDocument, "The result of allowing an outdated copy to become the primary."),
+    "backup-setup": (backup_setup.BackupSetupDocument, "The repository and the servers that were set up for backups."),
     "database-add": (order_progress.OrderDocument, "The result of adding a replicated database."),
     "database-remove": (order_progress.OrderDocument, "The result of ending the replication of a database."),
     "dissolve": (local_machine.DissolveDocument, "The steps for leaving the cluster, and whether this node has left."),

@@ -49,7 +49,7 @@ zstd:zstd
 "
 
 # Slow tests check the model with spin, the status page with Chromium, the agents with ocf-tester and the alerting
-# rules with promtool.
+# rules with promtool. rclone and sshd serve repositories for backups.
 PACKAGES_slow="
 spin:spin
 gcc:gcc
@@ -57,6 +57,8 @@ chromium:chromium
 ocf-tester:resource-agents
 xmllint:libxml2-utils
 promtool:prometheus
+rclone:rclone
+sshd:openssh-server
 "
 
 say() {

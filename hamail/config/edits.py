@@ -1,4 +1,4 @@
-"""Edits the text of a configuration to add, remove or change a node or a database.
+"""Edits the text of a configuration to add, remove or change a node, a database or another resource.
 
 hamaild must not load tomlkit, so it runs this module as a child process. See `in_child.edit_in_child`.
 """
@@ -149,6 +149,16 @@ def without_database(source: str, group: GroupSpec, name: str) -> str:
         if name in service.after:
             editor.delete((*resources, service.name, "after", name))
     editor.delete((*resources, name))
+    return editor.text()
+
+
+def with_resource(source: str, group: str, name: str, keys: Mapping[str, Any], parameters: Mapping[str, Any]) -> str:
+    """Set these keys and parameters of a resource, which may be new. Raises TomlEditError."""
+    editor, resource = TomlEditor(source), ("groups", group, "resources", name)
+    for key, value in keys.items():
+        editor.put((*resource, key), value)
+    for key, value in parameters.items():
+        editor.put((*resource, "parameters", key), value)
     return editor.text()
 
 

@@ -12,6 +12,7 @@ from hamail.admin.doctor import (
     served_certificates,
 )
 from hamail.admin.doctor.dns import host_records, mail_policies
+from hamail.services.backup import checks as backup_checks
 from hamail.services.base.checks import AREAS, CheckResults, DoctorCheck, Findings, Line, check
 from hamail.services.drbd import checks as drbd_checks
 from hamail.services.filesystem import checks as filesystem_checks
@@ -213,6 +214,7 @@ CHECKS: tuple[DoctorCheck, ...] = (
         "whether nodes upgrade or restart themselves at the same time (unattended-upgrades and its timer)",
         "both servers restart in the same minute, and neither can take over",
     ),
+    *backup_checks.CHECKS,
     _define_check(
         "notify-channels", node_setup_checks.check_notification_channels,
         "whether there is a channel for notifications, and its last result on each node, the witness included",

@@ -8,8 +8,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from msgspec import UNSET
-
 from hamail import registry, services
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.core.model.machine_facts import (
@@ -26,6 +24,7 @@ from hamail.core.model.machine_facts import (
 )
 from hamail.ocf.codes import Failure
 from hamail.ocf.replica import Mistake
+from hamail.services.backup import checks as backup_checks
 from hamail.services.base import conflicting_software
 from hamail.services.drbd import checks
 from hamail.services.filesystem import settings as filesystem_settings
@@ -213,6 +212,7 @@ def collect_facts(groups: tuple[GroupSpec, ...]) -> MachineFacts:
         "mail folders", lambda: mail_facts.with_ports_and_surveys(groups, postfix, dovecot), (postfix, dovecot)
     )
     others: dict[str, ProgramFacts] = seen("mail servers", lambda: other_mail_servers(groups), {})
+    others[backup_checks.FACTS] = seen("backups", lambda: backup_checks.collect_facts(groups), ProgramFacts())
     no_digests: tuple[dict[str, str], int] = ({}, 0)
     digests, left_out = seen("configuration files", lambda: mail_facts.config_digests(groups), no_digests)
     return MachineFacts(
@@ -223,7 +223,7 @@ def collect_facts(groups: tuple[GroupSpec, ...]) -> MachineFacts:
         groups=group_ids(ACCOUNTS + tuple(settings.get(key, "") for key in GROUP_SETTINGS)),
         postfix=postfix,
         dovecot=dovecot,
-        programs=others or UNSET,
+        programs=others,
         certificates=seen("certificates", lambda: mail_facts.configured_certificates(postfix, dovecot), {}),
         files=digests,
         files_left_out=left_out,

@@ -1,5 +1,6 @@
 """Answers one request of the node that is named as the argument. sshd runs this as the forced command of its key.
 
+`hamailctl backup setup` also hands over its secret in this way.
 Without an argument, this only completes a sync that a power cut has interrupted.
 """
 
@@ -7,6 +8,7 @@ import sys
 
 import msgspec
 
+from hamail.admin.backup import setup as backup_setup
 from hamail.admin.sync import files, peers
 from hamail.admin.sync.server import Answer, Request, Server
 from hamail.api.client import ControlClient
@@ -20,8 +22,11 @@ def main(peer: str = "") -> None:
     try:
         server = Server(peers.own_name(), ControlClient())
         peers.require_mail_server(server.state.spec, peer)
-        answer = server.answer(msgspec.json.decode(sys.stdin.buffer.read(), type=Request))
-    except (HamailError, msgspec.DecodeError) as error:
+        if (request := sys.stdin.buffer.read()).startswith(backup_setup.PREFIX):
+            answer = backup_setup.receive(server.state.spec, server.name, request)
+        else:
+            answer = server.answer(msgspec.json.decode(request, type=Request))
+    except (HamailError, OSError, msgspec.DecodeError) as error:
         answer = Answer(error=str(error))
     sys.stdout.buffer.write(b"\n" + msgspec.json.encode(answer))
 

@@ -103,9 +103,13 @@ def disable(machine: Machine) -> None:
         shutil.rmtree(state)
 
 
+def is_trusted(node: str) -> bool:
+    return f"hamail-{node} " in read_head(KNOWN_HOSTS)
+
+
 def ask(node: str, address: str, request: bytes) -> bytes:
     """Send a request to the forced command on another node, and return its answer. Raises HamailError."""
-    if f"hamail-{node} " not in read_head(KNOWN_HOSTS) or not re.fullmatch(r"\w[\w.:-]*", address):
+    if not is_trusted(node) or not re.fullmatch(r"\w[\w.:-]*", address):
         raise SetupError(f"sync is not set up with it. Run: hamailctl sync enable {address}")
     options = [f"-o{option}" for option in (*SSH_OPTIONS, f"HostKeyAlias=hamail-{node}")]
     done = programs.run(["ssh", "-Ta", "-i", KEY, "-l", "root", *options, address, "false"], ANSWER_S, stdin=request)

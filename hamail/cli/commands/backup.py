@@ -6,7 +6,7 @@ from hamail.admin.backup import run
 from hamail.cli.app import App, LazyCommands, format_examples, json_command
 from hamail.cli.backup_options import group_and_repository_options, open_repository, working_on_store
 
-SUBCOMMANDS = {"done": "hamail.cli.commands.monitoring:done"}
+SUBCOMMANDS = {"setup": "hamail.cli.commands.backup_setup:setup", "done": "hamail.cli.commands.monitoring:done"}
 
 
 @click.group(commands=LazyCommands(SUBCOMMANDS), epilog=format_examples("hamailctl backup run"))

@@ -114,6 +114,7 @@ def _collect_from_cluster(app: App) -> Findings:
         timings=client.timings().timings,
         me=status.node,
         at_ms=status.at_ms,
+        backup_reported=bool(state.backup_ms),
         status=status,
         reports=answer.reports,
         silent=answer.silent,

@@ -131,7 +131,7 @@ class MachineFacts(Struct, frozen=True, kw_only=True):
     groups: dict[str, int] = {}
     postfix: ProgramFacts | None = None  # None if Postfix is not installed.
     dovecot: ProgramFacts | None = None
-    programs: dict[str, ProgramFacts] | UnsetType = UNSET  # The settings of other mail programs that groups run.
+    programs: dict[str, ProgramFacts] | UnsetType = UNSET  # The settings of other mail programs, and of backups.
     certificates: dict[str, CertificateFacts] = {}  # The certificate of each mail service. The key is "SMTP" or "IMAP".
     # The digest of each configuration file. If a file is not world-readable, its digest is cut to two bytes.
     files: dict[str, str] = {}

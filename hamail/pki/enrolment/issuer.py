@@ -296,6 +296,8 @@ class Issuer:
             named = [r.parameters.get(key) for key in ("credentials_file", "probe_password_file")]
             if r.agent == "hamail:drbd":
                 named = [drbd_secret_file(r.parameters.get("resource", ""))]
+            elif r.agent == "hamail:backup":  # See `secret_file` in hamail.services.backup.settings.
+                named = [str(SECRETS_FOLDER / (r.name if r.name.startswith("backup") else f"backup-{r.name}"))]
             files |= {file for file in named if file and r.agent.startswith("hamail:") and Path(file).exists()}
         channels = spec.notify.channels.values() if spec.notify else ()
         files |= {file for channel in channels for file in secret_files(channel).values() if Path(file).exists()}

@@ -24,6 +24,7 @@ AREA_TITLES = {
     **{name: service.title for name, service in registry.MAIL_SERVERS.items()},
     "same": "The same on both nodes",
     "boot": "Boot, and competing programs",
+    "backup": "Backups and jobs",
     "notify": "Notifications",
     "dns": "DNS",
 }
@@ -176,6 +177,7 @@ class Findings(Struct, frozen=True, kw_only=True):
     me: NodeName | None  # This node's name, or None if this machine is not a node.
     at_ms: int  # Unix time in milliseconds, used to compute the age of certificates.
     before_start: bool = False
+    backup_reported: bool = False  # True if `hamailctl backup done` has ever been run.
     status: Status | None = None
     reports: dict[NodeName, NodeReport] = {}
     silent: dict[NodeName, str] = {}  # For each node that sent no report, the reason.

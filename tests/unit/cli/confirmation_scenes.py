@@ -26,7 +26,7 @@ from hamail.admin.setup.migration.steps import Migration
 from hamail.admin.sync import peers
 from hamail.admin.sync.transfer import Change, Pair
 from hamail.api.client import ControlClient
-from hamail.cli.commands import drill, join_tokens, pki
+from hamail.cli.commands import backup_setup, drill, join_tokens, pki
 from hamail.cli.commands.database import ReplicationChange
 from hamail.cli.setup.init_questions import InitQuestions
 from hamail.cli.setup.shared_steps import SetupFlow
@@ -265,6 +265,16 @@ def different_files(stage):
     change = Change(path="/etc/dovecot/users", action="replace")
     stage.patch.setattr(Pair, "compare", lambda pair, *_, **__: pair.transfer.changes.append(change))
     stage.ends_at(Pair, "copy")
+
+
+def without_backups(stage):
+    bare_machine(stage)
+    stage.change_resources(ResourceSpec(name="disk", agent="hamail:filesystem", parameters={"directory": "/srv/mail"}))
+    stage.patch.setattr(peers, "own_name", lambda: "n1")
+    stage.patch.setattr("hamail.services.backup.settings.SECRETS", stage.folder)
+    stage.patch.setattr(backup_setup.BackupSetup, "_facts_of_others", lambda _: {})
+    stage.patch.setattr(backup_setup.servers, "send", lambda *_: "")
+    stage.ends_at(backup_setup.servers, "install_programs")
 
 
 def this_node(stage):

@@ -11,6 +11,7 @@ from tests.unit.cli.confirmation_scenes import INIT, JOIN, Stage, Terminal
 
 # The situation, the command line, and the first thing that the command does when it may.
 QUESTIONS = {
+    "backup setup": (scenes.without_backups, "backup setup rest:https://vault.example.org/", "install_programs"),
     "ban": (scenes.healthy, "ban mail n1 --for 1h --no-wait", "SetBan"),
     "config activate": (scenes.pending_change, "config activate mail", "ActivateConfig"),
     "config apply": (scenes.new_configuration, "config apply new.toml", "ApplyConfig"),
