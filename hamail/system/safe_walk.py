@@ -27,6 +27,7 @@ MAILDIR_FOLDERS = ("cur", "new")
 MAILDIR_MAIL = re.compile(r"\d{9,}\..+")
 SDBOX_MAIL = re.compile(r"u\.\d+")
 LINKS_MAX = 40
+BACKUP_FOLDER = ".hamail-backup"
 
 
 def resolve(path: Path, links_left: int = LINKS_MAX) -> Path:
@@ -61,6 +62,12 @@ def stat_entry(folder: int, name: str) -> os.stat_result | None:
         return os.stat(name, dir_fd=folder, follow_symlinks=False)
     except FileNotFoundError:
         return None
+
+
+def is_backup_folder(folder: int, name: str) -> bool:
+    """True for the folder with the snapshot for backups. A Maildir folder of that name does not belong to root."""
+    found = stat_entry(folder, name) if name == BACKUP_FOLDER else None
+    return found is not None and found.st_uid == 0
 
 
 def remove(folder: int, name: str) -> None:
@@ -200,6 +207,7 @@ def _entries(top: Path) -> Iterator[tuple[str, int, str]]:
         yield str(top.parent), parent, top.name
     if top.is_dir():
         for where, folders, files, handle in os.fwalk(top):
+            folders[:] = [name for name in folders if not is_backup_folder(handle, name)]
             yield from ((where, handle, name) for name in (*folders, *files))
 
 

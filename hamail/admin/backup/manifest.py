@@ -47,6 +47,7 @@ class Manifest(Struct, kw_only=True):
     queues: list[str] = []  # The real paths of Postfix's queues. Only their deferred and held mail is in the tree.
     files: list[str] = []  # What was backed up from the node's own disk, such as /etc.
     restless: list[str] = []  # The users whose mail changed without a pause, so that their copy may lack a mail.
+    omitted: list[str] = []  # The paths that the tree lacks, because they are too deep or on another file system.
     problems: list[str] = []  # The parts that have failed. A backup with problems is not good.
 
     def in_tree(self, path: str | Path) -> Path | None:

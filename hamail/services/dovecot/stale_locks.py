@@ -26,6 +26,9 @@ from hamail.system.processes import boottime_s, find
 
 # Maildir's message folders. The search skips them, as they hold many files but no locks.
 MESSAGE_FOLDERS = frozenset({"cur", "new", "tmp"})
+# hamail's own folders in a mount point begin like this. One of them is the snapshot for backups, which has as many
+# folders as all mailboxes together.
+OWN_PREFIX = ".hamail-"
 DOVECOT_LOCK = re.compile(
     r"""\.?(dovecot-(uidlist|keywords|acl|acl-list|attributes|quota|sync|vsize|fts|uidvalidity|box-sync)
     |dovecot\.(\w+\.)?(index|log|lda-dupes|autoexpunge)(\.[\w.]+)?
@@ -53,6 +56,7 @@ class StaleLockSearch:
         self.removed = 0
         self._pending_folders = deque((os.path.realpath(root), Path(root).stat().st_dev) for root in roots)
         self._mounted_s = {device: mountpoint.mount_time_s(root) for root, device in self._pending_folders}
+        self._roots = {root for root, _ in self._pending_folders}
         self._began_s = boottime_s()
         self._began_wall_s = time.time()
         self._offset_s = self._began_wall_s - self._began_s
@@ -84,6 +88,8 @@ class StaleLockSearch:
             # belongs to a user or mailbox of that name, and must be searched.
             if below >= MESSAGE_FOLDERS:
                 below -= MESSAGE_FOLDERS
+            if path in self._roots:
+                below = {name for name in below if not name.startswith(OWN_PREFIX)}
             self._pending_folders.extend((f"{path}/{name}", device) for name in below)
         finally:
             os.close(folder)

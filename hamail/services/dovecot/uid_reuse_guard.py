@@ -21,7 +21,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from hamail.services.dovecot.stale_locks import MESSAGE_FOLDERS
+from hamail.services.dovecot.stale_locks import MESSAGE_FOLDERS, OWN_PREFIX
 
 UIDLIST, INDEX, LOG = "dovecot-uidlist", "dovecot.index", "dovecot.index.log"
 # 2026-01-01 as Unix time. A raised UID is at least the number of seconds since then, which fits in 31 bits until 2094.
@@ -54,11 +54,13 @@ def raise_next_uids(root: str, progress: Callable[[str], None], lowest: int = 0)
     Return the number of changed mailboxes and a list of error messages.
     """
     lowest, device, reported_s = lowest or minimum_next_uid(), Path(root).stat().st_dev, time.monotonic()
-    count, errors = 0, list[str]()
-    for path, folders, files, folder in os.fwalk(os.path.realpath(root), onerror=lambda e: errors.append(str(e))):
+    count, errors, top = 0, list[str](), os.path.realpath(root)
+    for path, folders, files, folder in os.fwalk(top, onerror=lambda e: errors.append(str(e))):
         if os.fstat(folder).st_dev != device or path.count("/") > DEPTH_MAX:
             folders.clear()
             continue
+        if path == top:
+            folders[:] = [name for name in folders if not name.startswith(OWN_PREFIX)]
         if MESSAGE_FOLDERS.issubset(folders):
             folders[:] = [name for name in folders if name not in MESSAGE_FOLDERS]
         if name := next((name for name in (UIDLIST, LOG) if name in files), ""):

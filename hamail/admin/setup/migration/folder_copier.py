@@ -163,7 +163,9 @@ class FolderCopier:
     ) -> _FolderState:
         """Rescan a changed folder: remove the copies of deleted files, and copy or verify new mails."""
         with os.scandir(source) as listing:
-            inodes = {found.name: found.inode() for found in listing}
+            inodes = {
+                found.name: found.inode() for found in listing if not safe_walk.is_backup_folder(source, found.name)
+            }
         for name in set(os.listdir(target)) - inodes.keys():
             safe_walk.remove(target, name)
             self._record_difference(f"{path}/{name}")

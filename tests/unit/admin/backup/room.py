@@ -190,7 +190,7 @@ def write_maildir(root: Path, tokens: Sequence[str], size: int = 0) -> None:
 
 
 def weaken_key(folder: Path, password: str) -> None:
-    """Replace a repository's key file with one that opens at once. Otherwise each call of restic costs half a second."""
+    """Give a repository a key file that opens at once. That saves half a second in each call of restic."""
     (old,) = (folder / "keys").iterdir()
     key = json.loads(old.read_text())
     salt, sealed = base64.b64decode(key["salt"]), base64.b64decode(key["data"])
