@@ -3,6 +3,7 @@
 from hamail.core.model.alerts import make_alert
 from hamail.core.model.client_access import ClientView
 from hamail.core.model.drills import DrillRecord
+from hamail.core.model.jobs import BackupFacts, JobView
 from hamail.core.model.state import Maintenance, Phase
 from hamail.core.model.status import STATUS_SCHEMA, CopyView, FailoverLimitView, GroupView, NodeView, PolicyView, Status
 from hamail.core.model.thresholds import GATEWAY, MEASURES, Reading
@@ -20,14 +21,16 @@ _GROUP = GroupView(
                       failovers=(FailoverLimitView(allowed="3 in 24h", limit=3, window_ms=86_400_000, used=0),)),
 )  # fmt: skip
 _READINGS = tuple(
-    Reading(measure=name, value=1, total=2, node="n1", group="mail", resource="postfix")
-    if name.startswith(("storage_", "database_", "queue_", "greeting_", "login_", "certificate_"))
-    else Reading(measure=name, value=1, total=2, node="" if name in ("backup_age", "drill_age") else "n1")
+    Reading(measure=name, value=1, total=2, node="" if name == "backup_age" else "n1", group="mail", resource="postfix")
+    if name.startswith(("storage_", "database_", "queue_", "greeting_", "login_", "certificate_", "backup_"))
+    else Reading(measure=name, value=1, total=2, node="" if name == "drill_age" else "n1")
     for name in (*MEASURES, GATEWAY)
 )
+_BACKUP = BackupFacts(every_ms=1, expected_ms=1, tested_ms=1, restore_ms=1)
 STATUS = Status(
     schema=STATUS_SCHEMA, cluster="mail-pair", node="n1", at_ms=1, version="", quorum=True, coordinator="n1", term=1,
     applied=1, config_revision=1, maintenance=Maintenance(), nodes=(_NODE,), groups=(_GROUP,),
     last_drill=DrillRecord(id="d", name="", group="mail", at_ms=1, verdict="passed", rto_ms=1, rpo=0),
     alerts=(make_alert("no-standby", "mail", ""),), readings=_READINGS,
+    jobs=(JobView(group="mail", resource="backup", seen_ms=1, backup=_BACKUP),),
 )  # fmt: skip

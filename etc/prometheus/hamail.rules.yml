@@ -226,7 +226,7 @@ groups:
         labels:
           severity: '{{ if eq $labels.severity "critical" }}page{{ else }}ticket{{ end }}'
         annotations:
-          summary: "{{ $labels.cluster }}: a backup is overdue"
+          summary: "{{ $labels.cluster }}: a backup of {{ $labels.subject }} is overdue"
           description: "hamailctl readings shows the values; hamailctl status shows what to do."
 
       - alert: HamailDrillOverdue

@@ -25,6 +25,7 @@ from hamail.core.explain import group_status
 from hamail.core.explain import why as explain_why
 from hamail.core.model.base import GroupName, LogIndex, NodeName, RequestId
 from hamail.core.model.cluster_spec import ClusterSpec, NotifyView, Timings
+from hamail.core.model.jobs import JobView
 from hamail.core.model.log_commands import Annotate, AnyCommand, Outcome, UnknownOutcome
 from hamail.core.model.node_report import NodeReport
 from hamail.core.model.plan import SITUATION_MOVES_MAX, SITUATION_SCHEMA, NodeFacts, Situation
@@ -71,6 +72,7 @@ class DaemonBackend:
         self._certificate_expiries = certificates_end
         self._revoked = revoked
         self.readings: Callable[[], tuple[Reading, ...]] = tuple
+        self.jobs: Callable[[], tuple[JobView, ...]] = tuple
         self._board = AlertTracker()
         self.dead_paths: Callable[[], tuple[DeadPath, ...]] = tuple
         self.notify: Callable[[], NotifyView | None] = lambda: None
@@ -233,6 +235,8 @@ class DaemonBackend:
             notify=self.notify(),
             fault=engine.fatal_problem,
             readings=self.readings(),
+            jobs=self.jobs(),
+            objectives=spec.objectives,
             last_drill=state.drills[-1] if state.drills else None,
             scheduled=state.scheduled,
             incidents=tuple(i for i in state.incidents if not i.closed_ms),

@@ -146,7 +146,7 @@ class Daemon:
         self.readings = ReadingsCollector(
             self.engine, self.transport.send, self.disk_space, node.executor_socket.parent
         )
-        self.backend.readings = self.readings.current
+        self.backend.readings, self.backend.jobs = self.readings.current, self.readings.jobs
         ports = PortProber(self.engine, self.rpc, self.reports, node.state_dir)
         self.clients = ClientWatch(self.shell, self.rpc, self.reports, ports, self.readings.current)
         self.reports.recheck_spares = self.clients.recheck_spares

@@ -37,7 +37,7 @@ READING_METRICS = {
     "io_pressure": ("io_pressure_ratio", "Share of the last minute in which programs waited for the disks."),
     "network_errors": ("network_errors", "Receive and send errors in the last minute, on the worst interface."),
     "clock_offset": ("clock_offset_seconds", "How far the node's clock is ahead of the majority's."),
-    "backup_age": ("backup_age_seconds", "Time since the last hamailctl backup done."),
+    "backup_age": ("repository_age_seconds", "Age of the repository's newest good backup, or time since its set-up."),
     "drill_age": ("drill_age_seconds", "Time since the last drill, or since the cluster was set up."),
     GATEWAY: (
         "gateway_reachable",
@@ -54,6 +54,7 @@ def render(status: Status) -> str:
         *_group_metrics(status),
         *_replica_metrics(status),
         *_reading_metrics(status),
+        *_job_metrics(status),
     )
     return render_up(True) + "".join(_render_family(family, {"cluster": status.cluster}) for family in families)
 
@@ -171,11 +172,29 @@ def _reading_metrics(status: Status) -> Iterator[MetricFamily]:
     for measure, (name, text) in READING_METRICS.items():
         unit = MEASURES[measure].unit if measure in MEASURES else None
         found = [(_reading_labels(r), r) for r in status.readings if r.measure == measure and (unit or r.value >= 0)]
+        found = [(labels, r) for labels, r in found if r.group or measure != "backup_age"]
         scale = 100 if unit is Unit.PERCENT else 1
         yield f"hamail_{name}", text, [(labels, r.value / scale) for labels, r in found]
         if unit in (Unit.BYTES, Unit.INODES):
             totals: list[Sample] = [(labels, r.total) for labels, r in found]
             yield f"hamail_{name.replace('free', 'size')}", text.replace("Free", "Total"), totals
+
+
+def _job_metrics(status: Status) -> Iterator[MetricFamily]:
+    ages = sorted((r for r in status.readings if r.measure == "backup_age"), key=lambda r: (not r.where, -r.value))
+    newest = {r.group: r.value for r in ages}  # The last one wins. The group "" stands for `backup done`.
+    text = "Time since the last good backup or hamailctl backup done; with several groups, the longest."
+    yield "hamail_backup_age_seconds", text, [({}, max(newest.values()))] if newest else []
+    jobs = [({"group": job.group, "resource": job.resource}, job) for job in status.jobs]
+    failed = [(labels, float(bool(job.failure.error))) for labels, job in jobs if job.seen_ms]
+    yield "hamail_job_failed", "1 when the last known run of the job or backup failed.", failed
+    backups = [(labels, job.backup) for labels, job in jobs if job.backup]
+    tested = [(labels, backup.tested_ms / 1000) for labels, backup in backups]
+    yield "hamail_last_restore_test_seconds", "When a restore was last tested, Unix time; 0: never.", tested
+    passed = [(labels, float(not backup.test_error)) for labels, backup in backups if backup.tested_ms]
+    yield "hamail_restore_test_passed", "1 when the last restore test passed, 0 when it failed.", passed
+    times = [(labels, backup.restore_ms / 1000) for labels, backup in backups if backup.restore_ms]
+    yield "hamail_restore_expected_seconds", "How long a full restore is expected to take.", times
 
 
 def _reading_labels(reading: Reading) -> dict[str, str]:

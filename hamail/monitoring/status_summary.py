@@ -26,6 +26,7 @@ from hamail.core.wording.render import (
     format_two_units,
 )
 from hamail.monitoring.alerts import clients, groups, majority, missing_spares
+from hamail.monitoring.backup_summary import backup_details, compare_objectives
 
 # Maps critical alerts to the short phrases that appear in the summary line of a group that is still running.
 SHORT_ALERT_TEXTS = {
@@ -36,6 +37,8 @@ SHORT_ALERT_TEXTS = {
     "service-slow": "it answers very slowly",
     "mail-certificate-expires": "a certificate has expired or is about to",
     "address-elsewhere": "clients cannot reach its address",
+    "restore-test-failed": "its backup has failed the restore test",
+    "backup-overdue": "its backup is long overdue",
 }
 FENCE_ALERTS = ("fence-not-ready", "fence-wrong", "fence-refuted")
 
@@ -122,7 +125,8 @@ def _no_group_headline(status: Status) -> SummaryLine:
 
 def headline(group: GroupView, status: Status) -> SummaryLine:
     """Return the state of one group in one sentence."""
-    return replace(_state_line(group, status), group=group.name, details=tuple(_headline_details(group, status)))
+    details = (*_headline_details(group, status), *backup_details(group.name, status))
+    return replace(_state_line(group, status), group=group.name, details=details)
 
 
 def _state_line(group: GroupView, status: Status) -> SummaryLine:
@@ -293,6 +297,7 @@ def _note_lines(status: Status) -> Iterator[SummaryLine]:
     alerted = {(alert.name, alert.subject) for alert in status.alerts}
     for group in status.groups:
         yield from _failure_lines(group)
+        yield from _missed_objective_lines(group.name, status)
         yield from () if groups.requested_state_text(group, status) else _cannot_start_lines(group, status)
         if group.clients is not None and group.clients.access.blind:
             text = f"no other node can check whether clients reach {group.name}"
@@ -307,6 +312,16 @@ def _note_lines(status: Status) -> Iterator[SummaryLine]:
         where, who = f" to {move.target}" if move.target else "", f", requested by {move.actor}" if move.actor else ""
         text = f"{move.group} is scheduled to move{where} at {format_time(move.due_ms)}{who}"
         yield SummaryLine(level=Level.NOTE, text=text, step=f"to cancel it: hamailctl cancel {move.id}")
+
+
+def _missed_objective_lines(group: str, status: Status) -> Iterator[SummaryLine]:
+    repositories = {f"{group}/{job.resource}" for job in status.jobs if job.group == group and job.backup}
+    explained = any(a.name in ("backup-overdue", "job-failed") and a.subject in repositories for a in status.alerts)
+    for key, what, verdict in compare_objectives(group, status):
+        if verdict == "MISSED" and not (key == "backup_age" and explained):
+            step = "back up more often" if key == "backup_age" else "add a faster repository"
+            step += f", or raise {key} in [objectives]: hamailctl config edit"
+            yield SummaryLine(level=Level.WARNING, text=f"{group} misses its objective of {what}", step=step)
 
 
 def _failure_lines(group: GroupView) -> Iterator[SummaryLine]:

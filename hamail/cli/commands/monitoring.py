@@ -105,13 +105,14 @@ def readings(app: App) -> None:
 
     The names are the keys of [thresholds] in cluster.toml.
     """
-    found, given = app.client.status().readings, app.client.state().spec.thresholds
+    now, given = app.client.status(), app.client.state().spec.thresholds
+    found, of_backups = now.readings, {("backup_age", job.group, job.resource): job.limits for job in now.jobs}
     limits = {name: given.get(name, measure.default) for name, measure in MEASURES.items()}
     app.print_json(ReadingsDocument(readings=found, thresholds=limits))
     order = {name: place for place, name in enumerate(MEASURES)}
     table = Table("NAME", "OF", "VALUE", "WARNING", "CRITICAL", "")
     for r in sorted(found, key=lambda r: (order.get(r.measure, len(order)), r.group, r.resource, r.node)):
-        own = limits.get(r.measure)
+        own = of_backups.get((r.measure, r.group, r.resource)) or limits.get(r.measure)
         texts = [limit.text if limit else "off" for limit in (own.warning, own.critical)] if own else ["", ""]
         of = "@".join(filter(None, (r.group and f"{r.group}/{r.resource}", r.node))) or "cluster"
         style = {"warning": "yellow", "critical": "bold red"}.get(r.level, "")

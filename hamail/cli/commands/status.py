@@ -121,6 +121,7 @@ class StatusView:
             now,
             groups=tuple(group for group in now.groups if group.name not in others),
             scheduled=tuple(move for move in now.scheduled if move.group not in others),
+            jobs=tuple(job for job in now.jobs if job.group not in others),
             alerts=tuple(alert for alert in now.alerts if _group_of_alert(alert) not in others),
         )
 
@@ -151,7 +152,8 @@ def _group_of_alert(alert: Alert) -> str:
     The alert's subject alone does not show this, because a node can have the same name as a group.
     """
     kind = KINDS.get(alert.name)
-    return alert.subject.partition("/")[0] if kind is not None and kind.about in ("group", "copy") else ""
+    of_resource = kind is not None and kind.about.startswith(("copy", "job", "repository")) and "/" in alert.subject
+    return alert.subject.partition("/")[0] if of_resource or (kind is not None and kind.about == "group") else ""
 
 
 def _watch_status(app: App, view: StatusView, shown: Status) -> None:

@@ -10,7 +10,7 @@ from hamail.core.model.state import Severity
 class AlertKind(Struct, frozen=True, kw_only=True):
     severity: Severity
     # The kind of thing that the alert is about: node, nodes (a pair, such as "n1-n2"), link, group, copy (a replica,
-    # such as "mail/disk@n2"), incident or cluster.
+    # such as "mail/disk@n2"), job or repository (a resource, such as "mail/backup"), incident or cluster.
     about: str
     meaning: str
     step: str  # What the administrator should do next. `{subject}` in this text is replaced by the alert's subject.
@@ -158,6 +158,11 @@ KINDS: dict[str, AlertKind] = {
         "copy",
         "mail runs, but from the other node's disk: it stops if that node or the link fails",
         "mail moves as soon as a spare is able (hamailctl why {group}); then repair the disk of {node}",
+    ),
+    "restore-test-failed": _critical_kind(
+        "repository",
+        "mail could not be read back from the newest backup, so a restore may fail too",
+        "on {node}: fix the problem shown, then: hamailctl backup test --group {group} --repository {resource}",
     ),
     "no-standby": _warning_kind(
         "group",
@@ -326,9 +331,19 @@ KINDS: dict[str, AlertKind] = {
         "on {node}: ip -s -s link show {where}; check the cable and the switch port",
     ),
     "backup-overdue": _threshold_kind(
-        "cluster",
-        "no backup has been reported for too long",
+        "repository or cluster",
+        "hamail has made no good backup for too long, or your own tool has reported none",
         "check the backup job; it must end with hamailctl backup done",
+    ),
+    "job-failed": _warning_kind(
+        "job",
+        "the last run of a job or a backup has failed, or its result cannot be read",
+        "for details, on {node}: {command}; once it is fixed: hamailctl restart {group} {resource}",
+    ),
+    "restore-test-overdue": _warning_kind(
+        "repository",
+        "no restore has been tested for eight days",
+        "on {node}: hamailctl backup test --group {group} --repository {resource}",
     ),
     "drill-overdue": _threshold_kind(
         "cluster", "a failover has not been practised for too long", "hamailctl drill switchover"

@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from hamail.core.model.base import DeviceName, Epoch, GroupName, Incarnation, LogIndex, NodeName, ResourceName
 from hamail.core.model.client_access import ClientAccess, PortResult
+from hamail.core.model.jobs import JobReport
 from hamail.core.model.mailtest import MailTest, MailTestRequest
 from hamail.core.model.node_report import MailPort, NodeReport
 from hamail.core.model.notifications import Notification, NotifierState, SendResult
@@ -160,6 +161,7 @@ class ReadingsReport(Message, frozen=True, kw_only=True, tag="readings"):
     """The sender's measurements for threshold alerts. They are handled outside the decision engine."""
 
     readings: tuple[Reading, ...] = ()
+    jobs: tuple[JobReport, ...] = ()  # All that the sender knows about jobs and backups.
     # True if the sender has just started, and wants all readings that the receiver knows.
     asks: bool = False
 

@@ -9,8 +9,9 @@ from msgspec import Struct
 from hamail.core.model.alerts import Alert
 from hamail.core.model.base import DeviceName, Epoch, GroupName, LogIndex, Milestone, NodeName, ResourceName
 from hamail.core.model.client_access import ClientView
-from hamail.core.model.cluster_spec import NotifyView
+from hamail.core.model.cluster_spec import NotifyView, Objectives
 from hamail.core.model.drills import DrillRecord, Incident
+from hamail.core.model.jobs import JobView
 from hamail.core.model.reason import Reason
 from hamail.core.model.resource_reports import Trouble
 from hamail.core.model.state import (
@@ -255,6 +256,8 @@ class Status(Struct, frozen=True, kw_only=True):
     dead_paths: tuple[DeadPath, ...] = ()
     fault: str = ""  # A fault that keeps the reporting node out of the cluster until an administrator fixes it.
     readings: tuple[Reading, ...] = ()  # The measurements of all nodes for threshold alerts.
+    jobs: tuple[JobView, ...] = ()  # The jobs and backups of all groups.
+    objectives: Objectives = Objectives()
     last_drill: DrillRecord | None = None
     scheduled: tuple[ScheduledMove, ...] = ()
     incidents: tuple[Incident, ...] = ()  # Only the open incidents.

@@ -15,11 +15,14 @@ from msgspec.structs import replace
 
 from hamail.core.engine.engine import Engine
 from hamail.core.model.base import NodeName
+from hamail.core.model.jobs import BackupFacts, JobFailure, JobView
 from hamail.core.model.peer_messages import AnyMessage, ReadingsReport
 from hamail.core.model.thresholds import GATEWAY, MEASURES, Reading
+from hamail.daemon.watch.job_reports import JobKey, JobReports
 from hamail.daemon.watch.network import GatewayWatch
 from hamail.monitoring.alerts import thresholds
 from hamail.monitoring.alerts.groups import STORAGE_FULL
+from hamail.monitoring.alerts.jobs import age_readings
 from hamail.system.tasks import BackgroundLoop, Supervisor, wait_for_event
 
 PRESSURE_PATTERN = re.compile(r"some .*\bavg60=([\d.]+)")
@@ -36,6 +39,8 @@ class AgentReadings(Struct, frozen=True, kw_only=True):
     epoch: int
     until_s: float  # The readings expire at this CLOCK_BOOTTIME.
     readings: tuple[Reading, ...]
+    failure: JobFailure | None = None
+    backup: BackupFacts | None = None
 
 
 def disk_readings(found: os.statvfs_result | None, folder: Path) -> Iterator[Reading]:
@@ -59,6 +64,9 @@ class LocalMeasurementReader:
         self._proc = proc
         # Samples of each network interface's error count from about the last minute, as (time, counts).
         self._errors: list[tuple[float, dict[str, int]]] = []
+        # What the agents of jobs and backups had reported at the last call of `read`.
+        self.failures: dict[JobKey, JobFailure] = {}
+        self.backups: dict[JobKey, BackupFacts] = {}
 
     def read(self, epochs: dict[str, int]) -> list[Reading]:
         """Return this machine's measurements. Call this in a thread, because a network driver may be slow to respond.
@@ -94,6 +102,7 @@ class LocalMeasurementReader:
             yield Reading(measure="network_errors", value=rate, where=name if more else "")
 
     def _agent_readings(self, epochs: dict[str, int], now_s: float) -> Iterator[Reading]:
+        self.failures, self.backups = {}, {}
         try:
             # os.listdir is faster than Path.iterdir.
             names = [name for name in os.listdir(self._agents_folder) if name.startswith("reading.")]  # noqa: PTH208
@@ -104,6 +113,9 @@ class LocalMeasurementReader:
                 stored = msgspec.json.decode((self._agents_folder / name).read_bytes(), type=AgentReadings)
             except (OSError, ValueError):
                 continue
+            if now_s < stored.until_s and epochs.get(stored.group) == stored.epoch:
+                self.failures |= {(stored.group, stored.resource): stored.failure} if stored.failure else {}
+                self.backups |= {(stored.group, stored.resource): stored.backup} if stored.backup else {}
             for reading in stored.readings if now_s < stored.until_s else ():
                 measure = MEASURES.get(reading.measure)
                 if measure is not None and (not measure.moves or epochs.get(stored.group) == stored.epoch):
@@ -181,6 +193,7 @@ class ReadingsCollector:
         self._known: dict[
             thresholds.ReadingKey, tuple[Reading, float]
         ] = {}  # The latest measurements of all nodes, each with the time at which it expires.
+        self._jobs = JobReports(room.path / "jobs.json")
         self._own: tuple[Reading, ...] = ()
         self._full: dict[thresholds.ReadingKey, float] = {}
         self._heard: set[NodeName] = set()
@@ -190,6 +203,7 @@ class ReadingsCollector:
     def start(self) -> None:
         self._tasks.restart_on_failure("readings", self._measure_periodically)
         self._tasks.restart_on_failure("gateway watch", self._gateway.run)
+        self._tasks.restart_on_failure("job reports", self._jobs.keep_saving)
 
     async def stop(self) -> None:
         await self._tasks.stop()
@@ -198,7 +212,10 @@ class ReadingsCollector:
         """Return the current readings of all nodes."""
         now_s, state = time.monotonic(), self._engine.state
         fresh = (reading for reading, until_s in self._known.values() if now_s < until_s)
-        return (*filter(self._is_configured, fresh), *thresholds.backup_and_drill_ages(state, self._engine.at_ms))
+        return (*filter(self._is_configured, fresh), *age_readings(state, self.jobs(), self._engine.at_ms))
+
+    def jobs(self) -> tuple[JobView, ...]:
+        return self._jobs.views(self._engine.state, self._engine.at_ms)
 
     def on_peer_message(self, sender: NodeName, message: ReadingsReport) -> None:
         """Store the measurements that a peer has sent, or answer the peer's request for measurements.
@@ -207,8 +224,11 @@ class ReadingsCollector:
         without a gap.
         """
         if message.asks:
-            self._send(sender, ReadingsReport(readings=tuple(r for r in self.current() if r.node)))
+            self._send(
+                sender, ReadingsReport(readings=tuple(r for r in self.current() if r.node), jobs=self._jobs.all())
+            )
             return
+        self._jobs.learn(message.jobs[:READINGS_MAX], self._engine.at_ms)
         first = sender not in self._heard
         self._heard.add(sender)
         given = (
@@ -274,12 +294,14 @@ class ReadingsCollector:
         own += filter(None, [self._gateway.reading()])
         news, self._own = _alert_levels(own) != _alert_levels(self._own), tuple(own)
         self._store(engine.me, own)
+        if engine.caught_up:  # An earlier configuration from the log may lack a job.
+            news |= self._jobs.update(engine.state, self._gauges.failures, self._gauges.backups, engine.at_ms)
         # Send measurements only if the cluster has moved past the oldest protocol version (edition 0). Before that, a
         # peer may still run hamail 0.1.0, which would close the connection on this message.
         if engine.state.edition and (news or time.monotonic() - self._sent_s >= SEND_INTERVAL_S):
             self._sent_s = time.monotonic()
             for peer in engine.members.peers:
-                self._send(peer, ReadingsReport(readings=self._own))
+                self._send(peer, ReadingsReport(readings=self._own, jobs=self._jobs.all()))
 
     def _was_measured_while_storage_full(self, reading: Reading) -> bool:
         """True if this storage measurement was taken while the storage was full.

@@ -19,7 +19,7 @@ from hamail.core.model.status import Status
 from hamail.core.state.proof_of_stop import DOUBTFUL_PHASES
 from hamail.core.wording import render_reason
 from hamail.core.wording.render import format_time
-from hamail.monitoring.alerts import missing_spares, thresholds
+from hamail.monitoring.alerts import jobs, missing_spares, thresholds
 from hamail.monitoring.alerts.copies import replica_alerts
 from hamail.monitoring.alerts.groups import down_in_maintenance_text, group_alerts, without_shared_disk_side_effects
 from hamail.monitoring.alerts.majority import quorum_alerts, reaches_majority
@@ -46,6 +46,7 @@ def pending_alerts(status: Status) -> tuple[Alert, ...]:
     found = [*quorum_alerts(status), *manual_takeover_alerts(status), *certificate_alerts(status)]
     if reaches_majority(status) and not status.fault:
         found += thresholds.merge_reading_alerts(list(_node_and_group_alerts(status)), status)
+        found += jobs.job_alerts(status)
         found += network_path_alerts(status)
         found += _maintenance_alerts(status)
         found += _channel_alerts(status)

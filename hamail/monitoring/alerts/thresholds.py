@@ -74,7 +74,7 @@ def _limit_text(threshold: Threshold, level: Level) -> str:
     return limit.text if limit else ""
 
 
-def _with_level(reading: Reading, threshold: Threshold, level: Level) -> Reading:
+def with_level(reading: Reading, threshold: Threshold, level: Level) -> Reading:
     return replace(reading, level=level, limit=_limit_text(threshold, level))
 
 
@@ -95,11 +95,11 @@ class LevelTracker:
         # If the administrator has changed the limit since the last measurement, apply the new limit without delay.
         if before and before.limit != _limit_text(threshold, level):
             self._pending.pop(key, None)
-            return _with_level(reading, threshold, level_of(reading, threshold))
+            return with_level(reading, threshold, level_of(reading, threshold))
         wanted = level_of(reading, threshold, level)
         pending, since_ms, seen_ms = self._pending.pop(key, (wanted, now_ms, now_ms))
         if wanted == level or (reading.at_least and RANK[wanted] < RANK[level]):
-            return _with_level(reading, threshold, level)
+            return with_level(reading, threshold, level)
         rising = RANK[wanted] > RANK[level]
         if (
             rising != (RANK[pending] > RANK[level])
@@ -111,9 +111,9 @@ class LevelTracker:
         # current level, because only that level was reached during the whole wait.
         pending = (min if rising else max)(pending, wanted, key=RANK.__getitem__)
         if now_ms - since_ms >= threshold.for_ms:
-            return _with_level(reading, threshold, pending)
+            return with_level(reading, threshold, pending)
         self._pending[key] = (pending, since_ms, now_ms)
-        return _with_level(reading, threshold, level)
+        return with_level(reading, threshold, level)
 
 
 def _is_level_enabled(threshold: Threshold, level: Level) -> bool:
@@ -128,7 +128,7 @@ def backup_and_drill_ages(state: ClusterState, at_ms: int) -> list[Reading]:
         if since_ms := last_ms or state.expected_since_ms.get(measure, 0):
             reading = Reading(measure=measure, value=max(0, at_ms - since_ms) // 1000, where="" if last_ms else NEVER)
             threshold = threshold_of(state.spec.thresholds, measure)
-            found.append(_with_level(reading, threshold, level_of(reading, threshold)))
+            found.append(with_level(reading, threshold, level_of(reading, threshold)))
     return found
 
 
@@ -147,6 +147,7 @@ def merge_reading_alerts(others: list[Alert], status: Status) -> list[Alert]:
     """
     alive = {node.name for node in status.nodes if node.alive}
     beyond = [r for r in status.readings if r.level and (r.node in alive or not r.node or _moves_with_group(r))]
+    beyond = [r for r in beyond if not (r.measure == "backup_age" and r.group)]  # jobs.py builds these alerts.
     if not beyond:
         return others
     groups = {group.name: group for group in status.groups}

@@ -20,6 +20,7 @@ from hamail.core.model.state import ClusterState, Move, Phase, Severity, Trigger
 from hamail.core.model.status import SERVED_RESULTS, Status
 from hamail.core.state.failure_policy import FAILURE_TRIGGERS
 from hamail.monitoring.alerts.clients import NOT_SERVED
+from hamail.monitoring.alerts.jobs import COVERED_BY
 from hamail.monitoring.notify import compose, ledger
 from hamail.monitoring.notify.ledger import alert_key
 
@@ -259,6 +260,8 @@ def _group_in_planned_move(state: ClusterState, name: str) -> bool:
 
 def _is_hidden_by_worse_problem(alert: Alert, status: Status) -> bool:
     """True if the alert has disappeared only because its node or group now has a worse problem, so is not resolved."""
+    if any(a.subject == alert.subject and a.name in COVERED_BY.get(alert.name, ()) for a in status.alerts):
+        return True
     names = re.split(r"[/@: ]", alert.subject)
     critical = {a.subject for a in status.alerts if a.severity is Severity.CRITICAL}
     silent = {node.name for node in status.nodes if not node.alive}

@@ -1,7 +1,9 @@
 """Readings beyond their thresholds, and the alert that each gives alone."""
 
+from hamail.core.model.jobs import BackupFacts, JobFailure, JobView
 from hamail.core.model.resource_reports import Trouble
 from hamail.core.model.thresholds import Reading
+from tests.unit.api.fake import T0
 
 GIB = 1 << 30
 
@@ -20,6 +22,13 @@ CPU = reading("cpu_pressure", 91.2)
 CERTIFICATE = reading("certificate_left", 9.5 * 86400, "postfix", where="/etc/ssl/mail.pem")
 GATEWAY = reading("gateway", 0, where="192.0.2.1", node="n2")
 GIVEN_UP = {"postfix": Trouble(text="fatal: bad value", down=True, given_up=True)}
+PURGE = JobView(group="mail", resource="purge", unit="purge.service", failure=JobFailure(error="no lock", since_ms=T0))
+
+
+def repository(**facts) -> dict:
+    backup = BackupFacts(every_ms=3_600_000, expected_ms=1, good_ms=T0, **facts)
+    return {"jobs": (JobView(group="mail", resource="backup", current=True, backup=backup),)}
+
 
 ALONE = [
     *(({"readings": (one,)}, *rest) for one, *rest in [
@@ -40,4 +49,9 @@ ALONE = [
     ]),
     ({"group": {"resources": {"postfix": "failed"}, "troubles": GIVEN_UP}}, "gave-up", "mail",
      ("postfix", "n1")),
+]  # fmt: skip
+JOBS = [
+    ({"jobs": (PURGE,)}, "job-failed", "mail/purge", ("no lock",)),
+    (repository(tested_ms=T0, test_error="anna lacks 3 mails"), "restore-test-failed", "mail/backup", ("anna",)),
+    (repository(tested_ms=T0 - 9 * 86_400_000), "restore-test-overdue", "mail/backup", ("9 d",)),
 ]  # fmt: skip

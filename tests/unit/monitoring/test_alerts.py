@@ -184,6 +184,7 @@ def test_a_healthy_cluster_has_none():
          "spare-ports-closed", "mail", ("n2", "993")),
         ({"group": {"clients": ClientView(state="served", access=ClientAccess(shut_out={"n3": (25, 993)}))}},
          "ports-restricted", "mail", ("n1", "n3", "993")),
+        *reading_samples.JOBS,
     ],
 )  # fmt: skip
 def test_each_is_told_alone_with_what_to_do_next(seen, name, subject, named, screen):

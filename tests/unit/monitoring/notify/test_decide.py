@@ -80,6 +80,14 @@ def test_a_takeover_and_what_follows_from_it_is_one_message(night, screen):
     assert not ledger.waiting_notifications(night.ledger, "pager"), "mail was served again by itself"
 
 
+def test_a_failing_backup_is_not_resolved_by_becoming_overdue(night):
+    failed = make_alert("job-failed", "mail/backup", "it fails", node="n1", command="", group="mail", resource="backup")
+    overdue = make_alert("backup-overdue", "mail/backup", "it is overdue")
+    assert night.run(100, failed)
+    assert [(n.alerts, n.resolved) for n in night.run(200, overdue)] == [((overdue,), ())]
+    assert [set(n.resolved) for n in night.run(100)] == [{failed, overdue}]
+
+
 def test_a_slow_takeover_is_reported_as_an_outage_first(night, screen):
     (first,) = night.run(8, DOWN, base=status({"n2": OFF}, {"owner": "n2", "phase": Phase.FENCING}))
     assert mentions(first.title, "CRITICAL", "n2", DOWN.text)

@@ -283,7 +283,7 @@ tests:
         alertname: HamailBackupOverdue
         exp_alerts:
           - exp_labels: {severity: ticket, cluster: c, subject: x}
-            exp_annotations: {summary: "c: a backup is overdue", description: "hamailctl readings shows the values; hamailctl status shows what to do."}
+            exp_annotations: {summary: "c: a backup of x is overdue", description: "hamailctl readings shows the values; hamailctl status shows what to do."}
       - eval_time: 3m
         alertname: HamailDrillOverdue
         exp_alerts:
@@ -299,3 +299,26 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, cluster: c, group: mail, resource: storage}
             exp_annotations: {summary: "c: the storage of mail will be full within a day", description: "hamailctl readings shows the values; hamailctl status shows what to do."}
+
+  - name: the alerts about jobs and restore tests are forwarded
+    interval: 30s
+    input_series:
+      - series: 'hamail_alert{cluster="c", name="restore-test-failed", severity="critical", subject="mail/backup"}'
+        values: 1x30
+      - series: 'hamail_alert{cluster="c", name="restore-test-overdue", severity="warning", subject="mail/far"}'
+        values: 1x30
+      - series: 'hamail_alert{cluster="c", name="job-failed", severity="warning", subject="mail/purge"}'
+        values: 1x30
+    alert_rule_test:
+      - eval_time: 11m
+        alertname: HamailCritical
+        exp_alerts:
+          - exp_labels: {severity: page, cluster: c, name: restore-test-failed, subject: mail/backup}
+            exp_annotations: {summary: "c: restore-test-failed mail/backup", description: "On any node, run hamailctl status. It shows the cause and what to do."}
+      - eval_time: 11m
+        alertname: HamailWarning
+        exp_alerts:
+          - exp_labels: {severity: ticket, cluster: c, name: restore-test-overdue, subject: mail/far}
+            exp_annotations: {summary: "c: restore-test-overdue mail/far", description: "On any node, run hamailctl status. It shows the cause and what to do."}
+          - exp_labels: {severity: ticket, cluster: c, name: job-failed, subject: mail/purge}
+            exp_annotations: {summary: "c: job-failed mail/purge", description: "On any node, run hamailctl status. It shows the cause and what to do."}
