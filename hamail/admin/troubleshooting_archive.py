@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from urllib.parse import quote
+from urllib.parse import unquote, quote
 
 import msgspec
 
@@ -171,10 +171,10 @@ COMMAND_TIMEOUT_S = 20
 LOG_LINES = 20_000
 STDERR_BYTES_MAX = 20_000
 SECRETS_MAX = 200
-SECRET_BYTES_MAX = 4096
+SECRET_BYTES_MAX = 64 << 10
 URL_KEY_CHARS_MIN = 8
 # The keys in a hosting provider's credentials file whose values are not secret, and so are not redacted.
-NOT_SECRET = ("url", "ca_file", "endpoint", "region", "route_table")
+NOT_SECRET = ("url", "ca_file", "endpoint", "region", "route_table", "aws_default_region")
 UNITS = (
     "hamaild",
     "hamail-executor",
@@ -284,6 +284,8 @@ def _secrets_in_line(line: str) -> Iterator[str]:
         line = setting[2].strip("\"'")
         if setting[1].lower() not in NOT_SECRET:
             yield line
+    if login := re.match(r"rest:\w+://[^:/]*:(.+)@", line):
+        yield from (login[1], unquote(login[1]))
     if url := re.fullmatch(r"https?://[^/?]*(.*)", line):
         parts = [part for part in re.split(r"[/?&=:#]", url[1]) if part]
         # Treat the long parts of a URL as secrets, except plain words such as "services". If the line is a bare URL,

@@ -32,6 +32,10 @@ def public_address(address: str) -> str:
     return re.sub(r"^(rest:\w+://).*@", r"\1", address).rstrip("/")
 
 
+def is_for(secret: Secret, address: str) -> bool:
+    return public_address(secret.get(ADDRESS, "")) == public_address(address)
+
+
 def checked_address(text: str) -> str:
     """Return the address that was typed, in its usual form. An error never repeats it: it may hold a password."""
     text = text.removeprefix("local:")
@@ -45,18 +49,14 @@ def checked_address(text: str) -> str:
 
 def load(file: Path) -> Secret:
     """Read a secret, or return an empty one if the file is missing. Raises SetupError."""
-    try:
-        secret = read_secret(file) if file.exists() else None
-    except ValueError:
-        secret = {}
-    if secret is not None and not (secret.get(ADDRESS) and secret.get(PASSWORD)):
-        raise SetupError(f"{file} is not the secret of a repository, which sets {ADDRESS} and {PASSWORD}")
-    return secret or {}
+    secret = read_secret(file) if file.exists() else {}
+    if secret and not (secret.get(ADDRESS) and secret.get(PASSWORD)):
+        raise SetupError(f"{file} must contain the address and the password themselves, as {ADDRESS} and {PASSWORD}")
+    return secret
 
 
 def write(file: Path, secret: Secret) -> None:
-    # The password comes first, because `hamailctl report` reads only the beginning of a secret in order to redact it.
-    names = sorted(secret, key=lambda name: (name != PASSWORD, name.startswith("HAMAIL_"), name))
+    names = sorted(secret, key=lambda name: (name.startswith("HAMAIL_"), name))  # The long keys come last.
     text = HEADING + "".join(f"{name}={shlex.quote(secret[name])}\n" for name in names)
     file.parent.mkdir(0o700, exist_ok=True)
     write_atomically(RealDisk(), file, text.encode(), mode=0o600)
@@ -65,7 +65,7 @@ def write(file: Path, secret: Secret) -> None:
 def require_replaceable(file: Path, new: Secret) -> None:
     """Raise SetupError if the file has another repository or password, whose backups would become unreadable."""
     old = load(file) or new
-    if (public_address(old[ADDRESS]), old[PASSWORD]) != (public_address(new[ADDRESS]), new[PASSWORD]):
+    if not is_for(old, new[ADDRESS]) or old[PASSWORD] != new[PASSWORD]:
         raise SetupError(
             f"{file} already holds another secret, which is for {public_address(old[ADDRESS])}",
             "For a second repository, add --name NAME. To give up the present one, add --replace",

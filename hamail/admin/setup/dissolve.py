@@ -91,7 +91,7 @@ UNITS = "/etc/systemd/system"
 ADDRESS_UNIT = "floating-address.service"
 HEADER = "# Written by hamailctl dissolve. It does not need hamail; change it as you like.\n"
 STOCK_UNITS = {service.agent: service.units[0] for service in registry.MAIL_SERVERS.values() if service.units}
-WITHOUT_UNIT = ("hamail:filesystem", "hamail:vip", "hamail:drbd")
+WITHOUT_UNIT = ("hamail:filesystem", "hamail:vip", "hamail:drbd", *registry.JOB_AGENTS)
 DOVECOT_CONFIG = "/etc/dovecot/dovecot.conf"
 
 
@@ -105,6 +105,7 @@ class BootPlan(Struct):
     disks: list[BootDisk] = []
     files: dict[str, str] = {}
     units: list[str] = []
+    jobs: list[str] = []  # These jobs and backups no longer run without hamail.
 
 
 def plan_boot(groups: Iterable[GroupSpec], machine: Machine, copies: ReplicatedData | None = None) -> BootPlan:
@@ -122,6 +123,8 @@ def plan_boot(groups: Iterable[GroupSpec], machine: Machine, copies: ReplicatedD
                 commands += boot_commands(resource, machine)
             elif _agent_name(resource) == "hamail:filesystem":
                 boot.disks.append(_fstab_entry(resource, after, machine, copies or ReplicatedData()))
+            elif _agent_name(resource) in registry.JOB_AGENTS:
+                boot.jobs.append(resource.name)
             elif _agent_name(resource) not in registry.REPLICATED_AGENTS:
                 boot.units.append(unit := units[resource.name])
                 boot.files[f"{UNITS}/{unit}.d/one-server.conf"] = _drop_in_text(unit, needs, after)

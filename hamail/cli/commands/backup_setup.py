@@ -32,7 +32,8 @@ from hamail.services.backup import checks
 from hamail.services.backup.settings import AGENT_NAME, FIRST, interval_problem, secret_file
 from hamail.system.errors import SetupError
 
-FILE_BYTES_MAX = 32 << 10
+FILE_BYTES_MAX = 16 << 10
+WRONG_PASSWORD = "wrong password"  # noqa: S105 - restic's words if the server lets it in, but no key fits
 EXAMPLES = (
     "hamailctl backup setup sftp:backup@vault.example.org:/srv/backups/mail",
     "hamailctl backup setup rest:https://mail@vault.example.org/mail --name offsite --every 1d --append-only",
@@ -142,7 +143,7 @@ class BackupSetup:
             error = f"only SSH could prove that {address} is the same folder on {join_with_and(list(cut_off))}"
             raise SetupError(error, "Set that up first: hamailctl sync enable", tuple(cut_off.values()))
         servers.install_programs(address)
-        self._add_access(secret)
+        self._add_access(secret, is_new=is_new)
         created = self._open(secret, is_new=is_new)
         if secret_files.digest_of(secret) not in (found.get(self.file.name) for found in facts.values()):
             self._confirm_adoption(secret)
@@ -178,34 +179,32 @@ class BackupSetup:
         options = self.options
         address = secret_files.checked_address(options.repository) if options.repository else ""
         secret = secret_files.load(options.secret or self.file)
-        if address and secret_files.public_address(secret.get(ADDRESS, "")) != secret_files.public_address(address):
-            secret = secret | {ADDRESS: address} if options.secret else {}  # A repository may have moved.
+        if address and not secret_files.is_for(secret, address):
+            secret = secret | {ADDRESS: address, SSH_HOSTS: ""} if options.secret else {}  # It may have moved.
         if not secret and holders and not options.replace and not self.file.exists():
             hint = f"Run this on {holders[0]}: {self.command}. Or give a copy of the secret with --secret FILE"
             raise SetupError(f"{holders[0]} already has a secret of this name, and {self.me} has none", hint)
         if not (secret or address):
             raise SetupError("name the repository, or give a copy of its secret with --secret FILE", secret_files.FORMS)
-        is_new = not secret or (options.replace and not options.secret)
-        if not secret:
+        if is_new := bool(address) and not options.secret and (options.replace or not secret):
             draft = secret_files.load(self.draft)
-            same = secret_files.public_address(draft.get(ADDRESS, "")) == secret_files.public_address(address)
-            secret = {name: draft[name] for name in (PASSWORD, SSH_KEY, SSH_HOSTS) if same and name in draft}
-            secret = {PASSWORD: secrets.token_urlsafe(32)} | secret | {ADDRESS: address}
-        if is_new and os.environ.get(PASSWORD):
-            secret[PASSWORD] = os.environ[PASSWORD]
+            kept = (PASSWORD, SSH_KEY, SSH_HOSTS) if secret_files.is_for(draft, address) else ()
+            secret = {name: draft[name] for name in kept if name in draft} | secret | {ADDRESS: address}
+            secret[PASSWORD] = os.environ.get(PASSWORD) or secret.get(PASSWORD) or secrets.token_urlsafe(32)
         if not options.replace:
             secret_files.require_replaceable(self.file, secret)
-        return secret, is_new
+        return {name: value for name, value in secret.items() if value}, is_new
 
-    def _add_access(self, secret: Secret) -> None:
+    def _add_access(self, secret: Secret, *, is_new: bool) -> None:
         for name, file in ((SSH_KEY, self.options.ssh_key), (CA, self.options.cacert)):
             if file:
                 secret[name] = self.app.read_file(file, FILE_BYTES_MAX)
         secret_files.add_credentials(secret, _ask)
-        if secret[ADDRESS].startswith("sftp:"):
+        # A secret that was written by hand may rely on root's own SSH settings instead.
+        if secret[ADDRESS].startswith("sftp:") and (is_new or SSH_KEY in secret):
             secret[SSH_KEY] = secret.get(SSH_KEY) or secret_files.new_ssh_key()
-            secret_files.authorized_line(secret[SSH_KEY])
-            if SSH_HOSTS not in secret or self.options.replace:
+            secret_files.authorized_line(secret[SSH_KEY])  # This refuses a key with a passphrase.
+            if SSH_HOSTS not in secret or (is_new and self.options.replace):
                 secret[SSH_HOSTS], fingerprints = secret_files.host_keys(secret[ADDRESS])
                 if fingerprints:
                     self.app.print(f"The SFTP server has these host keys:\n{fingerprints}")
@@ -216,21 +215,19 @@ class BackupSetup:
         if is_new:
             secret_files.write(self.draft, secret)
         try:
+            if is_new:
+                return Repository(secret).create()
             servers.repository_id(secret)
         except RepositoryError as error:
-            if error.kind == "missing" and is_new:
-                Repository(secret).create()
-                return True
-            if error.kind == "password" and is_new and not os.environ.get(PASSWORD):
+            if is_new and WRONG_PASSWORD in error.reason and not os.environ.get(PASSWORD):
                 secret[PASSWORD] = _ask(PASSWORD, "the password of the repository that exists there")
-                servers.repository_id(secret)
-                return False
-            if SSH_KEY in secret and error.kind == "unreachable":
+                return self._open(secret, is_new=False)
+            if SSH_KEY in secret and error.kind == "password" and WRONG_PASSWORD not in error.reason:
                 line = secret_files.authorized_line(secret[SSH_KEY])
-                hint = "The SFTP user's ~/.ssh/authorized_keys needs the line above. Then repeat this command"
-                raise SetupError(error.reason, hint, (line,)) from None
-            if error.kind == "missing":
-                error.hint = "If its backups are lost, start a new one: hamailctl backup setup REPOSITORY --replace"
+                hint = "Add that line to the SFTP user's ~/.ssh/authorized_keys, and repeat this command"
+                raise SetupError("the SFTP server does not accept this key yet", hint, (line,)) from None
+            if error.kind == "missing" and not is_new:
+                error.hint += ". If its backups are lost, start again: hamailctl backup setup REPOSITORY --replace"
             raise
         return False
 
@@ -306,5 +303,5 @@ class BackupSetup:
         app.print("Backups are set up. To see them: hamailctl backup list", "bold green")
         for name in (group.name for group in self.groups if not self._is_configured(group)):
             runs = state.group(name).phase == "active" and not maintenance_reason(state, name)
-            when = f"now, on {state.group(name).owner}" if runs else "when the group runs and is not in maintenance"
+            when = f"within a minute, on {state.group(name).owner}" if runs else "when the group runs and is not in maintenance"
             app.print(f"The first backup of {name} starts {when}.")

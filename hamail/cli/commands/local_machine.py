@@ -239,6 +239,8 @@ def erase(app: App, force: bool, before_init: bool, yes: bool) -> None:
         )
         if machine.path("/var/lib/hamail-issuer/state.json").exists():
             app.print("That includes the CA. If the cluster still needs it, copy it to another server first.", "yellow")
+        if any(machine.path("/etc/hamail/secrets").glob("backup*")):
+            app.print("That includes the secret of the backups, which cannot be read without a copy of it.", "yellow")
         app.confirm(f"Erase {record.node} of the cluster {record.cluster}?", yes)
         with app.abort_on(
             ExitCode.FAILED, SetupError, OSError, hint="The command did not finish. Fix this, then run it again."

@@ -59,7 +59,7 @@ RENEW_DAYS = 240
 ADDRESSES_MAX = 64
 REFUSALS_PER_MINUTE = 30  # The most refusals of each kind that are written to the audit log per minute.
 MINUTE_NS = 60 * 1_000_000_000
-SECRET_FILE_BYTES_MAX = 4096
+SECRET_FILE_BYTES_MAX = 64 << 10  # The secret of a repository for backups may contain keys and certificates.
 SECRETS_FOLDER = Path("/etc/hamail/secrets")
 
 

@@ -34,7 +34,7 @@ def collect_facts(groups: tuple[GroupSpec, ...]) -> ProgramFacts:
         with suppress(ValueError):
             words = shlex.split(read_head(file).replace("\ufeff", ""), comments=True)
             if not file.suffix and any(word.startswith("RESTIC_REPOSITORY=") for word in words):
-                found[file.name] = digest(words)
+                found[file.name] = digest(word for word in words if word != "export")
     resources = [one for group in groups for one in group.resources]
     if any(one.agent == AGENT_NAME for one in resources):
         mounts = [one.parameters["directory"] for one in resources if "directory" in one.parameters]
@@ -70,9 +70,9 @@ def check_ready(f: Findings) -> CheckResults:
     for group in sorted(f.spec.groups.keys() - {group for group, _ in resources}):
         stored = any(name == group for name, _ in f.resources("hamail:filesystem", "heartbeat:Filesystem"))
         if stored and not (f.backup_reported or f.before_start):
-            remedy = "hamailctl backup setup REPOSITORY, or let your own backup run: hamailctl backup done"
+            remedy = "hamailctl backup setup REPOSITORY, or report your own backups: hamailctl backup done"
             yield unknown(
-                group, "no backup is set up or has been reported; a failover does not undo a deletion", remedy
+                group, "no backup is set up or reported, and a failover does not undo a deletion", remedy
             )
     for group, resource in resources:
         facts, file = _facts_by_node(f, group), secret_file(resource.name)
