@@ -24,6 +24,7 @@ from hamail.cli.commands import (
     import_pacemaker,
     incident,
     install,
+    is_active,
     join_tokens,
     local_machine,
     nodes,
@@ -104,6 +105,7 @@ DOCUMENTS: dict[str, tuple[type[Struct], str]] = {
     "init": (shared_steps.InitDocument, "The result of setting up the first node."),
     "install": (install.InstallDocument, "The files that an installation or upgrade has written, removed and kept."),
     "uninstall": (install.InstallDocument, "The files that were removed and kept."),
+    "is-active": (is_active.IsActiveDocument, "Whether a group is active on this node."),
     "join": (shared_steps.JoinDocument, "The result of setting up a further node."),
     "leaving": (
         restrictions.LeavingDocument,

@@ -40,7 +40,7 @@ class ExitCode(IntEnum):
     REFUSED = 3
     NOT_DONE = 4
     UNKNOWN = 5
-    NO = 6  # `hamailctl plan` predicts that service would stop.
+    NO = 6  # `hamailctl plan` predicts that service would stop, or the answer of `hamailctl is-active` is no.
 
 
 # Maps each class of error to its exit code. Any other error ends the command with ExitCode.FAILED.

@@ -55,6 +55,7 @@ SECTIONS = {
     },
     "Backups and jobs": {
         "backup": ("commands.backup:backup", "Set up, make, list and test backups."),
+        "is-active": ("commands.is_active:is_active", "Test whether mail is on this node."),
     },
     "Check and practise": {
         "doctor": ("commands.doctor:doctor", "Find what would go wrong later, and say how to fix it."),

@@ -16,6 +16,7 @@ from hamail.services.backup import checks as backup_checks
 from hamail.services.base.checks import AREAS, CheckResults, DoctorCheck, Findings, Line, check
 from hamail.services.drbd import checks as drbd_checks
 from hamail.services.filesystem import checks as filesystem_checks
+from hamail.services.job import checks as job_checks
 from hamail.services.vip import checks as vip_checks
 
 
@@ -215,6 +216,7 @@ CHECKS: tuple[DoctorCheck, ...] = (
         "both servers restart in the same minute, and neither can take over",
     ),
     *backup_checks.CHECKS,
+    job_checks.check_jobs,
     _define_check(
         "notify-channels", node_setup_checks.check_notification_channels,
         "whether there is a channel for notifications, and its last result on each node, the witness included",

@@ -28,6 +28,7 @@ from hamail.services.backup import checks as backup_checks
 from hamail.services.base import conflicting_software
 from hamail.services.drbd import checks
 from hamail.services.filesystem import settings as filesystem_settings
+from hamail.services.job import checks as job_checks
 from hamail.services.mail import facts as mail_facts
 from hamail.services.postfix import facts as postfix_facts
 from hamail.services.postfix import settings as postfix_settings
@@ -213,6 +214,7 @@ def collect_facts(groups: tuple[GroupSpec, ...]) -> MachineFacts:
     )
     others: dict[str, ProgramFacts] = seen("mail servers", lambda: other_mail_servers(groups), {})
     others[backup_checks.FACTS] = seen("backups", lambda: backup_checks.collect_facts(groups), ProgramFacts())
+    others[job_checks.FACTS] = seen("jobs", lambda: job_checks.collect_facts(groups), ProgramFacts(problem="unknown"))
     no_digests: tuple[dict[str, str], int] = ({}, 0)
     digests, left_out = seen("configuration files", lambda: mail_facts.config_digests(groups), no_digests)
     return MachineFacts(

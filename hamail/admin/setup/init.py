@@ -34,6 +34,7 @@ from hamail.services.base.file_transaction import remove
 from hamail.services.base.setup_host import Machine
 from hamail.services.drbd import setup
 from hamail.services.drbd.setup import NewResource
+from hamail.services.job import cron
 from hamail.services.mail.setup import MailPlan, MailPlanner
 from hamail.system.errors import SetupError
 
@@ -79,6 +80,8 @@ def plan_init(answers: Answers, machine: Machine, layout: FileLayout) -> InitPla
     blank = mirrored is not None and bool(mirrored.disk.new_uuid)
     remarks = [*warnings(spec), *check_storage(machine, answers.device, answers.mount, answers.fstype, blank)]
     mail = MailPlanner(machine, answers.mount, answers.vips).plan()
+    for job in cron.unguarded_jobs(machine, [answers.mount, *(folder.path for folder in mail.folders)]):
+        remarks.append(f"{job}, and will run even while the mail is on the other server: {cron.REMEDY}")
     if mirrored:
         answers = replace(answers, drbd_resource=mirrored.resource, drbd_device=mirrored.device)
         secrets[drbd_secret_file(mirrored.resource)] = f"{randomness.token_hex(24)}\n"

@@ -153,12 +153,24 @@ def _replace_file(app: App, file: Path, text: str) -> None:
     short_help="Report that a backup has succeeded.",
     epilog=format_examples("hamailctl backup done", 'hamailctl backup done --reason "nightly, to the NAS"'),
 )
-@with_cluster_change_options()
-def done(app: App, options: OrderOptions) -> None:
-    """Report that a backup has just succeeded. Put this at the end of your backup script, on any node.
+@with_cluster_change_options(
+    click.option("--from-spare", is_flag=True, help="This spare has fetched the mail from the active node.")
+)
+def done(app: App, options: OrderOptions, from_spare: bool) -> None:
+    """Report that a backup by your own tools has just succeeded. Put this at the end of your backup script.
 
     From then on, the alert backup-overdue is raised when the last report is older than backup_age in [thresholds],
-    by default two days.
+    by default two days. Run it on the active node or the witness. A spare has no mail, so its report is refused
+    without --from-spare.
     """
+    status, groups = app.client.status(), app.client.state().spec.groups.values()
+    is_spare = any(status.node in one.nodes for one in groups) and all(g.owner != status.node for g in status.groups)
+    if is_spare and not from_spare:
+        app.abort(
+            ExitCode.REFUSED,
+            f"no group is active on {status.node}, so this backup may hold no mail; it is not recorded",
+            hint="Begin the backup with: hamailctl is-active GROUP &&\n"
+            "If it has fetched the mail from the active node, add --from-spare.",
+        )
     print_order_json(app, send_order(app, options, BackupRequest()))
     app.print("The backup is recorded.")

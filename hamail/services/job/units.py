@@ -26,7 +26,7 @@ def slice_name(*names: str) -> str:
 
 def _folders(*names: str) -> list[Path]:
     path = Path("system.slice", *(slice_name(*names[:depth]) for depth in range(len(names) + 1)))
-    return [root / path for root in systemd_units.CGROUP_ROOTS if os.path.isdir(root / path)]
+    return [root / path for root in systemd_units.CGROUP_ROOTS if (root / path).is_dir()]
 
 
 def processes(*names: str) -> list[Process]:

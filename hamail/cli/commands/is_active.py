@@ -1,0 +1,63 @@
+"""`hamailctl is-active` lets a cron job find out whether the mail is on this node."""
+
+import os
+
+import click
+from msgspec import Struct
+
+from hamail.api.client import ControlError
+from hamail.cli.app import App, ExitCode, format_examples, json_command
+from hamail.core.model.state import ClusterState, Phase
+from hamail.core.state.placement_vetoes import maintenance_reason
+from hamail.executor.resources.addresses_and_mounts import mount_of
+from hamail.system.mounts import mounted_at
+
+
+class IsActiveDocument(Struct, frozen=True, kw_only=True):
+    group: str
+    node: str
+    active: bool
+    reason: str  # Why the answer is no: elsewhere, not-running, maintenance or not-mounted.
+
+
+def _why_not(state: ClusterState, name: str, node: str, mounts: list[str]) -> str:
+    group = state.group(name)
+    if group.owner not in (node, None):
+        return "elsewhere"
+    if group.phase is not Phase.ACTIVE:
+        return "not-running"
+    if maintenance_reason(state, name):
+        return "maintenance"
+    return "" if all(mounted_at(os.path.realpath(mount)) for mount in mounts) else "not-mounted"
+
+
+@click.command(
+    "is-active",
+    short_help="Test whether mail is on this node.",
+    epilog=format_examples("hamailctl is-active mail && doveadm purge -A"),
+)
+@click.argument("group", required=False)
+@json_command
+def is_active(app: App, group: str | None) -> None:
+    """Test whether GROUP is active on this node, with its storage mounted and not in maintenance.
+
+    Put this before a cron job's command, or into a unit's ExecCondition=. It prints nothing, and exits with 0 for yes
+    and 6 for no. If it cannot find out, it prints why and exits with 5. Users other than root must be in the group
+    hamail.
+    """
+    try:
+        status, state = app.client.status(), app.client.state()
+    except ControlError as error:
+        app.abort(ExitCode.UNKNOWN, error.reason, error.reasons, hint=error.hint)
+    names = list(state.spec.groups)
+    if group is None and len(names) != 1:
+        app.abort(ExitCode.USAGE, f"name the group; groups: {', '.join(names)}")
+    group = names[0] if group is None else group
+    app.require_known("group", group, names)
+    mounts = [mount.directory for mount in map(mount_of, state.spec.groups[group].resources) if mount]
+    reason = _why_not(state, group, status.node, mounts)
+    if not (reason or mounts or status.quorum):  # Without a mount, nothing confirms what may be an outdated state.
+        app.abort(ExitCode.UNKNOWN, f"{status.node} cannot reach a majority, so {group} may have moved")
+    app.print_json(IsActiveDocument(group=group, node=status.node, active=not reason, reason=reason))
+    if reason:
+        raise SystemExit(int(ExitCode.NO))
