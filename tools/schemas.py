@@ -15,6 +15,7 @@ from hamail.cli.app import JSON_SCHEMA
 from hamail.cli.commands import (
     audit,
     availability,
+    backup,
     backup_setup,
     config,
     copies,
@@ -58,6 +59,10 @@ DOCUMENTS: dict[str, tuple[type[Struct], str]] = {
     "audit-verify": (audit.AuditVerifyDocument, "Whether the audit trail is intact."),
     "availability": (availability.AvailabilityDocument, "The availability and the outages in a period."),
     "backup-done": (order_progress.OrderDocument, "The result of recording a backup."),
+    "backup-list": (backup.ListDocument, "The backups in a repository."),
+    "backup-run": (backup.RunDocument, "The backup that was made, and the repository's record."),
+    "backup-snapshot": (backup.SnapshotDocument, "The folders of the snapshot."),
+    "backup-test": (backup.RunDocument, "The backup that was tested, and the record with the result."),
     "ban": (order_progress.OrderDocument, "The result of banning a group from a node."),
     "cancel": (order_progress.OrderDocument, "The result of cancelling a move."),
     "clear": (order_progress.OrderDocument, "The result of clearing recorded failures."),

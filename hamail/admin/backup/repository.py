@@ -223,14 +223,19 @@ class Repository:
                 raise RepositoryError("full", f"there is no room to unpack the backup in {target}") from None
             raise
 
-    def size(self, backup: Backup) -> int:
-        """Return the bytes that a whole backup takes when it is unpacked."""
+    def totals(self, backup: Backup) -> tuple[int, int]:
+        """Return the bytes that a whole backup takes when it is unpacked, and its number of files and folders."""
         output = self._run("stats", "--no-lock", "--json", backup.id, step="Measuring the backup").output
-        return int(json.loads(output.strip().rpartition(b"\n")[2])["total_size"])
+        stats = json.loads(output.strip().rpartition(b"\n")[2])
+        return stats["total_size"], stats.get("total_file_count", 0)
 
-    def check(self, turn: int) -> None:
-        """Check the repository's structure, and read a thirtieth of its data, which `turn` chooses."""
-        self._run("check", "--no-lock", f"--read-data-subset={turn % 30 + 1}/30", step="Checking the repository")
+    def size(self, backup: Backup) -> int:
+        return self.totals(backup)[0]
+
+    def check(self, turn: int | None) -> None:
+        """Check the repository's structure, and read the thirtieth of its data that `turn` chooses, or else all."""
+        share = "--read-data" if turn is None else f"--read-data-subset={turn % 30 + 1}/30"
+        self._run("check", "--no-lock", share, step="Checking the repository")
 
     def expire(self, newest: Backup, tiers: Mapping[str, int]) -> None:
         """Forget the backups of `newest`'s group that no tier keeps. Call this after `save`."""

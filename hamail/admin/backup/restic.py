@@ -76,7 +76,7 @@ class Outcome(NamedTuple):
 
 def without_password(text: str) -> str:
     """Hide the password of each address in the text."""
-    return re.sub(r"(://[^\s:/]*):\S*@", r"\1:***@", text)
+    return re.sub(r"(://[^\s:/]*):.*@", r"\1:***@", text)
 
 
 def explain(address: str, outcome: Outcome) -> RepositoryError:
@@ -95,12 +95,19 @@ def explain(address: str, outcome: Outcome) -> RepositoryError:
 
 
 @contextmanager
-def _ssh_options(secret: Mapping[str, str]) -> Iterator[list[str]]:
-    """Yield restic's options for SFTP. The key stays in memory, so that a kill cannot leave it behind."""
+def _memory_file(text: str) -> Iterator[str]:
+    """Yield the path of a file that stays in memory, so that a kill cannot leave a key behind."""
+    with os.fdopen(os.memfd_create("hamail"), "w") as file:
+        os.fchmod(file.fileno(), 0o600)
+        print(text.strip(), file=file, flush=True)
+        yield f"/proc/{os.getpid()}/fd/{file.fileno()}"
+
+
+def _connection_options(secret: Mapping[str, str], files: ExitStack) -> list[str]:
+    """Return restic's options for a private CA or for SFTP, so that the secret alone is enough to connect."""
     address = secret["RESTIC_REPOSITORY"]
     if not address.startswith("sftp:"):
-        yield []
-        return
+        return ["--cacert", files.enter_context(_memory_file(secret["HAMAIL_CA"]))] if secret.get("HAMAIL_CA") else []
     words = ["ssh", "-oBatchMode=yes", "-oConnectTimeout=30", "-oServerAliveInterval=30"]
     if address.startswith("sftp://"):
         login = urlsplit(address).netloc
@@ -108,27 +115,22 @@ def _ssh_options(secret: Mapping[str, str]) -> Iterator[list[str]]:
             login, words = login[: port.start()], [*words, "-p", port[1]]
     else:
         login = address.split(":")[1]
-    with ExitStack() as files:
-        for name, file_option, options in (
-            ("HAMAIL_SSH_KEY", "IdentityFile", ["-F/dev/null", "-oIdentitiesOnly=yes"]),
-            ("HAMAIL_SSH_HOSTS", "UserKnownHostsFile", ["-oStrictHostKeyChecking=yes", "-oUpdateHostKeys=no"]),
-        ):
-            if secret.get(name):
-                files.callback(os.close, file := os.memfd_create(name))
-                os.fchmod(file, 0o600)
-                os.write(file, f"{secret[name].strip()}\n".encode())
-                words += [*options, f"-o{file_option}=/proc/{os.getpid()}/fd/{file}"]
-        yield ["-o", "sftp.command=" + shlex.join([*words, "-s", "--", re.sub(r"[][]", "", login), "sftp"])]
+    if key := secret.get("HAMAIL_SSH_KEY"):
+        words += ["-F/dev/null", "-oIdentitiesOnly=yes", "-i", files.enter_context(_memory_file(key))]
+    if hosts := secret.get("HAMAIL_SSH_HOSTS"):
+        words += ["-oStrictHostKeyChecking=yes", "-oUpdateHostKeys=no"]
+        words += [f"-oUserKnownHostsFile={files.enter_context(_memory_file(hosts))}"]
+    return ["-o", "sftp.command=" + shlex.join([*words, "-s", "--", re.sub(r"[][]", "", login), "sftp"])]
 
 
 def run(
     words: Sequence[str | Path], environment: Mapping[str, str], patience_s: float, step: str, progress: Progress
 ) -> Outcome:
     """Run restic until it ends, or has done no work for `patience_s`. No process is left, even after Ctrl-C."""
-    with _ssh_options(environment) as options:
+    with ExitStack() as files:
         try:
             child = subprocess.Popen(
-                ["restic", *options, *words],
+                ["restic", *_connection_options(environment, files), *words],
                 env={name: value for name, value in environment.items() if not name.startswith("HAMAIL_")},
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,

@@ -3,8 +3,8 @@
 import fcntl
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeAlias
 
@@ -12,8 +12,10 @@ from hamail.admin.sync.server import services_of
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.state import ClusterState
 from hamail.executor.resources.addresses_and_mounts import mount_of
+from hamail.services.filesystem import claim_file
+from hamail.system import mounts as mount_table
 from hamail.system.errors import SetupError
-from hamail.system.mounts import mounted_at
+from hamail.system.mounts import device_number, mounted_at
 from hamail.system.trusted_files import trusted_path
 
 RUN = Path("/run/hamail-backup")
@@ -27,6 +29,17 @@ class Store:
     group: GroupSpec
     mounts: tuple[Path, ...]  # These are sorted. The first holds the records, the manifest and the database dumps.
     source: str  # The text of the current cluster.toml.
+    other_mounts: tuple[Path, ...] = ()  # The mount points of the other groups.
+
+    def refuse_repository_in(self, folder: Path | None) -> None:
+        """Raise SetupError if a local repository's folder is on a mail disk, even by way of a link or a bind mount."""
+        if folder is None:
+            return
+        holder = mount_table.mount_of(str(folder))
+        for point in (*self.mounts, *self.other_mounts):
+            mount = mounted_at(str(point))
+            if folder.is_relative_to(point) or (mount and holder and mount.device == holder.device):
+                raise SetupError(f"the repository {folder} is on the mail disk {point}, and would be lost with it")
 
     def configs(self, service: str) -> list[str]:
         """Return the configuration files of the group's Dovecot, or the configuration folders of its Postfix."""
@@ -48,17 +61,39 @@ class Store:
             yield
 
 
+def _mount_points(group: GroupSpec) -> dict[Path, str]:
+    """Map each mount point to its device."""
+    return {Path(os.path.normpath(one.directory)): one.device for one in map(mount_of, group.resources) if one}
+
+
+def describe_store(state: ClusterState, group: str) -> Store:
+    """Return the group's store without touching it. It may be mounted on another node."""
+    assert state.config is not None
+    spec = state.spec.groups[group]
+    others = (mount for other in state.spec.groups.values() if other.name != group for mount in _mount_points(other))
+    mounts, source = tuple(sorted(_mount_points(spec))), state.config.source
+    return Store(cluster=state.spec.name, group=spec, mounts=mounts, source=source, other_mounts=tuple(others))
+
+
 def open_store(state: ClusterState, group: str, node: str) -> Store:
     """Return the group's store. Raises SetupError unless `node` has it mounted: an empty folder is no backup."""
-    spec, owner = state.spec.groups[group], state.group(group).owner
-    if owner != node:
-        where = f"is active on {owner}" if owner else "is not active on any node"
-        raise SetupError(f"{group} {where}, so its mail is not on {node}", f"Run this on {owner}" if owner else "")
-    mounts = sorted(Path(os.path.normpath(one.directory)) for one in map(mount_of, spec.resources) if one)
-    if not mounts:
+    store, owner = describe_store(state, group), state.group(group).owner
+    if not store.mounts:
         raise SetupError(f"{group} has no storage")
-    for mount in mounts:
-        if mounted_at(os.path.realpath(mount)) is None:
-            raise SetupError(f"the storage of {group} is not mounted at {mount}")
-    assert state.config is not None
-    return Store(cluster=state.spec.name, group=spec, mounts=tuple(mounts), source=state.config.source)
+    if owner != node:
+        where = f"is active on {owner}, so run this there" if owner else "is not active on any node"
+        raise SetupError(f"the mail is not on {node}: {group} {where}")
+    real = {Path(os.path.realpath(point)): device for point, device in _mount_points(store.group).items()}
+    for point, device in real.items():
+        if (mount := mounted_at(str(point))) is None:
+            raise SetupError(f"the storage of {group} is not mounted at {point}")
+        claim = None
+        with suppress(claim_file.DamagedClaim):
+            claim = claim_file.load(str(point))
+        # btrfs reports a device number of its own.
+        other_device = (
+            Path(device).is_block_device() and mount.fstype != "btrfs" and device_number(device) != mount.device
+        )
+        if other_device or (claim and (claim.cluster, claim.group) != (store.cluster, group)):
+            raise SetupError(f"{mount.source}, which is mounted at {point}, is not the storage of {group}")
+    return replace(store, mounts=tuple(sorted(real)))

@@ -1,5 +1,6 @@
 """The parameters of hamail:backup, the name of its secret, and the record that its runs keep on the mail disk."""
 
+import os
 import shlex
 from collections.abc import Mapping
 from contextlib import suppress
@@ -10,6 +11,7 @@ from msgspec import Struct
 
 from hamail.ocf.parameters import PREFIX, Kind, Parameter, absolute_path, parse
 from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.errors import SetupError
 from hamail.system.text.durations import BadDuration, parse_duration
 
 AGENT_NAME = "hamail:backup"
@@ -86,6 +88,7 @@ class BackupRecord(Struct, kw_only=True):
     oldest_at: float = 0
     expired_at: float = 0
     pruned_at: float = 0
+    blocked_since: float = 0  # Since when old backups could not be removed.
     tested_at: float = 0  # When the last restore test ended, whether or not it passed.
     test_error: str = ""
     tests_passed: int = 0  # This chooses the users and the part of the repository for the next test.
@@ -105,6 +108,15 @@ def load_record(mount: Path, resource: str) -> BackupRecord:
     return BackupRecord()
 
 
+def make_private_folder(folder: Path) -> None:
+    """Create a folder that only root can enter. A user may own the mount point, and may have put a link there."""
+    with suppress(FileExistsError):
+        folder.mkdir(0o700)
+    if folder.is_symlink() or not folder.is_dir() or folder.stat().st_uid != os.geteuid():
+        raise SetupError(f"{folder} is not a folder that belongs to root", "Move it away")
+    folder.chmod(0o700)
+
+
 def save_record(mount: Path, resource: str, record: BackupRecord) -> None:
-    (mount / RECORDS).mkdir(0o700, exist_ok=True)
+    make_private_folder(mount / RECORDS)
     write_atomically(RealDisk(), _record_file(mount, resource), msgspec.json.encode(record))

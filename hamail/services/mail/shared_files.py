@@ -29,6 +29,7 @@ _LOCAL = re.compile(
     r"|(passwd|g?shadow|group|mailname|hostname|hosts|machine-id|fstab|crypttab|resolv\.conf)-?$)"
     r"|.*/\.ssh/|.*/(ssl-cert-snakeoil\.\w+|ca-certificates\.crt)$"
 )
+_IRREPLACEABLE = re.compile(r"/(usr|var)/.*(/sieve[^/.]*(/.*)?|\.(sieve|key|pem|private))")
 # Compiled tables, backups and files of packages. They are left out when a folder is searched.
 _CLUTTER = re.compile(
     r"[.#].*|README.*|makedefs\.out|postfix-(files.*|script)|post-install|dynamicmaps\.cf.*|.*(~|\.("
@@ -91,20 +92,25 @@ class Search:
     """Collects files. `mounts` are the groups' mount points. Without them, every unusual mount counts as storage.
 
     `visited` receives each path that was looked at, even a missing one. The result changes only if one of them does.
+    A search `for_backup` also finds the files that RULES skips, and keys and Sieve scripts in the system's folders.
     """
 
-    def __init__(self, mounts: Sequence[str] | None = None, visited: set[str] | None = None) -> None:
+    def __init__(
+        self, mounts: Sequence[str] | None = None, visited: set[str] | None = None, *, for_backup: bool = False
+    ) -> None:
         self._visited = set() if visited is None else visited
         if mounts is None:
             mounts = [mount.point for mount in mount_table.mounts() if mount.point not in SYSTEM_MOUNTS]
         self._storage = tuple(f"{point.rstrip('/')}/" for point in mounts)
-        self._rules = read_rules()
+        self._rules = read_rules()._replace(skip=[]) if for_backup else read_rules()
+        self._for_backup = for_backup
         self.found: set[str] = set()
 
     def is_excluded(self, path: str) -> bool:
         skipped = any(fnmatchcase(path, rule) or fnmatchcase(path, f"{rule}/*") for rule in self._rules.skip)
+        local = bool(_LOCAL.match(path)) and not (self._for_backup and _IRREPLACEABLE.fullmatch(path))
         # A name that is not valid text could be neither reported nor sent.
-        return skipped or not path.isprintable() or f"{path}/".startswith(self._storage) or bool(_LOCAL.match(path))
+        return skipped or not path.isprintable() or f"{path}/".startswith(self._storage) or local
 
     def trace(self, path: str) -> list[str]:
         """Return the links on the way to `path`, and then its real path, which may be missing.
@@ -179,13 +185,15 @@ def postfix_settings(config_dir: str) -> list[tuple[str, str]]:
     return [(name, value) for name, value in found if not _POSTFIX_STATE.fullmatch(name)]
 
 
-def postfix_files(config_dir: str, mounts: Sequence[str] | None = None, visited: set[str] | None = None) -> list[Path]:
+def postfix_files(
+    config_dir: str, mounts: Sequence[str] | None = None, visited: set[str] | None = None, *, for_backup: bool = False
+) -> list[Path]:
     """Return the existing files of a Postfix instance and its local filters that must be equal on all mail servers.
 
     A path may be a link, as with certbot. It then counts with the content that it leads to. See `Search` for the
     other arguments.
     """
-    search, settings = Search(mounts, visited), postfix_settings(config_dir)
+    search, settings = Search(mounts, visited, for_backup=for_backup), postfix_settings(config_dir)
     search.add(config_dir, DEPTH_MAX)
     for name, value in settings:
         for file in (file for path in _PATH.findall(value) for file in search.add(path.rstrip("}"))):
@@ -211,9 +219,11 @@ def _add_filter(search: Search, files: list[str]) -> None:
             files += [new for new in search.add(_PLACEHOLDER.sub("*", table or key), 0, file) if new not in files]
 
 
-def dovecot_files(config_file: str, mounts: Sequence[str] | None = None, visited: set[str] | None = None) -> list[Path]:
+def dovecot_files(
+    config_file: str, mounts: Sequence[str] | None = None, visited: set[str] | None = None, *, for_backup: bool = False
+) -> list[Path]:
     """Return the existing files of Dovecot that must be equal on all mail servers. See `postfix_files`."""
-    search, folder = Search(mounts, visited), Path(config_file).parent
+    search, folder = Search(mounts, visited, for_backup=for_backup), Path(config_file).parent
     if "dovecot" in folder.name:
         search.add(str(folder), DEPTH_MAX)
     files = search.add(config_file)

@@ -1,0 +1,47 @@
+"""Lists what a backup takes from the node's own disk: /etc, the files that the mail services name, and `also`."""
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from hamail.admin.backup.manifest import Manifest
+from hamail.admin.backup.store import Store
+from hamail.admin.sync.server import LISTS
+from hamail.services.mail.shared_files import Search
+
+ETC = Path("/etc")
+# A cluster that is set up again gets new certificates and a new log. The old CA would only help an intruder.
+LEFT_OUT = (Path("/etc/hamail/pki"), Path("/var/lib/hamail"), Path("/var/lib/hamail-issuer"))
+
+
+def named_files(store: Store) -> list[Path]:
+    """Return the keys, tables and scripts outside /etc and the storage that the group's mail services name.
+
+    Links are listed together with their targets. The storage is not touched, so this works on the spare too.
+    """
+    mounts = [str(mount) for mount in (*store.mounts, *store.other_mounts)]
+    named = {
+        file
+        for service, files_of in LISTS.items()
+        for config in store.configs(service)
+        for file in files_of(config, mounts, for_backup=True)
+    }
+    search = Search(mounts, for_backup=True)
+    found = {Path(step) for file in named for step in search.trace(str(file))}
+    return sorted(path for path in found if not any(map(path.is_relative_to, (ETC, *LEFT_OUT))))
+
+
+def add_also(store: Store, also: Sequence[str], manifest: Manifest) -> None:
+    """Add the real paths of `also` to the manifest's files, or note why they cannot be backed up."""
+    for given in also:
+        path = Path(os.path.realpath(given))
+        if not path.exists():
+            manifest.problems.append(f"{given}, which `also` names, does not exist")
+        elif any(map(path.is_relative_to, store.mounts)):
+            continue  # The snapshot has it.
+        elif any(mount.is_relative_to(path) or mount in path.parents for mount in (*store.mounts, *store.other_mounts)):
+            manifest.problems.append(
+                f"{given}, which `also` names, was left out, because it overlaps a group's storage"
+            )
+        elif str(path) not in manifest.files:
+            manifest.files.append(str(path))
