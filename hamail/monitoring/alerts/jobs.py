@@ -95,7 +95,7 @@ def _step_to_resume(group: GroupView, status: Status) -> str:
 def _alerts_of(job: JobView, group: GroupView, at_ms: int) -> Iterator[Alert]:
     subject, backup, error = f"{job.group}/{job.resource}", job.backup, job.failure.error
     run = f"hamailctl backup run --group {job.group} --repository {job.resource}"
-    command = run if backup else f"journalctl -u {job.unit}"
+    command = f"journalctl -u {job.unit or f'hamail-job-{job.group}:{job.resource}'}"
 
     def alert(name: str, text: str, **more: str) -> Alert:
         words = {"node": group.owner or "", "group": job.group, "resource": job.resource, "command": command} | more
@@ -105,7 +105,7 @@ def _alerts_of(job: JobView, group: GroupView, at_ms: int) -> Iterator[Alert]:
         yield alert("job-failed", f"{subject} has been failing since {format_time(job.failure.since_ms)}: {error}")
     elif job.unreported and job.resource not in group.troubles and group.resources.get(job.resource) != "failed":
         text = f"it is not known whether {subject} works: its record is missing or cannot be read"
-        yield alert("job-failed", text, command=command if backup else "journalctl -u hamail-executor")
+        yield alert("job-failed", text, command=run if backup else "journalctl -u hamail-executor")
     if backup is None:
         return
     known = "" if job.current else " known"
@@ -115,7 +115,7 @@ def _alerts_of(job: JobView, group: GroupView, at_ms: int) -> Iterator[Alert]:
         text = text if backup.good_ms else f"{subject} has had no{known} good backup since its set-up {time} ago"
         text += f" (limit {age.limit})" + (f": {error}" if error else "")
         found = make_alert("backup-overdue", subject, text)
-        yield replace(found, severity=Severity(age.level), next_step=f"on {group.owner}: {command}")
+        yield replace(found, severity=Severity(age.level), next_step=f"on {group.owner}: {run}")
     untested_ms = abs(at_ms - (backup.tested_ms or backup.expected_ms))
     if backup.test_error:
         text = f"the restore test of {subject} failed at {format_time(backup.tested_ms)}: {backup.test_error}"
