@@ -38,6 +38,7 @@ LINKED = {
 ATTACHMENT = re.compile(r"[0-9a-f]{32,}(-[0-9a-f]{32}|$)")
 # One of these is in the top folder of a user's mail or indexes.
 MAIL_ROOT_SIGNS = (".imap", "dovecot-uidvalidity", "dovecot.list.index.log", "dovecot.mailbox.log")
+FILE_CLOCK = 5  # CLOCK_REALTIME_COARSE, from which the kernel takes the times of files.
 TICK_S = 0.02  # Two changes within this time can leave the same timestamp.
 LOCK_S, MBOX_LOCK_S = 15, 300  # Older lock files are taken to be abandoned.
 DEPTH_MAX, PATH_BYTES_MAX = 100, 3500  # restic needs paths below 4,096 bytes, even in the folder of a restore.
@@ -52,7 +53,7 @@ def printable(path: str) -> str:
 
 def _stamp(found: os.stat_result) -> int | None:
     """Return a value that each later change alters, or None if the last change is too recent to be sure of that."""
-    if abs(time.time() - found.st_ctime) < TICK_S + found.st_ctime.is_integer():
+    if abs(time.clock_gettime(FILE_CLOCK) - found.st_ctime) < TICK_S + found.st_ctime.is_integer():
         return None
     return hash((found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns))
 

@@ -20,6 +20,8 @@ from hamail.admin.backup.manifest import FOLDER, TREE, Manifest
 from tests.unit.admin.backup.room import FORMS, MOUNT, WORK, Room, inside, quiet, tokens_in
 from tests.unit.services.support import sh
 
+RATE = 30  # The changes that each user attempts in a second.
+
 
 def copy_plainly(*_: object) -> None:
     tree = MOUNT / FOLDER / TREE
@@ -47,7 +49,7 @@ def story(form: str, backups: int, apart: bool = False, listed: bool = True, pla
         (copy_plainly if plain else update)(manifest, *others)
         restless.extend(manifest.restless)
 
-    with patch.object(snapshot, "update", take), room.busy() as clients:
+    with patch.object(snapshot, "update", take), room.busy(RATE) as clients:
         for _ in range(backups):
             before = {user: {*filled[user], *clients.added[user]} for user in room.users}
             backup = run.back_up(room.store, repository, [], quiet)
