@@ -17,6 +17,8 @@ import msgspec
 from msgspec import Struct
 
 from hamail import registry
+from hamail.admin.backup import link_tree
+from hamail.admin.backup.manifest import FOLDER as SNAPSHOT_FOLDER
 from hamail.admin.setup.databases import Database, database_from_resource, preparation_for
 from hamail.admin.sync import peers as sync_peers
 from hamail.config.node_settings import load_node
@@ -365,6 +367,9 @@ def _apply_boot_plan(machine: Machine, record: DissolveRecord) -> None:
     if boot.units:
         machine.run_checked("systemctl", "enable", "--now", *boot.units)
     machine.run(["sync", "--file-system", "/etc/systemd/system"])
+    for mount in (machine.path(disk.directory) for disk in boot.disks):
+        if (mount / SNAPSHOT_FOLDER).is_dir():  # Its hard links would keep deleted mail on the disk forever.
+            link_tree.discard(mount)
 
 
 # In a dissolve, the nodes leave in this order: first the mail servers that give up mail, then the server that keeps

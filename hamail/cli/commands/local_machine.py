@@ -204,6 +204,7 @@ def _describe_dissolve_plan(record: DissolveRecord) -> list[str]:
         *(f"Add to /etc/fstab: {disk.fstab}" for disk in record.boot.disks),
         *(f"Write {path}" for path in record.boot.files),
         *(f"Mark {disk.device}, so that hamail refuses to mount it anywhere." for disk in record.boot.disks),
+        *(f"End the schedule of {name}, which needs hamail. Set up a replacement." for name in record.boot.jobs),
         f"Start at boot: {', '.join(record.boot.units)}",
     ]
 

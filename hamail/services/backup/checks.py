@@ -18,6 +18,7 @@ from hamail.services.mail import shared_files
 from hamail.services.postfix.facts import config_folders
 from hamail.system.host import is_below
 from hamail.system.programs import is_installed, read_head
+from hamail.system.text.files import read_text
 
 FACTS = "backup"  # The key in MachineFacts.programs. A release that cannot make backups does not send it.
 RESTIC, KEYS, LAZY = "restic", "keys", "lazy_expunge_only_last_instance"  # The other facts are the secrets' digests.
@@ -32,7 +33,7 @@ def collect_facts(groups: tuple[GroupSpec, ...]) -> ProgramFacts:
     found = {RESTIC: "installed"} if is_installed("restic") else {}
     for file in sorted(SECRETS.glob(f"{FIRST}*")):
         with suppress(ValueError):
-            words = shlex.split(read_head(file).replace("\ufeff", ""), comments=True)
+            words = shlex.split(read_text(file, secret=True), comments=True)
             if not file.suffix and any(word.startswith("RESTIC_REPOSITORY=") for word in words):
                 found[file.name] = digest(word for word in words if word != "export")
     resources = [one for group in groups for one in group.resources]

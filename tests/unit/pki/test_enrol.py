@@ -47,6 +47,7 @@ from hamail.pki.enrolment.tokens import (
     decode_token,
     encode_token,
 )
+from hamail.services.backup.settings import secret_file
 from tests.steady import PATIENCE_S, wait_until
 from tests.unit.pki.enrol_kit import MINUTE_NS, Room, credential, join, member
 
@@ -109,6 +110,16 @@ def test_only_mail_servers_get_the_password_of_the_test_account(room: Room) -> N
         text.write('[groups.mail.resources.dovecot]\nagent = "hamail:dovecot"\nafter = ["storage"]\n')
         text.write(f'parameters = {{ probe_user = "test", probe_password_file = "{file}" }}\n')
     assert join(room.token(), "n2")[0].secrets[str(file)] == "canary-of-the-account\n"
+    assert join(room.token(witness=True), "n3", witness=True)[0].secrets == {}
+
+
+@pytest.mark.parametrize("name", ["backup", "offsite"])
+def test_a_new_mail_server_gets_the_whole_secret_of_the_backups(room: Room, name: str) -> None:
+    file, text = room.secrets / secret_file(name).name, f"HAMAIL_CA={'x' * 9000}\n"
+    file.write_text(text)
+    with room.cluster_file.open("a") as source:
+        source.write(f'[groups.mail.resources.{name}]\nagent = "hamail:backup"\nafter = ["storage"]\n')
+    assert join(room.token(), "n2")[0].secrets[str(file)] == text
     assert join(room.token(witness=True), "n3", witness=True)[0].secrets == {}
 
 

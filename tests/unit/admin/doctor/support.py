@@ -174,6 +174,7 @@ def findings(n1: dict[str, Any] | None = None, n2: dict[str, Any] | None = None,
         me="n1",
         at_ms=AT_MS,
         status=status(),
+        backup_reported=True,
         reports={
             "n1": report("n1", machine("n1", **(n1 or {}))),
             "n2": report("n2", machine("n2", **(n2 or {}))),

@@ -1,0 +1,92 @@
+"""The rules of `backup setup` that need no repository, and doctor's rules about backups."""
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from hamail.admin.backup import secret as secret_files
+from hamail.core.model.cluster_spec import ResourceSpec
+from hamail.core.model.machine_facts import ProgramFacts
+from hamail.services.backup import checks
+from hamail.services.base.checks import Findings
+from hamail.system.errors import SetupError
+from tests.unit.admin.doctor.support import SPEC, findings, opinions
+
+SECRET = {"RESTIC_REPOSITORY": "/mnt/Jörg's #1", "RESTIC_PASSWORD": "a \"b\" $c\\", "HAMAIL_SSH_KEY": "one\ntwo\n"}
+READY = {"restic": "installed", "backup": "0a0a"}
+
+
+def with_backups(n1: dict[str, str], n2: dict[str, str] | None, **parameters: str) -> Findings:
+    backup, group = ResourceSpec(name="backup", agent="hamail:backup", parameters=parameters), SPEC.groups["mail"]
+    spec = replace(SPEC, groups={"mail": replace(group, resources=(*group.resources, backup))})
+    facts = (None if one is None else {"programs": {"backup": ProgramFacts(settings=one)}} for one in (n1, n2))
+    return findings(*facts, spec=spec)
+
+
+def verdicts(check: str, found: Findings) -> list[str]:
+    return [f"{result.subject} {result.verdict}" for result in opinions(check, found)]
+
+
+@pytest.mark.parametrize(
+    "address",
+    ["/mnt/a b", "sftp:u@host:dir", "sftp://u@[2001:db8::1]:22//a", "rest:https://u@host:8000/a/", "s3:host/bucket"],
+)
+def test_the_four_kinds_of_address_are_accepted(address: str) -> None:
+    assert secret_files.checked_address(address) == address
+
+
+@pytest.mark.parametrize(
+    "address",
+    ["folder", "sftp:host:/a", "sftp:-oX@host:/a", "b2:x", "/a\nb", "rest:https://u:canary@h/", "rest:http://u:can/ary@h/"],
+)
+def test_other_addresses_are_refused_and_not_repeated(address: str) -> None:
+    with pytest.raises(SetupError) as raised:
+        secret_files.checked_address(address)
+    assert address not in raised.value.reason
+
+
+def test_doctor_and_setup_agree_on_a_secret_however_it_was_saved(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(checks, "SECRETS", tmp_path)
+    secret_files.install(tmp_path / "backup", SECRET | {"RESTIC_PASSWORD": "old"})
+    secret_files.install(tmp_path / "backup", SECRET)
+    (tmp_path / "backup-copy").write_text("\ufeff" + (tmp_path / "backup").read_text(), newline="\r\n")
+    (tmp_path / "backup-pdu").write_text("a fence device's password")
+    facts = checks.collect_facts(()).settings
+    facts.pop("restic", None)
+    assert facts == dict.fromkeys(("backup", "backup-copy"), secret_files.digest_of(SECRET))
+    assert [secret_files.load(old)["RESTIC_PASSWORD"] for old in tmp_path.glob("*.until-*")] == ["old"]
+
+
+def test_the_hint_to_make_backups_ends_when_one_is_reported() -> None:
+    assert verdicts("backup-ready", findings(backup_reported=False)) == ["mail unknown"]
+    assert verdicts("backup-ready", findings(backup_reported=True)) == []
+
+
+@pytest.mark.parametrize(
+    ("n2", "expected"),
+    [
+        (READY, "mail/backup ok"),
+        ({"backup": "0a0a"}, "n2 warn"),
+        ({"restic": "installed"}, "n2 warn"),
+        (READY | {"backup": "ffff"}, "mail warn"),
+        (None, "n2 unknown"),
+    ],
+)
+def test_each_server_needs_restic_and_the_same_secret(n2: dict[str, str] | None, expected: str) -> None:
+    assert verdicts("backup-ready", with_backups(READY, n2)) == [expected]
+
+
+def test_a_key_that_is_left_out_and_lazy_expunge_are_found(tmp_path: Path, monkeypatch) -> None:
+    config, key = tmp_path / "dovecot.conf", tmp_path / "keys" / "crypt.pem"
+    key.parent.mkdir()
+    key.write_text("-----BEGIN PRIVATE KEY-----\n")
+    config.write_text(f"mail_crypt_global_private_key = <{key}\nlazy_expunge_only_last_instance = yes\n")
+    dovecot = ResourceSpec(name="imap", agent="hamail:dovecot", parameters={"config_file": str(config)})
+    groups = (replace(SPEC.groups["mail"], resources=(dovecot, ResourceSpec(name="backup", agent="hamail:backup"))),)
+    assert not checks.collect_facts(groups).settings["keys"], "the backup takes the files that sync copies"
+    (tmp_path / "sync.conf").write_text(f"skip {key}\n")
+    monkeypatch.setattr(checks.shared_files, "RULES", tmp_path / "sync.conf")
+    facts = checks.collect_facts(groups).settings
+    assert verdicts("backup-contents", with_backups(facts, READY)) == ["n1 warn"] * 2
+    assert verdicts("backup-contents", with_backups(facts, READY, also=str(key.parent))) == ["n1 warn"]
