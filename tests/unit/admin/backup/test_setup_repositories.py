@@ -72,7 +72,7 @@ def serve(port: int, *words: str) -> None:
             return not probe.connect_ex(("127.0.0.1", port))
 
     subprocess.Popen(words, stderr=subprocess.DEVNULL)
-    until(answers, "the server listens")
+    until(answers)
 
 
 def back_up() -> Repository:
