@@ -46,7 +46,9 @@ def lines(node, name):
 
 
 def failures(lab):
-    return " ".join(json.dumps(alert) for alert in lab.status(lab.active()).get("alerts", ()) if "job-failed" in str(alert))
+    return " ".join(
+        json.dumps(alert) for alert in lab.status(lab.active()).get("alerts", ()) if "job-failed" in str(alert)
+    )
 
 
 def log(node):
@@ -135,7 +137,7 @@ def test_jobs_follow_their_group_and_never_hold_it_up(lab):
 
     served_by = dovecot(first)
     apply(first, plain)
-    first.run("hamailctl config activate --yes", check=False)
+    first.run("hamailctl config activate mail --yes", check=False)
     until(lambda: "often" not in lab.status(first.name)["groups"][0]["resources"] and not failures(lab), log(first))
     assert dovecot(first) == served_by
 

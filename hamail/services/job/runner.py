@@ -26,7 +26,10 @@ def run_unit(job: Job) -> None:
         raise Failure(Code.GENERIC, f"{job.unit} is already running, but hamail has not started it")
     place = f"Slice={units.slice_name(job.group, job.name)}"
     drop_in(job.unit).parent.mkdir(exist_ok=True)
-    drop_in(job.unit).write_text("\n".join(("[Service]", place, *ONE_RUN, *scheduler.LOW_PRIORITY, "")))
+    forget = "CollectMode=inactive-or-failed"  # A run that a move has killed leaves no failed unit on the spare.
+    drop_in(job.unit).write_text(
+        "\n".join(("[Unit]", forget, "[Service]", place, *ONE_RUN, *scheduler.LOW_PRIORITY, ""))
+    )
     # systemd reads the files of an idle unit when it is next used, so a reload is rarely needed.
     if systemd_units.systemctl(["show", "--property=Slice", "--value", job.unit], 60).stdout != place[len("Slice=") :]:
         systemd_units.systemctl(["daemon-reload"], 60)

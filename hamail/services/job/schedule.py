@@ -90,6 +90,13 @@ def needs_plan(job: Job, record: Record, now: float) -> bool:
     return bool(job.at) and (record.at != job.at or max(record.added_at, record.began_at) > now + DAY_S)
 
 
+def plan(job: Job, record: Record, now: float) -> None:
+    """Note the next time for a run. A wall clock that has gone back does not bring an earlier time again."""
+    earliest = 0 if needs_plan(job, record, now) else record.next_clock
+    record.at, record.next_clock = job.at, max(earliest, next_clock(job.at, now))
+    record.added_at, record.began_at = min(record.added_at, now), min(record.began_at, now)
+
+
 def is_due(job: Job, record: Record, now: float, up_since: float) -> bool:
     """`up_since` is when the resource started on this node. A move or a restart gives a failed job another try."""
     if record.attempts or (record.error and record.ended_at < up_since <= now):

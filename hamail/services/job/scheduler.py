@@ -110,7 +110,7 @@ def read_from_storage(job: Job, read: Callable[[], T], kind: type[T]) -> T:
 
 
 def advance(call: Call, job: Job, done_at: float = 0) -> Record:
-    """Launch or end a run if it is time, and return the record. `done_at` is when a good run by hand last began."""
+    """Launch or end a run if it is time, and return the record. `done_at` is when the last good backup began."""
     running, now = bool(units.processes(job.group, job.name)), time.time()
     record = schedule.load(note_file(job, "record"))
     try:
@@ -120,13 +120,15 @@ def advance(call: Call, job: Job, done_at: float = 0) -> Record:
         if record.ended_at < done_at <= now and not running:
             record.finish(done_at, done_at, "")
             remember(job, record)
+        if done_at >= record.began_at:  # The last run has done its main work, so its failure is not urgent.
+            job = msgspec.structs.replace(job, retry_s=0)
         if running:
             _end_if_overdue(job, record, now)
         elif now - up_since(job) >= min(SETTLE_S_MAX, SETTLE_MONITORS * int(call.meta("interval") or 0) / 1000):
             _launch_if_due(job, record, now)
     except (Failure, OSError) as error:
         record = record or Record(added_at=up_since(job))
-        record.error, record.failing_since = str(error), record.failing_since or now
+        record.error, record.failing_since = str(error), record.failing_since or int(up_since(job))
     return record
 
 
@@ -146,11 +148,10 @@ def _launch_if_due(job: Job, record: Record, now: float) -> None:
     if record.attempts >= ATTEMPTS_MAX:
         _give_up(job, record, now, f"it was interrupted {record.attempts} times in a row")
         _launch(job)
-    elif schedule.needs_plan(job, record, now) or schedule.is_due(job, record, now, up_since(job)):
-        record.attempts += schedule.is_due(job, record, now, up_since(job))
+    elif (due := schedule.is_due(job, record, now, up_since(job))) or schedule.needs_plan(job, record, now):
         if job.at:
-            record.at, record.next_clock = job.at, schedule.next_clock(job.at, now)
-            record.added_at, record.began_at = min(record.added_at, now), min(record.began_at, now)
+            schedule.plan(job, record, now)
+        record.attempts += due
         remember(job, record)
         _launch(job)
 
