@@ -1,0 +1,279 @@
+"""`hamailctl restore --all` replaces all mail of a running group by a backup. For a bare machine, see `restore_bare`."""
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import click
+from msgspec import Struct
+
+from hamail.admin.backup import databases, restore_all
+from hamail.admin.backup.group_services import GroupServices
+from hamail.admin.backup.manifest import Manifest
+from hamail.admin.backup.repository import ID_CHARACTERS, Backup, Repository, RepositoryError
+from hamail.admin.backup.restore_all import Journal, Restore, RoomGuard
+from hamail.admin.backup.store import Progress, Store
+from hamail.admin.setup.migration.joining_server import load_mail_folders
+from hamail.admin.setup.node_provisioning import ETC
+from hamail.cli.app import App, ExitCode, stack_decorators
+from hamail.cli.backup_options import choose_group, choose_resource, open_repository, working_on_store
+from hamail.cli.root_command_helpers import STEP_ERRORS, as_setup_error, running_as_root
+from hamail.cli.views.text_formatting import format_local_time
+from hamail.core.wording.render import format_elapsed
+from hamail.services.postfix.settings import read_main
+from hamail.system import programs
+from hamail.system.errors import HamailError, SetupError
+
+restore_all_options = stack_decorators(
+    click.option("--queue", is_flag=True, help="With --all: put the backup's deferred and held mail on hold."),
+    click.option("--overwrite", is_flag=True, help="With --all: delete the present data if it cannot be set aside."),
+    click.option(
+        "--secret",
+        type=click.Path(exists=True, dir_okay=False, path_type=Path),
+        help="With --all, on a machine that is not set up: the repository's secret.",
+    ),
+    click.option("--without-mail", is_flag=True, help="With --secret: only accounts and settings, for a second server."),
+)
+CLIENTS_WARNING = "Mail programs drop mail that is newer than the backup. Users should first save it from there."
+OVERWRITE_HINT = "Make room, or add --overwrite to give up the present data"
+
+
+class Options(Struct, frozen=True, kw_only=True):
+    group: str = ""
+    resource: str = ""
+    at_ms: int | None = None
+    name: str = ""  # The name or ID of a backup.
+    yes: bool = False
+    queue: bool = False
+    overwrite: bool = False
+    secret: Path | None = None
+    without_mail: bool = False
+
+
+class RestoreAllDocument(Struct, frozen=True, kw_only=True):
+    backup: Backup
+    databases: list[str]  # Those that were loaded.
+    set_aside: list[str] = []  # The folders with the data that was replaced.
+    unpacked: str  # The folder with the backup's /etc.
+    outage_ms: int | None = None
+    warnings: list[str]
+    commands: list[str] = []  # On a bare machine, what to run next.
+
+
+def run(app: App, options: Options) -> None:
+    if options.secret:
+        from hamail.cli.commands import restore_bare  # Imported late, because it imports this module.
+
+        restore_bare.run(app, options)
+        return
+    if options.without_mail:
+        app.abort(ExitCode.USAGE, "--without-mail is for a bare machine, and needs --secret")
+    if not (ETC / "node.toml").exists():
+        app.abort(ExitCode.USAGE, "this machine is not set up", hint="Name the repository's secret: --secret FILE")
+    with running_as_root(app, "restore --all"):
+        _mount_after_power_cut(app, choose_group(app, app.client.state(), options.group), options.yes)
+    with working_on_store(app, "restore --all", options.group) as (store, progress), store.locked(progress):
+        PairRestore(app, options, store, progress).run()
+
+
+def _mount_after_power_cut(app: App, group: str, yes: bool) -> None:
+    """In maintenance, hamail does not start a group again whose node has lost power, so its storage is out of reach."""
+    services = GroupServices(app.client, group)
+    if services.are_held_by_restore() and app.client.state().group(group).phase != "active":
+        app.confirm(f"A restore of {group} is unfinished. Start {group} to reach its storage, and continue?", yes)
+        services.end_maintenance()
+        services.wait_until_active()
+
+
+def describe_backup(backup: Backup, manifest: Manifest) -> str:
+    when = format_local_time(backup.at_ms)
+    return f"backup {backup.id[:ID_CHARACTERS]} of {backup.group} from {when}, with {len(manifest.users)} users"
+
+
+def warnings_about(backup: Backup, manifest: Manifest) -> list[str]:
+    found = [CLIENTS_WARNING]
+    found += [] if backup.good else [f"This backup is incomplete: {'; '.join(manifest.problems) or 'it lacks files'}"]
+    if any(space["mail_driver"] == "mbox" for user in manifest.users.values() for space in user.namespaces):
+        found.append("The UIDs of mbox folders cannot be raised. Their users should clear their mail programs' caches.")
+    return found
+
+
+class PairRestore:
+    def __init__(self, app: App, options: Options, store: Store, progress: Progress) -> None:
+        self.app, self.options, self.store, self.progress = app, options, store, progress
+        self.services, self.guard = GroupServices(app.client, store.group.name), RoomGuard(progress)
+        earlier = restore_all.read_journal(store.mounts[0])
+        self.resumed = earlier is not None and not options.name and options.at_ms is None
+        resource = earlier.repository if earlier and self.resumed else choose_resource(store.group, options.resource)[0]
+        self.repository = open_repository(resource, self.guard)
+        if not (earlier and self.resumed):
+            backup = self.repository.choose(store.cluster, store.group.name, options.at_ms, options.name)
+            self.resumed = earlier is not None and earlier.backup.id == backup.id
+            earlier = earlier if self.resumed else self._new_journal(self.repository, resource, backup)
+        assert earlier is not None
+        earlier.queue |= options.queue
+        self.restore = Restore(earlier)
+        self.dumps = [dump for dump in earlier.manifest.dumps if dump.place != "node"]
+        self.files = restore_all.FILES / earlier.stamp
+        self.warnings = warnings_about(earlier.backup, earlier.manifest)
+
+    def _new_journal(self, repository: Repository, resource: str, backup: Backup) -> Journal:
+        store, manifest = self.store, repository.manifest(backup)
+        if manifest.mounts != list(map(str, store.mounts)):
+            now = ", ".join(map(str, store.mounts))
+            raise SetupError(f"the backup is of {', '.join(manifest.mounts)}, but the group's storage is now {now}")
+        settings = (read_main(programs.output, folder, "queue_directory") for folder in store.configs("postfix"))
+        queues = [Path(one["queue_directory"]).resolve() for one in settings]
+        untouched = [*restore_all.queue_folders([*queues, *map(Path, manifest.queues)]), *databases.live_folders(store)]
+        return Journal(
+            backup=backup,
+            manifest=manifest,
+            repository=resource,
+            stamp=time.strftime("%Y%m%d-%H%M%S"),
+            untouched=list(map(str, untouched)),
+        )
+
+    def run(self) -> None:
+        restore, has_room = self.restore, self._check_room()
+        self._confirm(has_room)
+        self.app.is_mutating = True
+        restore.make_folders()
+        if not self.resumed:
+            self._keep_databases(strictly=not self.options.overwrite)
+            restore_all.unpack_files(self.repository, self.guard, restore.journal, everything=False)
+        unpacked = restore.journal.unpacked or (has_room and self._unpack_while_mail_runs())
+        if not unpacked and not restore.journal.discarded:
+            self.repository.check(None)  # The present data is deleted next, so the backup must be readable.
+        restore.save(unpacked=unpacked)
+        with self._explaining_interruption():
+            stopped_s = time.monotonic()
+            if not restore.journal.loaded:
+                self._replace_data()
+            self.progress("Starting the services")
+            self.services.start()
+            outage_ms = round((time.monotonic() - stopped_s) * 1000)
+        self.progress("Cleaning up")
+        restore.clean_up()
+        self._report(outage_ms)
+
+    def _check_room(self) -> bool:
+        """Return whether the backup fits beside the present data. Raise if it cannot be restored at all."""
+        restore = self.restore
+        if restore.journal.unpacked or restore.journal.discarded:
+            return restore.journal.unpacked
+        size, files = self.repository.totals(restore.journal.backup)
+        left = [mount / restore_all.WORK / restore_all.UNPACKED for mount in restore.mounts]
+        try:
+            restore_all.require_room(restore.mounts, size, files, sum(restore_all.used_bytes(one) for one in left))
+        except RepositoryError as error:
+            if not self.options.overwrite:
+                raise SetupError(f"{error.reason} beside the present data", OVERWRITE_HINT) from None
+            restore_all.require_room(restore.mounts, size, files, restore.present_bytes())
+            return False
+        return True
+
+    def _confirm(self, has_room: bool) -> None:
+        restore, journal = self.restore, self.restore.journal
+        aside = restore.aside(restore.mounts[0])
+        steps = ["unpack the backup while mail still runs"] if has_room and not journal.unpacked else []
+        steps += ["put the group into maintenance, and stop its services"]
+        if has_room:
+            steps += [f"replace the mail, and keep the present mail in {aside}"]
+        if self.options.overwrite and not (journal.unpacked or journal.discarded):
+            steps += [f"{'if room runs out, ' * has_room}DELETE all present files on the storage, and then unpack"]
+        steps += [f"replace the database {dump.resource}, and keep a dump of it in {aside}" for dump in self.dumps]
+        steps += ["put the backup's queued mail on hold"] if journal.queue else []
+        steps += [f"start the services again; the queue and /etc stay, and the backup's /etc goes to {self.files}"]
+        self.progress("")
+        what = "Continuing the unfinished restore of" if self.resumed else "Restoring"
+        self.app.print(f"{what} {describe_backup(journal.backup, journal.manifest)}:", "bold")
+        for step in steps:
+            self.app.print(f"  - {step}")
+        self.app.warn(self.warnings)
+        self.app.confirm(f"Replace all mail of {self.store.group.name}?", self.options.yes)
+
+    def _keep_databases(self, *, strictly: bool) -> None:
+        for dump in self.dumps:
+            try:
+                self.restore.keep_present_database(dump, self.progress)
+            except (HamailError, OSError) as error:
+                why = f"the present state of the database {dump.resource} cannot be kept: {error}"
+                if strictly:
+                    raise SetupError(why, "Fix that, or add --overwrite to give it up") from None
+                self.warnings.append(why)
+
+    def _unpack_while_mail_runs(self) -> bool:
+        try:
+            self.restore.unpack(self.repository, self.guard)
+        except RepositoryError as error:
+            if error.kind != "full":
+                raise
+            if not self.options.overwrite:
+                raise SetupError(error.reason, OVERWRITE_HINT) from None
+            size, files = self.repository.totals(self.restore.journal.backup)
+            restore_all.require_room(self.restore.mounts, size, files, self.restore.present_bytes())
+            return False
+        return True
+
+    def _replace_data(self) -> None:
+        restore = self.restore
+        self.progress("Stopping the services")
+        self.services.stop()
+        if not restore.journal.unpacked:
+            if not restore.journal.discarded:
+                self.progress("Deleting the present mail")
+                restore.discard()
+            restore.unpack(self.repository, self.guard)
+            restore.save(unpacked=True)
+        self.progress("Putting the mail in place")
+        restore.swap(link.target for link in load_mail_folders(ETC).links.values())
+        if restore.journal.queue:
+            restore.hold_queued_mail(self.store.configs("postfix"))
+        if any(dump.place == "storage" for dump in self.dumps):
+            self.services.start_databases()
+        if self.dumps and not restore.journal.loading:
+            self._keep_databases(strictly=False)  # Once more, to have the changes that were made while unpacking.
+            restore.save(loading=True)
+        for dump in self.dumps:
+            databases.load(dump, restore.dumps, self.progress)
+        restore.save(loaded=True)
+
+    @contextmanager
+    def _explaining_interruption(self) -> Iterator[None]:
+        error = "the restore is unfinished, and MAIL MAY BE DOWN"
+        hint = "To complete it: hamailctl restore --all. To restore another backup instead, add --backup ID"
+        try:
+            yield
+        except KeyboardInterrupt:
+            self.progress("")
+            self.app.abort(ExitCode.FAILED, error, ["it was interrupted"], hint=hint)
+        except (*STEP_ERRORS, HamailError) as cause:
+            self.progress("")
+            why = as_setup_error(cause)
+            self.app.abort(ExitCode.FAILED, error, [". ".join(filter(None, (why.reason, why.hint)))], hint=hint)
+
+    def _report(self, outage_ms: int) -> None:
+        restore, journal = self.restore, self.restore.journal
+        for dump in (dump for dump in journal.manifest.dumps if dump.place == "node"):
+            where = restore_all.dumps_in(self.files, journal.manifest) / dump.file
+            self.warnings.append(f"Each server has its own {dump.resource}, so it was not changed. Its dump: {where}")
+        if restore_all.needs_uid_raise(restore.mounts):
+            self.warnings.append("Not all IMAP UIDs were raised. Run: hamailctl storage reclaim")
+        aside = [str(folder) for folder in map(restore.aside, restore.mounts) if folder.exists()]
+        document = RestoreAllDocument(
+            backup=journal.backup,
+            databases=[dump.resource for dump in self.dumps],
+            set_aside=aside,
+            unpacked=str(self.files),
+            outage_ms=outage_ms,
+            warnings=self.warnings,
+        )
+        self.progress("")
+        self.app.print_json(document, "restore-all")
+        self.app.warn(self.warnings[1:])
+        self.app.print(f"The mail is restored. It was down for {format_elapsed(outage_ms)}.", "bold green")
+        for folder in aside:
+            self.app.print(f"What was replaced is in {folder}. It is not backed up; remove it when you are sure.")
+        if journal.queue:
+            self.app.print("The restored queue is on hold. See it with mailq, and release a mail with postsuper -H ID.")
