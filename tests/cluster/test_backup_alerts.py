@@ -26,7 +26,7 @@ def furnish(node: Node) -> None:
     if node.name != "n3":
         (node.root / "etc/systemd/system/purge.service").write_text(UNIT)
         with (node.root / "etc/hamail/node.toml").open("a") as file:
-            file.write('units = ["purge.service"]\n')
+            file.write('units = ["purge"]\n')
 
 
 def alerts(backups: Backups) -> dict[tuple[str, str], dict]:

@@ -201,6 +201,8 @@ def test_what_an_earlier_run_of_the_group_left_behind_is_not_reported(cluster):
     cluster.owner, cluster.epoch = "n2", 2
     cluster.wait(1000)
     cluster.monitor()
+    for file in cluster.folder.glob("n2/reading.*"):
+        file.unlink()
     cluster.owner, cluster.epoch = "n1", 3
     cluster.wait(1000)
     assert not cluster.alerts()
