@@ -127,11 +127,12 @@ def test_a_folder_that_is_another_one_on_each_server_is_detected(n1: Node, n2: N
     setup(n1, "/mnt/disk/mail --name quick", NOT_DONE)
     n2.run("base64 -d | tar x -C /mnt/disk", input=n1.run("tar c -C /mnt/disk mail | base64").stdout)
     setup(n1, "/mnt/disk/mail --name quick", NOT_DONE)
-    assert not is_configured(n1, "quick") and not content(n2, f"{SECRET}-quick")
+    assert not is_configured(n1, "quick") and not content(n1, f"{SECRET}-quick") + content(n2, f"{SECRET}-quick")
 
 
 def test_the_first_backup_follows_and_the_password_is_nowhere_else(lab: Lab, n1: Node) -> None:
-    until(lambda: '"good_at":1' in content(n1, "/srv/mail/.hamail-jobs/backup.backup.json"), "a good backup")
+    record = until(lambda: content(n1, "/srv/mail/.hamail-jobs/backup.backup.json"), "the first backup")
+    assert json.loads(record)["good_at"], n1.run("journalctl -n 30 -u 'hamail-job*' -u 'hamail-backup*'").stdout
     password = n1.run(f". {SECRET}; echo $RESTIC_PASSWORD").stdout.strip()
     n1.run("cat | systemd-cat", input=f"a careless script has logged {password}\n")
     n1.run("mkdir /root/report; cd /root/report; hamailctl report; tar xf *.tar*", timeout_s=120)
@@ -147,7 +148,8 @@ def test_the_interval_changes_and_backups_end_and_resume_without_touching_mail(n
     services, before = n1.run(SERVICES).stdout, n1.run("hamailctl config show").stdout
     setup(n2, "--every 2h --append-only")
     assert all(text in n1.run("hamailctl config show").stdout for text in ('every = "2h"', "expire = false"))
-    assert "changes" not in n1.run("hamailctl config activate mail --yes --json").stdout
+    again = n1.run("hamailctl config show >/root/same.toml; hamailctl config apply /root/same.toml --json")
+    assert json.loads(again.stdout)["pending"] == []
     first = json.loads(n1.run("hamailctl config history --json").stdout)["revisions"][-3]
     n1.run(f"hamailctl config rollback {first['revision']} --yes --interrupt")
     assert not is_configured(n1)

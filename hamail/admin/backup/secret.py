@@ -67,8 +67,8 @@ def require_replaceable(file: Path, new: Secret) -> None:
     old = load(file) or new
     if not is_for(old, new[ADDRESS]) or old[PASSWORD] != new[PASSWORD]:
         raise SetupError(
-            f"{file} already holds another secret, which is for {public_address(old[ADDRESS])}",
-            "For a second repository, add --name NAME. To give up the present one, add --replace",
+            f"{file} already holds another secret, for {public_address(old[ADDRESS])}. To give it up, add --replace",
+            "For a second repository, add --name NAME",
         )
 
 

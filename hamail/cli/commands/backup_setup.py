@@ -108,8 +108,8 @@ class BackupSetup:
     def __init__(self, app: App, options: Options) -> None:
         self.app, self.options, self.me, self.state = app, options, peers.own_name(), app.client.state()
         self.file, spec = secret_file(options.name), self.state.spec
-        # The draft keeps a new password and SSH key until the repository has been opened with them.
-        self.draft = Path(f"{self.file}.draft")
+        # The draft keeps a new password and SSH key for the next attempt, until the secret is in place.
+        self.draft, self.new_password = Path(f"{self.file}.draft"), secrets.token_urlsafe(32)
         self.command = "hamailctl backup setup" + (f" --name {options.name}" if options.name != FIRST else "")
         peers.require_mail_server(spec, self.me)
         if options.group:
@@ -147,10 +147,11 @@ class BackupSetup:
         created = self._open(secret, is_new=is_new)
         if secret_files.digest_of(secret) not in (found.get(self.file.name) for found in facts.values()):
             self._confirm_adoption(secret)
+        app.print(f"{self.me} has {'created' if created else 'opened'} the repository.")
+        self._hand_over(secret, [node for node in self.others if node not in cut_off])
         secret_files.install(self.file, secret)
         self.draft.unlink(missing_ok=True)
-        app.print(f"{self.me} has {'created' if created else 'opened'} the repository.")
-        self._prepare_others(secret, cut_off)
+        self._require_copies_by_hand(secret, cut_off)
         self._configure()
         app.print_json(
             BackupSetupDocument(
@@ -188,9 +189,10 @@ class BackupSetup:
             raise SetupError("name the repository, or give a copy of its secret with --secret FILE", secret_files.FORMS)
         if is_new := bool(address) and not options.secret and (options.replace or not secret):
             draft = secret_files.load(self.draft)
-            kept = (PASSWORD, SSH_KEY, SSH_HOSTS) if secret_files.is_for(draft, address) else ()
+            kept = (SSH_KEY, SSH_HOSTS) if secret_files.is_for(draft, address) else ()
+            self.new_password = draft.get(PASSWORD, self.new_password)
             secret = {name: draft[name] for name in kept if name in draft} | secret | {ADDRESS: address}
-            secret[PASSWORD] = os.environ.get(PASSWORD) or secret.get(PASSWORD) or secrets.token_urlsafe(32)
+            secret[PASSWORD] = os.environ.get(PASSWORD) or secret.get(PASSWORD) or self.new_password
         if not options.replace:
             secret_files.require_replaceable(self.file, secret)
         return {name: value for name, value in secret.items() if value}, is_new
@@ -213,7 +215,7 @@ class BackupSetup:
     def _open(self, secret: Secret, *, is_new: bool) -> bool:
         """Open the repository, or create it and return True."""
         if is_new:
-            secret_files.write(self.draft, secret)
+            secret_files.write(self.draft, secret | {PASSWORD: self.new_password})
         try:
             if is_new:
                 return Repository(secret).create()
@@ -244,31 +246,28 @@ class BackupSetup:
                 hint = "If this is that cluster, restore its mail first, and add --adopt. If not, use another folder"
                 raise SetupError(f"the repository already has {fact}", hint)
 
-    def _prepare_others(self, secret: Secret, cut_off: dict[str, str]) -> None:
-        problems, identity = {}, servers.repository_id(secret)
-        facts = self._facts_of_others() if cut_off else {}
+    def _hand_over(self, secret: Secret, nodes: list[str]) -> None:
+        name, identity = self.options.name, servers.repository_id(secret)
         with servers.marking(secret[ADDRESS]) as marker:
-            for node in self.others:
-                if node not in cut_off:
-                    handover = Handover(
-                        node=node, name=self.options.name, secret=secret, repository_id=identity, marker=marker,
-                        replace=self.options.replace,
-                    )  # fmt: skip
-                    if why := servers.send(self.state.spec, self.me, handover):
-                        problems[node] = why
-                    else:
-                        self.app.print(f"{node} has the secret, and reaches the same repository.")
-                elif facts[node].get(self.file.name) == secret_files.digest_of(secret) and checks.RESTIC in facts[node]:
-                    self.app.print(f"{node} has restic and the same secret. Without SSH, it was not tested again.")
-                else:
-                    problems[node] = f"it cannot be reached over SSH: {cut_off[node]}"
-        if problems:
-            hint = "Fix that, and repeat this command. To choose another repository instead, add --replace"
-            if problems.keys() <= cut_off.keys():
-                hint = f"Copy {self.file} there, and repeat this command there with --secret COPY"
-            reasons = [f"{node}: {why}" for node, why in problems.items()]
-            error = f"{self.me} is ready, but not all servers are, so the schedule of backups is unchanged"
-            self.app.abort(ExitCode.NOT_DONE, error, [*reasons, hint] if self.app.json else reasons, hint=hint)
+            for node in nodes:
+                handover = Handover(
+                    node=node, name=name, secret=secret, repository_id=identity, marker=marker,
+                    replace=self.options.replace,
+                )  # fmt: skip
+                if why := servers.send(self.state.spec, self.me, handover):
+                    error = f"{node} could not be set up, so the schedule of backups is unchanged"
+                    self.app.abort(ExitCode.NOT_DONE, error, [why], hint="Fix that, and repeat this command")
+                self.app.print(f"{node} has the secret, and reaches the same repository.")
+
+    def _require_copies_by_hand(self, secret: Secret, cut_off: dict[str, str]) -> None:
+        """A server that SSH does not reach is ready if it has got the same secret in another way."""
+        facts = self._facts_of_others() if cut_off else {}
+        for node, why in cut_off.items():
+            if facts[node].get(self.file.name) != secret_files.digest_of(secret) or checks.RESTIC not in facts[node]:
+                error = f"{self.me} is ready, but {node} is not, so the schedule of backups is unchanged"
+                hint = f"Copy {self.file} to {node}, and repeat this command there with --secret COPY"
+                self.app.abort(ExitCode.NOT_DONE, error, [f"{node} cannot be reached over SSH: {why}"], hint=hint)
+            self.app.print(f"{node} has restic and the same secret. Without SSH, it was not tested from here.")
 
     def _edited_configuration(self) -> str:
         options, source = self.options, self.state.config.source
@@ -303,5 +302,9 @@ class BackupSetup:
         app.print("Backups are set up. To see them: hamailctl backup list", "bold green")
         for name in (group.name for group in self.groups if not self._is_configured(group)):
             runs = state.group(name).phase == "active" and not maintenance_reason(state, name)
-            when = f"within a minute, on {state.group(name).owner}" if runs else "when the group runs and is not in maintenance"
+            when = (
+                f"within a minute, on {state.group(name).owner}"
+                if runs
+                else "when the group runs and is not in maintenance"
+            )
             app.print(f"The first backup of {name} starts {when}.")

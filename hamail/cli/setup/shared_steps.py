@@ -268,7 +268,9 @@ class SetupFlow:
         if "hamail-executor.service" in units:
             app.print("\nSo that mail from cron leaves this server while it is the spare: hamailctl system-mail enable")
             if any(self.layout.etc.glob("secrets/backup*")):
-                app.print("\nTo install restic and test the repository of the backups from here: hamailctl backup setup")
+                app.print(
+                    "\nTo install restic and test the repository of the backups from here: hamailctl backup setup"
+                )
             else:
                 app.print("\nWhen both mail servers run, set up backups: hamailctl backup setup REPOSITORY")
         app.print(f"\nTo start it: {later}" if self.choices.no_start else "\nSee: hamailctl status", "bold")

@@ -39,8 +39,12 @@ def collect_facts(groups: tuple[GroupSpec, ...]) -> ProgramFacts:
     resources = [one for group in groups for one in group.resources]
     if any(one.agent == AGENT_NAME for one in resources):
         mounts = [one.parameters["directory"] for one in resources if "directory" in one.parameters]
-        files = [file for folder in config_folders(groups) for file in shared_files.postfix_files(folder, mounts)]
-        files += shared_files.dovecot_files(config_file(groups), mounts)
+        files = [
+            file
+            for folder in config_folders(groups)
+            for file in shared_files.postfix_files(folder, mounts, for_backup=True)
+        ]
+        files += shared_files.dovecot_files(config_file(groups), mounts, for_backup=True)
         text = "\n".join(read_head(file) for file in files if file.suffix in (".cf", ".conf", ".ext"))
         text = re.sub(r"(?m)^[ \t]*#.*", "", text)
         found[KEYS] = "\n".join(_keys_left_out(text, files, mounts)[:LINES_MAX])
@@ -72,9 +76,7 @@ def check_ready(f: Findings) -> CheckResults:
         stored = any(name == group for name, _ in f.resources("hamail:filesystem", "heartbeat:Filesystem"))
         if stored and not (f.backup_reported or f.before_start):
             remedy = "hamailctl backup setup REPOSITORY, or report your own backups: hamailctl backup done"
-            yield unknown(
-                group, "no backup is set up or reported, and a failover does not undo a deletion", remedy
-            )
+            yield unknown(group, "no backup is set up or reported, and a failover does not undo a deletion", remedy)
     for group, resource in resources:
         facts, file = _facts_by_node(f, group), secret_file(resource.name)
         command = "hamailctl backup setup" + (f" --name {resource.name}" if resource.name != FIRST else "")

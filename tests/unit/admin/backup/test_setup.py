@@ -1,19 +1,24 @@
 """The rules of `backup setup` that need no repository, and doctor's rules about backups."""
 
+import re
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from hamail.admin.backup import secret as secret_files
+from hamail.cli.commands import backup_setup
+from hamail.config.cluster import parse_cluster
 from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.core.model.machine_facts import ProgramFacts
 from hamail.services.backup import checks
 from hamail.services.base.checks import Findings
 from hamail.system.errors import SetupError
+from tests.unit.admin.backup.room import CLUSTER
 from tests.unit.admin.doctor.support import SPEC, findings, opinions
 
-SECRET = {"RESTIC_REPOSITORY": "/mnt/Jörg's #1", "RESTIC_PASSWORD": "a \"b\" $c\\", "HAMAIL_SSH_KEY": "one\ntwo\n"}
+SECRET = {"RESTIC_REPOSITORY": "/mnt/Jörg's #1", "RESTIC_PASSWORD": 'a "b" $c\\', "HAMAIL_SSH_KEY": "one\ntwo\n"}
 READY = {"restic": "installed", "backup": "0a0a"}
 
 
@@ -38,7 +43,15 @@ def test_the_four_kinds_of_address_are_accepted(address: str) -> None:
 
 @pytest.mark.parametrize(
     "address",
-    ["folder", "sftp:host:/a", "sftp:-oX@host:/a", "b2:x", "/a\nb", "rest:https://u:canary@h/", "rest:http://u:can/ary@h/"],
+    [
+        "folder",
+        "sftp:host:/a",
+        "sftp:-oX@host:/a",
+        "b2:x",
+        "/a\nb",
+        "rest:https://u:canary@h/",
+        "rest:http://u:can/ary@h/",
+    ],
 )
 def test_other_addresses_are_refused_and_not_repeated(address: str) -> None:
     with pytest.raises(SetupError) as raised:
@@ -56,6 +69,37 @@ def test_doctor_and_setup_agree_on_a_secret_however_it_was_saved(tmp_path: Path,
     facts.pop("restic", None)
     assert facts == dict.fromkeys(("backup", "backup-copy"), secret_files.digest_of(SECRET))
     assert [secret_files.load(old)["RESTIC_PASSWORD"] for old in tmp_path.glob("*.until-*")] == ["old"]
+
+
+def command(monkeypatch, source: str, **given: object) -> backup_setup.BackupSetup:
+    app = Mock()
+    app.client.state().spec, app.client.state().config.source = parse_cluster(source, "cluster.toml"), source
+    monkeypatch.setattr(backup_setup.peers, "own_name", lambda: "mail1")
+    options = dict.fromkeys(backup_setup.Options.__struct_fields__, "") | {"name": "backup", "repository": "/mnt/a"}
+    return backup_setup.BackupSetup(app, backup_setup.Options(**options | given))
+
+
+def test_each_group_gets_the_resource_and_a_repetition_keeps_its_settings(monkeypatch) -> None:
+    second = CLUSTER[CLUSTER.index("[groups.mail]") : CLUSTER.index("[groups.mail.resources.dovecot]")]
+    source = CLUSTER + re.sub(r"([./])mail\b", r"\1lists", second)
+    edited = command(monkeypatch, source, every="2h", append_only=True)._edited_configuration()
+    groups = parse_cluster(edited, "cluster.toml").groups.values()
+    found = [(r.after, r.critical, r.parameters) for g in groups for r in g.resources if r.agent == "hamail:backup"]
+    assert found == [(("storage",), False, {"every": "2h", "expire": "false"})] * 2
+    assert command(monkeypatch, edited)._edited_configuration() == edited
+    only_one = command(monkeypatch, source, group="lists")._edited_configuration()
+    assert [group.name for group in command(monkeypatch, only_one, repository="").groups] == ["lists"]
+    with pytest.raises(SetupError):
+        command(monkeypatch, source, name="dovecot")._edited_configuration()
+
+
+@pytest.mark.parametrize("reports", [{}, {"mail2": findings().reports["n2"]}], ids=["silent", "an older release"])
+def test_nothing_begins_unless_the_other_server_can_make_backups(monkeypatch, reports: dict) -> None:
+    job = command(monkeypatch, CLUSTER)
+    job.app.client.reports.return_value = Mock(reports=reports, silent={})
+    with pytest.raises(SetupError, match="mail2"):
+        job.run()
+    assert not job.app.confirm.called
 
 
 def test_the_hint_to_make_backups_ends_when_one_is_reported() -> None:
@@ -85,8 +129,7 @@ def test_a_key_that_is_left_out_and_lazy_expunge_are_found(tmp_path: Path, monke
     dovecot = ResourceSpec(name="imap", agent="hamail:dovecot", parameters={"config_file": str(config)})
     groups = (replace(SPEC.groups["mail"], resources=(dovecot, ResourceSpec(name="backup", agent="hamail:backup"))),)
     assert not checks.collect_facts(groups).settings["keys"], "the backup takes the files that sync copies"
-    (tmp_path / "sync.conf").write_text(f"skip {key}\n")
-    monkeypatch.setattr(checks.shared_files, "RULES", tmp_path / "sync.conf")
+    monkeypatch.setattr(checks.shared_files, "_LOCAL", re.compile(re.escape(str(key))))  # As if it were in /run.
     facts = checks.collect_facts(groups).settings
     assert verdicts("backup-contents", with_backups(facts, READY)) == ["n1 warn"] * 2
     assert verdicts("backup-contents", with_backups(facts, READY, also=str(key.parent))) == ["n1 warn"]

@@ -116,7 +116,12 @@ def sftp() -> None:
     Path("/etc/shadow").write_text("root:*:19000::::::\n")
     address = "sftp://root@127.0.0.1:2222//mnt/work/vault"
     setup(address, code=REFUSED)
-    options = ("AuthorizedKeysFile=/run/keys", "StrictModes=no", "Subsystem=sftp internal-sftp", "ListenAddress=127.0.0.1")
+    options = (
+        "AuthorizedKeysFile=/run/keys",
+        "StrictModes=no",
+        "Subsystem=sftp internal-sftp",
+        "ListenAddress=127.0.0.1",
+    )
     serve(2222, "/usr/sbin/sshd", "-Df/dev/null", "-p2222", "-h/run/host", *(f"-o{option}" for option in options))
     (line,) = setup(address, code=REFUSED)["reasons"]
     Path("/run/keys").write_text(f"{line}\n{Path('/run/own.pub').read_text()}")
@@ -136,7 +141,17 @@ def sftp() -> None:
 
 def rest() -> None:
     password = "p@ss/w:ord 'ü%"
-    new = ("req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=vault", "-addext", "subjectAltName=IP:127.0.0.1")
+    new = (
+        "req",
+        "-x509",
+        "-newkey",
+        "rsa:2048",
+        "-nodes",
+        "-subj",
+        "/CN=vault",
+        "-addext",
+        "subjectAltName=IP:127.0.0.1",
+    )
     sh("openssl", *new, "-config", "/dev/null", "-keyout", "/run/key.pem", "-out", "/run/ca.pem")
     options = ("--append-only", "--user=mail", f"--pass={password}", "--cert=/run/ca.pem", "--key=/run/key.pem")
     serve(8000, "rclone", "serve", "restic", "--addr=127.0.0.1:8000", *options, "/mnt/work/vault")
@@ -172,7 +187,9 @@ def story(kind: str, programs: dict[str, str]) -> None:
 
 @pytest.mark.parametrize("kind", ["local", "sftp", "rest", "s3"])
 def test_a_repository_is_created_used_and_guarded(kind: str) -> None:
-    programs = {name: os.environ[key] for name in ("restic", "rclone") if (key := f"HAMAIL_{name.upper()}") in os.environ}
+    programs = {
+        name: os.environ[key] for name in ("restic", "rclone") if (key := f"HAMAIL_{name.upper()}") in os.environ
+    }
     if kind == "s3" and "  s3 " not in sh(programs.get("rclone", "rclone"), "serve", "--help"):
         pytest.skip("rclone serves S3 from version 1.65 on; name such a program in HAMAIL_RCLONE")
     inside(story, kind, programs)
