@@ -3,7 +3,7 @@
 import hashlib
 import ipaddress
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from datetime import UTC
 
 from hamail import registry
@@ -11,6 +11,8 @@ from hamail.core.explain.group_status import floating_addresses
 from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec, GroupSpec, RequiredProof, ResourceSpec, Timings
 from hamail.core.model.state import ClusterState
 from hamail.core.resource_order import ready_to_start
+from hamail.core.wording.render import format_two_units
+from hamail.services.backup.settings import AGENT_NAME, secret_file
 from hamail.system.text.markup import (
     Block,
     Code,
@@ -59,7 +61,10 @@ def config_checksum(state: ClusterState) -> str:
     return hashlib.sha256(f"{state.config.source.removesuffix(chr(10))}\n".encode()).hexdigest()
 
 
-def build_runbook(state: ClusterState, t: Timings, made_at: str) -> Document:
+def build_runbook(
+    state: ClusterState, t: Timings, made_at: str, repositories: Mapping[str, str] | None = None
+) -> Document:
+    """`repositories` maps the name of each backup resource to its repository's address, where that is known."""
     spec = state.spec
     facts = (
         ("made", made_at),
@@ -73,6 +78,7 @@ def build_runbook(state: ClusterState, t: Timings, made_at: str) -> Document:
         # promoted by hand, because the cluster has to record which other replicas become outdated.
         if not any(resource.replication for resource in group.resources):
             blocks += _manual_failover_section(spec, group)
+    blocks += _restore_section(spec, repositories or {})
     return Document(f"Runbook of cluster {spec.name}", [*blocks, *_drills_section(state), *_objectives_section(spec)])
 
 
@@ -212,7 +218,9 @@ def _manual_takeover_section(spec: ClusterSpec) -> Iterator[Block]:
 
 def _manual_failover_section(spec: ClusterSpec, group: GroupSpec) -> Iterator[Block]:
     """Yield the exact commands that start this group's resources by hand, and those that stop them again."""
-    resources = [resource for wave in _start_stages(group) for resource in wave]
+    resources = [
+        resource for wave in _start_stages(group) for resource in wave if resource.agent not in registry.JOB_AGENTS
+    ]
     where = f"Choose ONE of {', '.join(group.nodes)}; all commands as root there."
     yield from _procedure(
         f"Manual failover of {group.name} without hamail",
@@ -229,6 +237,44 @@ def _manual_failover_section(spec: ClusterSpec, group: GroupSpec) -> Iterator[Bl
         Paragraph("Later, when hamail can be used again. Stop everything on the machine where you started it."),
         *map(_stop_step, reversed(resources)),
         ProcedureStep("Then on every machine", START_ALL, "hamailctl status: active on one"),
+    )
+
+
+def _restore_section(spec: ClusterSpec, repositories: Mapping[str, str]) -> Iterator[Block]:
+    found = [(group, r.name) for group in spec.groups.values() for r in group.resources if r.agent == AGENT_NAME]
+    yield Heading("Backups")
+    if not found:
+        yield Paragraph(("hamail makes no backups of this cluster. To start them:", Code("hamailctl backup setup")))
+        return
+    unknown = "unknown; print this as root on a mail server"
+    rows = [(group.name, name, repositories.get(name, unknown), str(secret_file(name))) for group, name in found]
+    yield Table(("group", "repository", "address", "secret"), rows)
+    yield Paragraph("Nobody can read the backups without the secret. A copy of it is kept at: ____________________")
+    group = found[0][0]
+    which = f" --group {group.name}" if len(spec.groups) > 1 else ""
+    yield from _procedure(
+        "Scenario: a user has lost mail",
+        ProcedureStep("As root on the active node, choose a time", f"hamailctl backup list{which}", "the backups"),
+        ProcedureStep("Add what is missing", f'hamailctl restore USER{which} --at "…"', "a folder Restored DATE"),
+    )
+    yield from _procedure(
+        "Scenario: all mail is damaged or deleted",
+        Paragraph("Mail programs drop mail that is newer than the backup. Have users save it first.", danger=True),
+        ProcedureStep("As root on the active node", f'hamailctl restore --all{which} --at "…"', "The mail is restored"),
+        ProcedureStep("If it was interrupted", f"hamailctl restore --all{which}", "it continues"),
+    )
+    mounts = [r.parameters.get("directory", "") for r in group.resources if r.agent.lower().endswith(":filesystem")]
+    bare = f"hamailctl restore --all{which} --secret /root/secret"
+    yield from _procedure(
+        "Scenario: all machines are lost",
+        Paragraph("Make sure that the old machines can never start again.", danger=True),
+        ProcedureStep("Install hamail on three machines, and restic on the mail servers", "apt install restic"),
+        ProcedureStep("Put the secret into /root/secret on both mail servers"),
+        *(ProcedureStep("On the first, mount an empty disk", f"mount --mkdir DEVICE {shlex.quote(m)}") for m in mounts),
+        ProcedureStep("On the first. It names any missing packages", bare, "the remaining commands"),
+        ProcedureStep("On the second", f"{bare} --without-mail"),
+        ProcedureStep("On the first, run the printed init. Join the other two as it shows", "", "mail is active"),
+        ProcedureStep("Run the printed config apply, and check", "hamailctl doctor", "No failure"),
     )
 
 
@@ -365,6 +411,8 @@ def _objectives_section(spec: ClusterSpec) -> Iterator[Block]:
     rows = [
         ("longest outage (RTO)", f"{o.rto_ms} ms" if o.rto_ms is not None else "not set"),
         ("mails that may be lost (RPO)", str(o.rpo)),
+        ("age of the newest backup", format_two_units(o.backup_age_ms) if o.backup_age_ms else "not set"),
+        ("time for a full restore", format_two_units(o.restore_time_ms) if o.restore_time_ms else "not set"),
         ("availability", f"{o.availability} %" if o.availability else "not set"),
     ]
     for group in spec.groups.values():

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from hamail.admin.backup import contents
 from hamail.admin.backup.manifest import Manifest
 from hamail.admin.backup.restore_all import JOURNAL, WORK
 from hamail.admin.backup.store import Store
@@ -22,7 +23,6 @@ from hamail.admin.setup.databases import database_from_resource
 from hamail.admin.setup.migration import joining_server, symlinks
 from hamail.admin.setup.node_provisioning import ETC
 from hamail.admin.sync import files
-from hamail.admin.sync.server import LISTS
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec
 from hamail.pki.enrolment.messages import MailFolders
 from hamail.services.base.setup_host import KERNEL_DEVICE_NAMES, STABLE_FOLDERS, Machine
@@ -54,9 +54,7 @@ def describe(store: Store, manifest: Manifest) -> None:
     if (store.mounts[0] / WORK / JOURNAL).exists():
         manifest.problems.append("a restore is unfinished; complete it with: hamailctl restore --all")
     manifest.packages = sorted(filter(PACKAGES.fullmatch, installed_packages()))
-    search = shared_files.Search(manifest.mounts)
-    named = {str(f) for name, find in LISTS.items() for one in store.configs(name) for f in find(one, manifest.mounts)}
-    manifest.settings = sorted({step for path in named for step in search.trace(path)})
+    manifest.settings = [str(path) for path in contents.named_files(store, left_out=contents.LEFT_OUT)]
 
 
 class OldMachine:
@@ -92,13 +90,23 @@ class OldMachine:
             _, _, _, gid, comment, home, shell = self._users[name]
             taken = any(name == one.pw_name or uid == one.pw_uid for one in users)
             if not taken and any(int(gid) == one.gr_gid for one in grp.getgrall()):
-                on_storage = any(Path(home).is_relative_to(top) for top in (*self._manifest.mounts, *self.folders.links))
-                words = [f"--uid={uid}", f"--gid={gid}", f"--comment={comment}", f"--home-dir={home}", f"--shell={shell}"]
+                on_storage = any(
+                    Path(home).is_relative_to(top) for top in (*self._manifest.mounts, *self.folders.links)
+                )
+                words = [
+                    f"--uid={uid}",
+                    f"--gid={gid}",
+                    f"--comment={comment}",
+                    f"--home-dir={home}",
+                    f"--shell={shell}",
+                ]
                 machine.run_checked("useradd", *words, "-M" if on_storage else "-m", "--", name)
         joining_server.require_same_ids(machine, self.owners)
         # An account that can log in already, such as the administrator's, keeps its password.
         rows = (line.split(":") for line in Path("/etc/shadow").read_text(errors="replace").splitlines())
-        locked = {row[0] for row in rows if row[1:] and row[1].startswith("!")} & self.owners.users.keys() & shadow.keys()
+        locked = (
+            {row[0] for row in rows if row[1:] and row[1].startswith("!")} & self.owners.users.keys() & shadow.keys()
+        )
         passwords = "".join(f"{name}:{shadow[name][1]}\n" for name in locked)
         programs.run(["chpasswd", "--encrypted"], 60, stdin=passwords.encode()).check()
 

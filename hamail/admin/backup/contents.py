@@ -14,8 +14,8 @@ ETC = Path("/etc")
 LEFT_OUT = (Path("/etc/hamail/pki"), Path("/var/lib/hamail"), Path("/var/lib/hamail-issuer"))
 
 
-def named_files(store: Store) -> list[Path]:
-    """Return the keys, tables and scripts outside /etc and the storage that the group's mail services name.
+def named_files(store: Store, left_out: Sequence[Path] = (ETC, *LEFT_OUT)) -> list[Path]:
+    """Return the keys, tables and scripts outside `left_out` and the storage that the group's mail services name.
 
     Links are listed together with their targets. The storage is not touched, so this works on the spare too.
     """
@@ -28,7 +28,7 @@ def named_files(store: Store) -> list[Path]:
     }
     search = Search(mounts, for_backup=True)
     found = {Path(step) for file in named for step in search.trace(str(file))}
-    return sorted(path for path in found if not any(map(path.is_relative_to, (ETC, *LEFT_OUT))))
+    return sorted(path for path in found if not any(map(path.is_relative_to, left_out)))
 
 
 def add_also(store: Store, also: Sequence[str], manifest: Manifest) -> None:

@@ -92,7 +92,9 @@ class GroupServices:
         held = next((one for one in checkpoint.groups if one.spec.name == self._group), None)
         if held is None or state.group(self._group).phase != "active":
             raise SetupError(f"{self._group} is no longer active on this node", "See where it is: hamailctl status")
-        context = AgentContext(self._group, held.epoch, "", checkpoint.cluster, self._node.node, state.spec.detection_ms)
+        context = AgentContext(
+            self._group, held.epoch, "", checkpoint.cluster, self._node.node, state.spec.detection_ms
+        )
         self._context, resources = context.with_mounts(held.spec), held.spec.resources
         wanted = {r.name: r for r in resources if r.name in service_resources(resources) and not r.replication}
         ordered = (wanted[name] for batch in start_batches(resources) for name in batch if name in wanted)

@@ -8,7 +8,7 @@ import itertools
 import os
 import stat
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import msgspec
@@ -18,8 +18,8 @@ from hamail.admin.backup import databases
 from hamail.admin.backup.manifest import CONFIGURATION, DUMPS, FOLDER, TREE, Dump, Manifest
 from hamail.admin.backup.repository import Backup, Repository, RepositoryError
 from hamail.admin.backup.store import Progress
-from hamail.services.backup.settings import make_private_folder
 from hamail.core.wording.render import format_bytes
+from hamail.services.backup.settings import make_private_folder
 from hamail.services.filesystem import restore_detection
 from hamail.system import mounts as mount_table
 from hamail.system import programs, safe_walk
@@ -89,7 +89,7 @@ def needs_uid_raise(mounts: Iterable[Path]) -> bool:
 
 
 class RoomGuard:
-    """A `Progress` that ends restic before it has filled the disk of `folder`, because sizes are only estimates."""
+    """A `Progress` that ends restic before it has filled a disk, because sizes are only estimates."""
 
     def __init__(self, progress: Progress) -> None:
         self._progress = progress
@@ -102,18 +102,24 @@ class RoomGuard:
                 raise RepositoryError("full", f"there is no room to unpack the backup in {self._folder}")
         self._progress(step)
 
+    @contextmanager
+    def watching(self, folder: Path) -> Iterator[None]:
+        self._folder = folder
+        try:
+            yield
+        finally:
+            self._folder = None
+
     def unpack(self, repository: Repository, backup: Backup, paths: Sequence[Path], target: Path) -> None:
         """Unpack into a new folder that only root can enter. After a failure, the folder is removed."""
         remove(target)
         target.mkdir(0o700)
-        self._folder = target
         try:
-            repository.restore(backup, paths, target)
+            with self.watching(target):
+                repository.restore(backup, paths, target)
         except BaseException:
             remove(target)
             raise
-        finally:
-            self._folder = None
 
 
 def dumps_in(root: Path, manifest: Manifest) -> Path:
@@ -164,12 +170,19 @@ class Restore:
 
     def unpack(self, repository: Repository, guard: RoomGuard) -> None:
         """Unpack and check the backup. Mail may be running."""
-        for mount in self.mounts:
-            guard.unpack(repository, self.journal.backup, [self._in_backup[mount]], mount / WORK / UNPACKED)
-            if not _is_folder(self.unpacked(mount) / TREE):
-                raise SetupError(f"the backup lacks the contents of {mount}")
-        for dump in self.journal.manifest.dumps:
-            databases.verify(dump, self.dumps)
+        if earlier := read_journal(self.mounts[0]):  # What an unfinished restore has unpacked is about to be replaced.
+            Restore(earlier).save(unpacked=False, loaded=False)
+        try:
+            for mount in self.mounts:
+                guard.unpack(repository, self.journal.backup, [self._in_backup[mount]], mount / WORK / UNPACKED)
+                if not _is_folder(self.unpacked(mount) / TREE):
+                    raise SetupError(f"the backup lacks the contents of {mount}")
+            for dump in self.journal.manifest.dumps:
+                databases.verify(dump, self.dumps)
+        except BaseException:
+            for mount in self.mounts:
+                remove(mount / WORK / UNPACKED)
+            raise
 
     def _present_files(self) -> Iterator[tuple[int, str]]:
         for mount in self.mounts:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from hamail.admin.backup import contents, databases, mailboxes, restore_test, snapshot
+from hamail.admin.backup import bare_machine, contents, databases, mailboxes, restore_test, snapshot
 from hamail.admin.backup.manifest import CONFIGURATION, FOLDER, MANIFEST, Manifest
 from hamail.admin.backup.repository import CACHE, Backup, Repository, RepositoryError
 from hamail.admin.backup.store import Progress, Store
@@ -40,6 +40,7 @@ def take_snapshot(store: Store, also: Sequence[str], progress: Progress) -> Mani
     manifest.files = [str(contents.ETC)]
     with _part(manifest, "the files of the mail services cannot be listed"):
         manifest.files += map(str, contents.named_files(store))
+        bare_machine.describe(store, manifest)
     contents.add_also(store, also, manifest)
     with _part(manifest, "Postfix's queue cannot be found"):
         for folder in store.configs("postfix"):

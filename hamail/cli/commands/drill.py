@@ -12,6 +12,7 @@ from typing import Any
 
 import click
 import msgspec
+from click.core import ParameterSource
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
@@ -42,6 +43,7 @@ from hamail.monitoring.probe.delivery_check import ProbeAccount
 from hamail.system.text.names import did_you_mean
 
 DRILL_NAMES = ("switchover", "service-kill", "node-loss", "network-loss", "storage-loss")
+RESTORE, RESTORE_OPTIONS = "restore", ("into", "repository")
 BASELINE_S = 10.0
 EVERY_MS = 20
 MAIL_EVERY_MS = 200
@@ -53,6 +55,7 @@ DRILLS_HELP = """\b
   node-loss     the power of the active node is cut through its fence device
   network-loss  the active node loses its network
   storage-loss  the active node loses its file system (ext4, xfs)
+  restore       a whole backup is unpacked and read, beside the live mail
 """
 
 
@@ -74,9 +77,9 @@ class DrillAbortDocument(Struct, frozen=True, kw_only=True):
     help=f"""Cause a failure on purpose, watch it from outside, and write a report.
 
 {DRILLS_HELP}
-Asks before it does anything. Ctrl-C undoes what can be undone. All but switchover need `drills = true` under
-[allow] in node.toml of the node that carries it out. Run it on the witness: a probe on a mail server does not
-see what clients see. The exit code is 1 if the drill does not pass.
+Asks before it does anything. Ctrl-C undoes what can be undone. All but switchover and restore need `drills = true`
+under [allow] in node.toml of the node that carries it out. Run it on the witness: a probe on a mail server does not
+see what clients see. Only restore is run on the active node, as root. The exit code is 1 if the drill does not pass.
 """,
     epilog=format_examples(
         "hamailctl drill switchover mail",
@@ -84,10 +87,11 @@ see what clients see. The exit code is 1 if the drill does not pass.
         "hamailctl drill service-kill --resource postfix --yes",
         "hamailctl drill node-loss --prober 'ssh monitor hamailctl probe mail.example.org \\",
         "    --detail --for 0ms --until-eof --json -'",
+        "hamailctl drill restore",
         "hamailctl drill --abort",
     ),
 )
-@click.argument("name", required=False, type=click.Choice(DRILL_NAMES), metavar="[NAME]")
+@click.argument("name", required=False, type=click.Choice((*DRILL_NAMES, RESTORE)), metavar="[NAME]")
 @click.argument("group", required=False)
 @click.option("--abort", is_flag=True, help="End the running drill, from any terminal.")
 @click.option("--target", metavar="HOST", help="Address to probe.  [default: the group's address]")
@@ -108,6 +112,12 @@ see what clients see. The exit code is 1 if the drill does not pass.
 )
 @click.option("--resource", default="", help="The resource that service-kill kills.  [default: the last service]")
 @click.option("-o", "folder", type=click.Path(path_type=Path), default=Path(), help="Folder for the reports.")
+@click.option(
+    "--into",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Where restore unpacks the backup.  [default: this node's disk, or else the storage]",
+)
+@click.option("--repository", metavar="NAME", default="", help="The repository for restore, if there are several.")
 @yes_option
 @json_command
 def drill(app: App, /, name: str | None, group: str | None, abort: bool, **given: Any) -> None:
@@ -115,7 +125,14 @@ def drill(app: App, /, name: str | None, group: str | None, abort: bool, **given
         _abort_drill(app)
         return
     if name is None:
-        app.abort(ExitCode.USAGE, f"which drill? {', '.join(DRILL_NAMES)}", hint="Example: hamailctl drill switchover")
+        names = ", ".join((*DRILL_NAMES, RESTORE))
+        app.abort(ExitCode.USAGE, f"which drill? {names}", hint="Example: hamailctl drill switchover")
+    _refuse_options_of_other_drills(name, set(given))
+    if name == RESTORE:
+        from hamail.cli.commands import drill_restore  # Imported late, so that the other drills start faster.
+
+        drill_restore.run(app, group or "", given["repository"], given["into"], given["yes"])
+        return
     state = app.client.state()
     chosen = _choose_group(app, state, group)
     plan = _make_plan(app, app.client, state, name, chosen, given)
@@ -135,6 +152,14 @@ def drill(app: App, /, name: str | None, group: str | None, abort: bool, **given
             probe.stop()
         if not begun:
             _remove_folder(folder)
+
+
+def _refuse_options_of_other_drills(name: str, options: set[str]) -> None:
+    context = click.get_current_context()
+    foreign = options - {*RESTORE_OPTIONS, "yes"} if name == RESTORE else set(RESTORE_OPTIONS)
+    for one in context.command.params:
+        if one.name in foreign and context.get_parameter_source(one.name) is ParameterSource.COMMANDLINE:
+            raise click.UsageError(f"{one.opts[0]} is not an option of drill {name}")
 
 
 def _choose_group(app: App, state: ClusterState, group: str | None) -> str:

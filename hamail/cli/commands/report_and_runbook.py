@@ -4,6 +4,7 @@ import os
 import re
 import sys
 import time
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -11,9 +12,12 @@ import click
 from msgspec import Struct
 
 from hamail.admin import runbook as admin_runbook
+from hamail.admin.backup.repository import Repository, RepositoryError, read_secret
 from hamail.admin.troubleshooting_archive import Redactor, archive_parts, known_secrets, write_archive
 from hamail.cli.app import App, ExitCode, format_examples, json_command
 from hamail.cli.options import output_option
+from hamail.core.model.state import ClusterState
+from hamail.services.backup.settings import AGENT_NAME, secret_file
 from hamail.system.text.times import format_time, parse_time
 
 DEFAULT_SINCE = "24h"
@@ -98,7 +102,7 @@ def runbook(app: App, form: str, output: Path | None) -> None:
     if not state.config.revision:
         app.abort(ExitCode.REFUSED, "no configuration is in effect yet, so there is no runbook")
     made_at = format_time(datetime.now(UTC).timestamp() * 1000, UTC)
-    book = admin_runbook.build_runbook(state, client.timings().timings, made_at)
+    book = admin_runbook.build_runbook(state, client.timings().timings, made_at, _repository_addresses(state))
     # The runbook's SVG diagram is left out on a terminal, which cannot show it.
     on_screen = form != "html" and output is None and not app.json and sys.stdout.isatty()
     text = (admin_runbook.render_html if form == "html" else admin_runbook.render_markdown)(
@@ -117,3 +121,12 @@ def runbook(app: App, form: str, output: Path | None) -> None:
             f"{output}: configuration revision {state.config.revision}. Print it, so that you have it during a power "
             "cut."
         )
+
+
+def _repository_addresses(state: ClusterState) -> dict[str, str]:
+    """Return the addresses without their passwords. Only root on a mail server can read them."""
+    found = {}
+    for name in {r.name for group in state.spec.groups.values() for r in group.resources if r.agent == AGENT_NAME}:
+        with suppress(RepositoryError):
+            found[name] = Repository(read_secret(secret_file(name))).address
+    return found

@@ -4,11 +4,13 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import click
 from msgspec import Struct
 
-from hamail.admin.backup import databases, restore_all
+from hamail.admin.backup import databases
+from hamail.admin.backup import restore_all as steps
 from hamail.admin.backup.group_services import GroupServices
 from hamail.admin.backup.manifest import Manifest
 from hamail.admin.backup.repository import ID_CHARACTERS, Backup, Repository, RepositoryError
@@ -18,6 +20,7 @@ from hamail.admin.setup.migration.joining_server import load_mail_folders
 from hamail.admin.setup.node_provisioning import ETC
 from hamail.cli.app import App, ExitCode, stack_decorators
 from hamail.cli.backup_options import choose_group, choose_resource, open_repository, working_on_store
+from hamail.cli.restore_audit import audited
 from hamail.cli.root_command_helpers import STEP_ERRORS, as_setup_error, running_as_root
 from hamail.cli.views.text_formatting import format_local_time
 from hamail.core.wording.render import format_elapsed
@@ -33,7 +36,9 @@ restore_all_options = stack_decorators(
         type=click.Path(exists=True, dir_okay=False, path_type=Path),
         help="With --all, on a machine that is not set up: the repository's secret.",
     ),
-    click.option("--without-mail", is_flag=True, help="With --secret: only accounts and settings, for a second server."),
+    click.option(
+        "--without-mail", is_flag=True, help="With --secret: only accounts and settings, for a second server."
+    ),
 )
 CLIENTS_WARNING = "Mail programs drop mail that is newer than the backup. Users should first save it from there."
 OVERWRITE_HINT = "Make room, or add --overwrite to give up the present data"
@@ -44,6 +49,7 @@ class Options(Struct, frozen=True, kw_only=True):
     resource: str = ""
     at_ms: int | None = None
     name: str = ""  # The name or ID of a backup.
+    dry_run: bool = False
     yes: bool = False
     queue: bool = False
     overwrite: bool = False
@@ -52,16 +58,18 @@ class Options(Struct, frozen=True, kw_only=True):
 
 
 class RestoreAllDocument(Struct, frozen=True, kw_only=True):
+    result: str = "done"  # With --dry-run, this is "planned".
     backup: Backup
-    databases: list[str]  # Those that were loaded.
+    databases: list[str] = []  # Those that were loaded.
     set_aside: list[str] = []  # The folders with the data that was replaced.
-    unpacked: str  # The folder with the backup's /etc.
+    unpacked: str = ""  # The folder with the backup's /etc.
     outage_ms: int | None = None
     warnings: list[str]
     commands: list[str] = []  # On a bare machine, what to run next.
 
 
-def run(app: App, options: Options) -> None:
+def restore_all(app: App, /, **given: Any) -> None:
+    options = Options(**given)
     if options.secret:
         from hamail.cli.commands import restore_bare  # Imported late, because it imports this module.
 
@@ -72,7 +80,8 @@ def run(app: App, options: Options) -> None:
     if not (ETC / "node.toml").exists():
         app.abort(ExitCode.USAGE, "this machine is not set up", hint="Name the repository's secret: --secret FILE")
     with running_as_root(app, "restore --all"):
-        _mount_after_power_cut(app, choose_group(app, app.client.state(), options.group), options.yes)
+        if not options.dry_run:
+            _mount_after_power_cut(app, choose_group(app, app.client.state(), options.group), options.yes)
     with working_on_store(app, "restore --all", options.group) as (store, progress), store.locked(progress):
         PairRestore(app, options, store, progress).run()
 
@@ -84,6 +93,18 @@ def _mount_after_power_cut(app: App, group: str, yes: bool) -> None:
         app.confirm(f"A restore of {group} is unfinished. Start {group} to reach its storage, and continue?", yes)
         services.end_maintenance()
         services.wait_until_active()
+
+
+def confirm_plan(app: App, options: Options, backup: Backup, plan: list[str], warnings: list[str], ask: str) -> None:
+    for step in plan:
+        app.print(f"  - {step}")
+    app.warn(warnings)
+    if options.dry_run:
+        app.print_json(RestoreAllDocument(result="planned", backup=backup, warnings=warnings), "restore-all")
+        app.print("Nothing was done (--dry-run).", "green")
+        raise SystemExit(int(ExitCode.DONE))
+    app.confirm(ask, options.yes)
+    app.is_mutating = True
 
 
 def describe_backup(backup: Backup, manifest: Manifest) -> str:
@@ -103,7 +124,7 @@ class PairRestore:
     def __init__(self, app: App, options: Options, store: Store, progress: Progress) -> None:
         self.app, self.options, self.store, self.progress = app, options, store, progress
         self.services, self.guard = GroupServices(app.client, store.group.name), RoomGuard(progress)
-        earlier = restore_all.read_journal(store.mounts[0])
+        earlier = steps.read_journal(store.mounts[0])
         self.resumed = earlier is not None and not options.name and options.at_ms is None
         resource = earlier.repository if earlier and self.resumed else choose_resource(store.group, options.resource)[0]
         self.repository = open_repository(resource, self.guard)
@@ -115,7 +136,7 @@ class PairRestore:
         earlier.queue |= options.queue
         self.restore = Restore(earlier)
         self.dumps = [dump for dump in earlier.manifest.dumps if dump.place != "node"]
-        self.files = restore_all.FILES / earlier.stamp
+        self.files = steps.FILES / earlier.stamp
         self.warnings = warnings_about(earlier.backup, earlier.manifest)
 
     def _new_journal(self, repository: Repository, resource: str, backup: Backup) -> Journal:
@@ -125,7 +146,7 @@ class PairRestore:
             raise SetupError(f"the backup is of {', '.join(manifest.mounts)}, but the group's storage is now {now}")
         settings = (read_main(programs.output, folder, "queue_directory") for folder in store.configs("postfix"))
         queues = [Path(one["queue_directory"]).resolve() for one in settings]
-        untouched = [*restore_all.queue_folders([*queues, *map(Path, manifest.queues)]), *databases.live_folders(store)]
+        untouched = [*steps.queue_folders([*queues, *map(Path, manifest.queues)]), *databases.live_folders(store)]
         return Journal(
             backup=backup,
             manifest=manifest,
@@ -135,13 +156,19 @@ class PairRestore:
         )
 
     def run(self) -> None:
-        restore, has_room = self.restore, self._check_room()
+        has_room, backup = self._check_room(), self.restore.journal.backup
         self._confirm(has_room)
-        self.app.is_mutating = True
+        with audited(self.app, backup=backup.id[:ID_CHARACTERS], group=backup.group):
+            outage_ms = self._restore(has_room)
+        self._report(outage_ms)
+
+    def _restore(self, has_room: bool) -> int:
+        """Return for how many milliseconds the services were stopped."""
+        restore = self.restore
         restore.make_folders()
         if not self.resumed:
             self._keep_databases(strictly=not self.options.overwrite)
-            restore_all.unpack_files(self.repository, self.guard, restore.journal, everything=False)
+            steps.unpack_files(self.repository, self.guard, restore.journal, everything=False)
         unpacked = restore.journal.unpacked or (has_room and self._unpack_while_mail_runs())
         if not unpacked and not restore.journal.discarded:
             self.repository.check(None)  # The present data is deleted next, so the backup must be readable.
@@ -155,7 +182,7 @@ class PairRestore:
             outage_ms = round((time.monotonic() - stopped_s) * 1000)
         self.progress("Cleaning up")
         restore.clean_up()
-        self._report(outage_ms)
+        return outage_ms
 
     def _check_room(self) -> bool:
         """Return whether the backup fits beside the present data. Raise if it cannot be restored at all."""
@@ -163,35 +190,33 @@ class PairRestore:
         if restore.journal.unpacked or restore.journal.discarded:
             return restore.journal.unpacked
         size, files = self.repository.totals(restore.journal.backup)
-        left = [mount / restore_all.WORK / restore_all.UNPACKED for mount in restore.mounts]
+        left = [mount / steps.WORK / steps.UNPACKED for mount in restore.mounts]
         try:
-            restore_all.require_room(restore.mounts, size, files, sum(restore_all.used_bytes(one) for one in left))
+            steps.require_room(restore.mounts, size, files, sum(steps.used_bytes(one) for one in left))
         except RepositoryError as error:
             if not self.options.overwrite:
                 raise SetupError(f"{error.reason} beside the present data", OVERWRITE_HINT) from None
-            restore_all.require_room(restore.mounts, size, files, restore.present_bytes())
+            steps.require_room(restore.mounts, size, files, restore.present_bytes())
             return False
         return True
 
     def _confirm(self, has_room: bool) -> None:
         restore, journal = self.restore, self.restore.journal
         aside = restore.aside(restore.mounts[0])
-        steps = ["unpack the backup while mail still runs"] if has_room and not journal.unpacked else []
-        steps += ["put the group into maintenance, and stop its services"]
+        plan = ["unpack the backup while mail still runs"] if has_room and not journal.unpacked else []
+        plan += ["put the group into maintenance, and stop its services"]
         if has_room:
-            steps += [f"replace the mail, and keep the present mail in {aside}"]
+            plan += [f"replace the mail, and keep the present mail in {aside}"]
         if self.options.overwrite and not (journal.unpacked or journal.discarded):
-            steps += [f"{'if room runs out, ' * has_room}DELETE all present files on the storage, and then unpack"]
-        steps += [f"replace the database {dump.resource}, and keep a dump of it in {aside}" for dump in self.dumps]
-        steps += ["put the backup's queued mail on hold"] if journal.queue else []
-        steps += [f"start the services again; the queue and /etc stay, and the backup's /etc goes to {self.files}"]
+            plan += [f"{'if room runs out, ' * has_room}DELETE all present files on the storage, and then unpack"]
+        plan += [f"replace the database {dump.resource}, and keep a dump of it in {aside}" for dump in self.dumps]
+        plan += ["put the backup's queued mail on hold"] if journal.queue else []
+        plan += [f"start the services again; the queue and /etc stay, and the backup's /etc goes to {self.files}"]
         self.progress("")
         what = "Continuing the unfinished restore of" if self.resumed else "Restoring"
         self.app.print(f"{what} {describe_backup(journal.backup, journal.manifest)}:", "bold")
-        for step in steps:
-            self.app.print(f"  - {step}")
-        self.app.warn(self.warnings)
-        self.app.confirm(f"Replace all mail of {self.store.group.name}?", self.options.yes)
+        question = f"Replace all mail of {self.store.group.name}?"
+        confirm_plan(self.app, self.options, journal.backup, plan, self.warnings, question)
 
     def _keep_databases(self, *, strictly: bool) -> None:
         for dump in self.dumps:
@@ -212,7 +237,7 @@ class PairRestore:
             if not self.options.overwrite:
                 raise SetupError(error.reason, OVERWRITE_HINT) from None
             size, files = self.repository.totals(self.restore.journal.backup)
-            restore_all.require_room(self.restore.mounts, size, files, self.restore.present_bytes())
+            steps.require_room(self.restore.mounts, size, files, self.restore.present_bytes())
             return False
         return True
 
@@ -256,9 +281,9 @@ class PairRestore:
     def _report(self, outage_ms: int) -> None:
         restore, journal = self.restore, self.restore.journal
         for dump in (dump for dump in journal.manifest.dumps if dump.place == "node"):
-            where = restore_all.dumps_in(self.files, journal.manifest) / dump.file
+            where = steps.dumps_in(self.files, journal.manifest) / dump.file
             self.warnings.append(f"Each server has its own {dump.resource}, so it was not changed. Its dump: {where}")
-        if restore_all.needs_uid_raise(restore.mounts):
+        if steps.needs_uid_raise(restore.mounts):
             self.warnings.append("Not all IMAP UIDs were raised. Run: hamailctl storage reclaim")
         aside = [str(folder) for folder in map(restore.aside, restore.mounts) if folder.exists()]
         document = RestoreAllDocument(

@@ -6,6 +6,7 @@ import time
 from pathlib import Path
 
 from hamail.admin.backup import bare_machine, databases, restore_all
+from hamail.admin.backup.bare_machine import OldMachine
 from hamail.admin.backup.manifest import CONFIGURATION, FOLDER, TREE, Manifest
 from hamail.admin.backup.repository import ID_CHARACTERS, Backup, Repository, read_secret
 from hamail.admin.backup.restore_all import Journal, Restore, RoomGuard
@@ -14,7 +15,7 @@ from hamail.admin.setup.migration import service_control
 from hamail.admin.setup.node_provisioning import FileLayout, require_not_set_up
 from hamail.cli.app import App
 from hamail.cli.backup_options import progress_line
-from hamail.cli.commands.restore_all import Options, RestoreAllDocument, describe_backup, warnings_about
+from hamail.cli.commands.restore_all import Options, RestoreAllDocument, confirm_plan, describe_backup, warnings_about
 from hamail.cli.root_command_helpers import running_as_root
 from hamail.cli.views.text_formatting import format_local_time
 from hamail.config.cluster import parse_cluster
@@ -28,53 +29,93 @@ from hamail.system.errors import SetupError
 def run(app: App, options: Options) -> None:
     assert options.secret
     with running_as_root(app, "restore --all"), progress_line(app) as progress:
-        machine, guard = service_control.machine_with_long_timeouts(), RoomGuard(progress)
-        require_not_set_up(FileLayout(), machine)
-        repository = Repository(read_secret(options.secret), guard)
-        backup = _choose(repository, options)
-        manifest = repository.manifest(backup)
-        _require_packages(manifest)
-        stamp, untouched = time.strftime("%Y%m%d-%H%M%S"), restore_all.queue_folders(list(map(Path, manifest.queues)))
-        journal = Journal(backup=backup, manifest=manifest, repository="", stamp=stamp, untouched=[*map(str, untouched)])
+        restore = BareRestore(options, options.secret, progress)
+        backup, manifest = restore.backup, restore.manifest
+        plan = [
+            "stop Postfix and Dovecot, which hamail starts later",
+            "create the accounts that own mail, and replace the settings and keys of the mail services",
+            *(f"load the databases of {dump.resource}, in place of any with the same names" for dump in restore.dumps),
+        ]
         if not options.without_mail:
-            _require_empty_storage(machine, manifest)
-            left = sum(restore_all.used_bytes(Path(mount, restore_all.WORK)) for mount in manifest.mounts)
-            restore_all.require_room([*map(Path, manifest.mounts)], *repository.totals(backup), left)
-        dumps = [dump for dump in manifest.dumps if dump.place == "node" or not options.without_mail]
+            plan.append(f"unpack the mail to {', '.join(manifest.mounts)}, and link the mail folders to it")
         warnings = [] if options.without_mail else warnings_about(backup, manifest)
         progress("")
         app.print(f"Restoring {describe_backup(backup, manifest)}:", "bold")
-        app.print("  - stop Postfix and Dovecot, which hamail starts later")
-        app.print("  - create the accounts that own mail, and replace the settings and keys of the mail services")
-        for step in [] if options.without_mail else [f"unpack the mail to {', '.join(manifest.mounts)}"]:
-            app.print(f"  - {step}, and link the mail folders to it")
-        for dump in dumps:
-            app.print(f"  - load the databases and accounts of {dump.resource}, in place of any with the same names")
-        app.warn(warnings)
-        app.confirm("Make this machine a mail server of that cluster?", options.yes)
-        app.is_mutating = True
-        root = restore_all.unpack_files(repository, guard, journal, everything=True)
-        old, saved = bare_machine.OldMachine(root, manifest), restore_all.dumps_in(root, manifest)
-        for dump in dumps:
-            databases.verify(dump, saved)
-            databases.dump(dump.kind, dump.parameters, root / f"{dump.resource}-before.sql", progress)
-        service_control.stop_mail(machine)
-        old.create_accounts(machine)
-        warnings += [f"The backup lacks {path}." for path in old.install_settings(machine)]
-        for dump in dumps:
-            databases.load(dump, saved, progress)
-        shutil.copy(saved.parent / CONFIGURATION, root / CONFIGURATION)
-        commands = []
+        confirm_plan(app, options, backup, plan, warnings, "Make this machine a mail server of that cluster?")
+        lacking = [f"The backup lacks {path}." for path in restore.restore_machine()]
+        commands = [] if options.without_mail else restore.restore_mail()
+    document = RestoreAllDocument(
+        backup=backup,
+        databases=[dump.resource for dump in restore.dumps],
+        unpacked=str(restore.root),
+        warnings=warnings + lacking,
+        commands=commands,
+    )
+    app.print_json(document, "restore-all")
+    app.warn(lacking)
+    _print_next_steps(app, document, options.secret)
+
+
+class BareRestore:
+    """Creating it checks everything and changes nothing. Its steps can be repeated, so it needs no journal on disk."""
+
+    def __init__(self, options: Options, secret: Path, progress: Progress) -> None:
+        self._machine, self._guard = service_control.machine_with_long_timeouts(), RoomGuard(progress)
+        require_not_set_up(FileLayout(), self._machine)
+        self._repository, self._progress = Repository(read_secret(secret), self._guard), progress
+        self.backup = _choose(self._repository, options)
+        self.manifest = manifest = self._repository.manifest(self.backup)
+        _require_packages(manifest)
+        self.dumps = [dump for dump in manifest.dumps if dump.place == "node" or not options.without_mail]
         if not options.without_mail:
-            _restore_mail(machine, Restore(journal), old, repository, guard, progress, queue=options.queue)
-            commands = _next_commands(machine, root / CONFIGURATION, manifest)
-        progress("")
-        loaded = [dump.resource for dump in dumps]
-        document = RestoreAllDocument(
-            backup=backup, databases=loaded, unpacked=str(root), warnings=warnings, commands=commands
+            _require_empty_storage(self._machine, manifest)
+            left = sum(restore_all.used_bytes(Path(mount, restore_all.WORK)) for mount in manifest.mounts)
+            restore_all.require_room([*map(Path, manifest.mounts)], *self._repository.totals(self.backup), left)
+        self._journal = Journal(
+            backup=self.backup,
+            manifest=manifest,
+            repository="",
+            stamp=time.strftime("%Y%m%d-%H%M%S"),
+            queue=options.queue,
+            untouched=[str(folder) for folder in restore_all.queue_folders(map(Path, manifest.queues))],
         )
-        app.print_json(document, "restore-all")
-        _print_next_steps(app, document, options.secret)
+        self.root = restore_all.FILES / self._journal.stamp
+
+    def restore_machine(self) -> list[str]:
+        """Restore accounts, settings and databases. Return the files of the mail services that the backup lacks."""
+        restore_all.unpack_files(self._repository, self._guard, self._journal, everything=True)
+        self._old, saved = OldMachine(self.root, self.manifest), restore_all.dumps_in(self.root, self.manifest)
+        shutil.copy(saved.parent / CONFIGURATION, self.root / CONFIGURATION)
+        for dump in self.dumps:
+            databases.verify(dump, saved)
+            databases.dump(dump.kind, dump.parameters, self.root / "replaced" / dump.file, self._progress)
+        self._progress("Restoring accounts and settings")
+        service_control.stop_mail(self._machine)
+        self._old.create_accounts(self._machine)
+        lacking = self._old.install_settings(self._machine)
+        for dump in self.dumps:
+            databases.load(dump, saved, self._progress)
+        return lacking
+
+    def restore_mail(self) -> list[str]:
+        """Return the commands that make this machine the first node of the old cluster."""
+        restore, instances = Restore(self._journal), self._old.postfix_instances()
+        restore.make_folders()
+        restore.unpack(self._repository, self._guard)
+        for mount in restore.mounts:
+            with safe_walk.open_folder(restore.unpacked(mount) / TREE) as tree, safe_walk.open_folder(mount) as top:
+                safe_walk.copy_attributes(tree, top)
+        restore.make_queues()
+        restore.swap(())
+        self._old.make_links(self._machine)
+        for folder in instances:
+            self._machine.run_checked("postfix", "-c", folder, "check")  # This creates the folders of the queue.
+        if self._journal.queue:
+            restore.hold_queued_mail(instances)
+        for mount in restore.mounts:
+            restore_detection.raise_uids(str(mount), self._progress)  # After an error, Dovecot's agent tries again.
+        restore.clean_up()
+        return _next_commands(self._machine, self.root / CONFIGURATION, self.manifest)
 
 
 def _choose(repository: Repository, options: Options) -> Backup:
@@ -109,46 +150,19 @@ def _require_empty_storage(machine: Machine, manifest: Manifest) -> None:
             raise SetupError(f"{mount} is not empty; nothing was changed", hint)
 
 
-def _restore_mail(
-    machine: Machine,
-    restore: Restore,
-    old: bare_machine.OldMachine,
-    repository: Repository,
-    guard: RoomGuard,
-    progress: Progress,
-    *,
-    queue: bool,
-) -> None:
-    restore.make_folders()
-    restore.unpack(repository, guard)
-    restore.save(unpacked=True)
-    for mount in restore.mounts:
-        with safe_walk.open_folder(restore.unpacked(mount) / TREE) as tree, safe_walk.open_folder(mount) as top:
-            safe_walk.copy_attributes(tree, top)
-    restore.make_queues()
-    restore.swap(())
-    old.make_links(machine)
-    instances = old.postfix_instances()
-    for folder in instances:
-        machine.run_checked("postfix", "-c", folder, "check")  # This creates the folders of the queue.
-    if queue:
-        restore.hold_queued_mail(instances)
-    for mount in restore.mounts:
-        restore_detection.raise_uids(str(mount), progress)  # After an error, the markers stay for Dovecot's agent.
-    restore.clean_up()
-
-
 def _next_commands(machine: Machine, file: Path, manifest: Manifest) -> list[str]:
     source = file.read_text()
     spec = parse_cluster(source, f"{FOLDER}/{CONFIGURATION} in the backup")
     old, new = bare_machine.old_and_new_disk(machine, spec.groups[manifest.group], manifest.mounts[0])
     if not old.device.startswith("/dev/drbd"):
         file.write_text(source.replace(f'"{old.device}"', f'"{new.device}"'))
-    return [bare_machine.init_command(spec, manifest.group, new), shlex.join(["hamailctl", "config", "apply", str(file)])]
+    return [
+        bare_machine.init_command(spec, manifest.group, new),
+        shlex.join(["hamailctl", "config", "apply", str(file)]),
+    ]
 
 
 def _print_next_steps(app: App, document: RestoreAllDocument, secret: Path) -> None:
-    app.warn(warning for warning in document.warnings if warning.startswith("The backup lacks"))
     app.print(f"This machine is restored. The old /etc and other files are in {document.unpacked}.", "bold green")
     if not document.commands:
         app.print("It is ready for hamailctl init or join.")
