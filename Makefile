@@ -8,7 +8,7 @@ ON_STORAGE = $(if $(STORAGE),--storage $(STORAGE))
 HARNESS = exec $(BIN)/python -m tests.harness $@ $(if $(KEEP),--keep) $(TESTS)
 
 .DEFAULT_GOAL := help
-.PHONY: screens manual schemas diagrams help venv packages check test test-all release-test unit-test model cluster-test profiles bench-migration demo bench simulate mutants random-faults soak fuzz coverage lab exec lab-down lab-status reference pictures deb wheel install lock audit clean
+.PHONY: screens manual schemas diagrams help venv packages check test test-all release-test unit-test model cluster-test profiles bench-migration bench-backup backups-under-load demo bench simulate mutants random-faults soak fuzz coverage lab exec lab-down lab-status reference pictures deb wheel install lock audit clean
 
 help: ## this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
@@ -59,6 +59,12 @@ profiles: packages venv ## ordinary mail servers become pairs and go back (PROFI
 
 bench-migration: packages venv ## time and outage while a running server becomes a pair (GB=10 LUN_GB=15.5)
 	@$(BIN)/python -m tests.profiles.bench --gb $(or $(GB),10) $(if $(LUN_GB),--lun-gb $(LUN_GB))
+
+bench-backup: packages venv ## the cost of an hourly backup (MAILS="50000 500000")
+	@$(BIN)/python -m tests.unit.admin.backup.bench $(or $(MAILS),50000)
+
+backups-under-load: packages venv ## restores and reads backups that were made while users were busy (RUNS=100)
+	@$(BIN)/python -m tests.unit.admin.backup.load --apart --backups $(or $(RUNS),100) maildir mdbox sdbox mbox
 
 demo: packages venv ## a mail service survives the loss of its active server (STORAGE=drbd: without a shared disk)
 	@$(BIN)/python -m tests.lab.demo $(ON_STORAGE)

@@ -36,6 +36,7 @@ LONG_TESTS = (
     "tests/scenario/test_scenarios.py::test_story[owner_disk_",
     "tests/scenario/test_scenarios.py::test_story[restored_",
     "tests/simulation/test_trial.py",
+    "tests/unit/admin/backup/test_snapshot_in_room.py",
     "tests/unit/services/dovecot/test_outages.py",
     "tests/unit/services/filesystem/test_agent.py",
     "tests/unit/services/filesystem/test_holders.py",

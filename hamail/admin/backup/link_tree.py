@@ -37,7 +37,7 @@ LINKED = {
 }
 ATTACHMENT = re.compile(r"[0-9a-f]{32,}(-[0-9a-f]{32}|$)")
 # One of these is in the top folder of a user's mail or indexes.
-MAIL_ROOT_SIGNS = (".imap", "dovecot-uidvalidity", "dovecot.list.index.log", "dovecot.mailbox.log")
+MAIL_ROOT_SIGNS = (".imap", ".subscriptions", "dovecot-uidvalidity", "dovecot.list.index.log", "dovecot.mailbox.log")
 FILE_CLOCK = 5  # CLOCK_REALTIME_COARSE, from which the kernel takes the times of files.
 TICK_S = 0.02  # Two changes within this time can leave the same timestamp.
 LOCK_S, MBOX_LOCK_S = 15, 300  # Older lock files are taken to be abandoned.
@@ -123,8 +123,8 @@ class LinkTree:
             tree = stack.enter_context(open_descriptor(TREE, safe_walk.FOLDER, dir_fd=self._folder))
             with self._noting_errors(path):
                 for part in parents:
-                    if not safe_walk.stat_entry(tree, part):
-                        return False  # The folder is left out, or did not exist when the snapshot began.
+                    if not (_is_folder(tree, part) and _is_folder(source, part)):
+                        return False  # The folder is left out, or has come or gone since the snapshot began.
                     source = stack.enter_context(open_descriptor(part, safe_walk.FOLDER, dir_fd=source))
                     tree = stack.enter_context(open_descriptor(part, safe_walk.FOLDER, dir_fd=tree))
                 self._sync_entry(source, tree, name, path)
@@ -189,8 +189,7 @@ class LinkTree:
                     self._sync_folder(inner, tree, name, path)
 
     def _sync_folder(self, source: int, parent: int, name: str, path: str) -> None:
-        copy = safe_walk.stat_entry(parent, name)
-        if copy is None or not stat.S_ISDIR(copy.st_mode):
+        if not _is_folder(parent, name):
             safe_walk.remove(parent, name)
             self._need_room()
             os.mkdir(name, 0o700, dir_fd=parent)
@@ -294,8 +293,13 @@ class LinkTree:
         return stamp
 
 
+def _is_folder(parent: int, name: str) -> bool:
+    found = safe_walk.stat_entry(parent, name)
+    return found is not None and stat.S_ISDIR(found.st_mode)
+
+
 def _is_mail_root(folder: int) -> bool:
-    maildir = all(safe_walk.stat_entry(folder, name) for name in safe_walk.MAILDIR_FOLDERS)
+    maildir = all(_is_folder(folder, name) for name in safe_walk.MAILDIR_FOLDERS)
     return maildir or any(safe_walk.stat_entry(folder, name) for name in MAIL_ROOT_SIGNS)
 
 

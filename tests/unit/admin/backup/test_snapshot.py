@@ -1,0 +1,230 @@
+"""The tree of hard links: what it holds, what it leaves out, and what it does when the store changes under it."""
+
+import fcntl
+import os
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import pytest
+
+from hamail.admin.backup import link_tree, snapshot
+from hamail.admin.backup.manifest import FOLDER, TREE, Manifest, User
+from hamail.admin.setup.migration.folder_copier import FolderCopier
+from hamail.services.dovecot.stale_locks import StaleLockSearch
+from hamail.services.dovecot.uid_reuse_guard import raise_next_uids
+from hamail.system import safe_walk
+from hamail.system.errors import SetupError
+from tests.unit.admin.backup.room import quiet
+from tests.unit.services.support import require_privileges
+
+MAIL, MBOX = "1700000000.M1.host:2,S", "From a@example.test Thu Jan  1 00:00:00 2026\n\nfirst\n"
+
+
+class Disk:
+    def __init__(self, top: Path) -> None:
+        self.top, self.tree = top, top / FOLDER / TREE
+        (top / FOLDER).mkdir(0o700)
+
+    def write(self, name: str, text: str = "text") -> Path:
+        (self.top / name).parent.mkdir(parents=True, exist_ok=True)
+        (self.top / name).write_text(text)
+        return self.top / name
+
+    def maildir(self, name: str) -> Path:
+        for part in ("new", "tmp"):
+            (self.top / name / part).mkdir(parents=True, exist_ok=True)
+        return self.write(f"{name}/cur/{MAIL}")
+
+    def update(
+        self, progress: Callable[[str], None] = quiet, skip: Sequence[Path] = (), **users: Sequence[str]
+    ) -> Manifest:
+        manifest = Manifest(cluster="c", group="g", mounts=[str(self.top)], queues=[str(self.top / "queue")])
+        for name, paths in users.items():
+            manifest.users[name] = User(uid=1, gid=1, home="", paths=[str(self.top / path) for path in paths])
+        snapshot.update(manifest, skip, progress)
+        return manifest
+
+    def files(self) -> set[str]:
+        return {str(path.relative_to(self.tree)) for path in self.tree.rglob("*") if not path.is_dir()}
+
+
+@pytest.fixture
+def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disk:
+    monkeypatch.setattr(safe_walk, "sync_file_system", lambda _: None)  # That would flush the whole test machine.
+    return Disk(tmp_path)
+
+
+@pytest.fixture
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot, "PATIENCE_S", 0)
+
+
+def test_mail_is_linked_and_everything_else_is_copied(disk: Disk) -> None:
+    linked = [disk.maildir("ann"), disk.write("bob/storage/m.1"), disk.write("cy/dbox-Mails/u.7")]
+    linked.append(disk.write(f"attachments/ab/{'a' * 40}-{'b' * 32}"))
+    copied = [disk.write("ann/dovecot-uidlist"), disk.write("var/mail/di", MBOX), disk.write("eve/cur/inbox", MBOX)]
+    copied += [disk.write("queue/deferred/A/A1"), disk.write("queue/hold/B2")]
+    disk.update()
+    assert [path.stat().st_nlink for path in linked + copied] == [2] * 4 + [1] * 5
+    assert all((disk.tree / path.relative_to(disk.top)).read_text() == path.read_text() for path in linked + copied)
+
+
+def test_what_is_left_out(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk.maildir("ann")
+    for name in (".hamail-claim", ".hamail-restore/a", "lost+found/a", "db/a", "queue/active/A", "queue/pid/a"):
+        disk.write(name)
+    for name in ("dovecot-uidlist.lock", "dovecot.index.cache", f"tmp/{MAIL}"):
+        os.utime(disk.write(f"ann/{name}"), (1, 1))
+    os.mkfifo(disk.top / "ann/pipe")
+    monkeypatch.chdir(disk.top)
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind("ann/socket")
+        disk.update(skip=[disk.top / "db"], ann=["ann"], inner=["db/a", ".hamail-restore/a"])
+    assert disk.files() == {f"ann/cur/{MAIL}"}
+    assert (disk.tree / "ann/tmp").is_dir()
+
+
+def test_no_name_of_a_user_or_folder_loses_mail(disk: Disk) -> None:
+    names = ("tmp", "cur", "new", "x.lock", "x.tmp", ".hamail-backup", "lost+found", "-ä *%'\n", os.fsdecode(b"\xff"))
+    made = [disk.maildir(f"{place}/{name}") for name in names for place in ("users", "users/ann")]
+    made += [disk.write(f"mbox/{name}", MBOX) for name in (*names, "dovecot.index.cache", "x" * 255)]
+    assert not disk.update().problems
+    assert disk.files() == {str(path.relative_to(disk.top)) for path in made}
+
+
+def test_owners_modes_times_and_attributes_are_kept(disk: Disk) -> None:
+    require_privileges()
+    file = disk.write("ann/index")
+    for path in (file, file.parent):
+        disk.update()
+        os.chown(path, 1234, 5678)
+        path.chmod(0o2750)
+        os.setxattr(path, "user.note", b"kept")
+        os.utime(path, ns=(1, 1_500_000_000_123_456_789))
+        disk.update()
+        copy = disk.tree / path.relative_to(disk.top)
+        for field in ("st_uid", "st_gid", "st_mode", "st_mtime_ns"):
+            assert getattr(copy.stat(), field) == getattr(path.stat(), field)
+        assert os.getxattr(copy, "user.note") == b"kept"
+
+
+def test_a_second_run_touches_nothing_that_restic_would_read_again(disk: Disk) -> None:
+    disk.maildir("ann")
+    disk.write("ann/index")
+    disk.write("ann/box", MBOX)
+    disk.update()
+    before = {name: (disk.tree / name).stat().st_ctime_ns for name in disk.files()}
+    disk.update()
+    (disk.top / FOLDER / link_tree.MARKS).write_bytes(b"torn")
+    disk.update()
+    assert {name: (disk.tree / name).stat().st_ctime_ns for name in disk.files()} == before
+
+
+@pytest.mark.parametrize("changed", ["ann/index", f"{FOLDER}/{TREE}/ann/index"])
+def test_a_change_that_keeps_size_and_time_is_noticed(disk: Disk, changed: str) -> None:
+    disk.maildir("ann")
+    os.utime(disk.write("ann/index", "old"), (5, 5))
+    disk.update()
+    time.sleep(link_tree.TICK_S)
+    os.utime(disk.write(changed, "new"), (5, 5))
+    disk.update()
+    assert (disk.tree / "ann/index").read_text() == (disk.top / "ann/index").read_text()
+
+
+def test_entries_may_change_their_type_and_links_are_not_followed(disk: Disk) -> None:
+    disk.maildir("ann")
+    outside, entry = disk.write("db/file"), disk.top / "ann/entry"
+    for make in (entry.touch, lambda: entry.symlink_to(outside.parent), lambda: disk.write("ann/entry/a"), entry.touch):
+        with safe_walk.open_folder(entry.parent) as folder:
+            safe_walk.remove(folder, entry.name)
+        make()
+        manifest = disk.update(skip=[outside.parent], ann=["ann"], bob=["ann/entry/file"])
+        assert not manifest.problems + manifest.restless
+        assert (disk.tree / "ann/entry").lstat().st_mode == entry.lstat().st_mode
+        assert outside.stat().st_nlink == 1
+
+
+def test_folders_that_are_too_deep_are_named(disk: Disk) -> None:
+    disk.maildir("ann")
+    subprocess.run(["mkdir", "-p", "a/" * 300], cwd=disk.top / "ann", check=True)
+    manifest = disk.update()
+    assert (len(manifest.omitted), manifest.problems, disk.files()) == (1, [], {f"ann/cur/{MAIL}"})
+
+
+@pytest.mark.parametrize("users", [{}, {"ann": ["ann"]}, {"ann": ["ann", "."], "bob": ["bob", "."]}])
+@pytest.mark.parametrize("moment", range(1, 12))
+def test_a_mail_that_moves_during_the_snapshot_is_there_once(disk: Disk, moment: int, users: dict) -> None:
+    places = [disk.maildir("ann"), disk.maildir("ann/.Other")]
+    places[moment % 2].unlink()
+    steps = iter(range(10**6))
+
+    def move(_: str) -> None:
+        if next(steps) in (moment, moment + 2, moment + 3):
+            places.sort(key=Path.exists)
+            places[1].rename(places[0])
+
+    assert not disk.update(move, **users).restless
+    assert disk.files() == {str(path.relative_to(disk.top)) for path in places if path.exists()}
+
+
+@pytest.mark.usefixtures("impatient")
+def test_a_user_who_never_rests_is_named(disk: Disk) -> None:
+    disk.maildir("ann")
+    manifest = disk.update(lambda _: disk.write("index/ann/log"), ann=["ann", "index/ann"], alias=["index/ann", "ann"])
+    assert manifest.restless == ["ann", "alias"]
+
+
+@pytest.mark.usefixtures("impatient")
+@pytest.mark.parametrize("lock", ["fcntl", "flock", "dotlock"])
+def test_an_mbox_that_is_being_written_does_not_pass(disk: Disk, lock: str) -> None:
+    box = disk.write("var/mail/ann", MBOX)
+    with box.open("r+") as file:
+        if lock == "fcntl":  # The lock of an open file, unlike that of a process, keeps this process out too.
+            fcntl.fcntl(file, fcntl.F_OFD_SETLK, fcntl.F_WRLCK.to_bytes(32, "little"))
+        elif lock == "flock":
+            fcntl.flock(file, fcntl.LOCK_EX)
+        else:
+            disk.write("var/mail/ann.lock", "")
+        assert disk.update().restless == [str(box)]
+    box.with_suffix(".lock").unlink(missing_ok=True)
+    assert not disk.update().restless
+
+
+@pytest.mark.parametrize("moment", range(8))
+def test_the_run_after_an_interrupted_one_is_right(disk: Disk, moment: int) -> None:
+    disk.maildir("ann")
+    disk.write("ann/box", MBOX)
+    disk.update()
+    box, steps = disk.write("ann/box", MBOX + "x" * 5 * link_tree.CHUNK), iter(range(10**6))
+
+    def interrupt(_: str) -> None:
+        if next(steps) == moment:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        disk.update(interrupt)
+    disk.update()
+    assert (disk.tree / "ann/box").read_bytes() == box.read_bytes()
+
+
+def test_a_folder_that_others_can_enter_is_refused(disk: Disk) -> None:
+    (disk.top / FOLDER).chmod(0o755)
+    with pytest.raises(SetupError):
+        disk.update()
+    assert not disk.tree.exists()
+
+
+def test_the_other_walkers_skip_the_tree(disk: Disk, tmp_path_factory: pytest.TempPathFactory) -> None:
+    require_privileges()
+    for place in (f"{FOLDER}/{TREE}/ann", "ann/.hamail-notes"):
+        disk.write(f"{place}/dovecot-uidlist", "3 V1 N2\n1 :a\n")
+        disk.write(f"{place}/dovecot-uidlist.lock", "")
+    search, copy = StaleLockSearch([str(disk.top)]), tmp_path_factory.mktemp("copy") / "store"
+    assert search.run(lambda: True)
+    assert (search.removed, raise_next_uids(str(disk.top), quiet)) == (1, (1, []))
+    assert safe_walk.survey(disk.top, queue=False).files == 1
+    FolderCopier(disk.top, copy).finish()
+    assert [path.name for path in copy.iterdir()] == ["ann"]
