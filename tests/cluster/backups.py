@@ -5,6 +5,7 @@
         backups.ctl("backup run")
 
 HAMAIL_RESTIC names a restic program that replaces the one of the nodes' Debian release.
+`python -m tests.cluster.backups [ROUNDS]` measures how much a running backup delays a switchover.
 """
 
 import json
@@ -16,13 +17,16 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from statistics import median
 from typing import Any
 
+from tests.cluster.ask import ask
 from tests.cluster.conftest import NAME, SAY, missing
-from tests.lab.cluster import MAIL_NODES
+from tests.lab.cluster import MAIL_NODES, WITNESS
 from tests.lab.image import SOURCE
 from tests.lab.lab import Lab, Missing
 from tests.lab.node import Node
+from tests.lab.ordinary import until
 
 PORT = 8000
 PASSWORD = "the lab's password"
@@ -92,7 +96,7 @@ class Backups:
             self.lab.nodes[name].run(write, input=self.server.secret(resource))
         self.restic("init", resource)
         source = self.ctl("config show").stdout + f'\n[groups.mail.resources.{resource}]\nagent = "hamail:backup"\n'
-        self.apply(f'{source}after = ["storage"]\nparameters = {{ {parameters} }}\n')
+        self.apply(f'{source}after = ["storage"]\nmonitor_interval = "1s"\nparameters = {{ {parameters} }}\n')
 
     def apply(self, source: str) -> None:
         self.active.run("cat >/root/new.toml", input=source)
@@ -118,3 +122,36 @@ def pair(name: str = f"{NAME[:7]}b", packages: Sequence[str] = (), **options: An
         missing(error)
     finally:
         lab.down()
+
+
+def begin_slow_backup(backups: Backups) -> subprocess.Popen[str]:
+    """Start a backup by hand, and return when restic is in the middle of an upload that takes a minute."""
+    backups.server.set_mode("slow")
+    backups.active.run("head -c 3M /dev/urandom >/srv/mail/ballast")
+    command = backups.active.popen(["hamailctl", "backup", "run"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    until(backups.server.is_delaying, "restic uploads")
+    return command
+
+
+def measure_switchovers(rounds: int) -> None:
+    """Print how long switchovers take with and without a running backup, by the cluster's own history."""
+    with pair() as backups:
+        backups.set_up()
+        until(lambda: backups.record().get("expired_at"), "the first backup has ended")
+        times: dict[bool, list[float]] = {False: [], True: []}
+        for number in range(2 * rounds):
+            busy = number % 4 in (1, 2)  # Both kinds of move go in both directions.
+            command = begin_slow_backup(backups) if busy else None
+            backups.ctl("switchover mail --yes", node=backups.lab.nodes[WITNESS])
+            backups.server.set_mode()
+            backups.lab.wait_healthy()
+            assert command is None or command.wait(COMMAND_S), "the backup was not interrupted"
+            move = ask(backups.lab.nodes[WITNESS], "history")["moves"][-1]
+            times[busy].append((move["ended_at_ms"] - move["began_at_ms"]) / 1000)
+        print(backups.restic("version"), end="")
+        for busy, seconds in times.items():
+            print(f"{'during' if busy else 'without'} a backup: median {median(seconds):.2f} s of {seconds}")
+
+
+if __name__ == "__main__":
+    measure_switchovers(int(sys.argv[1]) if sys.argv[1:] else 6)
