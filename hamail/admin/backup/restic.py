@@ -75,8 +75,8 @@ class Outcome(NamedTuple):
 
 
 def without_password(text: str) -> str:
-    """Hide the password of each address in the text."""
-    return re.sub(r"(://[^\s:/]*):.*@", r"\1:***@", text)
+    """Hide the password of each address in the text, and the part of one that restic quotes if it cannot parse it."""
+    return re.sub(r"(://[^\s:/]*):.*@", r"\1:***@", re.sub(r"(invalid (port|URL escape)) \".*\"", r"\1", text))
 
 
 def explain(address: str, outcome: Outcome) -> RepositoryError:
