@@ -17,7 +17,6 @@ from hamail.cli.views import layout
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.state import ClusterState
 from hamail.core.wording.render import format_two_units
-from hamail.executor.resources.addresses_and_mounts import short_agent_name
 from hamail.services.backup.settings import AGENT_NAME, FIRST, Policy, read_policy, secret_file
 from hamail.services.job.units import join_group
 from hamail.system.errors import SetupError
@@ -71,7 +70,7 @@ def choose_group(app: App, state: ClusterState, group: str) -> str:
 
 def choose_resource(group: GroupSpec, resource: str) -> tuple[str, Policy]:
     """Return the name and policy of the named repository, or else of the group's first one."""
-    known = {one.name: one.parameters for one in group.resources if short_agent_name(one.agent) == AGENT_NAME}
+    known = {one.name: one.parameters for one in group.resources if one.agent == AGENT_NAME}
     name = resource or (FIRST if FIRST in known else next(iter(known), FIRST))
     if known and name not in known:
         raise SetupError(f"{group.name} has no repository {name!r}; repositories: {', '.join(known)}")

@@ -15,7 +15,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -71,11 +71,11 @@ class Backups:
 
     @property
     def active(self) -> Node:
-        return self.lab.nodes[self.lab.active()]
+        return self.lab.nodes[ask(self.lab.nodes[WITNESS], "status")["groups"][0]["owner"]]
 
     @property
     def spare(self) -> Node:
-        return self.lab.nodes["n2" if self.lab.active() == "n1" else "n1"]
+        return self.lab.nodes["n2" if self.active.name == "n1" else "n1"]
 
     def ctl(self, words: str, code: int | None = 0, node: Node | None = None) -> subprocess.CompletedProcess[str]:
         """Run hamailctl, by default on the active node, and check its exit code unless `code` is None."""
@@ -104,7 +104,10 @@ class Backups:
 
     def record(self, resource: str = "backup") -> dict[str, Any]:
         """Return the repository's record on the mail disk, or {} if there is none yet."""
-        return json.loads(self.active.run(f"cat /srv/mail/.hamail-jobs/{resource}.backup.json", False).stdout or "{}")
+        with suppress(FileNotFoundError):
+            file = f"/proc/{self.active.init()}/root/srv/mail/.hamail-jobs/{resource}.backup.json"
+            return json.loads(Path(file).read_text())
+        return {}
 
 
 @contextmanager
@@ -146,8 +149,8 @@ def measure_switchovers(rounds: int) -> None:
             backups.server.set_mode()
             backups.lab.wait_healthy()
             assert command is None or command.wait(COMMAND_S), "the backup was not interrupted"
-            move = ask(backups.lab.nodes[WITNESS], "history")["moves"][-1]
-            times[busy].append((move["ended_at_ms"] - move["began_at_ms"]) / 1000)
+            move = max(ask(backups.lab.nodes[WITNESS], "history")["moves"], key=lambda one: one["id"])
+            times[busy].append((max(move["stamps"].values()) - move["started_at_ms"]) / 1000)
         print(backups.restic("version"), end="")
         for busy, seconds in times.items():
             print(f"{'during' if busy else 'without'} a backup: median {median(seconds):.2f} s of {seconds}")

@@ -1,5 +1,6 @@
 """Runs restic as a child process: passes on its progress, ends it if it hangs, and explains its errors."""
 
+import json
 import os
 import re
 import select
@@ -20,7 +21,9 @@ from hamail.system.programs import read_head
 TICK_S = 0.5
 LAST_WORDS_S = 3  # How long an interrupted restic gets to remove its lock.
 WORK_BYTES = 16 << 10  # restic reads and writes less than this while it only waits or renews its lock.
-OPEN_RETRIES_MAX = 3  # restic 0.18 would try for 15 minutes to open a repository that does not answer.
+# restic 0.18 would try for 15 minutes to open a repository that does not answer, or to write to a full one.
+_HOPELESS = re.compile(rb"(?im)^(?:stat\(<config.*retrying|save\(.*retrying.*(?:\(507\)|\(413\)|no space|quota))")
+RETRIES_MAX = 3
 ERROR_BYTES_MAX = 16 << 20
 _PROGRESS = re.compile(rb'(?m)^(?:.*"message_type":"status".*"percent_done":([\d.e-]+)|\[[\d:]+\] +([\d.]+)%).*\n')
 # Each kind of error has restic's words for it, our words, and a hint. The first kind that matches counts.
@@ -41,7 +44,8 @@ ERRORS = {
         "Try again later. The lock of a process that has died is removed after 30 minutes",
     ),
     "unreachable": (
-        r"dial tcp|connection (refused|reset|lost)|timeout|sftp session|ssh command exited|x509|\(50[234]\)",
+        r"dial tcp|connection (refused|reset|lost)|timeout|sftp session|ssh command exited|x509|\(50[234]\)"
+        r"|host key verification|resolve hostname|ssh: connect",
         "cannot be reached",
         "Check the network and the repository's server",
     ),
@@ -51,8 +55,8 @@ ERRORS = {
         "Check the address, and that its disk is mounted",
     ),
     "damaged": (
-        r"ciphertext|contains errors|invalid data|not found in (repo|index)|(hash|id) does not match|damaged"
-        r"|load\(<(data|index|snapshot)|unexpected eof",
+        r"ciphertext|nonce is invalid|contains errors|invalid data|not found in (repo|index)|(hash|id) does not match|damaged"
+        r"|load\(<(data|index|snapshot)|unexpected eof|circuit breaker",
         "is damaged",
         "Run restic check --read-data, and follow its advice",
     ),
@@ -79,11 +83,20 @@ def without_password(text: str) -> str:
     return re.sub(r"(://[^\s:/]*):.*@", r"\1:***@", re.sub(r"(invalid (port|URL escape)) \".*\"", r"\1", text))
 
 
+def _plain(line: str) -> str:
+    """Return the text of a line that restic may have printed as JSON."""
+    with suppress(ValueError, KeyError, TypeError):
+        message = json.loads(line)
+        return str(message.get("error", message)["message"]) if isinstance(message, dict) else line
+    return line
+
+
 def explain(address: str, outcome: Outcome) -> RepositoryError:
     """Return the error for a failed run, with the line in which restic names the cause."""
-    text = re.sub(r'(?m)^\{"message_type":"exit_error".*?"message":"(.*)"\}$', r"\1", outcome.errors)
-    lines = [line.strip() for line in text.replace("\\n", "\n").replace('\\"', '"').splitlines() if line.strip()]
-    lines = [line for line in lines if not re.search(r"signal \w+ received|context canceled", line)]
+    lines = [line.strip() for given in outcome.errors.splitlines() for line in _plain(given).splitlines()]
+    lines = [
+        line for line in lines if line and not re.search(r"signal \w+ received|context canceled|There were \d", line)
+    ]
     kind = next(kind for kind, row in ERRORS.items() if re.search(row[0], "\n".join(lines), re.IGNORECASE))
     pattern = ERRORS[kind][0] or "^Fatal"
     cause = next((line for line in lines if re.search(pattern, line, re.IGNORECASE)), "".join(lines[-1:]))
@@ -173,6 +186,6 @@ def _follow(
         counters = re.findall(r"(?m)^(?:rchar|wchar|read_bytes): (\d+)", read_head(Path(f"/proc/{child.pid}/io")))
         if (done := sum(map(int, counters)) - printed) > work + WORK_BYTES or not counters:
             work, worked_at = done, time.monotonic()
-        retries = received[stderr].count(b"Stat(<config/>) returned error", 0, 1 << 16)
-        if (ended and not ready) or time.monotonic() - worked_at > patience_s or retries > OPEN_RETRIES_MAX:
+        retries = len(_HOPELESS.findall(received[stderr][-WORK_BYTES:]))
+        if (ended and not ready) or time.monotonic() - worked_at > patience_s or retries > RETRIES_MAX:
             return Outcome(child.returncode, bytes(received[stdout]), received[stderr].decode(errors="replace"))

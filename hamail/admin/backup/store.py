@@ -11,8 +11,8 @@ from typing import TypeAlias
 from hamail.admin.sync.server import services_of
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.state import ClusterState
-from hamail.executor.resources.addresses_and_mounts import mount_of
 from hamail.services.filesystem import claim_file
+from hamail.services.filesystem.settings import file_systems
 from hamail.system import mounts as mount_table
 from hamail.system.errors import SetupError
 from hamail.system.mounts import device_number, mounted_at
@@ -63,7 +63,7 @@ class Store:
 
 def _mount_points(group: GroupSpec) -> dict[Path, str]:
     """Map each mount point to its device."""
-    return {Path(os.path.normpath(one.directory)): one.device for one in map(mount_of, group.resources) if one}
+    return {Path(os.path.normpath(directory)): device for device, directory in file_systems((group,)).values()}
 
 
 def describe_store(state: ClusterState, group: str) -> Store:

@@ -163,7 +163,9 @@ def test_errors_have_a_kind_and_show_no_password(place: Place, monkeypatch: pyte
 
 
 def test_an_address_that_restic_cannot_parse_is_not_shown() -> None:
-    errors = 'Fatal: parsing repository location failed: parse "http://ann:hu/sh @x@host/": invalid port ":hu" after host'
+    errors = (
+        'Fatal: parsing repository location failed: parse "http://ann:hu/sh @x@host/": invalid port ":hu" after host'
+    )
     assert "hu" not in explain("", Outcome(1, b"", errors)).reason
 
 
@@ -215,7 +217,11 @@ def test_faults_that_restic_retries(place: Place, fault: str) -> None:
 def test_the_secret_is_read_as_a_shell_reads_it(tmp_path: Path) -> None:
     text = "# It's ours.\r\nexport RESTIC_REPOSITORY=/a\\ b # here\nRESTIC_PASSWORD=a#b'\"c'\nKEY='1\n# 2'\n"
     (tmp_path / "secret").write_text(text)
-    assert read_secret(tmp_path / "secret") == {"RESTIC_REPOSITORY": "/a b", "RESTIC_PASSWORD": 'a#b"c', "KEY": "1\n# 2"}
+    assert read_secret(tmp_path / "secret") == {
+        "RESTIC_REPOSITORY": "/a b",
+        "RESTIC_PASSWORD": 'a#b"c',
+        "KEY": "1\n# 2",
+    }
 
 
 @pytest.mark.parametrize("rest", [None, "", "RESTIC_PASSWORD='hush", "RESTIC_PASSWORD=a hush", "hush", "\0hush"])
