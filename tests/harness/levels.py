@@ -37,6 +37,7 @@ LONG_TESTS = (
     "tests/scenario/test_scenarios.py::test_story[restored_",
     "tests/simulation/test_trial.py",
     "tests/unit/admin/backup/test_snapshot_in_room.py",
+    "tests/unit/admin/backup/test_repository.py",
     "tests/unit/services/dovecot/test_outages.py",
     "tests/unit/services/filesystem/test_agent.py",
     "tests/unit/services/filesystem/test_holders.py",

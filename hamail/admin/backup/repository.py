@@ -257,7 +257,7 @@ class Repository:
 
     def _forget(self, *words: str) -> bytes:
         outcome = self._run("forget", "--json", *words, step="Removing old backups", codes=(0, 1, 3))
-        if "unable to remove" in outcome.errors:  # restic 0.18 ends with 0 in this case.
+        if re.search(r"unable to remove|not removed", outcome.errors):  # restic 0.18 ends with 0 in this case.
             reason = f"the repository {self.address} does not let old backups be removed"
             raise RepositoryError("other", reason, "If it is append-only, set expire = false")
         if outcome.code:

@@ -55,8 +55,8 @@ ERRORS = {
         "Check the address, and that its disk is mounted",
     ),
     "damaged": (
-        r"ciphertext|nonce is invalid|contains errors|invalid data|not found in (repo|index)|(hash|id) does not match|damaged"
-        r"|load\(<(data|index|snapshot)|unexpected eof|circuit breaker",
+        r"ciphertext|contains errors|invalid data|not found in (repo|index)|(hash|id) does not match|damaged"
+        r"|load\(<(data|index|snapshot)|unexpected eof|circuit breaker|nonce is invalid",
         "is damaged",
         "Run restic check --read-data, and follow its advice",
     ),
@@ -93,7 +93,8 @@ def _plain(line: str) -> str:
 
 def explain(address: str, outcome: Outcome) -> RepositoryError:
     """Return the error for a failed run, with the line in which restic names the cause."""
-    lines = [line.strip() for given in outcome.errors.splitlines() for line in _plain(given).splitlines()]
+    errors = re.sub(r"(?m)^\S+\n\t\S+:\d+$", "", outcome.errors)  # restic 0.14 adds a stack trace to some errors.
+    lines = [line.strip() for given in errors.splitlines() for line in _plain(given).splitlines()]
     lines = [
         line for line in lines if line and not re.search(r"signal \w+ received|context canceled|There were \d", line)
     ]

@@ -8,11 +8,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeAlias
 
-from hamail.admin.sync.server import services_of
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.state import ClusterState
+from hamail.services.dovecot import settings as dovecot
 from hamail.services.filesystem import claim_file
 from hamail.services.filesystem.settings import file_systems
+from hamail.services.postfix import settings as postfix
 from hamail.system import mounts as mount_table
 from hamail.system.errors import SetupError
 from hamail.system.mounts import device_number, mounted_at
@@ -43,7 +44,9 @@ class Store:
 
     def configs(self, service: str) -> list[str]:
         """Return the configuration files of the group's Dovecot, or the configuration folders of its Postfix."""
-        found = [one.config for one in services_of(self.group) if one.agent == service]
+        key, default = ("config_dir", postfix.CONFIG) if service == "postfix" else ("config_file", dovecot.CONFIG)
+        resources = (one for one in self.group.resources if one.agent == f"hamail:{service}")
+        found = [os.path.normpath(one.parameters.get(key) or default) for one in resources]
         for config in found:  # Otherwise hamaild could make root read a configuration that it has written itself.
             trusted_path(Path(config, "main.cf" if service == "postfix" else ""))
         return found

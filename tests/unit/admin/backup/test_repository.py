@@ -206,7 +206,9 @@ def test_faults_that_restic_retries(place: Place, fault: str) -> None:
         (place.source / "new").write_text("x")
         assert kind_of(place.save) == "full"
     elif fault == "append-only":
-        assert kind_of(lambda: place.repository.expire(newest, {})) == "other"
+        with pytest.raises(RepositoryError) as caught:
+            place.repository.expire(newest, {})
+        assert "expire = false" in caught.value.hint
     else:
         with socket.socket() as closed:
             closed.bind(("127.0.0.1", 0))

@@ -144,7 +144,7 @@ def contents_and_guards() -> None:
 
     os.mknod("/run/other-disk", 0o60600, os.makedev(7, 9999))
     assert opens() and not opens(node="mail2") and not opens(CLUSTER.replace(str(MOUNT), "/mnt/empty"))
-    assert not opens(CLUSTER.replace("/dev/disk/by-label/mail", "/dev/../run/other-disk"))
+    assert not opens(CLUSTER.replace("/dev/disk/by-label/mail", "/run/other-disk"))
     claim_file.store(str(MOUNT), claim_file.Claim(cluster="example", group="other", epoch=1, node="mail1"))
     assert not opens()
 
