@@ -9,7 +9,7 @@ from hamail.api.client import ControlError
 from hamail.cli.app import App, ExitCode, format_examples, json_command
 from hamail.core.model.state import ClusterState, Phase
 from hamail.core.state.placement_vetoes import maintenance_reason
-from hamail.executor.resources.addresses_and_mounts import mount_of
+from hamail.services.filesystem.settings import file_systems
 from hamail.system.mounts import mounted_at
 
 
@@ -54,7 +54,7 @@ def is_active(app: App, group: str | None) -> None:
         app.abort(ExitCode.USAGE, f"name the group; groups: {', '.join(names)}")
     group = names[0] if group is None else group
     app.require_known("group", group, names)
-    mounts = [mount.directory for mount in map(mount_of, state.spec.groups[group].resources) if mount]
+    mounts = [directory for _, directory in file_systems((state.spec.groups[group],)).values()]
     reason = _why_not(state, group, status.node, mounts)
     if not (reason or mounts or status.quorum):  # Without a mount, nothing confirms what may be an outdated state.
         app.abort(ExitCode.UNKNOWN, f"{status.node} cannot reach a majority, so {group} may have moved")

@@ -9,7 +9,7 @@ from pathlib import Path
 from hamail.system.host import Host, is_below
 from hamail.system.programs import read_head
 
-REMEDY = "begin its command with `hamailctl is-active GROUP &&`, or make it a hamail:job (docs/guides/jobs.md)"
+REMEDY = "put `hamailctl is-active GROUP &&` before its command; see /usr/share/doc/hamail/docs/guides/jobs.md"
 UNIT_FOLDERS = ("/etc/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system")
 SCRIPT_DEPTH = 2
 _GUARD = re.compile(r"\bhamailctl\s+(is-active|backup\s+(run|snapshot))\b")

@@ -249,6 +249,11 @@ def test_storage_that_the_boot_mounts_is_announced(bench: Bench, line: str, expe
     assert "fstab" not in str(plan(bench).remarks)
 
 
+def test_a_cron_job_that_uses_the_mail_is_announced(bench: Bench) -> None:
+    (bench.root / "etc/crontab").write_text("0 3 * * * root rsync -a --delete /srv/mail/ /backup\n")
+    assert any("/etc/crontab" in remark for remark in plan(bench).remarks)
+
+
 def test_storage_that_is_mounted_now_is_told(bench: Bench, expect_message) -> None:
     (bench.root / "proc/self/mountinfo").write_text("30 1 8:17 / /srv/mail rw - ext4 /dev/sdb1 rw\n")
     expect_message([remark for remark in plan(bench).remarks if "/srv/mail" in remark], DEVICE)
