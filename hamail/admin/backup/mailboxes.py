@@ -1,18 +1,119 @@
-"""Finds a store's users, and lets Dovecot read their mail, both on the storage and in an unpacked backup."""
+"""Describes a store's users for the manifest, and reads all their mail in an unpacked backup."""
 
-import os
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
 
-from hamail.admin.backup.manifest import Manifest, User
-from hamail.admin.backup.store import Store
-from hamail.services.dovecot.mailbox_paths import list_users
-from hamail.system.host import Host
+import msgspec
+from msgspec import Struct
+
+from hamail.admin.backup.manifest import FOLDER, MANIFEST, Manifest, User
+from hamail.admin.backup.store import Progress, Store
+from hamail.admin.backup.unpacked import Unpacked
+from hamail.admin.backup.users import ATTACHMENTS, Dovecot
+from hamail.services.dovecot.mailbox_paths import INDEX_IS_CACHE, list_users, mailbox_owners
+from hamail.services.dovecot.settings import password_files
+from hamail.services.dovecot.user_probe import MAILBOX_MARKS
+from hamail.system import safe_walk
+from hamail.system.errors import HamailError
+from hamail.system.host import is_below
+from hamail.system.programs import ProgramError, read_head
+
+
+class Reading(Struct, kw_only=True):
+    users: int = 0  # The users who have mail.
+    mails: int = 0
+    size: int = 0
+    problems: list[str] = []  # One sentence for each user whose mail could not be read completely.
 
 
 def describe_users(store: Store, manifest: Manifest) -> None:
-    """Add Dovecot's users to the manifest. Mail that lies outside the storage is noted as a problem."""
-    for config in store.configs("dovecot"):
-        for name, fields in list_users(Host(), config).fields.items():
-            home = os.path.realpath(fields.get("home", "/nonexistent"))
-            manifest.users[name] = User(
-                uid=int(fields.get("uid", 0)), gid=int(fields.get("gid", 0)), home=home, paths=[home]
-            )
+    """Add the users who have a mailbox to the manifest. Mail that the backup would lack is noted as a problem."""
+    for file in store.configs("dovecot"):
+        try:
+            manifest.users |= _users_of(Dovecot(file), store)
+        except ProgramError as error:
+            manifest.problems.append(f"Dovecot cannot list its users: {error}")
+    outside = sorted({path for user in manifest.users.values() for path in _mail_outside(manifest, user)})
+    if outside:
+        more = f" and {len(outside) - 1} more places" if outside[1:] else ""
+        manifest.problems.append(
+            f"the mail in {outside[0]}{more} is neither on the storage nor in the backup; "
+            "move it with hamailctl storage adopt, or add it to the backup's parameter also"
+        )
+
+
+def _users_of(dovecot: Dovecot, store: Store) -> dict[str, User]:
+    config, host = dovecot.config, dovecot.host
+    earlier: dict[str, User] = {}
+    with suppress(FileNotFoundError, ValueError, msgspec.DecodeError):
+        earlier = msgspec.json.decode((store.mounts[0] / FOLDER / MANIFEST).read_bytes(), type=Manifest).users
+    listing = list_users(host, dovecot.file)
+    is_static = any(block.get("driver", block.name) == "static" for block in config.walk("userdb"))
+    if listing.problem or is_static:  # The names of the mailboxes and of the logins must then do for a list.
+        lines = (line for file in password_files(config) if file for line in read_head(Path(file)).splitlines())
+        names = [line.partition(":")[0] for line in lines if ":" in line and not line.startswith("#")]
+        listing = list_users(host, dovecot.file, more=[*names, *mailbox_owners(host, config, MAILBOX_MARKS)])
+    if listing.problem and not (listing.fields or earlier or is_static):
+        raise ProgramError(listing.problem)
+    daemons = {account.name for account in host.accounts if not account.is_person}
+    people = {n: one for n, one in listing.fields.items() if not (n in daemons and "system_groups_user" in one)}
+    # The snapshot holds all mail even while Dovecot is down, and the previous list still shows whose it is.
+    users = (earlier if listing.problem else {}) | dovecot.describe(people)
+    return {name: user for name, user in users.items() if user.uid and any(map(Path.exists, mail_places(user)))}
+
+
+def mail_places(user: User) -> list[Path]:
+    return [Path(one[key]) for one in user.namespaces for key in ("mail_path", "mail_inbox_path") if key in one]
+
+
+def _mail_outside(manifest: Manifest, user: User) -> Iterator[str]:
+    def is_left_out(path: str) -> bool:
+        return not any(is_below(path, folder) for folder in (*manifest.mounts, *manifest.files))
+
+    for path in filter(is_left_out, map(str, mail_places(user))):
+        with suppress(OSError):
+            if safe_walk.survey(Path(path), queue=False).personal:
+                yield path
+    dboxes = [space for space in user.namespaces if space["mail_driver"] not in INDEX_IS_CACHE]
+    others = [space.get(key) for space in dboxes for key in ("mail_alt_path", "mail_index_path")]
+    for path in filter(None, [*others, user.settings.get(ATTACHMENTS) if dboxes else None]):
+        if is_left_out(path) and safe_walk.has_content(Path(path)):
+            yield path
+
+
+def live_secrets(store: Store | None, name: str) -> dict[str, str]:
+    """Return the passwords of the keys that decrypt a user's mail, which only the live settings have."""
+    found: dict[str, str] = {}
+    for dovecot in map(Dovecot, store.configs("dovecot") if store else []):
+        if any("mail_crypt" in f"{key} {value}" for _, key, value in dovecot.config.all_settings()):
+            found |= dovecot.secrets(dovecot.look_up(name) or {})
+    return found
+
+
+def read_all(
+    manifest: Manifest, root: Path, names: Iterable[str], progress: Progress, store: Store | None = None
+) -> Reading:
+    """Read every mail of these users through Dovecot, in a backup that has been restored into `root`.
+
+    This changes the unpacked files, so they must be thrown away afterwards. `root` should come from `scratch_folder`.
+    Without a `store`, keys that have a password cannot be used.
+    """
+    backup, reading = Unpacked(manifest, root, progress), Reading()
+    for name in names:
+        progress(f"Reading the mail of {name}")
+        user = manifest.users[name]
+        if not any(backup.find(str(path)) for path in mail_places(user)):
+            reading.problems.append(f"{name}: the mailbox is not in the backup")
+            continue
+        try:
+            with backup.mailbox(name, user, live_secrets(store, name)) as mailbox:
+                mailbox.read()
+        except HamailError as error:
+            reading.problems.append(f"{name}: {error}")
+            continue
+        reading.users += bool(mailbox.contents)
+        reading.mails += len(mailbox.contents)
+        reading.size += sum(one.size for one in mailbox.contents.values())
+        reading.problems += [f"{name}: {mailbox.error}"] if mailbox.error else []
+    return reading

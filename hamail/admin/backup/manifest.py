@@ -20,7 +20,12 @@ class User(Struct, frozen=True, kw_only=True):
     gid: int
     home: str
     paths: list[str]  # The real paths of the user's mail, indexes and Sieve scripts.
-    settings: dict[str, str] = {}  # The Dovecot settings that locate the mail, without variables or symbolic links.
+    # The namespaces with the user's own mail, the inbox's first. The settings have their names from Dovecot 2.4, so
+    # that either version can read the backup, and their paths have no variables or symbolic links.
+    namespaces: list[dict[str, str]] = []
+    ignored: list[str] = []  # The prefixes of the folders that are not the user's own, such as virtual ones.
+    keys: list[str] = []  # The real paths of the key files that decrypt the mail.
+    settings: dict[str, str] = {}  # What applies to all namespaces, such as the path of the attachments.
 
 
 class Dump(Struct, frozen=True, kw_only=True):

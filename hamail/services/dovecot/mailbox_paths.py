@@ -14,6 +14,7 @@ from hamail.system.programs import ProgramError, read_head
 
 USERS_AT_ONCE = 200
 NO_SUCH_USER = 67  # doveadm's exit code for an unknown user.
+PLAIN_NAME = re.compile(r"[^-*?][^*?]*")  # doveadm would take any other user name for an option or a pattern.
 MAILBOXES, INBOX, INDEXES = "mailboxes", "inboxes", "mailbox indexes"
 # The additional places where Dovecot stores mail data. Each row is (option of mail_location, equivalent setting in
 # Dovecot 2.4, description of the data).
@@ -121,8 +122,8 @@ class UserListing:
     problem: str = ""
 
 
-def list_users(host: Host, config_path: str, limit_s: float = float("inf")) -> UserListing:
-    """Ask the running Dovecot for its users and their userdb fields.
+def list_users(host: Host, config_path: str, limit_s: float = float("inf"), more: Iterable[str] = ()) -> UserListing:
+    """Ask the running Dovecot for its users and their userdb fields. `more` names users that its list may lack.
 
     The users at the end of Dovecot's list are usually the newest, so they are looked up first in case time runs out.
     """
@@ -137,16 +138,21 @@ def list_users(host: Host, config_path: str, limit_s: float = float("inf")) -> U
             if time.monotonic() > end:
                 return found
             listed = host.ask(*command, "*", codes=range(256))
-        names = [name for name in dict.fromkeys(listed.splitlines()[::-1]) if re.fullmatch(r"[^-*?][^*?]*", name)]
+        names = [name for name in dict.fromkeys([*listed.splitlines()[::-1], *more]) if PLAIN_NAME.fullmatch(name)]
         for first in range(0, len(names), USERS_AT_ONCE):
             if first and time.monotonic() > end:
                 return UserListing(found.fields, f"there was time for {first} of {len(names)} users only")
-            output = host.ask(*command, "-u", *names[first : first + USERS_AT_ONCE], codes=(0, NO_SUCH_USER))
-            for name, lines in re.findall(r"(?m)^userdb: (.*)\n((?:  .*\n)*)", output):
-                found.fields[name] = dict(re.findall(r"(?m)^  (\S+?) *: (.*)$", lines))
+            found.fields |= look_up_users(host, config_path, names[first : first + USERS_AT_ONCE])
     except ProgramError as error:
         found.problem = str(error)
     return found
+
+
+def look_up_users(host: Host, config_path: str, names: Sequence[str]) -> dict[str, dict[str, str]]:
+    """Return the userdb fields of those users that exist. Raises ProgramError."""
+    output = host.ask("doveadm", "-c", config_path, "user", "-u", *names, codes=(0, NO_SUCH_USER))
+    users = re.findall(r"(?m)^userdb: (.*)\n((?:  .*\n)*)", output)
+    return {name: dict(re.findall(r"(?m)^  (\S+?) *: (.*)$", lines)) for name, lines in users}
 
 
 # The code below finds the mail paths that Dovecot's configuration names in namespaces, Sieve and user databases.
@@ -219,11 +225,11 @@ def user_templates(config: ConfigBlock, fields: Mapping[str, str]) -> list[PathT
         ):
             found.append(PathTemplate("~", MAILBOXES))
     found += [make_template(b.get("path"), "attachments") for b in config.walk("mail_ext_attachment") if b.get("path")]
-    found += _sieve_templates(config, fields)
+    found += sieve_templates(config, fields)
     return [each for each in dict.fromkeys(found) if not _OWNER_VARIABLE.search(each.path)]
 
 
-def _sieve_templates(config: ConfigBlock, fields: Mapping[str, str]) -> Iterable[PathTemplate]:
+def sieve_templates(config: ConfigBlock, fields: Mapping[str, str]) -> Iterable[PathTemplate]:
     """Return the paths of the users' own Sieve scripts. Global scripts count as configuration and are left out."""
     lists = " ".join(block.get(key) for block in config.walk() for key in ("mail_plugins", "protocols"))
     if "sieve" not in lists and not any(b.get("sieve") == "yes" for b in config.walk("mail_plugins", "protocols")):
