@@ -55,6 +55,7 @@ SECTIONS = {
     },
     "Backups and jobs": {
         "backup": ("commands.backup:backup", "Set up, make, list and test backups."),
+        "restore": ("commands.restore:restore", "Get a user's mail back from a backup, or all mail."),
         "is-active": ("commands.is_active:is_active", "Test whether mail is on this node."),
     },
     "Check and practise": {

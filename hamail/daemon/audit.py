@@ -7,12 +7,13 @@ import asyncio
 
 import structlog
 
+from hamail.api import http_server
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import LogIndex
 from hamail.core.model.log_commands import AnyCommand, Outcome, recorded_name
 from hamail.core.wording import render_reason
 from hamail.daemon.engine_shell import EngineShell, wall_ms
-from hamail.monitoring.audit_trail import AuditEvent, TrailWriter, contains_entry
+from hamail.monitoring.audit_trail import RESTORE_PATH, AuditEvent, RestoreNote, TrailWriter, contains_entry
 from hamail.system.tasks import Supervisor
 
 REPORT_EVERY_S = 60.0
@@ -21,6 +22,15 @@ REPORT_EVERY_S = 60.0
 UNAUDITED_COMMANDS = (c.Barrier, c.ReportAudit)
 
 log = structlog.get_logger("hamail.audit")
+
+
+def restore_note_route() -> http_server.RouteDef:
+    """Return the API route for notes about restores. It has nothing to do, because the API records every POST."""
+
+    async def accept(note: RestoreNote) -> RestoreNote:
+        return note
+
+    return http_server.post_json(RESTORE_PATH, RestoreNote, accept)
 
 
 class AuditRecorder:

@@ -23,7 +23,7 @@ from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.core.model.peer_messages import AnyMessage, DeadPathsReport, ReadingsReport, RevocationMessage
 from hamail.daemon import address_book, state_files
 from hamail.daemon.api_backend import DaemonBackend
-from hamail.daemon.audit import AuditRecorder
+from hamail.daemon.audit import AuditRecorder, restore_note_route
 from hamail.daemon.config_checks import ConfigChecks, ConfigDryRun
 from hamail.daemon.consensus.journal import JournalError, JournalMissing
 from hamail.daemon.consensus.raft_log import SyncObjConsensus
@@ -139,6 +139,7 @@ class Daemon:
         self.control.add_routes(
             mail_test_route(self.mail_tests.run),
             notify_test_route(self.notifications.send_test),
+            restore_note_route(),
             *self.takeover.routes(),
         )
         self.prober = MailBannerProber(self.shell, self.reports)

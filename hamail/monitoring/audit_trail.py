@@ -60,6 +60,22 @@ class AuditEvent(Struct, frozen=True, kw_only=True):
     index: int = 0
 
 
+RESTORE_PATH = "restore"
+
+
+class RestoreNote(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """hamailctl restores mail without hamaild, and sends this note so that the restore is in the audit trail."""
+
+    step: str  # One of started, finished and failed.
+    backup: str
+    group: str = ""
+    user: str = ""  # This is empty if all mail is restored.
+    to: str = ""
+    folder: str = ""
+    search: str = ""
+    mails: int | None = None
+
+
 def chained_entry(fact: AuditEvent, node: str, sequence: int, previous: str) -> Entry:
     fields = asdict(fact) | {
         name: getattr(fact, name)[:TEXT_CHARS_MAX] for name in ("actor", "what", "reason", "result")

@@ -15,9 +15,10 @@ from hamail.system import programs
 from hamail.system.errors import SetupError
 
 TRIES = 5  # A listing fails if a client renames a folder or deletes a mail at the wrong moment.
-BAD_USAGE = 64
 # mbox keeps flags and UIDs in these headers, so they can differ between two copies of the same mail.
-_BOOKKEEPING = re.compile(rb"(?im)^(?:status|x-status|x-keywords|x-uid|x-imap|x-imapbase|content-length):.*\n(?:[ \t].*\n)*")
+_BOOKKEEPING = re.compile(
+    rb"(?im)^(?:status|x-status|x-keywords|x-uid|x-imap|x-imapbase|content-length):.*\n(?:[ \t].*\n)*"
+)
 _RECORD = re.compile(rb"([0-9a-f]{32})[\t\n]([^\t\n]+)[\t\n](\d+)[\t\n]")
 _FAILED = re.compile(r"failed for box=(.*?) uid=(\d+)")
 
@@ -35,7 +36,12 @@ class Content(NamedTuple):
 
 @cache
 def version() -> str:
-    return programs.run(["dovecot", "--version"], 60, env=programs.CLEAN_ENVIRONMENT).check().stdout.split()[0]
+    return (
+        programs.run(["dovecot", "--version"], 60, env=programs.CLEAN_ENVIRONMENT)
+        .check()
+        .stdout.split()[0]
+        .partition("-")[0]
+    )
 
 
 def is_2_3() -> bool:

@@ -32,6 +32,8 @@ LOCK_WAIT_S = 20.0  # Another group that shares the repository locks it for a mo
 KEEP_ALL = "24h"  # Otherwise a backup made just after a deletion would replace the one from before it.
 KEEP_INCOMPLETE_MS = 7 * 86_400_000
 ID_CHARACTERS = 8
+PATHS_AT_ONCE = 1000
+FEW_PACKS = 60  # A pack holds up to about 16 MB, so such a repository has at most 1 GB.
 _SHELL_WORD = re.compile(r"""#[^\n]*|((?:'[^']*'|"(?:\\.|[^"\\])*"|\\.|[^\s'"\\])+)|\S""", re.DOTALL)
 
 
@@ -231,6 +233,20 @@ class Repository:
 
     def size(self, backup: Backup) -> int:
         return self.totals(backup)[0]
+
+    def files(self, backup: Backup, paths: Sequence[Path], deep: bool = True) -> dict[str, int]:
+        """Return the sizes of the files at and below these paths. Without `deep`, return the paths' direct entries."""
+        found = {}
+        for first in range(0, len(paths), PATHS_AT_ONCE):
+            words: list[str | Path] = [*["--recursive"] * deep, backup.id, *paths[first : first + PATHS_AT_ONCE]]
+            output = self._run("ls", "--no-lock", "--json", *words, step="Looking through the backup").output
+            for node in (json.loads(line) for line in output.splitlines() if line.startswith(b"{")):
+                if node.get("type") == "file" or (not deep and "type" in node):
+                    found[node["path"]] = node.get("size", 0)
+        return found
+
+    def is_small(self) -> bool:
+        return len(self._run("list", "packs", "--no-lock").output.split()) <= FEW_PACKS
 
     def check(self, turn: int | None) -> None:
         """Check the repository's structure, and read the thirtieth of its data that `turn` chooses, or else all."""

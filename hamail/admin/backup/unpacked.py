@@ -4,7 +4,7 @@ import fcntl
 import os
 import shutil
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -13,8 +13,10 @@ from hamail.admin.backup.manifest import FOLDER, TREE, Manifest, User
 from hamail.admin.backup.store import Progress
 from hamail.admin.backup.users import ATTACHMENTS, ATTRIBUTES, ESCAPE, NAMING, PLACES
 from hamail.core.wording.render import format_bytes
+from hamail.system import programs
 from hamail.system.errors import SetupError
 from hamail.system.open_files import open_descriptor
+from hamail.system.safe_walk import BLOCK
 
 SCRATCH, ON_STORAGE = Path("/var/cache/hamail-restore"), ".hamail-scratch"
 RESERVE_MAX = 5 << 30
@@ -25,6 +27,11 @@ def room_in(folder: Path) -> int:
     """Return the bytes that may be added to a file system. A tenth of it stays free, but at most RESERVE_MAX."""
     usage = shutil.disk_usage(next(one for one in (folder, *folder.parents) if one.exists()))
     return max(0, usage.free - min(usage.total // 10, RESERVE_MAX))
+
+
+def space_for(sizes: Iterable[int]) -> int:
+    """Return the space that files of these sizes take on a disk."""
+    return sum(size + BLOCK - size % BLOCK for size in sizes)
 
 
 def scratch_places(mounts: Sequence[Path]) -> list[Path]:
@@ -48,6 +55,13 @@ def scratch_folder(mounts: Sequence[Path], size: int) -> Iterator[Path]:
         )
     place.mkdir(exist_ok=True)
     place.chmod(0o711)
+    with _folder_in(place) as folder:
+        yield folder
+
+
+@contextmanager
+def _folder_in(place: Path) -> Iterator[Path]:
+    """The lock shows that the folder is in use. It ends with the process, even if that is killed."""
     folder = tempfile.mkdtemp(prefix="run-", dir=place)
     with open_descriptor(folder, os.O_RDONLY) as handle:
         fcntl.flock(handle, fcntl.LOCK_EX)
@@ -55,6 +69,16 @@ def scratch_folder(mounts: Sequence[Path], size: int) -> Iterator[Path]:
             yield Path(folder)
         finally:
             shutil.rmtree(folder)
+
+
+@contextmanager
+def handed_over(outbox: Path, user: User) -> Iterator[Path]:
+    """Move a reader's outbox to a scratch folder that only this user can enter, and remove it after the block."""
+    place = next(folder for folder in outbox.parents if folder.name.startswith("run-")).parent
+    with _folder_in(place) as folder:
+        moved = outbox.rename(folder / "outbox")
+        programs.run(["chown", "-hR", f"+{user.uid}:+{user.gid}", folder], None).check()
+        yield moved
 
 
 def in_backup(manifest: Manifest, path: str | Path) -> Path:
@@ -125,7 +149,8 @@ class Unpacked:
             yield from _lines({"mail_attachment_dir" if old else ATTACHMENTS: path})
             yield "mail_attachment_min_size = 1T\nmail_attachment_fs = posix" if old else NO_NEW_ATTACHMENTS
         yield from self._plugins(user, secrets)
-        outbox = {"prefix": OUTBOX, "separator": "/", "list": "no", "mail_driver": "sdbox"}
+        # The other formats would link to a mail's file instead of decoding it.
+        outbox = {"prefix": OUTBOX, "separator": "/", "list": "no", "mail_driver": "mdbox"}
         for number, space in enumerate(user.namespaces):
             places = space.keys() & PLACES.values()
             moved = {key: str(self.find(space[key]) or home / f"{number}-{key}") for key in places}

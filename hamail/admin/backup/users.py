@@ -70,7 +70,7 @@ class Dovecot:
     def _describe(self, name: str, fields: Fields) -> User:
         own = {key.removeprefix("plugin/"): value for key, value in fields.items()}
         settings = self._settings | own | ({"mail_location": own["mail"]} if "mail" in own else {})
-        home = self._expand(own.get("home") or settings.get("mail_home", ""), name, "") or "/nonexistent"
+        home = own.get("home") or self._expand(settings.get("mail_home", ""), name, "") or "/nonexistent"
 
         def real(path: str) -> str:
             return os.path.realpath(self._expand(paths.make_template(path, "").path, name, home))

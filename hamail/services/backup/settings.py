@@ -92,6 +92,7 @@ class BackupRecord(Struct, kw_only=True):
     tested_at: float = 0  # When the last restore test ended, whether or not it passed.
     test_error: str = ""
     tests_passed: int = 0  # This chooses the users and the part of the repository for the next test.
+    test_again: list[str] = []  # The users of a test that has failed. The next test reads them again.
     test_users: int = 0
     test_mails: int = 0
     restore_s: float = 0  # How long a full restore would take, estimated from the last test or drill.

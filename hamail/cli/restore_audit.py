@@ -1,0 +1,28 @@
+"""Puts restores into this node's audit trail."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from hamail.api.client import ControlError
+from hamail.cli.app import App
+from hamail.monitoring.audit_trail import RESTORE_PATH, RestoreNote
+
+
+@contextmanager
+def audited(app: App, **details: Any) -> Iterator[None]:
+    """Record the start and the end of the block, with fields of RestoreNote. A restore goes ahead without hamaild."""
+
+    def record(step: str) -> None:
+        try:
+            app.client.post(RESTORE_PATH, RestoreNote(step=step, **details), RestoreNote)
+        except ControlError as error:
+            app.warn([f"The audit trail does not show that the restore has {step}: {error}"])
+
+    record("started")
+    try:
+        yield
+    except BaseException:
+        record("failed")
+        raise
+    record("finished")

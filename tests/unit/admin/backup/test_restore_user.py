@@ -1,0 +1,340 @@
+"""One user's mail comes back from a backup, with a real Dovecot and restic: only what is missing, and only once."""
+
+import os
+import shutil
+import subprocess
+from collections import Counter
+from contextlib import contextmanager
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from hamail.admin.backup import restore_user, run, unpacked
+from hamail.admin.backup.restore_user import Request, Restore
+from hamail.system.errors import HamailError, SetupError
+from tests.unit.admin.backup.room import FORMS, MOUNT, UID, USERS, WORK, Room, inside, is_2_4, mail, quiet, tokens_in
+from tests.unit.services.support import sh
+
+ODD = ("a*", "ab", "-dash", 'Größe "50%"', "all")
+QUOTA_2_3 = "mail_plugins = quota\nplugin {\n quota = count:q\n quota_vsizes = yes\n quota_rule = *:storage=20k\n}"
+QUOTA_2_4 = "mail_plugins {\n quota = yes\n}\nquota q {\n driver = count\n storage_size = 20k\n}"
+
+
+def back_up(room):
+    backup = run.back_up(room.store, room.repository(), [], quiet)
+    assert backup.good, room.repository().manifest(backup).problems
+    return backup
+
+
+@contextmanager
+def prepared(room, user="ann", **request):
+    repository = room.repository()
+    backup = repository.choose("example", "mail")
+    with restore_user.prepare(room.store, repository, backup, Request(user=user, **request), quiet) as work:
+        assert not work.damage
+        yield work
+
+
+def restore(room, user="ann", **request):
+    with prepared(room, user, **request) as work:
+        return work.add_missing()
+
+
+def save(room, folder, token, user="ann", size=0):
+    room.doveadm("mailbox", "create", "-u", user, "--", folder, check=False)
+    subprocess.run(["doveadm", "save", "-u", user, "-m", folder], input=mail(token, size), check=True)
+
+
+def expunge(room, folder, *query, user="ann"):
+    room.doveadm("expunge", "-u", user, "--", "mailbox", folder, *(query or ["all"]))
+
+
+def details(room, user="ann"):
+    """Return each mail's token with its flags, keywords and date."""
+    rows = room.doveadm("-f", "tab", "fetch", "-u", user, "flags date.received hdr.subject", "all").splitlines()[1:]
+    cells = (row.split("\t") for row in rows)
+    return sorted((subject, sorted(set(flags.split()) - {"\\Recent"}), date) for flags, date, subject in cells)
+
+
+def files(folder=MOUNT):
+    return {str(path): path.lstat().st_ctime_ns for path in folder.rglob("*") if ".hamail" not in str(path)}
+
+
+def losses(form):
+    room = Room(form, apart=True)
+    room.fill(20)
+    for number, folder in enumerate(ODD):
+        save(room, folder, f"odd{number}")
+    room.doveadm("flags", "add", "-u", "ann", "\\Flagged Label1", "mailbox", "INBOX", "uid", "1:2")
+    room.doveadm("copy", "-u", "ann", "Sent", "mailbox", "INBOX", "uid", "1:2")
+    if form.endswith("dbox"):
+        room.doveadm("altmove", "-u", "ann", "mailbox", "Projects")
+    before = details(room)
+    back_up(room)
+    room.doveadm("mailbox", "delete", "-u", "ann", "Projects")
+    expunge(room, "INBOX", "uid", "1:2")
+    expunge(room, "Sent", "uid", "5")  # So one mail is gone from both of its folders, and another from one.
+    for number in (0, 2, 3, 4):
+        expunge(room, "*", "subject", f"odd{number}")
+    room.doveadm("move", "-u", "ann", "Trash", "mailbox", "Archive", "uid", "1:3")
+    room.doveadm("purge", "-u", "ann")
+
+    with prepared(room) as work:
+        assert {one.folder: one.missing for one in work.plan() if one.missing} == {
+            **{"Projects": 4, "INBOX": 2, "Sent": 1},
+            **{name: 1 for name in ODD if name != "ab"},
+        }, work.plan()
+        assert {one.folder: one.moved for one in work.plan() if one.moved} == {"Archive": {"Trash": 3}}
+        untouched = files()
+        work.old.read()
+        work.old.run("force-resync", "*")
+        assert files() == untouched
+        # The first run, on another day, is interrupted after two folders.
+        work.parent, real, calls = "Restored 2020-01-31", Restore._import, iter(range(2))
+        with patch.object(Restore, "_import", lambda *given: (next(calls), real(*given))), pytest.raises(StopIteration):
+            work.add_missing()
+    assert restore(room, folder="Sent") == 1
+    assert restore(room, folder="Sent") == 0
+    assert restore(room) == 7
+    assert details(room) == before
+    assert room.tokens("ann", "mailbox", 'Restored */Größe "50%"') == ["odd3"]
+    assert restore(room) == 0
+    assert not list(unpacked.SCRATCH.iterdir())
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_only_what_is_missing_comes_back_with_its_flags_and_only_once(form):
+    inside(losses, form)
+
+
+def other_mailbox():
+    room = Room("maildir", users=("ann", "b%ob"))
+    tokens = room.fill(10)
+    back_up(room)
+    home = MOUNT / "home" / "audit"
+    home.mkdir(0o700)
+    os.chown(home, UID + 1, UID + 1)
+    form = "userdb_mail_driver=mbox userdb_mail_path=~/mail" if is_2_4() else "userdb_mail=mbox:~/mail"
+    room.stop()
+    USERS.write_text(f"audit::{UID + 1}:{UID + 1}::{home}::{form}\n")
+    shutil.rmtree(room.home("b%ob"))
+    room.start()
+    with pytest.raises(SetupError):
+        restore(room, "b%ob")
+    assert restore(room, "b%ob", to="audit", search=["subject", tokens["b%ob"][3]]) == 1
+    assert [restore(room, "b%ob", to="audit") for _ in range(2)] == [9, 0]
+    assert room.tokens("audit") == sorted(tokens["b%ob"])
+
+
+def test_a_deleted_users_mail_goes_to_a_mailbox_with_another_owner_and_format():
+    inside(other_mailbox)
+
+
+def refusals():
+    room = Room("maildir", users=("ann", "new"), extra=QUOTA_2_4 if is_2_4() else QUOTA_2_3)
+    save_home(room, "ann")
+    save(room, "Old", "old", size=12_000)
+    back_up(room)
+    expunge(room, "Old")
+    save(room, "INBOX", "new", size=12_000)
+    save_home(room, "new")
+    wrong = (
+        *({"user": name} for name in ("nobody-at-all", "a*", "-A", "new")),
+        *({"to": "nobody-at-all"}, {"folder": "Olt"}, {"folder": "*"}, {"search": ["sender", "x"]}, {}),
+    )
+    for request in wrong:
+        with pytest.raises(SetupError):
+            restore(room, **request)
+    expunge(room, "INBOX")
+    for module in (unpacked, restore_user):
+        with patch.object(module, "room_in", lambda _: 0), pytest.raises(SetupError):
+            restore(room)
+    with patch.object(Restore, "_import"), pytest.raises(HamailError) as lost:
+        restore(room)
+    assert not isinstance(lost.value, SetupError)
+    assert "Restored" not in room.doveadm("mailbox", "list", "-u", "ann")
+    assert restore(room) == 1
+
+
+def save_home(room, user):
+    room.home(user).mkdir()
+    os.chown(room.home(user), UID, UID)
+
+
+def test_a_restore_that_cannot_work_is_refused_and_changes_nothing():
+    inside(refusals)
+
+
+NAMESPACES_2_3 = """mail_plugins = virtual lazy_expunge
+namespace inbox {
+  prefix = INBOX.
+  separator = .
+}
+namespace virtual {
+  prefix = Virtual.
+  separator = .
+  location = virtual:/mnt/work/virtual:INDEX=~/virtual
+}
+namespace public {
+  type = public
+  prefix = Public.
+  separator = .
+  location = maildir:/mnt/mail/home/public
+}
+namespace old {
+  prefix = Old.
+  separator = .
+  location = mdbox:/mnt/mail/home/%2Mu/%u
+}
+plugin {
+  lazy_expunge = INBOX.Expunged
+}"""
+NAMESPACES_2_4 = """mail_plugins = virtual lazy_expunge
+lazy_expunge_mailbox = INBOX.Expunged
+namespace inbox {
+  prefix = INBOX.
+  separator = .
+}
+namespace virtual {
+  prefix = Virtual.
+  separator = .
+  mail_driver = virtual
+  mail_path = /mnt/work/virtual
+  mail_index_path = ~/virtual
+}
+namespace public {
+  type = public
+  prefix = Public.
+  separator = .
+  mail_path = /mnt/mail/home/public
+}
+namespace old {
+  prefix = Old.
+  separator = .
+  mail_driver = mdbox
+  mail_path = /mnt/mail/home/%{user | md5 | hexlify(2)}/%{user}
+}"""
+
+
+def namespaces():
+    (WORK / "virtual/All").mkdir(parents=True)
+    (WORK / "virtual/All/dovecot-virtual").write_text("*\n  all\n")
+    room = Room("maildir", extra=NAMESPACES_2_4 if is_2_4() else NAMESPACES_2_3)
+    save_home(room, "ann")
+    folders = {"INBOX": "one", "INBOX.Work.2020": "two", "Old.Letters": "three", "Public.News": "four"}
+    for folder, token in folders.items():
+        save(room, folder, token)
+    back_up(room)
+    for folder in folders:
+        expunge(room, folder)
+    assert "one" in room.tokens("ann", "mailbox", "INBOX.Expunged")
+    assert [restore(room, folder="inbox"), restore(room), restore(room)] == [1, 2, 0]
+    for folder, token in {"INBOX": "one", "Work.2020": "two", "Old.Letters": "three"}.items():
+        assert room.tokens("ann", "mailbox", f"INBOX.Restored %.{folder}") == [token]
+
+
+def test_prefixes_are_kept_and_only_the_users_own_namespaces_count():
+    inside(namespaces)
+
+
+CRYPT_2_3 = """mail_plugins = zlib mail_crypt
+mail_attachment_dir = /mnt/mail/home/attachments
+mail_attachment_min_size = 4k
+plugin {
+  zlib_save = gz
+  mail_crypt_global_private_key = </etc/dovecot/mail.key
+  mail_crypt_global_public_key = </etc/dovecot/mail.pub
+  mail_crypt_save_version = 2
+}"""
+CRYPT_2_4 = """mail_plugins = mail_compress mail_crypt
+mail_compress_write_method = gz
+crypt_global_public_key_file = /etc/dovecot/mail.pub
+crypt_global_private_key main {
+  crypt_private_key_file = /etc/dovecot/mail.key
+}"""
+
+
+def encrypted_room(form):
+    sh("openssl", "genpkey", "-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-256", "-out", "/etc/dovecot/mail.key")
+    sh("openssl", "pkey", "-in", "/etc/dovecot/mail.key", "-pubout", "-out", "/etc/dovecot/mail.pub")
+    room = Room(form, extra=CRYPT_2_4 if is_2_4() else CRYPT_2_3)
+    save_home(room, "ann")
+    save(room, "INBOX", "secret")
+    return room
+
+
+def stored_in_the_clear():
+    return any(b"TOKEN" in path.read_bytes() for path in (MOUNT / "home").rglob("*") if path.is_file())
+
+
+def encrypted(form):
+    room = encrypted_room(form)
+    back_up(room)
+    expunge(room, "INBOX")
+    assert [restore(room), restore(room)] == [1, 0]
+    assert (room.tokens("ann"), stored_in_the_clear()) == (["secret"], False)
+
+
+@pytest.mark.parametrize("form", ["maildir", "mdbox"])
+def test_encrypted_and_compressed_mail_comes_back_encrypted(form):
+    inside(encrypted, form)
+
+
+def attachments():
+    new = "mail_ext_attachment_path = /mnt/mail/home/parts\nmail_ext_attachment {\n fs posix {\n }\n}"
+    room = Room("sdbox", extra=new if is_2_4() else "mail_attachment_dir = /mnt/mail/home/parts")
+    save_home(room, "ann")
+    text = b"Content-Type: application/octet-stream\n" + mail("large", 300_000)
+    subprocess.run(["doveadm", "save", "-u", "ann"], input=text, check=True)
+    before = room.doveadm("fetch", "-u", "ann", "text", "all")
+    assert any(path.is_file() for path in (MOUNT / "home/parts").rglob("*"))
+    back_up(room)
+    expunge(room, "INBOX")
+    assert restore(room) == 1
+    assert room.doveadm("fetch", "-u", "ann", "text", "all") == before
+
+
+def test_attachments_come_back_from_their_own_folder():
+    inside(attachments)
+
+
+def damage():
+    room = Room("maildir")
+    tokens = room.fill(10)["ann"]
+    first, second = sorted((room.home("ann") / "mail/cur").iterdir())
+    os.truncate(first, 50)
+    repository, backup = room.repository(), back_up(room)
+    first.unlink()
+    second.write_bytes(second.read_bytes().replace(b"TOKEN", b"XXXXX"))
+    with restore_user.prepare(room.store, repository, backup, Request(user="ann"), quiet) as work:
+        assert work.damage
+        assert [(one.missing, one.unreadable) for one in work.plan() if one.folder == "INBOX"] == [(1, 1)]
+        assert work.add_missing() == 1
+    assert Counter(tokens) - Counter(room.tokens("ann")) == {tokens[0]: 1}
+
+
+def test_a_damaged_live_mail_counts_as_missing_and_a_damaged_backup_gives_what_it_has():
+    inside(damage)
+
+
+def privacy():
+    room = Room("maildir")
+    room.fill(5)
+    (room.home("ann") / "mail/.Linked").symlink_to(room.home("bob") / "mail/.Sent")
+    back_up(room)
+    left = unpacked.SCRATCH / "run-killed"
+    (left / "mail").mkdir(parents=True)
+    with prepared(room) as work:
+        (root,) = unpacked.SCRATCH.iterdir()
+        assert root != left
+        assert "Linked" not in [one.folder for one in work.plan()]
+        unpacked.scratch_places(room.store.mounts)
+        paths = [path for path in root.rglob("*,S") if path.is_file()]
+        read = subprocess.run(["cat", *paths], user=UID + 1, group=UID + 1, extra_groups=[], capture_output=True)
+        assert (len(paths), tokens_in(read.stdout.decode())) == (5, [])
+    assert not Path(root).exists()
+
+
+def test_the_unpacked_mail_is_private_leads_nowhere_else_and_is_removed():
+    inside(privacy)
