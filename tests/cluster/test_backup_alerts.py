@@ -34,6 +34,10 @@ def alerts(backups: Backups) -> dict[tuple[str, str], dict]:
     return {(a["name"], a["subject"]): a for a in found if a["subject"].startswith("mail/")}
 
 
+def logged_an_end(node: Node) -> bool:
+    return bool(node.run("journalctl -u hamaild | grep resolved | grep mail/", check=False).stdout)
+
+
 def wait(backups: Backups, condition: Callable[[], object]) -> None:
     end_s = time.monotonic() + 90
     while not condition():
@@ -54,11 +58,8 @@ def test_the_witness_shows_the_alerts_until_their_next_steps_have_ended_them():
 
         backups.ctl("switchover mail --yes")
         moved_ms = lab.status("n3")["at_ms"]
-        for node in lab.nodes.values():
-            # The tracker logs the end of each alert, however short the gap.
-            assert not node.run("journalctl -u hamaild | grep 'alert resolved' | grep mail/", False).stdout
         wait(backups, lambda: lab.status("n3")["at_ms"] > moved_ms + 25_000)  # The new node has reported by then.
-        assert not witness.run("journalctl -u hamaild | grep 'alert resolved' | grep mail/", False).stdout
+        assert not any(map(logged_an_end, lab.nodes.values()))
 
         backups.ctl("maintenance on --yes")
         for node in lab.nodes.values():
@@ -75,5 +76,6 @@ def test_the_witness_shows_the_alerts_until_their_next_steps_have_ended_them():
         for command in re.findall(r"(?:hamailctl|journalctl) [^;]*", ";".join(steps)):
             backups.active.run(command + " --yes" * ("restart" in command), timeout_s=120)
         wait(backups, lambda: not alerts(backups))
+        assert logged_an_end(witness)
         print(backups.ctl("status", 0, witness).stdout)
         assert witness.run("hamailctl metrics | grep -c ^hamail_backup_age_seconds").stdout.split() == ["1"]
