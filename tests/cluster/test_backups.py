@@ -49,6 +49,7 @@ def await_backup(backups: Backups, seconds: float = COMMAND_S) -> None:
 def schedule(backups: Backups, every: str) -> None:
     lines = backups.ctl("config show").stdout.splitlines()
     backups.apply("\n".join(f'parameters = {{ every = "{every}" }}' if "every =" in one else one for one in lines))
+    backups.ctl("config activate mail --yes")
 
 
 @pytest.fixture(scope="module")
