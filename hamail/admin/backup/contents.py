@@ -1,7 +1,7 @@
 """Lists what a backup takes from the node's own disk: /etc, the files that the mail services name, and `also`."""
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable
 from pathlib import Path
 
 from hamail.admin.backup.manifest import Manifest
@@ -31,17 +31,17 @@ def named_files(store: Store, left_out: Sequence[Path] = (ETC, *LEFT_OUT)) -> li
     return sorted(path for path in found if not any(map(path.is_relative_to, left_out)))
 
 
-def add_also(store: Store, also: Sequence[str], manifest: Manifest) -> None:
-    """Add the real paths of `also` to the manifest's files, or note why they cannot be backed up."""
-    for given in also:
+def add_paths(store: Store, paths: Iterable[str], named_by: str, manifest: Manifest) -> None:
+    """Add the real paths to the manifest's files, or note why they cannot be backed up."""
+    for given in paths:
         path = Path(os.path.realpath(given))
         if not path.exists():
-            manifest.problems.append(f"{given}, which `also` names, does not exist")
+            manifest.problems.append(f"{given}, which {named_by} names, does not exist")
         elif any(map(path.is_relative_to, store.mounts)):
             continue  # The snapshot has it.
         elif any(mount.is_relative_to(path) or mount in path.parents for mount in (*store.mounts, *store.other_mounts)):
             manifest.problems.append(
-                f"{given}, which `also` names, was left out, because it overlaps a group's storage"
+                f"{given}, which {named_by} names, was left out, because it overlaps a group's storage"
             )
-        elif str(path) not in manifest.files:
+        elif not any(map(path.is_relative_to, manifest.files)):
             manifest.files.append(str(path))

@@ -41,13 +41,15 @@ def take_snapshot(store: Store, also: Sequence[str], progress: Progress) -> Mani
     with _part(manifest, "the files of the mail services cannot be listed"):
         manifest.files += map(str, contents.named_files(store))
         bare_machine.describe(store, manifest)
-    contents.add_also(store, also, manifest)
+    contents.add_paths(store, also, "`also`", manifest)
     with _part(manifest, "Postfix's queue cannot be found"):
         for folder in store.configs("postfix"):
             queue = read_main(programs.output, folder, "queue_directory")["queue_directory"]
             manifest.queues.append(os.path.realpath(queue))
     with _part(manifest, "Dovecot's users cannot be listed"):
         mailboxes.describe_users(store, manifest)
+    keys = {key for user in manifest.users.values() for key in user.keys}
+    contents.add_paths(store, sorted(keys), "Dovecot", manifest)
     snapshot.update(manifest, databases.dump_all(store, manifest, progress), progress)
     for name, content in ((CONFIGURATION, store.source.encode()), (MANIFEST, msgspec.json.encode(manifest))):
         write_atomically(RealDisk(), store.mounts[0] / FOLDER / name, content, durable=False)
