@@ -19,7 +19,9 @@ TRIES = 5  # A listing fails if a client renames a folder or deletes a mail at t
 _BOOKKEEPING = re.compile(
     rb"(?im)^(?:status|x-status|x-keywords|x-uid|x-imap|x-imapbase|content-length):.*\n(?:[ \t].*\n)*"
 )
-_RECORD = re.compile(rb"([0-9a-f]{32})[\t\n]([^\t\n]+)[\t\n](\d+)[\t\n]")
+_FIELDS = "mailbox-guid mailbox mailbox-guid uid {} mailbox-guid"
+# The labels are ignored, because they shift after a field that doveadm could not read.
+_RECORD = re.compile(rb"=([0-9a-f]{32})\s[a-z-]+=([^\n]+?)\s[a-z-]+=\1\s[a-z-]+=(\d+)\s[a-z-]+=")
 _FAILED = re.compile(r"failed for box=(.*?) uid=(\d+)")
 
 
@@ -86,13 +88,13 @@ class Mailbox:
 
     def _words(self, command: str, *arguments: str) -> list[str]:
         who = (["--no-userdb-lookup"] * (not is_2_3())) if self.environment else ["-u", self.name]
-        return ["doveadm", "-c", self.config, "-f", "tab", *command.split(), *who, "--", *arguments]
+        return ["doveadm", "-c", self.config, "-f", "flow", *command.split(), *who, "--", *arguments]
 
     def _environment(self) -> dict[str, str]:
         return {**programs.CLEAN_ENVIRONMENT, **self.environment}
 
     def _fetch(self, what: str, *query: str) -> Iterator[tuple[Mail, bytes]]:
-        words = self._words("fetch", f"mailbox-guid mailbox uid {what} mailbox-guid", *query)
+        words = self._words("fetch", _FIELDS.format(what), *query)
         separator = self.user.namespaces[0]["separator"]
         with tempfile.TemporaryFile("w+", errors="replace", dir="/run") as log:
             options = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": log}
@@ -123,6 +125,7 @@ def _records(stream: IO[bytes]) -> Iterator[tuple[Mail, bytes]]:
             if (end := data.find(mail.folder_id.encode(), max(start, searched))) < 0:
                 searched = len(data) - len(mail.folder_id)
                 break
-            yield mail, bytes(data[start : max(start, end - 1)])
+            label = max(data.rfind(b" ", start, end), data.rfind(b"\n", start, end), start)
+            yield mail, bytes(data[start:label])
             del data[: end + len(mail.folder_id)]
             searched = 0

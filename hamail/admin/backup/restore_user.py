@@ -165,7 +165,7 @@ class Restore:
         # Quotas count each line break as two bytes, which makes ordinary mail about two per cent larger.
         needed = {"STORAGE": round(sum(sizes) * 1.03), "MESSAGE": len(sizes)}
         quotas = self.live.run("quota get").stdout  # This is empty without the quota plugin.
-        for kind, used, limit in re.findall(r"\t(STORAGE|MESSAGE)\t(\d+)\t(\d+)\t", quotas):
+        for kind, used, limit in re.findall(r"(?i)type=(STORAGE|MESSAGE) value=(\d+) limit=(\d+)", quotas):
             free = max(0, int(limit) - int(used)) * (1024 if kind == "STORAGE" else 1)
             if needed[kind] > free:
                 show = format_bytes if kind == "STORAGE" else "{:,} mails".format

@@ -147,7 +147,7 @@ class Unpacked:
         if attachments := user.settings.get(ATTACHMENTS):
             path = str(self.find(attachments) or home / "attachments")
             yield from _lines({"mail_attachment_dir" if old else ATTACHMENTS: path})
-            yield "mail_attachment_min_size = 1T\nmail_attachment_fs = posix" if old else NO_NEW_ATTACHMENTS
+            yield "mail_attachment_min_size = 512M\nmail_attachment_fs = posix" if old else NO_NEW_ATTACHMENTS
         yield from self._plugins(user, secrets)
         # The other formats would link to a mail's file instead of decoding it.
         outbox = {"prefix": OUTBOX, "separator": "/", "list": "no", "mail_driver": "mdbox"}
@@ -181,7 +181,7 @@ class Unpacked:
             yield f"crypt_global_private_key key{number} {{\ncrypt_private_key_file = {key}\n}}"
 
 
-NO_NEW_ATTACHMENTS = "mail_ext_attachment_min_size = 1T\nmail_ext_attachment {\nfs posix {\n}\n}"
+NO_NEW_ATTACHMENTS = "mail_ext_attachment_min_size = 512M\nmail_ext_attachment {\nfs posix {\n}\n}"
 
 
 def _lines(settings: Mapping[str, str]) -> Iterator[str]:

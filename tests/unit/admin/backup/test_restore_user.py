@@ -96,7 +96,7 @@ def losses(form):
             work.add_missing()
     assert restore(room, folder="Sent") == 1
     assert restore(room, folder="Sent") == 0
-    assert restore(room) == 7
+    assert restore(room) == 8
     assert details(room) == before
     assert room.tokens("ann", "mailbox", 'Restored */Größe "50%"') == ["odd3"]
     assert restore(room) == 0
