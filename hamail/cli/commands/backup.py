@@ -159,7 +159,8 @@ def snapshot(app: App, command: tuple[str, ...], group: str) -> None:
     the group stops. It is not run on the spare, or if a part of the snapshot has failed.
     """
     with working_on_store(app, "backup snapshot", group) as (store, progress), store.locked(progress):
-        manifest = take_snapshot(store, [], progress)
+        also = choose_resource(store.group, "")[1].also  # Mail may lie there, outside the storage.
+        manifest = take_snapshot(store, also, progress)
         progress("")
         if manifest.problems:
             app.abort(ExitCode.FAILED, "the snapshot is incomplete", manifest.problems)
@@ -168,7 +169,7 @@ def snapshot(app: App, command: tuple[str, ...], group: str) -> None:
         if command:
             code = subprocess.call(command)
             raise SystemExit(code if code >= 0 else 128 - code)
-    folders = [str(mount / FOLDER) for mount in store.mounts]
+    folders = [*(str(mount / FOLDER) for mount in store.mounts), *also]
     for folder in folders:
         app.print(folder)
     app.print_json(SnapshotDocument(folders=folders, warnings=warnings_of(manifest)))
