@@ -1,7 +1,7 @@
 """Lists what a backup takes from the node's own disk: /etc, the files that the mail services name, and `also`."""
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from hamail.admin.backup.manifest import Manifest
