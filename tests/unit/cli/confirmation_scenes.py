@@ -6,6 +6,7 @@ Commands that change the machine get a folder as their machine, and end at the f
 import io
 import os
 import sys
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,6 +15,8 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from hamail.admin.backup.repository import Backup
+from hamail.admin.backup.restore_user import FolderPlan
 from hamail.admin.drills.report import Check
 from hamail.admin.drills.runner import Drill
 from hamail.admin.setup import dissolve
@@ -26,7 +29,7 @@ from hamail.admin.setup.migration.steps import Migration
 from hamail.admin.sync import peers
 from hamail.admin.sync.transfer import Change, Pair
 from hamail.api.client import ControlClient
-from hamail.cli.commands import backup_setup, drill, join_tokens, pki
+from hamail.cli.commands import backup_setup, drill, join_tokens, pki, restore
 from hamail.cli.commands.database import ReplicationChange
 from hamail.cli.setup.init_questions import InitQuestions
 from hamail.cli.setup.shared_steps import SetupFlow
@@ -275,6 +278,18 @@ def without_backups(stage):
     stage.patch.setattr(backup_setup.BackupSetup, "_facts_of_others", lambda _: {})
     stage.patch.setattr(backup_setup.servers, "send", lambda *_: "")
     stage.ends_at(backup_setup.servers, "install_programs")
+
+
+def missing_mail(stage):
+    work = Mock(damage="", parent="Restored", plan=lambda: [FolderPlan(folder="INBOX", mails=1, missing=1)])
+    store = Mock(locked=lambda _: nullcontext())
+    backup = Backup(id="0" * 64, at_ms=0, cluster="mail", group="mail", good=True, paths=[])
+    work.old.name = work.live.name = "ann"
+    stage.patch.setattr(restore, "working_on_store", lambda *_: nullcontext((store, Mock())))
+    stage.patch.setattr(restore, "open_repository", lambda *_: Mock(choose=lambda *_: backup))
+    stage.patch.setattr(restore, "audited", lambda *_, **__: nullcontext())
+    stage.patch.setattr(restore.restore_user, "prepare", lambda *_: nullcontext(work))
+    stage.ends_at(work, "add_missing")
 
 
 def this_node(stage):

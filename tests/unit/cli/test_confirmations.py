@@ -47,6 +47,7 @@ QUESTIONS = {
     "pki revoke": (scenes.with_authority, "pki revoke n2 --reason stolen --force", "revoke"),
     "pki rotate": (scenes.with_authority, "pki rotate --ca", "begin_rotation"),
     "restart": (scenes.healthy, "restart mail --no-wait", "RequestRestart"),
+    "restore": (scenes.missing_mail, "restore ann", "add_missing"),
     "standby": (scenes.healthy, "standby n1 --no-wait", "SetStandby"),
     "start": (scenes.stopped, "start mail --no-wait", "RequestStart"),
     "stop": (scenes.healthy, "stop mail --no-wait", "RequestStop"),
@@ -109,7 +110,7 @@ def test_with_yes_it_acts_without_a_question(run, stage, name):
 
 
 @pytest.mark.parametrize(
-    "name", ["ban", "dissolve", "failover", "maintenance", "node remove", "pki revoke", "stop", "sync"]
+    "name", ["ban", "dissolve", "failover", "maintenance", "node remove", "pki revoke", "restore", "stop", "sync"]
 )
 def test_a_dry_run_does_nothing_even_with_yes(run, stage, name):
     code, _, err = run(*QUESTIONS[name][1].split(), "--dry-run", "--yes")
