@@ -49,7 +49,7 @@ class GroupServices:
                 self._run(one, "start")
 
     def start(self) -> None:
-        """End the maintenance, so that hamail starts them. If an administrator's maintenance remains, start them here."""
+        """End the maintenance, so that hamail starts them. In an administrator's own maintenance, start them here."""
         self.end_maintenance()
         if maintenance_reason(self._client.state(), self._group):
             for one in self._services():

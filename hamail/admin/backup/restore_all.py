@@ -127,7 +127,7 @@ def dumps_in(root: Path, manifest: Manifest) -> Path:
 
 
 def unpack_files(repository: Repository, guard: RoomGuard, journal: Journal, *, everything: bool) -> Path:
-    """Unpack /etc, cluster.toml and the dumps onto this node's own disk. `everything` adds the other files from there."""
+    """Unpack /etc, cluster.toml and the dumps onto this node's own disk. `everything` adds keys and `also`."""
     manifest, dumps = journal.manifest, dumps_in(Path("/"), journal.manifest)
     paths = [dumps, dumps.parent / CONFIGURATION, *map(Path, manifest.files if everything else ["/etc"])]
     FILES.mkdir(0o700, parents=True, exist_ok=True)
@@ -175,14 +175,18 @@ class Restore:
         try:
             for mount in self.mounts:
                 guard.unpack(repository, self.journal.backup, [self._in_backup[mount]], mount / WORK / UNPACKED)
-                if not _is_folder(self.unpacked(mount) / TREE):
-                    raise SetupError(f"the backup lacks the contents of {mount}")
-            for dump in self.journal.manifest.dumps:
-                databases.verify(dump, self.dumps)
+            self._verify()
         except BaseException:
             for mount in self.mounts:
                 remove(mount / WORK / UNPACKED)
             raise
+
+    def _verify(self) -> None:
+        for mount in self.mounts:
+            if not _is_folder(self.unpacked(mount) / TREE):
+                raise SetupError(f"the backup lacks the contents of {mount}")
+        for dump in self.journal.manifest.dumps:
+            databases.verify(dump, self.dumps)
 
     def _present_files(self) -> Iterator[tuple[int, str]]:
         for mount in self.mounts:

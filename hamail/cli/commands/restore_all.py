@@ -1,4 +1,4 @@
-"""`hamailctl restore --all` replaces all mail of a running group by a backup. For a bare machine, see `restore_bare`."""
+"""`hamailctl restore --all` replaces all mail of a running group by a backup. `restore_bare` does the rest."""
 
 import time
 from collections.abc import Iterator

@@ -133,7 +133,7 @@ def _choose(repository: Repository, options: Options) -> Backup:
 def _require_packages(manifest: Manifest) -> None:
     installed = bare_machine.installed_packages()
     if missing := [name for name in manifest.packages if installed and name not in installed]:
-        hint = f"Run this, and then repeat the restore:\n  DEBIAN_FRONTEND=noninteractive apt install {shlex.join(missing)}"
+        hint = f"First run: DEBIAN_FRONTEND=noninteractive apt install {shlex.join(missing)}"
         raise SetupError("this machine lacks packages that the old server had; nothing was changed", hint, (*missing,))
 
 

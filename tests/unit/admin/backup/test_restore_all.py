@@ -1,0 +1,130 @@
+"""The files' part of `restore --all`, and the dumps' guards. tests/cluster/test_restore_all.py has the whole command."""
+
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from hamail.admin.backup import databases, restore_all, sql_scripts
+from hamail.admin.backup.manifest import FOLDER, TREE, Dump, Manifest
+from hamail.admin.backup.repository import Backup, RepositoryError
+from hamail.admin.backup.restore_all import Journal, Restore, RoomGuard
+from hamail.services.drbd import state
+from hamail.services.filesystem import restore_detection
+from hamail.system.errors import SetupError
+
+STAYING = {".hamail-claim": "ours", ".hamail-jobs/a": "ours", "var/queue/deferred/A": "live", "var/db/table": "live"}
+PRESENT = {"-a b*/cur/1": "new", "home/anna/cur/1": "new", "home/dave/Maildir/cur/1": "new", "var/vmail/ü": "new"}
+SAVED = {"-a b*/cur/2": "old", "home/anna/cur/2": "old", "var/vmail/ü": "old"}
+
+
+def write(top: Path, files: dict[str, str]) -> None:
+    for name, text in files.items():
+        (top / name).parent.mkdir(parents=True, exist_ok=True)
+        (top / name).write_text(text)
+
+
+def read(top: Path) -> dict[str, str]:
+    names = (str(file.relative_to(top)) for file in top.rglob("*") if file.is_file())
+    left_out = (restore_all.WORK, restore_detection.OLDER_DATA_MARK)
+    return {name: (top / name).read_text() for name in names if not name.startswith(left_out)}
+
+
+def prepared(mount: Path) -> Restore:
+    backup = Backup(id="0" * 64, at_ms=0, cluster="c", group="mail", good=True, paths=[])
+    manifest = Manifest(cluster="c", group="mail", mounts=[str(mount)])
+    untouched = [str(mount.resolve() / "var" / name) for name in ("queue", "db")]
+    restore = Restore(Journal(backup=backup, manifest=manifest, repository="backup", stamp="1", untouched=untouched))
+    write(mount, STAYING | PRESENT | {f"{FOLDER}/{TREE}/x": "new"})
+    write(restore.unpacked(mount.resolve()) / TREE, SAVED | dict.fromkeys(STAYING, "old"))
+    return restore
+
+
+@pytest.fixture(autouse=True)
+def _private_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(state, "PERSISTENT_FOLDER", tmp_path / "notes")
+    monkeypatch.setattr(restore_all, "sync", lambda _: None)
+
+
+def test_the_swap_keeps_the_present_mail_and_leaves_the_rest_alone(tmp_path: Path) -> None:
+    (tmp_path / "disk").mkdir()
+    (tmp_path / "link").symlink_to("disk")
+    mount, restore = tmp_path / "disk", prepared(tmp_path / "link")
+    (mount / "home/dave/Maildir").chmod(0o750)
+    restore.swap([str(mount / "home/dave/Maildir")])
+    restore.clean_up()
+    assert read(mount) == STAYING | SAVED
+    assert read(restore.aside(mount) / "storage") == PRESENT
+    assert (mount / "home/dave/Maildir").stat().st_mode & 0o777 == 0o750
+    assert restore_all.needs_uid_raise([mount])
+    assert os.listdir(mount / restore_all.WORK) == ["1"]
+
+
+@pytest.mark.parametrize("renames", range(7))
+def test_an_interrupted_swap_is_completed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, renames: int) -> None:
+    mount, rename, left = tmp_path / "disk", Path.rename, iter(range(renames))
+    restore = prepared(mount)
+    restore.save(unpacked=True)
+
+    def interrupting(path: Path, target: Path) -> Path:
+        if next(left, None) is None:
+            raise KeyboardInterrupt
+        return rename(path, target)
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(Path, "rename", interrupting)
+        restore.swap([])
+    write(mount, {"home/anna/cur/3": "meanwhile"})
+    Restore(restore_all.read_journal(mount)).swap([])
+    now, aside = read(mount), read(restore.aside(mount) / "storage")
+    assert now.items() >= (STAYING | SAVED).items() and "new" not in now.values()
+    assert aside.items() >= PRESENT.items()
+    assert "meanwhile" in [*now.values(), *aside.values()]
+
+
+def test_discarding_spares_the_queue_databases_and_folders(tmp_path: Path) -> None:
+    mount, outside = tmp_path / "disk", tmp_path / "outside"
+    restore = prepared(mount)
+    write(outside, {"file": "other"})
+    (mount / "home/anna/link").symlink_to(outside)
+    restore.discard()
+    assert read(mount) == STAYING and read(outside) == {"file": "other"}
+    assert (mount / "home/dave/Maildir/cur").is_dir()
+
+
+def test_unpacking_ends_before_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    guard = RoomGuard(lambda _: None)
+    monkeypatch.setattr(databases, "spare_bytes", lambda _: -1)
+    with pytest.raises(RepositoryError) as raised:
+        guard.unpack(SimpleNamespace(restore=lambda *_: guard("step")), None, [], tmp_path / "target")
+    assert raised.value.kind == "full" and not (tmp_path / "target").exists()
+
+
+def dump_with(command: str, file: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    def script() -> Iterator[bytes]:
+        return sql_scripts._output(["sh", "-c", command], {}, b"the end")
+
+    monkeypatch.setattr(sql_scripts, "server", lambda *_: SimpleNamespace(script=script))
+    return databases.dump("mariadb", {}, file, lambda _: None)
+
+
+@pytest.mark.parametrize("command", ["echo rows", "echo the end; exit 1", "head -c 3000 /dev/zero; echo the end"])
+def test_a_dump_that_is_short_failed_or_too_large_is_not_kept(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=20_000, free=2000))
+    with pytest.raises(SetupError):
+        dump_with(command, tmp_path / "dumps/a.sql", monkeypatch)
+    assert not os.listdir(tmp_path / "dumps")
+
+
+def test_a_changed_dump_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file = tmp_path / "a.sql"
+    dump = Dump(resource="a", agent="hamail:mariadb", file="a.sql", sha256=dump_with("echo the end", file, monkeypatch))
+    databases.verify(dump, tmp_path)
+    file.write_text("the")
+    with pytest.raises(SetupError):
+        databases.verify(dump, tmp_path)
