@@ -37,8 +37,9 @@ WEBMAIL = {
 # Things that an ordinary database has, and that a simple dump trips over.
 ODDITIES = {
     "postgresql": """CREATE DATABASE "-a b='c" """,
-    "mariadb": "CREATE DATABASE `-a b`; CREATE ROLE reader; GRANT SELECT ON mail.* TO reader; CREATE USER `o'dd`@localhost; "
-    "GRANT reader TO `o'dd`@localhost; CREATE TABLE gone (a INT); GRANT SELECT ON gone TO `o'dd`@localhost; DROP TABLE gone",
+    "mariadb": "CREATE DATABASE `-a b`; CREATE ROLE reader; GRANT SELECT ON mail.* TO reader; "
+    "CREATE USER `o'dd`@localhost; GRANT reader TO `o'dd`@localhost; "
+    "CREATE TABLE gone (a INT); GRANT SELECT ON gone TO `o'dd`@localhost; DROP TABLE gone",
 }
 # The command calls postsuper when the mail is in place and the databases are not.
 HOLD = """#!/bin/sh
@@ -260,7 +261,8 @@ def documented_steps() -> list[tuple[str, str]]:
 
 def follow_the_manual(site: Site) -> None:
     said = ""
-    for name, command in documented_steps():
+    for name, shown in documented_steps():
+        command = shown
         if "..." in command or "DATE" in command:
             command = re.findall(rf"(?m)^  ({' '.join(command.split()[:2])} .*)", said)[-1]
         elif "TOKEN" in command:

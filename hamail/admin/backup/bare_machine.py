@@ -83,9 +83,9 @@ class OldMachine:
     def create_accounts(self, machine: Machine) -> None:
         """Give the owners of mail their old numbers and passwords. If a number is taken, the error has the remedy."""
         groups, users, shadow = grp.getgrall(), pwd.getpwall(), self._table("shadow")
-        for name, gid in self.owners.groups.items():
-            if not any(name == one.gr_name or gid == one.gr_gid for one in groups):
-                machine.run_checked("groupadd", "--gid", str(gid), "--", name)
+        for name, number in self.owners.groups.items():
+            if not any(name == one.gr_name or number == one.gr_gid for one in groups):
+                machine.run_checked("groupadd", "--gid", str(number), "--", name)
         for name, uid in self.owners.users.items():
             _, _, _, gid, comment, home, shell = self._users[name]
             taken = any(name == one.pw_name or uid == one.pw_uid for one in users)

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from hamail.admin.backup.manifest import Manifest
