@@ -185,7 +185,9 @@ class RestoreTest:
 
 
 def _has_mail(path: Path) -> bool:
-    return path.stat().st_size > 0 if path.is_file() else any(one.is_dir() for one in path.glob("*"))
+    if path.is_file():
+        return path.stat().st_size > 0
+    return any(not one.name.startswith((".", "dovecot")) and not one.is_symlink() for one in path.glob("*"))
 
 
 def _sample(files: dict[str, int], keys: list[str], room: int) -> dict[str, int]:

@@ -1,7 +1,7 @@
 """Finds the mails of a backup that a mailbox lacks, and adds only those.
 
-Mails are compared by their content. GUIDs would not do: mbox has no stable ones, a client that moves a mail by uploading
-it gives it a new one, and a damaged mail keeps its old one.
+Mails are compared by their content. GUIDs would not do: mbox has no stable ones, a mail that a client uploads again
+gets a new one, and a damaged mail keeps its old one.
 """
 
 import re
@@ -33,6 +33,7 @@ from hamail.system.errors import HamailError, SetupError
 from hamail.system.text.names import did_you_mean
 
 BATCH_MAILS, BATCH_BYTES = 2000, 256 << 20  # The limits of one import, for the command line and the scratch folder.
+AGAIN = "Fix the cause, and run the restore again. It adds no mail twice"
 OLDER = "See the other backups with hamailctl backup list, and choose one with --at TIME"
 
 
@@ -127,9 +128,9 @@ class Restore:
         Each live mail stands for one in the backup. It is matched in its own folder if possible, then as the result of
         an earlier restore, and then anywhere.
         """
-        copies = defaultdict(list)
+        copies: dict[bytes, Counter[str]] = defaultdict(Counter)
         for mail in self._live_mails():
-            copies[self.live.contents[mail].digest].append(mail.folder)
+            copies[self.live.contents[mail].digest][mail.folder] += 1
         restored = re.compile(rf".*?Restored \d{{4}}-\d\d-\d\d{re.escape(self._separator)}")
         names = {folder: self._separator.join(self._new_name(folder)) for folder in self._folders}
         rules: tuple[Callable[[str, str], bool], ...] = (
@@ -142,8 +143,8 @@ class Restore:
         for rule in rules:
             for mail in sorted(left, key=lambda mail: (mail not in self._wanted, mail)):
                 folders = copies[self.old.contents[mail].digest]
-                if now := next((folder for folder in folders if rule(mail.folder, folder)), None):
-                    folders.remove(now)
+                if now := next((folder for folder in +folders if rule(mail.folder, folder)), None):
+                    folders[now] -= 1
                     left.remove(mail)
                     moved.update([(mail.folder, now)] if now != mail.folder and mail in self._wanted else [])
         return left & self._wanted, moved
@@ -190,10 +191,13 @@ class Restore:
                 self.live.progress(f"Restoring mail: {done:,} of {len(self._missing):,}")
                 self._import(batch)
                 done += len(batch)
-            if absent := self._missing & self._compare()[0]:
-                raise SetupError(f"{len(absent)} of {done} restored mails have not arrived, or were deleted at once")
+            absent = self._missing & self._compare()[0]
         except SetupError as error:  # Some mails may have been added, so this is more than a refusal.
-            raise HamailError(error.reason, "Fix that and run the restore again. It adds no mail twice") from error
+            raise HamailError(error.reason, AGAIN) from error
+        if absent:
+            raise HamailError(
+                f"{len(absent)} of {done} restored mails have not arrived, or were deleted at once", AGAIN
+            )
         return done
 
     def _batches(self) -> Iterator[list[Mail]]:
@@ -231,7 +235,7 @@ def prepare(
         raise SetupError(f"{store.group.name} has no Dovecot, which a restore of one user needs")
     now = find_user(configs, request.user)
     name = now[1] if now else request.user
-    # A user database that cannot be listed may have hidden the user from the manifest, but not the mail from the backup.
+    # If the user database cannot be listed, the backup may have the mail of a user whom the manifest lacks.
     user = manifest.users.get(name) or (now[2] if now else None)
     if user is None:
         similar = did_you_mean(name, list(manifest.users))

@@ -91,7 +91,7 @@ def paths_to_fetch(manifest: Manifest, user: User) -> list[Path]:
 
 
 class Unpacked:
-    """A backup, or a part of it, that has been restored into `root`. Dovecot changes it, so it is only good for reading.
+    """A backup, or a part of it, that has been restored into `root`. Dovecot changes its files as it reads them.
 
     The users must be able to enter the folders above `root`, as they can with `scratch_folder`.
     """
@@ -101,7 +101,7 @@ class Unpacked:
         self.links: set[str] = set()  # The names of the symbolic links that led out of the backup.
         root.chmod(0o700)
         for where, folders, files in os.walk(self._root):
-            for link in (Path(where, name) for name in folders + files if os.path.islink(f"{where}/{name}")):
+            for link in filter(Path.is_symlink, (Path(where, name) for name in folders + files)):
                 if not (Path(os.path.realpath(link)).is_relative_to(self._root) and link.exists()):
                     self.links.add(link.name.lstrip("."))
                     link.unlink()
@@ -120,7 +120,7 @@ class Unpacked:
     def mailbox(self, name: str, user: User, secrets: Mapping[str, str]) -> Iterator[Mailbox]:
         """Open a user's mail during the block. `secrets` are the passwords and inline keys from the live settings."""
         with tempfile.TemporaryDirectory(prefix="reader-", dir=self._root) as work:
-            os.chmod(work, 0o711)  # noqa: S103 - The user only passes through to the home.
+            Path(work).chmod(0o711)  # The user only passes through to the home.
             home, config = Path(work, "home"), Path(work, "dovecot.conf")
             home.mkdir(0o700)
             os.chown(home, user.uid, user.gid)
@@ -147,7 +147,9 @@ class Unpacked:
         if attachments := user.settings.get(ATTACHMENTS):
             path = str(self.find(attachments) or home / "attachments")
             yield from _lines({"mail_attachment_dir" if old else ATTACHMENTS: path})
-            yield "mail_attachment_min_size = 512M\nmail_attachment_fs = posix" if old else NO_NEW_ATTACHMENTS
+            # The large minimum keeps the attachments inside the mails that are copied to the outbox.
+            yield f"mail_{'' if old else 'ext_'}attachment_min_size = 512M"
+            yield "mail_attachment_fs = posix" if old else "mail_ext_attachment {\nfs posix {\n}\n}"
         yield from self._plugins(user, secrets)
         # The other formats would link to a mail's file instead of decoding it.
         outbox = {"prefix": OUTBOX, "separator": "/", "list": "no", "mail_driver": "mdbox"}
@@ -179,9 +181,6 @@ class Unpacked:
             yield "crypt_write_algorithm ="
         for number, key in enumerate(keys):
             yield f"crypt_global_private_key key{number} {{\ncrypt_private_key_file = {key}\n}}"
-
-
-NO_NEW_ATTACHMENTS = "mail_ext_attachment_min_size = 512M\nmail_ext_attachment {\nfs posix {\n}\n}"
 
 
 def _lines(settings: Mapping[str, str]) -> Iterator[str]:

@@ -34,8 +34,8 @@ def static_users():
     room = reconfigured(
         f"mail_location = maildir:~/mail\nuserdb {{\n driver = static\n args = uid={UID} gid={UID} "
         f"home={MOUNT}/home/%d/%n allow_all_users=yes\n}}\n",
-        f"mail_driver = maildir\nmail_path = ~/mail\nuserdb static {{\n allow_all_users = yes\n fields {{\n uid = {UID}\n"
-        f" gid = {UID}\n home = {MOUNT}/home/%{{user | domain}}/%{{user | username}}\n }}\n}}\n",
+        f"mail_driver = maildir\nmail_path = ~/mail\nuserdb static {{\n allow_all_users = yes\n fields {{\n"
+        f" uid = {UID}\n gid = {UID}\n home = {MOUNT}/home/%{{user | domain}}/%{{user | username}}\n }}\n}}\n",
     )
     write_maildir(MOUNT / "home/example.test/ann/mail", ["a", "b"])
     running = read_back(room)

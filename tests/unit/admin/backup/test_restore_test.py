@@ -140,8 +140,9 @@ def turns():
     assert record.test_error and record.tests_passed == 1
 
     before = msgspec.to_builtins(record)
-    with patch.object(Repository, "files", side_effect=RepositoryError("unreachable", "gone")):
-        pytest.raises(RepositoryError, tested, room, record)
+    gone = RepositoryError("unreachable", "gone")
+    with patch.object(Repository, "files", side_effect=gone), pytest.raises(RepositoryError):
+        tested(room, record)
     assert msgspec.to_builtins(record) == before
 
     room.fill(32, users=["aaron"])  # This shifts the turns, but the users of the failed test are read again.

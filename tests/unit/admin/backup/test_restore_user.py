@@ -331,7 +331,7 @@ def privacy():
         assert "Linked" not in [one.folder for one in work.plan()]
         unpacked.scratch_places(room.store.mounts)
         paths = [path for path in root.rglob("*,S") if path.is_file()]
-        read = subprocess.run(["cat", *paths], user=UID + 1, group=UID + 1, extra_groups=[], capture_output=True)
+        read = subprocess.run(["cat", *paths], user=UID + 1, group=UID + 1, capture_output=True, check=False)
         assert (len(paths), tokens_in(read.stdout.decode())) == (5, [])
     assert not Path(root).exists()
 
