@@ -54,7 +54,7 @@ def test_the_witness_shows_the_alerts_until_their_next_steps_have_ended_them():
         backups.active.run("flock /run/hamail-backup/mail.lock " + FAIL_THE_TEST)
         wait(backups, lambda: alerts(backups).keys() == RAISED)
         assert "widget" in alerts(backups)["job-failed", "mail/purge"]["text"]
-        print(backups.ctl("status", 1, witness).stdout, backups.ctl("readings", 0, witness).stdout)
+        assert "mail/backup" in backups.ctl("readings", 0, witness).stdout
 
         backups.ctl("switchover mail --yes")
         moved_ms = lab.status("n3")["at_ms"]
@@ -77,5 +77,5 @@ def test_the_witness_shows_the_alerts_until_their_next_steps_have_ended_them():
             backups.active.run(command + " --yes" * ("restart" in command), timeout_s=120)
         wait(backups, lambda: not alerts(backups))
         assert logged_an_end(witness)
-        print(backups.ctl("status", 0, witness).stdout)
+        backups.ctl("status", 0, witness)
         assert witness.run("hamailctl metrics | grep -c ^hamail_backup_age_seconds").stdout.split() == ["1"]
