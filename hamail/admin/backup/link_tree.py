@@ -88,7 +88,7 @@ class LinkTree:
         self._old_marks, self._marks = set[int](), set[int]()
         # For each folder that was listed: its stamp at that time, and its entries other than links.
         self.listed: dict[str, tuple[int | None, list[str]]] = {}
-        self._changed = False
+        self._changed = self._only_adding = False
         self._left_for_later: Collection[str] | None = None
         self._found: list[str] = []
 
@@ -114,9 +114,9 @@ class LinkTree:
         self._left_for_later = None
         return self._found
 
-    def sweep(self, path: str) -> bool:
+    def sweep(self, path: str, only_adding: bool = False) -> bool:
         """Go once over a real path. Return False if nothing in it has changed since the last sweep."""
-        self._changed = False
+        self._changed, self._only_adding = False, only_adding
         *parents, name = Path(path).relative_to(self._real).parts
         with ExitStack() as stack:
             source = stack.enter_context(safe_walk.open_folder(Path(self.mount)))
@@ -220,7 +220,7 @@ class LinkTree:
                         self._link(source, tree, entry.name)
                     except OSError:  # The file has gone, is immutable or has too many links, or the disk is full.
                         others.append(entry.name)
-        for name in inodes:
+        for name in () if self._only_adding else inodes:
             safe_walk.remove(tree, name)
         return others
 

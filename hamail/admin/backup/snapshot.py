@@ -16,6 +16,7 @@ from pathlib import Path
 from hamail.admin.backup.link_tree import TICK_S, LinkTree, discard, printable
 from hamail.admin.backup.manifest import Manifest
 from hamail.admin.backup.store import Progress
+from hamail.admin.backup.users import ATTACHMENTS
 from hamail.system.errors import SetupError
 
 PATIENCE_S, PASSES_MIN = 20.0, 5  # A user is given up as restless only after both.
@@ -39,6 +40,10 @@ def update(manifest: Manifest, skip: Sequence[Path], progress: Progress) -> None
             for names, paths in (*unlisted, *users):
                 if not _comes_to_rest(trees, paths):
                     manifest.restless += names
+            # A mail that arrived or moved before its user's turn has attachments that the first pass did not see.
+            for folder in {user.settings.get(ATTACHMENTS, "") for user in manifest.users.values()}:
+                if tree := _tree_for(trees, folder):
+                    tree.sweep(folder, only_adding=True)
     except OSError as error:
         hint = ""
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
@@ -48,8 +53,12 @@ def update(manifest: Manifest, skip: Sequence[Path], progress: Progress) -> None
         raise SetupError(f"the snapshot of {', '.join(manifest.mounts)} failed: {error.strerror}", hint) from error
 
 
+def _tree_for(trees: Sequence[LinkTree], path: str) -> LinkTree | None:
+    return next((tree for tree in trees if tree.holds(path)), None)
+
+
 def _comes_to_rest(trees: Sequence[LinkTree], paths: Sequence[str]) -> bool:
-    places = [(tree, path) for path in paths if (tree := next((one for one in trees if one.holds(path)), None))]
+    places = [(tree, path) for path in paths if (tree := _tree_for(trees, path))]
     end_s = time.monotonic() + PATIENCE_S
     for tree in trees:
         tree.listed.clear()

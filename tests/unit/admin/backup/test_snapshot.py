@@ -12,6 +12,7 @@ import pytest
 
 from hamail.admin.backup import link_tree, snapshot
 from hamail.admin.backup.manifest import FOLDER, TREE, Manifest, User
+from hamail.admin.backup.users import ATTACHMENTS
 from hamail.admin.setup.migration.folder_copier import FolderCopier
 from hamail.services.dovecot.stale_locks import StaleLockSearch
 from hamail.services.dovecot.uid_reuse_guard import raise_next_uids
@@ -168,6 +169,19 @@ def test_a_mail_that_moves_during_the_snapshot_is_there_once(disk: Disk, moment:
 
     assert not disk.update(move, **users).restless
     assert disk.files() == {str(path.relative_to(disk.top)) for path in places if path.exists()}
+
+
+def test_an_attachment_that_is_renamed_meanwhile_is_there_under_both_names(disk: Disk) -> None:
+    disk.maildir("ann")
+    old, new = disk.write(f"parts/{'a' * 40}-{'b' * 32}"), disk.top / f"parts/{'a' * 40}-{'c' * 32}"
+    user = User(uid=1, gid=1, home="", paths=[str(disk.top / "ann")], settings={ATTACHMENTS: str(old.parent)})
+
+    def rename(_: str) -> None:
+        if (disk.tree / "ann").exists() and old.exists():
+            old.rename(new)
+
+    snapshot.update(Manifest(cluster="c", group="g", mounts=[str(disk.top)], users={"ann": user}), [], rename)
+    assert {f"parts/{old.name}", f"parts/{new.name}"} < disk.files()
 
 
 @pytest.mark.usefixtures("impatient")
