@@ -137,7 +137,7 @@ class Policy:
         name, _, kind = unit.rpartition(".")
         other = kind if name and kind in _OTHER_UNITS else ""
         patterns = tuple(p for p in self.units if not other or p == EVERYTHING or p.endswith(f".{other}"))
-        if _matches(unit.removesuffix(".service"), patterns):
+        if _matches(unit.removesuffix(".service"), tuple(p.removesuffix(".service") for p in patterns)):
             return ""
         return f"unit {unit} may not be moved by hamail on this node: name it in allow.units of node.toml"
 

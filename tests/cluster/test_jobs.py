@@ -144,6 +144,7 @@ def test_jobs_follow_their_group_and_never_hold_it_up(lab):
     # The dead-man's switch kills a command too, even in a group without jobs.
     by_hand = first.popen(["/usr/lib/hamail/bin/python", "-c", BY_HAND], stderr=subprocess.PIPE)
     until(lambda: sleeps(first, 985), "the command runs")
+    assert second.init() == boots[1]
     lab.cut(second.name)
     lab.cut("n3")
     assert "hamailctl" in by_hand.communicate(timeout=60)[1]

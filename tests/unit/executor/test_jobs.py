@@ -1,12 +1,25 @@
 """Whatever is wrong with a job, its group starts and stops, and a spare stays fit."""
 
+from dataclasses import replace
+
 import pytest
 
+from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.core.model.executor_messages import CheckSpare, GroupDown, GroupUp, ResourceFailed, SpareChecked, StopGroup
+from hamail.executor.allowlist import ALLOW_ALL
 from tests.unit.executor.process_clock import virtual_clock  # noqa: F401
 from tests.unit.executor.world import world, write_agent
 
 pytestmark = pytest.mark.root
+
+
+@pytest.mark.parametrize("allowed", ["purge", "purge.service"])
+def test_a_job_runs_only_an_allowed_unit(allowed):
+    def refusal(unit):
+        job = ResourceSpec(name="job", agent="hamail:job", parameters={"unit": unit})
+        return replace(ALLOW_ALL, units=(allowed,)).refuse_by_names(job)
+
+    assert [bool(refusal(unit)) for unit in ("purge", "purge.service", "other", "auto")] == [False, False, True, True]
 
 
 @pytest.mark.parametrize("mode", ["missing", "start-6", "stop-77"])
@@ -19,7 +32,7 @@ async def test_a_broken_job_does_not_hold_up_its_group(folder, mode):
         assert w.start(group) == ""
         await w.wait_for(GroupUp)
         assert any(isinstance(notice, ResourceFailed) for notice in w.notices) == (mode != "stop-77")
-        assert w.ask(StopGroup, group="mail", epoch=1) == ""
+        assert w.ask(StopGroup, group="mail", epoch=1, why="test") == ""
         await w.wait_for(GroupDown)
 
 
