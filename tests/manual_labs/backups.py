@@ -16,6 +16,8 @@ def up(lab: Lab) -> Iterator[None]:
     labs.pair(lab, "restic")
     with tempfile.TemporaryDirectory() as folder, serving(lab, Path(folder)) as server:
         backups = Backups(lab, server)
+        for user in ("ann", "bob", "ann"):
+            backups.active.run(f"doveadm save -u {user}@example.test", input="Subject: Hello\n\nHello\n")
         backups.set_up()
         until(lambda: backups.record().get("pruned_at"), "the first backup has ended")
         yield

@@ -117,7 +117,7 @@ def test_now(app: App, group: str, resource: str) -> None:
     _report(app, run, made, record.test_error and f"the restore test has failed: {record.test_error}")
     app.print(f"The test has read {pluralize(record.test_mails, 'mail')} of {pluralize(record.test_users, 'user')}.")
     if record.restore_s:
-        app.print(f"A full restore would take about {format_seconds(record.restore_s)}.")
+        app.print(f"A full restore would take about {format_seconds(max(1, round(record.restore_s)))}.")
 
 
 @backup.command("list", short_help="Show the backups.", epilog=format_examples("hamailctl backup list"))
