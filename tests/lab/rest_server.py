@@ -74,7 +74,7 @@ class Handler(BaseHTTPRequestHandler):
         else:
             self.answer(200, path.read_bytes())
 
-    do_HEAD = do_GET  # noqa: N815
+    do_HEAD = do_GET
 
     def do_POST(self) -> None:
         path, kind = self.locate()
