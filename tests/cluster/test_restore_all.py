@@ -117,6 +117,10 @@ def machines(lab: Lab, chosen: Profile, folder: Path, storage: str = "lun") -> I
             yield site
     except Missing as error:
         missing(error)
+    except Exception:
+        for node in (node for node in lab.nodes.values() if node.powered):
+            print(node.run("hamailctl status; hamailctl events | tail -n 25; journalctl -n 25", check=False).stdout)
+        raise
     finally:
         lab.down()
 
