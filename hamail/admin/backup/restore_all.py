@@ -204,11 +204,11 @@ class Restore:
 
     def discard(self) -> None:
         """With the services stopped, delete the present files. Their folders stay, so that services can still start."""
-        self.save(discarded=True)  # First, so that a second run never deletes mail that has arrived in between.
         for mount in self.mounts:
             remove(mount / FOLDER)  # Its hard links would keep the mail's blocks in use.
         for folder, name in self._present_files():
             os.unlink(name, dir_fd=folder)
+        self.save(discarded=True)  # From now on, a second run sets aside whatever has arrived in between.
 
     def swap(self, link_targets: Iterable[str]) -> None:
         """With the services stopped, put the unpacked data in place. Top folders that the backup lacks stay."""

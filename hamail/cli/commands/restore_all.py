@@ -298,7 +298,8 @@ class PairRestore:
         self.app.print_json(document, "restore-all")
         self.app.warn(self.warnings[1:])
         self.app.print(f"The mail is restored. It was down for {format_elapsed(outage_ms)}.", "bold green")
+        what = "The former mail was deleted. What else was replaced" if journal.discarded else "What was replaced"
         for folder in aside:
-            self.app.print(f"What was replaced is in {folder}. It is not backed up; remove it when you are sure.")
+            self.app.print(f"{what} is in {folder}. It is not backed up; remove it when you are sure.")
         if journal.queue:
             self.app.print("The restored queue is on hold. See it with mailq, and release a mail with postsuper -H ID.")
