@@ -281,10 +281,11 @@ def without_backups(stage):
 
 
 def missing_mail(stage):
-    work = Mock(damage="", parent="Restored", plan=lambda: [FolderPlan(folder="INBOX", mails=1, missing=1)])
+    work = Mock(damage="", plan=lambda: [FolderPlan(folder="INBOX", mails=1, missing=1)])
     store = Mock(locked=lambda _: nullcontext())
     backup = Backup(id="0" * 64, at_ms=0, cluster="mail", group="mail", good=True, paths=[])
     work.old.name = work.live.name = "ann"
+    work.parent = "Restored"
     stage.patch.setattr(restore, "working_on_store", lambda *_: nullcontext((store, Mock())))
     stage.patch.setattr(restore, "open_repository", lambda *_: Mock(choose=lambda *_: backup))
     stage.patch.setattr(restore, "audited", lambda *_, **__: nullcontext())
