@@ -2,7 +2,6 @@
 
 import os
 from collections.abc import Iterable, Sequence
-from collections.abc import Sequence
 from pathlib import Path
 
 from hamail.admin.backup.manifest import Manifest
