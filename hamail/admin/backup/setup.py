@@ -19,8 +19,8 @@ from hamail.admin.sync import peers
 from hamail.admin.sync.server import Answer
 from hamail.core.model.base import NAME_PATTERN
 from hamail.core.model.cluster_spec import ClusterSpec
-from hamail.executor.resources.addresses_and_mounts import mount_of
 from hamail.services.backup.settings import secret_file
+from hamail.services.filesystem.settings import file_systems
 from hamail.system import mounts, programs
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.host import is_below
@@ -59,8 +59,8 @@ def require_usable_folder(spec: ClusterSpec, address: str, *, shared: bool) -> N
     """Refuse a local repository on the mail disk, or one that plainly is not `shared` with another server."""
     if not address.startswith("/"):
         return
-    for disk in filter(None, (mount_of(one) for group in spec.groups.values() for one in group.resources)):
-        if is_below(os.path.realpath(address), os.path.realpath(disk.directory)):
+    for _, directory in file_systems(tuple(spec.groups.values())).values():
+        if is_below(os.path.realpath(address), os.path.realpath(directory)):
             raise SetupError(f"{address} is on the mail disk, and would be lost together with the mail", SHARE_HINT)
     if shared and (mount := mounts.mount_of(address)) and mount.point == "/":
         raise SetupError(f"{address} is on this server's system disk, which the other server cannot see", SHARE_HINT)

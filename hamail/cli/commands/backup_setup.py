@@ -27,9 +27,9 @@ from hamail.core.model.api_requests import ConfigRequest
 from hamail.core.model.base import NAME_PATTERN
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.state.placement_vetoes import maintenance_reason
-from hamail.executor.resources.addresses_and_mounts import mount_of
 from hamail.services.backup import checks
 from hamail.services.backup.settings import AGENT_NAME, FIRST, interval_problem, secret_file
+from hamail.services.filesystem.settings import file_systems
 from hamail.system.errors import SetupError
 
 FILE_BYTES_MAX = 16 << 10
@@ -114,7 +114,7 @@ class BackupSetup:
         peers.require_mail_server(spec, self.me)
         if options.group:
             app.require_known("group", options.group, list(spec.groups))
-        wanted = [g for g in spec.groups.values() if options.group in ("", g.name) and any(map(mount_of, g.resources))]
+        wanted = [g for g in spec.groups.values() if options.group in ("", g.name) and file_systems((g,))]
         if not wanted:
             raise SetupError("there is no group with storage to back up")
         # Without an address, a group that was left out before stays out.
@@ -276,7 +276,7 @@ class BackupSetup:
         for group in self.groups:
             if any(one.name == options.name for one in group.resources) and not self._is_configured(group):
                 raise SetupError(f"{group.name} has another resource called {options.name}", "Add --name NAME")
-            after = [one.name for one in group.resources if mount_of(one)]
+            after = [key.partition("/")[2] for key in file_systems((group,))]
             keys = {} if self._is_configured(group) else {"agent": AGENT_NAME, "after": after, "critical": False}
             try:
                 source = with_resource(source, group.name, options.name, keys, parameters)

@@ -99,18 +99,20 @@ def check_ready(f: Findings) -> CheckResults:
 )
 def check_contents(f: Findings) -> CheckResults:
     for group, resource in f.resources(AGENT_NAME):
-        also = []
+        also, results = [], []
         with suppress(BadParameter):
             also = read_policy(resource.parameters).also
         for node, facts in _facts_by_node(f, group).items():
             for key in facts.get(KEYS, "").splitlines():
                 if not any(is_below(key, path) for path in also):
                     remedy = f"add it to the parameter `also` of {group}/{resource.name}: hamailctl config edit"
-                    yield warn(node, f"the backup leaves out the key {key}", remedy)
+                    results.append(warn(node, f"the backup leaves out the key {key}", remedy))
             dovecot = f.settings_by_node("dovecot").get(node, {})
             if facts.get(LAZY) and not dovecot.get("mail_location", dovecot.get("mail_driver", "")).startswith("mdbox"):
                 text = "Dovecot does not keep deleted mail, because it counts the snapshot's link as another copy"
-                yield warn(node, text, f"set {LAZY} = no")
+                results.append(warn(node, text, f"set {LAZY} = no"))
+        if _facts_by_node(f, group):
+            yield from results or [ok(f"{group}/{resource.name}", "no key was found that the backup leaves out")]
 
 
 CHECKS = (check_ready, check_contents)

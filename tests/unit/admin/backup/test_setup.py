@@ -11,22 +11,14 @@ from hamail.admin.backup import secret as secret_files
 from hamail.cli.commands import backup_setup
 from hamail.config.cluster import parse_cluster
 from hamail.core.model.cluster_spec import ResourceSpec
-from hamail.core.model.machine_facts import ProgramFacts
 from hamail.services.backup import checks
 from hamail.services.base.checks import Findings
 from hamail.system.errors import SetupError
 from tests.unit.admin.backup.room import CLUSTER
+from tests.unit.admin.doctor.backups import READY, with_backups
 from tests.unit.admin.doctor.support import SPEC, findings, opinions
 
 SECRET = {"RESTIC_REPOSITORY": "/mnt/Jörg's #1", "RESTIC_PASSWORD": 'a "b" $c\\', "HAMAIL_SSH_KEY": "one\ntwo\n"}
-READY = {"restic": "installed", "backup": "0a0a"}
-
-
-def with_backups(n1: dict[str, str], n2: dict[str, str] | None, **parameters: str) -> Findings:
-    backup, group = ResourceSpec(name="backup", agent="hamail:backup", parameters=parameters), SPEC.groups["mail"]
-    spec = replace(SPEC, groups={"mail": replace(group, resources=(*group.resources, backup))})
-    facts = (None if one is None else {"programs": {"backup": ProgramFacts(settings=one)}} for one in (n1, n2))
-    return findings(*facts, spec=spec)
 
 
 def verdicts(check: str, found: Findings) -> list[str]:
@@ -105,20 +97,6 @@ def test_nothing_begins_unless_the_other_server_can_make_backups(monkeypatch, re
 def test_the_hint_to_make_backups_ends_when_one_is_reported() -> None:
     assert verdicts("backup-ready", findings(backup_reported=False)) == ["mail unknown"]
     assert verdicts("backup-ready", findings(backup_reported=True)) == []
-
-
-@pytest.mark.parametrize(
-    ("n2", "expected"),
-    [
-        (READY, "mail/backup ok"),
-        ({"backup": "0a0a"}, "n2 warn"),
-        ({"restic": "installed"}, "n2 warn"),
-        (READY | {"backup": "ffff"}, "mail warn"),
-        (None, "n2 unknown"),
-    ],
-)
-def test_each_server_needs_restic_and_the_same_secret(n2: dict[str, str] | None, expected: str) -> None:
-    assert verdicts("backup-ready", with_backups(READY, n2)) == [expected]
 
 
 def test_a_key_that_is_left_out_and_lazy_expunge_are_found(tmp_path: Path, monkeypatch) -> None:

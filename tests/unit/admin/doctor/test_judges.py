@@ -22,7 +22,7 @@ from hamail.core.model.machine_facts import (
 from hamail.core.model.node_report import LinkFacts
 from hamail.core.model.resource_reports import CAUSE_STORAGE_HELD, Trouble
 from hamail.services.base.checks import AREA_TITLES, AREAS, DnsFacts, Findings, ServedCertificate, Verdict
-from tests.unit.admin.doctor import copies, losses
+from tests.unit.admin.doctor import backups, copies, losses
 from tests.unit.admin.doctor.support import (
     AT_MS,
     HOST,
@@ -484,6 +484,7 @@ TABLE = [
     ("boot-rivals", findings(n2={"rivals": ("Pacemaker is running (process pacemakerd)",)}), FAIL, ("disable --now",)),
     ("boot-rivals", findings(n2={"rivals": (f"/etc/network/interfaces names {VIP}",)}), FAIL, ()),
     *losses.ROWS,
+    *backups.ROWS,
     ("nodes-clients", clients(), OK, ()),
     ("nodes-clients", clients(unchecked=(587,)), UNKNOWN, ("587",)),
     ("nodes-clients", clients(blind=True), WARN, ()),
