@@ -216,13 +216,15 @@ def test_a_restore_is_completed_after_a_kill_and_a_power_cut(tmp_path: Path) -> 
             site.ctl("restore --all --yes", node=site.lab.nodes[site.group()["owner"]])
         check(site, mails, contacts, uid)
         site.until_whole()
-        site.active.run("grep -rl 'Subject: newer' /srv/mail/.hamail-restore | wc -l | grep -x 2")
+        kept = site.active.run("grep -rl --exclude='dovecot*' 'Subject: newer' /srv/mail/.hamail-restore").stdout
+        assert len(kept.splitlines()) == 2, kept
 
 
 def test_without_room_the_present_mail_goes_only_with_consent(tmp_path: Path) -> None:
     with pair("maildir", tmp_path) as site:
         node = site.active
-        node.run("head -c 30M /dev/urandom >/home/alice/Maildir/large; useradd -m -u 2000 dave")
+        attachment = "0" * 32  # With such a name, the snapshot links the file instead of copying it.
+        node.run(f"head -c 30M /dev/urandom >/home/alice/Maildir/{attachment}; useradd -m -u 2000 dave")
         site.spare.run("useradd -m -u 2000 dave")
         site.ctl("backup run")
         mails, uid = mails_of(site.folders()), damage(site)
