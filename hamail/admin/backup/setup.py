@@ -12,8 +12,9 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
+from hamail.admin.backup import restic
 from hamail.admin.backup import secret as secret_files
-from hamail.admin.backup.repository import Repository
+from hamail.admin.backup.repository import FIRST_ANSWER_S, Repository
 from hamail.admin.backup.secret import ADDRESS, Secret
 from hamail.admin.sync import peers
 from hamail.admin.sync.server import Answer
@@ -76,6 +77,13 @@ def is_surely_shared(address: str) -> bool:
 def repository_id(secret: Secret) -> str:
     """Open the repository, and return its ID. Raises RepositoryError."""
     return str(json.loads(Repository(secret).restic("cat", "config", "--no-lock")[1])["id"])
+
+
+def has_other_password(secret: Secret) -> bool:
+    """True if the repository's server lets this secret in, but the password does not open the repository."""
+    environment = programs.CLEAN_ENVIRONMENT | secret
+    done = restic.run(["cat", "config", "--no-lock", "--no-cache"], environment, FIRST_ANSWER_S, "", lambda _: None)
+    return "wrong password" in done.errors
 
 
 @contextmanager

@@ -33,7 +33,6 @@ from hamail.services.filesystem.settings import file_systems
 from hamail.system.errors import SetupError
 
 FILE_BYTES_MAX = 16 << 10
-WRONG_PASSWORD = "wrong password"  # noqa: S105 - restic's words if the server lets it in, but no key fits
 EXAMPLES = (
     "hamailctl backup setup sftp:backup@vault.example.org:/srv/backups/mail",
     "hamailctl backup setup rest:https://mail@vault.example.org/mail --name offsite --every 1d --append-only",
@@ -221,10 +220,11 @@ class BackupSetup:
                 return Repository(secret).create()
             servers.repository_id(secret)
         except RepositoryError as error:
-            if is_new and WRONG_PASSWORD in error.reason and not os.environ.get(PASSWORD):
+            let_in = error.kind == "password" and servers.has_other_password(secret)
+            if is_new and let_in and not os.environ.get(PASSWORD):
                 secret[PASSWORD] = _ask(PASSWORD, "the password of the repository that exists there")
                 return self._open(secret, is_new=False)
-            if SSH_KEY in secret and error.kind == "password" and WRONG_PASSWORD not in error.reason:
+            if SSH_KEY in secret and error.kind == "password" and not let_in:
                 line = secret_files.authorized_line(secret[SSH_KEY])
                 hint = "Add that line to the SFTP user's ~/.ssh/authorized_keys, and repeat this command"
                 raise SetupError("the SFTP server does not accept this key yet", hint, (line,)) from None

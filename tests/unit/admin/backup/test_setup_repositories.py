@@ -95,7 +95,9 @@ def local() -> None:
     password = secret_files.load(HERE)["RESTIC_PASSWORD"]
     setup("/mnt/work/other", code=REFUSED)
     lose_servers()
-    setup(folder, code=REFUSED)
+    with patch.object(backup_setup, "_ask", Mock(return_value="wrong")) as prompt:
+        setup(folder, code=REFUSED)
+    assert prompt.called
     setup(folder, code=REFUSED, RESTIC_PASSWORD="wrong")
     setup(folder, code=REFUSED, RESTIC_PASSWORD=password)  # These may be another cluster's backups.
     assert not HERE.exists()

@@ -25,4 +25,11 @@ ROWS = [
     ("backup-ready", with_backups(READY, None), Verdict.UNKNOWN, ("n2",)),
     ("backup-contents", with_backups(READY, READY), Verdict.OK, ()),
     ("backup-contents", with_backups(READY, READY | {"keys": "/var/lib/crypt"}), Verdict.WARN, ("/var/lib/crypt",)),
+    ("backup-jobs", findings(*[{"programs": {"jobs": ProgramFacts()}}] * 2), Verdict.OK, ()),
+    (
+        "backup-jobs",
+        findings(*[{"programs": {"jobs": ProgramFacts(settings={"/etc/cron.d/a": "guard it"})}}] * 2),
+        Verdict.WARN,
+        ("/etc/cron.d/a",),
+    ),
 ]
