@@ -90,7 +90,7 @@ def _listed_users(manifest: Manifest) -> list[tuple[list[str], list[str]]]:
 
 def _unlisted_users(roots: Sequence[str]) -> list[tuple[list[str], list[str]]]:
     """Group mail folders by their user, as far as their names show it: dbox is of no use without the right index."""
-    groups = defaultdict(list)
+    groups: dict[str, list[str]] = defaultdict(list)
     for root in map(Path, roots):
         name = next((part for part in reversed(root.parts) if part.lower().lstrip(".") not in COMMON_NAMES), "")
         paths = groups[str(root) if os.path.lexists(root / "cur") else name]
