@@ -125,7 +125,8 @@ def contents_and_guards() -> None:
     repository = room.repository()
     backup = run.back_up(store, repository, [str(more.parent), "/etc/mail/home"], quiet)
     files = repository.restic("ls", backup.id)[1].decode().splitlines()
-    assert backup.good and {str(key), str(more), str(CONFIG)} <= set(files)
+    assert backup.good, repository.manifest(backup).problems
+    assert {str(key), str(more), str(CONFIG)} <= set(files), files
     assert str(certificate) not in files and not [file for file in files if file.startswith(f"{MOUNT}/home")]
     for also in ("/mnt/missing", "/mnt", str(WORK)):
         manifest = run.take_snapshot(store, [also], quiet)
