@@ -11,7 +11,8 @@ from hamail.admin.backup.repository import ID_CHARACTERS, Backup
 from hamail.admin.backup.restore_user import FolderPlan, Request, Restore
 from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
 from hamail.cli.backup_options import group_and_repository_options, open_repository, working_on_store
-from hamail.cli.commands.restore_all import restore_all, restore_all_options
+from hamail.cli.commands import restore_bare
+from hamail.cli.commands.restore_all import Options, restore_all, restore_all_options
 from hamail.cli.options import TimestampMs
 from hamail.cli.restore_audit import audited
 from hamail.cli.views.layout import Table, Text
@@ -64,7 +65,7 @@ def restore(app: App, /, everything: bool, **options: Any) -> None:
     if everything:
         if any(value is not None for value in own.values()):
             raise click.UsageError("--all cannot be combined with a user, --folder, --search or --to")
-        return restore_all(app, **options)
+        return (restore_bare.run if options["secret"] else restore_all)(app, Options(**options))
     shared = {key: options.pop(key) for key in ("group", "resource", "at_ms", "name", "dry_run", "yes")}
     context = click.get_current_context()
     for parameter in context.command.params:

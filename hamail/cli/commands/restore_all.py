@@ -4,7 +4,6 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 import click
 from msgspec import Struct
@@ -68,13 +67,7 @@ class RestoreAllDocument(Struct, frozen=True, kw_only=True):
     commands: list[str] = []  # On a bare machine, what to run next.
 
 
-def restore_all(app: App, /, **given: Any) -> None:
-    options = Options(**given)
-    if options.secret:
-        from hamail.cli.commands import restore_bare  # Imported late, because it imports this module.
-
-        restore_bare.run(app, options)
-        return
+def restore_all(app: App, options: Options) -> None:
     if options.without_mail:
         app.abort(ExitCode.USAGE, "--without-mail is for a bare machine, and needs --secret")
     if not (ETC / "node.toml").exists():

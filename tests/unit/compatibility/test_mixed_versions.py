@@ -15,7 +15,7 @@ from hamail.api.server.query_handlers import adapt_for_0_1_0, adapt_for_0_2_0
 from hamail.core.engine import upgrade_compatibility
 from hamail.core.model import executor_messages as a
 from hamail.core.model import log_commands as c
-from hamail.core.model.cluster_spec import Replication
+from hamail.core.model.cluster_spec import Objectives, Replication
 from hamail.core.model.machine_facts import MachineFacts
 from hamail.core.model.message_compatibility import FIELDS_OF_0_1_0
 from hamail.core.model.node_report import NodeReport
@@ -80,6 +80,7 @@ async def test_unknown_fields_between_hamaild_and_executor_are_ignored() -> None
 
 def test_what_is_sent_to_0_1_0_has_only_the_fields_that_it_knows() -> None:
     listed = {kind.__name__: names.split() for kind, names in FIELDS_OF_0_1_0.items()}
+    listed["Objectives"] = list(msgspec.to_builtins(Objectives()))  # The others cannot be set before the upgrade.
     for name, part in structs(*FIELDS_OF_0_1_0).items():
         then = READS["$defs"].get(name, {})
         if then.get("additionalProperties") is False:

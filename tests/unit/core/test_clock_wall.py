@@ -28,6 +28,7 @@ ALLOWED = {
     "hamail/monitoring/audit_trail.py": "stamps of the trail",
     "hamail/pki/enrolment/": "how long a token is good; validity of certificates",
     "hamail/admin/setup/": "stamps of backups and certificates",
+    "hamail/admin/backup/": "stamps of backups and tests, names of folders, and ages of files",
     "hamail/admin/drills/": "stamps of a drill's report",
     "hamail/admin/troubleshooting_archive.py": "stamp of an archive",
     "hamail/admin/runbook.py": "stamp of a document",

@@ -32,6 +32,8 @@ ALLOWED = {
     "' 4.3.5 ' not in str(error)",
     # A fixed marker that other versions of hamail write and read. It must never be reworded.
     "n.maintenance.reason == dissolve_command(n.name)",
+    # These are restic's words.
+    "'not found in snapshot' in error.reason",
     # This is a DNS record, and not one of hamail's sentences.
     "record.split(';')",
     # These are the words of the TOML parser and of a chat service.
