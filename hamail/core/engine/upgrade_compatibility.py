@@ -20,6 +20,7 @@ from hamail.core.model.reason import Reason, reason
 from hamail.core.model.state import ClusterState
 from hamail.core.quorum.failure_detector import Membership
 from hamail.core.state import edition_0
+from hamail.registry import JOB_AGENTS
 
 EDITION_0_VERSIONS = ("", "0.1.0")
 KINDS_OF_EDITION_1 = (
@@ -100,9 +101,12 @@ def edition_needed_by(command: c.AnyCommand) -> int:
 
 
 def _needs_edition_2(spec: ClusterSpec) -> bool:
-    """True if the configuration uses a setting that hamail 0.2.0 would ignore."""
-    for_backups = spec.objectives.backup_age_ms or spec.objectives.restore_time_ms
-    return bool(for_backups) or any(device.kind for device in spec.fencing.values())
+    """True if the configuration uses a setting that hamail 0.2.0 would ignore, or an agent that it lacks."""
+    if spec.objectives.backup_age_ms or spec.objectives.restore_time_ms:
+        return True
+    if any(resource.agent in JOB_AGENTS for group in spec.groups.values() for resource in group.resources):
+        return True
+    return any(device.kind for device in spec.fencing.values())
 
 
 def _needs_edition_1(spec: ClusterSpec) -> bool:

@@ -324,3 +324,12 @@ def test_the_objectives_for_backups_wait_until_every_node_knows_them(key):
     assert getattr(given.objectives, f"{key}_ms") == 2 * HOUR_MS
     needed = [edition_needed_by(ApplyConfig(at_ms=0, spec=s, source="", expected_revision=1)) for s in (without, given)]
     assert needed[0] < needed[1] == 2
+
+
+@pytest.mark.parametrize(
+    "lines", ['agent = "hamail:backup"', 'agent = "hamail:job"\nparameters = { unit = "a", every = "1h" }']
+)
+def test_a_job_waits_until_every_node_has_its_agent(lines):
+    """Otherwise a spare with an older release could no longer start the group."""
+    text = (ROOT / "etc/cluster.toml").read_text() + f'[groups.mail.resources.extra]\nafter = ["storage"]\n{lines}\n'
+    assert edition_needed_by(ApplyConfig(at_ms=0, spec=parse_cluster(text, "f"), source="", expected_revision=1)) == 2
