@@ -18,6 +18,7 @@ from hamail.system.open_files import open_descriptor
 from hamail.system.text.times import utc_offset_s
 
 DAY_S = 86_400
+NEVER = 1e12  # A wall-clock time that is thousands of years ahead.
 _WITH_ZONE = re.compile(r"(.*?)(?: +(UTC|[A-Z][A-Za-z_]+/[A-Za-z][\w/+-]*))?")
 
 
@@ -76,10 +77,15 @@ def wall_clock(at: str, now: float) -> float:
     return now + offset_s
 
 
-def next_clock(at: str, now: float) -> float:
-    """Return the first wall-clock time after `now` that matches the calendar expression. Raises Failure."""
+def next_clock(at: str, now: float, *, may_end: bool = False) -> float:
+    """Return the first wall-clock time after `now` that matches the calendar expression. Raises Failure.
+
+    With `may_end`, a schedule whose last time has passed is no error, and the result is NEVER.
+    """
     base = f"--base-time=@{wall_clock(at, now):.0f}"
     done = commands.run(["env", "TZ=UTC", "systemd-analyze", "calendar", base, "--", f"{_split_zone(at)[0]} UTC"], 5)
+    if may_end and "Next elapse: never" in done.stdout:
+        return NEVER
     if not (found := re.search(r"Next elapse: \w+ (\S+ \S+) UTC", done.stdout)):
         raise Failure(Code.CONFIGURED, f'at = "{at}" names no time in the future; write it as "03:30" or "Sun 03:30"')
     return datetime.fromisoformat(found[1]).replace(tzinfo=UTC).timestamp()
@@ -92,8 +98,9 @@ def needs_plan(job: Job, record: Record, now: float) -> bool:
 
 def plan(job: Job, record: Record, now: float) -> None:
     """Note the next time for a run. A wall clock that has gone back does not bring an earlier time again."""
-    earliest = 0 if needs_plan(job, record, now) else record.next_clock
-    record.at, record.next_clock = job.at, max(earliest, next_clock(job.at, now))
+    is_first = needs_plan(job, record, now)
+    earliest = 0 if is_first else record.next_clock
+    record.at, record.next_clock = job.at, max(earliest, next_clock(job.at, now, may_end=not is_first))
     record.added_at, record.began_at = min(record.added_at, now), min(record.began_at, now)
 
 

@@ -113,3 +113,16 @@ def test_a_job_that_is_always_interrupted_has_failed(cluster):
     cluster.outcome = None
     assert cluster.wait(2 * HOUR) == scheduler.ATTEMPTS_MAX
     assert cluster.record.error
+
+
+@pytest.mark.parametrize(("at", "runs"), [("2027-03-28 03:30", 1), ("2027-03-28..29 03:30", 2)])
+def test_the_last_time_of_a_schedule_is_not_left_out(cluster, at, runs):
+    cluster.add(at=at)
+    assert cluster.wait(72 * HOUR) == runs
+    cluster.move()
+    assert not cluster.wait(72 * HOUR) and not cluster.record.error
+
+
+def test_a_schedule_that_lies_in_the_past_is_an_error(cluster):
+    cluster.add(at="2020-01-01 03:30")
+    assert not cluster.wait(HOUR) and cluster.record.error
