@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from hamail.admin.backup import secret as secret_files
 from hamail.admin.backup import setup as servers
-from hamail.admin.backup.repository import Repository, RepositoryError
+from hamail.admin.backup.repository import Repository, RepositoryError, read_secret
 from hamail.admin.backup.secret import ADDRESS, CA, PASSWORD, SSH_HOSTS, SSH_KEY, Secret
 from hamail.admin.backup.setup import Handover
 from hamail.admin.sync import peers
@@ -144,6 +144,7 @@ class BackupSetup:
         servers.install_programs(address)
         self._add_access(secret, is_new=is_new)
         created = self._open(secret, is_new=is_new)
+        self._refuse_second_use(secret)
         if secret_files.digest_of(secret) not in (found.get(self.file.name) for found in facts.values()):
             self._confirm_adoption(secret)
         app.print(f"{self.me} has {'created' if created else 'opened'} the repository.")
@@ -232,6 +233,18 @@ class BackupSetup:
                 error.hint += ". If its backups are lost, start again: hamailctl backup setup REPOSITORY --replace"
             raise
         return False
+
+    def _refuse_second_use(self, secret: Secret) -> None:
+        """A group's backups do not show which resource made them, so the tiers of one would remove the other's."""
+        names = {one.name for group in self.groups for one in group.resources if one.agent == AGENT_NAME}
+        for name in sorted(names - {self.options.name}):
+            is_same = secret_file(name) == self.file
+            with suppress(SetupError):  # The other repository may be the one that has failed.
+                other = read_secret(secret_file(name))
+                is_same = is_same or servers.repository_id(other) == servers.repository_id(secret)
+            if is_same:
+                hint = "Give each repository its own folder and its own --name"
+                raise SetupError(f"the resource {name} already uses this repository, or the file {self.file}", hint)
 
     def _confirm_adoption(self, secret: Secret) -> None:
         """Two clusters of the same name would expire each other's backups, and restore each other's mail."""

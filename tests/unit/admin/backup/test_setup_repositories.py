@@ -45,9 +45,9 @@ def to_mail2(_spec: object, _me: str, handover: servers.Handover) -> str:
             return error.reason
 
 
-def setup(*words: str, code: int = 0, **environment: str) -> dict[str, Any]:
-    client = Mock(**{"state.return_value": Mock(spec=None, config=Mock(source=CLUSTER))})
-    client.state().spec = SPEC
+def setup(*words: str, code: int = 0, source: str = CLUSTER, **environment: str) -> dict[str, Any]:
+    client = Mock(**{"state.return_value": Mock(spec=None, config=Mock(source=source))})
+    client.state().spec = parse_cluster(source, "cluster.toml")
     with (
         patch.object(App, "client", client),
         patch.object(peers, "own_name", lambda: "mail1"),
@@ -107,6 +107,26 @@ def local() -> None:
     assert not Path(folder).exists()
     assert setup("/mnt/work/other", "--replace")["created"]
     assert [old.read_text() for file in (HERE, THERE) for old in file.parent.glob("backup.until-*")] == [first] * 2
+
+
+def second_name() -> None:
+    def configured(name: str) -> str:
+        return CLUSTER + f'[groups.mail.resources.{name}]\nagent = "hamail:backup"\nafter = ["storage"]\n'
+
+    setup("/mnt/work/first")
+    Path("/mnt/work/alias").symlink_to("first")
+    source, password = configured("backup"), secret_files.load(HERE)["RESTIC_PASSWORD"]
+    for address in ("/mnt/work/first", "/mnt/work/alias"):
+        setup(address, "--name", "offsite", "--adopt", code=REFUSED, source=source, RESTIC_PASSWORD=password)
+    assert not HERE.with_name("backup-offsite").exists()
+    setup("/mnt/work/second", "--name", "offsite", source=source, RESTIC_PASSWORD=password)
+    assert not setup("--name", "offsite", source=source)["created"]
+    # These two names would have the same file for their secrets.
+    setup("/mnt/work/third", "--name", "backup-offsite", "--replace", code=REFUSED, source=configured("offsite"))
+
+
+def test_two_resources_of_a_group_never_share_a_repository() -> None:
+    inside(second_name)
 
 
 def sftp() -> None:
