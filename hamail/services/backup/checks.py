@@ -4,6 +4,7 @@ import hashlib
 import os
 import re
 import shlex
+import time
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -14,14 +15,19 @@ from hamail.ocf.parameters import BadParameter
 from hamail.services.backup.settings import AGENT_NAME, FIRST, SECRETS, read_policy, secret_file
 from hamail.services.base.checks import CheckResults, Findings, check, ok, unknown, warn
 from hamail.services.dovecot.facts import config_file
+from hamail.services.filesystem.settings import file_systems
 from hamail.services.mail import shared_files
 from hamail.services.postfix.facts import config_folders
 from hamail.system.host import is_below
 from hamail.system.programs import is_installed, read_head
+from hamail.system.safe_walk import BACKUP_FOLDER
 from hamail.system.text.files import read_text
+from hamail.system.timed_probe import ProbeFailed, ProbeHung, run_with_deadline
 
 FACTS = "backup"  # The key in MachineFacts.programs. A release that cannot make backups does not send it.
-RESTIC, KEYS, LAZY = "restic", "keys", "lazy_expunge_only_last_instance"  # The other facts are the secrets' digests.
+# The other facts are the secrets' digests.
+RESTIC, KEYS, LAZY, UNUSED = "restic", "keys", "lazy_expunge_only_last_instance", "unused_snapshots"
+UNUSED_S = 8 * 86_400  # Another backup tool may take the snapshot only once a week.
 
 
 def digest(assignments: Iterable[str]) -> str:
@@ -49,7 +55,17 @@ def collect_facts(groups: tuple[GroupSpec, ...]) -> ProgramFacts:
         text = re.sub(r"(?m)^[ \t]*#.*", "", text)
         found[KEYS] = "\n".join(_keys_left_out(text, files, mounts)[:LINES_MAX])
         found[LAZY] = "yes" if re.search(rf"\b{LAZY}\s*=\s*yes", text) else ""
+    with suppress(ProbeFailed, ProbeHung):
+        if unused := run_with_deadline(lambda: "\n".join(_unused_snapshots(groups)), 2):
+            found[UNUSED] = unused
     return ProgramFacts(settings=found)
+
+
+def _unused_snapshots(groups: tuple[GroupSpec, ...]) -> list[str]:
+    """Return the snapshots that nothing renews any longer. This reads the storage, which may hang."""
+    without = tuple(group for group in groups if all(one.agent != AGENT_NAME for one in group.resources))
+    files = (Path(mount, BACKUP_FOLDER, "marks") for _, mount in file_systems(without).values())  # Each run writes it.
+    return [str(file.parent) for file in files if file.exists() and time.time() - file.stat().st_mtime > UNUSED_S]
 
 
 def _keys_left_out(settings: str, saved: list[Path], mounts: list[str]) -> list[str]:
@@ -77,6 +93,11 @@ def check_ready(f: Findings) -> CheckResults:
         if stored and not (f.backup_reported or f.before_start):
             remedy = "hamailctl backup setup REPOSITORY, or report your own backups: hamailctl backup done"
             yield unknown(group, "no backup is set up or reported, and a failover does not undo a deletion", remedy)
+    for node in f.mail_nodes():
+        found = f.program_facts(node, FACTS)
+        for folder in found.settings.get(UNUSED, "").splitlines() if found else ():
+            text = f"no backup uses the snapshot in {folder} any longer, and it keeps deleted mail on the disk"
+            yield warn(node, text, f"on {node}: rm -r {shlex.quote(folder)}")
     for group, resource in resources:
         facts, file = _facts_by_node(f, group), secret_file(resource.name)
         command = "hamailctl backup setup" + (f" --name {resource.name}" if resource.name != FIRST else "")

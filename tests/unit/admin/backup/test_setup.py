@@ -1,5 +1,6 @@
 """The rules of `backup setup` that need no repository, and doctor's rules about backups."""
 
+import os
 import re
 from pathlib import Path
 from unittest.mock import Mock
@@ -97,6 +98,21 @@ def test_nothing_begins_unless_the_other_server_can_make_backups(monkeypatch, re
 def test_the_hint_to_make_backups_ends_when_one_is_reported() -> None:
     assert verdicts("backup-ready", findings(backup_reported=False)) == ["mail unknown"]
     assert verdicts("backup-ready", findings(backup_reported=True)) == []
+
+
+def test_a_snapshot_that_is_no_longer_renewed_is_found(tmp_path: Path) -> None:
+    def warnings(*more: ResourceSpec) -> int:
+        storage = ResourceSpec(name="storage", agent="hamail:filesystem", parameters={"directory": str(tmp_path)})
+        facts = checks.collect_facts((replace(SPEC.groups["mail"], resources=(storage, *more)),)).settings
+        return verdicts("backup-ready", with_backups(facts | READY, READY)).count("n1 warn")
+
+    assert not warnings()
+    (tmp_path / ".hamail-backup/tree").mkdir(parents=True)
+    (tmp_path / ".hamail-backup/marks").touch()
+    assert not warnings(), "another tool may use it"
+    os.utime(tmp_path / ".hamail-backup/marks", (1, 1))
+    assert warnings() == 1
+    assert not warnings(ResourceSpec(name="backup", agent="hamail:backup"))
 
 
 def test_a_key_that_is_left_out_and_lazy_expunge_are_found(tmp_path: Path, monkeypatch) -> None:
