@@ -112,7 +112,13 @@ class RestoreTest:
         self._check_dumps(manifest)
         for subject in subjects:
             self._check_user(manifest, subject)
-        self._repository.check(None if self._repository.is_small() else turn)
+        part = None if self._repository.is_small() else turn
+        try:
+            self._repository.check(part)
+        except RepositoryError as error:
+            if error.kind in NO_VERDICT:
+                raise
+            self._repository.check(part)  # The check takes no lock, so another group's prune can look like damage.
 
     def full_restore_s(self) -> float:
         """Estimate how long unpacking the whole backup takes. The time to open the repository counts only once."""

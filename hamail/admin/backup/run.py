@@ -21,6 +21,7 @@ from hamail.system.errors import HamailError
 HOUR_S, DAY_S = 3600, 86_400
 TEST_S, RETEST_S, PRUNE_S = DAY_S, HOUR_S, 7 * DAY_S
 LOCKED_S_MAX = 3 * DAY_S  # Until then, a lock that only keeps old backups from being removed is no failure.
+UNLOCK_WAIT_S, UNLOCK_POLL_S = 600, 10
 
 
 @contextmanager
@@ -133,7 +134,7 @@ class Run:
         if not self._policy.expire or record.test_error:  # The old backups may be the only ones that can be restored.
             return ""
         try:
-            self._repository.expire(newest, self._policy.tiers)
+            self._expire(newest)
             record.expired_at = time.time()
             if prune:
                 self._save_record()
@@ -146,3 +147,16 @@ class Run:
                 failure = ". ".join(filter(None, (error.reason, error.hint)))
         self._save_record()
         return failure
+
+    def _expire(self, newest: Backup) -> None:
+        """A slower group with the same schedule locks the repository at every run. So after a day, we wait for it."""
+        is_urgent = 0 < self.record.blocked_since < time.time() - DAY_S
+        end_s = time.monotonic() + (UNLOCK_WAIT_S if is_urgent else 0)
+        while True:
+            try:
+                return self._repository.expire(newest, self._policy.tiers)
+            except RepositoryError as error:
+                if error.kind != "locked" or time.monotonic() >= end_s:
+                    raise
+            self._progress("Waiting for the repository's lock")
+            time.sleep(UNLOCK_POLL_S)

@@ -159,6 +159,16 @@ def test_users_take_turns_and_a_failure_stays_until_the_same_users_pass():
     inside(turns)
 
 
+def pruned_meanwhile():
+    room, damaged = Room(), RepositoryError("damaged", "a pack is missing")
+    with patch.object(Repository, "check", side_effect=[damaged, None, damaged, damaged]):
+        return [bool(tested(room).test_error) for _ in range(2)]
+
+
+def test_a_prune_by_another_group_is_not_taken_for_damage():
+    assert inside(pruned_meanwhile) == [False, True]
+
+
 def huge(form):
     room = Room(form, users=["ann"], extra="mdbox_rotate_size = 100k")
     room.fill(100, size=20_000)

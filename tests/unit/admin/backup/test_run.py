@@ -50,6 +50,7 @@ class Schedule:
 def schedule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Schedule:
     made = Schedule(tmp_path)
     monkeypatch.setattr(run, "take_snapshot", lambda *_: Manifest(cluster="c", group="mail", mounts=[]))
+    monkeypatch.setattr(run, "UNLOCK_WAIT_S", 0)
     monkeypatch.setattr(run.restore_test, "back_up_and_test", made.test)
     return made
 
@@ -80,6 +81,17 @@ def test_an_incomplete_backup_does_not_count(schedule: Schedule) -> None:
 def test_a_lock_may_block_the_expiry_for_a_while(schedule: Schedule, kind: str, days: int, fails: bool) -> None:
     schedule.repository.expire.side_effect = RepositoryError(kind, "cause")
     assert bool(schedule.run(blocked_since=days * DAY)[1]) == fails
+
+
+@pytest.mark.parametrize(("blocked_s", "expires"), [(HOUR, False), (2 * DAY, True)])
+def test_a_run_waits_for_another_group_that_is_always_in_the_way(
+    schedule: Schedule, monkeypatch: pytest.MonkeyPatch, blocked_s: int, expires: bool
+) -> None:
+    monkeypatch.setattr(run, "UNLOCK_WAIT_S", HOUR)
+    monkeypatch.setattr(run, "UNLOCK_POLL_S", 0)
+    schedule.repository.expire.side_effect = [RepositoryError("locked", "cause")] * 3 + [None]
+    assert not schedule.run(blocked_since=blocked_s)[1]
+    assert (bool(schedule.record.expired_at), not schedule.record.blocked_since) == (expires, expires)
 
 
 def test_an_interrupted_prune_loses_nothing(schedule: Schedule) -> None:
@@ -117,10 +129,12 @@ def contents_and_guards() -> None:
     (CONFIG.parent / "keys.conf").write_text(f"key = </etc/dovecot/key.pem\nsieve_before = {script.parent}\n")
     store = replace(room.store, other_mounts=(WORK / "other",))
     original = CONFIG.read_text()
+    room.stop()  # Dovecot listens before all its processes have read the settings, and these would make them fail.
     CONFIG.write_text(f"{original}!include keys.conf\n")
     named = run.contents.named_files(store)
     assert {key, script} <= set(named)
     CONFIG.write_text(original)
+    room.start()
 
     repository = room.repository()
     backup = run.back_up(store, repository, [str(more.parent), "/etc/mail/home"], quiet)
