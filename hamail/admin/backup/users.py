@@ -10,6 +10,7 @@ from functools import cache
 from pathlib import Path
 from typing import TypeAlias
 
+from hamail.admin.backup.link_tree import printable
 from hamail.admin.backup.manifest import User
 from hamail.services.dovecot import mailbox_paths as paths
 from hamail.services.dovecot.settings import ConfigBlock, read_settings
@@ -34,6 +35,11 @@ USUAL_FOLDERS = {"mdbox": "mdbox", "sdbox": "sdbox", "Maildir": "maildir", "mail
 
 def _ask(*words: str, codes: range | tuple[int, ...] = (0,)) -> str:
     return programs.run(words, LOOKUP_S, env=programs.CLEAN_ENVIRONMENT).check(codes).stdout
+
+
+def _real_path(path: str) -> str:
+    """The manifest can only hold UTF-8. Mail behind a link to any other name is in the snapshot, but has no user."""
+    return printable(os.path.realpath(path))
 
 
 @cache
@@ -73,7 +79,7 @@ class Dovecot:
         home = own.get("home") or self._expand(settings.get("mail_home", ""), name, "") or "/nonexistent"
 
         def real(path: str) -> str:
-            return os.path.realpath(self._expand(paths.make_template(path, "").path, name, home))
+            return _real_path(self._expand(paths.make_template(path, "").path, name, home))
 
         spaces, ignored = self._namespaces(settings, home)
         for space in spaces:
@@ -92,7 +98,7 @@ class Dovecot:
         return User(
             uid=_number(own.get("uid") or settings.get("mail_uid", ""), False),
             gid=_number(own.get("gid") or settings.get("mail_gid", ""), True),
-            home=os.path.realpath(home),
+            home=_real_path(home),
             paths=sorted(path for path in found if not any(path.startswith(f"{other}/") for other in found)),
             namespaces=spaces,
             ignored=ignored,

@@ -170,3 +170,15 @@ def contents_and_guards() -> None:
 
 def test_contents_and_guards() -> None:
     inside(contents_and_guards)
+
+
+def latin_1_home() -> list[object]:
+    room = Room()
+    room.fill(1)
+    room.home("bob").symlink_to(room.home("bob").rename(room.home(os.fsdecode(b"b\xf6b"))))
+    backup = run.back_up(room.store, room.repository(), [], quiet)
+    return [backup.good, sum(file.endswith(":2,S") for file in room.repository().files(backup, [MOUNT]))]
+
+
+def test_a_home_whose_name_is_not_utf_8_does_not_prevent_backups() -> None:
+    assert inside(latin_1_home) == [True, 2]
