@@ -19,6 +19,7 @@ from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from hamail.admin.backup.databases import spare_bytes
 from hamail.admin.backup.manifest import FOLDER, TREE, Manifest
 from hamail.admin.backup.store import Progress
 from hamail.services.dovecot.stale_locks import DOVECOT_LOCK, HEAD_BYTES, LOCK_SUFFIXES
@@ -43,8 +44,7 @@ TICK_S = 0.02  # Two changes within this time can leave the same timestamp.
 LOCK_S, MBOX_LOCK_S = 15, 300  # Older lock files are taken to be abandoned.
 DEPTH_MAX, PATH_BYTES_MAX = 100, 3500  # restic needs paths below 4,096 bytes, even in the folder of a restore.
 CHUNK = 1 << 20
-# A twentieth of the disk's space and inodes is left for new mail, up to these limits.
-RESERVE_SHARE, RESERVE_BYTES, RESERVE_INODES = 20, 10 << 30, 500_000
+RESERVE_SHARE, RESERVE_INODES = 20, 500_000  # A twentieth of the inodes is left for new mail, up to this limit.
 
 
 def printable(path: str) -> str:
@@ -148,9 +148,9 @@ class LinkTree:
                 self._manifest.problems.append(problem)
 
     def _need_room(self, size: int = 0) -> None:
-        disk = os.fstatvfs(self._folder)
-        if disk.f_bavail * disk.f_frsize - size < min(disk.f_blocks * disk.f_frsize // RESERVE_SHARE, RESERVE_BYTES):
+        if size > spare_bytes(Path(self.mount)):
             raise OSError(errno.ENOSPC, "too little space would be left for new mail")
+        disk = os.fstatvfs(self._folder)
         if disk.f_favail < min(disk.f_files // RESERVE_SHARE, RESERVE_INODES):
             raise OSError(errno.ENOSPC, "too few inodes would be left for new mail")
 

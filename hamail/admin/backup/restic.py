@@ -109,7 +109,7 @@ def explain(address: str, outcome: Outcome) -> RepositoryError:
 
 
 @contextmanager
-def _memory_file(text: str) -> Iterator[str]:
+def memory_file(text: str) -> Iterator[str]:
     """Yield the path of a file that stays in memory, so that a kill cannot leave a key behind."""
     with os.fdopen(os.memfd_create("hamail"), "w") as file:
         os.fchmod(file.fileno(), 0o600)
@@ -121,7 +121,7 @@ def _connection_options(secret: Mapping[str, str], files: ExitStack) -> list[str
     """Return restic's options for a private CA or for SFTP, so that the secret alone is enough to connect."""
     address = secret["RESTIC_REPOSITORY"]
     if not address.startswith("sftp:"):
-        return ["--cacert", files.enter_context(_memory_file(secret["HAMAIL_CA"]))] if secret.get("HAMAIL_CA") else []
+        return ["--cacert", files.enter_context(memory_file(secret["HAMAIL_CA"]))] if secret.get("HAMAIL_CA") else []
     words = ["ssh", "-oBatchMode=yes", "-oConnectTimeout=30", "-oServerAliveInterval=30"]
     if address.startswith("sftp://"):
         login = urlsplit(address).netloc
@@ -130,10 +130,10 @@ def _connection_options(secret: Mapping[str, str], files: ExitStack) -> list[str
     else:
         login = address.split(":")[1]
     if key := secret.get("HAMAIL_SSH_KEY"):
-        words += ["-F/dev/null", "-oIdentitiesOnly=yes", "-i", files.enter_context(_memory_file(key))]
+        words += ["-F/dev/null", "-oIdentitiesOnly=yes", "-i", files.enter_context(memory_file(key))]
     if hosts := secret.get("HAMAIL_SSH_HOSTS"):
         words += ["-oStrictHostKeyChecking=yes", "-oUpdateHostKeys=no"]
-        words += [f"-oUserKnownHostsFile={files.enter_context(_memory_file(hosts))}"]
+        words += [f"-oUserKnownHostsFile={files.enter_context(memory_file(hosts))}"]
     return ["-o", "sftp.command=" + shlex.join([*words, "-s", "--", re.sub(r"[][]", "", login), "sftp"])]
 
 

@@ -1,12 +1,12 @@
 """Proves that a backup can be restored, by reading some users' mail from it through Dovecot."""
 
-import hashlib
 import random
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from hamail.admin.backup import databases
 from hamail.admin.backup.mail_reader import Mail, Mailbox
 from hamail.admin.backup.mailboxes import describe_users, live_secrets, mail_places
 from hamail.admin.backup.manifest import CONFIGURATION, DUMPS, FOLDER, Manifest
@@ -153,13 +153,9 @@ class RestoreTest:
         for dump in manifest.dumps:
             path = Path(manifest.mounts[0], FOLDER, DUMPS, dump.file)
             sizes = self._repository.files(self._backup, [path]).values()
-            if not sizes:
-                raise SetupError(f"the backup lacks the dump of {dump.resource}")
             with scratch_folder(self._store.mounts, space_for(sizes)) as root:
                 self._fetch([path], sum(sizes), root)
-                with (root / path.relative_to("/")).open("rb") as file:
-                    if hashlib.file_digest(file, "sha256").hexdigest() != dump.sha256:
-                        raise SetupError(f"the dump of {dump.resource} in the backup is cut off or damaged")
+                databases.verify(dump, root / path.parent.relative_to("/"))
 
     def _check_user(self, manifest: Manifest, subject: Subject) -> None:
         live = subject.live

@@ -11,6 +11,7 @@ from typing import TypeAlias
 from urllib.parse import quote, urlsplit
 
 from hamail.admin.backup.repository import read_secret
+from hamail.admin.backup.restic import memory_file
 from hamail.services.backup import checks
 from hamail.system import programs
 from hamail.system.disk import RealDisk, write_atomically
@@ -110,9 +111,8 @@ def new_ssh_key() -> str:
 
 def authorized_line(key: str) -> str:
     """Return the line for authorized_keys that lets this private key use SFTP and nothing else."""
-    with tempfile.NamedTemporaryFile("w", dir="/run") as file:
-        print(key, file=file, flush=True)
-        done = programs.run(["ssh-keygen", "-y", "-P", "", "-f", file.name], SSH_S)
+    with memory_file(key) as file:
+        done = programs.run(["ssh-keygen", "-y", "-P", "", "-f", file], SSH_S)
     if done.code:
         raise SetupError("the SSH key must be a private key without a passphrase")
     return f'restrict,command="internal-sftp" {" ".join(done.stdout.split()[:2])} hamail-backup'
