@@ -28,14 +28,22 @@ class Reading(Struct, kw_only=True):
 
 
 def describe_users(store: Store, manifest: Manifest) -> None:
-    """Add the users who have a mailbox to the manifest. Mail that the backup would lack is noted as a problem."""
+    """Add the users who have a mailbox to the manifest. Mail that the backup would lack is noted there.
+
+    A mailbox that is wholly outside the storage, such as an administrator's, is only a warning if others are saved.
+    """
     for file in store.configs("dovecot"):
         try:
             manifest.users |= _users_of(Dovecot(file), store)
         except ProgramError as error:
             manifest.problems.append(f"Dovecot cannot list its users: {error}")
-    outside = sorted({path for user in manifest.users.values() for path in _mail_outside(manifest, user)})
-    if outside:
+    lacking = {name: paths for name, user in manifest.users.items() if (paths := list(_mail_outside(manifest, user)))}
+    elsewhere = [name for name in lacking if not any(map(manifest.in_tree, mail_places(manifest.users[name])))]
+    if len(elsewhere) < len(manifest.users):
+        for name in elsewhere:
+            del manifest.users[name]
+            manifest.outside[name] = lacking.pop(name)[0]
+    if outside := sorted({path for paths in lacking.values() for path in paths}):
         more = f" and {len(outside) - 1} more places" if outside[1:] else ""
         manifest.problems.append(
             f"the mail in {outside[0]}{more} is neither on the storage nor in the backup; "

@@ -55,6 +55,7 @@ class Manifest(Struct, kw_only=True):
     packages: list[str] = []  # The Debian packages of the mail services.
     restless: list[str] = []  # The users whose mail changed without a pause, so that their copy may lack a mail.
     omitted: list[str] = []  # The paths that the tree lacks, because they are too deep or on another file system.
+    outside: dict[str, str] = {}  # The users who have no mail on the storage and are left out, and where theirs is.
     problems: list[str] = []  # The parts that have failed. A backup with problems is not good.
 
     def in_tree(self, path: str | Path) -> Path | None:

@@ -61,6 +61,11 @@ def warnings_of(manifest: Manifest) -> list[str]:
     return [
         *(f"The mail of {user} changed without a pause, so its copy may lack a mail." for user in manifest.restless),
         *(
+            f"The mail of {user} in {path} is not backed up, because it is not on the storage. "
+            "Move it with hamailctl storage adopt, or add it to the backup's parameter also."
+            for user, path in manifest.outside.items()
+        ),
+        *(
             f"{path!r} was left out, because it is nested too deeply or is another file system."
             for path in manifest.omitted
         ),

@@ -57,9 +57,13 @@ def system_users():
     (WORK / "ann/Maildir").symlink_to(MOUNT / "home/ann")
     os.lchown(WORK / "ann/Maildir", UID, UID)
     results = [read_back(room), read_back(room, [str(WORK / "bob")])]
+    assert len(run.warnings_of(run.take_snapshot(room.store, [], quiet))) == 1
+    (WORK / "ann/Maildir").rename(WORK / "link")
+    assert run.take_snapshot(room.store, [], quiet).problems, "no mailbox at all would be saved"
+    (WORK / "link").rename(WORK / "ann/Maildir")
     shutil.rmtree(WORK / "bob")
     return [*results, read_back(room)]
 
 
-def test_links_to_the_storage_are_followed_and_mail_outside_it_is_a_problem():
-    assert inside(system_users) == [[["ann", "bob"], 1, 2, 1], [["ann", "bob"], 0, 3, 0], [["ann"], 0, 2, 0]]
+def test_links_to_the_storage_are_followed_and_mail_outside_it_is_a_warning():
+    assert inside(system_users) == [[["ann"], 0, 2, 0], [["ann", "bob"], 0, 3, 0], [["ann"], 0, 2, 0]]
