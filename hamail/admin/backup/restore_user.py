@@ -73,7 +73,7 @@ class Restore:
 
     def _select(self, mails: list[Mail], request: Request) -> set[Mail]:
         if request.search:
-            mails = list(self.old.guids(*request.search))
+            mails = list(self.old.guids("(", *request.search, ")"))  # Otherwise an OR would match every mail.
             if self.old.error and not mails:
                 raise SetupError(f"the search cannot be used: {self.old.error}", "See: man doveadm-search-query")
         if request.folder:
@@ -185,19 +185,21 @@ class Restore:
         """Import what was missing and still is, check that it has arrived, and return the number of mails."""
         self._missing &= self._compare()[0]
         self.check_room()
-        done = 0
-        try:
-            for batch in self._batches():
-                self.live.progress(f"Restoring mail: {done:,} of {len(self._missing):,}")
+        done, cause = 0, ""
+        for batch in self._batches():
+            self.live.progress(f"Restoring mail: {done:,} of {len(self._missing):,}")
+            try:
                 self._import(batch)
-                done += len(batch)
+            except (HamailError, OSError) as error:  # One folder must not keep the others from coming back.
+                cause = cause or str(error)
+            done += len(batch)
+        try:
             absent = self._missing & self._compare()[0]
         except SetupError as error:  # Some mails may have been added, so this is more than a refusal.
             raise HamailError(error.reason, AGAIN) from error
         if absent:
-            raise HamailError(
-                f"{len(absent)} of {done} restored mails have not arrived, or were deleted at once", AGAIN
-            )
+            why = f": {cause}" if cause else ", or were deleted at once"
+            raise HamailError(f"{len(absent)} of {done} mails have not arrived{why}", AGAIN)
         return done
 
     def _batches(self) -> Iterator[list[Mail]]:

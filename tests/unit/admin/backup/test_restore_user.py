@@ -338,3 +338,21 @@ def privacy():
 
 def test_the_unpacked_mail_is_private_leads_nowhere_else_and_is_removed():
     inside(privacy)
+
+
+def awkward_requests():
+    room = Room("maildir", users=("ann",))
+    save_home(room, "ann")
+    for folder, token in (("L" * 240, "long"), ("M", "one"), ("M", "two"), ("N", "three")):
+        save(room, folder, token)
+    back_up(room)
+    expunge(room, "*")
+    assert restore(room, search=["subject", "one", "OR", "subject", "two"]) == 2
+    with pytest.raises(HamailError) as failed:  # The first folder's name becomes too long for Maildir.
+        restore(room)
+    assert not isinstance(failed.value, SetupError)
+    assert room.tokens("ann") == ["one", "three", "two"]
+
+
+def test_a_search_may_have_alternatives_and_a_failing_folder_does_not_hold_up_the_others():
+    inside(awkward_requests)
