@@ -13,11 +13,11 @@ from hamail.core.model.api_requests import ClearRequest, ScopedMaintenanceReques
 from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.core.model.resource_kinds import service_resources
 from hamail.core.resource_order import start_batches
-from hamail.core.state.placement_vetoes import maintenance_reason
+from hamail.core.state.placement_vetoes import maintenance_reason, placement_preferences
 from hamail.executor.runner.agents import AgentContext, Severity, action_environment, exit_reason, severity
 from hamail.registry import JOB_AGENTS
 from hamail.system import programs
-from hamail.system.errors import SetupError
+from hamail.system.errors import HamailError, SetupError
 
 REASON = "a restore is unfinished; to complete it: hamailctl restore --all"
 MAIL_SERVERS = ("hamail:postfix", "hamail:dovecot")
@@ -32,12 +32,15 @@ class GroupServices:
         maintenance = self._client.state().group(self._group).maintenance
         return maintenance is not None and maintenance.reason == REASON
 
-    def stop(self) -> None:
-        """Put the group into maintenance, unless an administrator has done so without a time limit, and stop them."""
+    def _hold(self) -> None:
+        """Put the group into maintenance, unless an administrator has done so without a time limit."""
         maintenance = self._client.state().group(self._group).maintenance
         if maintenance is None or maintenance.until_ms:
             self._client.send_order(ScopedMaintenanceRequest(on=True, group=self._group, reason=REASON))
             self._wait(self.are_held_by_restore, "is not in maintenance")
+
+    def stop(self) -> None:
+        self._hold()
         # Postfix goes first, because it would defer the mail that it cannot hand to Dovecot.
         for one in sorted(reversed(self._services()), key=lambda one: one.agent != "hamail:postfix"):
             self._run(one, "stop")
@@ -49,12 +52,27 @@ class GroupServices:
                 self._run(one, "start")
 
     def start(self) -> None:
-        """End the maintenance, so that hamail starts them. In an administrator's own maintenance, start them here."""
-        self.end_maintenance()
-        if maintenance_reason(self._client.state(), self._group):
-            for one in self._services():
-                self._run(one, "start")
+        """End the maintenance, so that hamail starts them. If it would not, or might move the group, start them here.
+
+        If no restarts are allowed, a stopped service moves the group. With failback, so can forgetting the failures.
+        """
+        spec = self._client.state().spec
+        could_move = not spec.groups[self._group].restarts or placement_preferences(spec, self._group).failback
+        if not could_move and self.are_held_by_restore():
+            self._forget_failures()
+            self._end_maintenance()
+        if not maintenance_reason(self._client.state(), self._group):
+            self._wait_until_up()
+            self._forget_failures()
             return
+        for one in self._services():
+            self._run(one, "start")
+        if self.are_held_by_restore():
+            if not self._client.state().maintenance.on:  # No monitors run while the whole cluster is in maintenance.
+                self._wait_until_up()
+            self._end_maintenance()
+
+    def _wait_until_up(self) -> None:
         needed = [one for one in self._services() if one.critical]
 
         def are_up() -> bool:
@@ -63,16 +81,21 @@ class GroupServices:
             return listed and all(self._run(one, "monitor") for one in needed)
 
         self._wait(are_up, "has not started all its services")
+
+    def _end_maintenance(self) -> None:
+        self._client.send_order(ScopedMaintenanceRequest(on=False, group=self._group))
+        self._wait(lambda: not self.are_held_by_restore(), "is still in maintenance")
+
+    def mount_storage(self, node: str) -> None:
+        """Have hamail start the group, and stop its services at once, because the storage is only half restored."""
         self._forget_failures()
-
-    def end_maintenance(self) -> None:
-        if self.are_held_by_restore():
-            self._forget_failures()
-            self._client.send_order(ScopedMaintenanceRequest(on=False, group=self._group))
-            self._wait(lambda: not self.are_held_by_restore(), "is still in maintenance")
-
-    def wait_until_active(self) -> None:
+        self._end_maintenance()
         self._wait(lambda: self._client.state().group(self._group).phase == "active", "has not started")
+        self._hold()
+        if (owner := self._client.state().group(self._group).owner) != node:
+            reason = f"{self._group} has started on {owner}, and SERVES HALF-RESTORED MAIL there"
+            raise HamailError(reason, f"Run this command on {owner} now")
+        self.stop()
 
     def _forget_failures(self) -> None:
         """hamail counts a stopped service as a failure, and would move the group after too many."""
@@ -101,11 +124,11 @@ class GroupServices:
         return [one for one in ordered if one.agent not in JOB_AGENTS]  # Maintenance ends their runs.
 
     def _run(self, one: ResourceSpec, action: str) -> bool:
-        """Run an action of the resource's agent. A failed stop or start raises SetupError."""
+        """Run an action of the resource's agent. SetupError means a failed stop, or a critical one's failed start."""
         paths = (folder / one.agent.removeprefix("ocf:").replace(":", "/") for folder in self._node.agent_dirs)
         path = next(path for path in paths if path.exists())
         environment = action_environment(path, one, self._context, action, timeout_ms=WAIT_S * 1000, interval_ms=0)
         done = programs.run([path, action], WAIT_S, env=environment, cwd="/")
-        if severity(done.code) is not Severity.OK and action != "monitor":
+        if severity(done.code) is not Severity.OK and (action == "stop" or (action == "start" and one.critical)):
             raise SetupError(f"{one.name} did not {action}: {exit_reason(done.stderr) or done.last_line}")
         return severity(done.code) is Severity.OK

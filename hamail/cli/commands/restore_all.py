@@ -8,15 +8,17 @@ from pathlib import Path
 import click
 from msgspec import Struct
 
-from hamail.admin.backup import databases
+from hamail.admin.backup import databases, sql_scripts
 from hamail.admin.backup import restore_all as steps
 from hamail.admin.backup.group_services import GroupServices
 from hamail.admin.backup.manifest import Manifest
-from hamail.admin.backup.repository import ID_CHARACTERS, Backup, Repository, RepositoryError
+from hamail.admin.backup.repository import ID_CHARACTERS, Backup, RepositoryError
 from hamail.admin.backup.restore_all import Journal, Restore, RoomGuard
+from hamail.admin.backup.run import warnings_of
 from hamail.admin.backup.store import Progress, Store
 from hamail.admin.setup.migration.joining_server import load_mail_folders
 from hamail.admin.setup.node_provisioning import ETC
+from hamail.admin.sync.peers import own_name
 from hamail.cli.app import App, ExitCode, stack_decorators
 from hamail.cli.backup_options import choose_group, choose_resource, open_repository, working_on_store
 from hamail.cli.restore_audit import audited
@@ -84,8 +86,7 @@ def _mount_after_power_cut(app: App, group: str, yes: bool) -> None:
     services = GroupServices(app.client, group)
     if services.are_held_by_restore() and app.client.state().group(group).phase != "active":
         app.confirm(f"A restore of {group} is unfinished. Start {group} to reach its storage, and continue?", yes)
-        services.end_maintenance()
-        services.wait_until_active()
+        services.mount_storage(own_name())
 
 
 def confirm_plan(app: App, options: Options, backup: Backup, plan: list[str], warnings: list[str], ask: str) -> None:
@@ -106,7 +107,7 @@ def describe_backup(backup: Backup, manifest: Manifest) -> str:
 
 
 def warnings_about(backup: Backup, manifest: Manifest) -> list[str]:
-    found = [CLIENTS_WARNING]
+    found = [CLIENTS_WARNING, *warnings_of(manifest)]
     found += [] if backup.good else [f"This backup is incomplete: {'; '.join(manifest.problems) or 'it lacks files'}"]
     if any(space["mail_driver"] == "mbox" for user in manifest.users.values() for space in user.namespaces):
         found.append("The UIDs of mbox folders cannot be raised. Their users should clear their mail programs' caches.")
@@ -117,29 +118,36 @@ class PairRestore:
     def __init__(self, app: App, options: Options, store: Store, progress: Progress) -> None:
         self.app, self.options, self.store, self.progress = app, options, store, progress
         self.services, self.guard = GroupServices(app.client, store.group.name), RoomGuard(progress)
-        earlier = steps.read_journal(store.mounts[0])
-        self.resumed = earlier is not None and not options.name and options.at_ms is None
-        resource = earlier.repository if earlier and self.resumed else choose_resource(store.group, options.resource)[0]
-        self.repository = open_repository(resource, self.guard)
-        if not (earlier and self.resumed):
+        self.earlier = earlier = steps.read_journal(store.mounts[0])
+        if earlier and not options.name and options.at_ms is None and options.resource in ("", earlier.repository):
+            self.repository, journal = open_repository(earlier.repository, self.guard), earlier
+        else:
+            resource = choose_resource(store.group, options.resource)[0]
+            self.repository = open_repository(resource, self.guard)
             backup = self.repository.choose(store.cluster, store.group.name, options.at_ms, options.name)
-            self.resumed = earlier is not None and earlier.backup.id == backup.id
-            earlier = earlier if self.resumed else self._new_journal(self.repository, resource, backup)
-        assert earlier is not None
-        earlier.queue |= options.queue
-        self.restore = Restore(earlier)
-        self.dumps = [dump for dump in earlier.manifest.dumps if dump.place != "node"]
-        self.files = steps.FILES / earlier.stamp
-        self.warnings = warnings_about(earlier.backup, earlier.manifest)
+            journal = earlier if earlier and earlier.backup.id == backup.id else self._new_journal(resource, backup)
+        journal.queue |= options.queue
+        self.restore, self.resumed = Restore(journal), journal is earlier
+        self.dumps = [dump for dump in journal.manifest.dumps if dump.place != "node"]
+        self.files = steps.FILES / journal.stamp
+        self.warnings = warnings_about(journal.backup, journal.manifest)
 
-    def _new_journal(self, repository: Repository, resource: str, backup: Backup) -> Journal:
-        store, manifest = self.store, repository.manifest(backup)
+    def _new_journal(self, resource: str, backup: Backup) -> Journal:
+        store, manifest = self.store, self.repository.manifest(backup)
+        if store.configs("dovecot") and not manifest.users and not self.options.name:
+            hint = "If it was made after the loss, choose an older one with --at TIME. Otherwise, name it with --backup"
+            raise SetupError(f"backup {backup.id[:ID_CHARACTERS]} has no mailboxes", hint)
         if manifest.mounts != list(map(str, store.mounts)):
             now = ", ".join(map(str, store.mounts))
             raise SetupError(f"the backup is of {', '.join(manifest.mounts)}, but the group's storage is now {now}")
         settings = (read_main(programs.output, folder, "queue_directory") for folder in store.configs("postfix"))
         queues = [Path(one["queue_directory"]).resolve() for one in settings]
         untouched = [*steps.queue_folders([*queues, *map(Path, manifest.queues)]), *databases.live_folders(store)]
+        # A stopped database has no process that shows its folder, and an unfinished restore may have stopped it.
+        if self.earlier:
+            untouched += map(Path, self.earlier.untouched)
+        else:
+            untouched += (sql_scripts.server(d.kind, d.parameters).folder for d in manifest.dumps if d.place != "node")
         return Journal(
             backup=backup,
             manifest=manifest,
@@ -160,7 +168,7 @@ class PairRestore:
         restore = self.restore
         restore.make_folders()
         if not self.resumed:
-            self._keep_databases(strictly=not self.options.overwrite)
+            self._keep_databases(strictly=not (self.options.overwrite or self.earlier))
             steps.unpack_files(self.repository, self.guard, restore.journal, everything=False)
         unpacked = restore.journal.unpacked or (has_room and self._unpack_while_mail_runs())
         if not unpacked and not restore.journal.discarded:
@@ -244,6 +252,7 @@ class PairRestore:
                 restore.discard()
             restore.unpack(self.repository, self.guard)
             restore.save(unpacked=True)
+            self.services.stop()  # Someone may have ended the maintenance during the long outage.
         self.progress("Putting the mail in place")
         restore.swap(link.target for link in load_mail_folders(ETC).links.values())
         if restore.journal.queue:
