@@ -117,12 +117,12 @@ def memory_file(text: str) -> Iterator[str]:
         yield f"/proc/{os.getpid()}/fd/{file.fileno()}"
 
 
-def _connection_options(secret: Mapping[str, str], files: ExitStack) -> list[str]:
+def _connection_options(secret: Mapping[str, str], files: ExitStack, ssh_log: str) -> list[str]:
     """Return restic's options for a private CA or for SFTP, so that the secret alone is enough to connect."""
     address = secret["RESTIC_REPOSITORY"]
     if not address.startswith("sftp:"):
         return ["--cacert", files.enter_context(memory_file(secret["HAMAIL_CA"]))] if secret.get("HAMAIL_CA") else []
-    words = ["ssh", "-oBatchMode=yes", "-oConnectTimeout=30", "-oServerAliveInterval=30"]
+    words = ["ssh", "-oBatchMode=yes", "-oConnectTimeout=30", "-oServerAliveInterval=30", "-E", ssh_log]
     if address.startswith("sftp://"):
         login = urlsplit(address).netloc
         if port := re.search(r":(\d+)$", login):
@@ -142,9 +142,10 @@ def run(
 ) -> Outcome:
     """Run restic until it ends, or has done no work for `patience_s`. No process is left, even after Ctrl-C."""
     with ExitStack() as files:
+        ssh_log = files.enter_context(memory_file(""))  # restic may end before it has passed on why ssh has failed.
         try:
             child = subprocess.Popen(
-                ["restic", *_connection_options(environment, files), *words],
+                ["restic", *_connection_options(environment, files, ssh_log), *words],
                 env={name: value for name, value in environment.items() if not name.startswith("HAMAIL_")},
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
@@ -157,7 +158,8 @@ def run(
         assert child.stdout and child.stderr
         with child.stdout, child.stderr:
             try:
-                return _follow(child, child.stdout.fileno(), child.stderr.fileno(), patience_s, step, progress)
+                outcome = _follow(child, child.stdout.fileno(), child.stderr.fileno(), patience_s, step, progress)
+                return outcome._replace(errors=Path(ssh_log).read_text(errors="replace").lstrip() + outcome.errors)
             finally:
                 for number in (signal.SIGINT, signal.SIGKILL):
                     with suppress(ProcessLookupError, subprocess.TimeoutExpired, KeyboardInterrupt):

@@ -145,6 +145,12 @@ def sftp() -> None:
         "ListenAddress=127.0.0.1",
     )
     serve(2222, "/usr/sbin/sshd", "-Df/dev/null", "-p2222", "-h/run/host", *(f"-o{option}" for option in options))
+    # restic sometimes loses what ssh prints. Here it always does.
+    quiet_ssh = Path("/run/quiet-ssh")
+    shutil.copy("/usr/bin/ssh", "/mnt/work/ssh")
+    quiet_ssh.write_text('#!/bin/sh\nexec /mnt/work/ssh "$@" 2>/dev/null\n')
+    quiet_ssh.chmod(0o755)
+    sh("mount", "--bind", quiet_ssh, "/usr/bin/ssh")
     (line,) = setup(address, code=REFUSED)["reasons"]
     Path("/run/keys").write_text(f"{line}\n{Path('/run/own.pub').read_text()}")
     assert setup(address)["created"]
