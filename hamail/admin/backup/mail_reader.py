@@ -72,14 +72,14 @@ class Mailbox:
     def guids(self, *query: str) -> dict[Mail, bytes]:
         """List the mails that match a search, with their GUIDs. If `error` is set afterwards, some may be missing."""
         for _ in range(TRIES):
-            found = dict(self._fetch("guid", "all", *query))
+            found = dict(self._fetch("guid", *query))
             if not self.error:
                 break
         return found
 
     def read(self, *query: str) -> None:
         """Read the mails that match a search to their ends, and add them to `contents`."""
-        for mail, text in self._fetch("text", "all", *query):
+        for mail, text in self._fetch("text", *query):
             head, gap, body = text.replace(b"\r\n", b"\n").partition(b"\n\n")
             plain = _BOOKKEEPING.sub(b"", head + gap) + body
             self.contents[mail] = Content(hashlib.sha256(plain.rstrip(b"\n")).digest()[:16], len(text))
@@ -94,7 +94,11 @@ class Mailbox:
         return {**programs.CLEAN_ENVIRONMENT, **self.environment}
 
     def _fetch(self, what: str, *query: str) -> Iterator[tuple[Mail, bytes]]:
-        words = self._words("fetch", _FIELDS.format(what), *query)
+        # A mail in a virtual folder is reported under the name of its real folder, so only the query can leave it out.
+        # That makes doveadm open every folder, which is needless if the query names one.
+        skipped = () if query[:1] == ("mailbox",) else self.user.ignored
+        others = [word for prefix in skipped for word in ("not", "mailbox", f"{prefix}*")]
+        words = self._words("fetch", _FIELDS.format(what), "all", *others, *query)
         separator = self.user.namespaces[0]["separator"]
         with tempfile.TemporaryFile("w+", errors="replace", dir="/run") as log:
             options = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": log}

@@ -234,6 +234,22 @@ def namespaces():
         assert room.tokens("ann", "mailbox", f"INBOX.Restored %.{folder}") == [token]
 
 
+def twins_and_a_virtual_folder():
+    (WORK / "virtual/All").mkdir(parents=True)
+    (WORK / "virtual/All/dovecot-virtual").write_text("*\n  all\n")
+    room = Room("maildir", extra=NAMESPACES_2_4 if is_2_4() else NAMESPACES_2_3)
+    save_home(room, "ann")
+    save(room, "INBOX", "twin")
+    save(room, "INBOX.Work", "twin")
+    back_up(room)
+    expunge(room, "INBOX.Work")
+    assert [restore(room), restore(room)] == [1, 0]
+
+
+def test_a_mail_in_a_virtual_folder_does_not_stand_for_a_deleted_copy_of_it():
+    inside(twins_and_a_virtual_folder)
+
+
 def test_prefixes_are_kept_and_only_the_users_own_namespaces_count():
     inside(namespaces)
 
