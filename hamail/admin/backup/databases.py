@@ -3,13 +3,12 @@
 import hashlib
 import os
 import re
-import shutil
 from contextlib import suppress
 from pathlib import Path
 
 from hamail.admin.backup import sql_scripts
 from hamail.admin.backup.manifest import DUMPS, FOLDER, Dump, Manifest
-from hamail.admin.backup.store import Progress, Store
+from hamail.admin.backup.store import Progress, Store, spare_bytes
 from hamail.admin.setup.databases import Database, all_running_databases, database_from_resource
 from hamail.admin.sync.server import LISTS
 from hamail.core.wording.render import format_bytes
@@ -17,15 +16,8 @@ from hamail.system import processes, safe_walk
 from hamail.system.errors import HamailError, SetupError
 from hamail.system.programs import read_head
 
-RESERVE_BYTES_MAX = 1 << 30
 DRIVERS = {"postgresql": "pgsql", "mariadb": "mysql"}  # The names that Postfix and Dovecot use for them.
 SERVER_PROGRAMS = ("postgres", "mariadbd", "mysqld")
-
-
-def spare_bytes(folder: Path) -> int:
-    """Return how much may be written to a disk. A twentieth of it, or at most 1 GiB, is left for arriving mail."""
-    usage = shutil.disk_usage(folder)
-    return usage.free - min(usage.total // 20, RESERVE_BYTES_MAX)
 
 
 def live_folders(store: Store) -> list[Path]:

@@ -19,9 +19,8 @@ from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from hamail.admin.backup.databases import spare_bytes
 from hamail.admin.backup.manifest import FOLDER, TREE, Manifest
-from hamail.admin.backup.store import Progress
+from hamail.admin.backup.store import Progress, spare_bytes
 from hamail.services.dovecot.stale_locks import DOVECOT_LOCK, HEAD_BYTES, LOCK_SUFFIXES
 from hamail.system import safe_walk
 from hamail.system.errors import SetupError

@@ -17,7 +17,7 @@ from msgspec import Struct
 from hamail.admin.backup import databases
 from hamail.admin.backup.manifest import CONFIGURATION, DUMPS, FOLDER, TREE, Dump, Manifest
 from hamail.admin.backup.repository import Backup, Repository, RepositoryError
-from hamail.admin.backup.store import Progress
+from hamail.admin.backup.store import Progress, spare_bytes
 from hamail.core.wording.render import format_bytes
 from hamail.services.backup.settings import make_private_folder
 from hamail.services.filesystem import restore_detection
@@ -70,7 +70,7 @@ def sync(path: Path) -> None:
 def require_room(folders: Sequence[Path], size: int, files: int, reclaimed: int = 0) -> None:
     """`reclaimed` is the number of bytes that will be freed first."""
     needed, where = size + files * OVERHEAD_BYTES, " and ".join(map(str, folders))
-    if needed > (free := max(0, sum(map(databases.spare_bytes, folders)) + reclaimed)):
+    if needed > (free := max(0, sum(map(spare_bytes, folders)) + reclaimed)):
         reason = f"the backup needs {format_bytes(needed)}, and {where} has room for {format_bytes(free)}"
         raise RepositoryError("full", reason)
 
@@ -98,7 +98,7 @@ class RoomGuard:
     def __call__(self, step: str) -> None:
         if self._folder:
             room = os.statvfs(self._folder)
-            if databases.spare_bytes(self._folder) < 0 or room.f_favail < min(INODES_LEFT, room.f_files // 20):
+            if spare_bytes(self._folder) < 0 or room.f_favail < min(INODES_LEFT, room.f_files // 20):
                 raise RepositoryError("full", f"there is no room to unpack the backup in {self._folder}")
         self._progress(step)
 

@@ -2,6 +2,7 @@
 
 import fcntl
 import os
+import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -20,6 +21,7 @@ from hamail.system.mounts import device_number, mounted_at
 from hamail.system.trusted_files import trusted_path
 
 RUN = Path("/run/hamail-backup")
+RESERVE_BYTES_MAX = 1 << 30
 
 Progress: TypeAlias = Callable[[str], None]  # It receives a short description of the current step, and is called often.
 
@@ -62,6 +64,12 @@ class Store:
                 progress("Waiting for another backup or restore")
                 fcntl.flock(lock, fcntl.LOCK_EX)
             yield
+
+
+def spare_bytes(folder: Path) -> int:
+    """Return how much may be written to a disk. A twentieth of it, or at most 1 GiB, is left for arriving mail."""
+    usage = shutil.disk_usage(folder)
+    return usage.free - min(usage.total // 20, RESERVE_BYTES_MAX)
 
 
 def _mount_points(group: GroupSpec) -> dict[Path, str]:

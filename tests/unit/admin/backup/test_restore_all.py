@@ -97,7 +97,7 @@ def test_discarding_spares_the_queue_databases_and_folders(tmp_path: Path) -> No
 
 def test_unpacking_ends_before_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     guard = RoomGuard(lambda _: None)
-    monkeypatch.setattr(databases, "spare_bytes", lambda _: -1)
+    monkeypatch.setattr(restore_all, "spare_bytes", lambda _: -1)
     with pytest.raises(RepositoryError) as raised:
         guard.unpack(SimpleNamespace(restore=lambda *_: guard("step")), None, [], tmp_path / "target")
     assert raised.value.kind == "full" and not (tmp_path / "target").exists()
