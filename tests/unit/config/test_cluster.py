@@ -136,7 +136,7 @@ REFUSED = {
     "odd name of a node": ([("[nodes.n2]", "[nodes.N_2]")], "nodes.N_2", ("'N_2'",)),
     "long name": ([("[nodes.n2]", f"[nodes.{'n' * 33}]")], f"nodes.{'n' * 33}", ("32",)),
     "odd name of a group": ([(GROUP, '[groups."a b"]\n')], "groups.a b", ("'a b'",)),
-    "odd name of a resource": (
+    "odd resource name": (
         [("[groups.mail.resources.vip]", "[groups.mail.resources.Vip]")],
         "groups.mail.resources.Vip",
         ("'Vip'",),

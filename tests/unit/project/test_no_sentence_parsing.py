@@ -33,7 +33,7 @@ ALLOWED = {
     # A fixed marker that other versions of hamail write and read. It must never be reworded.
     "n.maintenance.reason == dissolve_command(n.name)",
     # These are restic's words.
-    "'not found in snapshot' in error.reason",
+    "'not found in snapshot' in error.reason",  # not wording: restic prints this
     # This is a DNS record, and not one of hamail's sentences.
     "record.split(';')",
     # These are the words of the TOML parser and of a chat service.
