@@ -7,6 +7,9 @@ from typing import Any
 from hamail.core.model.log_commands import RECORDED_NAMES
 
 RELEASED_NAMES = RECORDED_NAMES | {
+    # The status has two classes called Limit. The one that it had first keeps the name.
+    "hamail.cli.views.status_details.Limit": "Limit",
+    "hamail.core.model.thresholds.Limit": "ThresholdLimit",
     "CleanUpResult": "Cleaned",
     "ConfigCheckRequest": "ConfigAsk",
     "ConfigCheckResponse": "ConfigTold",
@@ -78,4 +81,4 @@ def renamed(schema: Any, names: dict[str, str]) -> Any:
     def swap(found: re.Match[str]) -> str:
         return found[1] + names.get(found[2], found[2])
 
-    return json.loads(re.sub(r'("title": "|"#/\$defs/)(\w+)(?=")', swap, json.dumps(schema)))
+    return json.loads(re.sub(r'("title": "|"#/\$defs/)([\w.]+)(?=")', swap, json.dumps(schema)))
