@@ -22,6 +22,7 @@ def test_upgrade_of_the_active_node(world: World) -> None:
     package = make_later(node)
     node.run("systemctl stop hamail-mailtest.socket")  # 0.1.0 does not have it
     hamaild, executor = (world.main_pid(active, unit) for unit in ("hamaild", "hamail-executor"))
+    world.keep_smtp_servers_running()
     with world.probing("package-upgrade") as probe:
         done = node.run(f"{QUICK} -i {package}", timeout_s=DPKG_S)
         time.sleep(WATCHED_S)
@@ -52,6 +53,7 @@ def test_removal_leaves_the_services_alone(world: World) -> None:
     assert refused.returncode and "hamailctl maintenance on" in refused.stderr
     assert world.holds(active) and world.status(active)["quorum"]
     world.ctl(active, "maintenance on --reason removal")
+    world.keep_smtp_servers_running()
     with world.probing("package-removal") as probe:
         done = node.run(f"{QUICK} -r hamail", timeout_s=DPKG_S)
         time.sleep(WATCHED_S)

@@ -107,6 +107,7 @@ def upgrade_unnoticed(world: ReleasedWorld, release: Release) -> int:
         return {view["name"]: view["version"] for view in world.ask("status")["nodes"]}
 
     assert seen_versions() == versions
+    world.keep_smtp_servers_running()
     with world.probing(f"upgrade-from-{release}") as probe:
         for node in (WITNESS, other(active), active):
             assert world.edition() == release.edition

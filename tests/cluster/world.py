@@ -2,10 +2,11 @@
 
 import json
 import re
+import smtplib
 import subprocess
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,7 @@ from hamail.monitoring.status_summary import Summary, summarize
 from tests.cluster import timed
 from tests.cluster.ask import SOCKET, NoAnswer, ask
 from tests.cluster.reasons import find
-from tests.lab import instruments, mail
+from tests.lab import instruments, kernel, mail
 from tests.lab.cluster import MAIL_NODES, NODES, WITNESS
 from tests.lab.evidence import Evidence
 from tests.lab.lab import Lab, LabError
@@ -33,6 +34,7 @@ DETECTION = "1s"
 BUILD = Path(__file__).resolve().parents[2] / "build"
 MAIL_RATE = 2.0
 POLL_S = 0.02
+SMTP_SERVERS = 40
 HEALTHY_S = 45.0
 RECOVERED_S = 45.0  # after a test, with all faults taken back
 DEVICES_S = 20.0
@@ -357,6 +359,18 @@ class World:
         with instruments.probe(self.lab, BUILD / f"cluster-probe-{name}.txt") as probe:
             assert probe.wait_until_up(("smtp", "imap"), HEALTHY_S), "clients are not served to begin with"
             yield probe
+
+    def keep_smtp_servers_running(self) -> None:
+        """Give Postfix enough smtpd processes that never retire, so that its greeting does not depend on the disk.
+
+        The probe wears out one smtpd a second. A new one may have to be read from the disk, which all labs share, and
+        that takes seconds while dpkg unpacks a package on any node.
+        """
+        for name in MAIL_NODES:
+            self.nodes[name].run("postconf max_use=1000000 smtpd_client_connection_count_limit=0")
+        with ExitStack() as clients, kernel.in_netns(instruments.netns(self.lab, "client")):
+            for _ in range(SMTP_SERVERS):
+                clients.enter_context(smtplib.SMTP(self.lab.addresses.vip, local_hostname="client", timeout=HEALTHY_S))
 
     def verdict(self) -> Verdict:
         """Stop the mail load and judge every message of it."""
