@@ -19,6 +19,10 @@ def copies(name: str, what: str, flags: str, expected: str = "S18") -> Variant:
     return Variant(name, what, flags, expected, model="copies.pml")
 
 
+def unfenced(name: str, what: str, flags: str, expected: str = "S18") -> Variant:
+    return Variant(name, what, flags, expected, "-DBFS", "copy_is_fence.pml")
+
+
 def voters(name: str, what: str, flags: str = "", expected: str = "S1") -> Variant:
     return Variant(name, what, flags, expected, model="nodes_lease.pml")
 
@@ -177,6 +181,16 @@ VARIANTS = (
     copies("no_mark", "a late report current overrides a newer entry old", "NO_MARK"),
     copies("no_epoch", "a report of an earlier owner is accepted", "NO_EPOCH"),
     copies("run_ignored", "a copy that was restarted is promoted", "RELAY RUN_IGNORED"),
+    unfenced("copy_is_fence", "the former owner keeps running; two resources; promotions fail halfway", "", "safe"),
+    unfenced("late_old_is_accepted", "the former owner's late report releases its writes", "LATE_OLD_IS_ACCEPTED"),
+    unfenced("tolerable_is_granted", "an old copy is granted the group without a fence", "TOLERABLE_IS_GRANTED"),
+    unfenced("one_current_copy", "only one of the successor's two copies is current", "ONE_CURRENT_COPY_IS_ENOUGH"),
+    unfenced("forced_without_fence", "an administrator's choice of an old copy needs no fence", "FORCED_WITHOUT_FENCE"),
+    unfenced("apply_before_cut", "a promotion applies before it stops confirming", "APPLY_BEFORE_CUT"),
+    unfenced("demoted_confirms_again", "a demoted successor confirms the old primary again", "DEMOTED_CONFIRMS_AGAIN"),
+    unfenced("stop_releases_writes", "a stop lets the waiting writes succeed", "STOP_RELEASES_WRITES"),
+    unfenced("timeout_releases_writes", "waiting writes succeed after a time", "TIMEOUT_RELEASES_WRITES"),
+    unfenced("halfway_goes_back", "the way back is taken although the disk was promoted", "HALFWAY_GOES_BACK"),
     voters("voters_change", "three changes of the voters under an owner that lags; machines are exchanged", "", "safe"),
     voters("no_wait_for_owner", "the next change does not wait for the owner", "BUG_NO_WAIT_FOR_OWNER"),
     voters("seen_at_once", "the owner confirms a change while its old lease runs", "BUG_SEEN_AT_ONCE"),
