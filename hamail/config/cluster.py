@@ -134,12 +134,13 @@ def _read_fence_device(name: DeviceName, section: TomlSection) -> FenceDeviceSpe
 
 def _read_group(name: GroupName, section: TomlSection) -> GroupSpec:
     restarts, window_ms = _read_restarts(section)
+    requires = RequiredProof(section.one_of("requires", tuple(RequiredProof), RequiredProof.FENCING))
     spec = GroupSpec(
         name=name,
         nodes=section.name_list("nodes", required=True),
         resources=tuple(_read_resource(r, s) for r, s in section.tables("resources", required=True)),
-        requires=RequiredProof(section.one_of("requires", tuple(RequiredProof), RequiredProof.FENCING)),
-        shared_storage=section.boolean("shared_storage", True),
+        requires=requires,
+        shared_storage=section.boolean("shared_storage", requires is not RequiredProof.COPIES),
         unsafe_reason=section.optional_text("unsafe_reason", free=True),
         restarts=restarts,
         restarts_window_ms=window_ms,
@@ -178,6 +179,7 @@ def _read_resource(name: ResourceName, section: TomlSection) -> ResourceSpec:
         critical=section.boolean("critical", agent not in registry.JOB_AGENTS),
         network_check=section.one_of("network_check", ("on", "off"), "on") == "on",
         replicated=group_settings.read_replication(section, agent) or UNSET,
+        stateless=section.boolean("stateless", False) or UNSET,
     )
     section.report_unknown_keys()
     return spec

@@ -38,6 +38,7 @@ from hamail.core.model.fence_kinds import (
     is_unknown_agent,
     unresolved_state_when_off,
 )
+from hamail.core.model.machine_facts import underlying_drbd_devices
 from hamail.ocf.parameters import PREFIX, BadParameter, Parameter, parse
 
 KIND_EXAMPLE = 'kind = "{}", "{}" or "{}"'.format(*KINDS)
@@ -110,7 +111,8 @@ def warnings(spec: ClusterSpec) -> tuple[str, ...]:
     for name, group in sorted(spec.groups.items()):
         if len(group.nodes) == 1:
             found.append(f"group {name} may run on {group.nodes[0]} only: it cannot fail over")
-        if not group.shared_storage and any(r.agent == FILESYSTEM for r in group.resources):
+        mounts = (r.name for r in group.resources if r.agent == FILESYSTEM)
+        if not group.shared_storage and not all(underlying_drbd_devices(group, mount) for mount in mounts):
             found.append(f"group {name} mounts a file system but has shared_storage = false: is that device local?")
         if group.shared_storage and group.requires == RequiredProof.FENCING:
             bare = [node for node in eligible_nodes(spec, group) if not spec.fence_devices_for(node)]

@@ -10,7 +10,7 @@ certain to end later if
 `setting_problems` refuses settings that break this rule, so a mistake in `derive` cannot reach a cluster.
 """
 
-from hamail.core.model.cluster_spec import Timings
+from hamail.core.model.cluster_spec import ClusterSpec, RequiredProof, Timings
 from hamail.core.model.reason import Reason, reason
 
 RATE_ERROR_PERCENT = 5
@@ -22,6 +22,10 @@ DETECTION_MS_MAX = 30_000
 WATCHDOG_S_MIN = 2
 WATCHDOG_S_MAX = 60
 LEASE_MS_MIN = 4000  # The shortest lease. It must outlast a restart of hamaild on a busy machine.
+# The length of a lease, in tenths of `detection`. A long lease costs nothing where a fence ends the wait for it. The
+# short one keeps a failover without a fence below three times `detection`. Its owner still bears a loss of the majority
+# for one and a half times `detection`, which is longer than a fence would wait.
+LONG_LEASE_TENTHS, SHORT_LEASE_TENTHS = 50, 25
 STOP_BUDGET_MS_MIN = 1000
 # The longest heartbeat interval. It is short, because up to one interval adds to any gap that a pause causes.
 HEARTBEAT_MS_MAX = 250
@@ -56,13 +60,19 @@ def watchdog_reset_delay_ms(watchdog_timeout_s: int) -> int:
     return with_drift_margin(watchdog_timeout_s * 1000) + RESET_LATENCY_MS
 
 
-def derive(detection_ms: int, watchdog_timeout_s: int) -> Timings:
+def timings_of(spec: ClusterSpec) -> Timings:
+    """Compute the durations of a configuration. All its groups have the same lease, as they share their nodes."""
+    unfenced = any(group.requires is RequiredProof.COPIES for group in spec.groups.values())
+    return derive(spec.detection_ms, spec.watchdog_timeout_s, short_lease=unfenced)
+
+
+def derive(detection_ms: int, watchdog_timeout_s: int, *, short_lease: bool = False) -> Timings:
     """Compute all durations from the failure detection time and the watchdog timeout.
 
     If a user supplied these values, check them with `setting_problems` first.
     """
     tick = min(50, max(15, detection_ms // 20))
-    lease = max(5 * detection_ms, LEASE_MS_MIN)
+    lease = max(detection_ms * (SHORT_LEASE_TENTHS if short_lease else LONG_LEASE_TENTHS) // 10, LEASE_MS_MIN)
     stop_budget = max(STOP_BUDGET_MS_MIN, lease // 4)
     wait = with_drift_margin(lease) + MARGIN_MS + tick
     watchdog = watchdog_timeout_s * 1000
@@ -112,8 +122,11 @@ def setting_problems(detection_ms: int, watchdog_timeout_s: int) -> dict[str, Re
         found["watchdog_timeout"] = reason(
             "refused.watchdog_timeout", timeout_s=watchdog_timeout_s, min_s=WATCHDOG_S_MIN, max_s=WATCHDOG_S_MAX
         )
-    if not found and (broken := broken_constraints(derive(detection_ms, watchdog_timeout_s))):
-        found["detection"] = reason("refused.timings", problems=broken)
+    for short_lease in (False, True):
+        if not found and (
+            broken := broken_constraints(derive(detection_ms, watchdog_timeout_s, short_lease=short_lease))
+        ):
+            found["detection"] = reason("refused.timings", problems=broken)
     return found
 
 

@@ -20,6 +20,7 @@ from hamail.core.model.executor_messages import (
     Hello,
     Refused,
     SpareChecked,
+    Welcome,
 )
 from hamail.executor import message_encoding
 from hamail.system.errors import HamailError
@@ -46,6 +47,7 @@ class ExecutorLink:
         self._on_notice = on_notice
         self._on_lost = on_lost
         self._writer: asyncio.StreamWriter | None = None
+        self._is_older = False
         self._tasks = Supervisor()
 
     def start(self) -> None:
@@ -63,6 +65,8 @@ class ExecutorLink:
             log.warning("the executor is not reading its messages; reconnecting")
             writer.transport.abort()  # Abort, since `close` would wait for the executor to read everything.
             return False
+        if self._is_older:
+            request = message_encoding.request_for_older_executor(request)
         writer.write(message_encoding.encode(request))
         return True
 
@@ -86,6 +90,8 @@ class ExecutorLink:
         try:
             self.send(Hello(id=0, version=__version__))
             while (notice := await message_encoding.read_notice(reader)) is not None:
+                if isinstance(notice, Welcome):
+                    self._is_older = not notice.copies_suffice
                 self._on_notice(notice)
         except (message_encoding.WireError, OSError) as e:
             log.warning("the connection to the executor broke", why=str(e))

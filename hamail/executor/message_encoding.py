@@ -4,8 +4,10 @@ import asyncio
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from hamail.core.model import executor_messages as a
+from hamail.core.model.cluster_spec import GroupSpec, RequiredProof
 from hamail.core.model.machine_facts import FACTS_OF_0_1_0, MachineFacts
 
 # The version of the protocol between hamaild and the executor. A new field with a default needs no new version.
@@ -75,6 +77,23 @@ def notice_for_version(version: str, notice: a.AnyNotice) -> Any:
         return _fields_of_0_1_0(notice) if type(notice) in _FIELDS_OF_0_1_0 else None
     known = version != "0.2.0" or type(notice) in _FIELDS_OF_0_1_0 or notice.__struct_config__.tag in _ADDED_IN_0_2_0
     return notice if known else None
+
+
+def request_for_older_executor(request: a.AnyRequest) -> a.AnyRequest:
+    """Return the request with `requires = "lease"` in place of "copies", which hamail 0.2.0 cannot read.
+
+    After an upgrade, the old executor runs until its groups have moved. It would drop the connection, and then stop
+    them. With "lease", it is only stricter about its deadlines.
+    """
+
+    def readable(group: GroupSpec) -> GroupSpec:
+        return replace(group, requires=RequiredProof.LEASE) if group.requires is RequiredProof.COPIES else group
+
+    if isinstance(request, a.Configure | a.CheckSpare):
+        return replace(request, groups=tuple(map(readable, request.groups)))
+    if isinstance(request, a.PrepareStart | a.StartGroup | a.ChangeGroup):
+        return replace(request, group=readable(request.group))
+    return request
 
 
 def _fields_of_0_1_0(value: Any) -> Any:

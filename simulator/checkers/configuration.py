@@ -2,7 +2,7 @@
 
 from hamail.core.model import log_commands as c
 from hamail.core.model.state import ClusterState
-from hamail.core.timing import derive
+from hamail.core.timing import timings_of
 from simulator.checkers.findings import Findings
 from simulator.node.machine import Machine
 
@@ -43,7 +43,7 @@ class ConfigurationChecker:
             return "all is well, and it has no vote"
         if daemon.engine.state.spec != spec:
             return "another configuration is in force"
-        if daemon.engine.timings != derive(spec.detection_ms, spec.watchdog_timeout_s):
+        if daemon.engine.timings != timings_of(spec):
             return "other timings are in force"
         # After a boot, the executor only has to know the configuration once the node joins.
         executor = machine.executor

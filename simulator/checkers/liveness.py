@@ -11,7 +11,7 @@ from hamail.core.model import log_commands as c
 from hamail.core.model.base import GroupName, NodeName
 from hamail.core.model.cluster_spec import ClusterSpec, RequiredProof
 from hamail.core.model.state import Phase
-from hamail.core.timing import derive, watchdog_reset_delay_ms, with_drift_margin
+from hamail.core.timing import derive, timings_of, watchdog_reset_delay_ms, with_drift_margin
 from simulator.checkers.findings import Violation
 from simulator.world import World
 
@@ -93,7 +93,7 @@ def expect_no_move(world: World, group: GroupName) -> Iterator[None]:
 def expect_released(world: World, node: NodeName, group: GroupName) -> float:
     """Check that a node that was just cut off stops the group in time, or is reset (L5). Return the time taken."""
     spec, machine, began_ns = world.state.spec, world.machines[node], world.now_ns
-    limit_ms = with_drift_margin(derive(spec.detection_ms, spec.watchdog_timeout_s).lease_ms)
+    limit_ms = with_drift_margin(timings_of(spec).lease_ms)
     if machine.watchdog.armed:
         limit_ms += watchdog_reset_delay_ms(spec.watchdog_timeout_s)
     if not world.run_until(lambda: not machine.host_state.of(group), limit_ms):

@@ -10,7 +10,7 @@ from hamail.core.engine.engine import Engine
 from hamail.core.model.base import LogIndex, NodeName
 from hamail.core.model.log_commands import AnyCommand
 from hamail.core.model.state import ClusterState
-from hamail.core.timing import derive
+from hamail.core.timing import timings_of
 from hamail.daemon.consensus.interface import ConsensusHealth
 from hamail.daemon.consensus.journal import Journal, JournalError, LogEntry
 from hamail.daemon.consensus.pysyncobj_patches import BrokenInvariant
@@ -105,7 +105,7 @@ class LogChecker(RaftObserver):
             self._record(f"{name} has another configuration than the log after entry {index}: {state.config}")
         elif state != expected:
             self._record(f"{name} has another state than the log after entry {index}")
-        t = derive(state.spec.detection_ms, state.spec.watchdog_timeout_s) if state.config.revision else engine.timings
+        t = timings_of(state.spec) if state.config.revision else engine.timings
         if t != engine.timings:
             self._record(f"{name} works with other timings than configured after log entry {index}")
 

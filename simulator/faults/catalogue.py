@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import ClusterSpec, RequiredProof
-from hamail.core.timing import derive
+from hamail.core.timing import timings_of
 
 # This module draws the random parameters of faults.
 #
@@ -22,7 +22,7 @@ class FaultRandom:
     def __init__(self, rng: random.Random, spec: ClusterSpec) -> None:
         self.rng = rng
         self.spec = spec
-        self.timings = derive(spec.detection_ms, spec.watchdog_timeout_s)
+        self.timings = timings_of(spec)
         self.nodes = spec.voters()
         self.mail = tuple(n for n in self.nodes if not spec.nodes[n].witness)
         self.devices = tuple(sorted(spec.fencing))

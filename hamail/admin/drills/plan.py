@@ -133,7 +133,7 @@ def _ms_until_node_known_stopped(spec: GroupSpec, t: Timings, fence_ms: int) -> 
     """
     if spec.requires is RequiredProof.FENCING:
         return {"fencing": fence_ms}
-    wait = t.wait_ms if spec.requires is RequiredProof.LEASE else t.watchdog_wait_ms
+    wait = t.watchdog_wait_ms if spec.requires is RequiredProof.WATCHDOG else t.wait_ms
     return {"waiting for the lease": max(0, wait - t.detection_ms)}
 
 

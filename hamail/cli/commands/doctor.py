@@ -24,7 +24,7 @@ from hamail.config.cluster import load_cluster
 from hamail.config.machine_checks import local_interfaces, local_node_name
 from hamail.config.node_settings import DoctorConfig, load_node
 from hamail.config.problem import Problem
-from hamail.core.timing import derive
+from hamail.core.timing import timings_of
 from hamail.services.base.checks import AREA_TITLES, AREAS, DnsFacts, Findings, Line, Verdict
 
 CLUSTER_FILE, NODE_FILE = Path("/etc/hamail/cluster.toml"), Path("/etc/hamail/node.toml")
@@ -129,7 +129,7 @@ def _collect_before_start(app: App, cluster_file: Path) -> Findings:
     silent = {name: "before the start, each node only checks itself: run this on the others too" for name in spec.nodes}
     return Findings(
         spec=spec,
-        timings=derive(spec.detection_ms, spec.watchdog_timeout_s),
+        timings=timings_of(spec),
         me=me,
         at_ms=time.time_ns() // 1_000_000,
         before_start=True,

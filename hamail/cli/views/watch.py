@@ -19,7 +19,7 @@ from hamail.core.forecast import sandbox
 from hamail.core.model.plan import Situation
 from hamail.core.model.state import Event, Move, Phase
 from hamail.core.model.status import Status
-from hamail.core.timing import derive
+from hamail.core.timing import timings_of
 from hamail.core.wording import render_reason
 from hamail.core.wording.render import format_elapsed
 
@@ -116,7 +116,7 @@ def usual_phase_ms(situation: Situation, move: Move, phase: Phase) -> int | None
         Phase.STOPPING: usual.stop_ms,
         Phase.FENCING: usual.fence_ms,
         Phase.STARTING: usual.start_ms,
-        Phase.WAITING: derive(spec.detection_ms, spec.watchdog_timeout_s).wait_ms,
+        Phase.WAITING: timings_of(spec).wait_ms,
     }.get(phase)
 
 

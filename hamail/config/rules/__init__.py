@@ -2,7 +2,7 @@
 
 from hamail.config import group_settings
 from hamail.config.problem import ProblemCollector
-from hamail.config.rules import addresses, cluster, fencing, groups
+from hamail.config.rules import addresses, cluster, copies, fencing, groups
 from hamail.config.rules.cluster import check_gateway_is_external
 from hamail.core.model.cluster_spec import ClusterSpec
 
@@ -23,6 +23,7 @@ RULES = (
     groups.check_no_shared_devices,
     group_settings.check_group_references,
     groups.check_replicated_resources,
+    copies.check_copies_suffice,
     fencing.check_shared_storage,
     fencing.check_required_protection,
     addresses.check_addresses,

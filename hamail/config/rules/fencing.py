@@ -8,10 +8,11 @@ that two nodes share. A group with shared storage must use fencing, unless `unsa
 import re
 
 from hamail.config.problem import ProblemCollector
+from hamail.config.rules import copies
 from hamail.config.rules.cluster import secret_file_advice
 from hamail.config.toml_reader import did_you_mean_hint, path_problem
 from hamail.core.model.base import NodeName, ResourceName
-from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec, GroupSpec, RequiredProof
+from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec, GroupSpec, RequiredProof, relies_on_deadline
 from hamail.core.model.fence_kinds import (
     HYPERVISOR,
     HYPERVISOR_AGENTS,
@@ -150,6 +151,7 @@ def check_off_reports_are_reliable(spec: ClusterSpec, problems: ProblemCollector
                 problems.add(("fencing", name, "parameters", key), f"is never passed on, so leave it out: {why}")
 
 
+USE_COPIES = 'all data of this group is in synchronous copies, so choose requires = "copies", which needs no fence'
 UNBOUNDED_LOSS_REASON = (
     "a primary that was only paused can go on acknowledging writes after an old copy has replaced it"
 )
@@ -157,10 +159,13 @@ UNBOUNDED_LOSS_REASON = (
 
 def check_shared_storage(spec: ClusterSpec, problems: ProblemCollector) -> None:
     for name, group in sorted(spec.groups.items()):
-        if not group.shared_storage or group.requires == RequiredProof.FENCING:
+        if not group.shared_storage or not relies_on_deadline(group.requires):
             continue
         path = ("groups", name, "requires")
-        if guests := [node for node in eligible_nodes(spec, group) if spec.nodes[node].virtual]:
+        guests = [node for node in eligible_nodes(spec, group) if spec.nodes[node].virtual]
+        if copies.qualifies(group) and (guests or group.unsafe_reason is None):
+            problems.add(path, f"{group.requires.value!r} relies on the clock of a lost node; {USE_COPIES}")
+        elif guests:
             problems.add(
                 path,
                 f"{group.requires.value!r} is not enough for shared storage on virtual machines ({', '.join(guests)}): "
@@ -189,7 +194,7 @@ def resources_with_unbounded_loss(group: GroupSpec) -> list[ResourceName]:
 
     Without fencing, the old primary may go on acknowledging writes, so no limit on the loss would hold.
     """
-    if group.requires == RequiredProof.FENCING:
+    if not relies_on_deadline(group.requires):
         return []
     return [
         r.name for r in group.resources if r.replication and (r.replication.has_loss_limit or r.replication.any_loss)
@@ -214,7 +219,9 @@ def _check_fence_coverage(spec: ClusterSpec, group: GroupSpec, problems: Problem
     bare = [node for node in eligible_nodes(spec, group) if not spec.fence_devices_for(node)]
     if not bare or len(group.nodes) == 1:
         return
-    if group.shared_storage and group.unsafe_reason is None:
+    if copies.qualifies(group) and not (group.shared_storage and group.unsafe_reason is not None):
+        problems.add(("groups", group.name, "requires"), f"no fence device covers {', '.join(bare)}; {USE_COPIES}")
+    elif group.shared_storage and group.unsafe_reason is None:
         problems.add(
             ("groups", group.name, "requires"),
             f"shared storage without a fence device for {', '.join(bare)}: a failover would wait for an administrator; "

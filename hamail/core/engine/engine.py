@@ -38,7 +38,7 @@ from hamail.core.quorum import failure_detector, lease
 from hamail.core.quorum.cluster_clock import ClusterClock
 from hamail.core.quorum.lease import MS, Voter
 from hamail.core.state.apply import apply, empty_state
-from hamail.core.timing import derive
+from hamail.core.timing import timings_of
 from hamail.core.wording import render_reason
 
 REFUSED_PAUSE_MS = 500  # A proposal that the log has just refused is not repeated for this long.
@@ -109,7 +109,7 @@ class Engine:
         self.state: ClusterState = empty_state(edition)
         self.bootstrap = bootstrap
         self.source = source
-        self.timings: Timings = derive(bootstrap.detection_ms, bootstrap.watchdog_timeout_s)
+        self.timings: Timings = timings_of(bootstrap)
         self.voter = Voter(started_ns=now_ns, revoked_epochs=dict(revoked_epochs))
         self.members = failure_detector.initial_membership(me, bootstrap.voters(), now_ns)
         self.now_ns = now_ns
@@ -423,7 +423,7 @@ class Engine:
     def _reconfigure(self) -> None:
         state, spec = self.state, self.state.spec
         if state.config.revision:
-            before, self.timings = self.timings, derive(spec.detection_ms, spec.watchdog_timeout_s)
+            before, self.timings = self.timings, timings_of(spec)
             self.members = failure_detector.allow_for_shorter_detection(self.members, before, self.now_ns, self.timings)
             self.roster.sync_with_log()
         self.local.reconfigure()

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import EDITION, RELEASES, NodeName
-from hamail.core.model.cluster_spec import ClusterSpec
+from hamail.core.model.cluster_spec import ClusterSpec, RequiredProof
 from hamail.core.model.message_compatibility import without_new_fields
 from hamail.core.model.peer_messages import Heartbeat
 from hamail.core.model.reason import Reason, reason
@@ -103,6 +103,8 @@ def edition_needed_by(command: c.AnyCommand) -> int:
 def _needs_edition_2(spec: ClusterSpec) -> bool:
     """True if the configuration uses a setting that hamail 0.2.0 would ignore, or an agent that it lacks."""
     if spec.objectives.backup_age_ms or spec.objectives.restore_time_ms:
+        return True
+    if any(g.requires is RequiredProof.COPIES or any(r.stateless for r in g.resources) for g in spec.groups.values()):
         return True
     if any(resource.agent in JOB_AGENTS for group in spec.groups.values() for resource in group.resources):
         return True

@@ -28,8 +28,8 @@ class GroupDeadline:
     epoch: int
     soft_ns: int
     hard_ns: int  # The watchdog is not fed after this time, unless the group has stopped.
-    # True if a pause of the machine may excuse a missed deadline. That is safe only if other nodes never start the
-    # group merely because its lease has expired.
+    # True if a pause of the machine may excuse a missed deadline. That is safe only if the group's data does not
+    # rely on the deadline.
     excusable: bool = False
     excused: bool = False  # True if the deadline was missed only because the machine was paused.
     soft_passed: bool = False
@@ -55,7 +55,7 @@ class DeadmanSwitch:
     def arm(self, group: str, epoch: int, soft_ns: int, hard_ns: int, now_ns: int, *, patient: bool = False) -> str:
         """Set the first deadlines of a group. Return why the deadlines are refused, or "" on success.
 
-        `patient` means that other nodes start the group only after a fence or a verified stop, never after a time-out.
+        `patient` means that a fence or the copies protect the group, so that a late stop does no harm.
         """
         refused = _why_deadlines_invalid(soft_ns, hard_ns, now_ns)
         if not refused:

@@ -22,7 +22,7 @@ from hamail.core.executor.restarts import ResourceRestarter
 from hamail.core.executor.scheduler import MS, Future, Procedure, Scheduler, Task, wait_all, wait_first
 from hamail.core.model import executor_messages as a
 from hamail.core.model.base import NAME_PATTERN, Epoch, Milestone, ResourceName
-from hamail.core.model.cluster_spec import GROUPS_MAX, RESOURCES_MAX, GroupSpec
+from hamail.core.model.cluster_spec import GROUPS_MAX, RESOURCES_MAX, GroupSpec, RequiredProof, ResourceSpec
 from hamail.core.model.resource_kinds import ResourceKind, effective_kinds
 
 VALID_NAME = re.compile(NAME_PATTERN)
@@ -246,6 +246,8 @@ class RunningGroup:
         while True:
             out = self.resources.blocked_by(missing)
             for spec in resource_order.ready_to_start(self.spec.resources, out | up, out | begun):
+                if self._awaits_promotions(spec, up):
+                    continue
                 begun.add(spec.name)
                 running[self.resources.start(spec.name)] = spec.name
             if not running:
@@ -260,6 +262,12 @@ class RunningGroup:
             else:
                 await self._run.cancel_calls()
                 return failure
+
+    def _awaits_promotions(self, spec: ResourceSpec, up: set[ResourceName]) -> bool:
+        """True if the former owner may still run, and not every copy has cut it off yet. Only storage starts then."""
+        storage = spec.replication is not None or self.resources.kinds[spec.name] is ResourceKind.STORAGE
+        waiting = any(r.replication is not None and r.name not in up for r in self.spec.resources)
+        return self.spec.requires is RequiredProof.COPIES and waiting and not storage
 
     def _start_failure(self, name: ResourceName, result: effects.StartResult) -> ResourceFailure | None:
         """Return why the resource is not up, or None if it is up or the group does not need it."""

@@ -19,7 +19,7 @@ from hamail.core.executor.resources import GroupResources, LeftoverCleaner, Reso
 from hamail.core.executor.scheduler import TOO_MANY_JOBS, JobPool, Scheduler, Task, remnants_or_error, wait_all
 from hamail.core.model import executor_messages as a
 from hamail.core.model.base import GroupName, Incarnation, LogIndex, NodeName
-from hamail.core.model.cluster_spec import GroupSpec, accepts_lease_expiry
+from hamail.core.model.cluster_spec import GroupSpec, relies_on_deadline
 from hamail.core.model.resource_kinds import ResourceKind
 
 
@@ -135,6 +135,7 @@ class ExecutorStateMachine:
             fence_kinds=True,
             copies=True,
             changes=True,
+            copies_suffice=True,
         )
 
     def _begin_job(self, job: events.Job) -> None:
@@ -262,7 +263,7 @@ class ExecutorStateMachine:
             self._jobs.spawn(partial(self._repeat_up_notice, held))
             return "" if held.state in ("starting", "up") else f"group {name} is {held.state} under this epoch"
         times_ns = (request.soft_ns, request.hard_ns, self._run.now_ns)
-        patient = not accepts_lease_expiry(request.group.requires)
+        patient = not relies_on_deadline(request.group.requires)
         if refused := self._why_start_refused(request) or self.deadman.arm(
             name, request.epoch, *times_ns, patient=patient
         ):

@@ -17,7 +17,7 @@ from hamail.core.model.state import ClusterState, CopyRecord, FailureRecord, Pha
 from hamail.core.model.status import Candidate, CopyView, FailoverLimitView, FailureView, PolicyView
 from hamail.core.orders import scheduled_moves
 from hamail.core.state import failure_policy, placement_vetoes, replica_eligibility, resource_changes
-from hamail.core.timing import derive
+from hamail.core.timing import timings_of
 from hamail.core.wording import render_reason
 
 # How long the status shows a failure: a full day, so that a failure at night is still seen in the morning.
@@ -231,7 +231,7 @@ def change_and_placement_reasons(state: ClusterState, facts: Facts, group: Group
         near := apart.intersection(placement_vetoes.other_groups_on(spec, state.group, group, owner))
     ):
         yield reason("why.together", node=owner, others=tuple(sorted(near)))
-    if why := scheduled_moves.failback_outlook(state, group, facts, derive(spec.detection_ms, spec.watchdog_timeout_s)):
+    if why := scheduled_moves.failback_outlook(state, group, facts, timings_of(spec)):
         yield reason("why.failback", why=why)
 
 

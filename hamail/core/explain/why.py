@@ -20,8 +20,12 @@ def describe_protection(state: ClusterState, group: GroupName) -> Reason:
     """Describe the mechanism that keeps a second node from running the group."""
     spec = state.spec
     g = spec.groups[group]
+    devices = sorted({d.name for n in g.nodes for d in proof_of_stop.trusted_devices(spec, state.node, n)})
+    if g.requires is RequiredProof.COPIES:
+        return (
+            reason("protection.fencing_or_copies", devices=tuple(devices)) if devices else reason("protection.copies")
+        )
     if g.requires is RequiredProof.FENCING:
-        devices = sorted({d.name for n in g.nodes for d in proof_of_stop.trusted_devices(spec, state.node, n)})
         if not devices:
             known = any(spec.fence_devices_for(n) for n in g.nodes)
             return reason("protection.no_device", configured=known)

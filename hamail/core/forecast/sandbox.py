@@ -31,7 +31,7 @@ from hamail.core.model.state import ClusterState, Event, Phase, Severity
 from hamail.core.model.thresholds import Reachability
 from hamail.core.quorum.lease import MS
 from hamail.core.state.apply import apply
-from hamail.core.timing import derive
+from hamail.core.timing import timings_of
 from hamail.core.wording import render_reason
 
 # The assumed duration of a group's start. Such defaults apply until the cluster has recorded a real move.
@@ -85,7 +85,7 @@ class Sandbox:
         self.situation = situation
         self._settings_expire = ends
         self.state = replace(situation.state, events=())
-        self.t = derive(self.state.spec.detection_ms, self.state.spec.watchdog_timeout_s)
+        self.t = timings_of(self.state.spec)
         self.hypotheses = tuple(supposed)
         self.now_ms = 0
         self.timeline: list[tuple[int, Event]] = []

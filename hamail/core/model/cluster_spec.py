@@ -175,14 +175,19 @@ class RequiredProof(StrEnum):
     # timed out.
     WATCHDOG = "watchdog"
     LEASE = "lease"  # Accept a fence, a verified stop, or merely that the former owner's lease has expired.
+    # Accept the same as LEASE, but only for a successor whose synchronous copies are all up to date. The former owner
+    # may still run, but it can acknowledge nothing without these copies.
+    COPIES = "copies"
 
 
 def accepts_lease_expiry(requires: RequiredProof) -> bool:
-    """True if the group may start on another node once the owner's lease has expired.
-
-    The owner of such a group must stop the group before its lease ends.
-    """
+    """True if the group may start on another node once the owner's lease has expired."""
     return requires is not RequiredProof.FENCING
+
+
+def relies_on_deadline(requires: RequiredProof) -> bool:
+    """True if the group's data is safe only because its owner stops the group before the lease ends."""
+    return requires in (RequiredProof.LEASE, RequiredProof.WATCHDOG)
 
 
 class RateLimit(Struct, frozen=True, kw_only=True):
@@ -253,6 +258,9 @@ class ResourceSpec(Struct, frozen=True, kw_only=True):
     # The replication settings, if the resource is replicated. An UNSET value is left out of messages, because hamail
     # 0.1.0 refuses this field.
     replicated: Replication | UnsetType = UNSET
+    # True if the administrator declares that the resource keeps no data outside the group's replicated storage. It is
+    # never False, so that older versions do not receive the field.
+    stateless: bool | UnsetType = UNSET
 
     @property
     def replication(self) -> Replication | None:

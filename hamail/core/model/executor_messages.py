@@ -74,6 +74,7 @@ class Welcome(Notice, frozen=True, kw_only=True, tag="welcome"):
     fence_kinds: bool = False  # True if the executor supports the field `RunFence.kinds`.
     copies: bool = False  # True if the executor supports replicated resources.
     changes: bool = False  # True if the executor supports `ChangeGroup` and `CleanUp.only`.
+    copies_suffice: bool = False  # True if the executor can read a group with `requires = "copies"`.
 
 
 class WatchdogChanged(Notice, frozen=True, kw_only=True, tag="watchdog_changed"):

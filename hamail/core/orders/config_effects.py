@@ -13,6 +13,7 @@ from hamail.core.orders import scheduled_moves
 from hamail.core.state import placement_vetoes, replica_eligibility, resource_changes
 from hamail.core.state.apply import apply
 from hamail.core.state.changes import pending_resource_changes
+from hamail.core.timing import timings_of
 
 INTERRUPTING_EFFECTS = frozenset({"effect.needs_restart", "effect.needs_stop", "effect.group_stopped"})
 
@@ -97,7 +98,7 @@ def placement_effects(state: ClusterState, new: ClusterSpec, group: GroupName) -
             yield reason("effect.still_together", group=group, other=other, node=owner)
 
 
-STRICTNESS = {RequiredProof.LEASE: 0, RequiredProof.WATCHDOG: 1, RequiredProof.FENCING: 2}
+STRICTNESS = {RequiredProof.LEASE: 0, RequiredProof.WATCHDOG: 1, RequiredProof.COPIES: 2, RequiredProof.FENCING: 2}
 ACTING_EFFECTS = ("effect.failback", "effect.copies_stopped", "effect.copies_left", "effect.copies_changed")
 
 
@@ -124,6 +125,8 @@ def predict_effects(state: ClusterState, new: ClusterSpec) -> tuple[Reason, ...]
         if name in old.groups and name in new.groups:
             found += changed_copy_effects(state, old.groups[name], new.groups[name])
             found += placement_effects(state, new, name)
+        if name in old.groups and name in new.groups and _begins_to_rely_on_copies(old.groups[name], new.groups[name]):
+            found.append(reason("effect.copies_suffice", group=name, wait_ms=timings_of(new).wait_ms))
     if new.detection_ms != old.detection_ms:
         found.append(reason("effect.detection", new_ms=new.detection_ms, old_ms=old.detection_ms))
     changed = sorted(name for name, device in new.fencing.items() if old.fencing.get(name) != device)
@@ -133,6 +136,10 @@ def predict_effects(state: ClusterState, new: ClusterSpec) -> tuple[Reason, ...]
         return (*found, reason("effect.only_if_agreed"))
     acts = any(effect.code in ACTING_EFFECTS for effect in found)
     return tuple(found) if acts else (*found, reason("effect.no_interruption"))
+
+
+def _begins_to_rely_on_copies(old: GroupSpec, new: GroupSpec) -> bool:
+    return new.requires is RequiredProof.COPIES and old.requires is not RequiredProof.COPIES
 
 
 def _safety_effects(old: ClusterSpec, new: ClusterSpec) -> list[Reason]:

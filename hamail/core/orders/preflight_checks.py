@@ -9,6 +9,7 @@ from hamail.core.model.cluster_spec import RequiredProof, ResourceSpec, Timings
 from hamail.core.model.node_report import NodeReport
 from hamail.core.model.preflight import PreflightCheck, PreflightVerdict
 from hamail.core.model.reason import Reason, reason, reason_code
+from hamail.core.model.resource_kinds import ResourceKind, resource_kind
 from hamail.core.model.resource_reports import (
     CAUSE_ADDRESS_CONFLICT,
     CAUSE_STORAGE_CLAIM,
@@ -406,11 +407,11 @@ def switchover_risks(source: NodeName | None) -> tuple[Reason, ...]:
 
 def failover_risks(state: ClusterState, group: GroupName, owner: NodeName) -> tuple[Reason, ...]:
     """Return what a failover from `owner` puts at risk, for the administrator to confirm."""
-    kept = (
-        reason("risk.mail_kept")
-        if state.spec.groups[group].shared_storage
-        else reason("risk.unreplicated_mail", owner=owner)
-    )
+    spec = state.spec.groups[group]
+    if any(r.replication and resource_kind(r) is ResourceKind.STORAGE for r in spec.resources):
+        kept = reason("risk.mail_mirrored")
+    else:
+        kept = reason("risk.mail_kept") if spec.shared_storage else reason("risk.unreplicated_mail", owner=owner)
     found = [reason("risk.sessions_drop"), kept, reason("risk.unsynced_data")]
     others = [n for n in sorted(state.spec.groups) if n != group and state.group(n).owner == owner]
     if others and trusted_devices(state.spec, state.node, owner):

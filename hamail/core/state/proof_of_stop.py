@@ -4,6 +4,9 @@ A silent owner may still be running and writing, so its group starts elsewhere o
 its device is trusted, and a device loses that trust when it reports a running node as off. The expiry of the lease is
 proof only if the group's `requires` allows it (see `accepts_lease_expiry`) and nothing is known that would keep the
 owner from stopping in time. With neither proof, the group is blocked until an administrator confirms.
+
+With `requires = "copies"`, the expiry does not prove that the owner has stopped. It only ends the owner's right to the
+group, and the successor's copies keep the owner from acknowledging anything (ADR 57).
 """
 
 from collections.abc import Callable
@@ -36,7 +39,7 @@ def why_lease_expiry_is_no_proof(
         return reason("proof.switch_suspended", owner=g.owner)
     if requires is RequiredProof.WATCHDOG and not owner.watchdog_armed:
         return reason("proof.no_watchdog", owner=g.owner)
-    if requires is RequiredProof.LEASE and g.stuck:
+    if requires in (RequiredProof.LEASE, RequiredProof.COPIES) and g.stuck:
         return reason("proof.not_stopped")
     return None
 

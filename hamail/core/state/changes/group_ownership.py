@@ -8,6 +8,7 @@ cannot affect a later owner.
 
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import Epoch, Evidence, GroupName, Milestone, NodeName, ResourceName
+from hamail.core.model.cluster_spec import RequiredProof
 from hamail.core.model.reason import Reason, Text, reason
 from hamail.core.model.state import Phase, Severity, TimedSetting, Trigger
 from hamail.core.state import edition_0, manual_mount_cleanup
@@ -27,6 +28,7 @@ from hamail.core.state.proof_of_stop import (
     why_lease_expiry_is_no_proof,
     why_no_trusted_device,
 )
+from hamail.core.state.replica_eligibility import copies_on, why_not_current
 from hamail.core.state.transaction import Rejected, Transaction
 
 
@@ -108,7 +110,7 @@ def grant(tx: Transaction, command: c.Grant) -> None:
         GroupEvent.GRANTED,
         node=node,
         epoch=tx.index,
-        evidence=_describe_evidence(evidence, former),
+        evidence=_describe_evidence(evidence, former, tx.spec.groups[name].requires),
         why=command.sentence,
     )
     tx.set_group(
@@ -181,6 +183,11 @@ def _verify_lease_expired(tx: Transaction, command: c.Grant) -> Evidence:
     why_not = why_lease_expiry_is_no_proof(tx.spec.groups[name].requires, g, tx.node(g.owner), tx.maintenance)
     if why_not:
         raise Rejected(reason("refused.expiry_no_proof", owner=g.owner, group=name, why=why_not))
+    # Without a fence, only a copy that the former owner waits for keeps that owner from acknowledging writes.
+    for resource, copy in sorted(copies_on(g, command.node).items()):
+        if tx.spec.groups[name].requires is RequiredProof.COPIES and not copy.current:
+            why = why_not_current(name, resource, command.node, copy)
+            raise Rejected(reason("refused.expiry_no_proof", owner=g.owner, group=name, why=why))
     # Refuse if the set of voters has changed since the voters confirmed the lease's expiry. A voter's name may now
     # belong to another machine.
     if command.voters_since != tx.roster.since:
@@ -191,7 +198,9 @@ def _verify_lease_expired(tx: Transaction, command: c.Grant) -> Evidence:
     return Evidence.EXPIRED
 
 
-def _describe_evidence(evidence: Evidence, former: NodeName | None) -> Reason:
+def _describe_evidence(evidence: Evidence, former: NodeName | None, requires: RequiredProof) -> Reason:
+    if evidence is Evidence.EXPIRED and requires is RequiredProof.COPIES:
+        return reason("proof.copies", node=former)
     return {
         Evidence.NEVER_OWNED: reason("proof.never_owned"),
         Evidence.RELEASED: reason("proof.released", node=former),

@@ -110,6 +110,7 @@ WORDING = {
     "advice.force_stop": "--force stops it anyway",
     "risk.sessions_end": "open client sessions end, and clients connect again; nothing that was acknowledged is lost",
     "risk.mail_kept": "mail that was acknowledged is on the shared storage and is kept",
+    "risk.mail_mirrored": "mail that was acknowledged is on every current copy and is kept",
     "risk.unreplicated_mail": (
         "WITHOUT shared storage: data that {owner} had not replicated to the target is lost or left behind"
     ),
@@ -189,6 +190,9 @@ WORDING = {
     "effect.devices_checked": "{changed}: will be tested within a minute; see hamailctl status",
     "effect.no_interruption": "nothing is stopped, moved or fenced by this",
     "effect.no_fence": "! nothing could fence {node} any more: its loss would wait for an administrator",
+    "effect.copies_suffice": (
+        "{group} will fail over after {wait_ms:seconds} s even without a fence, if the spare's copies are current"
+    ),
     "effect.less_proof": (
         "! {group} would move without a fence, on {requires} alone: weaker proof that the active node has stopped"
     ),

@@ -7,6 +7,7 @@ WORDING = {
     "proof.fenced": "{node} was fenced",
     "proof.confirmed": "an administrator confirmed that {node} is off",
     "proof.expired": "a majority of voters reports that the lease of {node} has expired",
+    "proof.copies": "the lease of {node} has expired, and it can acknowledge nothing without the copies here",
     "proof.rejoined": "{node} has restarted and holds nothing",
     "proof.by_fence": "a fence with {devices:and}",
     "proof.by_person": "a confirmation by {actor}{actor:|an administrator}",
@@ -71,5 +72,7 @@ WORDING = {
     ),
     "protection.fencing": "fencing ({devices}), leases, and the epoch on the storage",
     "protection.watchdog": "leases and each node's watchdog",
+    "protection.copies": "synchronous copies, without which a lost node acknowledges nothing",
+    "protection.fencing_or_copies": "fencing ({devices}) or, if that fails, synchronous copies",
     "protection.lease": "leases only",
 }

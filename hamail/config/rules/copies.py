@@ -1,0 +1,86 @@
+"""Decides whether a group qualifies for `requires = "copies"`, which fails over without a fence (ADR 57).
+
+The former owner may keep running, so it must be unable to acknowledge anything without the successor. That holds only
+if all of the group's data is in synchronous copies.
+"""
+
+from collections.abc import Iterator
+
+from hamail import registry
+from hamail.config.problem import ProblemCollector
+from hamail.core import resource_order
+from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec, RequiredProof, ResourceSpec
+from hamail.core.model.machine_facts import underlying_drbd_devices
+from hamail.core.model.resource_kinds import ResourceKind, effective_kinds
+
+# The key below [groups.NAME] that rules the group out, and the cause.
+Obstacle = tuple[tuple[str, ...], str]
+UNIT_AGENT = "hamail:systemd"
+DECLARE_STATELESS = "if it keeps no data, or keeps it on the mirrored disk, add stateless = true"
+
+
+def check_copies_suffice(spec: ClusterSpec, problems: ProblemCollector) -> None:
+    for name, group in sorted(spec.groups.items()):
+        if group.requires is not RequiredProof.COPIES:
+            continue
+        if group.shared_storage:
+            problems.add(
+                ("groups", name, "shared_storage"),
+                'requires = "copies" cannot keep a lost node from writing to a shared disk; '
+                "a mirrored disk is not shared, so remove this line if the group has no other disk",
+            )
+        for path, cause in obstacles(group):
+            problems.add(("groups", name, *path), f'rules out requires = "copies": {cause}')
+
+
+def qualifies(group: GroupSpec) -> bool:
+    """True if the group could use `requires = "copies"`, whatever it requires now."""
+    return not any(obstacles(group))
+
+
+def obstacles(group: GroupSpec) -> Iterator[Obstacle]:
+    """Yield everything that would let a former owner of the group acknowledge data that its successor lacks."""
+    if len(group.nodes) > 2:
+        yield ("nodes",), f"the rule holds for two nodes, and this group has {len(group.nodes)}"
+    if not any(resource.replication for resource in group.resources):
+        yield ("resources",), "no resource is replicated, so no copy would stop the former active node"
+        return
+    for resource in group.resources:
+        if cause := _why_data_is_unprotected(group, resource):
+            yield ("resources", resource.name), cause
+
+
+def _why_data_is_unprotected(group: GroupSpec, resource: ResourceSpec) -> str:
+    if (replication := resource.replication) is not None:
+        if resource.agent not in registry.REPLICATED_AGENTS:
+            return f"hamail cannot tell whether {resource.agent} waits for its copy"
+        return "`loss` allows an old copy to take over; remove it" if replication.has_loss_limit else ""
+    if _is_file_system(resource):
+        device = resource.parameters.get("device", "its device")
+        return "" if _is_mirrored(group, resource) else f"{device} is not on a disk that hamail:drbd mirrors"
+    if resource.agent in registry.MAIL_AGENTS:
+        below = resource_order.all_dependencies(group.resources, resource.name)
+        on_storage = any(_is_file_system(other) for other in group.resources if other.name in below)
+        return "" if on_storage else "its mail must be on the mirrored disk; name that file system in `after`"
+    if effective_kinds(group.resources)[resource.name] is ResourceKind.STORAGE and not underlying_drbd_devices(
+        group, resource.name
+    ):
+        return "this storage does not start after a disk that hamail:drbd mirrors"
+    if (resource.agent == UNIT_AGENT or resource.agent not in registry.BY_AGENT) and not resource.stateless:
+        program = resource.parameters.get("unit", resource.agent)
+        return f"hamail cannot tell where {program} keeps its data; {DECLARE_STATELESS}"
+    return ""
+
+
+def _is_file_system(resource: ResourceSpec) -> bool:
+    return resource.agent.rpartition(":")[2].lower() == "filesystem"
+
+
+def _is_mirrored(group: GroupSpec, resource: ResourceSpec) -> bool:
+    """True if the file system is on a DRBD device of the group, directly or through a layer such as LVM or LUKS."""
+    below = resource_order.all_dependencies(group.resources, resource.name)
+    device = resource.parameters.get("device", "")
+    if device.startswith("/dev/drbd"):
+        return bool(underlying_drbd_devices(group, resource.name))  # Another rule compares the two devices.
+    layers = (other for other in group.resources if other.name in below and not _is_file_system(other))
+    return device.startswith("/dev/") and any(underlying_drbd_devices(group, name) for r in layers for name in r.after)
