@@ -82,5 +82,5 @@ def _is_mirrored(group: GroupSpec, resource: ResourceSpec) -> bool:
     device = resource.parameters.get("device", "")
     if device.startswith("/dev/drbd"):
         return bool(underlying_drbd_devices(group, resource.name))  # Another rule compares the two devices.
-    layers = (other for other in group.resources if other.name in below and not _is_file_system(other))
-    return device.startswith("/dev/") and any(underlying_drbd_devices(group, name) for r in layers for name in r.after)
+    layers = (other.name for other in group.resources if other.name in below and other.stateless)
+    return device.startswith("/dev/") and any(underlying_drbd_devices(group, layer) for layer in layers)

@@ -110,7 +110,7 @@ def world(monkeypatch: pytest.MonkeyPatch) -> World:
     return make_world(monkeypatch, RATE_ERROR_PERCENT)
 
 
-def make_world(monkeypatch: pytest.MonkeyPatch, rate_error_percent: int) -> World:
+def make_world(monkeypatch: pytest.MonkeyPatch, rate_error_percent: int, short_lease: bool = False) -> World:
     monkeypatch.setattr(timing, "max", _largest, raising=False)
     monkeypatch.setattr(timing, "min", _smallest, raising=False)
     solver = z3.Solver()
@@ -118,7 +118,7 @@ def make_world(monkeypatch: pytest.MonkeyPatch, rate_error_percent: int) -> Worl
     detection, dog_s = z3.Int("detection_ms"), z3.Int("watchdog_timeout_s")
     solver.add(detection >= timing.DETECTION_MS_MIN, detection <= timing.DETECTION_MS_MAX)
     solver.add(dog_s >= timing.WATCHDOG_S_MIN, dog_s <= timing.WATCHDOG_S_MAX)
-    t = timing.derive(Symbol(detection), Symbol(dog_s))  # type: ignore[arg-type]
+    t = timing.derive(Symbol(detection), Symbol(dog_s), short_lease=short_lease)  # type: ignore[arg-type]
     rates = [z3.Real(name) for name in ("owner", "voter", "coordinator", "dog")]
     for rate in rates:
         solver.add(rate >= z3.Q(100 - rate_error_percent, 100), rate <= z3.Q(100 + rate_error_percent, 100))
@@ -140,6 +140,14 @@ def reset_before_grant(w: World, t: Timings, extra_ms: Any) -> Any:
 
 def test_a_promise_outlives_every_lease(world: World) -> None:
     assert world.counterexample(promise_outlives_lease(world, world.t)) is None
+
+
+def test_the_short_lease_is_outlived_too_and_bears_more_than_a_fence_would(monkeypatch: pytest.MonkeyPatch) -> None:
+    w = make_world(monkeypatch, RATE_ERROR_PERCENT, short_lease=True)
+    t = w.t
+    assert w.counterexample(promise_outlives_lease(w, t)) is None
+    assert w.counterexample(t.restart_grace_ms * 2 >= t.detection_ms * 3) is None
+    assert w.counterexample(z3.Implies(t.detection_ms >= 1600, t.wait_ms <= t.detection_ms * 3)) is None
 
 
 def test_also_when_the_whole_margin_is_lost_on_old_readings(world: World) -> None:

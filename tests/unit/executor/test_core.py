@@ -1,6 +1,7 @@
 """The executor's core by itself: the test is the shell, and decides when each call returns."""
 
 import pytest
+from msgspec.structs import replace
 
 from hamail.core.executor import effects as fx
 from hamail.core.executor import events as ev
@@ -8,7 +9,7 @@ from hamail.core.executor.effects import Checkpoint, HeldGroup
 from hamail.core.executor.group_holder import ExecutorStateMachine
 from hamail.core.model import executor_messages as a
 from hamail.core.model.base import Evidence, Incarnation
-from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
+from hamail.core.model.cluster_spec import GroupSpec, Replication, RequiredProof, ResourceSpec
 
 S = 1_000_000_000
 MAIL = GroupSpec(
@@ -185,3 +186,16 @@ def test_an_address_is_put_back_with_pauses_and_then_given_up(expect_message):
         *[fx.Sleep, fx.StartResource] * 20,
     ]
     expect_message(s.all(a.ResourceFailed)[0].detail)
+
+
+@pytest.mark.parametrize(("requires", "waits"), [(RequiredProof.COPIES, True), (RequiredProof.FENCING, False)])
+def test_without_a_fence_services_wait_for_every_promotion(requires, waits):
+    database = ResourceSpec(name="users", agent="hamail:postgresql", replicated=Replication())
+    group = replace(MAIL, requires=requires, resources=(*MAIL.resources, database))
+    s = Shell()
+    s.slow = fx.StartResource
+    s.ask(a.StartGroup, group=group, epoch=1, soft_ns=5 * S, hard_ns=6 * S, evidence=Evidence.EXPIRED)
+    s.finish()
+    assert (len(s.all(fx.StartResource)), len(s.waiting)) == (2 if waits else 4, 1)
+    s.finish()
+    assert s.all(a.GroupUp)
