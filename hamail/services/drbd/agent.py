@@ -184,13 +184,20 @@ class DrbdResource:
 
     def _promote_without_peer(self, state: DrbdState) -> DrbdState:
         if state.connection not in {"StandAlone", "Connecting"}:
-            # Without a disconnect, the promotion would wait for an answer from the peer, which may be dead.
+            # Without a disconnect, the promotion would wait for an answer from the peer, which may be dead. If the peer
+            # is a former primary that still runs, the disconnect freezes its writes.
             state = self._disconnect()
         elif state.disk == "Outdated" and state.connection != "StandAlone":
             state = self._disconnect()  # Keep a resync from starting before the forced promotion below.
         self._require_promotable(state)
         self._permit_writing_alone()
-        self._make_primary(*(["--force"] if state.disk == "Outdated" else []))
+        try:
+            self._make_primary(*(["--force"] if state.disk == "Outdated" else []))
+        except Failure:
+            if state.connection == "StandAlone":
+                raise
+            # A former primary that still runs may have connected meanwhile, and DRBD refuses a second primary.
+            return self._promote_without_peer(self._disconnect())
         return state
 
     def _promote_in_sync(self, state: DrbdState) -> DrbdState:

@@ -148,6 +148,13 @@ def _option_mistakes(name: str, resource: ConfigSection) -> Iterator[Mistake]:
             f"set quorum to off on both nodes and run drbdadm adjust {name}; hamail's witness decides",
             True,
         )
+    if value("rr-conflict", "disconnect") == "violently":
+        yield Mistake(
+            "rr-conflict",
+            f"rr-conflict of DRBD resource {name} is violently, so a former primary can write to its successor's disk",
+            f"set rr-conflict to disconnect on both nodes and run drbdadm adjust {name}",
+            True,
+        )
     option = "resync-rate" if value("c-plan-ahead", "20") == "0" else "c-min-rate"
     rate = re.fullmatch(r"(\d+)([kmg]?)", value(option, "250").lower())
     kib = int(rate[1]) * UNITS_KIB[rate[2]] if rate else SLOW_KIB

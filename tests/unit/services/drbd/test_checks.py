@@ -83,6 +83,8 @@ def test_version_and_state(tmp_path: Path) -> None:
         (dump("c-min-rate 4M;", ""), ("250 KiB/s",)),
         (dump("c-min-rate 4M;", "c-min-rate 0;"), ()),
         (dump("floating 127.0.0.1:7789 {", f"on {os.uname().nodename} {{ address 192.0.2.1:7789;"), None),
+        (dump("protocol C;", "rr-conflict violently;"), ("rr-conflict",)),
+        (dump("protocol C;", "rr-conflict retry-connect;"), None),
     ],
 )
 def test_mistakes(tmp_path: Path, changed: dict[str, str], data, expect_message) -> None:
