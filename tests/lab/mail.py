@@ -58,13 +58,15 @@ class Refused(Exception):
     """The server answered, and not as hoped: the message was surely not taken."""
 
 
-async def deliver(host: str, port: int, recipient: str, message: bytes) -> tuple[Outcome, str]:
+async def deliver(
+    host: str, port: int, recipient: str, message: bytes, wait_s: float | None = None
+) -> tuple[Outcome, str]:
     """One attempt on a new connection: what became of it, and why. Never raises for what the network does."""
     writer, sent_all = None, False
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(host, port, limit=LINE_LIMIT)
-        async with asyncio.timeout(REPLY_TIMEOUT_S):
+        async with asyncio.timeout(wait_s or REPLY_TIMEOUT_S):
             await _reply(reader, b"220")
             for line in (b"EHLO client.test", f"MAIL FROM:<{SENDER}>".encode(), f"RCPT TO:<{recipient}>".encode()):
                 await _say(reader, writer, line, b"250")
