@@ -27,6 +27,7 @@ from hamail.core.executor.group_holder import ExecutorStateMachine
 from hamail.core.model import executor_messages as a
 from hamail.core.model.base import Incarnation
 from hamail.core.model.cluster_spec import GroupSpec
+from hamail.core.model.resource_reports import LEASE_FILE_PREFIX, LeaseTerms
 from hamail.executor.allowlist import ALLOW_ALL, Policy
 from hamail.executor.clock import BootTimer, boottime_ns, wall_ms
 from hamail.executor.drill_faults import DrillFaults
@@ -79,6 +80,17 @@ class CheckpointFile:
         # process loses no data, and after a crash of the machine the checkpoint no longer matters.
         write_atomically(self._disk, self._path, msgspec.json.encode(page), durable=False)
         self.checkpoint = page
+
+    def write_lease(self, group: str, terms: LeaseTerms | None) -> None:
+        """Record a group's lease for its agents, in a file next to the checkpoint (see hamail.services.vip.lease)."""
+        path = self._path.with_name(f"{LEASE_FILE_PREFIX}{group}")
+        try:
+            if terms is None:
+                path.unlink(missing_ok=True)
+            else:
+                write_atomically(self._disk, path, msgspec.json.encode(terms), durable=False)
+        except OSError as error:
+            checkpoint_log.warning("%s cannot be written: %s", path, error)
 
     def _read(self) -> Checkpoint:
         empty = Checkpoint(boot_id=self._boot_id)
@@ -254,6 +266,9 @@ class Executor:
             case a.Hello():
                 return "already greeted"
         refused = self._submit_to_state_machine(request)
+        if isinstance(request, a.StartGroup | a.ExtendDeadlines) and not refused:
+            group = request.group.name if isinstance(request, a.StartGroup) else request.group
+            self._checkpoint_file.write_lease(group, request.lease)
         if isinstance(request, a.Configure) and not refused:
             self._patience_ms = request.detection_ms
             self._stray_services.configure(request.groups, request.hands_off)

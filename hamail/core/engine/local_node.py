@@ -84,6 +84,7 @@ class LocalNode:
         # The installed hamail version if it is older than the running process (after a downgrade), or "".
         self.older_version = ""
         self.knows_copies = False
+        self.macs: tuple[str, ...] = ()  # This machine's MAC addresses, as set by `ReadingsCollector`.
         self._request = 0
         self._pending: dict[int, a.AnyRequest] = {}  # Requests that the executor has not yet accepted or refused.
         # The resources whose restart is still running in the executor. A restart may include a resource's dependents.
@@ -227,8 +228,11 @@ class LocalNode:
         renewed = extended.upheld_ns > o.upheld_ns
         if renewed and held is not None and held.epoch == o.epoch:
             soft, hard = group_actions.deadlines(extended, self.ctx.timings)
+            terms = self.groups.lease_terms(o.group)
             self.ask_executor(
-                a.ExtendDeadlines(id=self.next_id(), group=o.group, epoch=o.epoch, soft_ns=soft, hard_ns=hard)
+                a.ExtendDeadlines(
+                    id=self.next_id(), group=o.group, epoch=o.epoch, soft_ns=soft, hard_ns=hard, lease=terms
+                )
             )
         if extended.until_ns > o.until_ns and o.until_ns == 0:
             self.step()  # The group's first lease has arrived, so start the group at once.
@@ -248,6 +252,8 @@ class LocalNode:
         self.cleaning.step()
         self.maintenance.step(departing=bool(self.shutdown.how))
         self._join()
+        if self.macs and self.macs != ctx.state.node(ctx.me).macs:
+            ctx.propose("macs", c.ReportMacs(at_ms=ctx.at_ms, node=ctx.me, macs=self.macs))
         self.disks.step()
         self.groups.retry_stops_after_disk_outage(self.disks)
         self.repairs.step()

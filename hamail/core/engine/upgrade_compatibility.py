@@ -59,7 +59,10 @@ FIELDS_OF_EDITION_1: dict[type, dict[str, Any]] = {
 }
 
 # The commands that were added in edition 2 of the log format. hamail 0.2.0 cannot read them.
-KINDS_OF_EDITION_2: tuple[type[c.Command], ...] = (c.ReportTakeover,)
+KINDS_OF_EDITION_2: tuple[type[c.Command], ...] = (
+    c.ReportTakeover,
+    c.ReportMacs,
+)
 
 Payload = TypeVar("Payload", bound=Struct)
 

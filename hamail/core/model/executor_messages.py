@@ -15,7 +15,7 @@ from hamail.core.model.base import DeviceName, Epoch, Evidence, GroupName, Incar
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.core.model.drills import Fault
 from hamail.core.model.machine_facts import MachineFacts
-from hamail.core.model.resource_reports import CopyInstructions, CopyReport, SpareFault, SpareFlaw, Trouble
+from hamail.core.model.resource_reports import CopyInstructions, CopyReport, LeaseTerms, SpareFault, SpareFlaw, Trouble
 
 DEFAULT_DETECTION_MS = 1000  # The failure detection time that the executor assumes if hamaild does not send one.
 
@@ -152,6 +152,7 @@ class StartGroup(Request, frozen=True, kw_only=True, tag="start_group"):
     # If True, start as many of the group's resources as possible, because no other node could run all of them.
     partly: bool = False
     copies: dict[ResourceName, CopyInstructions] = {}  # What the agents need to promote each replicated resource.
+    lease: LeaseTerms | None = None  # Only with `requires = "copies"`.
 
 
 class ExtendDeadlines(Request, frozen=True, kw_only=True, tag="extend"):
@@ -161,6 +162,7 @@ class ExtendDeadlines(Request, frozen=True, kw_only=True, tag="extend"):
     epoch: Epoch
     soft_ns: int
     hard_ns: int
+    lease: LeaseTerms | None = None
 
 
 class StopGroup(Request, frozen=True, kw_only=True, tag="stop_group"):

@@ -71,6 +71,13 @@ class CleanedUp(Command, frozen=True, kw_only=True, tag="cleaned_up"):
     cleaned: dict[GroupName, LogIndex]
 
 
+class ReportMacs(Command, frozen=True, kw_only=True, tag="macs"):
+    """A node reports its MAC addresses, so that its successor can tell it from a stranger that has the address."""
+
+    node: NodeName
+    macs: tuple[str, ...]
+
+
 class NodeBack(Command, frozen=True, kw_only=True, tag="node_back"):
     """A node without groups sends heartbeats again, after a majority had lost them. The node has not restarted."""
 
@@ -699,6 +706,7 @@ AnyCommand: TypeAlias = (
     Barrier
     | Join
     | CleanedUp
+    | ReportMacs
     | Grant
     | GroupStarted
     | StartFailed

@@ -85,6 +85,18 @@ class CopyInstructions(Struct, frozen=True, kw_only=True):
     delay_ms: int = 0  # The deliberate delay with which the replica applies writes.
 
 
+LEASE_FILE_PREFIX = "lease."  # With a group's name, the file in the executor's run folder that holds `LeaseTerms`.
+
+
+class LeaseTerms(Struct, frozen=True, kw_only=True):
+    """What the address agent needs to know about the latest lease renewal of a group with `requires = "copies"`."""
+
+    epoch: int
+    requested_ns: int  # When hamaild sent the request that a majority has confirmed (CLOCK_BOOTTIME).
+    # The group's other node with its MAC addresses, until that node reports that it is ready and runs nothing of it.
+    absent: dict[NodeName, tuple[str, ...]] = {}
+
+
 # The following constants are the values of `Trouble.cause` that affect hamail's own behaviour.
 
 CAUSE_MAIL_OUTSIDE = "mail-outside"  # A mail folder is outside the group's storage.

@@ -274,6 +274,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
     power_ons: tuple[int, ...] = ()  # The times at which hamail switched the node on automatically, newest last.
     # Set if the node's fence did not work, until an administrator clears it.
     refuted: RefutedFence | None = None
+    macs: tuple[str, ...] = ()  # The MAC addresses in hexadecimal, if a group of the node has `requires = "copies"`.
 
     @property
     def incarnation_index(self) -> LogIndex:

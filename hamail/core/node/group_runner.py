@@ -10,8 +10,10 @@ from msgspec.structs import replace
 from hamail.core.decide import resource_failover_rules
 from hamail.core.model import executor_messages as a
 from hamail.core.model import log_commands as c
-from hamail.core.model.base import Epoch, GroupName, Milestone
+from hamail.core.model.base import Epoch, GroupName, Milestone, NodeName
+from hamail.core.model.cluster_spec import RequiredProof
 from hamail.core.model.reason import Text, reason
+from hamail.core.model.resource_reports import LeaseTerms
 from hamail.core.model.state import Phase
 from hamail.core.node import group_actions
 from hamail.core.node.boot_cleanup import BootCleanup
@@ -105,10 +107,29 @@ class GroupRunner:
                 hard_ns=hard,
                 evidence=g.evidence,
                 copies=terms,
+                lease=self.lease_terms(step.group),
                 partly=self.host.knows_outlets
                 and resource_failover_rules.may_run_partly(self.ctx.state, self.ctx.facts(), step.group, self.ctx.me),
             )
         )
+
+    def lease_terms(self, group: GroupName) -> LeaseTerms | None:
+        """Return what the address agent needs to keep the group's addresses away from a former owner that still runs.
+
+        This does not depend on how the group came here, so it also holds after a restart or a second grant.
+        """
+        state, lease = self.ctx.state, self.host.leases[group]
+        spec = state.spec.groups.get(group)
+        if spec is None or spec.requires is not RequiredProof.COPIES:
+            return None
+
+        def has_rejoined(node: NodeName) -> bool:
+            beat = peer.heartbeat if (peer := self.ctx.members.peers.get(node)) else None
+            return beat is not None and beat.ready and group not in beat.resources and node not in missed
+
+        missed = self.ctx.missed_nodes()
+        absent = {node: state.node(node).macs for node in spec.nodes if node != self.ctx.me and not has_rejoined(node)}
+        return LeaseTerms(epoch=lease.epoch, requested_ns=lease.upheld_ns, absent=absent)
 
     def stop_if_due(self, step: group_actions.StopStep) -> None:
         status = self.host.held.get(step.group)

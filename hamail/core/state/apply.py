@@ -68,6 +68,7 @@ HANDLERS: dict[type, Callable[[Transaction, Any], None]] = {
     c.Barrier: admin_commands.barrier,
     c.Join: joins_and_fences.join,
     c.CleanedUp: joins_and_fences.cleaned_up,
+    c.ReportMacs: joins_and_fences.record_macs,
     c.Grant: group_ownership.grant,
     c.GroupStarted: group_ownership.group_started,
     c.StartFailed: replica_commands.start_failed,

@@ -15,11 +15,12 @@ from msgspec.structs import replace
 
 from hamail.core.engine.engine import Engine
 from hamail.core.model.base import NodeName
+from hamail.core.model.cluster_spec import RequiredProof
 from hamail.core.model.jobs import BackupFacts, JobFailure, JobView
 from hamail.core.model.peer_messages import AnyMessage, ReadingsReport
 from hamail.core.model.thresholds import GATEWAY, MEASURES, Reading
 from hamail.daemon.watch.job_reports import JobKey, JobReports
-from hamail.daemon.watch.network import GatewayWatch
+from hamail.daemon.watch.network import GatewayWatch, own_macs
 from hamail.monitoring.alerts import thresholds
 from hamail.monitoring.alerts.groups import STORAGE_FULL
 from hamail.monitoring.alerts.jobs import age_readings
@@ -283,6 +284,8 @@ class ReadingsCollector:
 
     async def measure(self) -> None:
         engine = self._engine
+        if any(g.requires is RequiredProof.COPIES and engine.me in g.nodes for g in engine.spec.groups.values()):
+            engine.local.macs = await asyncio.to_thread(own_macs)
         epochs = {name: status.epoch for name, status in engine.local.held.items()}
         found = await asyncio.to_thread(self._gauges.read, epochs)
         found += disk_readings(self._disk_space.last_statvfs, self._disk_space.path)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import re
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -194,3 +195,16 @@ class NetworkPathWatch(BackgroundLoop):
             for peer, network in networks.items()
         }
         return tuple(DeadPath(network=network, nodes=(one, other)) for network, one, other in sorted(found))
+
+
+MACS_MAX = 64
+
+
+def own_macs(interfaces: Path = Path("/sys/class/net")) -> tuple[str, ...]:
+    """Return this machine's MAC addresses in hexadecimal.
+
+    The ports of a bridge are left out. They answer for no address, and come and go with containers.
+    """
+    files = (file for file in interfaces.glob("*/address") if not (file.parent / "brport").exists())
+    found = {read_head(file).strip().replace(":", "") for file in files}
+    return tuple(sorted(mac for mac in found if re.fullmatch("(?!0+$)[0-9a-f]{12}", mac)))[:MACS_MAX]

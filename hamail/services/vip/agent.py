@@ -6,9 +6,13 @@ answers for the address, and a stop succeeds only when no interface of this node
 An interface that is down for a moment, or an address that another program removes, is not a failure. The agent waits or
 restores the address. An alert names the program only if this happens repeatedly.
 
+With `requires = "copies"`, the former owner may be frozen, with a kernel that still answers for the address. That is no
+conflict. The agent takes the address, and keeps announcing it until that node has rejoined.
+
 With `provider`, a hosting provider is also asked to send the address here: see `hamail.services.vip.provider`.
 """
 
+import itertools
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -28,7 +32,9 @@ from hamail.ocf.saved_state import (
     write_note,
 )
 from hamail.ocf.trouble import Trouble
+from hamail.services.vip import lease
 from hamail.services.vip.announce import (
+    PROBE_GAP_MS,
     REPEAT_AT_MS,
     PacketSockets,
     announce,
@@ -58,6 +64,7 @@ DEEP_LEVEL = 10
 # The monitor's longest wait for another machine to answer for the address. It is short, as a user may be waiting.
 MONITOR_CONFLICT_WAIT_MS = 1000
 TAKEOVER_WAIT_MS = 300
+RENEWAL_WAIT_S = 10.0
 REMOVALS_BEFORE_ALERT = 4
 REMOVAL_WINDOW_S = 600.0
 
@@ -241,6 +248,7 @@ def start(call: Call) -> None:
             report_removal(call, taken, link)
         write_note(started_marker_name(call))
         write_note(f"{note_prefix(call)}.interface", link.name)
+        write_note(f"{note_prefix(call)}.epoch", str(call.epoch))
     if call.text("provider"):
         routing.start(call, note_prefix(call))
 
@@ -265,13 +273,20 @@ def add_and_announce(
     with PacketSockets(link, hear=missing if ask else ()) as wire:
         if ask and saved_state.take_prepared_lookup(note_prefix(call)) is None:
             refuse_conflict(call, missing, wire)
+        # A later start may happen in a machine that has just woken up. Unless the probe has shown that no successor has
+        # the address, only a renewal rules that out.
+        again = read_note(f"{note_prefix(call)}.epoch") == str(call.epoch)
+        if again and (not ask or lease.is_peer_absent(call)) and not lease.wait_for_renewal(call):
+            raise Failure(Code.GENERIC, f"{lease.NOT_RENEWED}; nothing was added or announced")
         add_addresses(call, netlink, missing, present, link)
         announce(addresses, wire)
         write_note(f"{note_prefix(call)}.announced")
-        if missing and call.number("arp_repeat"):
+        defended = lease.terms(call) is not None and not call.text("provider")
+        if missing and (call.number("arp_repeat") or (defended and lease.is_peer_absent(call))):
             # Repeat the announcement in a background process. That process inherits the packet sockets, which spares
             # the start action the slow closing of those sockets.
-            helper = partial(keep_announcing, addresses, wire, call.number("arp_repeat"))
+            work = partial(defend, call) if defended else keep_announcing
+            helper = partial(work, addresses, wire, call.number("arp_repeat"))
             start_background(f"{note_prefix(call)}.repeat", helper, keep=wire.filenos())
 
 
@@ -310,7 +325,7 @@ def refuse_ipv6_disabled(interface: str, addresses: Sequence[Address]) -> None:
 
 
 def refuse_conflict(call: Call, addresses: Sequence[Address], wire: PacketSockets) -> None:
-    claim = find_conflict(addresses, wire, call.number("conflict_wait_ms"))
+    claim = find_conflict(addresses, wire, call.number("conflict_wait_ms"), lease.absent_macs(call))
     if claim is not None:
         raise Failure(
             Code.GENERIC,
@@ -359,6 +374,28 @@ def keep_announcing(addresses: Sequence[Address], wire: PacketSockets, count: in
         return True
 
     repeat_on_schedule(announce_if_still_held, [REPEAT_AT_MS[0] * (i + 1) for i in range(count)])
+
+
+def defend(call: Call, addresses: Sequence[Address], inherited: PacketSockets, count: int) -> None:
+    """Repeat the announcement `count` times, then while the former owner answers, and once more when it has rejoined.
+
+    A machine that answers could also be this node's successor. So such an announcement waits for a lease renewal.
+    """
+    inherited.close()
+    contested = False
+    for turn in itertools.count(1):
+        time.sleep(REPEAT_AT_MS[0] / 1000)
+        absent = lease.is_peer_absent(call)
+        due = turn <= count or contested or not absent
+        with suppress(NetworkError), open_netlink() as netlink:
+            link = netlink.link(inherited.link.name)
+            if link is not None and not any(address_problem(netlink.addresses(link.index), a, link) for a in addresses):
+                with PacketSockets(link, hear=addresses) as wire:
+                    contested = find_conflict(addresses, wire, PROBE_GAP_MS, netlink.macs()) is not None
+                    if lease.wait_for_renewal(call, RENEWAL_WAIT_S) if contested else due:
+                        announce(addresses, wire)
+        if turn >= count and not absent:
+            return
 
 
 def stop(call: Call) -> None:
@@ -414,8 +451,9 @@ def alert_on_conflict(call: Call, netlink: Netlink, addresses: Sequence[Address]
     """
     if not link.ethernet or not conflict_wait_ms(call):
         return
+    known = netlink.macs() | lease.absent_macs(call)
     with PacketSockets(link, hear=addresses) as wire:
-        rival = find_conflict(addresses, wire, min(conflict_wait_ms(call), MONITOR_CONFLICT_WAIT_MS), netlink.macs())
+        rival = find_conflict(addresses, wire, min(conflict_wait_ms(call), MONITOR_CONFLICT_WAIT_MS), known)
     if rival is not None:
         raise Trouble(
             "address-conflict",
@@ -456,6 +494,8 @@ def announce_if_due(call: Call, addresses: Sequence[Address], link: NetworkInter
     refresh_s, last_s = call.number("arp_refresh_s"), read_note_time_s(f"{note_prefix(call)}.announced")
     if refresh_s and (last_s is None or boottime_s() - last_s >= refresh_s):
         if link.ethernet:
+            if not lease.wait_for_renewal(call):
+                return
             with PacketSockets(link) as wire:
                 announce(addresses, wire)
         write_note(f"{note_prefix(call)}.announced")

@@ -102,6 +102,11 @@ def cleaned_up(tx: Transaction, command: c.CleanedUp) -> None:
     tx.event("node", reason("event.cleaned_up", node=command.node, groups=tuple(sorted(news))), node=command.node)
 
 
+def record_macs(tx: Transaction, command: c.ReportMacs) -> None:
+    require_node(tx, command.node)
+    tx.set_node(command.node, macs=command.macs)
+
+
 def order_fence(tx: Transaction, command: c.OrderFence) -> None:
     node = require_node(tx, command.target)
     device = tx.spec.fencing.get(command.device)

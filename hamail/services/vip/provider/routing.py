@@ -22,6 +22,7 @@ from hamail.ocf.codes import Code, Failure
 from hamail.ocf.parameters import Kind, Parameter
 from hamail.ocf.saved_state import delete_note, note_path
 from hamail.ocf.trouble import Trouble
+from hamail.services.vip import lease
 from hamail.services.vip.netlink import open_netlink, parse_addresses
 from hamail.services.vip.provider.api import (
     IP,
@@ -51,6 +52,7 @@ START_RETRY_S = 12.0  # If the provider returns only errors, the start action ke
 # The agent stops polling a move that the provider has accepted if it is still unfinished after this long.
 TASK_TIMEOUT_S = 300.0
 SHORT_PAUSE_S = 10.0
+WATCH_PAUSE_MIN_S = 5.0
 # If a spare's test of whether it could get the address fails, the spare waits this long before it tests again.
 RETEST_S = 60.0
 DECLINE_EVERY_S = 3600.0
@@ -61,21 +63,23 @@ SPARE_TEST_S = 60  # hamail tests at this interval whether a spare could get the
 class RequestPace(NamedTuple):
     """The pauses between requests to one provider while the address is not routed to this node.
 
-    The pause grows from `first_s` to `longest_s`. An unconfirmed move is requested again after `resend_s`.
+    The pause grows from `first_s` to `longest_s`. An unconfirmed move is requested again after `resend_s`. While a
+    former owner could take the address away, this node checks `watch_factor` times as often as usual.
     """
 
     title: str
     first_s: float
     longest_s: float
     resend_s: float
+    watch_factor: float
 
 
 PACES = {
-    hosting_provider.HETZNER_CLOUD: RequestPace("Hetzner Cloud", 0.5, 30, 10),
+    hosting_provider.HETZNER_CLOUD: RequestPace("Hetzner Cloud", 0.5, 30, 10, 40),
     # These pauses are long, because a Hetzner Robot account may send only 100 queries and 50 moves an hour.
-    hosting_provider.HETZNER_ROBOT: RequestPace("Hetzner Robot", 10, 120, 90),
-    hosting_provider.OVH: RequestPace("OVHcloud", 3, 30, 60),
-    hosting_provider.COMMAND: RequestPace("the provider", 1, 30, 60),
+    hosting_provider.HETZNER_ROBOT: RequestPace("Hetzner Robot", 10, 120, 90, 2),
+    hosting_provider.OVH: RequestPace("OVHcloud", 3, 30, 60, 10),
+    hosting_provider.COMMAND: RequestPace("the provider", 1, 30, 60, 10),
 }
 
 
@@ -252,6 +256,8 @@ class _RouteKeeper:
         self._seen = self.account.load_seen_note(name, boottime_s())
         if self.state.epoch != call.epoch or (call.action == "start" and call.epoch is None):
             self.state = Active(epoch=call.epoch)
+        # True during the first step after this node was given the group. Only that step moves the address at once.
+        self._just_granted = call.action == "start" and not self.state.since_s and self._seen.epoch != call.epoch
 
     @property
     def _known_server(self) -> str | None:
@@ -319,7 +325,7 @@ class _RouteKeeper:
             if state.here or not isinstance(error, ProviderBusy):
                 state.failing_s = state.failing_s if state.failures else boottime_s()
                 state.failures += 1
-        state.due_s = boottime_s() + self._pause_s(failed)
+        state.due_s, self._just_granted = boottime_s() + self._pause_s(failed), False
         self._save()
         return failed
 
@@ -340,13 +346,14 @@ class _RouteKeeper:
         if where is not None:
             self._seen.where = where
             if state.here:
-                # Note that someone has moved the address away, but leave moving it back to the next monitor action. If
-                # another node has taken over while this node was paused, hamail stops the resource before that action.
                 state.here, state.since_s = False, boottime_s()
                 self._call.warn(
                     f"{self.account.ip} has been moved to {self.account.describe_server(where)}; moving it back"
                 )
-                return
+                # Leave the move to the next monitor action, unless a renewal can be awaited. If another node has taken
+                # over while this node was paused, hamail stops the resource before that action.
+                if lease.terms(self._call) is None:
+                    return
         if not state.here and not (state.sent_s and boottime_s() - state.sent_s < self.account.pace.resend_s):
             self._move(api)
 
@@ -370,6 +377,8 @@ class _RouteKeeper:
         shared = _group_sharing_block(self._name, self._seen)
         if shared and shared < self._seen.group and self._call.action != "start":
             raise ProviderMisconfigured(_shared_block_message(self._seen, shared), self.account.interval_s)
+        if not self._just_granted and not lease.wait_for_renewal(self._call):
+            raise ProviderBusy(lease.NOT_RENEWED)
         state.sent_s = boottime_s()
         # Record the move request before sending it, because this process may be killed while it waits for the provider.
         self._save()
@@ -400,7 +409,10 @@ class _RouteKeeper:
             least_s = max(SHORT_PAUSE_S, least_s if state.failures > 1 else 0.0)
         if state.here:
             calm_s = now_s - (state.failing_s if error else state.since_s)
-            return max(least_s, min(max(SHORT_PAUSE_S, calm_s), self.account.interval_s))
+            interval_s: float = self.account.interval_s
+            if not error and lease.is_peer_absent(self._call):
+                interval_s = max(WATCH_PAUSE_MIN_S, interval_s / pace.watch_factor)
+            return max(least_s, min(max(SHORT_PAUSE_S, calm_s), interval_s))
         return max(least_s, min(max(pace.first_s, (now_s - state.since_s) / 4), pace.longest_s))
 
     def report(self) -> None:

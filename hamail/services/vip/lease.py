@@ -1,0 +1,49 @@
+"""Reads what the executor records about the lease of a group with `requires = "copies"`.
+
+The former owner of such a group is not switched off, so it may wake up and compete for the address. The clock of a
+paused machine stands still, and its lease then seems to be valid. Only a new renewal shows that the group is still its.
+"""
+
+import time
+
+import msgspec
+
+from hamail.core.model.resource_reports import LEASE_FILE_PREFIX, LeaseTerms
+from hamail.ocf import unit_inhibit
+from hamail.ocf.agent import Call
+from hamail.system.processes import boottime_s
+
+POLL_S = 0.02
+RESERVE_S = 2.0
+NOT_RENEWED = "this node cannot renew its lease, so the group may have moved"
+
+
+def terms(call: Call) -> LeaseTerms | None:
+    """Return the terms of the latest renewal, or None if the group does not rely on its copies."""
+    try:
+        text = (unit_inhibit.FOLDER / f"{LEASE_FILE_PREFIX}{call.meta('hamail_group')}").read_bytes()
+        found = msgspec.json.decode(text, type=LeaseTerms)
+    except (OSError, msgspec.DecodeError):
+        return None
+    return found if found.epoch == call.epoch else None
+
+
+def is_peer_absent(call: Call) -> bool:
+    found = terms(call)
+    return found is not None and bool(found.absent)
+
+
+def absent_macs(call: Call) -> set[bytes]:
+    """Return the MAC addresses of the former owner, for as long as it has not rejoined."""
+    found = terms(call)
+    return {bytes.fromhex(mac) for macs in found.absent.values() for mac in macs} if found else set()
+
+
+def wait_for_renewal(call: Call, limit_s: float = 0.0) -> bool:
+    """Wait for a renewal that hamaild requests from now on. Return False if none comes within the action's time."""
+    began_s, limit_s = boottime_s(), limit_s or call.remaining_s(RESERVE_S)
+    while (found := terms(call)) is not None and found.requested_ns / 1e9 <= began_s:
+        if boottime_s() - began_s >= limit_s:
+            return False
+        time.sleep(POLL_S)
+    return True
