@@ -22,6 +22,8 @@ ADDRESSES = "10.9.7.100/24 fd09:7::100/64"
 
 
 class Pair:
+    program: tuple[str, ...] = (str(AGENTS / "vip"),)
+
     def __init__(self) -> None:
         self.a, self.b = (f"ha-vip-{os.getpid()}-{side}" for side in "ab")
         self.notes = Path(tempfile.mkdtemp(prefix="hamail-vip-", dir="/run"))
@@ -53,7 +55,7 @@ class Pair:
         # with notes of its own: other runs of these tests have the same addresses
         script = 'mkdir -p /run/hamail-agents; mount --bind "$0" /run/hamail-agents; exec "$@"'
         words = ["ip", "netns", "exec", node, "sh", "-c", script, str(self.notes)]
-        words += [sys.executable, str(AGENTS / "vip"), action]
+        words += [sys.executable, *self.program, action]
         return subprocess.run(words, env=environ, capture_output=True, text=True, check=False, timeout=PATIENCE_S)
 
     def shown(self, node: str) -> str:

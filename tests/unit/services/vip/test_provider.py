@@ -10,6 +10,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from hamail.config.cluster import parse_cluster
@@ -17,9 +18,11 @@ from hamail.config.machine_checks import check_floating_addresses
 from hamail.config.node_settings import Allowlist
 from hamail.config.problem import ConfigError
 from hamail.core.model import hosting_provider
+from hamail.core.model.resource_reports import LeaseTerms
 from hamail.executor.allowlist import Policy
-from hamail.ocf import saved_state
+from hamail.ocf import saved_state, unit_inhibit
 from hamail.ocf.agent import Action
+from hamail.services.vip import lease
 from hamail.services.vip.provider import api, custom_programs, hetzner, json_client, routing
 from hamail.system.processes import find
 from tests.lab.provider import EXAMPLES, ROBOT_LIMITS, SERVERS, TOKEN, Provider, certificate, example_credentials
@@ -474,3 +477,61 @@ def test_the_example_for_aws_accepts_quoted_credentials(pair: Pair, quote: str) 
     pair.use("aws-route")
     pair.write(re.sub(r"(?m)= *(\S+)$", rf"= {quote}\1{quote}", example_credentials("aws-route")))
     assert (pair.run("start").code, pair.mock.at) == (0, "n2")
+
+
+class Lease:
+    """The lease of a group with `requires = "copies"`. While `renewed` is true, waiting for a renewal brings one."""
+
+    def __init__(self, pair: Pair, *, absent: bool = False) -> None:
+        self.pair, self.absent, self.renewed, self.waits = pair, absent, True, 0
+        pair.patch.setattr(unit_inhibit, "FOLDER", pair.folder)
+        pair.patch.setattr(lease, "boottime_s", lambda: pair.now_s)
+        pair.patch.setattr(lease, "time", SimpleNamespace(sleep=self._wait))
+        self.write()
+
+    def write(self) -> None:
+        absent = {"n1": ()} if self.absent else {}
+        terms = LeaseTerms(epoch=self.pair.epoch, requested_ns=int((self.pair.now_s - 0.1) * 1e9), absent=absent)
+        (self.pair.folder / "lease.").write_bytes(msgspec.json.encode(terms))
+
+    def _wait(self, _seconds: float) -> None:
+        self.waits += 1
+        self.pair.sleep(1 if self.renewed else 100)
+        if self.renewed:
+            self.write()
+
+
+@pytest.mark.parametrize("restarted", [False, True])
+@pytest.mark.parametrize("name", EVERY)
+def test_an_owner_moves_the_address_back_only_after_a_new_renewal(pair: Pair, name: str, restarted: bool) -> None:
+    pair.use(name)
+    held = Lease(pair)
+    assert (pair.run("start").code, pair.mock.at, held.waits) == (0, "n2", 0), "the first start does not wait"
+    pair.sleep(600)
+    held.write()  # By the clock, the lease has only just been renewed.
+    held.renewed, pair.mock.at = False, "n1"
+    if restarted:
+        pair.run("stop")
+        assert pair.run("start").code == DEGRADED
+    assert "hamail-cause: address-elsewhere" in pair.watch(30)[-1].out
+    assert (pair.mock.at, len(pair.mock.moves)) == ("n1", 1)
+    held.renewed = True
+    assert (pair.watch(150)[-1].code, pair.mock.at) == (0, "n2")
+
+
+@pytest.mark.parametrize("name", APIS)
+def test_the_successor_checks_often_until_the_former_owner_has_rejoined(pair: Pair, name: str) -> None:
+    def queries_in(seconds: int) -> int:
+        before = len(pair.mock.requests)
+        pair.watch(seconds)
+        return len(pair.mock.requests) - before
+
+    pair.use(name)
+    held = Lease(pair, absent=True)
+    pair.run("start")
+    pair.watch(300)
+    often, held.absent = queries_in(600), False
+    held.write()
+    pair.watch(150)
+    assert often >= 2 * queries_in(600) > 0
+    assert name != "hetzner-robot" or 3 * 6 * often < ROBOT_LIMITS["GET /failover"], "three addresses for an hour"
