@@ -26,6 +26,7 @@ from hamail.api.messages import (
     Why,
 )
 from hamail.api.server.backend_interface import Backend
+from hamail.core.explain.group_status import NOT_WORKING_STATES
 from hamail.core.model.base import GroupName, LogIndex
 from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec, GroupSpec, NodeSpec, ResourceSpec
 from hamail.core.model.machine_facts import MachineFacts
@@ -201,13 +202,14 @@ def _simple_route(path: str, body: Callable[[], object]) -> http_server.RouteDef
 
 
 def is_serving(status: Status, group: GroupName) -> bool:
-    """True if this node is running the group and holds a valid lease for it.
+    """True if this node runs the group, holds a valid lease for it, and knows of no critical resource that is out.
 
     During maintenance, the lease is not required.
     """
     for view in status.groups:
         if view.name == group and view.owner == status.node and view.phase is Phase.ACTIVE:
-            return status.maintenance.on or bool(view.lease_ms and view.lease_ms > 0)
+            out = {name for name, state in view.resources.items() if state in NOT_WORKING_STATES} - set(view.optional)
+            return not (out or view.denied) and (status.maintenance.on or bool(view.lease_ms and view.lease_ms > 0))
     return False
 
 

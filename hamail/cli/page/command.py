@@ -45,6 +45,7 @@ class PageDocument(Struct, frozen=True, kw_only=True):
     urls: tuple[str, ...]
     protected: bool  # True if the page requires a password.
     password: str  # The page's password if this command has just generated it, and "" otherwise.
+    health_url: str  # The URL of the health check for load balancers, or "" if it is off.
 
 
 @click.group(epilog=format_examples("hamailctl page enable"))
@@ -62,6 +63,7 @@ def page() -> None:
         "hamailctl page enable",
         "hamailctl page enable --listen 192.0.2.13",
         "hamailctl page enable --no-password --url https://admin.example.org/hamail/",
+        "hamailctl page enable --health-only --listen 192.0.2.11",
     ),
 )
 @click.option("--listen", metavar="ADDRESS[:PORT]", help="Where to listen.  [default: 127.0.0.1:7463]")
@@ -71,6 +73,8 @@ def page() -> None:
 @click.option("--password-file", type=click.Path(path_type=Path), help="Use the password in this file.")
 @click.option("--new-password", is_flag=True, help="Generate another password.")
 @click.option("--no-password", is_flag=True, help="On loopback only, for a reverse proxy with its own login.")
+@click.option("--health/--no-health", default=None, help="Also serve /active/GROUP to load balancers.")
+@click.option("--health-only", is_flag=True, help="Serve that health check, but not the page.")
 @json_option
 @pass_app
 def enable(
@@ -80,11 +84,16 @@ def enable(
     password_file: Path | None,
     new_password: bool,
     no_password: bool,
+    health: bool | None,
+    health_only: bool,
 ) -> None:
     """Switch the page on, now and at every boot. The first time, it generates a password and prints it.
 
     Settings that you leave out stay as they are. The page speaks plain HTTP: outside a trusted network, use an SSH
     tunnel or a reverse proxy with TLS.
+
+    The health check needs no password, and returns only a status code: 200 on the node that serves the group, and 503
+    elsewhere. After --health-only, --health switches the page on as well.
     """
 
     if sum((password_file is not None, new_password, no_password)) > 1:
@@ -94,8 +103,13 @@ def enable(
     wanted = _with_address_and_urls(app, before or PageSettings(password=None), listen, urls)
     wanted = replace(wanted, control_socket=_control_socket(app))
     local = settings.is_loopback(wanted.address)
-    generated = ""
-    if no_password:
+    generated, had_page = "", before is not None and before.page
+    if health_only or not (wanted.page or health):
+        if health is False or urls or password_file or new_password or no_password:
+            hints = ["to serve the page too: --health", "to close the port: hamailctl page disable"]
+            app.abort(ExitCode.USAGE, "with only the health check, no option but --listen applies", hints)
+        wanted = replace(wanted, password=None, urls=())
+    elif no_password:
         if not local:
             text = f"without a password the page would be open to everybody who can reach {wanted.listen_address}"
             app.abort(ExitCode.REFUSED, text, ["--no-password works only on loopback: --listen 127.0.0.1"])
@@ -104,9 +118,11 @@ def enable(
         wanted = replace(
             wanted, password=settings.PasswordHash.from_password(_read_password(app, password_file).encode())
         )
-    elif new_password or before is None or (wanted.password is None and not local):
+    elif new_password or not had_page or (wanted.password is None and not local):
         generated = "-".join("".join(secrets.choice(PASSWORD_ALPHABET) for _ in range(4)) for _ in range(4))
         wanted = replace(wanted, password=settings.PasswordHash.from_password(generated.encode()))
+    if health_only or health is not None:
+        wanted = replace(wanted, health=health_only or bool(health), page=not health_only)
     try:
         enable_page(wanted)
     except (HamailError, OSError) as error:
@@ -216,7 +232,9 @@ def _settings_warnings(app: App, now: PageSettings) -> Iterator[str]:
         yield f"{now.address} is not an address of this machine now. Change it: hamailctl page enable --listen ADDRESS"
     if now.port != settings.DEFAULT_PORT:
         yield f"Make sure that no service of a group uses port {now.port}: it could not start on this node."
-    if not settings.is_loopback(now.address):
+    if now.health and settings.is_loopback(now.address):
+        yield "A load balancer on another machine cannot reach this address. Choose one with --listen."
+    if now.page and not settings.is_loopback(now.address):
         yield "The connection is not encrypted. Outside a trusted network, use a reverse proxy with TLS."
 
 
@@ -237,29 +255,39 @@ def _print_page_state(app: App, now: PageSettings | None, generated: str = "") -
     """Print whether the status page is on, and how to reach it. `now` is its settings, or None if it is off."""
 
     host = now.names[0] if now is not None and now.names else "NODE"
-    urls = []
+    urls, health_url = [], ""
     if now is not None:
         on_all_addresses = now.address in ("0.0.0.0", "::")  # noqa: S104
-        urls = [*now.urls, f"http://{f'{host}:{now.port}' if on_all_addresses else now.listen_address}/"]
+        own = f"http://{f'{host}:{now.port}' if on_all_addresses else now.listen_address}/"
+        urls, health_url = [*now.urls, own] if now.page else [], f"{own}active/GROUP" if now.health else ""
     if app.json:
         listen, protected = now.listen_address if now else "", bool(now and now.password)
         app.print_json(
-            PageDocument(enabled=bool(now), listen=listen, urls=tuple(urls), protected=protected, password=generated)
+            PageDocument(
+                enabled=bool(now),
+                listen=listen,
+                urls=tuple(urls),
+                protected=protected,
+                password=generated,
+                health_url=health_url,
+            )
         )
         return
     if now is None:
         app.print("The status page is off on this node. To switch it on: hamailctl page enable")
         return
-    app.print(f"The status page is on: {' and '.join(urls)}", "bold")
+    if health_url:
+        app.print(f"The health check is on, without a password: {health_url}", "bold")
+    app.print(f"The status page is on: {' and '.join(urls)}" if now.page else "The status page is off.", "bold")
     if generated:
         app.print(f"Password: {generated} (with any user name). Save it now: it cannot be shown again.")
     elif now.password is not None:
         app.print("It asks for a password (with any user name). For a new one: hamailctl page enable --new-password")
-    else:
+    elif now.page:
         app.print(
             "It has no password: every user of this machine can see it, and so can anyone that a proxy lets through."
         )
-    if settings.is_loopback(now.address) and not now.urls:
+    if now.page and settings.is_loopback(now.address) and not now.urls:
         app.print(f"To reach it from your own computer: ssh -L {now.port}:{now.listen_address} {host}")
     for doubt in _settings_warnings(app, now):
         app.print(doubt, "yellow")

@@ -20,7 +20,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from hamail.api import http_server
-from hamail.cli.page import status_html
+from hamail.cli.page import health, status_html
 from hamail.cli.page.frame_feed import FrameFeed
 from hamail.cli.page.settings import PageSettings, is_loopback
 from hamail.system.tasks import Supervisor
@@ -161,6 +161,8 @@ class PageServer:
         if self._access is not None and self._access.cookie:
             self._headers += (("Set-Cookie", f"{self._access.cookie}; HttpOnly; SameSite=Strict"),)
         self._feed = FrameFeed(control_socket)
+        self._health = health.HealthCheck(control_socket, self.tasks) if settings and settings.health else None
+        self._hides_page = settings is not None and not settings.page
         self._last_visit_s = 0.0
 
     async def serve(self, listeners: Sequence[socket.socket]) -> None:
@@ -199,6 +201,9 @@ class PageServer:
 
     async def handle_request(self, client: "_ClientConnection", request: http_server.Request) -> http_server.Response:
         self._last_visit_s = time.monotonic()
+        if self._health is not None and (self._hides_page or request.path.startswith(health.PATH)):
+            status, headers = await self._health.status_code(request), (*HEADERS, ("Allow", ", ".join(health.METHODS)))
+            return http_server.Response(status=status, content_type="text/plain", headers=headers)
         try:
             self._check_request(client, request)
             client.is_authorized = True
@@ -211,7 +216,7 @@ class PageServer:
             )
 
     def _check_request(self, client: "_ClientConnection", request: http_server.Request) -> None:
-        if self._access is None:
+        if self._access is None or self._hides_page:
             raise PageRequestDenied(
                 HTTPStatus.SERVICE_UNAVAILABLE, "This page is not set up. On its node: hamailctl page enable"
             )

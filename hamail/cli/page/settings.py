@@ -54,6 +54,8 @@ class PageSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     urls: tuple[str, ...] = ()  # The URLs by which browsers reach the page through a reverse proxy or a DNS name.
     names: tuple[str, ...] = ()  # The host names of this machine.
     control_socket: str = DEFAULT_SOCKET
+    health: bool = False  # True if the port also answers the health checks of load balancers.
+    page: bool = True  # False if the port answers nothing else.
 
     @property
     def listen_address(self) -> str:

@@ -154,8 +154,11 @@ def test_active_is_for_load_balancers(client, backend, path):
     backend.node = "n1"
     backend.group_changes = {"phase": Phase.STARTING}
     assert raw(path, "GET", "/v1/active/mail")[0] == 503
-    backend.group_changes = {"lease_ms": 0}
-    assert raw(path, "GET", "/v1/active/mail")[0] == 503
+    for changes in ({"lease_ms": 0}, {"denied": True}, {"resources": {"postfix": "failed", "vip": "up"}}):
+        backend.group_changes = changes
+        assert raw(path, "GET", "/v1/active/mail")[0] == 503
+    backend.group_changes = {"resources": {"postfix": "degraded", "webmail": "failed"}, "optional": ("webmail",)}
+    assert raw(path, "GET", "/v1/active/mail")[0] == 200
 
 
 def test_metrics_are_prometheus_text(client, backend):

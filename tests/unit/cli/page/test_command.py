@@ -69,6 +69,24 @@ def test_it_begins_on_loopback_with_a_password_and_keeps_what_is_not_given(page,
     assert not (machine.on or settings.SETTINGS_FILE.exists() or command.DROP_IN.parent.exists())
 
 
+def test_the_health_check_is_off_until_it_is_asked_for_and_stays_on(page):
+    first = page("enable", "--listen", "localhost")
+    assert not first["health_url"]
+    assert page("enable", "--health")["health_url"] == f"{first['urls'][0]}active/GROUP"
+    assert page("enable", "--new-password")["health_url"] and page("show")["protected"]
+    assert not page("enable", "--no-health")["health_url"]
+
+
+@pytest.mark.parametrize("address", ["0.0.0.0", "localhost"])
+def test_after_health_only_the_page_returns_only_on_request_and_with_a_password(page, address):
+    told = page("enable", "--health-only", "--listen", address)
+    assert told["health_url"] and not (told["urls"] or told["password"])
+    assert page("enable", "--no-health")["exit_code"] == 2
+    assert page("enable") == told and not settings.load(settings.SETTINGS_FILE).page
+    both = page("enable", "--health")
+    assert both["health_url"] and both["urls"] and both["password"]
+
+
 def test_it_is_never_on_a_network_without_a_password(page, machine):
     assert page("enable", "--no-password", "--listen", "0.0.0.0")["exit_code"] == 3 and not machine.on
     assert not page("enable", "--no-password", "--listen", "localhost")["protected"]
@@ -102,6 +120,8 @@ def test_a_password_file_from_any_editor(page, tmp_path, data):
         "--password-file /dev/null",
         "--password-file /nowhere",
         "--new-password --no-password",
+        "--health-only --no-health",
+        "--health-only --new-password",
     ],
 )
 def test_wrong_input_changes_nothing(page, machine, words, screen):
