@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from tests.cluster import test_load_balancer
 from tests.cluster.databases import Pair
 from tests.cluster.test_postgresql import POSTGRESQL
 from tests.lab.lab import Lab
@@ -41,3 +42,8 @@ def cable(reader: Reader) -> None:
     ip_batch(inside("n1"), f"link add eth1 type veth peer name eth1 netns {inside('n2')}")
     for node, address in (("n1", "10.1.0.11"), ("n2", "10.1.0.12")):
         ip_batch(inside(node), f"addr add {address}/24 dev eth1", "link set eth1 up")
+
+
+def adapt(reader: Reader, node: str, *files: str) -> None:
+    """Puts the lab's addresses into copies of the samples."""
+    test_load_balancer.adapt(reader.lab, node, *files)

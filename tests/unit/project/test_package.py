@@ -51,6 +51,7 @@ EXPECTED = {
     *(f"usr/share/hamail/samples/examples/{sample}" for sample in EXAMPLES),
     "usr/share/hamail/samples/prometheus/hamail.rules.yml",
     "usr/share/hamail/samples/grafana/hamail.json",
+    *(f"usr/share/hamail/samples/haproxy/{sample.name}" for sample in (ROOT / "etc/haproxy").iterdir()),
     "etc/needrestart/conf.d/hamail.conf",
     *(f"usr/share/man/{page}.gz" for page in PAGES),
     "usr/share/bash-completion/completions/hamailctl",
