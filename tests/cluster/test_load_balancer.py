@@ -84,7 +84,7 @@ def health(lab: Lab, node: str, path: str = "/active/mail") -> int:
 def accepted_from(world: World) -> set[str]:
     """The client addresses in Postfix's log, for all mail that it has accepted."""
     log = "".join(world.lab.run(node, "journalctl -q -o cat -t postfix/smtpd").stdout for node in MAIL_NODES)
-    return set(re.findall(r"client=\S*\[(.*?)\]", log))
+    return set(re.findall(r"client=\S*\[(.*?)\]", log)) - {"127.0.0.1"}  # hamail's own check
 
 
 def switch(world: World, group: str = "mail") -> None:
@@ -176,7 +176,7 @@ def two_groups(pair: World) -> Iterator[World]:
             device = os.stat(lun.attach(disk)).st_rdev
             lab.run(node, f"mknod /dev/mapper/net b {os.major(device)} {os.minor(device)}")
             lab.run(node, "nft -f /etc/group-net.nft && systemctl daemon-reload")
-        folders = "mkdir /srv/net/queue && install -d -o mail -g mail /srv/net/box"
+        folders = "mkdir /srv/net/queue && postfix -c /etc/postfix-net check && install -d -o mail -g mail /srv/net/box"
         lab.run("n2", f"mount /dev/mapper/net /srv/net && {folders} && umount /srv/net")
         lab.run(pair.active, "systemctl reload postfix")
         if pair.active != "n1":
