@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from datetime import UTC
 
 from hamail import registry
+from hamail.config.rules import copies
 from hamail.core.explain.group_status import floating_addresses
 from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec, GroupSpec, RequiredProof, ResourceSpec, Timings
 from hamail.core.model.state import ClusterState
@@ -33,6 +34,7 @@ from hamail.system.text.times import format_time
 
 DRILLS_SHOWN = 5
 STOP_ALL, START_ALL = "systemctl stop hamaild hamail-executor", "systemctl start hamail-executor hamaild"
+SWITCH_OFF_BY_HAND = "pull its power cords, or switch it off in the hosting provider's console"
 UNITS = {name: service.units[0] for name, service in registry.MAIL_SERVERS.items() if service.units}
 UNITS["postfix"] = "postfix@-.service"
 POSTFIX_WRAPPER_UNIT = (
@@ -147,10 +149,14 @@ def _emergency_procedures(spec: ClusterSpec, t: Timings) -> Iterator[Block]:
         ProcedureStep("Work; reboot as often as needed. Then", f"hamailctl unstandby {node}", "it may take over again"),
         ProcedureStep("Is the pair redundant again?", "hamailctl status", f"{node} could take over"),
     )
+    unfenced = copies.need_no_fence(spec, node)
+    proof = f"waits until {t.wait_ms} ms have passed" if unfenced else "fences the server"
+    if unfenced and spec.fence_devices_for(node):
+        proof = f"fences the server or else {proof},"
     yield from _procedure(
         "Scenario: the active server has died",
         Paragraph(
-            f"The cluster handles this automatically: it notices after {t.detection_ms} ms, fences the server and "
+            f"The cluster handles this automatically: it notices after {t.detection_ms} ms, {proof} and "
             "starts mail on the other one."
         ),
         ProcedureStep("Check that the failover is complete", "hamailctl history", "a move with the result done"),
@@ -159,14 +165,15 @@ def _emergency_procedures(spec: ClusterSpec, t: Timings) -> Iterator[Block]:
         ),
         ProcedureStep("If you want it back on that server now", f"hamailctl switchover {group}", "is active on"),
     )
+    off = SWITCH_OFF_BY_HAND if unfenced else "pull its power cords, or cut it off from the storage"
     confirmed = "asks you to type the name; the group then starts elsewhere"
     yield from _procedure(
-        "Scenario: fencing does not work, and the group is blocked",
+        f"Scenario: {'a stop has failed' if unfenced else 'fencing does not work'}, and the group is blocked",
         Paragraph(
             "Two active servers destroy mailboxes. Confirm only what you have seen with your own eyes.", danger=True
         ),
         ProcedureStep("Why?", f"hamailctl why {group}", "must be fenced before another node may start it"),
-        ProcedureStep("Switch the dead server off: pull its power cords, or cut it off from the storage"),
+        ProcedureStep(f"Switch the dead server off: {off}"),
         ProcedureStep("Only then confirm it, on a mail server", f"hamailctl fence confirm {node}", confirmed),
     )
     yield from _procedure(
@@ -289,7 +296,7 @@ def _power_off_steps(spec: ClusterSpec, group: GroupSpec) -> Iterator[ProcedureS
                     what += f", plug {plug} ({n} of {len(cuts)}: it is off only when all are cut)"
                 yield ProcedureStep(f"If {node} is the other one: {what}", _power_off_command(device, plug), "off")
         if not devices:
-            yield ProcedureStep(f"If {node} is the other one: pull its power cords; no device can switch it")
+            yield ProcedureStep(f"If {node} is the other one: {SWITCH_OFF_BY_HAND}")
 
 
 def _power_off_command(device: FenceDeviceSpec, plug: str) -> str:
@@ -416,9 +423,10 @@ def _objectives_section(spec: ClusterSpec) -> Iterator[Block]:
         ("availability", f"{o.availability} %" if o.availability else "not set"),
     ]
     for group in spec.groups.values():
-        proof = (
-            "a confirmed fence" if group.requires is RequiredProof.FENCING else f"{group.requires} (no fence needed)"
-        )
+        proof = {
+            RequiredProof.FENCING: "a confirmed fence",
+            RequiredProof.COPIES: "a confirmed fence, or the end of the lease if the spare's copies are current",
+        }.get(group.requires, f"{group.requires} (no fence needed)")
         rows.append((f"{group.name} starts elsewhere only after", proof))
     yield Heading("Objectives and guarantees")
     yield Table(("what", "value"), rows)
@@ -449,10 +457,13 @@ def draw_topology(state: ClusterState) -> Html:
     ]
     shapes += [shape for name in names for shape in _draw_node(state, name, x[name])]
     disks = [r.parameters for g in spec.groups.values() for r in g.resources if r.agent.endswith(":filesystem")]
+    mirrored = any(r.agent == "hamail:drbd" for g in spec.groups.values() for r in g.resources)
     if storage := "; ".join(f"{p.get('device', '?')} at {p.get('directory', '?')}" for p in disks):
         shapes += [_draw_line(x[name], NODES_Y + BOX_HEIGHT, middle, STORAGE_Y) for name in servers]
         shapes.append(_draw_box(middle, STORAGE_Y, 460, 34, "#fce8e6"))
-        shapes.append(_draw_text(middle, STORAGE_Y + 22, f"shared storage: {storage}"))
+        shapes.append(
+            _draw_text(middle, STORAGE_Y + 22, f"{'mirrored disk' if mirrored else 'shared storage'}: {storage}")
+        )
     # Draw each fence device as a box that lists the nodes it switches. Lines to those nodes would cross the whole
     # picture.
     for number, device in enumerate(sorted(spec.fencing.values(), key=lambda d: (d.level, d.name))):

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from hamail import registry
 from hamail.config.problem import KeyLineIndex, Problem, ProblemCollector, dotted
+from hamail.config.rules import copies
 from hamail.config.rules.addresses import vip_resources
 from hamail.config.rules.cluster import agent_values, formerly_accepted_secrets
 from hamail.config.rules.fencing import eligible_nodes
@@ -67,7 +68,7 @@ def fencing_warnings(spec: ClusterSpec) -> Iterator[str]:
                 f"fencing.{name}: hamail does not know {agent_basename(device.agent)}, and takes the device for a "
                 f'{" or ".join(kinds).replace("-", " ")}. To be sure what its "off" means, add {KIND_EXAMPLE}'
             )
-        if maybe := max(doubts, default=""):
+        if (maybe := max(doubts, default="")) and not all(copies.need_no_fence(spec, n) for n in device.targets):
             hint = ". If nobody ever suspends, hibernates or saves these machines: never_suspended = true"
             if not finds_vm_on_any_host(device.agent):
                 hint = ", and never_suspended = true does not change that" if device.never_suspended else ""
@@ -117,8 +118,9 @@ def warnings(spec: ClusterSpec) -> tuple[str, ...]:
         if group.shared_storage and group.requires == RequiredProof.FENCING:
             bare = [node for node in eligible_nodes(spec, group) if not spec.fence_devices_for(node)]
             if bare and len(group.nodes) > 1:
+                way = ', which requires = "copies" would avoid' if copies.qualifies(group) else ""
                 found.append(
-                    f"group {name}: no fence device for {', '.join(bare)}; a failover waits for an administrator"
+                    f"group {name}: no fence device for {', '.join(bare)}; a failover waits for an administrator{way}"
                 )
         if group.unsafe_reason is not None:
             found.append(f"group {name} accepts a risk: {group.unsafe_reason}")

@@ -89,7 +89,7 @@ CHECKS: tuple[DoctorCheck, ...] = (
     ),
     _define_check(
         "fence-device", fencing_checks.check_device_exists,
-        "whether each node that may run a group can be fenced at all",
+        "whether each node that may run a group can be fenced, or needs no fence because of its copies",
         "nothing proves that a lost node is off: the group stays down until a person confirms it",
     ),
     _define_check(
@@ -146,8 +146,13 @@ CHECKS: tuple[DoctorCheck, ...] = (
     _define_check(
         "copies-settings", replication.check_replication_settings,
         "DRBD: fencing, handlers, split-brain policies, quorum, host names, resync rate, LVM's filter, the next "
-        "kernel's module. Databases: their settings for replication",
-        "acknowledged writes are lost, or a copy cannot start or take over",
+        "kernel's module, a public path. Databases: their settings for replication",
+        "acknowledged writes are lost, a copy cannot start or take over, or strangers read the mail",
+    ),
+    _define_check(
+        "copies-mirrored", replication.check_data_is_mirrored,
+        'with `requires = "copies"`: the file systems lie on DRBD, and the mailboxes and the queue lie on them',
+        "a lost server that still runs acknowledges mail that the new active node never gets",
     ),
     _define_check(
         "copies-loss", replication.check_loss_requires_fence,

@@ -3,8 +3,9 @@
 import ipaddress
 
 from hamail.config.lint import KIND_EXAMPLE
+from hamail.config.rules import copies
 from hamail.core.model.base import NodeName
-from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec, RequiredProof
+from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec, GroupSpec, RequiredProof
 from hamail.core.model.fence_kinds import (
     BOARD,
     HYPERVISOR,
@@ -20,6 +21,7 @@ from hamail.core.model.fence_kinds import (
     unsafe_parameter,
     why_agent_does_not_fence,
 )
+from hamail.core.wording.render import format_elapsed
 from hamail.services.base.checks import CheckResult, CheckResults, Findings, fail, ok, unknown, warn
 
 ADDRESS_KEYS = ("ip", "ipaddr", "host")
@@ -43,16 +45,31 @@ def check_device_exists(f: Findings) -> CheckResults:
         if devices:
             yield ok(node, f"can be fenced by {', '.join(_describe_level(f.spec, d, node) for d in devices)}")
             yield from _check_power_supplies(f.spec, node)
+        elif groups and all(g.requires is RequiredProof.COPIES for g in groups):
+            wait = format_elapsed(f.timings.wait_ms)
+            yield ok(node, f"needs no fence device: when it is lost, the copy on the spare takes over after {wait}")
         elif strict:
             yield fail(
                 node,
                 f"no device can fence it: when it is lost, {', '.join(strict)} waits for an administrator",
-                "add a fence device for it, as [fencing.NAME] in cluster.toml",
+                _how_to_rely_on_copies(groups) or "add a fence device for it, as [fencing.NAME] in cluster.toml",
             )
         elif groups:
-            yield warn(
-                node, "no device can fence it; its groups rely on weaker protection", "see `requires` in cluster.toml"
+            remedy = _how_to_rely_on_copies(groups) or "see `requires` in cluster.toml"
+            yield warn(node, "no device can fence it; its groups rely on weaker protection", remedy)
+
+
+def _how_to_rely_on_copies(groups: list[GroupSpec]) -> str:
+    """Return the changes after which the first group on DRBD would need no fence, or "" if there is no such group."""
+    for group in groups:
+        if group.requires is not RequiredProof.COPIES and any(r.agent == "hamail:drbd" for r in group.resources):
+            first = "".join(f"{'.'.join(path)}: {cause}. " for path, cause in copies.obstacles(group))
+            return (
+                f"{first}{'After that, for' if first else 'For'} an automatic failover without a device, run hamailctl "
+                f'config edit: in [groups.{group.name}], set requires = "copies", and remove unsafe_reason and '
+                "shared_storage"
             )
+    return ""
 
 
 def _describe_level(spec: ClusterSpec, device: FenceDeviceSpec, node: NodeName) -> str:
@@ -147,7 +164,11 @@ def check_shared_point_of_failure(f: Findings) -> CheckResults:
             continue
         results = [result for device in devices for result in _check_device(f, device, node)]
         yield from results
-        if not any(result.verdict == "fail" for result in results):
+        if any(result.verdict == "fail" for result in results):
+            continue
+        if copies.need_no_fence(f.spec, node):
+            yield ok(node, "if its fence devices fail, the copy on the spare takes over without them")
+        else:
             yield from _check_devices_for_common_failure(f, node, devices)
 
 
@@ -177,7 +198,8 @@ def _check_device(f: Findings, device: FenceDeviceSpec, node: NodeName) -> Check
     kind = device_kind(device, f.spec.nodes[node])
     if is_unknown_agent(name) and not device.kind:
         yield _undeclared_kind_result(f, device, node)
-    if maybe := unresolved_state_when_off(name, kind, vouched=device.never_suspended, only_fences=only_fences):
+    maybe = unresolved_state_when_off(name, kind, vouched=device.never_suspended, only_fences=only_fences)
+    if maybe and not copies.need_no_fence(f.spec, node):
         confirm_remedy = f"then make sure that it is off and runs on no other host, and: hamailctl fence confirm {node}"
         yield warn(
             subject,

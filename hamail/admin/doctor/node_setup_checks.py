@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 
+from hamail.config.rules import copies
 from hamail.core.model.cluster_spec import ADD_CHANNEL_HINT, NO_CHANNEL_WARNING, NotifySpec, RequiredProof
 from hamail.core.model.machine_facts import UNIT_UNKNOWN, MachineFacts
 from hamail.core.model.resource_reports import describe_flaws
@@ -165,6 +166,9 @@ LOAD_SOFTDOG_COMMAND = "echo softdog >/etc/modules-load.d/softdog.conf"
 def check_watchdog(f: Findings) -> CheckResults:
     for node in f.mail_nodes():
         device = f.spec.nodes[node].watchdog_device
+        if device is None and copies.need_no_fence(f.spec, node):
+            yield ok(node, "has no watchdog, and needs none; softdog is recommended, as it resets a server that hangs")
+            continue
         if device is None:
             yield warn(
                 node,
@@ -192,7 +196,7 @@ def check_watchdog(f: Findings) -> CheckResults:
                 f"set watchdog_timeout = {real}s in cluster.toml and node.toml: the driver does not support {wanted} s",
             )
         elif SOFTDOG_IDENTITY in report.watchdog.identity.lower():
-            yield from _check_softdog(node, device, report.machine)
+            yield from _check_softdog(node, device, report.machine, copies.need_no_fence(f.spec, node))
         elif report.watchdog.identity == IPMI_IDENTITY and _failover_relies_on_watchdog(f, node):
             text = f"{device} belongs to the management board, which may answer seconds late, and then resets late"
             yield warn(node, text, 'use the chipset\'s watchdog (iTCO_wdt, sp5100_tco), or requires = "fencing"')
@@ -201,7 +205,7 @@ def check_watchdog(f: Findings) -> CheckResults:
             yield ok(node, f"{device} ({what}) is armed, {report.watchdog.timeout_s} s")
 
 
-def _check_softdog(node: str, device: str, machine: MachineFacts | None) -> CheckResults:
+def _check_softdog(node: str, device: str, machine: MachineFacts | None, enough: bool) -> CheckResults:
     if machine is not None and "softdog" not in machine.boot_modules:
         yield warn(
             node,
@@ -209,7 +213,8 @@ def _check_softdog(node: str, device: str, machine: MachineFacts | None) -> Chec
             f"on {node}: {LOAD_SOFTDOG_COMMAND}",
         )
     text = f"{device} is softdog: it resets the machine when programs hang, not when the kernel does"
-    yield warn(node, text, "use the machine's own watchdog where it has one (iTCO_wdt, sp5100_tco, ipmi_watchdog)")
+    remedy = "use the machine's own watchdog where it has one (iTCO_wdt, sp5100_tco, ipmi_watchdog)"
+    yield ok(node, text) if enough else warn(node, text, remedy)
 
 
 def _failover_relies_on_watchdog(f: Findings, node: str) -> bool:

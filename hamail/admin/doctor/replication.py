@@ -1,7 +1,16 @@
 """Check that replication is set up to lose no acknowledged write, and that all nodes run matching versions."""
 
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
 from hamail.config.rules.fencing import UNBOUNDED_LOSS_REASON, resources_with_unbounded_loss
+from hamail.core.model.cluster_spec import GroupSpec, RequiredProof
+from hamail.core.model.machine_facts import DovecotSurvey, MachineFacts, PostfixSurvey, unpack_survey
 from hamail.services.base.checks import CheckResults, Findings, fail, format_by_node, ok, unknown, values_differ, warn
+from hamail.services.postfix.settings import CONFIG
+
+UNPROTECTED = 'with requires = "copies", a lost server could go on writing there after the failover'
 
 
 def check_replication_settings(f: Findings) -> CheckResults:
@@ -37,6 +46,47 @@ def check_versions(f: Findings) -> CheckResults:
             yield warn(
                 subject, f"has a different version on each node ({format_by_node(known)})", "upgrade the older one"
             )
+
+
+def check_data_is_mirrored(f: Findings) -> CheckResults:
+    """Check what the rule `requires = "copies"` takes on trust from cluster.toml: that the mail really lies on DRBD."""
+    relying = {name: group for name, group in f.spec.groups.items() if group.requires is RequiredProof.COPIES}
+    others = replace(f, spec=replace(f.spec, groups={n: g for n, g in f.spec.groups.items() if n not in relying}))
+    for name, group in sorted(relying.items()):
+        for node in group.nodes:
+            subject = f"{name} on {node}"
+            if (machine := f.machine(node)) is None:
+                yield unknown(subject, f.why_no_machine_facts(node))
+                continue
+            # Only the active node can see what lies beneath a layer such as LVM.
+            mounted = {key: s for key, s in machine.storage.items() if key.startswith(f"{name}/") and s.mounted}
+            disks = [facts.device for key, facts in mounted.items() if not machine.on_drbd.get(key)]
+            if disks:
+                remedy = 'put the file system on the DRBD device, or use requires = "fencing"'
+                yield fail(subject, f"{' and '.join(disks)} does not lie on DRBD: {UNPROTECTED}", remedy)
+            if paths := [
+                path for path, stored in _mail_paths(group, machine) if not stored or others.is_on_storage(path)
+            ]:
+                remedy = "move it to the mirrored disk: /usr/share/doc/hamail/docs/mail-settings.md"
+                yield fail(
+                    subject, f"mail in {', '.join(paths[:4])} is not on the mirrored disk: {UNPROTECTED}", remedy
+                )
+            elif not disks:
+                yield ok(subject, "no mail and no file system was found outside the mirrored disk")
+
+
+def _mail_paths(group: GroupSpec, machine: MachineFacts) -> Iterator[tuple[str, bool]]:
+    """Yield the group's queues and mailbox folders, each with whether it is on the storage of any group."""
+    folders = {
+        r.parameters.get("config_dir", CONFIG).rstrip("/") for r in group.resources if r.agent == "hamail:postfix"
+    }
+    instances = unpack_survey(machine.postfix.settings, list[PostfixSurvey]) if machine.postfix else None
+    yield from ((one.queue, one.stored) for one in instances or () if one.folder in folders)
+    survey = unpack_survey(machine.dovecot.settings, DovecotSurvey) if machine.dovecot else None
+    if survey and any(r.agent == "hamail:dovecot" for r in group.resources):
+        yield from ((path, True) for path in survey.stored)
+        # A spare cannot list Dovecot's users, so it also reports folders that nobody uses.
+        yield from ((path, False) for path in survey.outside if survey.listed)
 
 
 def check_loss_requires_fence(f: Findings) -> CheckResults:

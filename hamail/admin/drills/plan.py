@@ -98,19 +98,16 @@ def _expected_outage(
     state: ClusterState, t: Timings, name: str, group: str, source: str, target: str, objective: int | None
 ) -> Expectation:
     e, spec = sandbox.estimates_for(state, group), state.spec.groups[group]
+    fenced = spec.requires is RequiredProof.FENCING or (
+        spec.requires is RequiredProof.COPIES and bool(state.spec.fence_devices_for(source))
+    )
+    wait = {"fencing": e.fence_ms} if fenced else {"waiting for the lease": _lease_wait_ms(spec, t)}
+    loss = {"detection": t.detection_ms, **wait, "start": e.start_ms}
     parts = {
         SWITCHOVER: {"stop": e.stop_ms, "start": e.start_ms},
         SERVICE_KILL: {"restart": e.restart_ms},
-        NODE_LOSS: {
-            "detection": t.detection_ms,
-            **_ms_until_node_known_stopped(spec, t, e.fence_ms),
-            "start": e.start_ms,
-        },
-        NETWORK_LOSS: {
-            "detection": t.detection_ms,
-            **_ms_until_node_known_stopped(spec, t, e.fence_ms),
-            "start": e.start_ms,
-        },
+        NODE_LOSS: loss,
+        NETWORK_LOSS: loss,
         STORAGE_LOSS: {"noticing": _storage_detection_ms(spec), "stop": e.stop_ms, "start": e.start_ms},
     }[name]
     total = sum(parts.values())
@@ -122,19 +119,14 @@ def _expected_outage(
         objective_ms=objective,
         rpo=state.spec.objectives.rpo,
         basis=f"{basis} ({origin})",
-        steps=tuple(_describe_steps(spec, name, source, target)),
+        steps=tuple(_describe_steps(spec, name, source, target, fenced)),
     )
 
 
-def _ms_until_node_known_stopped(spec: GroupSpec, t: Timings, fence_ms: int) -> dict[str, int]:
-    """Estimate the time in ms from detecting a node's failure until the node is known to have stopped.
-
-    The result has one entry, whose key names the wait, such as "fencing".
-    """
-    if spec.requires is RequiredProof.FENCING:
-        return {"fencing": fence_ms}
+def _lease_wait_ms(spec: GroupSpec, t: Timings) -> int:
+    """Return the time from detecting a node's failure until its group may start elsewhere without a fence."""
     wait = t.watchdog_wait_ms if spec.requires is RequiredProof.WATCHDOG else t.wait_ms
-    return {"waiting for the lease": max(0, wait - t.detection_ms)}
+    return max(0, wait - t.detection_ms)
 
 
 def _storage_detection_ms(spec: GroupSpec) -> int:
@@ -142,7 +134,7 @@ def _storage_detection_ms(spec: GroupSpec) -> int:
     return min([DEEP_CHECK_MS, *intervals])
 
 
-def _describe_steps(spec: GroupSpec, name: str, source: str, target: str) -> Iterator[str]:
+def _describe_steps(spec: GroupSpec, name: str, source: str, target: str, fenced: bool) -> Iterator[str]:
     group = spec.name
     if name == SWITCHOVER:
         yield f"{group} is stopped on {source} and started on {target}; it stays there"
@@ -155,11 +147,11 @@ def _describe_steps(spec: GroupSpec, name: str, source: str, target: str) -> Ite
         yield f"then {source} is switched on again and joins as a spare"
     elif name == NETWORK_LOSS:
         yield f"{source} loses its network; its own kernel restores it when the drill's time is up"
-        if spec.requires is RequiredProof.FENCING:
+        if fenced:
             yield f"the others must notice and CUT THE POWER of {source}, then start {group} on {target}"
             yield f"then {source} is switched on again and joins as a spare"
         else:
-            yield f"the others must wait until {source} has certainly stopped, then start {group} on {target}"
+            yield f"the others must wait until the lease of {source} has ended, then start {group} on {target}"
     else:
         yield f"the file system of {group} on {source} is shut down as if its device had disappeared"
         yield "unsynced data is lost, as in a power cut; a mount brings it back"
@@ -207,6 +199,8 @@ def precondition_checks(state: ClusterState, status: Status, plan: DrillPlan, he
     working = source is not None and len(broken) < len(source.fence_devices)
     if plan.name in CUTS_POWER:
         fence_errors = "; ".join(f"{d}: {w}" for d, w in broken.items()) or "no device is configured"
+        if plan.name == NODE_LOSS and state.spec.groups[plan.group].requires is RequiredProof.COPIES:
+            fence_errors += f"; the drill {NETWORK_LOSS} tests a failover without one"
         needs = plan.name == NODE_LOSS or state.spec.groups[plan.group].requires is RequiredProof.FENCING
         yield Check(name=f"a fence device of {plan.source} answers", ok=working or not needs, detail=fence_errors)
     lost = [n.name for n in status.nodes if not n.alive]

@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from hamail.admin.setup import databases, probe_account
 from hamail.admin.setup.answers import SECRETS, Answers, FenceAnswers
-from hamail.admin.setup.config_template import cluster_toml
+from hamail.admin.setup.config_template import cluster_toml, with_draft_drbd
 from hamail.admin.setup.databases import TITLES
 from hamail.admin.setup.node_provisioning import FileLayout
 from hamail.config import rules, toml_reader
@@ -270,6 +270,8 @@ def _check_values(answers: AnswerFile, problems: ProblemCollector) -> None:
     for key, secret in (("token_file", "token"), ("probe_password_file", "password")):
         if getattr(answers, key) and path_problem(getattr(answers, key)):
             problems.add((key,), f"must be the full path of a file that has the {secret} in it")
+    if answers.drbd and len(answers.addresses(witness=False)) > 2:
+        problems.add(("drbd",), "DRBD mirrors a disk between exactly two mail servers")
     if answers.meta_device and not answers.drbd:
         problems.add(("meta_device",), "is only used with drbd = true")
     if answers.provider and len(answers.vip) > 1:
@@ -301,7 +303,7 @@ def _check_complete(answers: AnswerFile, keys: set[str], problems: ProblemCollec
         problems.add(("vip",), 'is missing: the floating address, as in vip = "10.0.0.100/24"')
     if "device" not in keys and not answers.drbd:
         problems.add(("device",), 'is missing: the disk for mail, as in device = "/dev/disk/by-id/..."')
-    if not (answers.fencing or "no_fencing" in keys):
+    if not (answers.fencing or answers.drbd or "no_fencing" in keys):
         problems.add(("fencing",), 'is missing: add a [fencing.NAME], or give a reason in no_fencing = "..."')
 
 
@@ -319,9 +321,10 @@ def _check_configuration(answers: AnswerFile, problems: ProblemCollector) -> Non
         fstype=answers.fstype or "ext4",
         fences=answers.fencing,
         unsafe_reason=answers.no_fencing,
+        drbd=answers.drbd,
     )
     translated = _AnswerFileProblemMapper(problems)
-    spec = read_cluster(TomlSection(tomllib.loads(cluster_toml(draft)), (), translated))
+    spec = read_cluster(TomlSection(tomllib.loads(cluster_toml(with_draft_drbd(draft))), (), translated))
     if not translated.incomplete:
         rules.check(spec, translated)
         rules.check_new(spec, translated)
@@ -359,13 +362,13 @@ apply_mail_settings = true          # change Postfix and Dovecot, and move the m
 
 # first = "n1"                      # the only node that may run init; default: the first mail server below
 # interface = "eth0"                # for the floating addresses; default: the one in their network
-# drbd = false                      # true: each server has its own disk, and DRBD mirrors them
+# drbd = false                      # true: each server has its own disk, and DRBD mirrors them; [fencing] is optional
 # meta_device = "/dev/vg/meta"      # for DRBD's meta-data; default: the end of the disk
 # mount = "/srv/mail"
 # fstype = "ext4"                   # default: what is on the disk
 # database = ["postgresql"]         # replicate these: "mariadb", "postgresql" or "postgresql:15/main"
 # watchdog = "/dev/watchdog"        # or "none"; default: what the first server has
-# no_fencing = "a test system"      # instead of [fencing.NAME]: why no fence device is acceptable
+# no_fencing = "a test system"      # instead of [fencing.NAME]: why a failover may wait for you
 # test_mail_to = "anna@example.org" # who gets the test mail; if set, a failed test is an error
 # probe_user = "hamail-test"        # login name of a mailbox that exists only for hamail's regular checks
 # probe_address = "hamail-test@example.org"     # its mail address; without it, only logins are checked

@@ -79,6 +79,11 @@ class Answers(Struct, frozen=True, kw_only=True):
     provider: dict[str, str] = {}
     probe: ProbeAccount | None = None
 
+    @property
+    def relies_on_copies(self) -> bool:
+        """True if the group gets `requires = "copies"`. With `--no-fencing`, a failover waits for a person instead."""
+        return self.drbd and not self.unsafe_reason
+
 
 def parse_name_and_address(text: str, option: str) -> tuple[str, str]:
     """Parse a value such as "n1=10.0.0.11" into a name and an address. Raises SetupError."""

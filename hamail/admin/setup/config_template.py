@@ -6,6 +6,8 @@ from ipaddress import ip_interface
 from itertools import chain, count
 from pathlib import PurePath
 
+from msgspec.structs import replace
+
 from hamail.admin.setup.answers import Answers, FenceAnswers
 from hamail.config.toml_reader import parse_ip
 from hamail.core.model.base import NodeName
@@ -24,7 +26,7 @@ DETECTION = """\
 # detection = "1s"          # a node silent for this long counts as lost. Derived timings: hamailctl timing
 """
 GUEST_DETECTION = """\
-# A snapshot or a migration pauses a virtual machine for seconds. With a lower value, a healthy one is fenced.
+# A snapshot or a migration pauses a virtual machine for seconds. With a lower value, a healthy one counts as lost.
 {detection} # a node silent for this long counts as lost. Derived timings: hamailctl timing
 watchdog_timeout = "{watchdog_s}s"
 """
@@ -58,6 +60,9 @@ GROUP = """
 [groups.mail]
 nodes = [{nodes}]           # in order of preference; a group moves back only if you set failback
 # restarts = "3 in 10m"     # a failed service is restarted in place this often before the group moves
+"""
+COPIES = """\
+requires = "copies"         # a failover needs no fence, because the lost node acknowledges nothing without the copy
 """
 DRBD = """
 [groups.mail.resources.disk]
@@ -103,16 +108,20 @@ def cluster_toml(answers: Answers) -> str:
             device = toml_string(answers.watchdog)
             parts.append(f"watchdog_device = {device}   # resets the machine when a stop hangs\n")
         if answers.virtual:
-            parts.append("virtual = true              # a virtual machine: only fencing protects shared storage\n")
+            parts.append(
+                "virtual = true              # a virtual machine, which can be paused with its clock and watchdog\n"
+            )
     for name, address in answers.witness.items():
         parts.append(WITNESS.format(name=name, address=toml_string(address)))
     parts += [_fence_section(fence) for fence in answers.fences]
-    if not answers.fences:
+    if not (answers.fences or answers.relies_on_copies):
         targets = ", ".join(f'{name} = "{number}"' for number, name in enumerate(answers.nodes, 1))
         parts.append(NO_FENCE.format(targets=targets))
     parts.append(GROUP.format(nodes=", ".join(toml_string(name) for name in answers.nodes)))
     if answers.unsafe_reason:
         parts.append(f"unsafe_reason = {toml_string(answers.unsafe_reason)}\n")
+    if answers.relies_on_copies:
+        parts.append(COPIES)
     if answers.drbd_resource:
         parts.append(DRBD.format(resource=toml_string(answers.drbd_resource), device=toml_string(answers.drbd_device)))
     for database in answers.databases:
@@ -136,6 +145,11 @@ def cluster_toml(answers: Answers) -> str:
     if _vip_is_in_another_network(answers):
         parts.append('network_check = "off"       # the nodes talk to each other over another network\n')
     return "".join(parts)
+
+
+def with_draft_drbd(answers: Answers) -> Answers:
+    """Fill in a name and a device for DRBD, so that the answers can be validated before the disks are inspected."""
+    return replace(answers, drbd_resource="mail", drbd_device="/dev/drbd0") if answers.drbd else answers
 
 
 def _extra_vip_parameters(answers: Answers) -> str:

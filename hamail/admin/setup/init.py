@@ -2,6 +2,7 @@
 
 import contextlib
 import secrets as randomness
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
@@ -10,7 +11,7 @@ from msgspec.structs import replace
 
 from hamail.admin.setup import probe_account
 from hamail.admin.setup.answers import Answers
-from hamail.admin.setup.config_template import cluster_toml
+from hamail.admin.setup.config_template import cluster_toml, with_draft_drbd
 from hamail.admin.setup.databases import ReplicatedDatabase
 from hamail.admin.setup.fence_test import read_secrets
 from hamail.admin.setup.node_provisioning import (
@@ -25,20 +26,23 @@ from hamail.config.cluster import parse_cluster
 from hamail.config.lint import warnings
 from hamail.config.machine_checks import local_node_name
 from hamail.config.problem import ConfigError
+from hamail.config.rules import copies
 from hamail.core.model.base import NodeName
-from hamail.core.model.cluster_spec import ClusterSpec
+from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec
 from hamail.pki.authority import new_key, private_pem, public_pem
 from hamail.pki.ca_store import CaStore
 from hamail.pki.enrolment.messages import drbd_secret_file
 from hamail.services.base.file_transaction import remove
 from hamail.services.base.setup_host import Machine
 from hamail.services.drbd import setup
+from hamail.services.drbd.checks import unencrypted_path
 from hamail.services.drbd.setup import NewResource
 from hamail.services.job import cron
 from hamail.services.mail.setup import MailPlan, MailPlanner
 from hamail.system.errors import SetupError
 
 CERTIFICATE_DAYS = 730
+LOAD_SOFTDOG = "before init, run on both mail servers: modprobe softdog; echo softdog >/etc/modules-load.d/softdog.conf"
 
 
 class InitPlan(Struct, frozen=True, kw_only=True):
@@ -61,7 +65,9 @@ def plan_init(answers: Answers, machine: Machine, layout: FileLayout) -> InitPla
     """Inspect this machine and plan the set-up, without changing anything. Raises SetupError."""
     require_not_set_up(layout, machine)
     _ = layout.group_id
-    source, spec = _build_configuration(answers)
+    if answers.drbd and len(answers.nodes) != 2:
+        raise SetupError("DRBD mirrors a disk between exactly two mail servers")
+    source, spec = _build_configuration(with_draft_drbd(answers))
     node = local_node_name(spec, machine.interfaces)
     if node is None:
         raise SetupError(
@@ -82,7 +88,10 @@ def plan_init(answers: Answers, machine: Machine, layout: FileLayout) -> InitPla
     mail = MailPlanner(machine, answers.mount, answers.vips).plan()
     for job in cron.unguarded_jobs(machine, [answers.mount, *(folder.path for folder in mail.folders)]):
         remarks.append(f"{job}, and will run even while the mail is on the other server: {cron.REMEDY}")
+    remarks += _protection_remarks(answers, spec.groups["mail"])
     if mirrored:
+        if public := unencrypted_path(machine, answers.nodes.values(), machine.interfaces):
+            remarks.append(f"{public.text}; {public.remedy}")
         answers = replace(answers, drbd_resource=mirrored.resource, drbd_device=mirrored.device)
         secrets[drbd_secret_file(mirrored.resource)] = f"{randomness.token_hex(24)}\n"
     # List this node first, because a new cluster treats its first node's replica as the up-to-date one.
@@ -103,6 +112,18 @@ def plan_init(answers: Answers, machine: Machine, layout: FileLayout) -> InitPla
     )
 
 
+def _protection_remarks(answers: Answers, group: GroupSpec) -> Iterator[str]:
+    """Yield advice for a pair without a fence device."""
+    if answers.fences:
+        return
+    if causes := [cause for _, cause in copies.obstacles(group)]:
+        yield f"only a pair on DRBD (--drbd) can fail over without a fence device: {'; '.join(causes)}"
+    elif not answers.relies_on_copies:
+        yield "without --no-fencing, this pair would fail over automatically, because its disk is mirrored"
+    elif not answers.watchdog:
+        yield f"a watchdog is recommended, because it resets a server that hangs; {LOAD_SOFTDOG}"
+
+
 def _plan_drbd(answers: Answers, machine: Machine) -> NewResource | None:
     if not answers.drbd:
         if answers.meta_device:
@@ -111,8 +132,6 @@ def _plan_drbd(answers: Answers, machine: Machine) -> NewResource | None:
             # This call raises SetupError, because a /dev/drbd* device is not allowed without --drbd.
             setup.require_stable_name(machine, answers.device)
         return None
-    if len(answers.nodes) != 2:
-        raise SetupError("DRBD mirrors a disk between exactly two mail servers")
     setup.require_ready(machine)
     disk = setup.plan_first_disk(machine, answers.device, answers.meta_device, answers.fstype, answers.mount)
     resource, device = setup.unused_name_and_device(machine)
@@ -148,7 +167,7 @@ def check_storage(machine: Machine, device: str, mount: str, fstype: str, blank:
         raise SetupError(f"{device} has a file system of type {found}, not {fstype}", f"Use --fstype {found}")
     remarks = []
     if line := machine.fstab_line(device, mount):
-        remarks.append(f"/etc/fstab line {line} mounts the shared storage at boot; it will be commented out")
+        remarks.append(f"/etc/fstab line {line} mounts the disk for mail at boot; it will be commented out")
     if at := machine.mount_point_of(device):
         remarks.append(f"{device} is mounted at {at} now; hamail stops mail here, unmounts it and takes over")
     return remarks

@@ -158,7 +158,7 @@ def create_token(
     if not witness and RecordStore(CLUSTER_FILE.parent).path.exists():
         app.abort(
             ExitCode.REFUSED,
-            "the mail is not on the shared storage yet, so no second mail server may join",
+            "the mail is not on the disk for mail yet, so no second mail server may join",
             hint="Finish the set-up first: hamailctl init",
         )
     now_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)

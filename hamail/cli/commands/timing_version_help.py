@@ -23,7 +23,7 @@ TIMING_DESCRIPTIONS = {
     "lease_ms": "how long the active node may keep running without contact with a majority",
     "renew_ms": "how often it renews that lease",
     "stop_budget_ms": "time reserved for stopping before a lease ends; with requires = lease, a stop must fit into it",
-    "wait_ms": "after this the active node's lease has certainly expired",
+    "wait_ms": "after this the active node's lease has certainly expired; without a fence, a failover starts then",
     "watchdog_ms": "a machine that hangs is reset after this",
     "watchdog_wait_ms": "after this both the lease and the watchdog have certainly expired",
     "restart_grace_ms": "hamaild may restart for this long before it counts as lost",
@@ -51,14 +51,15 @@ class VersionDocument(Struct, frozen=True, kw_only=True):
 @click.command(epilog=format_examples("hamailctl timing", "hamailctl timing --detection 300ms"))
 @click.option("--detection", type=DurationMs(), help="Compute the table for this value instead of the applied one.")
 @click.option("--watchdog", type=DurationMs(), help="Timeout of the watchdogs, with --detection.  [default: 5s]")
+@click.option("--copies", is_flag=True, help='Compute the table for requires = "copies", which has a shorter lease.')
 @json_command
-def timing(app: App, detection: int | None, watchdog: int | None) -> None:
+def timing(app: App, detection: int | None, watchdog: int | None, copies: bool) -> None:
     """Show all durations that are derived from `detection`."""
-    if detection is None and watchdog is None:
+    if detection is None and watchdog is None and not copies:
         table, source = _applied_timings(app)
     else:
         table, source = (
-            _derive_timings(app, detection or DEFAULT_DETECTION_MS, watchdog or DEFAULT_WATCHDOG_MS),
+            _derive_timings(app, detection or DEFAULT_DETECTION_MS, watchdog or DEFAULT_WATCHDOG_MS, copies),
             "computed, not applied",
         )
     app.print_json(TimingDocument(timings=table, source=source))
@@ -81,13 +82,13 @@ def _applied_timings(app: App) -> tuple[Timings, str]:
         ), "for the default settings, since hamaild is not running"
 
 
-def _derive_timings(app: App, detection_ms: int, watchdog_ms: int) -> Timings:
+def _derive_timings(app: App, detection_ms: int, watchdog_ms: int, copies: bool = False) -> Timings:
     if watchdog_ms % 1000:
         app.abort(ExitCode.USAGE, f"--watchdog {watchdog_ms} ms: watchdogs count whole seconds")
     found = setting_problems(detection_ms, watchdog_ms // 1000)
     if found:
         app.abort(ExitCode.REFUSED, "these timings cannot be used", list(map(render_reason, found.values())))
-    return derive(detection_ms, watchdog_ms // 1000)
+    return derive(detection_ms, watchdog_ms // 1000, short_lease=copies)
 
 
 @click.command(epilog=format_examples("hamailctl version"))

@@ -117,7 +117,7 @@ start_option = click.option("--no-start", is_flag=True, help="Write all files, b
     "--no-fencing",
     metavar="REASON",
     default="",
-    help="Set up without a fence device; give the reason why that is acceptable.",
+    help="Let a failover wait for you; give the reason. With --drbd, leave it out: that needs no fence device.",
 )
 @click.option(
     "--watchdog",

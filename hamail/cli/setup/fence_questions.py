@@ -34,6 +34,7 @@ INTRODUCTION = (
     "  a switched power strip (fence_apc_snmp, fence_raritan ...), the servers' management boards (fence_ipmilan,",
     "  fence_redfish ...), or the hypervisor (fence_virsh, fence_pve, fence_vmware_rest ...). Empty: none.",
 )
+OPTIONAL_TEXT = "With DRBD you need none. A device only makes a failover quicker."
 UNKNOWN_AGENT_TEXT = (
     'hamail does not know this agent. What its "off" proves depends on the device: a power strip has cut the power, a',
     "management board has switched the server off, and a hypervisor may only have suspended it.",
@@ -58,9 +59,9 @@ class FenceQuestions:
         self._nodes = nodes
         self._me = me
 
-    def ask_devices(self) -> tuple[FenceAnswers, ...]:
+    def ask_devices(self, *, optional: bool = False) -> tuple[FenceAnswers, ...]:
         """Ask for the fence devices. Return () if there are none."""
-        for line in INTRODUCTION:
+        for line in (*INTRODUCTION, OPTIONAL_TEXT) if optional else INTRODUCTION:
             self._app.print(line, "dim")
         while agent := ask_until_valid(self._app, "Fence agent", "", _parse_installed_agent, empty=True):
             try:

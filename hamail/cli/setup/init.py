@@ -69,7 +69,7 @@ class InitFlow(SetupFlow):
                     made = filesystem_setup.create_mail_folders(
                         self.machine, answers.device, answers.mount, answers.fstype
                     )
-                    self.app.print(f"Created on the shared storage: {join_with_and(made)}")
+                    self.app.print(f"Created on the disk for mail: {join_with_and(made)}")
                 self._copy_mail_and_switch_to_hamail(migration, plan)
             self._conclude(migration)
 
@@ -92,6 +92,7 @@ class InitFlow(SetupFlow):
             if choice == "details":
                 output_and_prompts.show_details(self.app, setup, plan)
             output_and_prompts.show_answers(self.app, answers, setup.node)
+            output_and_prompts.show_protection(self.app, answers, setup.spec)
             self.app.warn((*setup.remarks, *warnings))
             output_and_prompts.show_mail_changes(self.app, setup.mail, diffs=False)
             self.warn_if_settings_unchanged(setup.mail)
@@ -129,7 +130,7 @@ class InitFlow(SetupFlow):
                 )
             spec, me = require_ca_node(self.app, NO_AUTHORITY)
             self.app.confirm(
-                "Remove hamail's configuration, and the unused copies on the shared storage?", self.choices.yes
+                "Remove hamail's configuration, and the unused copies on the disk for mail?", self.choices.yes
             )
             try:
                 migration.remove_copies()
@@ -215,7 +216,7 @@ class InitFlow(SetupFlow):
                 raise SetupError(
                     f"{folder.path} holds mail that the second server could never see; nothing was changed",
                     f"Add {self.choices.flag_spelling('--apply-mail-settings')}, "
-                    "which brings it onto the shared storage",
+                    "which brings it onto the disk for mail",
                 )
         device = record.storage.device
         empty = record.is_disk_blank or (

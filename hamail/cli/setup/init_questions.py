@@ -82,7 +82,7 @@ class InitQuestions:
             "--witness NAME=ADDRESS": given["witness"],
             "--vip ADDRESS/PREFIX": given["vips"],
             "--device PATH": given["device"],
-            "--fence TEXT, or --no-fencing REASON": given["fences"] or given["no_fencing"],
+            "--fence TEXT, or --no-fencing REASON": given["fences"] or given["no_fencing"] or given.get("drbd"),
         }
         if missing := [f"missing: {option}" for option, value in options.items() if not value]:
             why = "options are missing, and init may not ask (--yes, or no terminal); nothing was changed"
@@ -112,7 +112,7 @@ class InitQuestions:
         drbd = self._ask_whether_drbd()
         device = self._ask_device(drbd)
         mount = self._ask_mount_point(device)
-        fences, reason = self._ask_fencing(nodes) if self._interactive else (fences, str(given["no_fencing"]))
+        fences, reason = self._ask_fencing(nodes, drbd) if self._interactive else (fences, str(given["no_fencing"]))
         return Answers(
             cluster=cluster,
             nodes=nodes,
@@ -295,10 +295,10 @@ class InitQuestions:
         given = self._options["fences"] if isinstance(self._options["fences"], tuple) else ()
         return tuple(one if isinstance(one, FenceAnswers) else parse_fence_option(one, nodes) for one in given)
 
-    def _ask_fencing(self, nodes: dict[str, str]) -> tuple[tuple[FenceAnswers, ...], str]:
-        """Return the fence devices and, if there are none, the administrator's reason for running without fencing."""
+    def _ask_fencing(self, nodes: dict[str, str], drbd: bool) -> tuple[tuple[FenceAnswers, ...], str]:
+        """Return the fence devices and, if a shared disk has none, the administrator's reason for accepting that."""
         last = self._last_answers
-        if last is not None and self._topic_to_change != FENCING_TOPIC:
+        if last is not None and self._topic_to_change != FENCING_TOPIC and (last.fences or last.drbd == drbd):
             renamed = dict(zip(last.nodes, nodes, strict=True))
             kept = (replace(f, targets={renamed[n]: plugs for n, plugs in f.targets.items()}) for f in last.fences)
             return tuple(kept), last.unsafe_reason
@@ -315,8 +315,8 @@ class InitQuestions:
             except SetupError as error:
                 print_answer_error(self._app, error)
         if not fences and not reason:
-            fences = dialogue.ask_devices()
-            reason = "" if fences else ask_until_valid(self._app, NO_FENCE_QUESTION, "", str)
+            fences = dialogue.ask_devices(optional=drbd)
+            reason = "" if fences or drbd else ask_until_valid(self._app, NO_FENCE_QUESTION, "", str)
         self._accepted[FENCING_TOPIC] = ", ".join(f"{fence.name} ({fence.agent})" for fence in fences) or "none"
         return fences, reason
 

@@ -15,6 +15,8 @@ from hamail.admin.setup.migration.progress_record import MigrationRecord
 from hamail.cli.app import App
 from hamail.cli.views import layout
 from hamail.cli.views.text_formatting import join_with_and, pluralize
+from hamail.core.model.cluster_spec import ClusterSpec, RequiredProof
+from hamail.core.timing import timings_of
 from hamail.core.wording.render import format_bytes, format_elapsed, format_two_units
 from hamail.services.filesystem.setup import CandidateDisk
 from hamail.services.mail.setup import BACKUP_FOLDER, MailPlan
@@ -39,6 +41,17 @@ def show_answers(app: App, answers: Answers, me: str) -> None:
     }
     for title, values in rows.items():
         app.print(f"  {title:<18}{', '.join(values) or 'none'}")
+
+
+def show_protection(app: App, answers: Answers, spec: ClusterSpec) -> None:
+    """Print how a pair with `requires = "copies"` fails over, and how long that takes."""
+    if not answers.relies_on_copies:
+        return
+    wait = format_elapsed(timings_of(spec).wait_ms)
+    when = f"once it is fenced, or after {wait} if the device fails" if answers.fences else f"after {wait}"
+    app.print(f'\nFailover is automatic, and loses no acknowledged mail (requires = "{RequiredProof.COPIES}").', "bold")
+    app.print(f"  If the active server dies, the other one starts mail {when}.")
+    app.print("  A service that you add later needs stateless = true, and must keep its data on the mirrored disk.")
 
 
 def show_details(app: App, setup: InitPlan, plan: MigrationPlan) -> None:

@@ -107,7 +107,7 @@ class SetupChoices(Struct, frozen=True, kw_only=True):
 
 def describe_restored_state(record: MigrationRecord) -> str:
     if record.served:
-        return f"Mail runs with its old settings. The mailboxes stay on the shared disk, at {record.storage.mount}."
+        return f"Mail runs with its old settings. The mailboxes stay on the disk for mail, at {record.storage.mount}."
     return "This server works as it did before."
 
 

@@ -69,7 +69,7 @@ class GrowthDocument(Struct, frozen=True, kw_only=True):
 
 @click.group(epilog=format_examples("hamailctl storage adopt"))
 def storage() -> None:
-    """Manage the mail folders on the shared storage, and repair it after a restore."""
+    """Manage the mail folders on the storage, and repair it after a restore."""
 
 
 @storage.command(short_help="Repair the storage after a restore.", epilog=format_examples("hamailctl storage reclaim"))
@@ -187,7 +187,7 @@ def _repair_claim_and_uids(app: App, group: str, directory: str) -> None:
 @yes_option
 @json_command
 def adopt(app: App, force: bool, yes: bool) -> None:
-    """Move mail folders that lie outside the shared storage onto it, and leave links in their place.
+    """Move mail folders that lie outside the group's storage onto it, and leave links in their place.
 
     Run it after adding a system user, or when status reports a missing link: first on the active server, then on the
     other one. Mail that was delivered to a local folder is added to the mailbox on the storage. If there is something
@@ -218,7 +218,7 @@ def adopt(app: App, force: bool, yes: bool) -> None:
                     with _with_mail_stopped(app, machine, group, disk, f"{records.path}.lock"):
                         adoption.finish()
     app.print_json(AdoptionDocument(result="done", folders=tuple(folder.path for folder in plan.record.moved_folders)))
-    app.print("All mail folders of this server lead to the shared storage.", "bold green")
+    app.print("All mail folders of this server lead to the storage.", "bold green")
     if plan.record.moved_folders:
         app.print("Run the same command on the other mail server, if you have not yet.")
         _wait_for_alert_to_clear(app, group)
@@ -270,7 +270,7 @@ def _find_mail_storage(app: App, machine: Machine) -> tuple[str, Storage]:
                 if view.phase is not Phase.ACTIVE or is_mounted(machine, disk) != (view.owner == status.node):
                     app.abort(ExitCode.REFUSED, f"{view.name} is not running normally", hint="See: hamailctl status")
                 return view.name, disk
-    raise SetupError(f"{status.node} has no mailboxes on shared storage", "Run it on the mail servers")
+    raise SetupError(f"{status.node} has no mailboxes on a group's storage", "Run it on the mail servers")
 
 
 @contextlib.contextmanager

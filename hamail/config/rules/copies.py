@@ -38,6 +38,11 @@ def qualifies(group: GroupSpec) -> bool:
     return not any(obstacles(group))
 
 
+def need_no_fence(spec: ClusterSpec, node: str) -> bool:
+    """True if every group that the node may run has `requires = "copies"`, and there is such a group."""
+    return {group.requires for group in spec.groups.values() if node in group.nodes} == {RequiredProof.COPIES}
+
+
 def obstacles(group: GroupSpec) -> Iterator[Obstacle]:
     """Yield everything that would let a former owner of the group acknowledge data that its successor lacks."""
     if len(group.nodes) > 2:

@@ -110,7 +110,7 @@ class Machine(Host):
 
     def require_mount_point(self, device: str, mount: str) -> None:
         """Raise SetupError unless the device is mounted at `mount`, or can be mounted there without hiding files."""
-        hint = "Choose an empty or new folder. init copies the mail to the shared storage from wherever it is now"
+        hint = "Choose an empty or new folder. init copies the mail to the storage from wherever it is now"
         if source := self.mounts().get(mount):
             if canonical_device(self, source) != canonical_device(self, device):
                 raise SetupError(f"{source} is already mounted at {mount}", hint)

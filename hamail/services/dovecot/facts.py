@@ -254,7 +254,7 @@ def stray_mail_problem(config_file: str, mount: str, host: Host | None = None) -
             f"the mail of {_short_list(hidden)} is not visible, because no link leads to the storage: run {ADOPT} there"
         )
     if local := [path for path in paths if has_content(here, path)]:
-        return f"mail in {_short_list(local)} is not on the shared storage: run {ADOPT} on both servers"
+        return f"mail in {_short_list(local)} is not on the group's storage: run {ADOPT} on both servers"
     if paths and links is not None:
         return (
             f"no link leads from {_short_list(paths)} to the storage, so any mail that the other server has for it "

@@ -7,11 +7,13 @@ use drbdadm either, because it needs internet sockets, which the sandbox forbids
 import os
 import re
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from ipaddress import ip_interface
 from pathlib import Path
 
 from msgspec.structs import replace
 
+from hamail.config.toml_reader import parse_ip
 from hamail.core.model.machine_facts import STATE_FOLDER, DrbdFacts, underlying_drbd_devices
 from hamail.ocf.replica import Mistake
 from hamail.services.base import conflicting_software
@@ -24,6 +26,7 @@ from hamail.system.programs import ProgramError, read_head
 
 DRBD = "hamail:drbd"
 DEVICE = re.compile(r"drbd\d+")
+ENCRYPTING_LINK = re.compile(r"(?m)^DEVTYPE=(wireguard|macsec|ovpn)")
 SLOW_KIB = 1024  # A resync rate below this many KiB per second is reported as too slow. DRBD's default is 250.
 UNITS_KIB = {"": 1, "k": 1, "m": 1 << 10, "g": 1 << 20}
 
@@ -91,11 +94,10 @@ def _host_mistakes(host: Host, name: str, resource: ConfigSection) -> Iterator[M
     if len(set(ends)) < len(ends):
         what = f"both hosts of DRBD resource {name} have the address {ends[0]}"
         yield Mistake("address", what, "give each host its own address in the resource file", True)
-    here = {
-        address.partition("/")[0]
-        for known in conflicting_software.addresses_by_interface().values()
-        for address in known
-    }
+    interfaces = conflicting_software.addresses_by_interface()
+    here = {address.partition("/")[0] for known in interfaces.values() for address in known}
+    if public := unencrypted_path(host, (end.rpartition(":")[0].strip("[]") for end in ends), interfaces):
+        yield public
     named = [section for section in resource.find("on") if me in section.words[1:]]
     found = [s for s in resource.find("floating") if s.words[-1].rpartition(":")[0].strip("[]") in here]
     own = next(iter(named or found), None)
@@ -111,6 +113,25 @@ def _host_mistakes(host: Host, name: str, resource: ConfigSection) -> Iterator[M
                 f'add "r|^{host.real_path(disk)}$|" to global_filter in /etc/lvm/lvm.conf, and run update-initramfs -u',
                 True,
             )
+
+
+def unencrypted_path(host: Host, ends: Iterable[str], interfaces: Mapping[str, Iterable[object]]) -> Mistake | None:
+    """Return a mistake if one of DRBD's two addresses is public, and this machine's own is not on an encrypted link."""
+    addresses = [ip for end in ends if (ip := parse_ip(end)) is not None]
+    public = [str(ip) for ip in addresses if ip.is_global]
+    own = [name for name, known in interfaces.items() if any(ip_interface(str(one)).ip in addresses for one in known)]
+    if not public or (own and all(_is_encrypted(host.path(f"/sys/class/net/{name}")) for name in own)):
+        return None
+    return Mistake(
+        "public",
+        f"DRBD sends ALL MAIL UNENCRYPTED over a public network ({' and '.join(public)})",
+        "give the nodes addresses in a WireGuard tunnel: /usr/share/doc/hamail/docs/guides/rented-servers.md",
+    )
+
+
+def _is_encrypted(interface: Path) -> bool:
+    """True for the kernel's encrypting links, and for a TUN device, which VPN programs such as OpenVPN use."""
+    return bool(ENCRYPTING_LINK.search(read_head(interface / "uevent"))) or (interface / "tun_flags").exists()
 
 
 def _lvm_can_activate(host: Host, disk: str) -> bool:

@@ -11,7 +11,7 @@ from hamail.admin import runbook
 from hamail.cli.main import cli
 from hamail.config.cluster import parse_cluster
 from hamail.core.model import log_commands as c
-from hamail.core.model.cluster_spec import Replication, ResourceSpec
+from hamail.core.model.cluster_spec import Replication, RequiredProof, ResourceSpec
 from hamail.core.model.drills import DrillRecord
 from hamail.core.state.apply import apply, empty_state
 from hamail.core.timing import derive
@@ -112,6 +112,13 @@ def test_replicated_data_is_only_taken_over_by_hamail(state) -> None:
     said = commands(replace(state, spec=spec))
     assert {"hamailctl takeover", "hamailctl takeover --end"} <= set(said)
     assert not any("mount" in command or "OCF_ROOT" in command for command in said)
+
+
+def test_without_a_fence_device_the_runbook_gives_the_wait(state) -> None:
+    group = replace(state.spec.groups["mail"], requires=RequiredProof.COPIES)
+    unfenced = replace(state, spec=replace(state.spec, groups={"mail": group}, fencing={}))
+    wait = f"{derive(1000, 5).wait_ms} ms"
+    assert wait in runbook.render_markdown(book(unfenced), "") and wait not in runbook.render_markdown(book(state), "")
 
 
 def test_the_fence_command_takes_its_password_from_the_file(state, tmp_path) -> None:

@@ -244,7 +244,24 @@ def test_an_answer_can_be_changed_after_the_plan_was_shown(bench: Bench) -> None
 def test_drbd_and_a_running_database_are_offered(bench: Bench) -> None:
     bench.programs.add("drbdadm")
     database = Database(kind="mariadb", name="mariadb")
-    typed = [*SERVERS[:5], "nfs", "", "drbd", "/dev/disk/by-uuid/1234-5678", "", "", "", "a test", "maybe", "y"]
+    typed = [*SERVERS[:5], "nfs", "", "drbd", "/dev/disk/by-uuid/1234-5678", "", "", "", "maybe", "y"]
     with CliRunner().isolation(input="".join(f"{line}\n" for line in typed)):
         answers = InitQuestions(App("/nowhere"), bench, False, lambda: [database]).ask(NOTHING)
     assert (answers.drbd, answers.device, answers.databases) == (True, DEVICE, (database,))
+    assert answers.relies_on_copies and not answers.fences, "no excuse is asked for"
+
+
+def test_a_change_from_drbd_to_a_shared_disk_asks_for_the_reason(bench: Bench) -> None:
+    bench.programs.add("drbdadm")
+    typed = [*SERVERS[:5], "drbd", DEVICE, "", "", "6", "shared", DEVICE, "", "a test"]
+    with CliRunner().isolation(input="".join(f"{line}\n" for line in typed)):
+        questions = InitQuestions(App("/nowhere"), bench, yes=False)
+        assert questions.ask(NOTHING).relies_on_copies and questions.choose_answer_to_change()
+        answers = questions.ask(NOTHING)
+    assert (answers.relies_on_copies, answers.unsafe_reason) == (False, "a test")
+
+
+def test_a_script_needs_no_option_about_fencing_with_drbd(bench: Bench) -> None:
+    given = {"cluster": "mail", "nodes": tuple(SERVERS[1:3]), "witness": SERVERS[3], "vips": (SERVERS[4],)}
+    questions = InitQuestions(App("/nowhere"), bench, yes=True)
+    assert questions.ask(NOTHING | given | {"device": DEVICE, "drbd": True}).relies_on_copies

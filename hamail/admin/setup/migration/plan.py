@@ -108,7 +108,7 @@ def _mounted_mail_folders(machine: Machine, record: MigrationRecord) -> tuple[st
         for point in (*points, record.storage.mount):
             if point.startswith(f"{folder.path}/"):
                 raise SetupError(
-                    f"the mount point {point} lies inside {folder.path}, which has to move to the shared storage",
+                    f"the mount point {point} lies inside {folder.path}, which has to move to the disk for mail",
                     "Mount that disk elsewhere, and copy its mail to where it was mounted",
                 )
         if folder.path in points:

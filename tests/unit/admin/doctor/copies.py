@@ -4,10 +4,20 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from hamail.core.model.machine_facts import STATE_FOLDER, CopyFacts, DrbdFacts, SetupProblem, StorageFacts
+from hamail.core.model.cluster_spec import Replication, RequiredProof, ResourceSpec
+from hamail.core.model.machine_facts import (
+    STATE_FOLDER,
+    CopyFacts,
+    DovecotSurvey,
+    DrbdFacts,
+    PostfixSurvey,
+    SetupProblem,
+    StorageFacts,
+    pack_survey,
+)
 from hamail.core.model.status import CopyView
 from hamail.services.base.checks import Findings, Verdict
-from tests.unit.admin.doctor.support import SPEC, findings, resource, status
+from tests.unit.admin.doctor.support import SPEC, findings, resource, status, with_settings
 from tests.unit.api.fake import FakeBackend
 
 OK, WARN, FAIL = Verdict.OK, Verdict.WARN, Verdict.FAIL
@@ -42,7 +52,42 @@ def marked_as_old() -> Findings:
     return replace(on_drbd(), status=replace(status(), groups=(group,)))
 
 
+def unfenced(requires: RequiredProof = RequiredProof.COPIES, *more: ResourceSpec, **n1: Any) -> Findings:
+    """The pair has neither fence devices nor watchdogs. `n1` is what differs on the active node."""
+    f = on_drbd()
+    disk, mount, *services = f.spec.groups["mail"].resources
+    resources = (replace(disk, replicated=Replication()), mount, *(replace(r, after=(mount.name,)) for r in services))
+    shared = requires is not RequiredProof.COPIES
+    group = replace(f.spec.groups["mail"], resources=(*resources, *more), requires=requires, shared_storage=shared)
+    nodes = {name: replace(node, watchdog_device=None) for name, node in f.spec.nodes.items()}
+    mounted = {"storage": {"mail/filesystem": replace(UNREAD, mounted=True, bare="hidden")}}
+    return findings(FACTS | mounted | n1, FACTS, spec=replace(f.spec, groups={"mail": group}, nodes=nodes, fencing={}))
+
+
+def queue_in(path: str, stored: bool) -> Findings:
+    """Another group has a shared disk at /srv/web."""
+    survey = PostfixSurvey(queue=path, stored=stored, interfaces="all", reachable=True)
+    f = unfenced(**with_settings("postfix", **pack_survey([survey])))
+    web = replace(SPEC.groups["mail"], name="web", resources=(resource("filesystem", directory="/srv/web"),))
+    return replace(f, spec=replace(f.spec, groups=f.spec.groups | {"web": web}))
+
+
 ROWS = [
+    ("fence-device", unfenced(), OK, ()),
+    ("fence-device", unfenced(RequiredProof.FENCING), FAIL, ()),
+    ("watchdog-armed", unfenced(), OK, ()),
+    ("watchdog-armed", unfenced(RequiredProof.FENCING), WARN, ()),
+    ("copies-mirrored", unfenced(), OK, ()),
+    ("copies-mirrored", unfenced(on_drbd={}), FAIL, ("/dev/drbd0",)),
+    ("copies-mirrored", queue_in("/srv/mail/queue", True), OK, ()),
+    ("copies-mirrored", queue_in("/var/spool/postfix", False), FAIL, ("/var/spool/postfix",)),
+    ("copies-mirrored", queue_in("/srv/web/queue", True), FAIL, ("/srv/web/queue",)),
+    (
+        "copies-mirrored",
+        unfenced(**with_settings("dovecot", **pack_survey(DovecotSurvey(outside=("/var/mail",))))),
+        FAIL,
+        ("/var/mail",),
+    ),
     ("storage-drbd", on_drbd(), OK, ()),
     ("storage-drbd", on_drbd(after=()), FAIL, ()),
     ("storage-drbd", findings({"on_drbd": {"mail/filesystem": ("/dev/drbd3",)}}), FAIL, ("/dev/drbd3",)),

@@ -33,6 +33,7 @@ from tests.unit.admin.doctor.support import (
     machine,
     opinions,
     report,
+    resource,
     status,
     with_settings,
     with_storage,
@@ -529,6 +530,18 @@ def test_a_healthy_pair_has_nothing_but_ok() -> None:
 
 def test_a_copy_that_cannot_be_read_raises_no_alarm() -> None:
     assert [line for line in run_checks(copies.on_drbd()) if line.verdict is not OK] == []
+
+
+def test_a_pair_that_relies_on_its_copies_has_nothing_but_ok() -> None:
+    assert [line for line in run_checks(copies.unfenced()) if line.verdict is not OK] == []
+
+
+def test_a_pair_on_drbd_learns_how_to_do_without_a_fence_device(screen) -> None:
+    plain = opinions("fence-device", copies.unfenced(RequiredProof.FENCING))[0].remedy
+    unit = resource("systemd", unit="rspamd.service")
+    hindered = opinions("fence-device", copies.unfenced(RequiredProof.FENCING, unit))[0].remedy
+    assert '"copies"' in plain and '"copies"' in hindered and "rspamd.service" in hindered
+    screen(plain, hindered)
 
 
 def test_nothing_known_is_no_failure() -> None:

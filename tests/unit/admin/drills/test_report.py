@@ -157,6 +157,19 @@ def test_every_drill_has_a_plan_that_says_what_will_happen(name: str, requires: 
         assert made.expected.rto_ms > derive(1000, 5).wait_ms
 
 
+def test_with_copies_a_drill_expects_the_device_or_else_the_lease() -> None:
+    spec, t = cluster(), derive(5000, 10, short_lease=True)
+    state, _ = apply(empty_state(), 1, c.ApplyConfig(at_ms=0, spec=spec, source="", expected_revision=0))
+    state = replace(state, groups={"mail": replace(state.group("mail"), owner="n1", epoch=5)})
+    relying = replace(spec, groups={"mail": replace(spec.groups["mail"], requires=RequiredProof.COPIES)})
+    fenced, with_device, without = (
+        plan.plan_drill(replace(state, spec=one), t, "network-loss", "mail", 30_000, "", None).expected
+        for one in (spec, relying, replace(relying, fencing={}))
+    )
+    assert with_device == fenced, "nobody loses power unawares"
+    assert without.steps != fenced.steps and without.rto_ms > t.wait_ms > fenced.rto_ms
+
+
 class Cluster:
     """A cluster whose drill somebody ends with `drill --abort` just after the fault; `status` is never needed."""
 

@@ -4,6 +4,7 @@ import itertools
 import shutil
 import struct
 from collections.abc import Sequence
+from ipaddress import ip_interface
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,6 +17,7 @@ from hamail.admin.setup.databases import Database, ReplicatedDatabase
 from hamail.admin.setup.migration.progress_record import Phase
 from hamail.cli.app import App
 from hamail.cli.setup.join import DrbdDiskChooser
+from hamail.cli.setup.output_and_prompts import show_protection
 from hamail.config.cluster import parse_cluster
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.services.drbd import setup as drbd_setup
@@ -180,6 +182,39 @@ def test_the_configuration_has_this_server_first_and_mail_on_top(ready: Bench) -
     assert found["disk"].parameters == {"resource": "mail2", "device": "/dev/drbd2"}
     assert (found["storage"].parameters["device"], found["storage"].after) == ("/dev/drbd2", ("disk",))
     assert set(found["postfix"].after) == set(found["dovecot"].after) == {"storage", "mariadb"}
+
+
+@pytest.mark.parametrize(
+    ("changes", "requires", "remarks"),
+    [
+        ({}, "copies", 0),
+        ({"fences": ()}, "copies", 0),
+        ({"fences": (), "watchdog": "", "virtual": True}, "copies", 1),
+        ({"fences": (), "unsafe_reason": "a test"}, "fencing", 3),
+        ({"drbd": False}, "fencing", 0),
+        ({"drbd": False, "fences": (), "unsafe_reason": "a test"}, "fencing", 3),
+    ],
+)
+def test_drbd_needs_no_fence_device(ready: Bench, changes: dict, requires: str, remarks: int, screen) -> None:
+    given = answers(ready.root, **{"drbd": True} | changes)
+    usual = init.plan_init(answers(ready.root, drbd=True), ready, layout(ready.root)).remarks
+    if not given.drbd:
+        ready.said["blkid",] = (0, "ext4\n")
+    plan = init.plan_init(given, ready, layout(ready.root))
+    further = [remark for remark in plan.remarks if remark not in usual]
+    assert (plan.spec.groups["mail"].requires, len(further)) == (requires, remarks)
+    with CliRunner().isolation() as streams:
+        show_protection(App("/nowhere"), given, plan.spec)
+        screen(streams[0].getvalue().decode(), *further)
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_init_objects_to_a_public_path(ready: Bench, encrypted: bool) -> None:
+    """The addresses are only compared; nothing is sent to them."""
+    ready.here["link0"] = (ip_interface("11.0.0.1/24"),)
+    write(ready.root / "sys/class/net/link0/uevent", "DEVTYPE=wireguard\n" if encrypted else "")
+    given = answers(ready.root, drbd=True, nodes={"n1": "11.0.0.1", "n2": "11.0.0.2"}, vips=("11.0.0.9/32",))
+    assert any("11.0.0.2" in one for one in init.plan_init(given, ready, layout(ready.root)).remarks) != encrypted
 
 
 @pytest.mark.parametrize(

@@ -59,6 +59,22 @@ def dump(old: str, new: str) -> dict[str, str]:
     return {"/etc/drbd.d/r0.res": GOOD.replace(old, new)}
 
 
+@pytest.mark.parametrize(
+    ("peer", "files", "objects"),
+    [
+        ("11.0.0.2", {}, True),
+        ("11.0.0.2", {"/sys/class/net/lo/uevent": "DEVTYPE=vlan\n", "/sys/class/net/wg0/tun_flags": ""}, True),
+        ("11.0.0.2", {"/sys/class/net/lo/uevent": "DEVTYPE=wireguard\nINTERFACE=lo\n"}, False),
+        ("11.0.0.2", {"/sys/class/net/lo/tun_flags": "0x1001\n"}, False),
+        ("ipv6 [2a00::2]", {}, True),
+        *((private, {}, False) for private in ("10.0.0.2", "100.64.0.2", "203.0.113.2", "ipv6 [2001:db8::2]")),
+    ],
+)
+def test_a_public_path_must_be_encrypted(tmp_path: Path, peer: str, files: dict[str, str], objects: bool) -> None:
+    mistakes = looked(tmp_path, dump("192.0.2.2", peer) | files)[2]
+    assert [mistake.name for mistake in mistakes] == ["public"] * objects
+
+
 def test_version_and_state(tmp_path: Path) -> None:
     version, facts, mistakes = looked(tmp_path, {})
     assert (version, mistakes, facts.addresses) == ("8.4.11", [], ("127.0.0.1:7789", "192.0.2.2:7789"))
