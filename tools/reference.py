@@ -187,6 +187,10 @@ def timings() -> str:
     lines += [
         f"| {words} | " + " | ".join(f"{getattr(t, name) / 1000:g} s" for t in columns) + " |" for name, words in shown
     ]
+    short = [derive(t.detection_ms, 5, short_lease=True) for t in columns]
+    for name, words in (("lease_ms", "lease"), ("wait_ms", "promise, and wait before a failover without a fence")):
+        cells = " | ".join(f"{getattr(t, name) / 1000:g} s" for t in short)
+        lines.append(f'| with `requires = "copies"`: {words} | {cells} |')
     return "\n".join(lines)
 
 

@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from hamail.admin.setup import databases, probe_account
 from hamail.admin.setup.answers import SECRETS, Answers, FenceAnswers
-from hamail.admin.setup.config_template import cluster_toml, with_draft_drbd
+from hamail.admin.setup.config_template import cluster_toml
 from hamail.admin.setup.databases import TITLES
 from hamail.admin.setup.node_provisioning import FileLayout
 from hamail.config import rules, toml_reader
@@ -324,7 +324,7 @@ def _check_configuration(answers: AnswerFile, problems: ProblemCollector) -> Non
         drbd=answers.drbd,
     )
     translated = _AnswerFileProblemMapper(problems)
-    spec = read_cluster(TomlSection(tomllib.loads(cluster_toml(with_draft_drbd(draft))), (), translated))
+    spec = read_cluster(TomlSection(tomllib.loads(cluster_toml(draft)), (), translated))
     if not translated.incomplete:
         rules.check(spec, translated)
         rules.check_new(spec, translated)

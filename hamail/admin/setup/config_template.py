@@ -100,6 +100,8 @@ after = [{needs}]
 
 
 def cluster_toml(answers: Answers) -> str:
+    if answers.drbd and not answers.drbd_resource:  # The answers are validated before the disks are inspected.
+        answers = replace(answers, drbd_resource="mail", drbd_device="/dev/drbd0")
     parts = [CLUSTER.format(title=answers.cluster, cluster=toml_string(answers.cluster))]
     parts.append(_vm_detection_settings(answers.hoster) if answers.virtual else DETECTION)
     for name, address in answers.nodes.items():
@@ -145,11 +147,6 @@ def cluster_toml(answers: Answers) -> str:
     if _vip_is_in_another_network(answers):
         parts.append('network_check = "off"       # the nodes talk to each other over another network\n')
     return "".join(parts)
-
-
-def with_draft_drbd(answers: Answers) -> Answers:
-    """Fill in a name and a device for DRBD, so that the answers can be validated before the disks are inspected."""
-    return replace(answers, drbd_resource="mail", drbd_device="/dev/drbd0") if answers.drbd else answers
 
 
 def _extra_vip_parameters(answers: Answers) -> str:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from hamail.admin.setup import probe_account
 from hamail.admin.setup.answers import Answers
-from hamail.admin.setup.config_template import cluster_toml, with_draft_drbd
+from hamail.admin.setup.config_template import cluster_toml
 from hamail.admin.setup.databases import ReplicatedDatabase
 from hamail.admin.setup.fence_test import read_secrets
 from hamail.admin.setup.node_provisioning import (
@@ -67,7 +67,7 @@ def plan_init(answers: Answers, machine: Machine, layout: FileLayout) -> InitPla
     _ = layout.group_id
     if answers.drbd and len(answers.nodes) != 2:
         raise SetupError("DRBD mirrors a disk between exactly two mail servers")
-    source, spec = _build_configuration(with_draft_drbd(answers))
+    source, spec = _build_configuration(answers)
     node = local_node_name(spec, machine.interfaces)
     if node is None:
         raise SetupError(

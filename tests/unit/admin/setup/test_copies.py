@@ -205,7 +205,7 @@ def test_drbd_needs_no_fence_device(ready: Bench, changes: dict, requires: str, 
     assert (plan.spec.groups["mail"].requires, len(further)) == (requires, remarks)
     with CliRunner().isolation() as streams:
         show_protection(App("/nowhere"), given, plan.spec)
-        screen(streams[0].getvalue().decode(), *further)
+        screen(requires, streams[0].getvalue().decode(), *further)
 
 
 @pytest.mark.parametrize("encrypted", [False, True])
