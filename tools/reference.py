@@ -201,11 +201,11 @@ def promises() -> str:
     def kept(price: frozenset[str]) -> str:
         return "**unsafe**" if "S1" in price else "safe"
 
-    order = (RequiredProof.FENCING, RequiredProof.WATCHDOG, RequiredProof.LEASE)
-    lines = ["| if | " + " | ".join(f"`{r}`" for r in order) + " |", "|---|---|---|---|"]
-    lines += [
-        f"| {hazard} | " + " | ".join(kept(price[r]) for r in order) + " |" for hazard, price in EXCUSED_RULES.items()
-    ]
+    order = (RequiredProof.FENCING, RequiredProof.COPIES, RequiredProof.WATCHDOG, RequiredProof.LEASE)
+    lines = ["| if | " + " | ".join(f"`{r}`" for r in order) + " |", "|---" * 5 + "|"]
+    for hazard, price in EXCUSED_RULES.items():
+        cells = (kept(price.get(r, price[RequiredProof.FENCING])) for r in order)
+        lines.append(f"| {hazard} | {' | '.join(cells)} |")
     return "\n".join(lines)
 
 
@@ -223,7 +223,9 @@ def states_page() -> str:
         "`hamailctl timing` prints them for your cluster.",
         timings(),
         "## What each level of proof guarantees",
-        'A group\'s `requires` sets the proof that a failover needs. "Unsafe": two nodes can be active at once.',
+        'A group\'s `requires` sets the proof that a failover needs. "Unsafe": two nodes can be active at once.\n'
+        'With `"copies"`, "safe" allows a former active node to run on for a while, but not to acknowledge anything:\n'
+        "see [what is promised](../guides/rented-servers.md#what-is-promised).",
         promises(),
     )
     return "\n\n".join(parts) + "\n"
