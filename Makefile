@@ -72,8 +72,8 @@ demo: packages venv ## a mail service survives the loss of its active server (ST
 bench: packages venv ## outages and costs, measured; writes build/bench.json (PARTS=idle,peers SETTINGS=default SCENARIOS=power_cut RUNS=5 IDLE=60)
 	@$(BIN)/python -m tests.lab.bench $(if $(PARTS),--parts $(PARTS)) $(if $(SETTINGS),--settings $(SETTINGS)) $(if $(SCENARIOS),--scenarios $(SCENARIOS)) $(if $(RUNS),--runs $(RUNS)) $(if $(IDLE),--idle $(IDLE))
 
-simulate: venv ## whole clusters under faults, simulated (SEEDS=n HOURS=h FAILOVERS=n FROM=seed JOBS=2 COPIES=1 NODES=1 GATEWAY=1 SECOND=1 CLIENTS=1)
-	@$(BIN)/python -m simulator $(if $(COPIES),--copies) $(if $(NODES),--nodes) $(if $(GATEWAY),--gateway) $(if $(SECOND),--second-addresses) $(if $(CLIENTS),--clients) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(HOURS),--hours $(HOURS)) $(if $(FAILOVERS),--failovers $(FAILOVERS)) --from $(or $(FROM),1) --jobs $(or $(JOBS),2)
+simulate: venv ## whole clusters under faults, simulated (SEEDS=n HOURS=h FAILOVERS=n FROM=seed JOBS=2 COPIES=1 REQUIRES=copies NODES=1 GATEWAY=1 SECOND=1 CLIENTS=1)
+	@$(BIN)/python -m simulator $(if $(COPIES),--copies) $(if $(REQUIRES),--requires $(REQUIRES)) $(if $(NODES),--nodes) $(if $(GATEWAY),--gateway) $(if $(SECOND),--second-addresses) $(if $(CLIENTS),--clients) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(HOURS),--hours $(HOURS)) $(if $(FAILOVERS),--failovers $(FAILOVERS)) --from $(or $(FROM),1) --jobs $(or $(JOBS),2)
 
 mutants: venv ## every planted bug must be found (NAMES='a b' JOBS=2)
 	@$(BIN)/python -m tests.simulation.mutants --jobs $(or $(JOBS),2) $(NAMES)

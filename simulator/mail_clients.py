@@ -13,6 +13,7 @@ from msgspec import Struct
 from hamail.core.model.base import GroupName, NodeName
 from hamail.core.model.resource_kinds import ResourceKind
 from simulator.context import Context
+from simulator.infrastructure.mirrored_disk import MirroredDisk
 from simulator.infrastructure.shared_storage import DAMAGED, Mount, StorageError
 from simulator.node.host import Host, Site
 from simulator.node.host_state import ResourceInstance
@@ -20,6 +21,7 @@ from simulator.node.host_state import ResourceInstance
 EVERY_MS = 200
 APPEND_EVERY = 4
 HANG_STEPS_MAX = 25  # A client gives up after this many steps without an answer.
+TURN_NS = 1_500_000_000  # If two nodes with mirrored disks have the address, it leads to each for this long in turn.
 
 
 class AuditResult(Struct, kw_only=True):
@@ -73,6 +75,7 @@ class Clients:
         self._server: tuple[Mount, ResourceInstance] | None = None
         self._delivered: dict[int, int] = {}  # The current server has delivered these mails, with these UIDs.
         self._stopped = False
+        self._on_disk: dict[int, int] = {}  # On a mirrored disk, each mail was acknowledged after this many writes.
 
     def begin(self) -> None:
         self._ctx.event_queue.after_ms(self._every_ms, self._step)
@@ -97,7 +100,9 @@ class Clients:
         """Return the server to which the address leads, if it answers and has the mail store."""
         holders = [n for n, m in self._hosts.items() if m.powered and m.has(self.group, ResourceKind.ADDRESS)]
         node = self._site.switch.resolve(self.group, holders, self._ctx.now_ns / 1e6)
-        if node not in holders or self._hosts[node].paused or not self._reachable(node):
+        if len(holders) > 1 and isinstance(self._site.luns[self.group], MirroredDisk):
+            node = holders[self._ctx.now_ns // TURN_NS % len(holders)]
+        if node not in holders or self._hosts[node].halted or not self._reachable(node):
             return None
         return self._serving(self._hosts[node])
 
@@ -119,19 +124,27 @@ class Clients:
 
     def _serve_connection(self, mount: Mount) -> None:
         if mount.hangs:
-            self._waited += 1
-            if self._waited > HANG_STEPS_MAX:
-                self._connection_lost()
+            self._wait()
             return
         try:
             mount.sync()
         except StorageError:
             self._refused()
             return
+        if mount.syncing:
+            self._wait()
+            return
+        if isinstance(mount.lun, MirroredDisk) and self._in_progress is not None:
+            self._on_disk[self._in_progress[0]], self._waited = mount.lun.store.acknowledged.number, 0
         self._acknowledge()
         self._deliver(mount)
         if not self._stopped:
             self._send(mount)
+
+    def _wait(self) -> None:
+        self._waited += 1
+        if self._waited > HANG_STEPS_MAX:
+            self._connection_lost()
 
     def _refused(self) -> None:
         if self._in_progress is not None:
@@ -239,6 +252,10 @@ class Clients:
             verdict.phantom.append(mail)
         else:
             found[mail] += 1
+
+    def accept_loss(self, kept_writes: int) -> None:
+        """Give up the mail after this many writes to the mirrored disk, because an administrator chose an old copy."""
+        self.ok = {mail: uid for mail, uid in self.ok.items() if self._on_disk.get(mail, 0) <= kept_writes}
 
     def forget(self) -> None:
         """Delete all mail after an audit, as users would after reading it."""

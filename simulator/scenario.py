@@ -32,6 +32,8 @@ from simulator.checked_world import CheckedWorld
 from simulator.context import WALL_START_MS, Hazard
 from simulator.faults.groups import mount_by_hand
 from simulator.faults.nodes import node_change
+from simulator.faults.processes import pause_guest
+from simulator.faults.unfenced import freeze_hamail
 from simulator.infrastructure.fence_device import DeviceMode
 from simulator.infrastructure.replicated_storage import PromotionFailure, Store, Write
 from simulator.node.disk import DiskImage
@@ -567,7 +569,15 @@ class Script:
             (r"a local client writes to (\S+)", lambda group: setattr(self._store(group), "local_client", True)),
             (r"disk under (\S+) of (\S+) (fails|is attached again) on (\S+)", self._disk_under_copy),
             (r"expect (no )?writes to (\S+) in (\d+)ms", self._expect_writes),
+            (r"hamail on (\S+) freezes for (\S+)", lambda n, time: freeze_hamail(self.world, n, duration_ms(time))),
+            (r"the guest (\S+) pauses for (\S+)", lambda n, time: pause_guest(self.world, n, duration_ms(time))),
+            (r"(\S+) reports late that the copy of (\S+) on (\S+) is old", self._report_late),
         )
+
+    def _report_late(self, owner: str, group: str, node: str) -> None:
+        g, resource = self.world.state.group(group), self._store(group).resource
+        about: dict[str, Any] = {"resource": resource, "copy": node, "mark": g.copies[resource][node].mark}
+        self.order(c.MarkCopyOld(at_ms=self.world.wall_ms, group=group, node=owner, epoch=g.epoch, **about))
 
     def _snapshot(self, node: str) -> None:
         world = self.world

@@ -14,8 +14,17 @@ from hamail.core.model.cluster_spec import (
     Replication,
     RequiredProof,
     ResourceSpec,
+    Timings,
+    relies_on_deadline,
 )
+from hamail.core.model.state import ClusterState
+from hamail.core.timing import timings_of
 from simulator.infrastructure.replicated_storage import RESOURCES
+
+
+def longest_timings(state: ClusterState) -> Timings:
+    """Return the timings for the longest `detection` under which a lease may still be running."""
+    return timings_of(replace(state.spec, detection_ms=max(state.spec.detection_ms, state.detection_ms_max)))
 
 
 def mail_group(
@@ -36,7 +45,8 @@ def mail_group(
             ResourceSpec(name="address", agent="hamail:vip", after=("postfix", "dovecot")),
         ),
         requires=requires,
-        unsafe_reason=None if requires is RequiredProof.FENCING else "a simulation",
+        shared_storage=requires is not RequiredProof.COPIES,
+        unsafe_reason="a simulation" if relies_on_deadline(requires) else None,
         restarts=restarts,
         failovers=failovers,
     )

@@ -19,6 +19,7 @@ from simulator.client_checks import ClientChecks
 from simulator.context import Context, Signal
 from simulator.event_queue import MS
 from simulator.infrastructure.fence_device import FenceDevice, PowerGrid
+from simulator.infrastructure.mirrored_disk import MirroredDisk
 from simulator.infrastructure.network import Network
 from simulator.infrastructure.replicated_storage import Store, Stores
 from simulator.infrastructure.shared_storage import Lun, Luns
@@ -103,11 +104,18 @@ class World(Context):
         self.log.start()
         if edition < EDITION:
             self._refuse_newer_commands()
-        for group in spec.groups.values():
-            for resource in (r for r in group.resources if r.replication is not None):
-                self.stores.open(group, resource.name)
+        self.mirrored: set[GroupName] = set()  # These groups have their mail in the copies, and need no fence.
+        self._open_stores()
         if spec.gateway or self.network.with_second:
             self.uplinks.begin()
+
+    def _open_stores(self) -> None:
+        for group in self.spec.groups.values():
+            for resource in (r for r in group.resources if r.replication is not None):
+                store = self.stores.open(group, resource.name)
+                if store.unfenced and store.flavour == "disk":
+                    self.luns[group.name] = MirroredDisk(store)
+                    self.mirrored.add(group.name)
 
     @property
     def members(self) -> ClusterSpec:
@@ -219,6 +227,8 @@ class World(Context):
             held = machine.executor.groups.get(group) if machine.executor is not None else None
             if held is None or machine.paused or held.state != "up" or "failed" in held.resources.states.values():
                 continue
+            if group in self.mirrored and held.epoch < self.state.group(group).epoch:
+                continue  # A former owner that runs on serves nobody.
             instances = machine.host_state.of(group)
             if len(instances) == len(held.spec.resources) and all(t.ready for t in instances.values()):
                 return name

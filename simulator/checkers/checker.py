@@ -17,6 +17,7 @@ from simulator.checkers.expiry import ExpiryChecker
 from simulator.checkers.feature_coverage import FeatureCoverage
 from simulator.checkers.fences import FenceChecker
 from simulator.checkers.findings import Findings
+from simulator.checkers.former_owners import FormerOwnerChecker
 from simulator.checkers.gateway import GatewayChecker
 from simulator.checkers.grants import GrantChecker
 from simulator.checkers.healthy_services import HealthyServiceChecker
@@ -40,8 +41,9 @@ from simulator.world import World
 class Checker(Findings):
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self.active = SingleActiveChecker(self)
-        self.grants = GrantChecker(self)
+        self.former_owners = FormerOwnerChecker(self)
+        self.active = SingleActiveChecker(self, self.former_owners)
+        self.grants = GrantChecker(self, self.former_owners)
         self.storage = StorageChecker(self)
         self.stop_reports = StopReportChecker(self)
         self.heartbeats = Heartbeats(world)
@@ -58,7 +60,7 @@ class Checker(Findings):
         self.client_moves = ClientMoveChecker(self)
         self.expiry = ExpiryChecker(self)
         self.outages = OutageChecker(self, self.expiry)
-        self.copies = CopyChecker(self)
+        self.copies = CopyChecker(self, self.former_owners)
         self.orders = CommandChecker(self)
         if isinstance(world.log, RaftLog):
             self.log = world.log.observer = LogChecker(world, world.log.entries)
@@ -71,6 +73,7 @@ class Checker(Findings):
         world.luns.events.stale_write.connect(self.storage.late_write)
         world.luns.events.claimed.connect(self.storage.claimed)
         world.stores.events.acknowledging.connect(self.copies.acknowledges)
+        world.stores.events.acknowledging.connect(self.former_owners.acknowledges)
         world.stores.events.overwriting.connect(self.copies.overwrites)
         world.stores.events.promoting.connect(self.copies.promoted)
         world.stores.events.resuming_restored_disk.connect(self.copies.resumes_restored_disk)
@@ -161,6 +164,7 @@ class Checker(Findings):
         self.orders.committed(before, command, state)
         match command:
             case c.Grant():
+                self.former_owners.granted(before, command)
                 self.grants.granted(before, command, index)
             case c.OrderFence():
                 self.fences.ordered(command, index, state)

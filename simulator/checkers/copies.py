@@ -8,16 +8,19 @@ from hamail.core.model import log_commands as c
 from hamail.core.model.base import NodeName
 from hamail.core.model.state import ClusterState
 from hamail.core.state import replica_eligibility
-from hamail.core.timing import derive, with_drift_margin
+from hamail.core.timing import with_drift_margin
 from simulator.checkers.findings import Findings
+from simulator.checkers.former_owners import FormerOwnerChecker
 from simulator.infrastructure.replicated_storage import STEP_MS, WRITE_BYTES, Store, Write
+from simulator.spec import longest_timings
 
 UNSEEN_MS = 3000  # All nodes learn of a write beyond the loss limit within one lease plus this time.
 
 
 class CopyChecker:
-    def __init__(self, findings: Findings) -> None:
+    def __init__(self, findings: Findings, former: FormerOwnerChecker) -> None:
         self._findings = findings
+        self._former = former
         # These acknowledged writes were missing after a forced promotion.
         self._lost_writes: dict[Store, list[Write]] = {}
 
@@ -54,7 +57,7 @@ class CopyChecker:
         if copy.current or copy.accepted:
             return
         limit = replica_eligibility.replicated_resources(before.spec.groups[store.group])[store.resource]
-        slack_ms = with_drift_margin(derive(before.detection_ms_max, 0).lease_ms) + UNSEEN_MS
+        slack_ms = with_drift_margin(longest_timings(before).lease_ms) + UNSEEN_MS
         allowed_ms = limit.loss_ms + limit.loss_bytes // WRITE_BYTES * 2 * STEP_MS + slack_ms
         missing = store.acknowledged.number - head.number
         if not limit.has_loss_limit or missing * 2 * STEP_MS > allowed_ms:
@@ -63,9 +66,14 @@ class CopyChecker:
             )
 
     def promoted(self, store: Store, node: NodeName, forced: bool) -> None:
-        head = store.replicas[node].head
+        world, head = self._findings.world, store.replicas[node].head
         if head.includes(store.acknowledged):
             return
+        instance = world.machines[node].host_state.of(store.group).get(store.resource)
+        if instance is not None and self._former.has_lost(node, store.group, instance.epoch):
+            return  # A former owner may finish its start. It must acknowledge nothing, which `acknowledges` checks.
+        if forced and store.flavour == "disk" and store.group in world.clients:
+            world.clients[store.group].accept_loss(head.common_with(store.acknowledged).number)
         if not forced:
             self._findings.found("S18", store.group, f"{node} is promoted, but lacks an acknowledged write")
         self._lost_writes[store] = [*self._lost_writes.get(store, ())[-3:], store.acknowledged]

@@ -8,13 +8,18 @@ from hamail.core.model import log_commands as c
 from hamail.core.model.base import Epoch, Evidence, GroupName, LogIndex, NodeName, ResourceName
 from hamail.core.model.state import ClusterState, GroupState, Phase
 from simulator.checkers.findings import Findings
+from simulator.checkers.former_owners import FormerOwnerChecker
+from simulator.context import Hazard
 from simulator.node.host_state import ResourceInstance
 from simulator.node.machine import Machine
 
+WRONG_CLOCK = frozenset({Hazard.PAUSED_GUEST, Hazard.WILD_CLOCK})  # An owner may then count on a lease that has ended.
+
 
 class GrantChecker:
-    def __init__(self, findings: Findings) -> None:
+    def __init__(self, findings: Findings, former: FormerOwnerChecker) -> None:
         self._findings = findings
+        self._former = former
         self._newest: dict[GroupName, Epoch] = {}
         self._ended: dict[tuple[NodeName, GroupName], Epoch] = {}
         self.holders: dict[tuple[GroupName, Epoch], NodeName] = {}
@@ -29,7 +34,7 @@ class GrantChecker:
         self._newest[group] = max(epoch, last)
         self.holders[group, epoch] = command.node
         for name, machine in self._findings.world.machines.items():
-            if machine.host_state.of(group):
+            if self._former.others(machine, group):
                 found("S2", group, f"{group} was granted to {command.node} while {name} is active for it")
         if g.phase is not Phase.IDLE and command.evidence is Evidence.EXPIRED and g.owner is not None:
             self._check_lease_expired(g.owner, group, g)
@@ -37,6 +42,8 @@ class GrantChecker:
     def _check_lease_expired(self, owner: NodeName, group: GroupName, g: GroupState) -> None:
         machine = self._findings.world.machines[owner]
         if not machine.powered or machine.daemon is None:
+            return
+        if self._former.has_lost(owner, group, g.epoch) and self._findings.hazards & WRONG_CLOCK:
             return
         lease = machine.daemon.engine.local.leases.get(group)
         if lease is not None and lease.epoch == g.epoch and machine.local_ns < lease.until_ns:

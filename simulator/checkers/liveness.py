@@ -11,8 +11,9 @@ from hamail.core.model import log_commands as c
 from hamail.core.model.base import GroupName, NodeName
 from hamail.core.model.cluster_spec import ClusterSpec, RequiredProof
 from hamail.core.model.state import Phase
-from hamail.core.timing import derive, timings_of, watchdog_reset_delay_ms, with_drift_margin
+from hamail.core.timing import timings_of, watchdog_reset_delay_ms, with_drift_margin
 from simulator.checkers.findings import Violation
+from simulator.spec import longest_timings
 from simulator.world import World
 
 START_BUDGET_MS = 5_000  # A whole group starts within this time.
@@ -34,7 +35,7 @@ def detect_ms(world: World) -> int:
 def takeover_ms(world: World, group: GroupName) -> int:
     """Return the longest time from the loss of the owner until the group runs elsewhere."""
     spec = _spec(world)
-    t = derive(max(spec.detection_ms, world.state.detection_ms_max), spec.watchdog_timeout_s)
+    t = longest_timings(world.state) if world.state.config.revision else timings_of(spec)
     requires = spec.groups[group].requires
     # Each device may be in the middle of an attempt that fails.
     proof = sum(2 * d.timeout_ms for d in spec.fencing.values())

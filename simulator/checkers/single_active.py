@@ -9,6 +9,7 @@ from hamail.core.model.base import Epoch, GroupName, NodeName, ResourceName
 from hamail.core.model.executor_messages import StartGroup
 from hamail.core.model.resource_kinds import ResourceKind, resource_kind
 from simulator.checkers.findings import Findings
+from simulator.checkers.former_owners import FormerOwnerChecker
 from simulator.node.host_state import ResourceInstance, StopCause
 from simulator.node.machine import Machine
 
@@ -16,8 +17,9 @@ _CODE_BY_KIND = {ResourceKind.ADDRESS: "S1v", ResourceKind.STORAGE: "S1m", Resou
 
 
 class SingleActiveChecker:
-    def __init__(self, findings: Findings) -> None:
+    def __init__(self, findings: Findings, former: FormerOwnerChecker) -> None:
         self._findings = findings
+        self._former = former
         self._active: dict[GroupName, NodeName | None] = {}
         self._crashed: set[tuple[NodeName, GroupName, ResourceName]] = set()  # These resources ended on their own.
         # This caches the dependencies of each resource.
@@ -34,9 +36,12 @@ class SingleActiveChecker:
     def resource_added(
         self, machine: Machine, group: GroupName, name: ResourceName, instance: ResourceInstance
     ) -> None:
+        runs_on = self._former.has_lost(machine.name, group, instance.epoch)
+        if runs_on:
+            self._former.check_stopped(machine, group)
         for other in self._findings.world.machines.values():
-            theirs = other.host_state.of(group)
-            if other is machine or not theirs:
+            theirs = self._former.others(other, group)
+            if other is machine or not theirs or runs_on:
                 continue
             both = [r for r, t in theirs.items() if t.kind is instance.kind]
             code = _CODE_BY_KIND[instance.kind] if both else "S1"

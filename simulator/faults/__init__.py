@@ -19,6 +19,7 @@ from simulator.faults.nodes import nodes
 from simulator.faults.power import power
 from simulator.faults.processes import processes
 from simulator.faults.storage import storage
+from simulator.faults.unfenced import unfenced
 from simulator.faults.uplinks import gateway, second_addresses
 from simulator.faults.versions import versions
 
@@ -39,13 +40,13 @@ TOPICS = (
 KINDS: dict[str, Kind] = {kind.name: kind for topic in TOPICS for kind in topic.kinds}
 assert len(KINDS) == sum(len(topic.kinds) for topic in TOPICS), "two kinds of one name"
 # These are only drawn if a trial asks for them.
-FURTHER_TOPICS = (copies, nodes, groups, gateway, second_addresses, versions, clients)
+FURTHER_TOPICS = (copies, nodes, groups, gateway, second_addresses, versions, clients, unfenced)
 EVERY_KIND = KINDS | {kind.name: kind for topic in FURTHER_TOPICS for kind in topic.kinds}
 
 
 def kinds_for(requires: RequiredProof) -> list[Kind]:
     """Return the kinds of faults that a cluster with this requirement claims to survive."""
-    return [kind for kind in KINDS.values() if requires in kind.survived]
+    return [kind for kind in (*KINDS.values(), *unfenced.kinds) if requires in kind.survived]
 
 
 __all__ = ["EVERY_KIND", "KINDS", "Fault", "Kind", "kinds_for"]

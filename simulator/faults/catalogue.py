@@ -72,9 +72,10 @@ Parameters: TypeAlias = dict[str, Any]
 Draw: TypeAlias = Callable[[FaultRandom], Parameters]
 Inject: TypeAlias = Callable[..., None]
 ALL = frozenset(RequiredProof)
-# With these, something stops a node even if its executor cannot.
-FENCE_OR_WATCHDOG = frozenset({RequiredProof.FENCING, RequiredProof.WATCHDOG})
-FENCE_ONLY = frozenset({RequiredProof.FENCING})
+# The copies are a fence too: they need no clock, and no stop.
+FENCE_ONLY = frozenset({RequiredProof.FENCING, RequiredProof.COPIES})
+# With these, a node does no harm even if its executor cannot stop it.
+FENCE_OR_WATCHDOG = FENCE_ONLY | {RequiredProof.WATCHDOG}
 
 
 class Fault(Struct, frozen=True):

@@ -2,6 +2,9 @@
 
 The store obeys every command and has no safeguards: it promotes outdated copies, and discards whatever the primary
 lacks. Only hamail's decisions can protect acknowledged writes, and a checker verifies that for every write.
+
+With `requires = "copies"`, two primaries can exist at once. The store then also does what the real agents do about
+that: a promotion first cuts off the old primary, and a disk never follows a primary whose data is older than its own.
 """
 
 from collections.abc import Mapping
@@ -9,7 +12,7 @@ from itertools import permutations
 from typing import Literal, Protocol
 
 from hamail.core.model.base import GroupName, NodeName, ResourceName
-from hamail.core.model.cluster_spec import GroupSpec
+from hamail.core.model.cluster_spec import GroupSpec, RequiredProof
 from hamail.core.model.executor_messages import CopyJob
 from hamail.core.model.resource_kinds import ResourceKind
 from hamail.core.model.resource_reports import CopyInstructions, CopyReport, Data, Link, Peer, Role
@@ -45,6 +48,21 @@ class Write:
             write = write.before
         return write is other
 
+    def common_with(self, other: "Write") -> "Write":
+        """Return the last write that both histories include."""
+        a, b = self, other
+        while a is not b:
+            a, b = (a.before or a, b) if a.number > b.number else (a, b.before or b)
+        return a
+
+    def since(self, earlier: "Write") -> list["Write"]:
+        """Return the writes after an earlier one of this history, the latest first."""
+        found, write = [], self
+        while write is not earlier and write.before is not None:
+            found.append(write)
+            write = write.before
+        return found
+
 
 class Replica:
     def __init__(self, first: Write) -> None:
@@ -56,6 +74,7 @@ class Replica:
         self.promotion_fails: PromotionFailure | None = None
         self.failed_at: Write | None = None  # The primary's own disk has failed, and has no writes after this one.
         self.alone: tuple[NodeName, ...] = ()
+        self.wrote_alone: Write | None = None  # This is the last write that it has acknowledged without its peer.
         self.follows = ""
         self.superseded = False
         self.behind = 0  # This counts the steps that the copy has spent catching up.
@@ -71,7 +90,9 @@ class ReplicaHost(Protocol):
     """A store needs to know only this about a machine."""
 
     witness: bool
-    paused: bool
+
+    @property
+    def halted(self) -> bool: ...
 
     def has(self, group: GroupName, kind: ResourceKind) -> bool: ...
 
@@ -96,6 +117,8 @@ class Store:
         group: GroupName,
         resource: ResourceName,
         flavour: Flavour,
+        *,
+        unfenced: bool,
     ) -> None:
         self._ctx = ctx
         self._hosts = hosts
@@ -104,6 +127,10 @@ class Store:
         self.group = group
         self.resource = resource
         self.flavour = flavour
+        self.unfenced = unfenced  # The group may move while its former owner still runs.
+        # A file system on the store follows these: the primary has made a write, and it has acknowledged one.
+        self.written: Signal[[NodeName, Write]] = Signal()
+        self.confirmed: Signal[[NodeName, Write]] = Signal()
         self.acknowledged = Write(None, 0)
         self.count = 0  # This counts the acknowledged writes.
         self.replicas = {node: Replica(self.acknowledged) for node, m in hosts.items() if not m.witness}
@@ -121,7 +148,7 @@ class Store:
         if self.flavour == "disk":
             self._resync()
         for node, primary in self.replicas.items():
-            if primary.role is not Role.PRIMARY or primary.aborted or self._hosts[node].paused:
+            if primary.role is not Role.PRIMARY or primary.aborted or self._hosts[node].halted:
                 continue
             for peer in self.replicas:
                 if peer != node and self.connected(node, peer):
@@ -133,9 +160,19 @@ class Store:
                 continue
             if node not in self._unacknowledged:
                 primary.head = self._unacknowledged[node] = Write(primary.head, self._ctx.wall_ms)
+                self.written.emit(node, primary.head)
             elif not self._lagging_peers(node):
-                self._events.acknowledging.emit(self, node, self._unacknowledged.pop(node))
-                self.acknowledged, self.count = primary.head, self.count + 1
+                self._acknowledge(node)
+
+    def _acknowledge(self, node: NodeName) -> None:
+        primary, write = self.replicas[node], self._unacknowledged.pop(node)
+        self._events.acknowledging.emit(self, node, write)
+        self.acknowledged, self.count = primary.head, self.count + 1
+        if self.unfenced and any(
+            self.replicas[peer].head is not write for peer in primary.alone if peer in self.replicas
+        ):
+            primary.wrote_alone = write
+        self.confirmed.emit(node, write)
 
     def _reachable(self, node: NodeName) -> bool:
         """Return True if the client can write: a disk must be mounted, and a database needs its address."""
@@ -165,11 +202,16 @@ class Store:
 
     def connected(self, node: NodeName, peer: NodeName) -> bool:
         copy, machine = self.replicas[peer], self._hosts[peer]
-        if copy.role is not Role.COPY or machine.paused or self.link_cut or not self._network.on_first(node, peer):
+        if copy.role is not Role.COPY or machine.halted or self.link_cut or not self._network.on_first(node, peer):
             return False
         if self.flavour == "disk":
-            return True
+            return self.replicas[node].role is not Role.PRIMARY or not self._has_newer_data(peer, than=node)
         return copy.follows == node and (copy.superseded or self.replicas[node].head.includes(copy.head))
+
+    def _has_newer_data(self, node: NodeName, than: NodeName) -> bool:
+        """Return True if the disk has begun a generation of data that the other lacks. DRBD then drops the link."""
+        own = self.replicas[node].wrote_alone
+        return own is not None and not self.replicas[than].head.includes(own)
 
     def _send(self, primary: Replica, peer: NodeName) -> None:
         copy = self.replicas[peer]
@@ -184,7 +226,7 @@ class Store:
             self._events.overwriting.emit(self, peer, primary.head)
         copy.applied, copy.head = copy.head if near else primary.head, primary.head
         copy.behind, copy.partial, copy.restored = 0, False, False
-        copy.generation, copy.failed_at = primary.generation, None
+        copy.generation, copy.failed_at, copy.wrote_alone = primary.generation, None, None
 
     def waits(self, node: NodeName) -> bool:
         primary = self.replicas[node]
@@ -233,9 +275,14 @@ class Store:
         self.end(node, orderly=True)
         replica = self.replicas[node]
         replica.head = replica.applied = source.head
-        replica.generation = source.generation
+        replica.generation, replica.wrote_alone = source.generation, None
         replica.partial = replica.crashed = replica.restored = False
         return ""
+
+    def cut_off_primary(self, node: NodeName) -> None:
+        """Stop confirming the old primary's writes. This is the first step of a database's promotion."""
+        if self.unfenced:
+            self.replicas[node].follows = ""
 
     def refuses_promotion(self, node: NodeName, terms: CopyInstructions) -> str:
         """Return why the copy cannot be promoted, or "". A stopped copy is started first, as the executor does."""
@@ -252,6 +299,9 @@ class Store:
         apart = set(self.report(node).apart) - set(self._not_awaited(terms))
         if apart:
             return f"it would have to wait for {', '.join(sorted(apart))}"
+        awaited = (n for n in self.replicas if n != node and n not in self._not_awaited(terms))
+        if self.unfenced and self.flavour == "disk" and any(self.replicas[n].role is Role.PRIMARY for n in awaited):
+            return "the other disk is the primary"
         if replica.promotion_fails == "halfway":
             self.promote(node, terms)
         return "its promotion has failed" if replica.promotion_fails else ""
@@ -331,8 +381,9 @@ class Stores(dict[tuple[GroupName, ResourceName], Store]):
         if (group.name, resource) not in self:
             agent = next(r.agent for r in group.resources if r.name == resource)
             flavour = next(f for f in FLAVOURS if agent.endswith(f))
+            unfenced = group.requires is RequiredProof.COPIES
             self[group.name, resource] = Store(
-                self._ctx, self._hosts, self._network, self.events, group.name, resource, flavour
+                self._ctx, self._hosts, self._network, self.events, group.name, resource, flavour, unfenced=unfenced
             )
         return self[group.name, resource]
 

@@ -39,10 +39,10 @@ class Mount:
         self.dirty[key] = value
 
     def read(self, key: Key) -> object:
-        return self.dirty[key] if key in self.dirty else self.lun.durable.get(key)
+        return self.dirty[key] if key in self.dirty else self.durable.get(key)
 
     def view(self) -> dict[Key, object]:
-        return {k: v for k, v in {**self.lun.durable, **self.dirty}.items() if v is not None}
+        return {k: v for k, v in {**self.durable, **self.dirty}.items() if v is not None}
 
     def sync(self) -> None:
         """Flush the page cache to the disk, as fsync does.
@@ -53,8 +53,16 @@ class Mount:
             self.read_only = True  # This is what errors=remount-ro does.
             self.dirty.clear()  # The kernel marks the failed pages as clean, so their data is lost.
             raise StorageError("input/output error")
-        self.lun.write_back(self, self.dirty)
-        self.dirty.clear()
+        self.lun.flush(self)
+
+    @property
+    def durable(self) -> dict[Key, object]:
+        return self.lun.durable
+
+    @property
+    def syncing(self) -> bool:
+        """Return True if the last `sync` has not ended yet. That only happens on a mirrored disk."""
+        return False
 
     @property
     def hangs(self) -> bool:
@@ -106,11 +114,22 @@ class Lun:
         """
         if node in self.cut_off:
             raise StorageError("the device is not there")
-        mount = Mount(self, node, epoch, read_only=node in self.mounted_read_only)
+        mount = self._new_mount(node, epoch)
         self.mounts[node] = mount
         if not mount.read_only:
             self.write_back(mount, {})
         return mount
+
+    def _new_mount(self, node: NodeName, epoch: Epoch) -> Mount:
+        return Mount(self, node, epoch, read_only=node in self.mounted_read_only)
+
+    def claim_on(self, node: NodeName) -> Claim | None:
+        """Return the claim as this node reads it."""
+        return self.claim
+
+    def flush(self, mount: Mount) -> None:
+        self.write_back(mount, mount.dirty)
+        mount.dirty.clear()
 
     def settle(self, ours: Claim) -> str:
         """Check the claim again after mounting, and write the new one. Return the error, or "" on success."""

@@ -157,6 +157,8 @@ class GroupDriver:
             )
 
         self._set(spec.name, ResourceState.STARTING)
+        if spec.replication is not None:
+            self.host.site.stores.open(self.spec, spec.name).cut_off_primary(self.host.name)
         self._agents.start(self.spec, spec, self.epoch, after, ended)
 
     def _promote(self, name: ResourceName) -> str:
@@ -172,7 +174,7 @@ class GroupDriver:
         if instance is None:
             return "its start said that it worked, but it is not there"
         if instance.mount is not None:
-            claim = self.host.site.luns[self.name].claim
+            claim = self.host.site.luns[self.name].claim_on(self.host.name)
             if claim is None or (claim.epoch, claim.node) != (self.epoch, self.host.name):
                 return "its start said that it worked, but the storage is not claimed for it"
         return ""

@@ -72,6 +72,7 @@ class Host:
         self.powered = False
         self.shutting_down = False  # An orderly shutdown is in progress.
         self.paused = False
+        self.only_hamail_paused = False  # The pause spares the services and the copies.
         self.paused_at_ns = 0
         self.slept_ns = 0  # This is the sum of all pauses.
         self.on_resume: list[Callable[[], None]] = []  # These run when a paused virtual machine resumes.
@@ -95,6 +96,16 @@ class Host:
     @property
     def local_ns(self) -> int:
         return self.clock.local_ns(self.ctx.now_ns)
+
+    @property
+    def halted(self) -> bool:
+        """Return True if the services and the copies stand still."""
+        return self.paused and not self.only_hamail_paused
+
+    @property
+    def running_ns(self) -> int:
+        """Return the true time without the pauses of this host."""
+        return (self.paused_at_ns if self.paused else self.ctx.now_ns) - self.slept_ns
 
     @property
     def monotonic_ns(self) -> int:

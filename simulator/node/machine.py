@@ -129,10 +129,10 @@ class Machine(Host):
                 self.returns_ms, lambda: self.power_on() if generation == self._generation else None
             )
 
-    def pause(self) -> None:
-        """Freeze all processes. The clock and the watchdog keep running."""
+    def pause(self, *, only_hamail: bool = False) -> None:
+        """Freeze all processes, or only those of hamail. The clock and the watchdog keep running."""
         if self.powered and not self.paused:
-            self.paused = True
+            self.paused, self.only_hamail_paused = True, only_hamail
             self.paused_at_ns = self.ctx.now_ns
             self.events.paused.emit()
             self._watch_stop_deadlines()
@@ -156,7 +156,7 @@ class Machine(Host):
     def pause_guest(self) -> None:
         """Pause a virtual machine, together with its clocks and its watchdog."""
         if self.powered and not self.paused:
-            self.paused = True
+            self.paused, self.only_hamail_paused = True, False
             self.paused_at_ns = self.ctx.now_ns
             self.events.paused.emit()
             self.ctx.hazards.add(Hazard.PAUSED_GUEST)

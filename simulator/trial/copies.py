@@ -6,21 +6,27 @@ from msgspec.structs import replace
 
 from hamail.core.decide import placement
 from hamail.core.model.base import GroupName, NodeName
-from hamail.core.model.cluster_spec import Replication
+from hamail.core.model.cluster_spec import Replication, RequiredProof
 from hamail.core.model.reason import reason_code
 from hamail.core.model.resource_reports import Data
 from hamail.core.state import replica_eligibility
+from hamail.core.timing import with_drift_margin
 from simulator.checked_world import CheckedWorld
+from simulator.checkers.liveness import expect_served
 from simulator.faults import Fault
 from simulator.faults.catalogue import FaultRandom
 from simulator.faults.copies import copies, send_copy_command
-from simulator.infrastructure.replicated_storage import MIXTURES, RESOURCES
+from simulator.infrastructure.fence_device import DeviceMode
+from simulator.infrastructure.replicated_storage import MIXTURES, RESOURCES, Mixture
+from simulator.spec import longest_timings
 from simulator.trial.plan import Plan
 
 LIMITS = (Replication(), Replication(), Replication(), Replication(loss_ms=10_000), Replication(loss_bytes=20_000))
+UNFENCED_MIXTURES: tuple[Mixture, ...] = ("disk", "disk", "disk+database", "disk+relay")
 SLOWER = 1.5  # Faults come this much further apart, because a copy has to catch up before it can take over.
 RESOURCE_FAULTS = {"crash_service", "failing_start", "unfit_node", "lying_agent", "hanging_agent", "staying_service"}
 REDIRECTED_SHARE = 0.4  # This share of those faults hits a replicated resource instead.
+TAKEOVER_MS = 3000  # After the wait for the lease, a successor is chosen, promoted and started within this time.
 SHARES = (0.05, 0.3)  # One of these shares of the faults is accompanied by a fault of a copy.
 
 
@@ -31,6 +37,9 @@ def with_copies(plan: Plan) -> Plan:
     mixture = rng.choice(MIXTURES) if len(s.mail) == 2 else "database"
     log = "perfect" if s.log == "malicious" else s.log
     settings = replace(s, copies=mixture, replication=rng.choice(LIMITS), log=log)
+    if s.requires is RequiredProof.COPIES:  # The mail must be on a mirrored disk, and no loss is allowed.
+        mixture = rng.choice(UNFENCED_MIXTURES)
+        settings = replace(settings, copies=mixture, replication=Replication())
     rand, share, more = FaultRandom(rng, settings.spec()), rng.choice(SHARES), []
     for fault in plan.faults:
         if rand.chance(share):
@@ -75,6 +84,17 @@ def repair_copies(world: CheckedWorld, group: GroupName, permanently_lost: set[s
                 whole, key=lambda n: [(c.current, c.since) for c in replica_eligibility.copies_on(g, n).values()]
             )
             send_copy_command(world, "use", group, best)
+
+
+def expect_failover_without_fence(world: CheckedWorld, group: GroupName) -> None:
+    """Pause the owner of a healthy group. The spare must serve right after the wait, without a device or a person."""
+    owner = world.machines[world.state.group(group).owner or ""]
+    world.remark(f"{owner.name} stands still with its clocks, and no fence device works")
+    for device in world.devices.values():
+        device.mode = DeviceMode.FAILS
+    owner.pause_guest()
+    expect_served(world, group, with_drift_margin(longest_timings(world.state).wait_ms) + TAKEOVER_MS)
+    owner.resume()
 
 
 def not_current(world: CheckedWorld) -> list[str]:

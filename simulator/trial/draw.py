@@ -7,6 +7,8 @@ instead, which covers all ordered pairs of the core faults.
 import random
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import RequiredProof
 from simulator.faults import EVERY_KIND, KINDS, Fault, Kind, kinds_for
@@ -27,6 +29,12 @@ FAILOVER_FAULTS: tuple[tuple[str, Parameters], ...] = (
     ("pause_node", {"node": "owner", "for_ms": 0}),
     ("failing_stop_in_a_move", {"node": "owner"}),
     ("fence_by_hand", {"node": "owner"}),
+)
+# With `requires = "copies"`, these do so too. The former owner then runs on beside its successor.
+UNFENCED_FAULTS: tuple[tuple[str, Parameters], ...] = (
+    ("pause_guest", {"node": "owner", "for_ms": 0}),
+    ("freeze_hamail", {"node": "owner", "for_ms": 0}),
+    ("wake_unaware", {"node": "owner", "for_ms": 0, "unaware_ms": 500}),
 )
 # This share of the seeds also gets faults that hamail does not claim to survive. The checkers excuse their
 # consequences.
@@ -66,6 +74,8 @@ def draw(
     """Draw the plan of a seed. `only`, `log` and `requires` override what would be drawn."""
     rng = random.Random(f"plan {seed}")  # noqa: S311 - reproducible on purpose
     settings = _settings(seed, rng, log, requires)
+    if requires is R.COPIES:
+        settings = _without_need_of_a_fence(settings)
     rand = FaultRandom(rng, settings.spec())
     faults = _sweep(seed // SWEEP_EVERY, rand, settings) if _in_sweep(seed) and not only else ()
     faults = faults or _swarm(rand, settings, only)
@@ -144,6 +154,31 @@ def _settings(seed: int, rng: random.Random, log: LogKind | None, requires: Requ
     )
 
 
+def _without_need_of_a_fence(s: Settings) -> Settings:
+    """Keep two mail servers, and draw whether they have watchdogs and fence devices, and whether the devices work."""
+    rng = random.Random(f"unfenced {s.seed}")  # noqa: S311 - reproducible on purpose
+    devices = rng.choices(("none", "failing", "working"), (70, 20, 10))[0]
+    return replace(
+        s,
+        mail=s.mail[:2],
+        witnesses=(*s.mail[2:], *s.witnesses),
+        levels=0 if devices == "none" else s.levels,
+        devices_fail=devices == "failing",
+        watchdogs=rng.random() < 0.5,
+    )
+
+
+def kinds_of(settings: Settings) -> list[Kind]:
+    """Return the kinds of faults that this cluster claims to survive, and has the equipment for."""
+    return [kind for kind in kinds_for(settings.requires) if settings.has_devices or not needs_devices(kind)]
+
+
+def failover_faults(settings: Settings) -> list[tuple[str, Parameters]]:
+    allowed = {kind.name for kind in kinds_of(settings)}
+    more = UNFENCED_FAULTS if settings.requires is R.COPIES else ()
+    return [(name, given) for name, given in (*FAILOVER_FAULTS, *more) if name in allowed]
+
+
 def needs_devices(kind: Kind) -> bool:
     return 33 in kind.rows or 34 in kind.rows or kind.name == "device_out_of_reach"
 
@@ -165,12 +200,7 @@ def _series(
     rand: FaultRandom, settings: Settings, used: list[Kind], weights: list[int], *, busy: bool
 ) -> tuple[Fault, ...]:
     gap_ms = takeover_ms(settings.requires, rand.timings)
-    allowed = {kind.name for kind in kinds_for(settings.requires)}
-    failovers = (
-        [(name, given) for name, given in FAILOVER_FAULTS if name in allowed]
-        if rand.chance(BUSY_SHARE) and busy
-        else []
-    )
+    failovers = failover_faults(settings) if rand.chance(BUSY_SHARE) and busy else []
     faults, at_ms = [], 0.0
     for number in range(rand.choice(*FAULTS)):
         if failovers and number % 2:
@@ -192,7 +222,7 @@ def _series(
 
 def _sweep(number: int, rand: FaultRandom, settings: Settings) -> tuple[Fault, ...]:
     """Combine one core fault with each of the others, at various distances in time."""
-    allowed = {kind.name for kind in kinds_for(settings.requires)}
+    allowed = {kind.name for kind in kinds_of(settings)}
     rows = [row for row in sorted(CORE) if all(name in allowed for name in CORE[row])]
     first = sorted(CORE)[number % len(CORE)]
     if first not in rows:

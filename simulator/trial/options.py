@@ -11,6 +11,7 @@ from simulator.faults import EVERY_KIND, uplinks
 from simulator.faults.clients import clients
 from simulator.faults.copies import copies
 from simulator.faults.nodes import nodes
+from simulator.faults.unfenced import unfenced
 from simulator.faults.versions import versions
 from simulator.logs.factory import LogKind
 from simulator.trial import features
@@ -49,7 +50,8 @@ class Options(Struct, frozen=True, kw_only=True):
         if unknown := [name for name in self.only if name not in EVERY_KIND]:
             raise ValueError(f"--only {unknown[0]}: there is no such fault. The kinds are {', '.join(EVERY_KIND)}")
         for option, given, topic in (
-            ("--copies", self.copies, copies),
+            ("--copies", self.copies or self._unfenced, copies),
+            ("--requires copies", self._unfenced, unfenced),
             ("--nodes", self.nodes, nodes),
             ("--versions", self.versions, versions),
             ("--clients", self.clients, clients),
@@ -59,10 +61,23 @@ class Options(Struct, frozen=True, kw_only=True):
             if not given and (named := [kind.name for kind in topic.kinds if kind.name in self.only]):
                 raise ValueError(f"--only {named[0]} needs {option}")
         if (of_devices := self._faults_of_devices()) and self.requires not in (None, RequiredProof.FENCING):
-            raise ValueError(f"--only {of_devices[0]} needs fence devices, and --requires {self.requires} has none")
+            raise ValueError(
+                f"--only {of_devices[0]} needs fence devices, and --requires {self.requires} may have none"
+            )
+        for name in ("nodes", "versions", "crossed") if self._unfenced else ():
+            if getattr(self, name):
+                raise ValueError(
+                    f"--{name} cannot be combined with --requires copies, which needs two new mail servers"
+                )
+        if self._unfenced and self.log == "malicious":
+            raise ValueError("--requires copies cannot be combined with --log malicious, because it relies on the log")
         for name in ("copies", "nodes", "versions", "crossed") if self.log == "malicious" else ():
             if getattr(self, name):
                 raise ValueError(f"--{name} cannot be combined with --log malicious, because it relies on the log")
+
+    @property
+    def _unfenced(self) -> bool:
+        return self.requires is RequiredProof.COPIES
 
     def plan(self, seed: int) -> Plan:
         pace = self.pace or pace_of(seed)
@@ -83,7 +98,7 @@ class Options(Struct, frozen=True, kw_only=True):
             drawn = with_node_changes(drawn)
         if feature_coverage.STOPS in also:
             drawn = features.with_stops(drawn)
-        if self.copies or feature_coverage.COPIES in also:
+        if self.copies or self._unfenced or feature_coverage.COPIES in also:
             drawn = with_copies(drawn)
         if self.gateway or second:
             drawn = with_uplinks(drawn, gateway=self.gateway, second_addresses=second)

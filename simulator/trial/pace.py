@@ -12,10 +12,10 @@ from typing import Literal
 import msgspec
 
 from hamail.core.model.cluster_spec import RequiredProof
-from simulator.faults import EVERY_KIND, Fault, Kind, kinds_for
+from simulator.faults import EVERY_KIND, Fault, Kind
 from simulator.faults.catalogue import FaultRandom, Parameters
 from simulator.logs.factory import LogKind
-from simulator.trial.draw import FAILOVER_FAULTS, draw
+from simulator.trial.draw import draw, failover_faults, kinds_of
 from simulator.trial.plan import Plan
 from simulator.trial.settings import takeover_ms
 
@@ -30,6 +30,11 @@ SPARSE_PAUSE_MS = 600_000
 SPARSE_DETECTION_MS = (10_000, 30_000, 30_000)
 RAPID_GAP_MS = (2000, 2600)
 RAPID_FAULT_MS = 1600  # This is long enough for the owner to be missed and fenced.
+# This is the longest `detection` that still has the shortest lease, so it needs the fewest heartbeats for a failover.
+UNFENCED_DETECTION_MS = 1600
+# Without a fence, the former owner returns this long after the wait has ended: before, during or after the next start.
+UNFENCED_RETURN_MS = (-100, 900)
+UNFENCED_GAP_MS = (200, 700)  # `with_copies` stretches the gaps, which leaves time for the copies to catch up.
 LIMITED_SHARE = 0.2  # This share of the dense trials keeps the limits on failovers, which then hold most of them back.
 MAIL_EVERY_MS: dict[Pace, int] = {"swarm": 500, "dense": 500, "sparse": 2000, "rapid": 200}
 
@@ -54,8 +59,8 @@ def plan(
         settings = msgspec.structs.replace(drawn.settings, detection_ms=detection_ms, limited=limited)
         rand = FaultRandom(rng, settings.spec())
         gap_ms = takeover_ms(settings.requires, rand.timings)
-        kinds = [EVERY_KIND[name] for name in only] or kinds_for(settings.requires)
-        failovers = [] if only else [(name, given) for name, given in FAILOVER_FAULTS if EVERY_KIND[name] in kinds]
+        kinds = [EVERY_KIND[name] for name in only] or kinds_of(settings)
+        failovers = [] if only else failover_faults(settings)
         faults = _dense(rand, kinds, failovers, gap_ms) if pace == "dense" else _sparse(rand, kinds)
         drawn = msgspec.structs.replace(
             drawn,
@@ -70,9 +75,10 @@ def plan(
 
 def _rapid(drawn: Plan, only: tuple[str, ...]) -> Plan:
     s = drawn.settings
+    unfenced = s.requires is RequiredProof.COPIES
     settings = msgspec.structs.replace(
         s,
-        detection_ms=1000,
+        detection_ms=UNFENCED_DETECTION_MS if unfenced else 1000,
         limited=False,
         late_share=0.0,
         returns_ms=dict.fromkeys(s.returns_ms, 200),
@@ -81,12 +87,8 @@ def _rapid(drawn: Plan, only: tuple[str, ...]) -> Plan:
     )
     rand = FaultRandom(random.Random(f"rapid {s.seed}"), settings.spec())  # noqa: S311
     wait_ms = takeover_ms(s.requires, rand.timings) - takeover_ms(RequiredProof.FENCING, rand.timings)
-    allowed = {kind.name for kind in kinds_for(s.requires)}
     failovers = [
-        (name, key, given)
-        for name, given in FAILOVER_FAULTS
-        for key in given
-        if key.endswith("_ms") and name in allowed
+        (name, key, given) for name, given in failover_faults(s) for key in given if key in ("for_ms", "back_ms")
     ]
     faults, at_ms = [], 0.0
     for _ in range(DENSE_FAULTS):
@@ -95,8 +97,13 @@ def _rapid(drawn: Plan, only: tuple[str, ...]) -> Plan:
             faults.append(Fault(int(at_ms), kind.name, kind.draw(rand)))
         else:
             name, duration_key, given = rand.choice(*failovers)
-            faults.append(Fault(int(at_ms), name, {**given, duration_key: RAPID_FAULT_MS + wait_ms}))
-        at_ms += wait_ms + rand.between(*RAPID_GAP_MS)
+            lasts_ms = (
+                rand.timings.wait_ms + rand.between(*UNFENCED_RETURN_MS) if unfenced else RAPID_FAULT_MS + wait_ms
+            )
+            faults.append(Fault(int(at_ms), name, {**given, duration_key: lasts_ms}))
+        at_ms += (
+            rand.timings.wait_ms + rand.between(*UNFENCED_GAP_MS) if unfenced else wait_ms + rand.between(*RAPID_GAP_MS)
+        )
     return msgspec.structs.replace(drawn, settings=settings, faults=tuple(faults), chaos_ms=int(at_ms), helped_ms=2000)
 
 

@@ -2,12 +2,14 @@
 
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import GroupName, NodeName
+from hamail.core.model.cluster_spec import RequiredProof
 from hamail.core.model.state import Phase
 from hamail.core.state import proof_of_stop
 from simulator.checked_world import CheckedWorld
 from simulator.faults.clocks import RATE_PPM_MAX
 from simulator.faults.disks import repair_or_replace_disk, reset_disk_speed
 from simulator.faults.groups import start_if_stopped
+from simulator.faults.unfenced import require
 from simulator.infrastructure.fence_device import DeviceMode
 from simulator.node.machine import Machine
 from simulator.node.watchdog import WatchdogMode
@@ -108,6 +110,8 @@ class Administrators:
         if self._world.faults_ended:
             self._lift_policies()
             self._trust_devices()
+            if self._world.mirrored:
+                require(self._world, RequiredProof.COPIES)
         for name in state.spec.groups:
             start_if_stopped(self._world, name)
             self._unblock(name)

@@ -8,14 +8,15 @@ import traceback
 from functools import partial
 
 from hamail.core.model.base import NodeName
-from hamail.core.timing import derive
+from hamail.core.timing import timings_of
 from simulator.checkers.findings import Crash, Violation
 from simulator.checkers.liveness import served
 from simulator.checkers.storage import audit_mail
 from simulator.event_queue import MS
 from simulator.faults import EVERY_KIND, Fault
+from simulator.spec import longest_timings
 from simulator.trial import probes
-from simulator.trial.copies import not_current
+from simulator.trial.copies import expect_failover_without_fence, not_current
 from simulator.trial.network_loss import inject_last_loss
 from simulator.trial.plan import Plan
 from simulator.trial.repair import Administrators, break_permanently, repair_devices, repair_links, repair_machine
@@ -60,6 +61,7 @@ class Run:
             self.tally.simulated_ms = self.world.now_ns // MS
             self.tally.events = self.world.event_queue.processed
             self.tally.excused = int(bool(self.world.checker.excused))
+            self.tally.ran_on = self.world.checker.former_owners.ran_on
             self.tally.voter_changes = self.world.checker.members.changes
             self.tally.crossed = dict(self.world.checker.crossings.failovers)
             self.tally.cpu_s = time.process_time() - began_s
@@ -155,7 +157,7 @@ class Run:
     def _expect_service(self, failure: str) -> None:
         world = self.world
         began_ns = world.now_ns
-        t = derive(world.state.detection_ms_max or world.spec.detection_ms, world.spec.watchdog_timeout_s)
+        t = longest_timings(world.state) if world.state.config.revision else timings_of(world.spec)
         limit_ms = LAST_COMMANDS_MS + recovery_ms(self.plan.settings.requires, t)
         waits_for_a_disk = False
 
@@ -197,6 +199,9 @@ class Run:
         self._check_commands_finished()
         if old := not_current(world):
             raise NoProgress(f"the copy of {', '.join(old)} has not become current\n{world.recent()}")
+        if world.mirrored:
+            expect_failover_without_fence(world, min(world.mirrored))
+            self._heal_all()
         if self.plan.probes:
             self._probe(self.plan.probes[-1:], healthy=True)
             operators = Administrators(world, ADMINISTRATOR_INTERVAL_MS)

@@ -11,10 +11,12 @@ from hamail.core.model.cluster_spec import (
     Replication,
     RequiredProof,
     Timings,
+    relies_on_deadline,
 )
 from hamail.core.model.thresholds import GatewaySpec
-from hamail.core.timing import derive, watchdog_reset_delay_ms, with_drift_margin
+from hamail.core.timing import timings_of, watchdog_reset_delay_ms, with_drift_margin
 from simulator.checked_world import CheckedWorld
+from simulator.infrastructure.fence_device import DeviceMode
 from simulator.infrastructure.replicated_storage import Mixture
 from simulator.logs.factory import LogKind
 from simulator.spec import cluster, replicated
@@ -49,18 +51,24 @@ class Settings(Struct, frozen=True, kw_only=True):
     gateway: GatewaySpec | None = None
     pings_ignored: bool = False  # The gateway never answers a ping.
     second: tuple[NodeName, ...] = ()  # These nodes have a second address.
+    watchdogs: bool = False  # The mail servers have watchdogs, even if `requires` does not ask for them.
+    devices_fail: bool = False  # No fence device works until the faults are over.
+
+    @property
+    def has_devices(self) -> bool:
+        return not relies_on_deadline(self.requires) and self.levels > 0
 
     def spec(self) -> ClusterSpec:
         spec = cluster(
             self.mail,
             self.witnesses,
             requires=self.requires,
-            levels=self.levels if self.requires is RequiredProof.FENCING else 0,
+            levels=self.levels if self.has_devices else 0,
             detection_ms=self.detection_ms,
             groups=self.groups,
             failovers=DEFAULT_FAILOVERS if self.limited else (),
             quarantine=DEFAULT_QUARANTINE if self.limited else None,
-            strips=self.strips and self.requires is RequiredProof.FENCING,
+            strips=self.strips and self.has_devices,
             power_on=self.power_on,
         )
         nodes = {
@@ -68,10 +76,11 @@ class Settings(Struct, frozen=True, kw_only=True):
             for number, (name, node) in enumerate(spec.nodes.items(), start=1)
         }
         spec = replace(spec, nodes=nodes, gateway=self.gateway)
-        return replicated(spec, self.copies, self.replication) if self.copies else spec
+        copies = self.copies or ("disk" if self.requires is RequiredProof.COPIES else None)
+        return replicated(spec, copies, self.replication) if copies else spec
 
     def world(self) -> CheckedWorld:
-        watchdogs = frozenset(self.mail) if self.requires is RequiredProof.WATCHDOG else frozenset[NodeName]()
+        watchdogs = frozenset(self.mail if self.watchdogs or self.requires is RequiredProof.WATCHDOG else ())
         outside = frozenset(self.outside)
         world = CheckedWorld(
             self.spec(),
@@ -84,6 +93,8 @@ class Settings(Struct, frozen=True, kw_only=True):
         )
         world.log.late_share = self.late_share
         world.uplinks.never_answers = self.pings_ignored
+        for device in world.devices.values() if self.devices_fail else ():
+            device.mode = DeviceMode.FAILS
         for name, machine in world.machines.items():
             machine.returns_ms = self.returns_ms.get(name, 3000)
             machine.start_ms = self.start_ms.get(name, 100)
@@ -91,7 +102,7 @@ class Settings(Struct, frozen=True, kw_only=True):
         return world
 
     def timings(self) -> Timings:
-        return derive(self.detection_ms, self.spec().watchdog_timeout_s)
+        return timings_of(self.spec())
 
 
 def takeover_ms(requires: RequiredProof, t: Timings) -> int:

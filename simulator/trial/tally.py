@@ -2,7 +2,7 @@
 
 from msgspec import Struct, field
 
-from hamail.core.model.base import GroupName, LogIndex
+from hamail.core.model.base import Evidence, GroupName, LogIndex
 from hamail.core.model.reason import reason_code
 from hamail.core.model.state import ClusterState, Trigger
 from simulator.checkers.feature_coverage import PAIRS, PLANNED_TRIGGERS
@@ -15,6 +15,8 @@ class Tally(Struct, kw_only=True):
     events: int = 0
     faults: dict[str, int] = field(default_factory=dict)
     failovers: int = 0  # A group came up on another node after a failure.
+    unfenced: int = 0  # In this many of the failovers, only the end of a lease allowed the start.
+    ran_on: int = 0  # A group was granted while its former owner still had resources of it.
     returns: int = 0  # A group came up again on the same node.
     ordered: int = 0  # A group moved because of a command or a plan.
     mails: int = 0  # This counts acknowledged mails, but only in trials that reached their final audit.
@@ -43,6 +45,8 @@ class Tally(Struct, kw_only=True):
             for name, count in theirs.items():
                 mine[name] = mine.get(name, 0) + count
         self.failovers += other.failovers
+        self.unfenced += other.unfenced
+        self.ran_on += other.ran_on
         self.returns += other.returns
         self.ordered += other.ordered
         self.mails += other.mails
@@ -76,6 +80,7 @@ class MoveCounter:
                 self._tally.returns += 1
             else:
                 self._tally.failovers += 1
+                self._tally.unfenced += move.evidence is Evidence.EXPIRED
 
 
 # This module formats the totals of a run for people to read.
@@ -89,7 +94,8 @@ def progress(total: Tally) -> str:
     hours = total.simulated_ms / 3_600_000
     return (
         f"simulate: {total.seeds} seeds, {hours:.1f} h, {sum(total.faults.values())} faults, "
-        f"{total.failovers} failovers, {total.violations} violations, {per_cpu_minute(total, hours):.1f} h/CPU min"
+        f"{total.failovers} failovers ({total.unfenced} on a lease's end, {total.ran_on} beside a former owner), "
+        f"{total.violations} violations, {per_cpu_minute(total, hours):.1f} h/CPU min"
     )
 
 
@@ -106,6 +112,8 @@ def table(total: Tally, first: int, wall_s: float) -> str:
         ("simulated hours", f"{hours:.1f}"),
         ("faults injected", f"{sum(total.faults.values())}"),
         ("failovers completed", f"{total.failovers}"),
+        ("  after a lease, without a fence", f"{total.unfenced}"),
+        ("grants beside a former owner", f"{total.ran_on}"),
         ("mails acknowledged", f"{total.mails}"),
         ("came back in place", f"{total.returns}"),
         ("ordered moves", f"{total.ordered}"),

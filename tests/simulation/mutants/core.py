@@ -58,13 +58,12 @@ def lease_from_receipt(monkeypatch):
 
 def no_margin(monkeypatch):
     """A promise lasts exactly as long as a lease: clocks that run wrong break it."""
-    right = timing.derive
 
-    def derive(detection_ms, watchdog_timeout_s):
-        t = right(detection_ms, watchdog_timeout_s)
+    def timings_of(spec):
+        t = timing.timings_of(spec)
         return replace(t, wait_ms=t.lease_ms)
 
-    monkeypatch.setattr(engine_module, "derive", derive)
+    monkeypatch.setattr(engine_module, "timings_of", timings_of)
 
 
 def restarted_voter_does_not_hold(monkeypatch):
