@@ -70,6 +70,13 @@ def hamail_frozen(pair: Unfenced, node: str) -> Iterator[None]:
     wake_hamail(pair, node)
 
 
+def daemon_frozen(pair: Unfenced, node: str) -> Iterator[None]:
+    """Only hamaild stands still, so the executor stops the group while the replication still works."""
+    pair.signal_hamail(node, signal.SIGSTOP, ["hamaild"])
+    yield
+    pair.signal_hamail(node, signal.SIGCONT)
+
+
 def wake_hamail(pair: Unfenced, node: str) -> None:
     time.sleep(STALE_S)
     assert pair.holds(node), "the former owner was meant to keep running"
@@ -77,7 +84,7 @@ def wake_hamail(pair: Unfenced, node: str) -> None:
     pair.nodes[node].watchdog.send(signal.SIGUSR2)
 
 
-FAULTS = {fault.__name__: fault for fault in (cut_off, paused, power_cut, isolated, hamail_frozen)}
+FAULTS = {fault.__name__: fault for fault in (hamail_frozen, daemon_frozen, cut_off, paused, power_cut, isolated)}
 
 
 @pytest.fixture(scope="module", params=DATABASES)

@@ -9,7 +9,7 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -57,6 +57,8 @@ class Unfenced(World):
         if database:
             self._start_with(database)
         self.until_whole()
+        node = lambda name: self.client(WITNESS).situation().state.node(name)  # noqa: E731
+        self.patiently(lambda: all(node(name).macs for name in MAIL_NODES), "the log has the nodes' MAC addresses")
         folder = BUILD / lab.name
         self.recorder = instruments.recorder(lab, folder / "cluster-evidence.jsonl").start()
 
@@ -94,10 +96,10 @@ class Unfenced(World):
     def until_whole(self) -> None:
         self.patiently(lambda: self.group(WITNESS).get("copies") and not self.unhealthy(), "all copies are current")
 
-    def signal_hamail(self, name: str, number: signal.Signals) -> None:
+    def signal_hamail(self, name: str, number: signal.Signals, units: Sequence[str] = PROGRAMS) -> None:
         for pid in list(self.nodes[name].machine.processes()):
             with suppress(OSError):
-                if any(f"/{unit}.service" in Path(f"/proc/{pid}/cgroup").read_text() for unit in PROGRAMS):
+                if any(f"/{unit}.service" in Path(f"/proc/{pid}/cgroup").read_text() for unit in units):
                     os.kill(pid, number)
 
     def check_takeover(self, former: str, struck_ns: int, granted_ns: int) -> int:
