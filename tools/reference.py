@@ -203,9 +203,9 @@ def promises() -> str:
 
     order = (RequiredProof.FENCING, RequiredProof.COPIES, RequiredProof.WATCHDOG, RequiredProof.LEASE)
     lines = ["| if | " + " | ".join(f"`{r}`" for r in order) + " |", "|---" * 5 + "|"]
-    for hazard, price in EXCUSED_RULES.items():
-        cells = (kept(price.get(r, price[RequiredProof.FENCING])) for r in order)
-        lines.append(f"| {hazard} | {' | '.join(cells)} |")
+    lines += [
+        f"| {hazard} | " + " | ".join(kept(price[r]) for r in order) + " |" for hazard, price in EXCUSED_RULES.items()
+    ]
     return "\n".join(lines)
 
 

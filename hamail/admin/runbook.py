@@ -131,6 +131,14 @@ def _procedure(title: str, *parts: Paragraph | ProcedureStep) -> Iterator[Block]
     yield Procedure([part for part in parts if isinstance(part, ProcedureStep)])
 
 
+def _describe_proof(spec: ClusterSpec, node: str, t: Timings) -> str:
+    """Describe what the cluster does about the lost `node` before it starts mail elsewhere."""
+    if not copies.need_no_fence(spec, node):
+        return "fences the server"
+    wait = f"waits until {t.wait_ms} ms have passed"
+    return f"fences the server or else {wait}," if spec.fence_devices_for(node) else wait
+
+
 def _emergency_procedures(spec: ClusterSpec, t: Timings) -> Iterator[Block]:
     group = next(iter(spec.groups), "GROUP")
     node = min((name for name, node in spec.nodes.items() if not node.witness), default="NODE")
@@ -150,9 +158,7 @@ def _emergency_procedures(spec: ClusterSpec, t: Timings) -> Iterator[Block]:
         ProcedureStep("Is the pair redundant again?", "hamailctl status", f"{node} could take over"),
     )
     unfenced = copies.need_no_fence(spec, node)
-    proof = f"waits until {t.wait_ms} ms have passed" if unfenced else "fences the server"
-    if unfenced and spec.fence_devices_for(node):
-        proof = f"fences the server or else {proof},"
+    proof = _describe_proof(spec, node, t)
     yield from _procedure(
         "Scenario: the active server has died",
         Paragraph(

@@ -202,7 +202,8 @@ def precondition_checks(state: ClusterState, status: Status, plan: DrillPlan, he
         if plan.name == NODE_LOSS and state.spec.groups[plan.group].requires is RequiredProof.COPIES:
             fence_errors += f"; the drill {NETWORK_LOSS} tests a failover without one"
         needs = plan.name == NODE_LOSS or state.spec.groups[plan.group].requires is RequiredProof.FENCING
-        yield Check(name=f"a fence device of {plan.source} answers", ok=working or not needs, detail=fence_errors)
+        if needs or working:
+            yield Check(name=f"a fence device of {plan.source} answers", ok=working, detail=fence_errors)
     lost = [n.name for n in status.nodes if not n.alive]
     yield Check(name="every node is heard", ok=not lost, detail=f"{', '.join(lost)} unreachable")
     if plan.name != SERVICE_KILL and here_only:
