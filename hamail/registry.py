@@ -47,6 +47,7 @@ SERVICES = (
     Service("filesystem", "File system", Role.OTHER, 120, 60),
     Service("vip", "Floating address", Role.OTHER, 20, 20),
     Service("systemd", "systemd unit", Role.OTHER, 100, 100),
+    Service("drain", "Drain", Role.OTHER, 10, 30),
     Service("job", "Job", Role.JOB, 5, 5),
     Service("backup", "Backup", Role.JOB, 5, 5),
 )
@@ -58,4 +59,7 @@ MAIL_AGENTS = tuple(service.agent for service in MAIL_SERVERS.values())
 DATABASES = {service.name: service for service in SERVICES if service.role is Role.DATABASE}
 REPLICATED_AGENTS = tuple(service.agent for service in SERVICES if service.role in (Role.DATABASE, Role.MIRROR))
 JOB_AGENTS = tuple(service.agent for service in SERVICES if service.role is Role.JOB)
+DRAIN_AGENT = BY_NAME["drain"].agent
+# These serve no client, and never move their group or keep it from starting.
+AUXILIARY_AGENTS = (*JOB_AGENTS, DRAIN_AGENT)
 ACCOUNTS = tuple(account for service in SERVICES for account in service.accounts)

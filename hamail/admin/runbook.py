@@ -232,7 +232,10 @@ def _manual_takeover_section(spec: ClusterSpec) -> Iterator[Block]:
 def _manual_failover_section(spec: ClusterSpec, group: GroupSpec) -> Iterator[Block]:
     """Yield the exact commands that start this group's resources by hand, and those that stop them again."""
     resources = [
-        resource for wave in _start_stages(group) for resource in wave if resource.agent not in registry.JOB_AGENTS
+        resource
+        for wave in _start_stages(group)
+        for resource in wave
+        if resource.agent not in registry.AUXILIARY_AGENTS
     ]
     where = f"Choose ONE of {', '.join(group.nodes)}; all commands as root there."
     yield from _procedure(

@@ -176,7 +176,7 @@ def _read_resource(name: ResourceName, section: TomlSection) -> ResourceSpec:
         monitor_timeout_ms=section.optional_duration_ms("monitor_timeout", "100ms", "1h"),
         start_timeout_ms=section.optional_duration_ms("start_timeout", "100ms", "1h"),
         stop_timeout_ms=section.optional_duration_ms("stop_timeout", "100ms", "1h"),
-        critical=section.boolean("critical", agent not in registry.JOB_AGENTS),
+        critical=section.boolean("critical", agent not in registry.AUXILIARY_AGENTS),
         network_check=section.one_of("network_check", ("on", "off"), "on") == "on",
         replicated=group_settings.read_replication(section, agent) or UNSET,
         stateless=section.boolean("stateless", False) or UNSET,

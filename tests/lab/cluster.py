@@ -61,7 +61,11 @@ after = ["storage"]
 [groups.mail.resources.vip]
 agent = "hamail:vip"
 parameters = {{ address = "{vip}/24 {vip6}/64", interface = "eth0" }}
-after = ["dovecot"]
+after = ["dovecot", "postfix"]
+
+[groups.mail.resources.drain]
+agent = "hamail:drain"
+after = ["vip"]
 """
 
 LUN = """\

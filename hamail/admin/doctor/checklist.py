@@ -14,6 +14,7 @@ from hamail.admin.doctor import (
 from hamail.admin.doctor.dns import host_records, mail_policies
 from hamail.services.backup import checks as backup_checks
 from hamail.services.base.checks import AREAS, CheckResults, DoctorCheck, Findings, Line, check
+from hamail.services.drain import checks as drain_checks
 from hamail.services.drbd import checks as drbd_checks
 from hamail.services.filesystem import checks as filesystem_checks
 from hamail.services.job import checks as job_checks
@@ -175,6 +176,7 @@ CHECKS: tuple[DoctorCheck, ...] = (
         "when the other node is lost, DRBD and hamail wait for each other",
     ),
     *(one for name in registry.MAIL_SERVERS for one in services.part(name, "checks").CHECKS),
+    drain_checks.check_drain,
     _define_check(
         "same-users", node_differences.check_users,
         "ids of the mail programs' users and groups on both nodes",

@@ -89,7 +89,12 @@ after = [{needs}]
 [groups.mail.resources.vip]
 agent = "hamail:vip"
 parameters = {{ address = {vips}{more} }}
-after = ["dovecot"]         # IMAP clients are back first; SMTP clients try again until Postfix is up, too
+after = [{servers}]   # so that no client is refused
+"""
+DRAIN = """
+[groups.mail.resources.drain]
+agent = "hamail:drain"      # lets mail under way finish before a planned move
+after = ["vip"]
 """
 INSTANCE = """
 [groups.mail.resources.{name}]
@@ -131,6 +136,7 @@ def cluster_toml(answers: Answers) -> str:
         if database.parameters:
             parts.append(f"parameters = {{ {_format_pairs(database.parameters)} }}\n")
     needs = ", ".join(toml_string(name) for name in ("storage", *(database.name for database in answers.databases)))
+    named = _name_instances(answers.instances)
     parts.append(
         RESOURCES.format(
             device=toml_string(answers.drbd_device or answers.device),
@@ -139,14 +145,15 @@ def cluster_toml(answers: Answers) -> str:
             fstype=toml_string(answers.fstype),
             needs=needs,
             probe=f"parameters = {{ {_format_pairs(answers.probe.parameters)} }}\n" if answers.probe else "",
-            instances=_instance_sections(answers.instances, needs),
+            instances="".join(INSTANCE.format(name=n, folder=toml_string(f), needs=needs) for n, f in named.items()),
+            servers=", ".join(map(toml_string, ("dovecot", "postfix", *named))),
             vips=toml_string(" ".join(answers.vips)),
             more=_extra_vip_parameters(answers),
         )
     )
     if _vip_is_in_another_network(answers):
         parts.append('network_check = "off"       # the nodes talk to each other over another network\n')
-    return "".join(parts)
+    return "".join([*parts, DRAIN])
 
 
 def _extra_vip_parameters(answers: Answers) -> str:
@@ -173,17 +180,15 @@ def _vip_is_in_another_network(answers: Answers) -> bool:
     return any({ip in network for ip in nodes if ip.version == network.version} == {False} for network in networks)
 
 
-def _instance_sections(folders: tuple[str, ...], needs: str) -> str:
-    """Return a cluster.toml resource for each additional Postfix instance, named after its configuration folder."""
+def _name_instances(folders: tuple[str, ...]) -> dict[str, str]:
+    """Return the configuration folder of each additional Postfix instance, by a resource name that is made from it."""
     named: dict[str, str] = {}
     for folder in folders:
         own = re.sub(r"[^a-z0-9]+", "-", PurePath(folder).name.lower().removeprefix("postfix"))[:20].strip("-")
         first = f"postfix-{own}".rstrip("-")
         names = chain([first], (f"{first}-{number}" for number in count(2)))
         named[next(name for name in names if name != "postfix" and name not in named)] = folder
-    return "".join(
-        INSTANCE.format(name=name, folder=toml_string(folder), needs=needs) for name, folder in named.items()
-    )
+    return named
 
 
 def _vm_detection_settings(hoster: str) -> str:

@@ -93,7 +93,7 @@ UNITS = "/etc/systemd/system"
 ADDRESS_UNIT = "floating-address.service"
 HEADER = "# Written by hamailctl dissolve. It does not need hamail; change it as you like.\n"
 STOCK_UNITS = {service.agent: service.units[0] for service in registry.MAIL_SERVERS.values() if service.units}
-WITHOUT_UNIT = ("hamail:filesystem", "hamail:vip", "hamail:drbd", *registry.JOB_AGENTS)
+WITHOUT_UNIT = ("hamail:filesystem", "hamail:vip", "hamail:drbd", *registry.AUXILIARY_AGENTS)
 DOVECOT_CONFIG = "/etc/dovecot/dovecot.conf"
 
 
@@ -127,7 +127,7 @@ def plan_boot(groups: Iterable[GroupSpec], machine: Machine, copies: ReplicatedD
                 boot.disks.append(_fstab_entry(resource, after, machine, copies or ReplicatedData()))
             elif _agent_name(resource) in registry.JOB_AGENTS:
                 boot.jobs.append(resource.name)
-            elif _agent_name(resource) not in registry.REPLICATED_AGENTS:
+            elif _agent_name(resource) not in (*registry.REPLICATED_AGENTS, registry.DRAIN_AGENT):
                 boot.units.append(unit := units[resource.name])
                 boot.files[f"{UNITS}/{unit}.d/one-server.conf"] = _drop_in_text(unit, needs, after)
     if units_and_chroot.INSTANCE_UNIT in boot.units:

@@ -37,6 +37,7 @@ RULES_FOR_NEW = (
     fencing.check_loss_limits,
     groups.check_drbd_devices,
     groups.check_jobs,
+    groups.check_drains,
     cluster.check_size_limits,
     cluster.check_curly_quotes,
     group_settings.check_time_zones,

@@ -121,6 +121,21 @@ def check_jobs(spec: ClusterSpec, problems: ProblemCollector) -> None:
                 problems.add((*path, "parameters", "unit"), f"another resource uses {unit} too")
 
 
+def check_drains(spec: ClusterSpec, problems: ProblemCollector) -> None:
+    """Refuse a second drain in a group, and a drain that could hold up its group."""
+    for name, group in sorted(spec.groups.items()):
+        path = ("groups", name, "resources")
+        for number, drain in enumerate(r for r in group.resources if r.agent == registry.DRAIN_AGENT):
+            if number:
+                problems.add(
+                    (*path, drain.name), "a group needs only one drain, which covers all its Postfix instances"
+                )
+            if drain.critical:
+                problems.add((*path, drain.name, "critical"), "a drain never moves its group: remove `critical`")
+            for other in resource_order.direct_dependents(group.resources, drain.name):
+                problems.add((*path, other.name, "after"), f"{drain.name} is a drain, and nothing can wait for a drain")
+
+
 DRBD = "hamail:drbd"
 _DRBD_DEVICE = re.compile(r"/dev/drbd[0-9]+")
 TWO_NODE_AGENTS = tuple(service.agent for service in registry.SERVICES if service.single_copy_only)

@@ -20,7 +20,7 @@ from hamail.core.model.reason import Reason, reason
 from hamail.core.model.state import ClusterState
 from hamail.core.quorum.failure_detector import Membership
 from hamail.core.state import edition_0
-from hamail.registry import JOB_AGENTS
+from hamail.registry import AUXILIARY_AGENTS
 
 EDITION_0_VERSIONS = ("", "0.1.0")
 KINDS_OF_EDITION_1 = (
@@ -109,7 +109,7 @@ def _needs_edition_2(spec: ClusterSpec) -> bool:
         return True
     if any(g.requires is RequiredProof.COPIES or any(r.stateless for r in g.resources) for g in spec.groups.values()):
         return True
-    if any(resource.agent in JOB_AGENTS for group in spec.groups.values() for resource in group.resources):
+    if any(resource.agent in AUXILIARY_AGENTS for group in spec.groups.values() for resource in group.resources):
         return True
     return any(device.kind for device in spec.fencing.values())
 

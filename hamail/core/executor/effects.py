@@ -143,6 +143,7 @@ class StopResource(ResourceAction[list[str]], frozen=True):
     """
 
     budget_ms: int | None
+    leaving: str = ""  # For a drain whose whole group is about to stop: "planned", or "failure" if it must not wait.
 
 
 class IsGone(ResourceAction[bool], frozen=True):

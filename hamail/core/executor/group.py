@@ -24,6 +24,7 @@ from hamail.core.model import executor_messages as a
 from hamail.core.model.base import NAME_PATTERN, Epoch, Milestone, ResourceName
 from hamail.core.model.cluster_spec import GROUPS_MAX, RESOURCES_MAX, GroupSpec, RequiredProof, ResourceSpec
 from hamail.core.model.resource_kinds import ResourceKind, effective_kinds
+from hamail.registry import DRAIN_AGENT
 
 VALID_NAME = re.compile(NAME_PATTERN)
 
@@ -108,7 +109,7 @@ class RunningGroup:
         self.leftovers_cleared = not clean_first
         self._replace_operation(partial(self._start, searches, partly))
 
-    def stop(self, why: str, epoch: Epoch) -> None:
+    def stop(self, why: str, epoch: Epoch, *, unplanned: bool = False) -> None:
         """Begin to stop the group.
 
         If an emergency stop is already running, let it finish instead, because an emergency stop is faster and retries
@@ -120,7 +121,7 @@ class RunningGroup:
         self._stop_epoch = epoch
         self._must_report_failure = True
         if self._emergency_task is None or self._emergency_task.ended:
-            self._replace_operation(partial(self._stop, why))
+            self._replace_operation(partial(self._stop, why, "failure" if unplanned else "planned"))
 
     def emergency_stop(self, hard_ns: int) -> None:
         self.state = "stopping"
@@ -329,15 +330,19 @@ class RunningGroup:
             )
         )
 
-    async def _stop(self, why: str) -> None:
+    async def _stop(self, why: str, leaving: str) -> None:
         began_ns = self._run.now_ns
         self._run.log("info", f"stopping group {self.spec.name} under epoch {self._stop_epoch}: {why}")
+        drains = [name for name in self.resources.not_down() if self.resources.specs[name].agent == DRAIN_AGENT]
+        for name in drains:  # A drain goes first, whatever its dependencies are.
+            await self._run.call(effects.StopResource(self.resources.handle, name, None, leaving))
         left = await (
             self.resources.stop_ordered(self.resources.not_down())
             if self.leftovers_cleared
             else self._find_and_stop_all()
         )
-        await self._report_stop_result(left, began_ns)
+        if not await self._report_stop_result(left, began_ns):
+            await self.resources.stop_ordered(drains)  # Let new clients reach whatever still runs.
 
     async def _find_and_stop_all(self) -> Remnants:
         """Search for every resource and stop it, because leftovers from before the start may be present."""

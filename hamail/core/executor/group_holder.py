@@ -316,7 +316,7 @@ class ExecutorStateMachine:
                 # Stop the group with no grace time, because another node is already using its storage.
                 self._emergency_stop(name, self._run.now_ns)
             elif held.state != "stopping":
-                held.stop(request.why, request.epoch)
+                held.stop(request.why, request.epoch, unplanned=request.unplanned)
             return ""
         if name not in self.configured:
             return f"group {name} is not configured here"

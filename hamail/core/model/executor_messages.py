@@ -172,6 +172,7 @@ class StopGroup(Request, frozen=True, kw_only=True, tag="stop_group"):
     epoch: Epoch
     why: str
     at_once: bool = False  # If True, stop the group without waiting, because it was already given to another node.
+    unplanned: bool = False  # If True, the group's drain does not wait for mail under way.
 
 
 class RestartResource(Request, frozen=True, kw_only=True, tag="restart_resource"):

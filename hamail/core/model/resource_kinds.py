@@ -23,11 +23,11 @@ class ResourceKind(StrEnum):
     ADDRESS = "address"
     STORAGE = "storage"
     SERVICE = "service"
-    JOB = "job"
+    JOB = "job"  # A job or a drain. Neither serves clients.
 
 
 def resource_kind(spec: ResourceSpec) -> ResourceKind:
-    if spec.agent in registry.JOB_AGENTS:
+    if spec.agent in registry.AUXILIARY_AGENTS:
         return ResourceKind.JOB
     kind = spec.agent.rpartition(":")[2].lower()
     if kind in _ADDRESS_TYPES:

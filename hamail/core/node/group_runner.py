@@ -14,7 +14,7 @@ from hamail.core.model.base import Epoch, GroupName, Milestone, NodeName
 from hamail.core.model.cluster_spec import RequiredProof
 from hamail.core.model.reason import Text, reason
 from hamail.core.model.resource_reports import LeaseTerms
-from hamail.core.model.state import Phase
+from hamail.core.model.state import Phase, Trigger
 from hamail.core.node import group_actions
 from hamail.core.node.boot_cleanup import BootCleanup
 from hamail.core.node.engine_interfaces import EngineContext, LocalMachine
@@ -25,10 +25,13 @@ from hamail.core.node.shared_disk_monitor import SharedDiskMonitor
 from hamail.core.quorum.cluster_clock import ClusterClock
 from hamail.core.quorum.lease import MS
 from hamail.core.wording import render_reason
+from hamail.registry import DRAIN_AGENT
 
 STOP_RETRY_MS = 1000  # The pause before retrying a stop that the executor has refused.
 # The pause before retrying a stop that failed for lack of the shared disk. The failure is not reported meanwhile.
 STOP_AGAIN_MS = 5000
+# The stops for which a group's drain waits for mail under way.
+DRAINED_TRIGGERS = (Trigger.SWITCHOVER, Trigger.STANDBY, Trigger.BAN, Trigger.LEFT, Trigger.FAILBACK, Trigger.STOP)
 
 
 class GroupRunner:
@@ -159,9 +162,14 @@ class GroupRunner:
         self._why_down.setdefault(key, "" if self.ctx.state.group(step.group).phase is Phase.STOPPING else step.why)
         if (status := self.host.held.get(step.group)) is not None:
             self.host.held[step.group] = replace(status, state="stopping")
-        self.host.ask_executor(
-            a.StopGroup(id=self.host.next_id(), group=step.group, epoch=step.epoch, why=render_reason(step.why))
-        )
+        request = a.StopGroup(id=self.host.next_id(), group=step.group, epoch=step.epoch, why=render_reason(step.why))
+        self.host.ask_executor(replace(request, unplanned=self._drain_must_not_wait(step.group)))
+
+    def _drain_must_not_wait(self, group: GroupName) -> bool:
+        g, spec = self.ctx.state.group(group), self.ctx.state.spec.groups.get(group)
+        planned = g.phase is Phase.STOPPING and g.trigger in DRAINED_TRIGGERS
+        drains = spec is not None and any(r.agent == DRAIN_AGENT for r in spec.resources)
+        return drains and not planned and self.host.knows_outlets  # An executor of 0.1.0 would refuse the field.
 
     def _set_held_state(self, group: GroupName, epoch: Epoch, state: str) -> None:
         """Set the state of a group on this node, or forget the group if `state` is "".

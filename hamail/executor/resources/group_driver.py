@@ -15,6 +15,7 @@ from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.core.model.resource_kinds import ResourceKind, resource_kind
 from hamail.core.model.resource_reports import CopyInstructions
 from hamail.executor.resources.addresses_and_mounts import is_hamail_agent, mount_of
+from hamail.executor.resources.drain import DrainResource
 from hamail.executor.resources.job import JobResource
 from hamail.executor.resources.promotable import PromotableResource
 from hamail.executor.resources.resource import Resource, ResourceTools, failure_of, shows_running
@@ -61,7 +62,10 @@ class GroupDriver:
             case fx.StartResource():
                 return await self._start(action.resource)
             case fx.StopResource():
-                return await self.resources[action.resource].stop(action.budget_ms)
+                resource = self.resources[action.resource]
+                if action.leaving and isinstance(resource, DrainResource):
+                    return await resource.drain(action.leaving)
+                return await resource.stop(action.budget_ms)
             case fx.IsGone():
                 return await self.resources[action.resource].is_gone()
             case fx.IsBroken():
@@ -172,6 +176,8 @@ class GroupDriver:
             if spec.name in before and before[spec.name].state is not ResourceState.DOWN:
                 self.resources[spec.name] = before.pop(spec.name)
                 self.resources[spec.name].update_spec(spec)
+                if isinstance(drain := self.resources[spec.name], DrainResource):
+                    drain.update_context(self._context)
             else:
                 self.resources[spec.name] = self._make_resource(spec, *self._agents[spec.agent])
         for resource in before.values():
@@ -180,7 +186,8 @@ class GroupDriver:
     def _make_resource(self, spec: ResourceSpec, path: Path, metadata: Metadata) -> Resource:
         context = replace(self._context, copy=self._copies.get(spec.name))
         if resource_kind(spec) is ResourceKind.JOB:
-            job = JobResource(spec, path, metadata, context, self._tools, partial(self._report, spec.name))
+            auxiliary = DrainResource if spec.agent == registry.DRAIN_AGENT else JobResource
+            job = auxiliary(spec, path, metadata, context, self._tools, partial(self._report, spec.name))
             job.refusal = self._refused_jobs.get(spec.name, "")
             return job
         kind = Resource if spec.replication is None else PromotableResource

@@ -17,6 +17,7 @@ from hamail.executor.runner.job_runner import Job, JobResult, JobRunner
 from hamail.executor.runner.metadata import METADATA_BYTES_MAX, BadMetadata, Metadata, parse
 from hamail.executor.runner.process_sets import ProcessSets
 from hamail.ocf.trouble import CAUSES
+from hamail.registry import DRAIN_AGENT
 from hamail.system.errors import HamailError
 from hamail.system.trusted_files import Untrusted, trusted_executable
 
@@ -98,6 +99,8 @@ class AgentContext:
     copy: CopyInstructions | None = None
     addresses: tuple[str, ...] = ()  # The group's floating addresses.
     resources: tuple[str, ...] = ()  # The agent of each of the group's resources, or the unit if it is hamail:systemd.
+    postfix: tuple[str, ...] = ()  # The configuration folders of the group's Postfix instances.
+    leaving: str = ""  # See `StopResource.leaving`.
 
     def with_mounts(self, group: GroupSpec) -> "AgentContext":
         points = (mount.directory for mount in map(mount_of, group.resources) if mount is not None)
@@ -105,7 +108,10 @@ class AgentContext:
         resources = tuple(
             r.parameters.get("unit", "?") if r.agent == "hamail:systemd" else r.agent for r in group.resources
         )
-        return replace(self, mounts=mounts, addresses=tuple(sorted(addresses_of_group(group))), resources=resources)
+        instances = (r for r in group.resources if short_agent_name(r.agent) == "hamail:postfix")
+        postfix = tuple(r.parameters.get("config_dir") or "/etc/postfix" for r in instances)
+        addresses = tuple(sorted(addresses_of_group(group)))
+        return replace(self, mounts=mounts, addresses=addresses, resources=resources, postfix=postfix)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -287,7 +293,15 @@ def action_environment(
         "OCF_RESKEY_CRM_meta_hamail_resources": " ".join(context.resources),
         "OCF_RESKEY_CRM_meta_hamail_progress": "1",
         **(_replica_environment(context.copy or CopyInstructions()) if spec.replication is not None else {}),
+        **(_drain_environment(context) if spec.agent == DRAIN_AGENT else {}),
         **{f"OCF_RESKEY_{key}": value for key, value in spec.parameters.items()},
+    }
+
+
+def _drain_environment(context: AgentContext) -> dict[str, str]:
+    return {
+        "OCF_RESKEY_CRM_meta_hamail_postfix": "\n".join(context.postfix),
+        "OCF_RESKEY_CRM_meta_hamail_leaving": context.leaving,
     }
 
 

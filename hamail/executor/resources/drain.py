@@ -1,0 +1,45 @@
+"""The resource hamail:drain. As with a job, its group can start and stop whatever is wrong with it."""
+
+from dataclasses import replace
+
+from hamail.core.executor.events import ResourceState
+from hamail.executor.resources.job import JobResource
+from hamail.executor.runner.agents import AgentContext
+
+
+class DrainResource(JobResource):
+    _needs_plain_stop = False  # True if the agent may have left rules that hold new connections.
+
+    def interrupt(self) -> None:
+        """Do nothing, because a drain has no runs."""
+
+    def begin_monitoring(self, first_after_ms: int) -> None:
+        """Do nothing, because nothing of a drain runs between its start and its stop."""
+
+    def update_context(self, context: AgentContext) -> None:
+        """Take note of the addresses and Postfix instances that the group has now."""
+        self._context = context
+
+    async def drain(self, leaving: str) -> list[str]:
+        self._needs_plain_stop, self._context = True, replace(self._context, leaving=leaving)
+        try:
+            return await super().stop()
+        finally:
+            self._context = replace(self._context, leaving="")
+
+    async def stop(self, budget_ms: int | None = None) -> list[str]:
+        self._needs_plain_stop = budget_ms is not None
+        if budget_ms is None:
+            return await super().stop()
+        self.state = ResourceState.DOWN  # An emergency stop does not even wait for the agent.
+        return []
+
+    def close(self) -> None:
+        """Remove the rules once the group has stopped. That happens in the background, so no move waits for it."""
+        super().close()
+        if self._needs_plain_stop:
+            self._report = lambda _: None
+            self._tasks.report_on_failure(f"the end of {self.spec.name}", self._stop_plainly())
+
+    async def _stop_plainly(self) -> None:
+        await self.stop()

@@ -1,0 +1,138 @@
+"""No sender notices a planned move. HAMAIL_ROUNDS sets the number of switchovers under load."""
+
+import os
+import smtplib
+import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from statistics import median
+
+import pytest
+
+from tests.cluster.world import World
+from tests.lab.cluster import WITNESS
+from tests.lab.instruments import netns, other
+from tests.lab.kernel import in_netns
+from tests.lab.probe import outage
+from tests.lab.senders import send, senders, undelivered
+
+ROUNDS = int(os.environ.get("HAMAIL_ROUNDS", "3"))
+DRAIN = '\n[groups.mail.resources.drain]\nagent = "hamail:drain"\nafter = ["vip"]\n'
+
+
+def switch(world: World) -> None:
+    target = other(world.active)
+    world.ctl(WITNESS, "switchover mail --yes --force")
+    world.until_active(target)
+
+
+def holds_connections(world: World, node: str) -> bool:
+    return "hamail_drain" in world.nodes[node].run("nft list tables").stdout
+
+
+def connect(world: World, port: int) -> socket.socket:
+    with in_netns(netns(world.lab, "client")):
+        return socket.create_connection((world.lab.addresses.vip, port), 20)
+
+
+def open_smtp(world: World) -> smtplib.SMTP:
+    with in_netns(netns(world.lab, "client")):
+        return smtplib.SMTP(world.lab.addresses.vip, 25, "client.test", 20)
+
+
+def test_a_mail_under_way_is_finished_while_imap_is_served_and_idle_clients_are_told(world: World) -> None:
+    former = world.active
+    with closing(open_smtp(world)) as smtp, connect(world, 143) as imap, ThreadPoolExecutor() as pool:
+        imap.sendall(b"a LOGIN idle@example.test any\r\nb SELECT INBOX\r\nc IDLE\r\n")
+        assert any(line.startswith(b"+") for line in imap.makefile("rb"))
+        smtp.helo()
+        smtp.mail("a@client.test")
+        smtp.rcpt("once@example.test")
+        time.sleep(2.2)  # The connection is now as silent as an idle one.
+        moved = pool.submit(world.ctl, WITNESS, f"standby {former} --yes --force")
+        world.until(lambda: holds_connections(world, former), 20, "new connections are held")
+        held = pool.submit(send, world.lab, (world.lab.addresses.vip6, 25), 0)
+        with connect(world, 143) as second:
+            assert second.recv(99).startswith(b"* OK")
+        world.nodes[former].run("bash -c 'head -1 </dev/tcp/127.0.0.1/25 | grep ^220'")
+        assert not held.done() and smtp.data("Subject: slow\r\n\r\ntext")[0] == 250
+        smtp.quit()
+        finished_s = time.monotonic()
+        with suppress(ConnectionResetError):
+            while imap.recv(999):
+                pass
+        print(f"the idle IMAP client was told {time.monotonic() - finished_s:.3f} s after the last mail")
+        moved.result()
+        assert not held.result().error
+    world.until_active(other(former))
+    world.until(lambda: not holds_connections(world, former), 5, "the rules are removed")
+    world.ctl(WITNESS, f"unstandby {former}")
+
+
+def test_no_sender_notices_switchovers(world: World) -> None:
+    addresses = world.lab.addresses
+    with senders(world.lab, (addresses.vip, 25), (addresses.vip6, 25)) as attempts:
+        for _ in range(ROUNDS):
+            seen = len(attempts)
+            world.until(lambda seen=seen: len(attempts) >= seen + 10, 30, "mail flows")
+            switch(world)
+    failed = [one for one in attempts if one.error]
+    print(f"{ROUNDS} moves: {len(failed)} of {len(attempts)} failed, up to {max(a.took_s for a in attempts):.1f} s")
+    assert not failed and not world.failures()
+    world.until(lambda: not undelivered(world.lab, world.active, attempts), 60, "all acknowledged mail is delivered")
+
+
+def test_an_idle_smtp_connection_is_not_waited_for(world: World) -> None:
+    source = world.source()
+    world.apply(source.replace(DRAIN, DRAIN + 'parameters = { wait_s = 600 }\nstop_timeout = "11m"\n'), interrupt=True)
+    with closing(open_smtp(world)) as smtp:
+        smtp.helo()
+        switch(world)
+    world.apply(source, interrupt=True)
+
+
+@pytest.mark.parametrize("planned", [True, False])
+def test_queued_mail_is_delivered_after_a_move(world: World, planned: bool) -> None:
+    former = world.nodes[world.active]
+    former.run("postconf -e defer_transports=lmtp; postfix reload; postconf -h defer_transports")
+    attempt = send(world.lab, (world.lab.addresses.vip, 25), 0.1)
+    waiting = f"grep -rqa {attempt.id} /srv/mail/queue/deferred"
+    world.until(lambda: former.run(waiting, check=False).returncode == 0, 10, "the mail is deferred")
+    former.run("postconf -X defer_transports; sync -f /srv/mail")
+    if planned:
+        switch(world)
+    else:
+        world.lab.cut(former.name)
+        world.until_active(other(former.name), 30)
+    world.until(lambda: not undelivered(world.lab, world.active, [attempt]), 20, "the mail is delivered")
+
+
+def test_removing_and_adding_the_drain_interrupts_nothing(world: World) -> None:
+    source, epoch = world.source(), world.epoch()
+    with closing(open_smtp(world)) as smtp:
+        world.apply(source.replace(DRAIN, "").replace('["dovecot", "postfix"]', '["dovecot"]'), interrupt=True)
+        world.apply(source)
+        assert smtp.noop()[0] == 250
+    assert world.epoch() == epoch and not world.failures() and not holds_connections(world, world.active)
+
+
+def test_print_the_cost_of_the_drain(world: World) -> None:
+    source = world.source()
+    sources = {"without": source.replace(DRAIN, "").replace('["dovecot", "postfix"]', '["dovecot"]'), "with": source}
+    found = {name: [] for name in sources}
+    for name in [*sources] * 2:
+        world.apply(sources[name], interrupt=True)
+        for _ in range(max(1, ROUNDS // 12)):
+            with world.probing("drain") as probe:
+                began_ns = time.monotonic_ns()
+                switch(world)
+                assert probe.wait_until_up(("smtp", "imap"), 20)
+            stamps = world.moves()[-1]["stamps"]
+            gaps = (outage(probe.attempts(), service, began_ns).ms for service in ("smtp", "imap"))
+            found[name].append((stamps["done"] - stamps["decided"], *gaps))
+    for name, rows in found.items():
+        print(
+            f"{name} the drain, median ms of the move, without SMTP, without IMAP:",
+            *map(median, zip(*rows, strict=True)),
+        )
