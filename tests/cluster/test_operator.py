@@ -127,7 +127,7 @@ BAD = [
     ('detection = "1s"', 'detection = "50ms"', "detection"),
     ('nodes = ["n1", "n2"]', 'nodes = ["n1", "n3"]', "witness"),
     ('nodes = ["n1", "n2"]', 'nodes = ["n1", "n9"]', "n9"),
-    ('after = ["dovecot"]', 'after = ["dovcot"]', "dovcot"),
+    ('after = ["dovecot",', 'after = ["dovcot",', "dovcot"),
     ("/24 ", "/33 ", "33"),
     ("[fencing.pdu]", "[fensing.pdu]", "fensing"),
 ]

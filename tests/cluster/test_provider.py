@@ -63,6 +63,7 @@ def test_the_provider_s_address_follows_the_group(hosted: Hosted) -> None:
     world, mock, first = hosted, hosted.mock, hosted.active
     second = instruments.other(first)
     example = "[groups.mail.resources.vip]" + (EXAMPLES / "hetzner-cloud.toml").read_text().split("resources.vip]")[1]
+    example = example.partition("[groups.mail.resources.drain]")[0]  # The group already has one.
     source = world.source() + "\n" + example.replace("resources.vip", "resources.public")
     source = source.replace("resources.public]", 'resources.public]\nmonitor_interval = "2s"')
 
