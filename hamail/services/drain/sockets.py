@@ -42,7 +42,7 @@ def reset(one: TcpSocket) -> None:
     try:
         list(_ask(_DESTROY, _ACK_FLAGS, one.family, 0, one.identity))
     except OSError as error:
-        if error.errno not in (errno.ENOENT, errno.ESTALE):  # These mean that it has ended by itself.
+        if error.errno not in (errno.ENOENT, errno.ESTALE):  # These mean that it has already ended.
             raise
 
 
