@@ -4,11 +4,15 @@ import csv
 import http.client
 import imaplib
 import os
+import random
 import re
 import smtplib
 import socket
+import threading
+import time
 from collections.abc import Iterator
-from contextlib import closing
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing, contextmanager
 from ipaddress import ip_address
 
 import pytest
@@ -17,7 +21,7 @@ from tests import ROOT
 from tests.cluster.conftest import SAY, missing
 from tests.cluster.world import BUILD, World
 from tests.harness.labs import NAME
-from tests.lab import lun
+from tests.lab import lun, mail
 from tests.lab.cluster import MAIL_NODES, WITNESS
 from tests.lab.instruments import netns, other
 from tests.lab.kernel import in_netns
@@ -27,6 +31,8 @@ GUIDE = (ROOT / "docs/guides/load-balancers.md").read_text()
 SAMPLES = "/usr/share/hamail/samples/haproxy"
 ROUNDS = int(os.environ.get("HAMAIL_ROUNDS", "4"))
 WAIT_S = 45.0
+RATE = 10  # mails a second
+PAUSE_S = 0.04  # between the commands of a sender
 
 
 def adapted(lab: Lab, text: str) -> str:
@@ -91,6 +97,56 @@ def switch(world: World, group: str = "mail") -> None:
     world.ctl(WITNESS, f"switchover {group} --yes --force", timeout_s=WAIT_S)
 
 
+@contextmanager
+def sending(world: World, *nodes: str) -> Iterator[list[Future[str]]]:
+    """Senders try each mail once, at these nodes in turn. None may fail, and every mail must arrive."""
+    lab, mails, done = world.lab, list[Future[str]](), threading.Event()
+
+    def send(number: int) -> str:
+        name, recipient = f"{time.monotonic_ns()}.{number}@{mail.DOMAIN}", mail.MAILBOXES[number % len(mail.MAILBOXES)]
+        with smtp(lab, lab.addresses.v4(nodes[number % len(nodes)])) as talk:
+            text = mail.compose(name, recipient, random.Random(number))[0]
+            for step in (
+                talk.ehlo,
+                lambda: talk.mail(mail.SENDER),
+                lambda: talk.rcpt(recipient),
+                lambda: talk.data(text),
+            ):
+                time.sleep(PAUSE_S)
+                assert (reply := step())[0] == 250, reply
+        return name
+
+    def keep_sending() -> None:
+        began_s = time.monotonic()
+        while not done.wait(began_s + len(mails) / RATE - time.monotonic()):
+            mails.append(pool.submit(send, len(mails)))
+
+    with ThreadPoolExecutor(RATE * int(WAIT_S)) as pool:
+        pacer = pool.submit(keep_sending)
+        try:
+            yield mails
+        finally:
+            done.set()
+            pacer.result()
+    failed = [repr(one.exception()) for one in mails if one.exception()]
+    waiting = {one.result() for one in mails if not one.exception()}
+    print(f"{len(mails)} mails through {' and '.join(nodes)}, {len(failed)} failed: {set(failed)}")
+
+    def all_arrived() -> bool:
+        lab.run(world.active, "postqueue -f")
+        found = mail.read_all(netns(lab, "client"), lab.addresses.vip, lab.folder / "found")
+        return waiting <= {one.message_id for one in found}
+
+    world.until(all_arrived, WAIT_S, "every acknowledged mail is in its mailbox")
+    assert waiting and not failed
+
+
+def await_mail(world: World, mails: list[Future[str]]) -> None:
+    """Wait until mail flows again: a second's worth of new mails has ended, and all before them."""
+    count = len(mails) + RATE
+    world.until(lambda: len(mails) >= count and all(one.done() for one in mails[:count]), WAIT_S, "mail flows")
+
+
 def test_postfix_sees_the_client_and_only_nodes_may_name_one(pair: World) -> None:
     lab, addresses = pair.lab, pair.lab.addresses
     for host in (addresses.vip, *map(addresses.v4, MAIL_NODES), *map(addresses.v6, MAIL_NODES)):
@@ -115,6 +171,17 @@ def test_hamail_accepts_the_arrangement(pair: World) -> None:
     pair.ctl(WITNESS, "doctor", timeout_s=WAIT_S)
 
 
+def test_no_sender_notices_a_switchover(pair: World) -> None:
+    with sending(pair, *MAIL_NODES) as mails:
+        await_mail(pair, mails)
+        for _ in range(ROUNDS):
+            before = pair.active
+            switch(pair)
+            pair.until_active(other(before), WAIT_S)
+            await_mail(pair, mails)
+    assert accepted_from(pair) - {str(ip_address(pair.lab.addresses.v6("client")))} == {pair.lab.addresses.v4("client")}
+
+
 def servers_up(world: World) -> set[str]:
     """The nodes that pass the checks of the witness's HAProxy."""
     with socket.socket(socket.AF_UNIX) as link, link.makefile() as answer:
@@ -131,11 +198,12 @@ def test_an_external_balancer_follows_the_health_check(pair: World) -> None:
     assert (health(lab, first), health(lab, other(first)), health(lab, first, "/")) == (200, 503, 404)
     lab.run(WITNESS, "systemctl restart haproxy")
     pair.until(lambda: servers_up(pair) == {first}, WAIT_S, "HAProxy finds the active node")
-    switch(pair)
-    pair.until(lambda: health(lab, first) == 503, WAIT_S, "the former active node says no")
-    pair.until(lambda: servers_up(pair) == {other(first)}, WAIT_S, "HAProxy follows the move")
-    with smtp(lab, lab.addresses.v4(WITNESS)) as talk:
-        talk.sendmail("a@client.test", "anna@example.test", "Subject: hello\r\n\r\n")
+    with sending(pair, WITNESS) as mails:
+        await_mail(pair, mails)
+        switch(pair)
+        assert health(lab, first) == 503
+        pair.until(lambda: servers_up(pair) == {other(first)}, WAIT_S, "HAProxy follows the move")
+        await_mail(pair, mails)
     lab.run(other(first), "systemctl kill -s STOP hamaild")
     try:
         assert health(lab, other(first)) == 503
