@@ -53,6 +53,12 @@ def config_file(groups: tuple[GroupSpec, ...]) -> str:
     return next(filter(None, given), CONFIG)
 
 
+def config_files(groups: tuple[GroupSpec, ...]) -> set[str]:
+    """Return the configuration file of every Dovecot instance in these groups."""
+    resources = (r for g in groups for r in g.resources if r.agent == "hamail:dovecot")
+    return {r.parameters.get("config_file") or CONFIG for r in resources}
+
+
 def reported_settings(groups: tuple[GroupSpec, ...]) -> dict[str, str]:
     """Return the values of REPORTED_SETTINGS and Dovecot's version. Raises ProgramError."""
     # The settings are requested by name, because `doveconf -a` in 2.4 leaves out lists that have their default value.

@@ -70,9 +70,11 @@ def with_ports_and_surveys(
     floating = [address for group in groups for address in node_report.floating_addresses(group)]
     if smtp and instances:
         offered = node_report.pack_ports(common_ports_first(postfix_facts.offered_ports(instances, floating)))
+        others = dovecot_facts.config_files(groups) - {file} if imap and imap.settings else set()
+        every = [config, *(dovecot_facts.read_config(host, one) for one in others if host.status(one) is not None)]
         store = (
-            dovecot_facts.listener_ports(config),
-            dovecot_facts.absolute_socket_paths(config),
+            [port for one in every for port in dovecot_facts.listener_ports(one)],
+            [path for one in every for path in dovecot_facts.absolute_socket_paths(one)],
             config.get("base_dir", STOCK_BASE),
         )
         surveys = postfix_facts.surveys_for_doctor(host, instances, mounts, *store)
