@@ -171,17 +171,6 @@ def test_hamail_accepts_the_arrangement(pair: World) -> None:
     pair.ctl(WITNESS, "doctor", timeout_s=WAIT_S)
 
 
-def test_no_sender_notices_a_switchover(pair: World) -> None:
-    with sending(pair, *MAIL_NODES) as mails:
-        await_mail(pair, mails)
-        for _ in range(ROUNDS):
-            before = pair.active
-            switch(pair)
-            pair.until_active(other(before), WAIT_S)
-            await_mail(pair, mails)
-    assert accepted_from(pair) - {str(ip_address(pair.lab.addresses.v6("client")))} == {pair.lab.addresses.v4("client")}
-
-
 def servers_up(world: World) -> set[str]:
     """The nodes that pass the checks of the witness's HAProxy."""
     with socket.socket(socket.AF_UNIX) as link, link.makefile() as answer:
@@ -211,6 +200,20 @@ def test_an_external_balancer_follows_the_health_check(pair: World) -> None:
         lab.run(other(first), "systemctl kill -s CONT hamaild")
     lab.run(WITNESS, "systemctl stop haproxy")
     pair.wait_healthy(WAIT_S)
+
+
+def test_no_sender_notices_a_switchover(pair: World) -> None:
+    with sending(pair, *MAIL_NODES) as mails:
+        await_mail(pair, mails)
+        for number in range(1, ROUNDS + 1):
+            before = pair.active
+            switch(pair)
+            pair.until_active(other(before), WAIT_S)
+            await_mail(pair, mails)
+            if number % 10 == 0:
+                failed = sum(bool(one.done() and one.exception()) for one in mails)
+                print(f"{number} switchovers, {failed} of {len(mails)} mails failed")
+    assert accepted_from(pair) - {str(ip_address(pair.lab.addresses.v6("client")))} == {pair.lab.addresses.v4("client")}
 
 
 SECOND_GROUP = r"""
@@ -282,6 +285,6 @@ def test_two_groups_are_each_others_spare(two_groups: World) -> None:
     serve(4, mail="n2", net="n2")
     switch(world, "net")
     serve(6, mail="n2", net="n1")
-    print(world.ctl(WITNESS, "doctor", None, WAIT_S).stdout, world.alerts(WITNESS))
+    world.ctl(WITNESS, "doctor", timeout_s=WAIT_S)
     lab.cut("n2")
     serve(8, mail="n1", net="n1")
