@@ -15,7 +15,7 @@ from hamail.system.processes import boottime_s
 
 POLL_S = 0.02
 RESERVE_S = 2.0
-NOT_RENEWED = "this node cannot renew its lease, so the group may have moved"
+NOT_RENEWED = "this node cannot renew its lease, and may have been replaced"
 
 
 def terms(call: Call) -> LeaseTerms | None:
