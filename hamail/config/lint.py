@@ -168,7 +168,7 @@ def _duplicate_service_warnings(spec: ClusterSpec) -> list[str]:
     found = []
     seen: dict[tuple[str, frozenset[tuple[str, str]]], tuple[GroupSpec, str]] = {}
     for name, group in sorted(spec.groups.items()):
-        for resource in group.resources:
+        for resource in (r for r in group.resources if r.agent != registry.DRAIN_AGENT):
             service = (resource.agent, frozenset(resource.parameters.items()))
             other, same = seen.setdefault(service, (group, resource.name))
             if other is not group and set(other.nodes) & set(group.nodes):

@@ -56,7 +56,11 @@ def unfenced(requires: RequiredProof = RequiredProof.COPIES, *more: ResourceSpec
     """The pair has neither fence devices nor watchdogs. `n1` is what differs on the active node."""
     f = on_drbd()
     disk, mount, *services = f.spec.groups["mail"].resources
-    resources = (replace(disk, replicated=Replication()), mount, *(replace(r, after=(mount.name,)) for r in services))
+    resources = (
+        replace(disk, replicated=Replication()),
+        mount,
+        *(replace(r, after=(mount.name, *r.after)) for r in services),
+    )
     shared = requires is not RequiredProof.COPIES
     group = replace(f.spec.groups["mail"], resources=(*resources, *more), requires=requires, shared_storage=shared)
     nodes = {name: replace(node, watchdog_device=None) for name, node in f.spec.nodes.items()}

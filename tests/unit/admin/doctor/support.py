@@ -9,6 +9,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
+from msgspec.structs import replace
 
 from hamail.admin.doctor.checklist import CHECKS
 from hamail.core.model.cluster_spec import (
@@ -78,7 +79,8 @@ SPEC = ClusterSpec(
                 resource("filesystem", device="/dev/disk/by-uuid/5f0c", directory="/srv/mail", fstype="ext4"),
                 resource("dovecot"),
                 resource("postfix"),
-                resource("vip", address=f"{VIP}/24", interface="eth0"),
+                replace(resource("vip", address=f"{VIP}/24", interface="eth0"), after=("postfix",)),
+                replace(resource("drain"), after=("vip",), critical=False),
             ),
         )
     },

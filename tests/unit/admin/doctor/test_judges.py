@@ -56,6 +56,13 @@ def clients(**access: Any) -> Findings:
     return findings(status=status_samples.status(group={"clients": view, "addresses": ("192.0.2.10",)}))
 
 
+def unordered(*names: str) -> Findings:
+    """The group has only these resources, and none of them waits for another."""
+    change, group = msgspec.structs.replace, SPEC.groups["mail"]
+    resources = tuple(change(r, after=()) for r in group.resources if r.name in names)
+    return findings(spec=change(SPEC, groups={"mail": change(group, resources=resources)}))
+
+
 def pair_offset(offset_us: int, rtt_us: int = 300) -> Findings:
     f = links("n1", "n2", offset_us=offset_us, rtt_us=rtt_us)
     other = f.reports["n2"]
@@ -490,6 +497,9 @@ TABLE = [
     ("nodes-clients", clients(unchecked=(587,)), UNKNOWN, ("587",)),
     ("nodes-clients", clients(blind=True), WARN, ()),
     ("nodes-clients", clients(closed={"n2": (993,)}), FAIL, ("993",)),
+    ("postfix-drain", findings(), OK, ()),
+    ("postfix-drain", unordered("filesystem", "postfix", "vip"), WARN, ("hamail:drain", "postfix", "vip")),
+    ("postfix-drain", unordered("filesystem", "postfix", "vip", "drain"), WARN, ("drain", "postfix", "vip")),
 ]
 ORDER = (OK, UNKNOWN, WARN, FAIL)
 
