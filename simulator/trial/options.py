@@ -67,7 +67,7 @@ class Options(Struct, frozen=True, kw_only=True):
         for name in ("nodes", "versions", "crossed") if self._unfenced else ():
             if getattr(self, name):
                 raise ValueError(
-                    f"--{name} cannot be combined with --requires copies, which needs two new mail servers"
+                    f"--{name} cannot be combined with --requires copies, which fixes the nodes and version"
                 )
         if self._unfenced and self.log == "malicious":
             raise ValueError("--requires copies cannot be combined with --log malicious, because it relies on the log")
