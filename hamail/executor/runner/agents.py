@@ -98,7 +98,7 @@ class AgentContext:
     mounts: tuple[str, ...] = ()
     copy: CopyInstructions | None = None
     addresses: tuple[str, ...] = ()  # The group's floating addresses.
-    resources: tuple[str, ...] = ()  # The agent of each resource but the drain, or the unit if it is hamail:systemd.
+    resources: tuple[str, ...] = ()  # The agent of each of the group's resources, or the unit if it is hamail:systemd.
     postfix: tuple[str, ...] = ()  # The configuration folders of the group's Postfix instances.
     leaving: str = ""  # See `StopResource.leaving`.
 
@@ -106,9 +106,7 @@ class AgentContext:
         points = (mount.directory for mount in map(mount_of, group.resources) if mount is not None)
         mounts = tuple(point for point in points if point.isprintable())
         resources = tuple(
-            r.parameters.get("unit", "?") if r.agent == "hamail:systemd" else r.agent
-            for r in group.resources
-            if r.agent != DRAIN_AGENT
+            r.parameters.get("unit", "?") if r.agent == "hamail:systemd" else r.agent for r in group.resources
         )
         instances = (r for r in group.resources if short_agent_name(r.agent) == "hamail:postfix")
         postfix = tuple(r.parameters.get("config_dir") or "/etc/postfix" for r in instances)

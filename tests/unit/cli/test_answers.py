@@ -107,7 +107,7 @@ def test_every_answer_reaches_init(server: Server) -> None:
     assert (answers.cluster, answers.witness, answers.vips) == ("mail", {"n3": "10.0.0.13"}, ("203.0.113.10/32",))
     assert (answers.drbd, answers.device, answers.meta_device) == (True, "/dev/vg/mail", "/dev/vg/meta")
     assert (answers.interface, answers.watchdog) == ("eth0", "/dev/watchdog")
-    vip = parse_cluster(cluster_toml(answers), "").groups["mail"].resources[-1].parameters
+    vip = parse_cluster(cluster_toml(answers), "").groups["mail"].resources[-2].parameters
     assert (vip["provider"], vip["servers"], vip["interface"]) == ("hetzner-cloud", "n1=4711 n2=4712", "eth0")
     probe = answers.probe
     assert (probe.user, probe.address) == ("hamail-test", "hamail-test@example.org")
