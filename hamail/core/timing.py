@@ -60,10 +60,13 @@ def watchdog_reset_delay_ms(watchdog_timeout_s: int) -> int:
     return with_drift_margin(watchdog_timeout_s * 1000) + RESET_LATENCY_MS
 
 
+def has_short_lease(spec: ClusterSpec) -> bool:
+    """True if any group requires copies. All groups have the same lease, as they share their nodes."""
+    return any(group.requires is RequiredProof.COPIES for group in spec.groups.values())
+
+
 def timings_of(spec: ClusterSpec) -> Timings:
-    """Compute the durations of a configuration. All its groups have the same lease, as they share their nodes."""
-    unfenced = any(group.requires is RequiredProof.COPIES for group in spec.groups.values())
-    return derive(spec.detection_ms, spec.watchdog_timeout_s, short_lease=unfenced)
+    return derive(spec.detection_ms, spec.watchdog_timeout_s, short_lease=has_short_lease(spec))
 
 
 def derive(detection_ms: int, watchdog_timeout_s: int, *, short_lease: bool = False) -> Timings:

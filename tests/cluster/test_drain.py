@@ -51,7 +51,7 @@ def test_a_mail_under_way_is_finished_while_imap_is_served_and_idle_clients_are_
         smtp.rcpt("once@example.test")
         time.sleep(2.2)  # The connection is now as silent as an idle one.
         moved = pool.submit(world.ctl, WITNESS, f"standby {former} --yes --force")
-        world.until(lambda: holds_connections(world, former), 20, "new connections are held")
+        world.until(lambda: holds_connections(world, former), 20, "the drain has begun")
         held = pool.submit(send, world.lab, (world.lab.addresses.vip6, 25), 0)
         with connect(world, 143) as second:
             assert second.recv(99).startswith(b"* OK")

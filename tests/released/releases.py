@@ -92,6 +92,7 @@ RELEASES = (
         stored=Stored(last_entry=2066, maintenance_since=2063, events=72, revoked=("n5",), waiting=("chat",)),
         held_back=(
             *("request run_fence.kinds", "command took_over", "command macs"),
+            "command apply_config.spec.groups.requires 'copies'",
             # These questions are sent only to nodes with edition 2, and so only such nodes get the answers.
             *("message ports_ask", "message ports_told", "message digests_ask", "message digests_told"),
         ),

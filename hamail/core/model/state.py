@@ -513,6 +513,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     # The longest failure detection time ever configured. A restarted voter derives its waiting time from this value,
     # because it may have confirmed longer leases under an earlier configuration.
     detection_ms_max: int = 0
+    short_leases_only: bool = False  # True if every configuration so far had the short lease of `requires = "copies"`.
     # The longest watchdog timeout ever configured, because a node's watchdog may still be using an old timeout.
     watchdog_timeout_s_max: int = 0
     groups: dict[GroupName, GroupState] = {}

@@ -154,7 +154,8 @@ def _promised_until(voter: Voter, group: GroupName, epoch: Epoch) -> int:
 
 def longest_promise_ms(state: ClusterState, t: Timings) -> int:
     """Return the longest time that a voter's promise, and so a lease, can last under any configuration so far."""
-    return max(t.wait_ms, derive(max(state.detection_ms_max, state.spec.detection_ms), 0).wait_ms)
+    detection_ms = max(state.detection_ms_max, state.spec.detection_ms)
+    return max(t.wait_ms, derive(detection_ms, 0, short_lease=state.short_leases_only).wait_ms)
 
 
 def answer_release_request(

@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from hamail.core.model.admin_command_table import as_command_line
+from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.core.model.log_commands import Command
 from hamail.core.model.reason import Reason, Text, Value, reason, truncate_reason
 from hamail.core.model.state import EVENTS_KEPT, ClusterState, Decision, Event, GroupState
@@ -55,7 +56,7 @@ def command_facts(edition: int, command: Command) -> dict[str, Text]:
     from_fields = {
         _fact_label(name): fact
         for name in command.__struct_fields__
-        if name not in skipped and (fact := _format_fact(name, getattr(command, name)))
+        if name not in skipped and (fact := _format_fact(edition, name, getattr(command, name)))
     }
     return limit_texts(edition, {**from_fields, **(command.basis.facts if command.basis is not None else {})})
 
@@ -64,7 +65,14 @@ def _fact_label(field: str) -> str:
     return field.removesuffix("_ms").replace("_", " ")
 
 
-def _format_fact(field: str, value: Any) -> Text:
+def _format_item(edition: int, item: object) -> str:
+    if not isinstance(item, ResourceSpec):
+        return str(item)
+    # hamail 0.2.0 stored the whole resource, which did not have this field.
+    return item.name if edition >= 2 else str(item).replace(", stateless=UNSET", "")
+
+
+def _format_fact(edition: int, field: str, value: Any) -> Text:
     """Format a field's value as a fact, or return "" if the value is empty or zero."""
     if value in (None, "", (), {}) or (value == 0 and not isinstance(value, bool)):
         return ""
@@ -79,7 +87,7 @@ def _format_fact(field: str, value: Any) -> Text:
             else reason("fact.duration", duration_ms=value)
         )
     if isinstance(value, tuple):
-        return ", ".join(str(x) for x in value)
+        return ", ".join(_format_item(edition, x) for x in value)
     if isinstance(value, dict):
         return ", ".join(f"{k} {v}" for k, v in sorted(value.items()))
     if isinstance(value, msgspec.Struct):

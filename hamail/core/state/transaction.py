@@ -28,6 +28,7 @@ from hamail.core.model.state import (
 )
 from hamail.core.state import decision_record, edition_0
 from hamail.core.state.group_transitions import GroupEvent, find_transition
+from hamail.core.timing import has_short_lease
 
 
 def drill_and_backup_baselines(before: dict[str, int], spec: ClusterSpec, at_ms: int) -> dict[str, int]:
@@ -135,6 +136,8 @@ class Transaction:
             revisions=self.revisions,
             applied=self.index,
             detection_ms_max=max(self._state.detection_ms_max, self.spec.detection_ms),
+            short_leases_only=has_short_lease(self.spec)
+            and (self._state.short_leases_only or not self._state.config.revision),
             watchdog_timeout_s_max=max(self._state.watchdog_timeout_s_max, self.spec.watchdog_timeout_s),
             groups=self._groups,
             nodes=self._nodes,

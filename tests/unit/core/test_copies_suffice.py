@@ -6,6 +6,8 @@ from hamail.core.model import log_commands as c
 from hamail.core.model.base import Evidence
 from hamail.core.model.cluster_spec import RequiredProof
 from hamail.core.model.state import Phase
+from hamail.core.quorum.lease import longest_promise_ms
+from hamail.core.timing import timings_of
 from tests.unit.core.states import LOST, grant
 from tests.unit.core.test_way_back import news, order, refusal, running, then
 
@@ -38,6 +40,14 @@ def test_an_administrator_can_choose_an_old_copy_only_with_a_fence():
     state = then(pair(), news(c.MarkCopyOld, "n1", "n2"), LOST, order("use", "n2"))
     assert state.group("mail").phase is Phase.BLOCKED
     assert refusal(state, expired)
+
+
+def test_a_restarted_voter_waits_for_the_long_lease_only_if_the_cluster_ever_had_it():
+    short, long = pair(), running()
+    t = timings_of(short.spec)
+    change = c.ApplyConfig(at_ms=0, spec=short.spec, source="", expected_revision=1)
+    assert longest_promise_ms(short, t) == t.wait_ms
+    assert longest_promise_ms(then(long, lambda _: change), t) == timings_of(long.spec).wait_ms > t.wait_ms
 
 
 def test_the_former_owner_cannot_release_its_writes():
