@@ -57,8 +57,10 @@ class Unfenced(World):
         if database:
             self._start_with(database)
         self.until_whole()
-        node = lambda name: self.client(WITNESS).situation().state.node(name)  # noqa: E731
-        self.patiently(lambda: all(node(name).macs for name in MAIL_NODES), "the log has the nodes' MAC addresses")
+        self.patiently(
+            lambda: all(self.client(WITNESS).situation().state.node(name).macs for name in MAIL_NODES),
+            "the log has the nodes' MAC addresses",
+        )
         folder = BUILD / lab.name
         self.recorder = instruments.recorder(lab, folder / "cluster-evidence.jsonl").start()
 

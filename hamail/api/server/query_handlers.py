@@ -26,13 +26,13 @@ from hamail.api.messages import (
     Why,
 )
 from hamail.api.server.backend_interface import Backend
-from hamail.core.explain.group_status import NOT_WORKING_STATES
+from hamail.core.explain.group_status import is_serving
 from hamail.core.model.base import GroupName, LogIndex
 from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec, GroupSpec, NodeSpec, ResourceSpec
 from hamail.core.model.machine_facts import MachineFacts
 from hamail.core.model.message_compatibility import FIELDS_OF_0_1_0
 from hamail.core.model.node_report import NodeReport
-from hamail.core.model.state import EVENTS_KEPT, ClusterState, Event, Move, Phase, Trigger
+from hamail.core.model.state import EVENTS_KEPT, ClusterState, Event, Move, Trigger
 from hamail.core.model.status import Status, StatusChange
 from hamail.core.wording import render_reason, with_sentences
 from hamail.monitoring import metrics as monitoring_metrics
@@ -199,18 +199,6 @@ def _simple_route(path: str, body: Callable[[], object]) -> http_server.RouteDef
         return json_response(body())
 
     return http_server.get(path, handle)
-
-
-def is_serving(status: Status, group: GroupName) -> bool:
-    """True if this node runs the group, holds a valid lease for it, and knows of no critical resource that is out.
-
-    During maintenance, the lease is not required.
-    """
-    for view in status.groups:
-        if view.name == group and view.owner == status.node and view.phase is Phase.ACTIVE:
-            out = {name for name, state in view.resources.items() if state in NOT_WORKING_STATES} - set(view.optional)
-            return not (out or view.denied) and (status.maintenance.on or bool(view.lease_ms and view.lease_ms > 0))
-    return False
 
 
 def require_group(state: ClusterState, group: GroupName) -> GroupName:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from hamail.api import http_server
 from hamail.api.client import ControlClient, ControlError
-from hamail.api.server.query_handlers import is_serving
+from hamail.core.explain.group_status import is_serving
 from hamail.core.model.status import Status
 from hamail.system.tasks import Supervisor
 

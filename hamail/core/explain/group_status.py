@@ -14,7 +14,7 @@ from hamail.core.model.reason import Reason, Text, reason, reason_code
 from hamail.core.model.resource_kinds import ResourceKind, effective_kinds, resource_kind
 from hamail.core.model.resource_reports import CopyReport, Data, Link, Peer, Role, without_resource_name
 from hamail.core.model.state import ClusterState, CopyRecord, FailureRecord, Phase
-from hamail.core.model.status import Candidate, CopyView, FailoverLimitView, FailureView, PolicyView
+from hamail.core.model.status import Candidate, CopyView, FailoverLimitView, FailureView, PolicyView, Status
 from hamail.core.orders import scheduled_moves
 from hamail.core.state import failure_policy, placement_vetoes, replica_eligibility, resource_changes
 from hamail.core.timing import timings_of
@@ -310,3 +310,15 @@ def policy_view(state: ClusterState, name: GroupName, at_ms: int, facts: Facts |
         steps=tuple(map(render_reason, steps)),
         steps_causes=steps,
     )
+
+
+def is_serving(status: Status, group: GroupName) -> bool:
+    """True if this node runs the group, holds a valid lease for it, and knows of no critical resource that is out.
+
+    During maintenance, the lease is not required.
+    """
+    for view in status.groups:
+        if view.name == group and view.owner == status.node and view.phase is Phase.ACTIVE:
+            out = {name for name, state in view.resources.items() if state in NOT_WORKING_STATES} - set(view.optional)
+            return not (out or view.denied) and (status.maintenance.on or bool(view.lease_ms and view.lease_ms > 0))
+    return False
