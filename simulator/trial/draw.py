@@ -163,6 +163,7 @@ def _without_need_of_a_fence(s: Settings) -> Settings:
         mail=s.mail[:2],
         witnesses=(*s.mail[2:], *s.witnesses),
         levels=0 if devices == "none" else s.levels,
+        strips=s.strips and devices != "none",
         devices_fail=devices == "failing",
         watchdogs=rng.random() < 0.5,
     )

@@ -56,7 +56,7 @@ class Settings(Struct, frozen=True, kw_only=True):
 
     @property
     def has_devices(self) -> bool:
-        return not relies_on_deadline(self.requires) and self.levels > 0
+        return not relies_on_deadline(self.requires) and (self.levels > 0 or self.strips)
 
     def spec(self) -> ClusterSpec:
         spec = cluster(

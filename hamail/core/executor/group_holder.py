@@ -18,9 +18,9 @@ from hamail.core.executor.replica_jobs import CopyJobs
 from hamail.core.executor.resources import GroupResources, LeftoverCleaner, ResourceHandleTable
 from hamail.core.executor.scheduler import TOO_MANY_JOBS, JobPool, Scheduler, Task, remnants_or_error, wait_all
 from hamail.core.model import executor_messages as a
-from hamail.core.model.base import GroupName, Incarnation, LogIndex, NodeName
+from hamail.core.model.base import Evidence, GroupName, Incarnation, LogIndex, NodeName
 from hamail.core.model.cluster_spec import GroupSpec, relies_on_deadline
-from hamail.core.model.resource_kinds import ResourceKind
+from hamail.core.model.resource_kinds import ResourceKind, resource_kind
 
 
 def dispatch_observation(
@@ -282,10 +282,17 @@ class ExecutorStateMachine:
                 group.start(
                     earlier + self._copies.pending_stops(request.group), clean_first=clean_first, partly=request.partly
                 )
+                self._probe_addresses_early(request)
             self._run.emit(effects.AnswerRequest(request.id, problem and f"{problem}; nothing was started"))
 
         self.memory.save(saved)
         return None
+
+    def _probe_addresses_early(self, request: a.StartGroup) -> None:
+        """After a planned stop, check that the addresses are free while the resources before them start."""
+        waits = any(r.after and resource_kind(r) is ResourceKind.ADDRESS for r in request.group.resources)
+        if waits and request.evidence is Evidence.RELEASED and not self._jobs.why_busy():
+            self._jobs.in_background(effects.PrepareStart(request.group, frozenset({ResourceKind.ADDRESS})))
 
     async def _repeat_up_notice(self, group: RunningGroup) -> None:
         if group.state == "up" and group.up_notice is not None:

@@ -100,7 +100,7 @@ def hunt_vip(seed):
 
     link = SimpleNamespace(index=2, name="eth0", ethernet=True, up=True, carrier=True)
 
-    def find_conflict(asked, _wire, _wait_ms):
+    def find_conflict(asked, _wire, _wait_ms, _ignored):
         taken = [a for a in asked if a in answers]
         return SimpleNamespace(ip=taken[0], mac=b"\2\0\0\0\0\1") if taken else None
 
@@ -123,6 +123,8 @@ def hunt_vip(seed):
     }
     kept = {name: getattr(VIP, name) for name in seams}
     call = SimpleNamespace(
+        epoch=1,
+        meta=lambda _name: "mutant",
         text=lambda name: "" if name == "provider" else "192.0.2.10/24 192.0.2.11/24",
         number=lambda name: {"conflict_wait_ms": 100}.get(name, 0),
     )

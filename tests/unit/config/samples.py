@@ -1,9 +1,12 @@
 """A valid cluster.toml, its parts, and ways to spoil it."""
 
 import pytest
+from msgspec.structs import replace
 
 from hamail.config.cluster import parse_cluster
 from hamail.config.problem import ConfigError
+from hamail.core.model.cluster_spec import ClusterSpec
+from hamail.registry import DRAIN_AGENT
 from tests import ROOT
 
 ETC = ROOT / "etc"
@@ -77,3 +80,12 @@ def refused(text):
     with pytest.raises(ConfigError) as refusal:
         parse_cluster(text, "c.toml")
     return [(p.place, p.reason) for p in refusal.value.problems]
+
+
+def without_drain(spec: ClusterSpec) -> ClusterSpec:
+    """A configuration that the released versions can read."""
+    groups = {
+        name: replace(group, resources=tuple(r for r in group.resources if r.agent != DRAIN_AGENT))
+        for name, group in spec.groups.items()
+    }
+    return replace(spec, groups=groups)

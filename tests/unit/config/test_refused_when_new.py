@@ -61,6 +61,7 @@ def test_separate_blocks_and_the_names_of_files_are_accepted():
 
 
 def test_the_key_of_a_foreign_agent_gets_a_warning():
-    more = '\n[groups.mail.resources.dns]\nagent = "heartbeat:dns"\nparameters = { api_key = "canary" }\n'
+    more = '\n[groups.mail.resources.dns]\nagent = "heartbeat:dns"\nstateless = true\n'
+    more += 'parameters = { api_key = "canary" }\n'
     (warning,) = set(warnings(parse_cluster(SAMPLE + more, "f"))) - set(warnings(parse_cluster(SAMPLE, "f")))
     assert mentions(warning, "api_key", "dns") and "canary" not in warning

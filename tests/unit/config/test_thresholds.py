@@ -14,6 +14,7 @@ from hamail.core.model.thresholds import MEASURES, GatewaySpec, Limit, Threshold
 from hamail.core.state.apply import empty_state
 from tests import ROOT
 from tests.screens import mentions
+from tests.unit.config.samples import without_drain
 
 SAMPLE = (ROOT / "etc/cluster.toml").read_text()
 BASE = parse_cluster(SAMPLE, "f")
@@ -84,7 +85,8 @@ def test_a_change_is_shown_and_waits_for_the_end_of_an_upgrade(more, group, name
     assert mentions(line, *named)
     screen(line)
     old = replace(empty_state(0), config=replace(empty_state().config, revision=1))
-    commands = [c.ApplyConfig(at_ms=0, spec=one, source="", expected_revision=1) for one in (BASE, spec(more, group))]
+    specs = map(without_drain, (BASE, spec(more, group)))
+    commands = [c.ApplyConfig(at_ms=0, spec=one, source="", expected_revision=1) for one in specs]
     assert [bool(upgrade_compatibility.why_command_needs_upgrade(old, command)) for command in commands] == [
         False,
         True,

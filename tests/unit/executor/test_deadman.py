@@ -264,7 +264,7 @@ async def test_a_node_that_stood_still_lives_on_where_others_wait_for_a_fence(fo
         await w.wait_for(GroupDown)
         count = len(fake.fed_at)
         await asyncio.sleep(1.2)
-        lives = requires is RequiredProof.FENCING
+        lives = requires in (RequiredProof.FENCING, RequiredProof.COPIES)
         assert (len(fake.fed_at) > count, w.executor.watchdog.will_reset) == (lives, not lives)
         assert w.executor.welcome().clean == lives
 

@@ -29,6 +29,7 @@ from hamail.services.backup.settings import BackupRecord, read_policy
 from tests import ROOT
 from tests.screens import mentions
 from tests.unit.api.fake import T0, FakeBackend
+from tests.unit.config.samples import without_drain
 
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
 NODES = ("n1", "n2", "n3")
@@ -319,7 +320,7 @@ def test_a_missed_objective_is_a_warning(cluster, age_ms, restore_s, level):
 @pytest.mark.parametrize("key", ["backup_age", "restore_time"])
 def test_the_objectives_for_backups_wait_until_every_node_knows_them(key):
     sample = (ROOT / "etc/cluster.toml").read_text()
-    without, given = (parse_cluster(sample + more, "f") for more in ("", f'[objectives]\n{key} = "2h"'))
+    without, given = (without_drain(parse_cluster(sample + more, "f")) for more in ("", f'[objectives]\n{key} = "2h"'))
     assert key.encode() not in msgspec.json.encode(without.objectives)
     assert getattr(given.objectives, f"{key}_ms") == 2 * HOUR_MS
     needed = [edition_needed_by(ApplyConfig(at_ms=0, spec=s, source="", expected_revision=1)) for s in (without, given)]
