@@ -172,13 +172,14 @@ def _emergency_procedures(spec: ClusterSpec, t: Timings) -> Iterator[Block]:
         ProcedureStep("If you want it back on that server now", f"hamailctl switchover {group}", "is active on"),
     )
     off = SWITCH_OFF_BY_HAND if unfenced else "pull its power cords, or cut it off from the storage"
+    why = "only you can confirm" if unfenced else "must be fenced before another node may start it"
     confirmed = "asks you to type the name; the group then starts elsewhere"
     yield from _procedure(
         f"Scenario: {'a stop has failed' if unfenced else 'fencing does not work'}, and the group is blocked",
         Paragraph(
             "Two active servers destroy mailboxes. Confirm only what you have seen with your own eyes.", danger=True
         ),
-        ProcedureStep("Why?", f"hamailctl why {group}", "must be fenced before another node may start it"),
+        ProcedureStep("Why?", f"hamailctl why {group}", why),
         ProcedureStep(f"Switch the dead server off: {off}"),
         ProcedureStep("Only then confirm it, on a mail server", f"hamailctl fence confirm {node}", confirmed),
     )

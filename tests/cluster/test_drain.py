@@ -70,6 +70,20 @@ def test_a_mail_under_way_is_finished_while_imap_is_served_and_idle_clients_are_
     world.ctl(WITNESS, f"unstandby {former}")
 
 
+def test_a_sender_that_postscreen_keeps_waiting_is_served(world: World) -> None:
+    node = world.nodes[world.active]
+    node.run("cp /etc/postfix/master.cf /root; postconf -Me 'smtp/inet=smtp inet n - n - 1 postscreen'")
+    node.run("postconf -Me 'smtpd/pass=smtpd pass - - n - - smtpd'; postconf postscreen_access_list=")
+    world.ctl(WITNESS, "restart mail postfix --yes")
+    try:
+        with ThreadPoolExecutor() as pool:
+            sender = pool.submit(send, world.lab, (world.lab.addresses.vip, 25), 0.3)
+            switch(world)
+            assert not sender.result().error
+    finally:
+        node.run("cp /root/master.cf /etc/postfix; postconf -X postscreen_access_list")
+
+
 def test_no_sender_notices_switchovers(world: World) -> None:
     addresses = world.lab.addresses
     with senders(world.lab, (addresses.vip, 25), (addresses.vip6, 25)) as attempts:

@@ -238,6 +238,7 @@ def collect_facts(groups: tuple[GroupSpec, ...]) -> MachineFacts:
         dropping=seen("systemd-networkd", lambda: conflicting_software.interfaces_dropping_addresses(groups), ()),
         hoster=seen("firmware", vip_settings.detect_hosting_provider, ""),
         boot_modules=seen("modules", conflicting_software.watchdog_modules_at_boot, ()),
+        lacks_nft=not is_installed("nft"),
         sleeps=seen("sleep", allowed_sleep_commands, None),
         copies=seen("copies", lambda: replication_facts(groups), {}),
         on_drbd=seen("DRBD devices", lambda: underlying_drbd_devices(groups), {}),

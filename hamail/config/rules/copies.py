@@ -64,8 +64,7 @@ def _why_data_is_unprotected(group: GroupSpec, resource: ResourceSpec) -> str:
         device = resource.parameters.get("device", "its device")
         return "" if _is_mirrored(group, resource) else f"{device} is not on a disk that hamail:drbd mirrors"
     if resource.agent in registry.MAIL_AGENTS:
-        below = resource_order.all_dependencies(group.resources, resource.name)
-        on_storage = any(_is_file_system(other) for other in group.resources if other.name in below)
+        on_storage = _starts_after_file_system(group, resource.name)
         return "" if on_storage else "its mail must be on the mirrored disk; name that file system in `after`"
     if effective_kinds(group.resources)[resource.name] is ResourceKind.STORAGE and not underlying_drbd_devices(
         group, resource.name
@@ -88,4 +87,11 @@ def _is_mirrored(group: GroupSpec, resource: ResourceSpec) -> bool:
     if device.startswith("/dev/drbd"):
         return bool(underlying_drbd_devices(group, resource.name))  # Another rule compares the two devices.
     layers = (other.name for other in group.resources if other.name in below and other.stateless)
-    return device.startswith("/dev/") and any(underlying_drbd_devices(group, layer) for layer in layers)
+    return device.startswith("/dev/") and any(
+        underlying_drbd_devices(group, layer) and not _starts_after_file_system(group, layer) for layer in layers
+    )
+
+
+def _starts_after_file_system(group: GroupSpec, name: str) -> bool:
+    below = resource_order.all_dependencies(group.resources, name)
+    return any(_is_file_system(other) for other in group.resources if other.name in below)

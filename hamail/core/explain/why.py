@@ -100,6 +100,8 @@ def explain_group(state: ClusterState, facts: Facts, group: GroupName) -> tuple[
 
 def _headline(state: ClusterState, group: GroupName) -> Reason:
     g = state.group(group)
+    if g.phase is Phase.FENCING and proof_of_stop.lease_expiry_proves_stop(state, group):
+        return reason("why.fencing_or_waiting", group=group, owner=g.owner)
     return {
         Phase.IDLE: reason("why.idle", group=group),
         Phase.STARTING: reason("why.starting", group=group, owner=g.owner, epoch=g.epoch),

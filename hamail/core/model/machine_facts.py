@@ -147,6 +147,7 @@ class MachineFacts(Struct, frozen=True, kw_only=True):
     dropping: tuple[str, ...] = ()  # The interfaces on which systemd-networkd removes addresses that it has not set.
     hoster: str = ""  # The hosting provider according to the firmware (azure, aws, hetzner, ...); "" if unknown.
     boot_modules: tuple[str, ...] = ()  # The watchdog drivers that are configured to load at boot.
+    lacks_nft: bool = False  # True if the program nft, which a drain needs, is not installed.
     sleeps: tuple[str, ...] | None = None  # The systemctl commands that would suspend the machine; None if unknown.
     copies: dict[str, CopyFacts] = {}  # Each replicated resource's set-up, by "group/resource".
     # The DRBD devices on which each resource is stored. The key is "group/resource", or STATE_FOLDER for hamail's own

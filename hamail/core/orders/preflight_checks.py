@@ -408,7 +408,8 @@ def switchover_risks(source: NodeName | None) -> tuple[Reason, ...]:
 def failover_risks(state: ClusterState, group: GroupName, owner: NodeName) -> tuple[Reason, ...]:
     """Return what a failover from `owner` puts at risk, for the administrator to confirm."""
     spec = state.spec.groups[group]
-    if any(r.replication and resource_kind(r) is ResourceKind.STORAGE for r in spec.resources):
+    mirrored = any(r.replication and resource_kind(r) is ResourceKind.STORAGE for r in spec.resources)
+    if mirrored or spec.requires is RequiredProof.COPIES:
         kept = reason("risk.mail_mirrored")
     else:
         kept = reason("risk.mail_kept") if spec.shared_storage else reason("risk.unreplicated_mail", owner=owner)

@@ -9,7 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from hamail.core.model.base import Epoch, GroupName, LogIndex, Milestone, NodeName, ResourceName
-from hamail.core.model.cluster_spec import ClusterSpec
+from hamail.core.model.cluster_spec import ClusterSpec, RequiredProof
 from hamail.core.model.log_commands import Command
 from hamail.core.model.reason import Reason, Text, reason
 from hamail.core.model.state import (
@@ -28,6 +28,7 @@ from hamail.core.model.state import (
 )
 from hamail.core.state import decision_record, edition_0
 from hamail.core.state.group_transitions import GroupEvent, find_transition
+from hamail.core.state.proof_of_stop import why_lease_expiry_is_no_proof
 from hamail.core.timing import has_short_lease
 
 
@@ -219,6 +220,12 @@ class Transaction:
         """
         return next((g for _, g in self.groups() if g.move and g.owner == node), GroupState())
 
+    def _copies_could_suffice(self, name: GroupName) -> bool:
+        g, spec = self.group(name), self.spec.groups.get(name)
+        if spec is None or spec.requires is not RequiredProof.COPIES or g.owner is None:
+            return False
+        return not why_lease_expiry_is_no_proof(spec.requires, g, self.node(g.owner), self.maintenance)
+
     def transition(self, name: GroupName, what: GroupEvent, **values: Any) -> None:
         """Change the group's phase by the table of transitions.
 
@@ -228,7 +235,8 @@ class Transaction:
         row = find_transition(g.phase, what)
         if row is None:
             raise Rejected(reason("refused.no_transition", group=name, phase=g.phase, what=what))
-        sentence = Reason(row.code, {"group": name, **values})
+        optional = what is GroupEvent.MUST_FENCE and self._copies_could_suffice(name)
+        sentence = Reason("group.fence_or_wait" if optional else row.code, {"group": name, **values})
         since = self.at_ms if row.then is not g.phase else g.since_ms
         self.set_group(name, phase=row.then, sentence=sentence, since_ms=since)
         node = values.get("node") or ""

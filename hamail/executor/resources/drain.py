@@ -39,6 +39,8 @@ class DrainResource(JobResource):
         super().close()
         if self._needs_plain_stop:
             self._report = lambda _: None
+            # The next probe of the group would take this stop's processes for leftovers of its own.
+            self._action = self._tools.sets.get(f"{self._context.group}.{self.spec.name}.release")
             self._tasks.report_on_failure(f"the end of {self.spec.name}", self._stop_plainly())
 
     async def _stop_plainly(self) -> None:

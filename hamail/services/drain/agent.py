@@ -66,6 +66,11 @@ def _listeners(instances: Sequence[PostfixSettings]) -> list[TcpSocket]:
     return [s for s in sockets.find(sockets.LISTENING) if f"socket:[{s.inode}]" in own and not s.address.is_loopback]
 
 
+def _greeting_delay_s(instances: Sequence[PostfixSettings]) -> float:
+    """Return how long postscreen lets a new client wait for the greeting."""
+    return max((one.delay_s for settings in instances for one in settings.listeners), default=0)
+
+
 def _mail_is_under_way(instances: Sequence[PostfixSettings], listeners: Sequence[TcpSocket], waited_s: float) -> bool:
     states = (sockets.ESTABLISHED, sockets.FIN_WAIT_1, *[sockets.SYN_RECEIVED] * (waited_s < HANDSHAKE_S))
     clients = [
@@ -74,8 +79,7 @@ def _mail_is_under_way(instances: Sequence[PostfixSettings], listeners: Sequence
         if not s.address.is_loopback
         and any(s.port == to.port and (to.address.is_unspecified or to.address == s.address) for to in listeners)
     ]
-    # postscreen lets a new client wait for the greeting.
-    delay_ms = 1000 * max((one.delay_s for settings in instances for one in settings.listeners), default=0)
+    delay_ms = 1000 * _greeting_delay_s(instances)
     if any(
         s.received_ms_ago < s.sent_ms_ago or s.sent_ms_ago < QUIET_MS + (0 if s.received_bytes else delay_ms)
         for s in clients
@@ -128,6 +132,7 @@ def _release(call: Call) -> None:
 def _drain(call: Call, wait_s: float) -> None:
     began_s, instances, floating = boottime_s(), _instances(call), call.meta("hamail_addresses").split()
     listeners = _listeners(instances)
+    wait_s = wait_s and min(wait_s + _greeting_delay_s(instances), call.remaining_s(reserve_s=3))
 
     def must_wait() -> bool:
         waited_s = boottime_s() - began_s
@@ -165,7 +170,7 @@ def stop(call: Call) -> None:
         _release(call)
         return
     with _or_warn(call, "clients may not notice the move at once"):
-        _drain(call, min(call.number("wait_s"), call.remaining_s(reserve_s=3)) if leaving == "planned" else 0)
+        _drain(call, call.number("wait_s") if leaving == "planned" else 0)
 
 
 def monitor(call: Call) -> Code | None:
@@ -183,7 +188,8 @@ AGENT = Agent(
         Parameter(
             name="wait_s",
             short="longest wait for mail under way, in seconds",
-            long="For more than 25, also raise the resource's stop_timeout.",
+            long="postscreen's wait before the greeting is added. The whole wait ends 3 s before the resource's "
+            "stop_timeout, so raise that too for a long one.",
             kind=Kind.INTEGER,
             default="5",
             minimum=0,

@@ -31,9 +31,12 @@ def check_drain(f: Findings) -> CheckResults:
             problem = "has no drain, so a switchover breaks off the mail under way"
             table = f"[groups.{name}.resources.drain]"
             steps.append(f'add {table} with agent = "{DRAIN_AGENT}" and after = [{_quoted(last)}]')
+        if bare := [node for node in group.nodes if (machine := f.machine(node)) and machine.lacks_nft]:
+            text = f"nft is missing on {' and '.join(bare)}, so a drain cannot hold new connections"
+            yield warn(name, text, "install the package nftables")
         if steps:
             yield warn(name, problem, f"in cluster.toml, {'; '.join(steps)}; then: hamailctl config apply FILE")
-        else:
+        elif not bare:
             yield ok(name, "has a drain for planned moves")
 
 

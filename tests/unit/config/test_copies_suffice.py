@@ -57,6 +57,10 @@ RULED_OUT = {
     "shared": (PAIR.replace('"copies"', '"copies"\nshared_storage = true'), "shared_storage"),
     "second disk": (PAIR + mount("/dev/mapper/lun", ["disk"]), "resources.other"),
     "second disk after a service": (PAIR + mount("/dev/mapper/lun", ["postfix"]), "resources.other"),
+    "second disk after a stateless service": (
+        PAIR + UNIT + 'stateless = true\nafter = ["storage"]\n' + mount("/dev/sdb1", ["more"]),
+        "resources.other",
+    ),
     "NFS": (PAIR + LUKS + 'after = ["disk"]\n' + mount("/mnt/nas", ["more"]), "resources.other"),
     "encrypted shared disk": (PAIR + LUKS, "resources.more"),
     "loss": (PAIR + MORE + 'agent = "hamail:postgresql"\nloss = "1h"\n', "resources.more"),

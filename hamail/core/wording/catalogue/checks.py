@@ -236,6 +236,7 @@ WORDING = {
     "why.active": "{group} has been running on {owner} since {since_ms:clock} (epoch {epoch}).",
     "why.stopping": "{group} is being stopped on {owner}.",
     "why.fencing": "{group} is not available: {owner} must be fenced before another node may start it.",
+    "why.fencing_or_waiting": "{group} is not available: {owner} must be fenced first, or its lease must expire.",
     "why.waiting": "{group} is not available: the lease of {owner} must expire first.",
     "why.blocked": "{group} is blocked: only you can confirm that {owner} is off.",
 }

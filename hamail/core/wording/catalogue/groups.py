@@ -10,6 +10,9 @@ WORDING = {
     "group.start_failed": "{node} could not start {group} and has stopped it again:<< {why:trim}>>",
     "group.released": "{node} has stopped {group} and verified that nothing is left.<< {why:trim}>>",
     "group.must_fence": "{node} must be fenced before {group} may start elsewhere:<< {why:trim}>>",
+    "group.fence_or_wait": (
+        "{group} may start elsewhere when {node} is fenced, or when its lease has expired:<< {why:trim}>>"
+    ),
     "group.must_wait": "{group} may start elsewhere only when the lease of {node} has expired:<< {why:trim}>>",
     "group.must_ask": (
         "{group} is blocked: nothing proves that {node} is off ({because}). {why} Make sure that {node} is off, then:"

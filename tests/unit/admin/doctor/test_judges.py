@@ -500,6 +500,7 @@ TABLE = [
     ("postfix-drain", findings(), OK, ()),
     ("postfix-drain", unordered("filesystem", "postfix", "vip"), WARN, ("hamail:drain", "postfix", "vip")),
     ("postfix-drain", unordered("filesystem", "postfix", "vip", "drain"), WARN, ("drain", "postfix", "vip")),
+    ("postfix-drain", findings(n2={"lacks_nft": True}), WARN, ("n2", "nftables")),
 ]
 ORDER = (OK, UNKNOWN, WARN, FAIL)
 
