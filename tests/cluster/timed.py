@@ -18,6 +18,7 @@ from hamail.core.model.plan import Situation
 from hamail.core.model.resource_kinds import ResourceKind, resource_kind
 from hamail.core.model.state import Move, Phase, Trigger
 from hamail.core.model.status import move_start_ms, outage_ms
+from hamail.core.node.group_runner import DRAINED_TRIGGERS
 from tests.lab.evidence import Evidence
 from tests.lab.intervals import NS_PER_MS, Span
 
@@ -142,6 +143,8 @@ def check(
         # two depends on the machine; test_outages.py compares the end of an outage with what clients saw.
         waking_ms = max(0, max(move.stamps.values()) - (seen.back_ns - mono_ns) // NS_PER_MS)
         most_ms = seen.ms + interval_ms + max(0, waking_ms - WAKING_MS)
+        if move.trigger in DRAINED_TRIGGERS:  # While a drain waits, everything still runs, but new senders are held.
+            most_ms += max(0, (seen.lost_ns - mono_ns) // NS_PER_MS - move_start_ms(move))
         assert least.ms <= told_ms + SLACK_MS, f"history and the kernel do not agree: {line}\n{move}\n{seen}"
         # An owner of which only hamaild was silent has served on: history takes the worse for true.
         assert not sure or told_ms <= most_ms + SLACK_MS, f"history and the kernel do not agree: {line}\n{move}\n{seen}"

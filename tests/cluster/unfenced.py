@@ -179,7 +179,7 @@ class Clients:
         await asyncio.wait(tasks)
 
     async def _repeat(self, client: Callable[[str, float], Awaitable[None]], host: str, wait_s: float) -> None:
-        while True:
+        while not self._ended.is_set():
             await client(host, wait_s)
             await asyncio.sleep(PAUSE_S)
 
@@ -195,7 +195,7 @@ class Clients:
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
         client = await asyncio.create_subprocess_exec(*command, env=ENVIRONMENT, **pipes)
         try:
-            while True:
+            while not self._ended.is_set():  # `wait_for` drops a cancellation that arrives together with the answer.
                 number, begun_ns = next(self.pair.numbers), time.monotonic_ns()
                 client.stdin.write(f"INSERT INTO notes VALUES ({number}) RETURNING {number};\n".encode())
                 if await asyncio.wait_for(client.stdout.readline(), wait_s) != b"%d\n" % number:
