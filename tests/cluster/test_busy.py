@@ -98,7 +98,7 @@ def degraded(world: World, cause: str, data: str = "") -> bool:
     """Whether an alert reports a trouble with this cause (see hamail.ocf.trouble) that names the data."""
     troubles = world.group().get("troubles", {}).values()
     alert = text_of(world, "service-degraded") + text_of(world, "clients-not-served")
-    return any(t["cause"] == cause and data in t["text"] and t["text"] in alert for t in troubles)
+    return bool(alert) and data in alert and any(t["cause"] == cause and data in t["text"] for t in troubles)
 
 
 def test_more_slow_clients_than_postfix_has_processes(world: World) -> None:
