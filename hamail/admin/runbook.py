@@ -157,8 +157,7 @@ def _emergency_procedures(spec: ClusterSpec, t: Timings) -> Iterator[Block]:
         ProcedureStep("Work; reboot as often as needed. Then", f"hamailctl unstandby {node}", "it may take over again"),
         ProcedureStep("Is the pair redundant again?", "hamailctl status", f"{node} could take over"),
     )
-    unfenced = copies.need_no_fence(spec, node)
-    proof = _describe_proof(spec, node, t)
+    unfenced, proof = copies.need_no_fence(spec, node), _describe_proof(spec, node, t)
     yield from _procedure(
         "Scenario: the active server has died",
         Paragraph(

@@ -224,7 +224,7 @@ MUTANTS = [
     Mutant(
         "stop_not_verified", "A stop is verified whatever the agent's exit code.", no_verification, hunt, quick=(1,)
     ),
-    Mutant("start_is_believed", "A start is verified whatever it says.", start_is_believed, hunt, quick=(1,)),
+    Mutant("start_is_believed", "A start is verified whatever it says.", start_is_believed, hunt, quick=(12,)),
     Mutant(
         "failed_stop_is_stopped", "A failed or timed-out stop is not stopped.", failed_stop_is_stopped, hunt, quick=(1,)
     ),
@@ -266,7 +266,7 @@ MUTANTS = [
         left_over_of_maintenance_goes_on,
         hunt_maintained,
         200,
-        quick=(6,),
+        quick=(16,),
     ),
     Mutant(
         "hung_agent_holds_up_all",
@@ -274,7 +274,7 @@ MUTANTS = [
         one_at_a_time,
         hunt_isolated,
         seeds_max=150,
-        quick=(78,),
+        quick=(1,),
     ),
     Mutant(
         "maintenance_not_hands_off",

@@ -57,6 +57,7 @@ def test_a_machine_that_is_not_set_up_says_so(run, monkeypatch, tmp_path):
 @pytest.fixture
 def offered(run, path, monkeypatch):
     """The last word is the one that is being typed."""
+    monkeypatch.setattr(completion, "TIMEOUT_MS", 60_000)  # The result must not depend on the machine's speed.
 
     def ask(line, socket=path):
         words = ["hamailctl", "--socket", str(socket), *line.split(" ")]

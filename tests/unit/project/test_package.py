@@ -265,6 +265,7 @@ def test_wheel(tmp_path: Path) -> None:
     assert {a.name for a in (data / "agents").iterdir()} == AGENTS
     assert {u.name for u in (data / "systemd").iterdir()} == {u.name for u in (ROOT / "systemd").iterdir()}
     samples = {s.name for s in (data / "samples").rglob("*") if s.is_file()}
-    assert samples == {"cluster.toml", "node.toml", "hamail.rules.yml", "hamail.json", *PROVIDERS, *EXAMPLES}
+    haproxy = (sample.name for sample in (ROOT / "etc/haproxy").iterdir())
+    assert samples == {"cluster.toml", "node.toml", "hamail.rules.yml", "hamail.json", *PROVIDERS, *EXAMPLES, *haproxy}
     told = run(python, data / "agents" / "postfix", "meta-data", PYTHONPATH=str(libraries)).stdout
     assert '<resource-agent name="postfix"' in told
