@@ -151,9 +151,9 @@ def epochs_come_again(m):
 
 
 def restart_outlives_stop(m):
-    def stop(self, why, epoch):
+    def stop(self, why, epoch, *, unplanned=False):
         self._stop_epoch, self._must_report_failure = epoch, True
-        self._replace_operation(lambda: self._stop(why))
+        self._replace_operation(lambda: self._stop(why, "planned"))
 
     right = executor.Executor._perform
 
