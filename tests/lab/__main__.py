@@ -4,15 +4,17 @@ import argparse
 import os
 import shlex
 import sys
+from contextlib import suppress
+from pathlib import Path
 
-from tests.lab import cgroup, features, lun, profile
+from tests.lab import cgroup, delay, features, kernel, lun, profile
 from tests.lab.lab import STORAGES, Lab, LabError, labs, top_folder
 from tests.lab.node import ENVIRONMENT, REBOOT_STATUS, NodeError
 from tests.lab.pdu import Mode, Pdu
 
 FAILED = 1
 WITHOUT_LAB = ("up", "down", "list", "check", "image", "status")
-INTERNAL = ("serve-pdu", "power-lost", "watchdog-expired")
+INTERNAL = ("serve-pdu", "serve-delay", "power-lost", "watchdog-expired")
 OF_EVERY_HOST = ("isolate", "slow", "unplug")
 
 
@@ -51,6 +53,7 @@ def parser() -> argparse.ArgumentParser:
         "--percent", type=int, default=100
     )
     command("slow", "limit the rate to a host, as 256kbit", "node", "rate")
+    command("delay", "put a round trip and a loss in percent between the nodes; 0 0 ends it", "milliseconds", "loss")
     command("unplug", "carrier loss at a host", "node")
     command("cut-replication", "only DRBD's link, without carrier loss")
     command("heal", "take all network faults back")
@@ -60,7 +63,10 @@ def parser() -> argparse.ArgumentParser:
     commands.add_parser("pdu", help="how the PDU behaves").add_argument("mode", choices=[*Mode])
     command("status", "what is on, and whether the cluster is healthy")
     commands.add_parser("serve-pdu")  # this and those below are used by the lab itself
-    for name in INTERNAL[1:]:
+    delayed = commands.add_parser("serve-delay")
+    for name, count in (("milliseconds", None), ("loss", None), ("ports", "+")):
+        delayed.add_argument(name, nargs=count)
+    for name in INTERNAL[2:]:
         sub = commands.add_parser(name)
         sub.add_argument("node")
         sub.add_argument("generation", type=int)
@@ -123,6 +129,14 @@ def act(lab: Lab, options: argparse.Namespace) -> int:
             lab.partition(options.left.split(","), options.right.split(","))
         case "slow":
             lab.switch.slow(options.node, options.rate)
+        case "delay":
+            lab.delay(float(options.milliseconds), float(options.loss))
+        case "serve-delay":
+            with suppress(OSError):  # A wire does not wait for a processor.
+                os.nice(-20)
+                Path("/proc/self/autogroup").write_text("-20")
+            with kernel.in_netns(f"/run/netns/{lab.switch.namespace}"):
+                delay.serve(options.ports, float(options.milliseconds) / 2000, float(options.loss))
         case "unplug":
             lab.switch.unplug(options.node)
         case "cut-replication":

@@ -23,7 +23,7 @@ from tests.lab.fuse import unmount
 from tests.lab.image import SOURCE, Images
 from tests.lab.node import ENVIRONMENT, RUN_TIMEOUT_S, Node
 from tests.lab.profile import Profile
-from tests.lab.switch import Addresses, Switch
+from tests.lab.switch import HOSTS, Addresses, Switch
 
 NAME_PATTERN = re.compile(r"[a-z0-9]{1,8}")  # no dash: a name may not be the beginning of another's prefix
 LAB_NUMBERS = 256
@@ -141,7 +141,7 @@ class Lab:
             cluster.make_certificates(self.folder / "pki", tuple(self.nodes))
             list(pool.map(lambda node: self._furnish(node, hamail, furnish), self.nodes.values()))
             made.result()
-            self._start_pdu()
+            self._start_server("pdu")
             list(pool.map(Node.on, self.nodes.values()))
         self.say(f"{len(self.nodes)} nodes booted in {time.monotonic() - started_s:.1f} s")
 
@@ -192,13 +192,14 @@ class Lab:
             self.addresses, self.detection, cluster.DRBD if self.storage == "drbd" else cluster.LUN
         )
 
-    def _start_pdu(self) -> None:
-        group = Cgroup(f"{self.prefix}-pdu")
+    def _start_server(self, name: str, *arguments: str) -> None:
+        """Start the lab's program `serve-NAME` in a cgroup of its own, and wait until it listens."""
+        group = Cgroup(f"{self.prefix}-{name}")
         group.create()
         enter = "".join(f"echo $$ >{root}/{group.name}/cgroup.procs; " for root in HIERARCHIES)
-        serve = ["-m", "tests.lab", "--lab", self.name, "serve-pdu"]
-        log = self.folder / "pdu.log"
-        with log.open("ab") as output:
+        serve = ["-m", "tests.lab", "--lab", self.name, f"serve-{name}", *arguments]
+        log = self.folder / f"{name}.log"
+        with log.open("wb") as output:
             server = subprocess.Popen(
                 ["sh", "-e", "-c", f'{enter}exec "$@"', "-", sys.executable, *serve],
                 cwd=SOURCE,
@@ -210,7 +211,7 @@ class Lab:
         deadline_s = time.monotonic() + PDU_TIMEOUT_S
         while "listening" not in log.read_text():
             if server.poll() is not None or time.monotonic() > deadline_s:
-                raise LabError(f"the PDU did not start:\n{log.read_text()}")
+                raise LabError(f"the lab's {name} did not start:\n{log.read_text()}")
             time.sleep(0.01)
 
     # What is remembered
@@ -302,6 +303,19 @@ class Lab:
         """From everyone, client and PDU included, without carrier loss."""
         self._strikes(node)
         self.switch.isolate(node)
+
+    def delay(self, round_trip_ms: float, loss_percent: float = 0, hosts: Sequence[str] = cluster.NODES) -> None:
+        """Put this round trip between any two of `hosts`, and half of it between one of them and any other host.
+
+        `loss_percent` of the frames to each of them vanish. Unlike a fault, the distance stays until the next call.
+        """
+        for group in cgroup.named(f"{self.prefix}-delay"):
+            group.kill()
+        if round_trip_ms or loss_percent:
+            ports = [f"{kind}-{host}" for host in hosts for kind in "pd"]
+            self._start_server("delay", str(round_trip_ms), str(loss_percent), *ports)
+        for port in (f"{kind}-{host}" for host in HOSTS for kind in "pd"):
+            self.switch.redirect(port)
 
     def heal(self) -> None:
         """All drops, partitions, rates and unplugged ports away."""

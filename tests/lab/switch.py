@@ -10,6 +10,8 @@ import ipaddress
 import subprocess
 from pathlib import Path
 
+from tests.lab.delay import tap_of
+
 COMMAND_TIMEOUT_S = 20
 TABLE = "lab"
 HOSTS = {"n1": 11, "n2": 12, "n3": 13, "n4": 14, "client": 200, "pdu": 250}
@@ -64,6 +66,7 @@ class Switch:
             f"link add {port} type veth peer name eth0 address {self.mac(host)} netns {namespace}",
             f"link set {port} master br0 up",
         )
+        self.redirect(port)
         # Loading router advertisements or duplicate detection would only delay the address by seconds.
         ip_batch(
             namespace,
@@ -77,6 +80,17 @@ class Switch:
         """A port for the storage machine of `host`, which has the same addresses. It stays until the lab goes down."""
         run("ip", "-n", self.namespace, "tuntap", "add", f"d-{host}", "mode", "tap", check=False)
         self._ip(f"link set d-{host} master br1 up")
+        self.redirect(f"d-{host}")
+
+    def redirect(self, port: str) -> None:
+        """Send the frames for this port through the delay if it has one, and directly otherwise."""
+        tc = ("tc", "-n", self.namespace)
+        run(*tc, "qdisc", "del", "dev", port, "clsact", check=False)
+        if run("ip", "-n", self.namespace, "link", "set", tap_of(port), "up", "qlen", "10000", check=False).returncode:
+            return
+        if not run(*tc, "qdisc", "add", "dev", port, "clsact", check=False).returncode:  # The host may be off.
+            action = f"u32 match u32 0 0 action mirred egress redirect dev {tap_of(port)}"
+            run(*tc, "filter", "add", "dev", port, "egress", *action.split())
 
     def detach(self, host: str) -> None:
         run("ip", "-n", self.namespace, "link", "del", f"p-{host}", check=False)
