@@ -103,6 +103,8 @@ def _read_node(name: NodeName, section: TomlSection) -> NodeSpec:
         virtual=section.boolean("virtual", False),
         watchdog_device=section.optional_path("watchdog_device"),
         second_address=section.optional_text("second_address") or UNSET,
+        site=section.optional_name("site") or UNSET,
+        public_address=" ".join((section.optional_text("public_address", free=True) or "").split()) or UNSET,
     )
     section.report_unknown_keys()
     return spec

@@ -107,6 +107,8 @@ def _needs_edition_2(spec: ClusterSpec) -> bool:
     """True if the configuration uses a setting that hamail 0.2.0 would ignore, or an agent that it lacks."""
     if spec.objectives.backup_age_ms or spec.objectives.restore_time_ms:
         return True
+    if any(node.site or node.public_address for node in spec.nodes.values()):
+        return True
     if any(g.requires is RequiredProof.COPIES or any(r.stateless for r in g.resources) for g in spec.groups.values()):
         return True
     if any(resource.agent in AUXILIARY_AGENTS for group in spec.groups.values() for resource in group.resources):

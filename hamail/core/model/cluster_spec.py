@@ -220,6 +220,13 @@ class NodeSpec(Struct, frozen=True, kw_only=True):
     # The node's address in an optional second network. An UNSET value is left out of messages, because hamail 0.1.0
     # refuses this field.
     second_address: str | UnsetType = UNSET
+    site: str | UnsetType = UNSET  # The name of its data centre. It is only a label, which placement does not read.
+    # The addresses at which the Internet reaches the node, separated by spaces: at most one for each IP version.
+    public_address: str | UnsetType = UNSET
+
+    @property
+    def public_addresses(self) -> tuple[str, ...]:
+        return tuple((self.public_address or "").split())
 
     @property
     def optional_second_address(self) -> str | None:
