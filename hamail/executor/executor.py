@@ -261,6 +261,9 @@ class Executor:
                 return ""
             case a.CheckSpare():
                 return self._spare.begin(request, self._core.held.values())
+            case a.HoldSenders():
+                self._tasks.report_on_failure("holding senders", self._spare.hold_senders(request))
+                return ""
             case a.GatherFacts():
                 return self._gatherer.begin(self._core.configured.values())
             case a.Hello():

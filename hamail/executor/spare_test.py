@@ -40,6 +40,7 @@ from hamail.executor.runner.agents import (
 )
 from hamail.executor.runner.job_runner import SERVER_UNRESPONSIVE, Job, JobResult, list_pids
 from hamail.ocf.disk_space import DISK_BYTES_MIN, DISK_FILES_MIN, DISKS
+from hamail.registry import DRAIN_AGENT
 from hamail.system.tasks import Supervisor
 
 PREEMPTING_REQUESTS = (a.StartGroup, a.PrepareStart, a.StopGroup, a.RestartResource, a.ChangeGroup, a.CleanUp)
@@ -75,6 +76,7 @@ class SpareChecks:
         self._stuck: asyncio.subprocess.Process | None = None
         # The faults of earlier tests whose processes are still stuck in the kernel, keyed by their process set's name.
         self._hung: dict[str, SpareFault] = {}
+        self._holding = asyncio.Lock()  # A release must not overtake its hold.
         tools.processes.watch.on_change = self._agent_server_changed
 
     def begin(self, request: a.CheckSpare, held: Iterable[RunningGroup]) -> str:
@@ -98,6 +100,14 @@ class SpareChecks:
             self._task = self._tasks.report_on_failure("spare check", self._check(request, frozenset(groups)))
             self._task.add_done_callback(self._on_task_done)
         return ""
+
+    async def hold_senders(self, request: a.HoldSenders) -> None:
+        """Run the drain's action for a group that is expected here. The move goes on whatever the result is."""
+        async with self._holding:
+            for spec in request.group.resources:
+                if spec.agent == DRAIN_AGENT and NAME.fullmatch(request.group.name):
+                    with contextlib.suppress(AgentError):
+                        await self._run_agent(request.group, spec, "hold" if request.on else "release", niceness=0)
 
     def cancel_if_preempted(self, request: a.AnyRequest) -> None:
         """Cancel a running test if the request starts or stops resources, because the test may hold files open."""
@@ -203,7 +213,7 @@ class SpareChecks:
         lasting = severity(ended.exit_code) in (Severity.HARD, Severity.FATAL)
         return SpareFault(resource=spec.name, detail=detail, late=ended.exit_code in (None, UNKNOWN), lasting=lasting)
 
-    async def _run_agent(self, group: GroupSpec, spec: ResourceSpec, action: str) -> JobResult:
+    async def _run_agent(self, group: GroupSpec, spec: ResourceSpec, action: str, niceness: int = NICENESS) -> JobResult:
         """Run one action of the resource's agent. Raises AgentError if the agent or its parameters are refused."""
         agents = self._tools.agents
         await agents.check(spec)
@@ -220,7 +230,7 @@ class SpareChecks:
             processes=processes,
             timeout_ms=ACTION_TIMEOUT_MS,
             grace_ms=GRACE_MS,
-            niceness=NICENESS,
+            niceness=niceness,
         )
         try:
             return await self._tools.processes.run(job)

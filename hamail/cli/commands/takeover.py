@@ -35,6 +35,7 @@ from hamail.system import mounts
 
 POLL_S = 0.2
 WAIT_S = 120.0
+ELECTION_S = 15.0  # A node that has just been started needs some seconds to form a majority with this one.
 
 
 class TakeoverDocument(Struct, frozen=True, kw_only=True):
@@ -174,10 +175,12 @@ def _hand_groups_back_to_cluster(app: App, off: tuple[str, ...], yes: bool) -> N
     names = sorted({*progress.groups, *progress.running, *groups_in_takeover()})
     if not names:
         app.abort(ExitCode.REFUSED, f"{progress.node} has taken nothing over", hint="See: hamailctl status")
-    if not client.status().quorum:
-        app.abort(
-            ExitCode.REFUSED, "there is no majority to hand back to", hint="First start the witness or another server"
-        )
+    end_s = time.monotonic() + ELECTION_S
+    while not client.status().quorum:
+        if time.monotonic() > end_s:
+            hint = "First start the witness or another server"
+            app.abort(ExitCode.REFUSED, "there is no majority to hand back to", hint=hint)
+        time.sleep(POLL_S)
     served = [name for name, taken in progress.groups.items() if not taken.overruled]
     if served and (obstacles := _restart_obstacles(app, progress.node, served)):
         app.abort(ExitCode.REFUSED, f"{', '.join(served)} could not be restarted on {progress.node}", obstacles)

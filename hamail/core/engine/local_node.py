@@ -17,6 +17,7 @@ from hamail.core.node.boot_cleanup import BootCleanup
 from hamail.core.node.client_service import ClientService
 from hamail.core.node.drills import DrillRunner
 from hamail.core.node.engine_interfaces import AskExecutor, EngineContext
+from hamail.core.node.expected_groups import ExpectedGroups
 from hamail.core.node.fencing import FenceRunner
 from hamail.core.node.gateway_reachability import GatewayMonitor
 from hamail.core.node.group_runner import GroupRunner
@@ -66,6 +67,7 @@ class LocalNode:
         self.disks = SharedDiskMonitor(ctx, self)
         self.reports = PendingReports(ctx, self, self.cleaning, self.disks)
         self.groups = GroupRunner(ctx, self, self.cleaning, self.reports, self.served, clocks)
+        self.expected = ExpectedGroups(ctx, self)
         self.copies = CopyManager(ctx, self, self.cleaning)
         self.troubles = ResourceProblems(ctx, self)
         self.repairs = RepairManager(ctx, self, self.reports, self.troubles, self.served)
@@ -254,6 +256,7 @@ class LocalNode:
         self._join()
         if self.macs and self.macs != ctx.state.node(ctx.me).macs:
             ctx.propose("macs", c.ReportMacs(at_ms=ctx.at_ms, node=ctx.me, macs=self.macs))
+        self.expected.step()
         self.disks.step()
         self.groups.retry_stops_after_disk_outage(self.disks)
         self.repairs.step()
@@ -294,7 +297,7 @@ class LocalNode:
     def _on_welcome(self, n: a.Welcome) -> None:
         self.connected = True
         self.knows_outlets, self.knows_copies = n.outlets, n.copies
-        self.knows_fence_kinds = n.fence_kinds
+        self.knows_fence_kinds, self.expected.supported = n.fence_kinds, n.holds_senders
         self.changes.supported = self.cleaning.selective = n.changes
         self.copies.on_reconnected()
         self.restarts.on_disconnected()

@@ -133,6 +133,7 @@ class ExecutorStateMachine:
             maintenance=self.memory.maintenance,
             outlets=True,
             fence_kinds=True,
+            holds_senders=True,
             copies=True,
             changes=True,
             copies_suffice=True,

@@ -75,6 +75,7 @@ class Welcome(Notice, frozen=True, kw_only=True, tag="welcome"):
     copies: bool = False  # True if the executor supports replicated resources.
     changes: bool = False  # True if the executor supports `ChangeGroup` and `CleanUp.only`.
     copies_suffice: bool = False  # True if the executor can read a group with `requires = "copies"`.
+    holds_senders: bool = False  # True if the executor supports `HoldSenders`.
 
 
 class WatchdogChanged(Notice, frozen=True, kw_only=True, tag="watchdog_changed"):
@@ -476,6 +477,13 @@ class CheckSpare(Request, frozen=True, kw_only=True, tag="check_spare"):
     monitor_now: bool = False
 
 
+class HoldSenders(Request, frozen=True, kw_only=True, tag="hold_senders"):
+    """Let the group's drain hold new SMTP connections while the group is on its way here, or release them again."""
+
+    group: GroupSpec
+    on: bool
+
+
 class SpareChecked(Notice, frozen=True, kw_only=True, tag="spare_checked"):
     """The result of `CheckSpare`.
 
@@ -553,6 +561,7 @@ AnyRequest: TypeAlias = (
     | CleanUp
     | PrepareStart
     | CheckSpare
+    | HoldSenders
     | StartGroup
     | ExtendDeadlines
     | StopGroup

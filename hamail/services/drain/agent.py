@@ -2,6 +2,7 @@
 
 A new connection is held by dropping its SYN. The sender's kernel repeats the SYN, and reaches the next active node.
 The rules stay after the stop, because the address is still here then. A second, plain stop removes them.
+Without a floating address, senders choose between two MX hosts. The next active node then holds them too.
 """
 
 import time
@@ -23,8 +24,13 @@ from hamail.system.processes import Process, boottime_s
 QUIET_MS = 2000  # A connection is idle after this much silence, unless Postfix owes an answer or has a mail open.
 HANDSHAKE_S = 1.0  # A handshake that takes longer is not waited for, because port scanners never finish theirs.
 LINGER_S = 10  # The rules outlast the wait by this long, which is ample for the address to go.
+# Without a floating address, this node accepts senders for this long after the next node has been told to hold them.
+# A sender whom that node has just refused would otherwise find both MX hosts closed.
+HEAD_START_S = 1.0
+EXPECT_S = 30  # Postfix gives up a connection after this long, so a longer hold would help no sender.
 PROGRAM_S = 2.0
 POLL_S = 0.02
+SMTP_PORT = 25
 
 
 def _name(call: Call) -> str:
@@ -100,13 +106,16 @@ def _destination(address: str) -> str:
 
 
 def _hold(call: Call, listeners: Sequence[TcpSocket], addresses: Sequence[str], seconds: int) -> None:
-    """Hold new connections to these listeners, and to all ports of these addresses, in place of those held so far.
+    """Hold new connections to these listeners, and to all ports of these addresses."""
+    ports = (f"{_destination(str(s.address))} tcp dport {s.port}" for s in listeners)
+    _drop_syns(call, [*ports, *map(_destination, addresses)], seconds)
+
+
+def _drop_syns(call: Call, matches: Sequence[str], seconds: int) -> None:
+    """Hold the new connections that match, in place of those held so far.
 
     The rules apply only while the set `held` has its element, which the kernel removes after `seconds`.
     """
-    matches = [f"{_destination(str(s.address))} tcp dport {s.port}" for s in listeners] + [
-        *map(_destination, addresses)
-    ]
     rules = "".join(f"meta l4proto @held {match} tcp flags & (syn | ack) == syn drop\n" for match in matches)
     table = f"""table inet {_name(call)} {{
         set held {{ type inet_proto; flags timeout; elements = {{ tcp timeout {seconds}s }}; }}
@@ -132,6 +141,9 @@ def _release(call: Call) -> None:
 def _drain(call: Call, wait_s: float) -> None:
     began_s, instances, floating = boottime_s(), _instances(call), call.meta("hamail_addresses").split()
     listeners = _listeners(instances)
+    if wait_s and listeners and not floating:
+        time.sleep(min(HEAD_START_S, call.remaining_s(reserve_s=3)))
+        began_s = boottime_s()
     wait_s = wait_s and min(wait_s + _greeting_delay_s(instances), call.remaining_s(reserve_s=3))
 
     def must_wait() -> bool:
@@ -152,6 +164,18 @@ def _drain(call: Call, wait_s: float) -> None:
     for one in sockets.find(sockets.ESTABLISHED):
         if str(one.address) in floating:
             sockets.reset(one)
+
+
+def hold(call: Call) -> None:
+    """Hold senders until the group has started here, except those of a server that already listens on this node."""
+    served = [s.address for s in sockets.find(sockets.LISTENING) if s.port == SMTP_PORT and not s.address.is_loopback]
+    if not any(address.is_unspecified for address in served):
+        matches = []
+        for version, family in ((4, "ip"), (6, "ip6")):
+            others = "".join(f"{family} daddr != {address} " for address in served if address.version == version)
+            # Connections from this node pass, because the start of Postfix is verified with one.
+            matches.append(f"iif != lo meta nfproto ipv{version} {others}tcp dport {SMTP_PORT}")
+        _drop_syns(call, matches, call.number("wait_s") + EXPECT_S)
 
 
 def start(call: Call) -> None:
@@ -183,7 +207,8 @@ AGENT = Agent(
     short="Lets mail under way finish before a planned move",
     long="Before a planned move, it holds new SMTP connections and waits for mail under way. It then disconnects all "
     "clients of the floating addresses, so that they reconnect at once. After every move, it flushes Postfix's queue. "
-    "It never moves its group. It needs nftables, and works only under hamail.",
+    "Without a floating address, the next node holds senders too. It never moves its group. It needs nftables, "
+    "and works only under hamail.",
     parameters=(
         Parameter(
             name="wait_s",
@@ -199,4 +224,5 @@ AGENT = Agent(
     stop=Action(run=stop, timeout_s=30),
     monitor=Action(run=monitor, timeout_s=10, interval_s=10, depth=0),
     validate=Action(run=lambda _: None, timeout_s=10),
+    more={"hold": Action(run=hold, timeout_s=10), "release": Action(run=_release, timeout_s=10)},
 )
