@@ -45,24 +45,28 @@ class Unfenced(World):
     def __init__(self, lab: Lab, database: Database | None) -> None:
         super().__init__(lab)
         self.database = database
+        self.packages = database.packages if database else ()
         self.writes: list[Write] = []
         self.numbers = itertools.count(1)
 
     def start(self) -> None:
-        lab, database = self.lab, self.database
-        packages = database.packages if database else ()
-        options = {"storage": "drbd", "watchdog_resets": True, "volatile": True, "furnish": self._furnish}
-        lab.up(f"{DETECTION_S}s", hamail=not database, packages=packages, **options)
-        self.nodes, self.began_at = lab.nodes, time.time()
-        if database:
-            self._start_with(database)
-        self.until_whole()
+        self.boot()
         self.patiently(
             lambda: all(self.client(WITNESS).situation().state.node(name).macs for name in MAIL_NODES),
             "the log has the nodes' MAC addresses",
         )
-        folder = BUILD / lab.name
-        self.recorder = instruments.recorder(lab, folder / "cluster-evidence.jsonl").start()
+        self.record()
+
+    def boot(self) -> None:
+        options = {"storage": "drbd", "watchdog_resets": True, "volatile": True, "furnish": self._furnish}
+        self.lab.up(f"{DETECTION_S}s", hamail=not self.database, packages=self.packages, **options)
+        self.nodes, self.began_at = self.lab.nodes, time.time()
+        if self.database:
+            self._start_with(self.database)
+        self.until_whole()
+
+    def record(self) -> None:
+        self.recorder = instruments.recorder(self.lab, BUILD / self.lab.name / "cluster-evidence.jsonl").start()
 
     def _start_with(self, database: Database) -> None:
         self.lab.run("n1", database.schema)
@@ -145,6 +149,7 @@ class Clients:
         self.pair, self.mailbox = pair, mailbox
         self.vip, self.own = pair.lab.addresses.vip, pair.lab.addresses.v4(node)
         self.interval_s = PAUSE_S  # The time between two mails to the floating address.
+        self.place = "client"  # The host in whose network the clients run.
         self._ended = threading.Event()
 
     def served(self, host: str, since_ns: int) -> bool:
@@ -163,7 +168,7 @@ class Clients:
             thread.join()
 
     def _run(self) -> None:
-        with kernel.in_netns(instruments.netns(self.pair.lab, "client")):
+        with kernel.in_netns(instruments.netns(self.pair.lab, self.place)):
             asyncio.run(self._send_all())
 
     async def _send_all(self) -> None:
