@@ -8,6 +8,7 @@ from msgspec import UNSET
 from hamail import registry
 from hamail.config import group_settings, monitoring_settings, rules
 from hamail.config.problem import ConfigError, KeyLineIndex, Problem, ProblemCollector
+from hamail.config.rules.addresses import standard_addresses
 from hamail.config.toml_reader import FILE_BYTES_MAX, TomlSection, parse_with_reader, read_file, read_watchdog_timeout_s
 from hamail.core.model.base import DeviceName, GroupName, NodeName, ResourceName
 from hamail.core.model.cluster_spec import (
@@ -104,7 +105,7 @@ def _read_node(name: NodeName, section: TomlSection) -> NodeSpec:
         watchdog_device=section.optional_path("watchdog_device"),
         second_address=section.optional_text("second_address") or UNSET,
         site=section.optional_name("site") or UNSET,
-        public_address=" ".join((section.optional_text("public_address", free=True) or "").split()) or UNSET,
+        public_address=standard_addresses(section.optional_text("public_address", free=True) or "") or UNSET,
     )
     section.report_unknown_keys()
     return spec

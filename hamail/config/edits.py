@@ -49,6 +49,8 @@ def _set_node_keys(editor: TomlEditor, current: Mapping[str, Any], spec: Cluster
         "address": order.address,
         "port": order.port,
         "second_address": order.second_address,
+        "site": order.site,
+        "public_address": order.public_address,
         "witness": order.witness or None,
         "virtual": order.virtual,
         "watchdog_device": order.watchdog_device,

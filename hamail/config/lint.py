@@ -207,6 +207,7 @@ def _channel_warnings(spec: ClusterSpec) -> list[str]:
     if not spec.notify or not spec.notify.channels:
         return [f"{NO_CHANNEL_WARNING}; {ADD_CHANNEL_HINT}"]
     own = {"localhost", "127.0.0.1", "::1", *(node.address for node in spec.nodes.values() if not node.witness)}
+    own |= {address for node in spec.nodes.values() if not node.witness for address in node.public_addresses}
     for _, resource, _ in vip_resources(spec):
         own |= {word.partition("/")[0] for word in resource.parameters.get("address", "").split()}
     found = []

@@ -331,7 +331,7 @@ class ConfigChecks:
         must already have run `local_problems`. So unless the list of nodes changes, this node only does a dry run.
         """
         spec, new = self._engine.spec, await asyncio.to_thread(parse_in_child, source, GIVEN_CONFIG_LABEL)
-        everybody = new.nodes != spec.nodes
+        everybody = new.nodes_without_location() != spec.nodes_without_location()
         peers = (n for n in self._engine.members.peers if n in spec.nodes)
         asked = sorted(n for n in peers if everybody or not spec.nodes[n].witness)
         own = self._check_locally(source) if everybody else self._dry_run(source)

@@ -22,7 +22,11 @@ class ConfigurationChecker:
             self._findings.found("S13", "", "a configuration is in force in part")
         elif after.config.revision != before.config.revision + 1:
             self._findings.found("S13", "", f"revision {after.config.revision} follows {before.config.revision}")
-        elif isinstance(command, c.ApplyConfig) and before.config.revision and after.spec.nodes != before.spec.nodes:
+        elif (
+            isinstance(command, c.ApplyConfig)
+            and before.config.revision
+            and after.spec.nodes_without_location() != before.spec.nodes_without_location()
+        ):
             self._findings.found("S13", "", "the nodes have changed under a running cluster")
 
     def check_converged(self) -> None:

@@ -30,12 +30,13 @@ from hamail.core.wording import render_reason
 
 NEW_CONFIG_LABEL = "the configuration afterwards"
 NOT_PROVEN_OFF = "nodes.not_proven_off"
-SETTINGS = ("address", "port", "second_address", "witness", "virtual", "watchdog_device", "plugs", "groups")
+PLACE = ("address", "port", "second_address", "site", "public_address")
+SETTINGS = (*PLACE, "witness", "virtual", "watchdog_device", "plugs", "groups")
 SETTINGS_BY_ACTION = {
     "add": SETTINGS,
     "remove": (),
-    "replace": ("address", "port", "second_address", "virtual", "watchdog_device", "plugs"),
-    "renumber": ("address", "port", "second_address"),
+    "replace": (*PLACE, "virtual", "watchdog_device", "plugs"),
+    "renumber": PLACE,
 }
 
 

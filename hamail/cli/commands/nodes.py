@@ -91,6 +91,8 @@ address_options = stack_decorators(
     click.option("--address", metavar="IP", help="The address at which the other nodes reach it."),
     click.option("--port", type=click.IntRange(1, 65_535), help="The port of its hamaild."),
     click.option("--second-address", metavar="IP", help='Its address in a second network; "" for none.'),
+    click.option("--site", metavar="NAME", help='The name of its data centre; "" for none.'),
+    click.option("--public-address", metavar="IP", help='Where the Internet reaches it, or "IPV4 IPV6"; "" for none.'),
 )
 hardware_options = stack_decorators(
     click.option(
@@ -187,9 +189,9 @@ def replace(app: App, options: OrderOptions, **given: Any) -> None:
 @address_options
 @node_change_options
 def renumber(app: App, options: OrderOptions, **given: Any) -> None:
-    """Give NAME another address, port or second address. Add the address to the machine first, next to the old one."""
-    if all(given[key] is None for key in ("address", "port", "second_address", "file")):
-        raise click.UsageError("give --address, --port or --second-address")
+    """Give NAME other addresses, port or site. Add an address to the machine first, next to the old one."""
+    if all(given[key] is None for key in ("address", "port", "second_address", "site", "public_address", "file")):
+        raise click.UsageError("give --address, --port, --second-address, --site or --public-address")
     _change_node(app, options, "renumber", **given)
 
 

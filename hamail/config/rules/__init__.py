@@ -27,6 +27,7 @@ RULES = (
     fencing.check_shared_storage,
     fencing.check_required_protection,
     addresses.check_addresses,
+    addresses.check_public_addresses,
     check_gateway_is_external,
 )
 

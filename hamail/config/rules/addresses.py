@@ -1,4 +1,4 @@
-"""Rules for floating addresses: each has a prefix length, is used only once, and is in a network of the nodes."""
+"""Rules for the addresses that clients use: the floating addresses, and the public address of each node."""
 
 import ipaddress
 from collections.abc import Iterator
@@ -9,6 +9,7 @@ from hamail.config.rules.fencing import eligible_nodes
 from hamail.config.toml_reader import IPAddress, parse_ip
 from hamail.core.model import hosting_provider
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec, ResourceSpec
+from hamail.core.model.node_report import floating_addresses
 
 VIP = "hamail:vip"
 Interface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
@@ -59,6 +60,40 @@ def check_addresses(spec: ClusterSpec, problems: ProblemCollector) -> None:
             elif must_be_in_node_network(resource) and (why := _network_mismatch(spec, group, interface)):
                 problems.add(here, why)
             seen.setdefault(interface.ip, dotted(path[:-1]))
+
+
+def standard_addresses(text: str) -> str:
+    """Return a list of addresses in one spelling, separated by spaces. Invalid words stay, for the rules to report."""
+    return " ".join(str(parse_ip(word) or word) for word in text.replace(",", " ").split())
+
+
+def public_address_problem(text: str) -> str:
+    """Return why this cannot be a node's `public_address`, or "". Behind NAT, no interface of the node has it."""
+    versions = set()
+    for word in text.split():
+        if (ip := parse_ip(word)) is None or "%" in word:
+            return f"{word!r} is not a numeric IP address; write it without a prefix or a port, as in 192.0.2.10"
+        if ip.is_unspecified or ip.is_multicast or ip.is_loopback or ip.is_link_local or ip.is_reserved:
+            return f"clients cannot reach a machine at {ip}"
+        if ip.version in versions:
+            return f"{ip} is a second IPv{ip.version} address; give at most one for each IP version"
+        versions.add(ip.version)
+    return ""
+
+
+def check_public_addresses(spec: ClusterSpec, problems: ProblemCollector) -> None:
+    floating = {parse_ip(text) for group in spec.groups.values() for text in floating_addresses(group)}
+    owners = nodes_by_address(spec)
+    for name, node in sorted(spec.nodes.items()):
+        path = ("nodes", name, "public_address")
+        if why := public_address_problem(node.public_address or ""):
+            problems.add(path, why)
+            continue
+        for ip in map(ipaddress.ip_address, node.public_addresses):
+            if ip in floating:
+                problems.add(path, f"{ip} is a floating address, and a public address stays with its node")
+            elif owners.setdefault(ip, name) != name:
+                problems.add(path, f"{ip} is also an address of {owners[ip]}")
 
 
 def check_provider_blocks(spec: ClusterSpec, problems: ProblemCollector) -> None:

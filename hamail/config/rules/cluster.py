@@ -80,6 +80,7 @@ def check_gateway_is_external(spec: ClusterSpec, problems: ProblemCollector) -> 
         return
     servers = [node for node in spec.nodes.values() if not node.witness]
     own = [text for node in servers for text in (node.address, node.optional_second_address or "")]
+    own += [text for node in servers for text in node.public_addresses]
     own += [text for group in spec.groups.values() for text in floating_addresses(group)]
     for text in spec.gateway.addresses:
         if parse_ip(text) is not None and parse_ip(text) in map(parse_ip, own):

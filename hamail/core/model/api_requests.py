@@ -177,6 +177,8 @@ class NodeRequest(Request, frozen=True, kw_only=True):
     address: str | None = None
     port: int | None = None
     second_address: str | None = None
+    site: str | None = None
+    public_address: str | None = None
     witness: bool = False
     virtual: bool | None = None
     watchdog_device: str | None = None

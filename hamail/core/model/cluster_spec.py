@@ -228,6 +228,10 @@ class NodeSpec(Struct, frozen=True, kw_only=True):
     def public_addresses(self) -> tuple[str, ...]:
         return tuple((self.public_address or "").split())
 
+    def without_location(self) -> "NodeSpec":
+        """Return the node without its site and public address, which `config apply` may change at any time."""
+        return replace(self, site=UNSET, public_address=UNSET)
+
     @property
     def optional_second_address(self) -> str | None:
         """Return the node's address in the second network, or None if it has none."""
@@ -377,6 +381,14 @@ class ClusterSpec(Struct, frozen=True, kw_only=True):
 
     def majority(self) -> int:
         return len(self.voters()) // 2 + 1
+
+    def nodes_without_location(self) -> dict[NodeName, NodeSpec]:
+        return {name: node.without_location() for name, node in self.nodes.items()}
+
+    def sites(self) -> dict[str, tuple[NodeName, ...]]:
+        """Return the nodes in each site. A node without `site` is in none of them."""
+        names = sorted({node.site for node in self.nodes.values() if node.site})
+        return {site: tuple(name for name in sorted(self.nodes) if self.nodes[name].site == site) for site in names}
 
     def fence_devices_for(self, target: NodeName) -> tuple[FenceDeviceSpec, ...]:
         """Return the fence devices for `target`, sorted by level and then by name.

@@ -206,8 +206,9 @@ def _group_effects(state: ClusterState, name: GroupName, old: GroupSpec | None, 
 def node_change_hints(old: ClusterSpec, new: ClusterSpec) -> tuple[Reason, ...]:
     """Return hints on the commands to use instead, if the configuration `new` changes the cluster's name or nodes."""
     found = [reason("nodes.other_name", name=old.name)] if new.name != old.name else []
-    for name in sorted({*old.nodes, *new.nodes}):
-        before, after = old.nodes.get(name), new.nodes.get(name)
+    old_nodes, new_nodes = old.nodes_without_location(), new.nodes_without_location()
+    for name in sorted({*old_nodes, *new_nodes}):
+        before, after = old_nodes.get(name), new_nodes.get(name)
         if after is None:
             found.append(reason("nodes.use_remove", node=name))
         elif before is None:
@@ -215,4 +216,4 @@ def node_change_hints(old: ClusterSpec, new: ClusterSpec) -> tuple[Reason, ...]:
         elif after != before:
             moved = replace(before, address=after.address, port=after.port, second_address=after.second_address)
             found.append(reason("nodes.use_renumber" if after == moved else "nodes.use_replace", node=name))
-    return (*found, reason("nodes.keep_them")) if new.nodes != old.nodes else tuple(found)
+    return (*found, reason("nodes.keep_them")) if new_nodes != old_nodes else tuple(found)

@@ -271,7 +271,8 @@ def _replicated_identities(group: GroupSpec) -> set[tuple[str, str, bool]]:
 
 def _check_config_change(tx: Transaction, spec: ClusterSpec) -> None:
     """Raise Rejected if `spec` changes something that may not change in the cluster's present state."""
-    if spec.nodes != tx.spec.nodes or spec.name != tx.spec.name:
+    # No entry has a site or a public address before edition 2, so the older editions need no rule of their own.
+    if spec.nodes_without_location() != tx.spec.nodes_without_location() or spec.name != tx.spec.name:
         raise Rejected(NODES_ARE_FIXED)
     for name, g in tx.groups():
         changed = spec.groups.get(name)

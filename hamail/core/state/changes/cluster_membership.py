@@ -117,7 +117,8 @@ def _check_node_change(tx: Transaction, command: c.ChangeNodes) -> None:
     if what == "renumber":
         assert old is not None
         assert new is not None
-        if replace(new, address=old.address, port=old.port, second_address=old.second_address) != old:
+        rest = replace(new, address=old.address, port=old.port, second_address=old.second_address)
+        if rest.without_location() != old.without_location():
             raise Rejected(reason("refused.more_than_addresses", node=name))
         return
     if tx.maintenance.on:

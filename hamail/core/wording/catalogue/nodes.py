@@ -22,7 +22,7 @@ WORDING = {
         "a cluster needs three nodes; run hamailctl node add first, or use hamailctl node replace {node}"
     ),
     "refused.role_changes": "a witness cannot become a mail server or the reverse; remove {node} and add it again",
-    "refused.more_than_addresses": "renumbering changes only the addresses and the port of {node}",
+    "refused.more_than_addresses": "renumbering changes only the addresses, the port and the site of {node}",
     "refused.nodes_in_maintenance": "the cluster is in maintenance; end that first: hamailctl maintenance off",
     "refused.one_change_at_a_time": (
         "{node} has not finished joining, and nodes change one at a time; wait for it, or cancel that with "
