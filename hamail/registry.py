@@ -48,6 +48,7 @@ SERVICES = (
     Service("vip", "Floating address", Role.OTHER, 20, 20),
     Service("systemd", "systemd unit", Role.OTHER, 100, 100),
     Service("drain", "Drain", Role.OTHER, 10, 30),
+    Service("dns", "Name in the DNS", Role.OTHER, 5, 5),
     Service("job", "Job", Role.JOB, 5, 5),
     Service("backup", "Backup", Role.JOB, 5, 5),
 )
@@ -60,6 +61,7 @@ DATABASES = {service.name: service for service in SERVICES if service.role is Ro
 REPLICATED_AGENTS = tuple(service.agent for service in SERVICES if service.role in (Role.DATABASE, Role.MIRROR))
 JOB_AGENTS = tuple(service.agent for service in SERVICES if service.role is Role.JOB)
 DRAIN_AGENT = BY_NAME["drain"].agent
+DNS_AGENT = BY_NAME["dns"].agent
 # These serve no client, and never move their group or keep it from starting.
-AUXILIARY_AGENTS = (*JOB_AGENTS, DRAIN_AGENT)
+AUXILIARY_AGENTS = (*JOB_AGENTS, DRAIN_AGENT, DNS_AGENT)
 ACCOUNTS = tuple(account for service in SERVICES for account in service.accounts)

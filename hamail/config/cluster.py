@@ -10,6 +10,7 @@ from hamail.config import group_settings, monitoring_settings, rules
 from hamail.config.problem import ConfigError, KeyLineIndex, Problem, ProblemCollector
 from hamail.config.rules.addresses import standard_addresses
 from hamail.config.toml_reader import FILE_BYTES_MAX, TomlSection, parse_with_reader, read_file, read_watchdog_timeout_s
+from hamail.core.model import dns_names
 from hamail.core.model.base import DeviceName, GroupName, NodeName, ResourceName
 from hamail.core.model.cluster_spec import (
     ClusterSpec,
@@ -80,12 +81,12 @@ def read_cluster(root: TomlSection) -> ClusterSpec:
         quarantine=group_settings.read_quarantine(cluster),
         quarantine_for_ms=cluster.duration_ms("quarantine_for", "1h", "1m", "30d"),
         power_on_after_fence=cluster.boolean("power_on_after_fence", True),
-        nodes={name: _read_node(name, section) for name, section in root.tables("nodes", required=True)},
+        nodes=(nodes := {name: _read_node(name, section) for name, section in root.tables("nodes", required=True)}),
         fencing={name: _read_fence_device(name, section) for name, section in root.tables("fencing")},
         thresholds=monitoring_settings.read_thresholds(root),
         gateway=monitoring_settings.read_gateway(root),
         placement=group_settings.read_placements(groups := list(root.tables("groups"))),
-        groups={name: _read_group(name, section) for name, section in groups},
+        groups={name: _read_group(name, section, nodes) for name, section in groups},
         objectives=monitoring_settings.read_objectives(root),
         contacts=monitoring_settings.read_contacts(root),
         notify=monitoring_settings.read_notify(root),
@@ -135,13 +136,15 @@ def _read_fence_device(name: DeviceName, section: TomlSection) -> FenceDeviceSpe
     return spec
 
 
-def _read_group(name: GroupName, section: TomlSection) -> GroupSpec:
+def _read_group(name: GroupName, section: TomlSection, nodes: dict[NodeName, NodeSpec]) -> GroupSpec:
     restarts, window_ms = _read_restarts(section)
     requires = RequiredProof(section.one_of("requires", tuple(RequiredProof), RequiredProof.FENCING))
+    members = section.name_list("nodes", required=True)
+    public = " ".join(f"{n}={address}" for n in sorted(nodes.keys() & members) for address in nodes[n].public_addresses)
     spec = GroupSpec(
         name=name,
-        nodes=section.name_list("nodes", required=True),
-        resources=tuple(_read_resource(r, s) for r, s in section.tables("resources", required=True)),
+        nodes=members,
+        resources=tuple(_read_resource(r, s, public) for r, s in section.tables("resources", required=True)),
         requires=requires,
         shared_storage=section.boolean("shared_storage", requires is not RequiredProof.COPIES),
         unsafe_reason=section.optional_text("unsafe_reason", free=True),
@@ -168,12 +171,16 @@ def _read_restarts(section: TomlSection) -> tuple[int, int]:
     return restarts, window_ms
 
 
-def _read_resource(name: ResourceName, section: TomlSection) -> ResourceSpec:
-    agent = section.text("agent")
+def _read_resource(name: ResourceName, section: TomlSection, public_addresses: str) -> ResourceSpec:
+    agent, parameters = section.text("agent"), section.parameters("parameters")
+    if agent == registry.DNS_AGENT:  # As a parameter, the addresses reach the agent through any executor.
+        if dns_names.ADDRESSES in parameters:
+            section.add_problem("parameters", f"remove `{dns_names.ADDRESSES}`: they are the nodes' public_address")
+        parameters[dns_names.ADDRESSES] = public_addresses
     spec = ResourceSpec(
         name=name,
         agent=agent,
-        parameters=section.parameters("parameters"),
+        parameters=parameters,
         after=section.name_list("after"),
         monitor_interval_ms=section.duration_ms("monitor_interval", "10s", "200ms", "1h"),
         monitor_timeout_ms=section.optional_duration_ms("monitor_timeout", "100ms", "1h"),

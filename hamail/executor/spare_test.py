@@ -40,7 +40,7 @@ from hamail.executor.runner.agents import (
 )
 from hamail.executor.runner.job_runner import SERVER_UNRESPONSIVE, Job, JobResult, list_pids
 from hamail.ocf.disk_space import DISK_BYTES_MIN, DISK_FILES_MIN, DISKS
-from hamail.registry import DRAIN_AGENT
+from hamail.registry import DNS_AGENT, DRAIN_AGENT
 from hamail.system.tasks import Supervisor
 
 PREEMPTING_REQUESTS = (a.StartGroup, a.PrepareStart, a.StopGroup, a.RestartResource, a.ChangeGroup, a.CleanUp)
@@ -163,12 +163,20 @@ class SpareChecks:
         lacking_storage = frozenset[ResourceName]() if here else dependent_on_storage(group.resources)
         found, proposed = [], self._request is not None and self._request.proposed
         for spec in group.resources:
-            if resource_kind(spec) is ResourceKind.JOB and not proposed:
+            if resource_kind(spec) is ResourceKind.JOB and not proposed and spec.agent != DNS_AGENT:
                 continue  # A fault would hold up a move, although the group can run without its jobs.
             blind = spec.name in lacking_storage and (
                 resource_kind(spec) is ResourceKind.STORAGE or not is_hamail_agent(spec.agent)
             )
             fault = await self._test_resource(group, spec, blind=blind)
+            if fault is not None and spec.agent == DNS_AGENT:
+                # A name that cannot be changed is a reason to refuse a new configuration, but never a failover.
+                text = fault.text if isinstance(fault, SpareFlaw) else fault.detail
+                fault = (
+                    SpareFault(resource=spec.name, detail=text)
+                    if proposed
+                    else SpareFlaw(resource=spec.name, text=text)
+                )
             if fault is not None:
                 found.append(fault)
         return tuple(sorted(found, key=lambda fault: fault.resource == MAIL_FOLDERS_LABEL))
@@ -213,7 +221,9 @@ class SpareChecks:
         lasting = severity(ended.exit_code) in (Severity.HARD, Severity.FATAL)
         return SpareFault(resource=spec.name, detail=detail, late=ended.exit_code in (None, UNKNOWN), lasting=lasting)
 
-    async def _run_agent(self, group: GroupSpec, spec: ResourceSpec, action: str, niceness: int = NICENESS) -> JobResult:
+    async def _run_agent(
+        self, group: GroupSpec, spec: ResourceSpec, action: str, niceness: int = NICENESS
+    ) -> JobResult:
         """Run one action of the resource's agent. Raises AgentError if the agent or its parameters are refused."""
         agents = self._tools.agents
         await agents.check(spec)

@@ -13,7 +13,7 @@ from hamail.core.model import manual_takeover
 from hamail.core.model.alerts import Alert
 from hamail.core.model.client_access import describe_outages
 from hamail.core.model.reason import Reason, reason, reason_code
-from hamail.core.model.resource_reports import CAUSE_MAIL_OUTSIDE
+from hamail.core.model.resource_reports import CAUSE_MAIL_OUTSIDE, CAUSE_NAME_ELSEWHERE, CAUSE_NAME_MOVING
 from hamail.core.model.state import Phase, Severity
 from hamail.core.model.status import FailureView, GroupView, Status
 from hamail.core.model.thresholds import LOSSY, LOST, MEASURES, REACHED, Reading, Unit
@@ -166,9 +166,12 @@ def _service_state(group: GroupView, status: Status) -> tuple[Level, str]:
     if failed:
         level = Level.WARNING if set(failed) <= set(group.optional) else Level.CRITICAL
         return level, f"{name} is on {owner}, but {' and '.join(failed)} FAILED there"
+    causes = {trouble.cause for trouble in group.troubles.values()}
     own = (a for a in status.alerts if a.subject.partition("/")[0] == name)
     if critical := {a.name for a in own if a.severity is Severity.CRITICAL}:
         what = next((text for alert, text in SHORT_ALERT_TEXTS.items() if alert in critical), "has a critical alert")
+        if critical == {groups.ADDRESS_ELSEWHERE} and CAUSE_NAME_ELSEWHERE in causes:
+            what = "its name may send clients elsewhere"
         if clients.NOT_SERVED in critical and group.clients is not None:
             what = describe_outages(group.clients.outages)
         return Level.CRITICAL, f"{name} is active on {owner}, but {what}"
@@ -178,6 +181,8 @@ def _service_state(group: GroupView, status: Status) -> tuple[Level, str]:
         return Level.WARNING, f"{name} is active on {owner}, but its writes wait for a copy"
     if any(trouble.outage for resource, trouble in group.troubles.items() if resource not in group.optional):
         return Level.WARNING, f"{name} is active on {owner}, but has just failed a check, which is being repeated"
+    if CAUSE_NAME_MOVING in causes:
+        return Level.WARNING, f"{name} is active on {owner}, but its name is still moving there"
     return Level.GOOD, f"{name} is active on {owner}"
 
 

@@ -49,7 +49,7 @@ BUILD_TIMEOUT_S = 900
 MAIL_PACKAGES = ("postfix", "dovecot-core", "dovecot-imapd", "dovecot-lmtpd")
 ARCHIVES = "/var/cache/mail-packages"  # on the nodes of a profile: the packages of Postfix and Dovecot
 KEPT = {"base": 2, "package": 8, "hamail": 8, "lists": 2, "software": 14, "server": 14, "installed": 14}
-KEPT |= {"kernel": 2, "machine": 4}
+KEPT |= {"kernel": 2, "machine": 4, "names": 2}
 RECENT_S = 1800  # another work tree may be about to mount a layer that it has just built or looked up
 
 SOFTWARE = f"""
@@ -60,6 +60,12 @@ chmod +x /usr/sbin/policy-rc.d
 DEBIAN_FRONTEND=noninteractive apt-get -qy -o Dpkg::Options::=--force-unsafe-io install /tmp/package/*.deb
 rm /usr/sbin/policy-rc.d
 install -D -m 0644 -t {ARCHIVES} /tmp/package/postfix*.deb /tmp/package/dovecot*.deb
+"""
+
+NAME_SERVERS = ("bind9", "knot", "pdns-server", "pdns-backend-sqlite3", "unbound")
+UNPACK = """
+for file in /tmp/package/*.deb; do dpkg-deb --fsys-tarfile "$file" | tar -x -C / --keep-directory-symlink; done
+ldconfig
 """
 
 # In a mount and process namespace of its own, so that a builder that dies leaves nothing mounted.
@@ -137,6 +143,19 @@ class Images:
         key = [packages.name, *(file.read_text() for file in storage_image.SOURCES)]
         key += [hashlib.sha256(file.read_bytes()).hexdigest() for file in storage_image.own_modules()]
         return self._cached("machine", key, lambda to: storage_image.build(to, packages, base))
+
+    def name_servers(self) -> list[Path]:
+        """The layers of a root with Debian's name servers, which are only unpacked; built where they are not cached."""
+        self.folder.mkdir(parents=True, exist_ok=True)
+        base = self._cached("base", self._base_key(), self._build_base)
+
+        def build(target: Path) -> None:
+            self.say("unpacking the name servers into a layer")
+            with tempfile.TemporaryDirectory() as archives:
+                apt.download(self._lists(), base, NAME_SERVERS, Path(archives))
+                self._run_in_layer(target, [base], Path(archives), UNPACK)
+
+        return [self._cached("names", [base.name, UNPACK, *NAME_SERVERS], build), base]
 
     def package(self) -> Path:
         """The folder with hamail's package, as `make deb` builds it; built where it is not cached."""

@@ -14,7 +14,7 @@ from tests.lab.delay import tap_of
 
 COMMAND_TIMEOUT_S = 20
 TABLE = "lab"
-HOSTS = {"n1": 11, "n2": 12, "n3": 13, "n4": 14, "client": 200, "pdu": 250}
+HOSTS = {"n1": 11, "n2": 12, "n3": 13, "n4": 14, "ns1": 53, "ns2": 54, "cache": 55, "client": 200, "pdu": 250}
 VIP = 100
 
 

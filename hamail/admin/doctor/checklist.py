@@ -14,6 +14,7 @@ from hamail.admin.doctor import (
 from hamail.admin.doctor.dns import host_records, mail_policies
 from hamail.services.backup import checks as backup_checks
 from hamail.services.base.checks import AREAS, CheckResults, DoctorCheck, Findings, Line, check
+from hamail.services.dns import checks as dns_checks
 from hamail.services.drain import checks as drain_checks
 from hamail.services.drbd import checks as drbd_checks
 from hamail.services.filesystem import checks as filesystem_checks
@@ -229,6 +230,7 @@ CHECKS: tuple[DoctorCheck, ...] = (
         "whether there is a channel for notifications, and its last result on each node, the witness included",
         "a failure goes unnoticed until the next one stops mail",
     ),
+    dns_checks.check_credentials,
     _define_check(
         "dns-resolver", host_records.check_resolver,
         "a name server answers, and the service's name and domains are known",

@@ -18,7 +18,7 @@ FILES_SHOWN_MAX = 6
 # System users whose ids may differ between nodes if hamail does not manage their service (such as PostgreSQL), because
 # the service's files then never move to another node.
 NODE_LOCAL_USERS = ("_rspamd", "postgres", "mysql")
-MAIL_AGENTS = tuple(f":{name}" for name in ("filesystem", "vip", "drain", *registry.MAIL_SERVERS))
+MAIL_AGENTS = tuple(f":{name}" for name in ("filesystem", "vip", "drain", "dns", *registry.MAIL_SERVERS))
 
 
 def check_users(f: Findings) -> CheckResults:

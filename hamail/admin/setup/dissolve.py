@@ -127,7 +127,7 @@ def plan_boot(groups: Iterable[GroupSpec], machine: Machine, copies: ReplicatedD
                 boot.disks.append(_fstab_entry(resource, after, machine, copies or ReplicatedData()))
             elif _agent_name(resource) in registry.JOB_AGENTS:
                 boot.jobs.append(resource.name)
-            elif _agent_name(resource) not in (*registry.REPLICATED_AGENTS, registry.DRAIN_AGENT):
+            elif _agent_name(resource) not in (*registry.REPLICATED_AGENTS, *registry.AUXILIARY_AGENTS):
                 boot.units.append(unit := units[resource.name])
                 boot.files[f"{UNITS}/{unit}.d/one-server.conf"] = _drop_in_text(unit, needs, after)
     if units_and_chroot.INSTANCE_UNIT in boot.units:

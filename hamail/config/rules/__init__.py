@@ -2,7 +2,7 @@
 
 from hamail.config import group_settings
 from hamail.config.problem import ProblemCollector
-from hamail.config.rules import addresses, cluster, copies, fencing, groups
+from hamail.config.rules import addresses, cluster, copies, fencing, groups, names
 from hamail.config.rules.cluster import check_gateway_is_external
 from hamail.core.model.cluster_spec import ClusterSpec
 
@@ -39,6 +39,7 @@ RULES_FOR_NEW = (
     groups.check_drbd_devices,
     groups.check_jobs,
     groups.check_drains,
+    names.check_names,
     cluster.check_size_limits,
     cluster.check_curly_quotes,
     group_settings.check_time_zones,

@@ -267,7 +267,7 @@ def describe_ongoing_repairs(state: ClusterState, facts: Facts, group: GroupName
             found.append(failure_policy.gave_up_reason(spec, name, g.owner))
         elif trouble.down:
             found.append(reason("chain.retrying", resource=name, after_ms=spec.give_up_ms))
-        elif trouble.cause not in ("starting", "restarting") and not trouble.outage:
+        elif trouble.cause not in ("starting", "restarting", "name-moving") and not trouble.outage:
             found.append(reason("chain.useless", resource=name, shared=trouble.shared))
     for name, count in sorted(failure_policy.restart_counts(spec, g, g.owner, facts.at_ms).items()):
         if name not in troubles:

@@ -110,7 +110,7 @@ KINDS: dict[str, AlertKind] = {
     ),
     "address-elsewhere": _critical_kind(
         "group",
-        "the hosting provider does not send a floating address to the active node, so clients cannot reach it",
+        "the hosting provider or a name server does not send clients to the active node",
         "move the address to {node} in the provider's web console, or fix the problem shown",
     ),
     "service-missing": _critical_kind(

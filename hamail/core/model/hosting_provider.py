@@ -17,7 +17,7 @@ SERVER_NAMES = {
 COMMANDS_FOLDER = "/etc/hamail/providers"
 COMMAND_PARAMETERS = ("move_command", "where_command", "check_command")
 PROVIDER_PARAMETERS = ("servers", "credentials_file", "check_interval_s", *COMMAND_PARAMETERS)
-_COMMAND_PATTERN = re.compile(rf"{COMMANDS_FOLDER}/[A-Za-z0-9_][A-Za-z0-9_.-]*")
+COMMAND_PATTERN = re.compile(rf"{COMMANDS_FOLDER}/[A-Za-z0-9_][A-Za-z0-9_.-]*")
 
 
 def parse_servers(text: str) -> dict[str, str]:
@@ -53,7 +53,7 @@ def parameter_problems(given: Mapping[str, str], nodes: tuple[str, ...]) -> Iter
     for key in (key for key in COMMAND_PARAMETERS if given.get(key)):
         if provider != COMMAND:
             yield key, f'is only used with provider = "{COMMAND}"'
-        elif not _COMMAND_PATTERN.fullmatch(given[key]):
+        elif not COMMAND_PATTERN.fullmatch(given[key]):
             yield key, f"runs as root, so it must be a program in {COMMANDS_FOLDER}, without arguments"
 
 

@@ -23,7 +23,7 @@ class ResourceKind(StrEnum):
     ADDRESS = "address"
     STORAGE = "storage"
     SERVICE = "service"
-    JOB = "job"  # A job or a drain. Neither serves clients.
+    JOB = "job"  # A job, a drain or a name in the DNS. None of them serves clients.
 
 
 def resource_kind(spec: ResourceSpec) -> ResourceKind:

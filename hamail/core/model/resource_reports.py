@@ -105,6 +105,9 @@ CAUSE_STORAGE_CLAIM = "storage-claim"
 CAUSE_STORAGE_RESTORED = "storage-restored"  # The storage was rolled back while it was mounted.
 CAUSE_STORAGE_HELD = "storage-held"  # Something may keep the storage from being unmounted.
 CAUSE_ADDRESS_CONFLICT = "address-conflict"  # Another machine uses the floating address, so a start would fail.
+CAUSE_NAME_MOVING = "name-moving"  # The name servers are still taking a change. That is part of every move.
+CAUSE_NAME_ELSEWHERE = "name-elsewhere"  # Not all name servers point the group's name at this node.
+CAUSE_NAME_SERVER = "name-server"  # The name points here, but it cannot be changed or checked.
 CAUSE_UNWATCHED = "unwatched"  # The resource's agent cannot be run, or gives no result.
 # The id of an unrequested `SpareChecked` notice, with which the executor asks hamaild to test again at once whether
 # this node could take over.

@@ -6,7 +6,7 @@ from hamail.core.model import executor_messages as a
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import Epoch, GroupName, ResourceName
 from hamail.core.model.reason import Reason, reason, truncate_reason
-from hamail.core.model.resource_reports import Trouble
+from hamail.core.model.resource_reports import CAUSE_NAME_MOVING, Trouble
 from hamail.core.node.engine_interfaces import EngineContext, LocalMachine
 from hamail.core.quorum.lease import MS
 from hamail.core.state.decision_record import ellipsize
@@ -98,7 +98,7 @@ class ResourceProblems:
 
     def _note_change(self, n: a.ResourceDegraded, cause: str, why: Reason, *, over: bool) -> None:
         """Record the beginning or end of a problem in the history, unless that was done recently."""
-        if self._may_note_again((n.group, n.resource, cause, over)):
+        if cause != CAUSE_NAME_MOVING and self._may_note_again((n.group, n.resource, cause, over)):
             self.annotate(n.group, n.resource, why, warning=not over)
 
     def _may_note_again(self, what: tuple[GroupName, str, str, bool]) -> bool:

@@ -12,6 +12,7 @@ from hamail.core import resource_order
 from hamail.core.model.base import ResourceName
 from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.core.model.resource_kinds import ResourceKind, effective_kinds, resource_kind
+from hamail.registry import DNS_AGENT
 
 Specs = tuple[ResourceSpec, ...]
 Names = tuple[ResourceName, ...]
@@ -61,6 +62,8 @@ def diff_resources(running: Specs, wanted: Specs) -> ResourceDiff:
         before = old.get(r.name)
         if before is None:
             added.append(r.name)
+        elif before.agent == r.agent == DNS_AGENT:  # Its next monitor uses the new parameters.
+            retuned += [r.name] * (before != r)
         elif new_storage.intersection(r.after) or not (
             same_agent_and_parameters(before, r) or added_addresses(before, r)
         ):

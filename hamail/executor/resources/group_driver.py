@@ -15,6 +15,7 @@ from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.core.model.resource_kinds import ResourceKind, resource_kind
 from hamail.core.model.resource_reports import CopyInstructions
 from hamail.executor.resources.addresses_and_mounts import is_hamail_agent, mount_of
+from hamail.executor.resources.dns import DnsResource
 from hamail.executor.resources.drain import DrainResource
 from hamail.executor.resources.job import JobResource
 from hamail.executor.resources.promotable import PromotableResource
@@ -23,6 +24,7 @@ from hamail.executor.runner.agents import INSTALLED, NOT_RUNNING, AgentContext, 
 from hamail.executor.runner.metadata import Metadata
 
 _NO_METADATA = Metadata(name="", parameters={}, timeouts_ms={})
+_AUXILIARY_CLASSES = {registry.DRAIN_AGENT: DrainResource, registry.DNS_AGENT: DnsResource}
 
 log = logging.getLogger("hamail.executor.groups")
 
@@ -186,7 +188,7 @@ class GroupDriver:
     def _make_resource(self, spec: ResourceSpec, path: Path, metadata: Metadata) -> Resource:
         context = replace(self._context, copy=self._copies.get(spec.name))
         if resource_kind(spec) is ResourceKind.JOB:
-            auxiliary = DrainResource if spec.agent == registry.DRAIN_AGENT else JobResource
+            auxiliary = _AUXILIARY_CLASSES.get(spec.agent, JobResource)
             job = auxiliary(spec, path, metadata, context, self._tools, partial(self._report, spec.name))
             job.refusal = self._refused_jobs.get(spec.name, "")
             return job

@@ -475,8 +475,11 @@ class Resource:
                 await self.monitor_once(level)
             ended.set()
             repeats = repeats + 1 if any(problem.outage for problem in self._problems.values()) else 0
-            soon = self._inconclusive or 0 < repeats < OUTAGE_REPEATS_MAX
-            pause_s = min(self._interval_ms / 1000, RETRY_S if soon else math.inf)
+            pause_s = min(self._interval_ms / 1000, self._retry_s(repeats))
+
+    def _retry_s(self, repeats: int) -> float:
+        """Return the longest pause before the next monitor, which is short while a result needs to be confirmed."""
+        return RETRY_S if self._inconclusive or 0 < repeats < OUTAGE_REPEATS_MAX else math.inf
 
     async def check_now(self) -> None:
         """Run the most thorough recurring monitor now, and wait for its result. The caller must set a time limit."""

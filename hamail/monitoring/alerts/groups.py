@@ -11,6 +11,9 @@ from hamail.core.model.reason import Reason, Text, as_reason, reason_code
 from hamail.core.model.resource_reports import (
     CAUSE_ADDRESS_CONFLICT,
     CAUSE_MAIL_OUTSIDE,
+    CAUSE_NAME_ELSEWHERE,
+    CAUSE_NAME_MOVING,
+    CAUSE_NAME_SERVER,
     CAUSE_STORAGE_CLAIM,
     CAUSE_STORAGE_RESTORED,
     without_resource_name,
@@ -257,10 +260,12 @@ FAILED_STATES = ("failed", "down")
 STORAGE_FULL = "storage-full"
 ADDRESS_ELSEWHERE = "address-elsewhere"
 CAUSES_WITH_OWN_ALERT = (CAUSE_STORAGE_CLAIM, CAUSE_STORAGE_RESTORED, CAUSE_ADDRESS_CONFLICT)
+NAME_STEP = "fix the problem shown; if the name has another holder, see: hamailctl claim-name --help"
 # The next step for a degraded resource. For any other cause, the executor's log has the details.
 STEP_BY_CAUSE = {
     CAUSE_MAIL_OUTSIDE: "hamailctl storage adopt",
     "overloaded": "see what uses up the memory, the disks or the processors (top)",
+    CAUSE_NAME_SERVER: NAME_STEP,
     "resolver": "check the name servers in /etc/resolv.conf",
     **dict.fromkeys(("busy", "logins-used-up"), clients.BUSY_STEP),
     **dict.fromkeys(("disk-full", "storage-nearly-full"), "make room on the disk (df -h; df -i)"),
@@ -318,13 +323,12 @@ def _trouble_alerts(group: GroupView, owner: str) -> Iterator[Alert]:
             f"{group.name} runs on {owner} without {' and '.join(lost)}, which hamail keeps trying to start. {details}"
         )
         yield make_alert("service-missing", group.name, text, node=owner, resource=lost[0])
-    degraded = {name: t for name, t in group.troubles.items() if not t.down}
-    if misplaced := [
-        name for name, t in degraded.items() if t.cause == ADDRESS_ELSEWHERE and name not in group.optional
-    ]:
-        yield make_alert(
-            ADDRESS_ELSEWHERE, group.name, "; ".join(degraded.pop(name).text for name in misplaced), node=owner
-        )
+    degraded = {name: t for name, t in group.troubles.items() if not t.down and t.cause != CAUSE_NAME_MOVING}
+    routed = [name for name, t in degraded.items() if t.cause == ADDRESS_ELSEWHERE and name not in group.optional]
+    if misplaced := routed + [name for name, t in degraded.items() if t.cause == CAUSE_NAME_ELSEWHERE]:
+        text = "; ".join(degraded.pop(name).text for name in misplaced)
+        found = make_alert(ADDRESS_ELSEWHERE, group.name, text, node=owner)
+        yield found if routed else with_next_step(found, f"on {owner}: {NAME_STEP}")
     if full := [t.text for t in degraded.values() if t.cause == STORAGE_FULL]:
         yield make_alert(STORAGE_FULL, group.name, f"{group.name} on {owner}: {full[0]}", node=owner)
     for cause in CAUSES_WITH_OWN_ALERT:

@@ -348,7 +348,9 @@ def _move_queue(editor: PostfixEditor) -> None:
 def check_filters(f: Findings) -> CheckResults:
     mail = (*MAIL_SERVER_AGENTS["postfix"], *MAIL_SERVER_AGENTS["dovecot"])
     basic = (*mail, "hamail:vip", "hamail:drain", "hamail:filesystem", "heartbeat:IPaddr2", "heartbeat:Filesystem")
-    starts_more = any(r.agent not in basic for group in f.spec.groups.values() for r in group.resources)
+    starts_more = any(
+        r.agent not in (*basic, "hamail:dns") for group in f.spec.groups.values() for r in group.resources
+    )
     for node, subject, instance in _instance_surveys(f):
         missing = ", ".join(peer for peer, there in instance.peers.items() if not there)
         active = any(storage.mounted for storage in f.machines()[node].storage.values())

@@ -7,7 +7,7 @@ address is never run for a mere query.
 import contextlib
 import os
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import IO
 
@@ -24,6 +24,7 @@ from hamail.system.trusted_files import Untrusted, trusted_executable
 
 EXIT_REFUSED = 77  # The exit code (EX_NOPERM) by which a program reports that trying again will not help.
 OUTPUT_BYTES_MAX = 16 << 10
+Wait = Callable[[Callable[[float], bool], float], bool]  # See `ActionTimer.wait_until`.
 
 
 class CommandProvider:
@@ -31,10 +32,7 @@ class CommandProvider:
         """`programs` maps "move", "where" or "check" to the program's path."""
         self._request, self._secret, self._programs = wish, secret, programs
         for program in programs.values():
-            try:
-                trusted_executable(Path(program))
-            except Untrusted as error:
-                raise ProviderMisconfigured(f"{program} is not run: {error}") from None
+            require_trusted(program)
 
     def where(self) -> str | None:
         if "where" not in self._programs:
@@ -58,32 +56,39 @@ class CommandProvider:
             self._run("check", REQUEST_TIMEOUT_S)
 
     def _run(self, verb: str, limit_s: float) -> str:
-        """Run the program for `verb` ("move", "where" or "check"), and return its output.
+        argv = [self._programs[verb], verb, str(self._request.ip), self._request.server]
+        return run_program(argv, self._secret, limit_s, self._request.waiter.wait_until)
 
-        Its standard streams are in-memory files, not pipes. A pipe would block the agent if a child of the program kept
-        it open.
-        """
-        program = self._programs[verb]
-        with _memory_file() as given, _memory_file() as answer, _memory_file() as complaint:
-            given.write(f"{self._secret}\n".encode() if self._secret else b"")
-            given.seek(0)
-            argv = [program, verb, str(self._request.ip), self._request.server]
-            try:
-                child = subprocess.Popen(
-                    argv, stdin=given, stdout=answer, stderr=complaint, env=CLEAN_ENVIRONMENT, cwd="/"
-                )
-            except OSError as error:
-                raise ProviderMisconfigured(
-                    f"{program} cannot be run: {error.strerror}; check its first line"
-                ) from None
-            if not self._request.waiter.wait_until(lambda seconds: _wait_for_exit(child, seconds), limit_s):
-                _kill_with_children(child)
-                raise RequestUnanswered(f"{program} {verb} did not end in time, and was killed")
-            if child.returncode:
-                last = (_read_tail(complaint) or _read_tail(answer) or "no output").splitlines()[-1]
-                kind = ProviderMisconfigured if child.returncode == EXIT_REFUSED else ProviderError
-                raise kind(f"{program} {verb} ended with {child.returncode}: {last}")
-            return _read_tail(answer)
+
+def require_trusted(program: str) -> None:
+    try:
+        trusted_executable(Path(program))
+    except Untrusted as error:
+        raise ProviderMisconfigured(f"{program} is not run: {error}") from None
+
+
+def run_program(argv: Sequence[str], secret: str, limit_s: float, wait: Wait = lambda ended, s: ended(s)) -> str:
+    """Run a provider's program with the secret as its input, and return its output. `argv[1]` names the operation.
+
+    Its standard streams are in-memory files, not pipes. A pipe would block the agent if a child of the program kept it
+    open.
+    """
+    program, verb = argv[:2]
+    with _memory_file() as given, _memory_file() as answer, _memory_file() as complaint:
+        given.write(f"{secret}\n".encode() if secret else b"")
+        given.seek(0)
+        try:
+            child = subprocess.Popen(argv, stdin=given, stdout=answer, stderr=complaint, env=CLEAN_ENVIRONMENT, cwd="/")
+        except OSError as error:
+            raise ProviderMisconfigured(f"{program} cannot be run: {error.strerror}; check its first line") from None
+        if not wait(lambda seconds: _wait_for_exit(child, seconds), limit_s):
+            _kill_with_children(child)
+            raise RequestUnanswered(f"{program} {verb} did not end in time, and was killed")
+        if child.returncode:
+            last = (_read_tail(complaint) or _read_tail(answer) or "no output").splitlines()[-1]
+            kind = ProviderMisconfigured if child.returncode == EXIT_REFUSED else ProviderError
+            raise kind(f"{program} {verb} ended with {child.returncode}: {last}")
+        return _read_tail(answer)
 
 
 def _memory_file() -> IO[bytes]:

@@ -1,0 +1,52 @@
+"""Rules for hamail:dns: each name belongs to one resource, and each node of its group has a public address."""
+
+from collections.abc import Iterator, Mapping
+
+from hamail.config.problem import ProblemCollector, dotted
+from hamail.config.toml_reader import parse_ip
+from hamail.core import resource_order
+from hamail.core.model import dns_names
+from hamail.core.model.cluster_spec import ClusterSpec
+from hamail.core.model.hosting_provider import COMMAND, COMMAND_PATTERN, COMMANDS_FOLDER
+from hamail.registry import DNS_AGENT
+
+NAMES_MAX = 10
+SECONDS_MAX = 86_400
+
+
+def _parameter_problems(given: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    names, provider, file = dns_names.split(given.get("name", "")), given.get("provider"), given.get("credentials_file")
+    if not 0 < len(names) <= NAMES_MAX:
+        yield "name", f'needs 1 to {NAMES_MAX} names, as in "mail.example.org imap.example.org"'
+    for name in (name for name in names if not dns_names.is_name(name) or "." not in name or parse_ip(name)):
+        yield "name", f"{name!r} is not a full host name in ASCII, such as mail.example.org"
+    for word in (word for word in dns_names.split(given.get("name_servers", "")) if parse_ip(word) is None):
+        yield "name_servers", f"{word!r} is not an IP address"
+    for key in (key for key in ("ttl_s", "wait_s", "check_interval_s") if key in given):
+        if not (given[key].isascii() and given[key].isdigit() and 0 < int(given[key][:9]) <= SECONDS_MAX):
+            yield key, f"is {given[key]!r}; expected a number of seconds from 1 to {SECONDS_MAX}"
+    if provider and provider != COMMAND:
+        yield "provider", f'is {provider!r}; write "{COMMAND}" for hosted DNS, or leave it out for dynamic updates'
+    elif provider and not COMMAND_PATTERN.fullmatch(given.get("command", "")):
+        yield "command", f"runs as root, so it must be a program in {COMMANDS_FOLDER}, without arguments"
+    elif not provider and given.get("command"):
+        yield "command", f'is only used with provider = "{COMMAND}"'
+    if (file or not provider) and not (file or "").startswith("/"):
+        yield "credentials_file", "must be the path of a file on the mail servers, like /etc/hamail/secrets/dns"
+
+
+def check_names(spec: ClusterSpec, problems: ProblemCollector) -> None:
+    seen: dict[str, str] = {}
+    for group, one in ((g, r) for _, g in sorted(spec.groups.items()) for r in g.resources if r.agent == DNS_AGENT):
+        path = ("groups", group.name, "resources", one.name)
+        for key, why in _parameter_problems(one.parameters):
+            problems.add((*path, "parameters", key), why)
+        for name in dns_names.split(one.parameters.get("name", "")):
+            if (other := seen.setdefault(name, dotted(path))) != dotted(path):
+                problems.add((*path, "parameters", "name"), f"{name} is also a name of {other}")
+        if lacking := [node for node in group.nodes if node in spec.nodes and not spec.nodes[node].public_address]:
+            problems.add(path, f"the name cannot point at {' or '.join(lacking)}: each node needs a public_address")
+        if one.critical:
+            problems.add((*path, "critical"), "a name never moves its group: remove `critical`")
+        for dependent in resource_order.direct_dependents(group.resources, one.name):
+            problems.add((*path[:-1], dependent.name, "after"), f"nothing can wait for {one.name}, which is a DNS name")

@@ -1,0 +1,29 @@
+"""The resource hamail:dns. As with a job, its group can start and stop whatever is wrong with it."""
+
+from hamail.core.executor.events import ResourceState
+from hamail.core.model.resource_reports import CAUSE_NAME_MOVING
+from hamail.executor.resources.job import JobResource
+from hamail.executor.resources.monitoring import RETRY_S
+
+MOVING_RETRY_S = 0.5
+
+
+class DnsResource(JobResource):
+    def interrupt(self) -> None:
+        """Do nothing, because it has no runs."""
+
+    def begin_monitoring(self, first_after_ms: int) -> None:
+        """Run the first monitor at once, because it is the one that changes the names."""
+        super().begin_monitoring(0)
+
+    def _retry_s(self, repeats: int) -> float:
+        if self.trouble is None:
+            return super()._retry_s(repeats)
+        return MOVING_RETRY_S if self.trouble.cause == CAUSE_NAME_MOVING else RETRY_S
+
+    async def stop(self, budget_ms: int | None = None) -> list[str]:
+        """End the monitor. The names stay as they are, so the agent is not even run."""
+        self.end_monitoring()
+        async with self._busy:
+            self.trouble, self.state = None, ResourceState.DOWN
+        return []

@@ -1,0 +1,1 @@
+"""The names in the DNS that follow a group. Only `servers` and `updates` load dnspython."""

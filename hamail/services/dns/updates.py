@@ -1,0 +1,118 @@
+"""Reads and changes the names on the primary name server, with signed messages over TCP (RFC 2136 and RFC 8945)."""
+
+import socket
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
+
+import dns.exception
+import dns.flags
+import dns.message
+import dns.query
+import dns.rcode
+import dns.rdatatype
+import dns.rrset
+import dns.tsig
+import dns.update
+from dns.rdataclass import IN
+from dns.rdtypes.ANY.TXT import TXT
+
+from hamail.services.dns.settings import GUARD_PREFIX, Guard, Records, Settings
+from hamail.services.vip.provider.api import ProviderError, ProviderMisconfigured
+
+TIMEOUT_S = 3.0
+
+
+def answer_of(reply: dns.message.Message) -> dns.rrset.RRset | None:
+    """Return the records that were asked for. Records at the end of a CNAME do not count."""
+    (asked,) = reply.question
+    return reply.get_rrset(reply.answer, asked.name, IN, asked.rdtype)
+
+
+def _txt(*texts: str) -> list[TXT]:
+    return [TXT(IN, dns.rdatatype.TXT, [text.encode("latin-1")]) for text in texts]
+
+
+class Primary:
+    """All methods raise ProviderError."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings, self._given = settings, settings.credentials()
+        self._key = dns.tsig.Key(self._given.key, self._given.secret, self._given.algorithm)
+        self._title = f"the primary {self._given.server}"
+        self.zone = self._given.zone
+
+    @contextmanager
+    def connect(self) -> Iterator[socket.socket]:
+        key = f"the key {self._given.key} in {self._settings.credentials_file}"
+        try:
+            with socket.create_connection((self._given.server, self._given.port), TIMEOUT_S) as link:
+                link.setblocking(False)
+                yield link
+        except (OSError, EOFError, dns.exception.Timeout) as error:
+            why = getattr(error, "strerror", "") or ("it hung up" if isinstance(error, EOFError) else "timed out")
+            raise ProviderError(f"{self._title} does not answer ({why})") from None
+        except (dns.tsig.BadTime, dns.tsig.PeerBadTime):
+            raise ProviderMisconfigured(f"the clocks of this node and {self._title} are minutes apart") from None
+        except dns.exception.DNSException as error:
+            raise ProviderMisconfigured(f"{self._title} does not accept {key} ({type(error).__name__})") from None
+
+    def _send(self, link: socket.socket, message: dns.message.Message, what: str) -> dns.message.Message:
+        message.use_tsig(self._key)
+        reply = dns.query.tcp(message, self._given.server, TIMEOUT_S, sock=link)
+        code, refusal = reply.rcode(), f"{self._title} refuses {what} with the key {self._given.key}"
+        if code in (dns.rcode.NXRRSET, dns.rcode.YXRRSET):
+            raise ProviderError(f"somebody else has changed the TXT record on {self._title} meanwhile")
+        if code not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
+            kind = ProviderError if code == dns.rcode.SERVFAIL else ProviderMisconfigured
+            raise kind(f"{refusal} ({dns.rcode.to_text(code)})")
+        if not reply.had_tsig:
+            raise ProviderMisconfigured(f"{refusal} (its answer is not signed)")
+        return reply
+
+    def ask(self, link: socket.socket, name: str, kind: str) -> dns.rrset.RRset | None:
+        reply = self._send(link, dns.message.make_query(name, kind, flags=0), f"a query for {name}")
+        if kind != "TXT" and any(found.rdtype == dns.rdatatype.CNAME for found in reply.answer):
+            raise ProviderMisconfigured(f"{name} is a CNAME, which cannot have addresses; let `name` be its target")
+        if not reply.flags & dns.flags.AA:
+            raise ProviderMisconfigured(f"{self._title} is not authoritative for {name}")
+        return answer_of(reply)
+
+    def read(self) -> dict[str, Records]:
+        found = {}
+        with self.connect() as link:
+            for name in self._settings.names:
+                texts = [
+                    b"".join(r.strings).decode("latin-1") for r in self.ask(link, GUARD_PREFIX + name, "TXT") or ()
+                ]
+                sets = [one for kind in ("A", "AAAA") if (one := self.ask(link, name, kind))]
+                found[name] = Records(
+                    frozenset(record.address for one in sets for record in one),
+                    frozenset(one.ttl for one in sets),
+                    # A wildcard's TXT record, such as an SPF policy, also answers for a guard that does not exist.
+                    tuple(texts) if any("cluster=" in text for text in texts) else (),
+                )
+        return found
+
+    def write(self, seen: Mapping[str, Records], guard: Guard, addresses: Collection[str]) -> None:
+        """Change all these names in one update, which the primary refuses if a guard is no longer as in `seen`."""
+        update, ttl_s = dns.update.UpdateMessage(self.zone), self._settings.ttl_s
+        for name, records in seen.items():
+            if records.texts:
+                update.present(f"{GUARD_PREFIX}{name}.", *_txt(*records.texts))
+            else:
+                update.absent(f"{GUARD_PREFIX}{name}.", "TXT")
+            update.replace(f"{GUARD_PREFIX}{name}.", ttl_s, *_txt(str(guard)))
+            for kind in ("A", "AAAA") if addresses else ():
+                update.delete(f"{name}.", kind)
+            for address in addresses:
+                update.add(f"{name}.", ttl_s, "AAAA" if ":" in address else "A", address)
+        with self.connect() as link:
+            self._send(link, update, f"to change {' and '.join(seen)}")
+
+    def check(self) -> None:
+        """Test the key with an update that has only a prerequisite, and so changes nothing."""
+        self.read()
+        update = dns.update.UpdateMessage(self.zone)
+        update.present(f"{self.zone}.", "SOA")
+        with self.connect() as link:
+            self._send(link, update, f"updates of the zone {self.zone}")

@@ -1,0 +1,93 @@
+"""Reads who holds the names, and claims them, by dynamic updates or through a program. All raise ProviderError."""
+
+import ipaddress
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING
+
+from hamail.services.dns.settings import Guard, Records, Settings
+from hamail.services.vip.provider.api import ProviderError, ProviderMisconfigured, without_secrets
+
+if TYPE_CHECKING:
+    from hamail.services.dns.updates import Primary
+
+PROGRAM_S = 15.0
+
+
+class HeldByOther(ProviderMisconfigured):
+    """A name has another holder or a higher epoch, so only a person may take it."""
+
+
+class Program:
+    """The administrator's program for hosted DNS. docs/dns.md describes how it is called."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings, self._secret = settings, settings.secret()
+
+    def _run(self, *arguments: str) -> str:
+        from hamail.services.vip.provider.custom_programs import require_trusted, run_program
+
+        require_trusted(self._settings.command)
+        try:
+            return run_program([self._settings.command, *arguments], self._secret, PROGRAM_S)
+        except ProviderError as error:
+            raise type(error)(without_secrets(error.reason, self._secret)) from None
+
+    def read(self) -> dict[str, Records]:
+        found = {}
+        for name in self._settings.names:
+            rows = [line.split(maxsplit=2) for line in self._run("read", name).splitlines()]
+            try:
+                ttls_s = {str(ipaddress.ip_address(value)): int(ttl) for kind, ttl, value in rows if kind != "TXT"}
+            except ValueError:
+                raise ProviderMisconfigured(f"{self._settings.command} read must print TYPE TTL VALUE") from None
+            texts = tuple(value.strip('" ') for kind, _, value in rows if kind == "TXT")
+            found[name] = Records(frozenset(ttls_s), frozenset(ttls_s.values()), texts)
+        return found
+
+    def write(self, seen: Mapping[str, Records], guard: Guard, addresses: Collection[str]) -> None:
+        for name, records in seen.items():
+            self._run("write", name, str(self._settings.ttl_s), "\n".join(records.texts), str(guard), *addresses)
+
+    def check(self) -> None:
+        for name in self._settings.names:
+            self._run("check", name)
+
+
+def provider(settings: Settings) -> "Primary | Program":
+    if settings.command:
+        return Program(settings)
+    from hamail.services.dns.updates import Primary  # The agent server must not keep dnspython in its memory.
+
+    return Primary(settings)
+
+
+def read(settings: Settings) -> dict[str, Records]:
+    return provider(settings).read()
+
+
+def outdated(settings: Settings, seen: Mapping[str, Records], guard: Guard, addresses: Collection[str]) -> list[str]:
+    """Return the names whose guard, addresses or TTL are not as wanted."""
+    wanted = Records(frozenset(addresses), frozenset([settings.ttl_s]), (str(guard),))
+    return [name for name, found in seen.items() if (found != wanted if addresses else found.texts != wanted.texts)]
+
+
+def claim(
+    settings: Settings,
+    guard: Guard,
+    addresses: Collection[str] = (),
+    *,
+    force: bool = False,
+    seen: Mapping[str, Records] | None = None,
+) -> None:
+    """Make `guard` the holder of the names, and point them at `addresses`. Without addresses, only the guard changes.
+
+    A name with another holder or a higher epoch is taken only with `force`. Otherwise the other names are written, and
+    HeldByOther is raised. `seen` is what `read` has returned. A name whose guard has changed since is never written.
+    """
+    addresses = [str(ipaddress.ip_address(address)) for address in addresses]
+    seen = read(settings) if seen is None else seen
+    held = {name: g for name, found in seen.items() for g in found.guards if not (force or guard.may_replace(g))}
+    if due := {name: seen[name] for name in outdated(settings, seen, guard, addresses) if name not in held}:
+        provider(settings).write(due, guard, addresses)
+    if held:
+        raise HeldByOther("; ".join(f"{name} is held by {other.holder}" for name, other in held.items()))
