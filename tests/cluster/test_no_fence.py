@@ -94,7 +94,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Unfenced]:
         pair.start()
         yield pair
         pair.check_evidence(0)
-        check_every_mail(pair)
+        check_every_mail(pair, pair.lab.addresses.vip)
     except Missing as error:
         missing(error)
     finally:
@@ -102,7 +102,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Unfenced]:
         pair.lab.down()
 
 
-def check_every_mail(pair: Unfenced) -> None:
+def check_every_mail(pair: Unfenced, host: str) -> None:
     """Read all mail through IMAP, and compare it with what was acknowledged."""
     mails = [write for write in pair.writes if write.mailbox]
     lost = {(write.name, write.sha256) for write in mails}
@@ -111,7 +111,7 @@ def check_every_mail(pair: Unfenced) -> None:
         for mailbox in {write.mailbox for write in mails if (write.name, write.sha256) in lost}:
             try:
                 with kernel.in_netns(instruments.netns(pair.lab, "client")):
-                    found = mail.fetch_all(pair.lab.addresses.vip, 143, mailbox)
+                    found = mail.fetch_all(host, 143, mailbox)
             except (OSError, imaplib.IMAP4.error):
                 continue  # A mailbox may be locked for a while after a failover.
             lost.difference_update((one.message_id, one.sha256) for one in found)

@@ -1,18 +1,22 @@
 """A pair in two sites. Run it with -s to see the figures.
 
-HAMAIL_SECONDS sets how long the bad line is watched.
+HAMAIL_ROUNDS sets the number of site losses, and HAMAIL_SECONDS how long the bad line is watched.
 """
 
 import os
+import signal
 import time
-from pathlib import Path
+from statistics import median
 
-from tests.cluster.two_sites import MxSenders, TwoSites, two_sites
+from hamail.core.model.base import Evidence
+from tests.cluster.test_no_fence import check_every_mail, wake_hamail
+from tests.cluster.two_sites import LocalSenders, MxSenders, TwoSites, two_sites
 from tests.cluster.world import BUILD
 from tests.lab import drbd
 from tests.lab.cluster import MAIL_NODES, NODES, WITNESS
 from tests.lab.instruments import other
 
+ROUNDS = int(os.environ.get("HAMAIL_ROUNDS", "2"))
 SECONDS = float(os.environ.get("HAMAIL_SECONDS", "30"))
 LINK_CUT_S = min(SECONDS, 90)
 LOOK_S = 1.0
@@ -23,6 +27,59 @@ def save_logs(pair: TwoSites, name: str) -> None:
     pair.save_logs(file, mail=False)
     with file.open("a") as log:
         log.writelines(drbd.story(pair.nodes[node]) for node in MAIL_NODES)
+
+
+def lose_site(pair: TwoSites, mailbox: str, frozen: bool) -> float:
+    """Cut the active node's site off until the other one serves, and let it return. Return the outage of SMTP."""
+    pair.begin()
+    old, new = pair.active, other(pair.active)
+    generation, earlier = pair.nodes[old].generation, [write.mailbox for write in pair.writes][-1:]
+    outside, inside = MxSenders(pair, f"mx-{mailbox}", interval_s=1), LocalSenders(pair, old, f"local-{mailbox}")
+    with outside.sending(), inside.sending():
+        pair.patiently(lambda: {outside.mailbox, inside.mailbox} <= {w.mailbox for w in pair.writes}, "mail flows")
+        if frozen:  # Neither the dead-man's switch nor the watchdog will stop the mail server.
+            pair.nodes[old].watchdog.send(signal.SIGUSR1)
+            pair.signal_hamail(old, signal.SIGSTOP)
+        pair.lab.isolate(old)
+        cut_ns, cut_ms = time.monotonic_ns(), time.time() * 1000
+        outside.interval_s = 0.5
+        pair.patiently(lambda: pair.acknowledged(new, cut_ns), "the other site accepts mail")
+        outside.interval_s = 2
+        pair.patiently(lambda: pair.active == new, "the move is complete")
+        pair.lab.heal()
+        healed_s = time.monotonic()
+        if frozen:
+            wake_hamail(pair, old)
+        pair.until_whole()
+        pair.patiently(lambda: all(map(pair.status, NODES)) and not any(map(pair.alerts, NODES)), "no alert is left")
+        back_s = time.monotonic() - healed_s
+    (move,) = pair.moves()
+    assert (pair.active, move["evidence"]) == (new, Evidence.EXPIRED)
+    assert not pair.acknowledged(old, cut_ns), f"{old} has acknowledged mail that was sent after the cut"
+    # The mail of the previous round was written while this node was away, so it shows that the resync was complete.
+    pair.patiently(lambda: not pair.lacks(new, [*earlier, outside.mailbox, inside.mailbox]), "no mail is lost")
+    outage_s = (min(pair.acknowledged(new, cut_ns)) - cut_ns) / 1e9
+    steps = (f"{step} {(ms - cut_ms) / 1000:.1f}" for step, ms in sorted(move["stamps"].items(), key=lambda x: x[1]))
+    print(
+        f"{old} lost{' and frozen' * frozen}: SMTP after {outage_s:.1f} s ({', '.join(steps)}); "
+        f"it booted {pair.nodes[old].generation - generation} times, and all was well {back_s:.1f} s after its return; "
+        f"load {os.getloadavg()[0]:.1f}",
+        flush=True,
+    )
+    return outage_s
+
+
+def test_a_site_is_lost_and_nothing_acknowledged_is_lost() -> None:
+    with two_sites() as pair:
+        outages = []
+        for turn in range(ROUNDS):
+            try:
+                # Two of every eight rounds freeze hamail, one in each site.
+                outages.append(lose_site(pair, f"{turn}@example.test", frozen=turn % 8 in (1, 6)))
+            finally:
+                save_logs(pair, f"site-loss-{turn}")
+        check_every_mail(pair, pair.lab.addresses.v4(pair.active))
+        print(f"{ROUNDS} site losses: SMTP was back after {median(outages):.1f} s, at most {max(outages):.1f} s")
 
 
 def watch(pair: TwoSites, seconds: float) -> set[str]:
@@ -39,7 +96,7 @@ def watch(pair: TwoSites, seconds: float) -> set[str]:
         now = (status["quorum"], status["coordinator"], missed, [alert["name"] for alert in status["alerts"]])
         if now != said.get(name):
             said[name] = now
-            print(time.strftime("%T"), name, *now, "load", Path("/proc/loadavg").read_text().split()[0], flush=True)
+            print(time.strftime("%T"), name, *now, "load", os.getloadavg()[0], flush=True)
     print(f"the longest silence in {turns} looks was {silent_ms} ms", flush=True)
     return suspected
 

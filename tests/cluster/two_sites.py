@@ -19,9 +19,9 @@ ROUND_TRIP_MS = 30
 class TwoSites(Unfenced):
     """`edit` may change cluster.toml before the first boot. Call `record` if a test needs the kernel's evidence."""
 
-    def __init__(self, lab: Lab, edit: Callable[[str], str] = str) -> None:
+    def __init__(self, lab: Lab, edit: Callable[[str], str] = str, fenced: bool = False) -> None:
         super().__init__(lab, None)
-        self.edit = edit
+        self.edit, self.keeps_fence_device = edit, fenced
 
     def start(self, round_trip_ms: float = ROUND_TRIP_MS, loss_percent: float = 0) -> None:
         self.boot()
@@ -49,10 +49,13 @@ class TwoSites(Unfenced):
 
 @contextmanager
 def two_sites(
-    round_trip_ms: float = ROUND_TRIP_MS, loss_percent: float = 0, edit: Callable[[str], str] = str
+    round_trip_ms: float = ROUND_TRIP_MS,
+    loss_percent: float = 0,
+    edit: Callable[[str], str] = str,
+    fenced: bool = False,
 ) -> Iterator[TwoSites]:
     """Boot the lab, and remove it afterwards. The test is skipped if the machine cannot host it."""
-    pair = TwoSites(Lab(f"{NAME[:7]}s", **SAY), edit)
+    pair = TwoSites(Lab(f"{NAME[:7]}s", **SAY), edit, fenced)
     try:
         pair.start(round_trip_ms, loss_percent)
         yield pair

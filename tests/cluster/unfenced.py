@@ -42,6 +42,8 @@ class Write:
 
 
 class Unfenced(World):
+    keeps_fence_device = False
+
     def __init__(self, lab: Lab, database: Database | None) -> None:
         super().__init__(lab)
         self.database = database
@@ -83,7 +85,9 @@ class Unfenced(World):
 
     def _furnish(self, node: Node) -> None:
         file = node.root / "etc/hamail/cluster.toml"
-        text = re.sub(r"\[fencing\.pdu\].*?\n\n", "", file.read_text(), flags=re.DOTALL)
+        text = file.read_text()
+        if not self.keeps_fence_device:
+            text = re.sub(r"\[fencing\.pdu\].*?\n\n", "", text, flags=re.DOTALL)
         text = text.replace("[groups.mail]\n", '[groups.mail]\nrequires = "copies"\n')
         if self.database:
             text = text.replace('after = ["storage"]', 'after = ["storage", "database"]')
