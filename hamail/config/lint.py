@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from hamail import registry
+from hamail.config import sites
 from hamail.config.problem import KeyLineIndex, Problem, ProblemCollector, dotted
 from hamail.config.rules import copies
 from hamail.config.rules.addresses import vip_resources
@@ -126,6 +127,7 @@ def warnings(spec: ClusterSpec) -> tuple[str, ...]:
             found.append(f"group {name} accepts a risk: {group.unsafe_reason}")
     found += _duplicate_service_warnings(spec)
     found += _second_address_warnings(spec)
+    found += (f"{what}; {remedy}" for what, remedy in sites.layout_problems(spec))
     found += fencing_warnings(spec)
     found += _secret_warnings(spec)
     found += _channel_warnings(spec)

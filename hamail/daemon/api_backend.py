@@ -273,6 +273,8 @@ class DaemonBackend:
             name=name,
             address=spec.nodes[name].address,
             second_address=spec.nodes[name].optional_second_address or "",
+            site=spec.nodes[name].site or "",
+            public_addresses=spec.nodes[name].public_addresses,
             witness=spec.nodes[name].witness,
             alive=heard.alive,
             suspected=heard.suspected,

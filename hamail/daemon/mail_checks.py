@@ -10,6 +10,7 @@ the configured ports.
 
 import asyncio
 import contextlib
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +30,7 @@ from hamail.core.model.mailtest import (
     MailTestOrder,
     MailTestRequest,
 )
-from hamail.core.model.node_report import NodeReport, offered_ports
+from hamail.core.model.node_report import NodeReport, offered_ports, public_addresses
 from hamail.core.model.peer_messages import PeerMailTestRequest, PeerMailTestResponse
 from hamail.core.model.state import Phase
 from hamail.daemon.engine_shell import EngineShell
@@ -49,9 +50,9 @@ GIVE_UP_S = 30.0
 LOG_WAIT_S = 3600.0
 
 
-def probe_targets(spec: GroupSpec, report: NodeReport | None) -> tuple[ProbedService, ...]:
-    """Return the ports to probe: for each mail program, one port that is reachable at a floating address."""
-    best = map(connection.first_usable_port, offered_ports(spec, [report] if report else []).values())
+def probe_targets(spec: GroupSpec, report: NodeReport | None, public: Sequence[str] = ()) -> tuple[ProbedService, ...]:
+    """Return the ports to probe: for each mail program, one port that clients reach."""
+    best = map(connection.first_usable_port, offered_ports(spec, [report] if report else [], public).values())
     return tuple(connection.service_for_port(port) for port in best if port and port.address)
 
 
@@ -98,14 +99,15 @@ class MailBannerProber(BackgroundLoop):
 
         Return None after a timeout, or if the probed ports turn out not to be the active node's configured ports.
         """
-        known = probe_targets(spec, self._owner_reports.get(spec.name))
+        public = public_addresses(self._shell.engine.spec, spec, owner)
+        known = probe_targets(spec, self._owner_reports.get(spec.name), public)
         waiting = self._tasks.report_on_failure(f"greetings of {spec.name}", self._wait_for_banners(known))
         try:
             await asyncio.wait([waiting], timeout=ASK_OWNER_AFTER_S)
             report = None if waiting.done() else await self._reports.node_report(owner)
             if report is not None and report.machine:
                 self._owner_reports[spec.name] = report
-                if probe_targets(spec, report) != known:
+                if probe_targets(spec, report, public) != known:
                     return None
             return await waiting
         finally:

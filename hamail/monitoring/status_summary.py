@@ -260,8 +260,11 @@ def _no_spare_state(group: GroupView, status: Status) -> tuple[Level, str]:
 
 
 def _headline_details(group: GroupView, status: Status) -> Iterator[tuple[str, str]]:
-    if group.addresses:
-        yield "address" if len(group.addresses) == 1 else "addresses", ", ".join(group.addresses)
+    owner = next((node for node in status.nodes if node.name == group.owner), None)
+    if addresses := group.addresses or (owner.public_addresses if owner else ()):
+        yield "address" if len(addresses) == 1 else "addresses", ", ".join(addresses)
+    if owner and owner.site:
+        yield "site", owner.site
     if not group.since_ms:
         return
     unheard = not status.quorum or group.left_alone or groups.down_in_maintenance_text(group, status) or group.denied

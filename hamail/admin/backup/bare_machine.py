@@ -165,6 +165,9 @@ def init_command(spec: ClusterSpec, group: str, disk: Storage) -> str:
         words += ["--node", f"{name}={spec.nodes[name].address}"]
     for node in [node for node in spec.nodes.values() if node.witness][:1]:
         words += ["--witness", f"{node.name}={node.address}"]
+    for node in (spec.nodes[name] for name in spec.groups[group].nodes[:2]):
+        words += ["--site", f"{node.name}={node.site}"] if node.site else []
+        words += ["--public-address", f"{node.name}={node.public_address}"] if node.public_address else []
     for one in (one for one in resources if one.agent == "hamail:vip"):
         words += [word for address in one.parameters["address"].split() for word in ("--vip", address)]
         words += ["--interface", one.parameters["interface"]] if one.parameters.get("interface") else []

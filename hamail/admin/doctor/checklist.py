@@ -10,6 +10,7 @@ from hamail.admin.doctor import (
     node_setup_checks,
     replication,
     served_certificates,
+    sites,
 )
 from hamail.admin.doctor.dns import host_records, mail_policies
 from hamail.services.backup import checks as backup_checks
@@ -43,13 +44,18 @@ CHECKS: tuple[DoctorCheck, ...] = (
         "slow links make healthy nodes seem lost",
     ),
     _define_check(
+        "nodes-sites", sites.check_layout,
+        "whether one site has a majority of the voters, and whether each node has its site and public address",
+        "the loss of one data centre stops mail in the other one too",
+    ),
+    _define_check(
         "nodes-mtu", network.check_mtu,
         "whether full-size packets arrive between the nodes, and otherwise the largest size that does",
         "a tunnel or a switch port drops them: small mails pass, while large mails and replication hang",
     ),
     _define_check(
         "nodes-clients", network.check_clients,
-        "whether other nodes reach the mail ports at the floating addresses, and at the address of each spare",
+        "whether other nodes reach the mail ports at the floating or public addresses, and at each spare",
         "a firewall or a broken certificate shuts out all clients, and no alert is raised",
     ),
     _define_check(
@@ -237,18 +243,23 @@ CHECKS: tuple[DoctorCheck, ...] = (
         "the checks below cannot be made",
     ),
     _define_check(
+        "dns-primary", sites.check_dns_primary,
+        "with two sites: whether the primary name server of `hamail:dns`, or else of each domain, is in one of them",
+        "when that site is lost, no record can be changed",
+    ),
+    _define_check(
         "dns-address", host_records.check_hostname_resolves_to_vips,
         "the service's name resolves to the floating addresses only (A, AAAA)",
         "clients go to a node instead of the service",
     ),
     _define_check(
         "dns-mx", host_records.check_mx,
-        "the MX of each domain exists, is not an alias, and resolves to a floating address",
+        "the MX of each domain exists, is not an alias, and resolves to a floating address or to each public one",
         "mail from outside goes to one node, or nowhere",
     ),
     _define_check(
         "dns-ptr", host_records.check_ptr,
-        "PTR of each floating address, confirmed forward, and the same as myhostname",
+        "PTR of each floating or public address, confirmed forward, and the name that Postfix greets with",
         "other servers refuse the mail",
     ),
     _define_check(
@@ -258,7 +269,7 @@ CHECKS: tuple[DoctorCheck, ...] = (
     ),
     _define_check(
         "dns-spf", mail_policies.check_spf,
-        "SPF: one record, within ten look-ups, allows each floating address, ends in -all or ~all",
+        "SPF: one record, within ten look-ups, allows each floating or public address, ends in -all or ~all",
         "mail is refused as forged",
     ),
     _define_check(

@@ -1,5 +1,6 @@
 """Check the network between the nodes: reachability, round-trip time, packet size and clock offsets."""
 
+from hamail.config import sites
 from hamail.core.model.base import NodeName
 from hamail.core.model.client_access import describe_outages, describe_ports
 from hamail.core.model.node_report import LinkFacts
@@ -53,14 +54,15 @@ def check_reachability(f: Findings) -> CheckResults:
 
 def check_clients(f: Findings) -> CheckResults:
     for group in f.status.groups if f.status else ():
-        if (view := group.clients) is None or not group.addresses:
+        if (view := group.clients) is None or not (group.addresses or group.owner in f.public_addresses().values()):
             continue
         if view.outages:
             yield fail(group.name, f"{describe_outages(view.outages)}: {view.outages[0].text}", "hamailctl status")
         elif view.access.unchecked or view.access.blind:
             which = "its mail ports" if view.access.blind else describe_ports(view.access.unchecked)
             text = f"no other node can check {which}, so a fault there goes unnoticed"
-            remedy = "let the spare or the witness connect to the floating addresses, in the firewall and in fail2ban"
+            kind = "floating" if group.addresses else "public"
+            remedy = f"let the spare or the witness connect to the {kind} addresses, in the firewall and in fail2ban"
             yield warn(group.name, text, remedy) if view.access.blind else unknown(group.name, text, remedy)
         elif view.state == "served":
             yield ok(group.name, "no check of its ports has found a fault")
@@ -124,7 +126,12 @@ def check_round_trip(f: Findings) -> CheckResults:
         if link.rtt_us >= limit_us:
             remedy = "give the nodes a faster link, or raise `detection` (hamailctl timing shows the derived values)"
             yield fail(subject, f"{text}: with detection = {f.timings.detection_ms} ms nodes will seem lost", remedy)
-        elif link.rtt_us >= RTT_WARN_US:
+        elif any(
+            set(group.nodes) >= {one, other} and sites.spans_sites(f.spec, group) for group in f.spec.groups.values()
+        ):
+            text = f"{text}: {sites.describe_cost(link.rtt_us / 1000)}"
+            yield warn(subject, text, sites.TOO_FAR) if sites.is_too_far(link.rtt_us / 1000) else ok(subject, text)
+        elif link.rtt_us >= RTT_WARN_US and len({f.spec.nodes[name].site for name in (one, other)}) == 1:
             yield warn(subject, f"{text} is slow for a pair", "look for a loaded or a distant link between them")
         else:
             yield ok(subject, text)

@@ -1,4 +1,4 @@
-"""Fetch and check the TLS certificates that clients receive at the floating addresses."""
+"""Fetch and check the TLS certificates that clients receive at the floating or public addresses."""
 
 import ssl
 from datetime import UTC, datetime
@@ -6,7 +6,8 @@ from datetime import UTC, datetime
 from cryptography import x509
 from msgspec.structs import replace
 
-from hamail.core.model.node_report import MailPort, floating_addresses, offered_ports
+from hamail.admin.doctor.dns.host_records import moving_names, service_hostnames
+from hamail.core.model.node_report import MailPort, floating_addresses, offered_ports, public_addresses
 from hamail.monitoring.probe import connection, delivery_check
 from hamail.monitoring.probe.connection import DELIVERY_PROTOCOLS, GREETING_BYTES_MAX, UNVERIFIED_TLS, ProbedService
 from hamail.services.base.checks import CheckResults, Findings, ServedCertificate, fail, ok, unknown, warn
@@ -19,9 +20,11 @@ STARTTLS = {"imap": (b"a STARTTLS\r\n", b"a OK"), "pop3": (b"STLS\r\n", b"+OK")}
 def fetch_all(f: Findings) -> dict[str, ServedCertificate]:
     """Fetch the certificate of each mail service at each floating address. A key looks like "SMTP 10.0.0.100:25"."""
     found = {}
+    owners = {view.name: view.owner or "" for view in f.status.groups} if f.status else {}
     for group in f.spec.groups.values():
-        for choices in offered_ports(group, f.reports.values()).values():
-            for address in floating_addresses(group):
+        public = public_addresses(f.spec, group, owners.get(group.name, ""))
+        for choices in offered_ports(group, f.reports.values(), public).values():
+            for address in floating_addresses(group) or public:
                 if here := [port for port in choices if port.address == address]:
                     port = connection.first_usable_port(here)
                     served = fetch(port) if port else ServedCertificate(why=connection.UNTRUSTED_PROXY_TEXT)
@@ -90,10 +93,13 @@ def check_served_certificates(f: Findings) -> CheckResults:
             continue
         names = dns_names(certificate)
         until = certificate.not_valid_after_utc
-        hostname = f.dns.hostname if f.dns else ""
+        wanted = [f.dns.hostname] if f.dns else []
+        if f.dns and f.public_addresses() and not f.vips():  # Both servers have this certificate, but not one name.
+            wanted = service_hostnames(f, f.dns) if served.use == "SMTP" else moving_names(f)
+        hostname = " and ".join(host for host in wanted if host and not any(_matches_host(n, host) for n in names))
         if until <= datetime.fromtimestamp(f.at_ms / 1000, UTC):
             yield fail(place, f"its certificate expired on {until:%Y-%m-%d}", "renew it, on both nodes, and reload")
-        elif hostname and not any(_matches_host(name, hostname) for name in names):
+        elif hostname:
             text = f"its certificate is for {', '.join(names) or 'no name'}, not for {hostname}"
             yield warn(place, text, f"get one that names {hostname}")
         elif served.use in configured and configured[served.use] != served.der:

@@ -19,7 +19,7 @@ from hamail.admin.setup.node_provisioning import FileLayout
 from hamail.config import rules, toml_reader
 from hamail.config.cluster import read_cluster, read_device_kind
 from hamail.config.problem import ConfigError, KeyLineIndex, KeyPath, Problem, ProblemCollector
-from hamail.config.rules.addresses import parse_floating_addresses, vip_resources
+from hamail.config.rules.addresses import parse_floating_addresses, standard_addresses, vip_resources
 from hamail.config.toml_reader import FILE_BYTES_MAX, TomlSection, did_you_mean_hint, parse_ip, path_problem, read_toml
 from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec
 from hamail.core.model.hosting_provider import PROVIDER_PARAMETERS
@@ -54,6 +54,8 @@ class NodeAnswers(Struct, frozen=True, kw_only=True):
     device: str
     meta_device: str
     consents: tuple[str, ...]
+    site: str
+    public_address: str
 
 
 class AnswerFile(Struct, frozen=True, kw_only=True):
@@ -86,6 +88,10 @@ class AnswerFile(Struct, frozen=True, kw_only=True):
 
     def addresses(self, *, witness: bool) -> dict[str, str]:
         return {name: node.address for name, node in self.nodes.items() if node.witness == witness}
+
+    def values(self, key: str) -> dict[str, str]:
+        """Return a key's value for each node that has it."""
+        return {name: getattr(node, key) for name, node in self.nodes.items() if getattr(node, key)}
 
     def node_disks(self, name: str) -> tuple[str, str]:
         """Return a node's disk for mail and its disk for DRBD's meta-data."""
@@ -210,6 +216,8 @@ def _read_node(section: TomlSection) -> NodeAnswers:
         device=section.optional_path("device") or "",
         meta_device=section.optional_path("meta_device") or "",
         consents=tuple(key for key in CONSENT_KEYS if section.boolean(key, False)),
+        site=section.optional_name("site"),
+        public_address=standard_addresses(section.optional_text("public_address", free=True) or ""),
     )
     section.report_unknown_keys()
     return node
@@ -299,8 +307,17 @@ def _check_complete(answers: AnswerFile, keys: set[str], problems: ProblemCollec
         problems.add(("nodes",), "two mail servers are needed, each as [nodes.NAME] with its address")
     if "nodes" in keys and not answers.addresses(witness=True):
         problems.add(("nodes",), "a witness is needed: a third [nodes.NAME] with witness = true")
-    if not answers.vip and ("vip" not in keys or not problems):
+    servers = answers.addresses(witness=False)
+    if not answers.vip and any(answers.nodes[name].site or answers.nodes[name].public_address for name in servers):
+        for key in ("site", "public_address"):
+            for name in servers.keys() - answers.values(key):
+                problems.add(("nodes", name, key), "is missing: without vip, each mail server needs it")
+        for key in (key for key in ("interface", "provider") if getattr(answers, key)):
+            problems.add((key,), "is only used with vip")
+    elif not answers.vip and ("vip" not in keys or not problems):
         problems.add(("vip",), 'is missing: the floating address, as in vip = "10.0.0.100/24"')
+    if len({answers.nodes[name].site for name in servers} - {""}) > 1 and not answers.drbd:
+        problems.add(("drbd",), "must be true: servers in two sites cannot share a disk")
     if "device" not in keys and not answers.drbd:
         problems.add(("device",), 'is missing: the disk for mail, as in device = "/dev/disk/by-id/..."')
     if not (answers.fencing or answers.drbd or "no_fencing" in keys):
@@ -315,6 +332,8 @@ def _check_configuration(answers: AnswerFile, problems: ProblemCollector) -> Non
         witness=answers.addresses(witness=True),
         provider=answers.provider,
         vips=answers.vip,
+        sites=answers.values("site"),
+        public=answers.values("public_address"),
         interface=answers.interface,
         device=answers.node_disks(answers.first)[0],
         mount=answers.mount or "/srv/mail",
@@ -356,7 +375,7 @@ TEMPLATE = """\
 #   on each of the others:       hamailctl join --answers FILE -     (the token on standard input)
 
 cluster = "mail"
-vip = ["10.0.0.100/24"]             # floating addresses, with prefix
+vip = ["10.0.0.100/24"]             # floating addresses, with prefix; a pair in two sites needs none
 device = "/dev/disk/by-id/wwn-0x5000c500a1b2c3d4"   # the disk for mail, by a name that never changes
 apply_mail_settings = true          # change Postfix and Dovecot, and move the mail folders; the originals are kept
 
@@ -381,6 +400,8 @@ apply_mail_settings = true          # change Postfix and Dovecot, and move the m
 
 [nodes.n1]
 address = "10.0.0.11"
+# site = "berlin"                   # its data centre; give it for every node, or for none
+# public_address = "192.0.2.10"     # without vip: where the Internet reaches it; IPv4, IPv6, or both with a space
 # device = "/dev/vg/mail"           # with DRBD: this server's own disk, if the name differs from `device` above
 # meta_device = "/dev/vg/meta"
 # Steps that change a disk or put data aside are only taken on a node that has their key:
@@ -430,6 +451,8 @@ def cluster_differences(answers: AnswerFile, spec: ClusterSpec) -> Differences:
             continue
         yield from _compare(("nodes", name, "address"), node.address, str(parse_ip(known.address)))
         yield from _compare(("nodes", name, "witness"), node.witness, known.witness)
+        for key in (key for key in ("site", "public_address") if getattr(node, key)):
+            yield from _compare(("nodes", name, key), getattr(node, key), getattr(known, key) or "")
         if answers.watchdog and not known.witness:
             yield from _compare(("watchdog",), answers.watchdog, known.watchdog_device or NO_WATCHDOG)
     yield from _address_differences(answers, spec)

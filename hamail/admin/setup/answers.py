@@ -2,7 +2,7 @@
 
 import ipaddress
 import os
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import PurePath
 
 from msgspec import Struct
@@ -11,7 +11,8 @@ from hamail.admin.setup.databases import Database
 from hamail.admin.setup.probe_account import ProbeAccount
 from hamail.config.machine_checks import describe_networks
 from hamail.config.node_settings import ALLOWED_MOUNTS
-from hamail.config.rules.addresses import Interface, unusable_reason
+from hamail.config.rules.addresses import Interface, public_address_problem, standard_addresses, unusable_reason
+from hamail.config.sites import are_apart
 from hamail.config.toml_reader import parse_ip
 from hamail.core.model.base import DeviceName, NodeName
 from hamail.core.model.fence_kinds import KINDS
@@ -58,6 +59,8 @@ class Answers(Struct, frozen=True, kw_only=True):
     nodes: dict[NodeName, str]  # Maps each mail server's name to its address.
     witness: dict[NodeName, str]  # Maps the name of the single witness to its address.
     vips: tuple[str, ...]
+    sites: dict[NodeName, str] = {}
+    public: dict[NodeName, str] = {}  # Each node's `public_address`.
     # The network interface for the floating addresses. If it is empty, each node uses its interface in the floating
     # address's network.
     interface: str = ""
@@ -83,6 +86,10 @@ class Answers(Struct, frozen=True, kw_only=True):
     def relies_on_copies(self) -> bool:
         """True if the group gets `requires = "copies"`. With `--no-fencing`, a failover waits for a person instead."""
         return self.drbd and not self.unsafe_reason
+
+    @property
+    def spans_sites(self) -> bool:
+        return are_apart([self.sites.get(name, "") for name in self.nodes], bool(self.vips))
 
 
 def parse_name_and_address(text: str, option: str) -> tuple[str, str]:
@@ -160,6 +167,23 @@ def validate_name(text: str) -> str:
     if why := name_problem(text):
         raise CorrectableAnswer(why, suggest_name(text))
     return text
+
+
+def parse_public_address(text: str) -> str:
+    if why := public_address_problem(text := standard_addresses(text)):
+        raise SetupError(why)
+    return text
+
+
+def values_by_node(option: str, texts: Sequence[str], nodes: Collection[NodeName], me: NodeName) -> dict[NodeName, str]:
+    """Sort the values of a repeated option by node. Each is NODE=VALUE, or only VALUE for this machine (`me`)."""
+    found: dict[NodeName, str] = {}
+    for text in texts:
+        name, equals, value = (part.strip() for part in text.rpartition("="))
+        if not value or (name := name if equals else me) not in nodes:
+            raise SetupError(f"{option} {text!r} is not NODE=VALUE with one of the nodes {', '.join(nodes)}")
+        found[name] = f"{found.get(name, '')} {value}".lstrip()
+    return found
 
 
 def parse_choice(text: str, choices: tuple[str, ...]) -> str:

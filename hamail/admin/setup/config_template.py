@@ -30,6 +30,9 @@ GUEST_DETECTION = """\
 {detection} # a node silent for this long counts as lost. Derived timings: hamailctl timing
 watchdog_timeout = "{watchdog_s}s"
 """
+SITE_DETECTION = """\
+detection = "3s"            # a node silent for this long counts as lost. Less is too little between data centres
+"""
 MAIL_NODE = """
 [nodes.{name}]
 address = {address}
@@ -85,7 +88,8 @@ agent = "hamail:dovecot"
 [groups.mail.resources.postfix]
 agent = "hamail:postfix"
 after = [{needs}]
-{instances}
+{instances}"""
+VIP = """
 [groups.mail.resources.vip]
 agent = "hamail:vip"
 parameters = {{ address = {vips}{more} }}
@@ -94,7 +98,7 @@ after = [{servers}]   # so that no client is refused
 DRAIN = """
 [groups.mail.resources.drain]
 agent = "hamail:drain"      # lets mail under way finish before a planned move
-after = ["vip"]
+after = [{last}]
 """
 INSTANCE = """
 [groups.mail.resources.{name}]
@@ -108,9 +112,10 @@ def cluster_toml(answers: Answers) -> str:
     if answers.drbd and not answers.drbd_resource:  # The answers are validated before the disks are inspected.
         answers = replace(answers, drbd_resource="mail", drbd_device="/dev/drbd0")
     parts = [CLUSTER.format(title=answers.cluster, cluster=toml_string(answers.cluster))]
-    parts.append(_vm_detection_settings(answers.hoster) if answers.virtual else DETECTION)
+    usual = SITE_DETECTION if answers.spans_sites else DETECTION
+    parts.append(_vm_detection_settings(answers.hoster) if answers.virtual else usual)
     for name, address in answers.nodes.items():
-        parts.append(MAIL_NODE.format(name=name, address=toml_string(address)))
+        parts.append(MAIL_NODE.format(name=name, address=toml_string(address)) + _location(answers, name))
         if answers.watchdog:
             device = toml_string(answers.watchdog)
             parts.append(f"watchdog_device = {device}   # resets the machine when a stop hangs\n")
@@ -119,7 +124,7 @@ def cluster_toml(answers: Answers) -> str:
                 "virtual = true              # a virtual machine, which can be paused with its clock and watchdog\n"
             )
     for name, address in answers.witness.items():
-        parts.append(WITNESS.format(name=name, address=toml_string(address)))
+        parts.append(WITNESS.format(name=name, address=toml_string(address)) + _location(answers, name))
     parts += [_fence_section(fence) for fence in answers.fences]
     if not (answers.fences or answers.relies_on_copies):
         targets = ", ".join(f'{name} = "{number}"' for number, name in enumerate(answers.nodes, 1))
@@ -146,14 +151,20 @@ def cluster_toml(answers: Answers) -> str:
             needs=needs,
             probe=f"parameters = {{ {_format_pairs(answers.probe.parameters)} }}\n" if answers.probe else "",
             instances="".join(INSTANCE.format(name=n, folder=toml_string(f), needs=needs) for n, f in named.items()),
-            servers=", ".join(map(toml_string, ("dovecot", "postfix", *named))),
-            vips=toml_string(" ".join(answers.vips)),
-            more=_extra_vip_parameters(answers),
         )
     )
+    servers = ", ".join(map(toml_string, ("dovecot", "postfix", *named)))
+    if answers.vips:
+        vips = toml_string(" ".join(answers.vips))
+        parts.append(VIP.format(vips=vips, more=_extra_vip_parameters(answers), servers=servers))
     if _vip_is_in_another_network(answers):
         parts.append('network_check = "off"       # the nodes talk to each other over another network\n')
-    return "".join([*parts, DRAIN])
+    return "".join([*parts, DRAIN.format(last='"vip"' if answers.vips else servers)])
+
+
+def _location(answers: Answers, node: NodeName) -> str:
+    keys = {"site": answers.sites.get(node), "public_address": answers.public.get(node)}
+    return "".join(f"{key} = {toml_string(value)}\n" for key, value in keys.items() if value)
 
 
 def _extra_vip_parameters(answers: Answers) -> str:

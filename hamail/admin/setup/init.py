@@ -16,6 +16,7 @@ from hamail.admin.setup.databases import ReplicatedDatabase
 from hamail.admin.setup.fence_test import read_secrets
 from hamail.admin.setup.node_provisioning import (
     CA_FOLDER,
+    SYNC_RULES,
     FileLayout,
     node_files,
     require_not_set_up,
@@ -39,6 +40,7 @@ from hamail.services.drbd.checks import unencrypted_path
 from hamail.services.drbd.setup import NewResource
 from hamail.services.job import cron
 from hamail.services.mail.setup import MailPlan, MailPlanner
+from hamail.services.mail.shared_files import RULES
 from hamail.system.errors import SetupError
 
 CERTIFICATE_DAYS = 730
@@ -67,6 +69,13 @@ def plan_init(answers: Answers, machine: Machine, layout: FileLayout) -> InitPla
     _ = layout.group_id
     if answers.drbd and len(answers.nodes) != 2:
         raise SetupError("DRBD mirrors a disk between exactly two mail servers")
+    if answers.spans_sites and not answers.drbd:
+        raise SetupError(
+            "servers in two sites cannot share a disk, because it would be lost with its site; nothing was changed",
+            "Give each server a disk of its own, and add --drbd",
+        )
+    if answers.interface and not answers.vips:
+        raise SetupError("--interface is for the floating address", "Add --vip, or leave it out")
     source, spec = _build_configuration(answers)
     node = local_node_name(spec, machine.interfaces)
     if node is None:
@@ -79,6 +88,8 @@ def plan_init(answers: Answers, machine: Machine, layout: FileLayout) -> InitPla
         raise SetupError(
             f"this machine would be {node}, the witness", "Run hamailctl init on one of the mail servers instead"
         )
+    if not answers.vips and not (node in answers.sites and node in answers.public):
+        raise SetupError(f"without --vip, {node} needs --site and --public-address; nothing was changed")
     require_vips_fit_interfaces(spec, machine, node)
     secrets, mirrored = _fence_secrets(answers), _plan_drbd(answers, machine)
     if answers.probe:
@@ -203,6 +214,7 @@ def undo_init(spec: ClusterSpec, layout: FileLayout, *, keep: Path = CA_FOLDER) 
             secrets.append(Path(file))
     own = [path for path in secrets if path.parent == layout.etc / "secrets"]
     files = [layout.etc / name for name in ("pki/ca.pem", "pki/node.pem", "node.toml", "cluster.toml")]
+    files += [rules] if (rules := layout.etc / RULES.name).exists() and rules.read_bytes() == SYNC_RULES else []
     for path in (keep, layout.state / "log", *own, *files):
         remove(path)
 

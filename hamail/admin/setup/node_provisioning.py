@@ -10,9 +10,11 @@ from pathlib import Path
 from hamail.config.machine_checks import check_floating_addresses
 from hamail.core.model.base import KEY_GROUP, NodeName
 from hamail.core.model.cluster_spec import ClusterSpec
+from hamail.core.model.node_report import public_addresses
 from hamail.pki.authority import PkiError
 from hamail.services.base.file_transaction import FileTransaction, NewFile, remove
 from hamail.services.base.setup_host import Machine
+from hamail.services.mail.shared_files import KEEP_HELO_NAME, RULES
 from hamail.system import programs
 from hamail.system.errors import SetupError
 
@@ -23,6 +25,7 @@ PUBLIC, GROUP_READS, SECRET = 0o644, 0o640, 0o600
 JOURNAL_TIMEOUT_S = 60
 START_TIMEOUT_S = 90
 RENEWAL_TIMER = "hamail-renew.timer"
+SYNC_RULES = f"{KEEP_HELO_NAME}   # each server greets with the name of its own public address\n".encode()
 NODE_TEMPLATE = """\
 # Settings of this node only. Written by `hamailctl {command}`. Every key: man 5 node.toml
 
@@ -78,8 +81,10 @@ def node_files(
     `spec` is the parsed `configuration`. `pair` is the certificate and its key in one PEM text. `secrets` maps a path
     to its content.
     """
-    group = layout.group_id
+    group, rules = layout.group_id, layout.etc / RULES.name
+    own_name = any(node in one.nodes and public_addresses(spec, one, *one.nodes) for one in spec.groups.values())
     return [
+        *([NewFile(path=rules, content=SYNC_RULES, mode=PUBLIC)] if own_name and not rules.exists() else []),
         NewFile(path=layout.etc / "pki" / "ca.pem", content=authorities.encode(), mode=GROUP_READS, group=group),
         NewFile(path=layout.certificate, content=pair.encode(), mode=GROUP_READS, group=group),
         *(NewFile(path=Path(path), content=text.encode(), mode=SECRET) for path, text in sorted(secrets.items())),

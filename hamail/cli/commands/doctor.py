@@ -9,7 +9,7 @@ import click
 import msgspec
 from msgspec import Struct
 
-from hamail.admin.doctor import served_certificates
+from hamail.admin.doctor import served_certificates, sites
 from hamail.admin.doctor.checklist import run_checks
 from hamail.admin.doctor.dns import resolve
 from hamail.admin.doctor.dns.resolve import NoNameServer, Resolver, collect_facts
@@ -162,7 +162,8 @@ def _add_dns_findings(app: App, findings: Findings, given: DoctorConfig, *, serv
     hostname = given.hostname or resolve.mail_hostname(findings)
     domains = given.domains or resolve.mail_domains(findings)
     selectors = resolve.dkim_selectors(findings, given.selectors, domains)
-    facts = collect_facts(resolver, hostname, domains, findings.vips(), selectors)
+    facts = collect_facts(resolver, hostname, domains, findings.client_addresses(), selectors)
+    facts = sites.with_primaries(findings, facts, resolver)
     shown = served_certificates.fetch_all(findings) if serving else {}
     return msgspec.structs.replace(findings, dns=facts, served=shown)
 

@@ -28,6 +28,7 @@ from hamail.core.model.manual_takeover import (
     TakeoverRequest,
     groups_taken_over,
 )
+from hamail.core.model.node_report import floating_addresses, public_addresses
 from hamail.services.base import file_transaction
 from hamail.services.base.setup_host import Machine
 from hamail.services.postfix import system_mail_relay
@@ -367,17 +368,15 @@ def system_mail() -> None:
         "hamailctl system-mail enable", "hamailctl system-mail enable --relay relay.example.org:2525"
     ),
 )
-@click.option("--relay", metavar="HOST[:PORT]", help="Where to send it.  [default: the floating address]")
+@click.option(
+    "--relay", metavar="HOST[:PORT]", help="Where to send it.  [default: the floating address, or the mail servers]"
+)
 @json_command
 def enable(app: App, relay: str | None) -> None:
     """Set up a small local Postfix instance, which sendmail uses whenever the shared queue is not on this node."""
     _require_root(app)
     with app.abort_on(ExitCode.FAILED, system_mail_relay.SystemMailError, OSError):
-        target = (
-            system_mail_relay.floating_address_relayhost(_floating_addresses(app))
-            if relay is None
-            else system_mail_relay.format_relayhost(relay)
-        )
+        target = _default_relayhost(app) if relay is None else system_mail_relay.format_relayhost(relay)
         system_mail_relay.enable(target)
     _print_system_mail_result(app, target, f"While this node is the spare, its mail goes to {target}.")
 
@@ -397,17 +396,16 @@ def _require_root(app: App) -> None:
         app.abort(ExitCode.REFUSED, "only root can change how this node sends mail")
 
 
-def _floating_addresses(app: App) -> list[str]:
-    """Return the floating addresses of the groups that can run Postfix on this node."""
-    node = app.client.status().node
-    return [
-        address.partition("/")[0]
-        for group in app.client.state().spec.groups.values()
-        if node in group.nodes and any(resource.agent.endswith(":postfix") for resource in group.resources)
-        for resource in group.resources
-        if resource.agent.endswith(":vip")
-        for address in resource.parameters.get("address", "").replace(",", " ").split()
-    ]
+def _default_relayhost(app: App) -> str:
+    """Return the floating address of a group that can run Postfix on this node, or else a list of its servers."""
+    me, spec = app.client.status().node, app.client.state().spec
+    own = (group for group in spec.groups.values() if me in group.nodes)
+    groups = [group for group in own if any(resource.agent.endswith(":postfix") for resource in group.resources)]
+    floating = [address for group in groups for address in floating_addresses(group)]
+    others = [public_addresses(spec, group, name) for group in groups[:1] for name in group.nodes if name != me]
+    # This node is on the list too, for the mail that still waits when it becomes active.
+    servers = [*others, [spec.nodes[me].address]] if others and all(others) and not floating else [floating]
+    return ", ".join(map(system_mail_relay.floating_address_relayhost, servers))
 
 
 def _print_system_mail_result(app: App, relay: str, sentence: str) -> None:

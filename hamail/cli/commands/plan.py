@@ -25,6 +25,7 @@ HYPOTHESES_HELP = """\b
 Values for --if:
   node-down=NODE                  it loses its power
   node-cut-off=NODE               it keeps running, but is unreachable
+  site-down=SITE                  its nodes and their fence devices lose power
   link-down=NODE-NODE             the two cannot reach each other
   resource-failed=GROUP/RES[@N]   it keeps failing: where it runs, on N, or
                                   everywhere (@*)

@@ -12,6 +12,7 @@ from collections.abc import Callable
 import click
 from msgspec import Struct
 
+from hamail.admin.doctor.local_facts import try_connect
 from hamail.admin.setup.migration import service_control
 from hamail.api.client import RequestRefused
 from hamail.cli.app import App, ExitCode, ask_node_name, format_examples, json_command, yes_option
@@ -22,6 +23,7 @@ from hamail.config.problem import ConfigError
 from hamail.core.model.api_requests import FenceConfirmRequest, ScopedMaintenanceRequest
 from hamail.core.model.base import NodeName
 from hamail.core.model.manual_takeover import API_PATH, TakeoverPlan, TakeoverProgress, TakeoverRequest, taken_over_by
+from hamail.core.model.node_report import public_addresses
 from hamail.core.model.state import CopyRecord, Phase
 from hamail.core.state import placement_vetoes
 from hamail.core.state.manual_mount_cleanup import may_be_running
@@ -30,6 +32,7 @@ from hamail.core.wording import render_reason
 from hamail.ocf import parameters
 from hamail.services.filesystem import unmount
 from hamail.services.filesystem.setup import FILESYSTEM
+from hamail.services.postfix.flaws import SMTP_PORT
 from hamail.services.vip import agent
 from hamail.system import mounts
 
@@ -109,7 +112,7 @@ def _take_over(
 
 
 def _require_floating_addresses_unused(app: App, plan: TakeoverPlan) -> None:
-    """Refuse the takeover if another machine still answers on a floating address.
+    """Refuse the takeover if another machine still answers on a floating address, or on its public one.
 
     The resource agent for the address also detects this conflict, but too late: by then, both machines would have
     mounted the storage.
@@ -123,6 +126,12 @@ def _require_floating_addresses_unused(app: App, plan: TakeoverPlan) -> None:
     resources = (r for name, group in spec.groups.items() if name in plan.copies for r in group.resources)
     for rival in filter(None, (agent.describe_conflict(r.parameters) for r in resources if r.agent == "hamail:vip")):
         app.abort(ExitCode.REFUSED, f"{rival}, and may run mail; nothing was changed", hint="Find that machine first")
+    me = app.client.status().node
+    for group in (group for name, group in spec.groups.items() if name in plan.copies):
+        for address in public_addresses(spec, group, *(name for name in group.nodes if name != me)):
+            if not try_connect(address, SMTP_PORT):
+                why = f"the other server still accepts mail at {address}; nothing was changed"
+                app.abort(ExitCode.REFUSED, why, hint="Switch that machine off first")
 
 
 def _print_data_state(app: App, plan: TakeoverPlan) -> None:

@@ -298,8 +298,9 @@ def _node_cells(node: NodeView, status: Status, local: TimeConversion) -> list[C
     # Show "just now" instead of the heartbeat's age in milliseconds, which would keep changing the column's width.
     elif node.name != status.node:
         heartbeat = tag("span.dim", "just now")
+    places = dict.fromkeys(filter(None, (node.site, node.address, *node.public_addresses)))
     return [
-        (tag("b", node.name), " ", tag("small", node.address)),
+        (tag("b", node.name), " ", tag("small", ", ".join(places))),
         _cell_html(row.role, local),
         _cell_html(row.state, local),
         _cell_html(row.watchdog, local, dimmed=not node.alive),

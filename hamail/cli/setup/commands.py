@@ -70,6 +70,7 @@ start_option = click.option("--no-start", is_flag=True, help="Write all files, b
         "hamailctl init --cluster mail --node n1=10.0.0.11 --node n2=10.0.0.12 --witness n3=10.0.0.13"
         " --vip 10.0.0.100/24 --device /dev/disk/by-uuid/5f0c3c2e-8f0f-4b43-9d3b-9a7d6f5a1c11 --mount /srv/mail"
         ' --fence "pdu fence_apc n1=1 n2=2 ip=10.0.0.250 ssh=true username=hamail password=@/root/pdu.password" --yes',
+        "hamailctl init --drbd --site berlin --public-address 192.0.2.10 --site n3=paris",
     )
 )
 @click.option(
@@ -86,6 +87,16 @@ start_option = click.option("--no-start", is_flag=True, help="Write all files, b
     metavar="ADDRESS/PREFIX",
     multiple=True,
     help="Floating address; may be repeated, for example for IPv6.",
+)
+@click.option(
+    "--site", "sites", metavar="[NODE=]NAME", multiple=True, help="The data centre of this machine, or of NODE."
+)
+@click.option(
+    "--public-address",
+    "public",
+    metavar="[NODE=]IP",
+    multiple=True,
+    help="Instead of --vip: where the Internet reaches this server, or NODE. Repeat it for IPv6.",
 )
 @click.option(
     "--interface",
@@ -187,6 +198,10 @@ def init(
 @click.option("--witness", is_flag=True, help="This machine only votes.")
 @click.option("--node", metavar="NAME", default="", help="Which node this is.  [default: by its addresses]")
 @click.option("--address", "addresses", metavar="ADDRESS", multiple=True, help="Find the node by this address only.")
+@click.option("--site", metavar="NAME", default="", help="The data centre of this machine, unless init was given it.")
+@click.option(
+    "--public-address", "public", metavar="IP", multiple=True, help="Where the Internet reaches it; repeat it for IPv6."
+)
 @click.option(
     "--device", metavar="PATH", default="", help="With DRBD: this server's own disk, which receives the copy."
 )
@@ -225,9 +240,9 @@ def join(app: App, /, token: str | None, witness: bool, node: str, addresses: tu
         return
     if token is None:
         raise click.UsageError("Missing argument 'TOKEN'.")
-    device, meta = choices.pop("device"), choices.pop("meta_device")
+    device, meta, site, public = (choices.pop(name) for name in ("device", "meta_device", "site", "public"))
     with running_as_root(app, "join"):
-        JoinFlow(app, SetupChoices(**choices), device, meta).run(
+        JoinFlow(app, SetupChoices(**choices), device, meta, site, " ".join(public)).run(
             read_token_or_abort(app, token), node, addresses, witness
         )
 
@@ -258,7 +273,7 @@ class AnswerFileSetup:
         self._app.print(f"{self._path} can be used. Disks and secret files were not checked.", "bold green")
         if len(file.addresses(witness=True)) > 1:
             self._app.print("It only fits an existing cluster: init sets up exactly one witness.", "yellow")
-        self._app.print(f"Cluster {file.cluster}, floating address {' and '.join(file.vip)}")
+        self._app.print(f"Cluster {file.cluster}, floating address {' and '.join(file.vip) or 'none'}")
         for name, node in file.nodes.items():
             role = "witness" if node.witness else f"mail on {file.node_disks(name)[0]}"
             allowed = f"; allowed: {', '.join(node.consents)}" if node.consents else ""
@@ -288,6 +303,8 @@ class AnswerFileSetup:
                 "nodes": tuple(f"{name}={address}" for name, address in file.addresses(witness=False).items()),
                 "witness": next((f"{name}={at}" for name, at in file.addresses(witness=True).items()), ""),
                 "vips": file.vip,
+                "sites": tuple(map("=".join, file.values("site").items())),
+                "public": tuple(map("=".join, file.values("public_address").items())),
                 "device": device,
                 "meta_device": meta,
                 "databases": file.database,

@@ -19,7 +19,7 @@ from hamail.cli.app import App, ExitCode
 from hamail.cli.commands.join_tokens import ISSUER_SOCKET, create_token, join_command, require_ca_node
 from hamail.cli.commands.mailtest import run_test_after_setup
 from hamail.cli.root_command_helpers import as_setup_error
-from hamail.cli.setup import output_and_prompts
+from hamail.cli.setup import output_and_prompts, sites
 from hamail.cli.setup.init_questions import InitQuestions
 from hamail.cli.setup.shared_steps import InitDocument, SetupChoices, SetupFlow, describe_restored_state
 from hamail.cli.views.text_formatting import join_with_and
@@ -93,6 +93,7 @@ class InitFlow(SetupFlow):
                 output_and_prompts.show_details(self.app, setup, plan)
             output_and_prompts.show_answers(self.app, answers, setup.node)
             output_and_prompts.show_protection(self.app, answers, setup.spec)
+            sites.show_distance(self.app, setup.spec, setup.node)
             self.app.warn((*setup.remarks, *warnings))
             output_and_prompts.show_mail_changes(self.app, setup.mail, diffs=False)
             self.warn_if_settings_unchanged(setup.mail)
@@ -368,6 +369,7 @@ class InitFlow(SetupFlow):
             troubles=tuple(self.problems),
             configuration=source,
             test_mail=test,
+            dns_records=sites.show_dns_records(self.app, self.machine, spec, me),
         )
         self.print_conclusion(document, UNITS)
 

@@ -1,7 +1,7 @@
 """Ask the questions of `hamailctl init`. After an invalid answer, show the reason and repeat only that question."""
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import TypeVar
 
 import click
@@ -9,12 +9,19 @@ from msgspec.structs import replace
 
 from hamail.admin.setup import answers as setup_answers
 from hamail.admin.setup import databases, probe_account
-from hamail.admin.setup.answers import Answers, FenceAnswers, parse_fence_option, parse_name_and_address
+from hamail.admin.setup.answers import (
+    Answers,
+    FenceAnswers,
+    parse_fence_option,
+    parse_name_and_address,
+    parse_public_address,
+)
 from hamail.admin.setup.databases import Database
 from hamail.admin.setup.probe_account import ProbeAccount
 from hamail.cli.app import App, ExitCode
 from hamail.cli.setup.fence_questions import FenceQuestions
 from hamail.cli.setup.output_and_prompts import ask_until_valid, print_answer_error, show_disks
+from hamail.config.sites import are_apart
 from hamail.services.base.setup_host import Machine
 from hamail.services.drbd.setup import HARDWARE_BASED_NAMES
 from hamail.services.filesystem.setup import CandidateDisk, candidate_disks
@@ -80,7 +87,7 @@ class InitQuestions:
             "--cluster": given["cluster"],
             "--node NAME=ADDRESS (twice)": _as_strings(given["nodes"])[1:],
             "--witness NAME=ADDRESS": given["witness"],
-            "--vip ADDRESS/PREFIX": given["vips"],
+            "--vip ADDRESS/PREFIX": given["vips"] or given.get("sites") or given.get("public"),
             "--device PATH": given["device"],
             "--fence TEXT, or --no-fencing REASON": given["fences"] or given["no_fencing"] or given.get("drbd"),
         }
@@ -104,12 +111,18 @@ class InitQuestions:
         interface = self._optional_answer("Interface", given["interface"])
         vips = self._answer_for(
             "Floating address",
-            ", with its prefix (10.0.0.100/24)",
-            " ".join(_as_strings(given["vips"])),
+            ", with its prefix (10.0.0.100/24), or none for two sites",
+            " ".join(_as_strings(given["vips"])) or ("none" if given.get("sites") or given.get("public") else ""),
             "",
-            lambda text: setup_answers.parse_floating_addresses(text, nodes | witness, interface, machine),
+            lambda t: (
+                () if t == "none" else setup_answers.parse_floating_addresses(t, nodes | witness, interface, machine)
+            ),
         )
-        drbd = self._ask_whether_drbd()
+        everybody = nodes | witness
+        sites = self._ask_by_node("Site", "sites", everybody, () if vips else everybody, setup_answers.validate_name)
+        public = self._ask_by_node("Public address", "public", everybody, () if vips else nodes, parse_public_address)
+        apart = are_apart([sites.get(name, "") for name in nodes], bool(vips))
+        drbd = (apart and self._interactive) or self._ask_whether_drbd()
         device = self._ask_device(drbd)
         mount = self._ask_mount_point(device)
         fences, reason = self._ask_fencing(nodes, drbd) if self._interactive else (fences, str(given["no_fencing"]))
@@ -118,6 +131,8 @@ class InitQuestions:
             nodes=nodes,
             witness=witness,
             vips=vips,
+            sites=sites,
+            public=public,
             interface=interface,
             device=device,
             mount=mount,
@@ -180,6 +195,16 @@ class InitQuestions:
 
         here = "" if known else next(iter(self._machine.addresses()), "")
         return dict([self._answer_for(topic, f"{more}, as NAME=ADDRESS", option, here and f"n1={here}", read)])
+
+    def _ask_by_node(
+        self, topic: str, key: str, nodes: dict[str, str], needed: Collection[str], read: Callable[[str], str]
+    ) -> dict[str, str]:
+        """Return a setting that each node may have. At a terminal, ask for it for the `needed` nodes."""
+        me = next((name for name, address in nodes.items() if address in self._machine.addresses()), "")
+        flag = "--" + topic.lower().replace(" ", "-")
+        given = setup_answers.values_by_node(flag, _as_strings(self._options.get(key)), nodes, me)
+        asked = (name for name in nodes if name in given or (name in needed and self._interactive))
+        return {name: self._answer_for(f"{topic} of {name}", "", given.get(name, ""), "", read) for name in asked}
 
     def _ask_whether_drbd(self) -> bool:
         """True if DRBD is to be used. Ask only if DRBD is installed and no option has named the disk."""

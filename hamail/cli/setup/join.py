@@ -4,14 +4,13 @@ The first server keeps serving mail during the join. So the joining server never
 mail.
 """
 
-import time
 from collections.abc import Callable
 
 import click
 from msgspec.structs import replace
 
 from hamail.admin.setup import answers, fence_test, node_provisioning
-from hamail.admin.setup.databases import NEED_A_SEED, ReplicatedDatabase
+from hamail.admin.setup.databases import NEED_A_SEED
 from hamail.admin.setup.join import JoinPlan, JoinSession
 from hamail.admin.setup.migration import joining_server
 from hamail.admin.setup.migration.plan import MigrationPlan, plan_migration
@@ -20,11 +19,12 @@ from hamail.admin.setup.migration.steps import Migration, signals_ignored
 from hamail.api.client import ControlError
 from hamail.cli.app import App, ExitCode
 from hamail.cli.commands.mailtest import run_test_after_setup
-from hamail.cli.setup import output_and_prompts
+from hamail.cli.setup import output_and_prompts, sites
 from hamail.cli.setup.output_and_prompts import ask_until_valid, show_disks
-from hamail.cli.setup.shared_steps import JoinDocument, SetupChoices, SetupFlow
+from hamail.cli.setup.shared_steps import JoinDocument, SetupChoices, SetupFlow, send_when_ready
 from hamail.config.cluster import load_cluster
 from hamail.config.node_settings import load_node
+from hamail.config.sites import layout_problems
 from hamail.core.model.api_requests import CopyRequest
 from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.pki.enrolment.messages import MailFolders
@@ -36,11 +36,6 @@ from hamail.services.filesystem import setup as filesystem_setup
 from hamail.services.filesystem.setup import candidate_disks
 from hamail.services.mail.setup import MailPlanner
 from hamail.system.errors import SetupError
-
-# How long to keep retrying the request for a database's initial copy. The request fails until this node's hamaild has
-# caught up with the Raft log and the group is active.
-SEED_REQUEST_TIMEOUT_S = 60
-POLL_S = 1.0
 
 
 def start_initial_replication(app: App, record: MigrationRecord, started: bool) -> list[str]:
@@ -55,7 +50,7 @@ def start_initial_replication(app: App, record: MigrationRecord, started: bool) 
             app.print(f"Once hamail runs here, fetch the data of {one.database.title}: {command}", "bold")
             continue
         try:
-            _request_seed(app, one)
+            send_when_ready(app, CopyRequest(group=one.group, node=one.node, resource=one.database.name, what="seed"))
         except ControlError as error:
             why = "; ".join((error.reason, *error.reasons))
             troubles.append(f"{one.database.title} has no copy here yet ({why}). Run: {command}")
@@ -63,19 +58,6 @@ def start_initial_replication(app: App, record: MigrationRecord, started: bool) 
         app.print("The first copy is made while mail runs. Until it is complete, this server cannot take over.", "bold")
         app.print("To follow it: hamailctl copies")
     return troubles
-
-
-def _request_seed(app: App, one: ReplicatedDatabase) -> None:
-    order = CopyRequest(group=one.group, node=one.node, resource=one.database.name, what="seed")
-    end_s = time.monotonic() + SEED_REQUEST_TIMEOUT_S
-    while True:
-        try:
-            app.client.send_order(order)
-            return
-        except ControlError:
-            if time.monotonic() > end_s:
-                raise
-            time.sleep(POLL_S)
 
 
 OVERWRITE_WORD = "overwrite"
@@ -165,8 +147,11 @@ SERVED_TIMEOUT_S = 60
 class JoinFlow(SetupFlow):
     command = "join"
 
-    def __init__(self, app: App, choices: SetupChoices, device: str = "", meta: str = "") -> None:
+    def __init__(
+        self, app: App, choices: SetupChoices, device: str = "", meta: str = "", site: str = "", public: str = ""
+    ) -> None:
         super().__init__(app, choices)
+        self._location = sites.OwnLocation(app, site, public)
         self._disk_chooser = DrbdDiskChooser(
             app,
             self.machine,
@@ -182,8 +167,11 @@ class JoinFlow(SetupFlow):
         with self.unfinished_migration() as migration:
             if migration is not None:
                 self._resume(migration)
-                cluster = load_cluster(self.layout.etc / "cluster.toml")[0].name
-                self._conclude(load_node(self.layout.etc / "node.toml").node, cluster, witness=False)
+                spec, name = (
+                    load_cluster(self.layout.etc / "cluster.toml")[0],
+                    load_node(self.layout.etc / "node.toml").node,
+                )
+                self._conclude(name, self._location.add_to(spec, name, asking=self.interactive), witness=False)
             return migration is not None
 
     def run(
@@ -208,7 +196,9 @@ class JoinFlow(SetupFlow):
         self.app.print(f"This machine becomes {setup.node}, {role} of cluster {setup.spec.name}.", "bold")
         if setup.rejoining and not setup.new_cluster:
             self.app.warn([f"{setup.node} was set up before: this machine takes its place, as after a lost disk"])
-        self.app.warn(setup.remarks)
+        located = self._location.add_to(setup.spec, setup.node, asking=self.interactive)
+        sites.show_distance(self.app, located, setup.node)
+        self.app.warn((*setup.remarks, *(f"{what}; {remedy}" for what, remedy in layout_problems(located))))
         mirrored = self._disk_chooser.choose(setup)
         self._confirm_replacing_local_databases(setup)
         if setup.storage is not None:
@@ -230,7 +220,7 @@ class JoinFlow(SetupFlow):
                         self.problems.append(error.reason)
         if not setup.witness and not self.app.json:
             self.app.warn(fence_test.warnings_after_join(setup.spec, setup.node))
-        self._conclude(setup.node, setup.spec.name, setup.witness)
+        self._conclude(setup.node, located, setup.witness)
 
     def _confirm_replacing_local_databases(self, setup: JoinPlan) -> None:
         """Require the user's consent if a database server on this machine already has data.
@@ -333,8 +323,9 @@ class JoinFlow(SetupFlow):
     def _start_replication(self, record: MigrationRecord) -> None:
         self.problems += start_initial_replication(self.app, record, started=bool(record.start) and not self.problems)
 
-    def _conclude(self, name: str, cluster: str, witness: bool) -> None:
-        self.app.print(f"{name} has joined cluster {cluster}.", "bold green")
+    def _conclude(self, name: str, spec: ClusterSpec, witness: bool) -> None:
+        self.app.print(f"{name} has joined cluster {spec.name}.", "bold green")
+        self.problems += self._location.record(name, can_send=not (witness or self.choices.no_start or self.problems))
         test = None
         if witness and not (self.choices.test_to or self.app.json):
             self.app.print("A witness only votes. Mail is tested on the mail servers.")
@@ -342,8 +333,9 @@ class JoinFlow(SetupFlow):
             test = self.record_test_result(
                 run_test_after_setup(self.app, self.choices.test_to, wait_s=0 if witness else SERVED_TIMEOUT_S)
             )
+        records = sites.show_dns_records(self.app, self.machine, spec, name)
         self.print_conclusion(
-            JoinDocument(result="done", node=name, troubles=tuple(self.problems), test_mail=test),
+            JoinDocument(result="done", node=name, troubles=tuple(self.problems), test_mail=test, dns_records=records),
             _units_to_start(witness),
         )
 

@@ -34,6 +34,8 @@ def show_answers(app: App, answers: Answers, me: str) -> None:
         "mail servers": [f"{name} ({address})" for name, address in answers.nodes.items()],
         "witness": [f"{name} ({address})" for name, address in answers.witness.items()],
         "floating address": list(answers.vips),
+        **({"sites": [f"{name} in {site}" for name, site in answers.sites.items()]} if answers.sites else {}),
+        **({"public addresses": [f"{n} ({at})" for n, at in answers.public.items()]} if answers.public else {}),
         "disk for mail": [f"{answers.device}, mounted at {answers.mount}"],
         "fence device": [f"{fence.name} ({fence.agent})" for fence in answers.fences],
         "watchdog": [answers.watchdog],

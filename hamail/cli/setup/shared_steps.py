@@ -22,7 +22,7 @@ from hamail.admin.setup.migration.steps import Migration
 from hamail.api.client import ControlClient, ControlError
 from hamail.cli.app import App, ExitCode
 from hamail.cli.root_command_helpers import STEP_ERRORS, as_setup_error
-from hamail.core.model.api_requests import ClearRequest
+from hamail.core.model.api_requests import ClearRequest, CopyRequest, NodeRequest
 from hamail.core.model.base import NodeName
 from hamail.core.model.mailtest import MailTest
 from hamail.core.model.state import Phase as GroupPhase
@@ -35,6 +35,7 @@ STALL_TIMEOUT_S = 45  # Stop waiting for the first start of mail after this long
 # How many of the cluster's failure detection periods are added to STALL_TIMEOUT_S when waiting for mail to start.
 EXTRA_DETECTION_PERIODS = 3
 WAIT_S_MAX = 300
+READY_TIMEOUT_S, RETRY_S = 60, 1.0
 
 
 def wait_for_first_start(client: ControlClient, detection_ms: int) -> str:
@@ -61,6 +62,19 @@ def wait_for_first_start(client: ControlClient, detection_ms: int) -> str:
     return why
 
 
+def send_when_ready(app: App, order: CopyRequest | NodeRequest) -> None:
+    """Repeat a command, which fails until this node's new hamaild has caught up and the group is active."""
+    end_s = time.monotonic() + READY_TIMEOUT_S
+    while True:
+        try:
+            app.client.send_order(order)
+            return
+        except ControlError:
+            if time.monotonic() > end_s:
+                raise
+            time.sleep(RETRY_S)
+
+
 class InitDocument(Struct, frozen=True, kw_only=True):
     result: str
     node: NodeName
@@ -71,6 +85,7 @@ class InitDocument(Struct, frozen=True, kw_only=True):
     troubles: tuple[str, ...]
     configuration: str
     test_mail: MailTest | UnsetType | None = UNSET
+    dns_records: tuple[str, ...] | UnsetType = UNSET  # What to publish for a pair without a floating address.
 
 
 class JoinDocument(Struct, frozen=True, kw_only=True):
@@ -79,6 +94,7 @@ class JoinDocument(Struct, frozen=True, kw_only=True):
     node: NodeName
     troubles: tuple[str, ...]
     test_mail: MailTest | None = None
+    dns_records: tuple[str, ...] | UnsetType = UNSET
 
 
 class SetupChoices(Struct, frozen=True, kw_only=True):

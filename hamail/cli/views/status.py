@@ -208,7 +208,7 @@ def _describe_resources(group: GroupView, heard: bool) -> Text:
 def short_nodes_table(status: Status) -> Table:
     table = Table(wrapped=(2,))
     for node in status.nodes:
-        table.add_row(Text(node.name, "bold"), Text(_node_role(node, status)), _short_node_state(node, status.at_ms))
+        table.add_row(_node_name(node), Text(_node_role(node, status)), _short_node_state(node, status.at_ms))
     return table
 
 
@@ -234,13 +234,17 @@ def nodes_table(status: Status) -> Table:
 
 def node_row(node: NodeView, status: Status) -> NodeRow:
     return NodeRow(
-        node=Text(node.name, "bold"),
+        node=_node_name(node),
         role=Text(_node_role(node, status)),
         state=_node_state(node, status.at_ms),
         watchdog=_watchdog_cell(node),
         fencing=_fencing_cell(node),
         heartbeat=Text("here", style=DIM) if node.name == status.node else _heartbeat_cell(node),
     )
+
+
+def _node_name(node: NodeView) -> Text:
+    return Text(node.name, "bold").append(node.site and f" ({node.site})", DIM)
 
 
 def _node_role(node: NodeView, status: Status) -> str:

@@ -14,6 +14,7 @@ EVERYWHERE = "*"
 class HypothesisKind(StrEnum):
     NODE_DOWN = "node-down"
     NODE_CUT_OFF = "node-cut-off"
+    SITE_DOWN = "site-down"
     LINK_DOWN = "link-down"
     RESOURCE_FAILED = "resource-failed"
     STOP_FAILS = "stop-fails"
@@ -25,6 +26,7 @@ class HypothesisKind(StrEnum):
 USAGE = {
     HypothesisKind.NODE_DOWN: ("node-down=NODE", "the node loses power"),
     HypothesisKind.NODE_CUT_OFF: ("node-cut-off=NODE", "the node keeps running, but loses its first network"),
+    HypothesisKind.SITE_DOWN: ("site-down=SITE", "its nodes and their fence devices lose power"),
     HypothesisKind.LINK_DOWN: ("link-down=NODE-NODE", "two nodes cannot reach each other"),
     HypothesisKind.RESOURCE_FAILED: (
         "resource-failed=GROUP/RESOURCE[@NODE]",
@@ -51,6 +53,7 @@ class Hypothesis(Struct, frozen=True, kw_only=True):
     group: GroupName = ""
     resource: ResourceName = ""
     device: DeviceName = ""
+    site: str = ""
 
     def __str__(self) -> str:
         at = f"@{self.node}" if self.node else ""
@@ -61,8 +64,8 @@ class Hypothesis(Struct, frozen=True, kw_only=True):
                 value = f"{self.node}-{self.other}"
             case HypothesisKind.RESOURCE_FAILED:
                 value = f"{self.group}/{self.resource}{at}"
-            case HypothesisKind.FENCE_FAILS:
-                value = self.device
+            case HypothesisKind.FENCE_FAILS | HypothesisKind.SITE_DOWN:
+                value = self.device or self.site
             case _:
                 value = f"{self.group}{at}"
         return f"{self.suppose}={value}"
@@ -74,6 +77,7 @@ def describe(h: Hypothesis) -> str:
     return {
         HypothesisKind.NODE_DOWN: f"{h.node} loses power",
         HypothesisKind.NODE_CUT_OFF: f"{h.node} keeps running, but is cut off from the network",
+        HypothesisKind.SITE_DOWN: f"site {h.site} loses power",
         HypothesisKind.LINK_DOWN: f"{h.node} and {h.other} cannot reach each other",
         HypothesisKind.RESOURCE_FAILED: f"{h.resource} of {h.group} fails permanently {place}",
         HypothesisKind.STOP_FAILS: f"{h.group} cannot be stopped {place}",
@@ -94,6 +98,8 @@ def parse(text: str, spec: ClusterSpec) -> Hypothesis:
     match suppose:
         case HypothesisKind.NODE_DOWN | HypothesisKind.NODE_CUT_OFF:
             return Hypothesis(suppose=suppose, node=_require_known(text, value, "node", spec.nodes))
+        case HypothesisKind.SITE_DOWN:
+            return Hypothesis(suppose=suppose, site=_require_known(text, value, "site", spec.sites()))
         case HypothesisKind.STANDBY:
             return Hypothesis(suppose=suppose, node=_require_known(text, value, "mail server", _mail_servers(spec)))
         case HypothesisKind.LINK_DOWN:

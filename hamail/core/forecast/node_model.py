@@ -321,6 +321,8 @@ class NodeModel:
             what = "it" if len(cutting) == 1 else " and ".join(sorted(idle))
             half = f", so {target} loses only part of its power, and may keep running" if cutting - idle else ""
             problem = f"{what} is assumed to cut nothing{half}"
+        if (site := state.spec.nodes[target].site) and any(h.site == site for h in self.s.hypotheses):
+            problem = f"it is assumed to be lost with site {site}"
         if not problem:
             self.s.switch_off(target)
         detail = problem or "it reports the node off"

@@ -197,6 +197,9 @@ class Sandbox:
             case HypothesisKind.NODE_DOWN:
                 self.switch_off(h.node)
                 self.add_event(reason("plan.power_lost", node=h.node), node=h.node)
+            case HypothesisKind.SITE_DOWN:
+                for node in self.state.spec.sites()[h.site]:
+                    self._inject(Hypothesis(suppose=HypothesisKind.NODE_DOWN, node=node))
             case HypothesisKind.NODE_CUT_OFF:
                 nodes = self.state.spec.nodes
                 linked = {

@@ -1,14 +1,15 @@
 """A node's report on itself, its links and its mail ports for `hamailctl doctor`. It is at most a few seconds old."""
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
+from msgspec.structs import replace
 
 from hamail import registry
 from hamail.core.model.base import DeviceName, GroupName, NodeName, ResourceName
-from hamail.core.model.cluster_spec import GroupSpec
+from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec
 from hamail.core.model.executor_messages import WatchdogStatus
 from hamail.core.model.machine_facts import MachineFacts
 from hamail.core.model.resource_reports import SpareFlaw, Trouble
@@ -51,6 +52,8 @@ class NodeReport(Struct, frozen=True, kw_only=True):
 # The key in `ProgramFacts.settings` under which a node reports the ports that clients use at a floating address.
 
 PORTS_KEY = "hamail_ports"
+# For a group without a floating address, the ports are reported at these addresses. NAT may hide the real ones.
+ANY_ADDRESS = ("0.0.0.0", "::")  # noqa: S104 - Nothing is bound here.
 
 
 class MailPort(Struct, frozen=True):
@@ -68,8 +71,29 @@ def floating_addresses(group: GroupSpec) -> list[str]:
     return [word.partition("/")[0] for each in given for word in each.get("address", each.get("ip", "")).split()]
 
 
-def offered_ports(group: GroupSpec, reports: Iterable[NodeReport]) -> dict[str, list[MailPort]]:
-    """Return the ports of each of the group's mail programs, best first. The standard port is the fallback."""
+def public_addresses(spec: ClusterSpec, group: GroupSpec, *nodes: NodeName) -> list[str]:
+    """Return the public addresses of these nodes, or [] if the group's clients use a floating address instead."""
+    used = () if floating_addresses(group) else (spec.nodes[name] for name in nodes if name in spec.nodes)
+    return [address for node in used for address in node.public_addresses]
+
+
+def client_addresses(spec: ClusterSpec, group: GroupSpec, *nodes: NodeName) -> list[str]:
+    """Return the addresses at which clients reach the group while it runs on one of these nodes."""
+    return floating_addresses(group) or public_addresses(spec, group, *nodes)
+
+
+def ports_at(ports: Iterable[MailPort], public: Sequence[str]) -> list[MailPort]:
+    """Return each port at the public address that has the port's IP version."""
+    return [replace(port, address=at) for port in ports for at in public if (":" in at) == (":" in port.address)]
+
+
+def offered_ports(
+    group: GroupSpec, reports: Iterable[NodeReport], public: Sequence[str] = ()
+) -> dict[str, list[MailPort]]:
+    """Return the ports of each of the group's mail programs, best first. The standard port is the fallback.
+
+    `public` are the active node's public addresses, if the group has no floating address.
+    """
     machines = [report.machine for report in reports if report.machine]
     floating, found = floating_addresses(group), {}
     for program, service in registry.MAIL_SERVERS.items():
@@ -80,7 +104,8 @@ def offered_ports(group: GroupSpec, reports: Iterable[NodeReport]) -> dict[str, 
                 with contextlib.suppress(msgspec.DecodeError):
                     reported = reported or msgspec.json.decode(facts.settings.get(PORTS_KEY, ""), type=list[MailPort])
             here = [port for port in reported if port.address in floating]
-            found[program] = here or [MailPort(address, *service.port) for address in floating or [""]]
+            here += ports_at((port for port in reported if port.address in ANY_ADDRESS), public)
+            found[program] = here or [MailPort(address, *service.port) for address in floating or public or [""]]
     return found
 
 

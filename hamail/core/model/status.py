@@ -36,6 +36,8 @@ class NodeView(Struct, frozen=True, kw_only=True):
     name: NodeName
     address: str
     second_address: str = ""
+    site: str = ""  # The name of the node's data centre; "" if it has none.
+    public_addresses: tuple[str, ...] = ()  # Where clients reach a group on this node that has no floating address.
     witness: bool
     # True for the reporting node, and for a node whose last heartbeat arrived within the failure detection time.
     alive: bool

@@ -20,7 +20,7 @@ from hamail.core.model.client_access import (
     PortState,
     describe_ports,
 )
-from hamail.core.model.node_report import MailPort, floating_addresses
+from hamail.core.model.node_report import MailPort, floating_addresses, ports_at, public_addresses
 from hamail.core.model.peer_messages import PortCheckRequest, PortCheckResponse
 from hamail.core.model.state import Phase
 from hamail.core.model.thresholds import Reading
@@ -104,7 +104,7 @@ class GroupWatch:
     async def run(self) -> None:
         if self._parts.shell.time_ms() - self._engine.state.group(self._group).since_ms < JUST_STARTED_MS:
             # An administrator may be waiting. So use the former active node's list of ports, and skip slow answers.
-            known = self._parts.prober.last_ports.get(self._group, ())
+            known = self._former_ports()
             await asyncio.gather(self._parts.reports.monitor_now(), self._check_ports(known, brief=True))
             self._publish(checked=True)
         while True:
@@ -113,6 +113,14 @@ class GroupWatch:
             await self._check_ports()
             await self._check_spares()
             self._publish(checked=True)
+
+    def _public(self) -> list[str]:
+        return public_addresses(self._engine.spec, self._engine.spec.groups[self._group], self._engine.me)
+
+    def _former_ports(self) -> tuple[MailPort, ...]:
+        """Return the ports that the group has had on any node, at the addresses that its clients use now."""
+        last = self._parts.prober.last_ports.get(self._group, ())
+        return tuple(dict.fromkeys(ports_at(last, self._public()))) or last
 
     async def _pause(self) -> None:
         """Wait for the next round. It comes early after `hamailctl clear`, and when a spare must repeat its test."""
@@ -148,7 +156,7 @@ class GroupWatch:
         # Read the settings again before a failed conversation counts, because the port may have a new purpose.
         reread = self._failed_rounds == 1 and not _states(self._failing) <= NOT_CONNECTED
         group = self._engine.spec.groups[self._group]
-        self._ports = await self._parts.ports.current(group, reread=reread, assumed=assumed)
+        self._ports = await self._parts.ports.current(group, reread=reread, assumed=assumed, public=self._public())
         cleared_ms = client_outages.last_cleared_ms(self._engine.state, self._group)
         forget = self._closed_on_purpose() if cleared_ms > self._access.cleared_ms else ()
         self._missing = [port for port in self._find_missing() if port not in forget]
@@ -177,8 +185,9 @@ class GroupWatch:
     def _find_missing(self) -> list[MailPort]:
         """Return the ports that the group has had on any node, and that this node does not offer now."""
         group, offered = self._engine.spec.groups[self._group], set(map(_place, self._ports))
-        former = (port for port in self._parts.prober.last_ports.get(self._group, ()) if _place(port) not in offered)
-        return [port for port in former if port.address in floating_addresses(group) and resource_of(group, port)]
+        former = (port for port in self._former_ports() if _place(port) not in offered)
+        addresses = floating_addresses(group) or self._public()
+        return [port for port in former if port.address in addresses and resource_of(group, port)]
 
     def _excuse_missing(self, results: Results) -> Results:
         """Give up each missing port that has a working alternative. Ignore the others while a service is down."""
@@ -243,7 +252,7 @@ class GroupWatch:
             doubt=bool(failing) and not lasting,
             outage=self._describe_outage(checked) if self._failing and lasting else None,
             unchecked=_numbers(port for port in results if port.number not in known and port in self._ports),
-            blind=not known and offers_mail(self._engine.spec.groups[self._group]),
+            blind=not known and offers_mail(self._engine.spec.groups[self._group], self._public()),
         )
 
     def _describe_outage(self, checked: list[MailPort]) -> ClientOutage:

@@ -13,7 +13,7 @@ import msgspec
 from hamail.core.engine.engine import Engine
 from hamail.core.model.base import Epoch, GroupName
 from hamail.core.model.client_access import PortResult, PortState
-from hamail.core.model.node_report import MailPort, floating_addresses
+from hamail.core.model.node_report import MailPort, client_addresses, public_addresses
 from hamail.core.model.peer_messages import PortCheckRequest, PortCheckResponse
 from hamail.daemon.node_reports import ReportCollector
 from hamail.daemon.peer_rpc import PeerRpc
@@ -52,13 +52,16 @@ class PortProber:
         spec, ports = self._engine.spec, request.ports[:PORTS_MAX]
         if request.retest:
             return PortCheckResponse(nonce=0, tested=await self._reports.test_spare(RETEST_S))
+        group = spec.groups.get(request.group)
         if request.node in spec.nodes:
-            knocks = (port_check.knock(spec.nodes[request.node].address, port.number, KNOCK_S) for port in ports)
+            public = public_addresses(spec, group, request.node) if group else []
+            address = min(public, key=lambda text: ":" in text, default=spec.nodes[request.node].address)
+            knocks = (port_check.knock(address, port.number, KNOCK_S) for port in ports)
             return PortCheckResponse(nonce=0, results=tuple(await asyncio.gather(*knocks)))
-        floating = floating_addresses(spec.groups[request.group]) if request.group in spec.groups else []
-        if request.node or any(p.address not in floating or p.service not in connection.PROTOCOLS for p in ports):
+        allowed = client_addresses(spec, group, *group.nodes) if group else []
+        if request.node or any(p.address not in allowed or p.service not in connection.PROTOCOLS for p in ports):
             return PortCheckResponse(nonce=0)
-        self._reached -= {key for port in request.forget for key in _keys(port)}
+        self._reached -= {key for port in request.forget for key in self._keys(port)}
         results = await asyncio.gather(*(self._check_port(port, request) for port in ports))
         self.keep(request.group, ports)
         return PortCheckResponse(nonce=0, results=tuple(results))
@@ -71,7 +74,7 @@ class PortProber:
             run_in_thread("reached ports", self._save)
 
     async def _check_port(self, port: MailPort, request: PortCheckRequest) -> PortResult:
-        opened, served = _keys(port)
+        opened, served = self._keys(port)
         found = await port_check.knock(port.address, port.number, KNOCK_S if opened in self._reached else BRIEF_S)
         if found.state is not PortState.WORKS or (port not in request.talk and port not in self._waiting_since_s):
             return self._remember(opened, found)
@@ -110,14 +113,19 @@ class PortProber:
         found = await port_check.Conversation(connection.service_for_port(port), self._engine.at_ms).run()
         if found.state is not PortState.SILENT:
             self._waiting_since_s.pop(port, None)
-        return self._remember(_keys(port)[1], found)
+        return self._remember(self._keys(port)[1], found)
+
+    def _keys(self, port: MailPort) -> tuple[str, str]:
+        """Return the names under which it is remembered that the port has accepted a connection, and has served it.
+
+        All public addresses in other sites share their names. What has worked at one must work at the next after a
+        move. An address in this node's own site does not count, because many routers do not forward from inside.
+        """
+        nodes, at = self._engine.spec.nodes, port.address
+        if owner := next((node for node in nodes.values() if at in node.public_addresses), None):
+            at = at if owner.site and owner.site == nodes[self._engine.me].site else f"IPv{6 if ':' in at else 4}"
+        return f"{at} {port.number}", f"{at} {port.number} {port.service}{' proxy' if port.proxy else ''}"
 
     def _save(self) -> None:
         with contextlib.suppress(OSError):
             self._file.write_bytes(msgspec.json.encode(self._saved))
-
-
-def _keys(port: MailPort) -> tuple[str, str]:
-    """Return the names under which it is remembered that the port has accepted a connection, and has served it."""
-    place = f"{port.address} {port.number}"
-    return place, f"{place} {port.service}{' proxy' if port.proxy else ''}"

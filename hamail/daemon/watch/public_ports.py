@@ -1,10 +1,11 @@
-"""Finds the mail ports that this node offers to clients at a group's floating addresses."""
+"""Finds the mail ports that this node offers to clients at a group's floating addresses, or at its public ones."""
 
 import asyncio
 import contextlib
 import ipaddress
 import struct
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from hamail import registry
@@ -20,8 +21,11 @@ TEMPORARY_PORTS_FROM = 32768
 RETRY_S, RETRY_S_MAX = 15.0, 1800.0
 
 
-def read_listeners(addresses: list[str], folder: Path = PROC_NET) -> dict[tuple[str, int], int]:
-    """Return how many connections wait to be accepted at each (address, port) on which this machine listens."""
+def read_listeners(addresses: list[str], folder: Path = PROC_NET, *, nat: bool = False) -> dict[tuple[str, int], int]:
+    """Return how many connections wait to be accepted at each (address, port) on which this machine listens.
+
+    With `nat`, a router may forward these addresses to any address of this machine.
+    """
     found: dict[tuple[str, int], int] = {}
     for name in ("tcp", "tcp6"):
         with contextlib.suppress(OSError), (folder / name).open() as file:
@@ -32,16 +36,19 @@ def read_listeners(addresses: list[str], folder: Path = PROC_NET) -> dict[tuple[
                 host, number = local.split(":")
                 words = struct.unpack(f">{len(host) // 8}I", bytes.fromhex(host))
                 bound = ipaddress.ip_address(struct.pack(f"={len(words)}I", *words))
+                anywhere = bound.is_unspecified or (nat and not bound.is_loopback)
                 for address in addresses:
                     own = ipaddress.ip_address(address)
-                    if own == bound or (bound.is_unspecified and own.version == bound.version):
+                    if own == bound or (anywhere and own.version == bound.version):
                         found[address, int(number, 16)] = int(queues.partition(":")[2], 16)
     return found
 
 
-def offers_mail(group: GroupSpec) -> bool:
+def offers_mail(group: GroupSpec, public: Sequence[str]) -> bool:
     agents = tuple(f":{name}" for name in registry.MAIL_SERVERS)
-    return bool(floating_addresses(group)) and any(r.critical and r.agent.endswith(agents) for r in group.resources)
+    return bool(floating_addresses(group) or public) and any(
+        r.critical and r.agent.endswith(agents) for r in group.resources
+    )
 
 
 def resource_of(group: GroupSpec, port: MailPort) -> ResourceName:
@@ -72,12 +79,12 @@ class PublicPorts:
         self._retry_at_s, self._pause_s = 0.0, RETRY_S
 
     async def current(
-        self, group: GroupSpec, *, reread: bool = False, assumed: tuple[MailPort, ...] = ()
+        self, group: GroupSpec, *, reread: bool = False, assumed: tuple[MailPort, ...] = (), public: Sequence[str] = ()
     ) -> dict[MailPort, int]:
         """Return the number of waiting connections for each port. `assumed` is used in place of the settings."""
-        if not offers_mail(group):
+        if not offers_mail(group, public):
             return {}
-        listeners = await asyncio.to_thread(read_listeners, floating_addresses(group))
+        listeners = await asyncio.to_thread(read_listeners, [*floating_addresses(group), *public], nat=bool(public))
         lasting = {place for place in listeners if place[1] < TEMPORARY_PORTS_FROM}
         if not assumed and (reread or lasting - self._seen) and time.monotonic() >= self._retry_at_s:
             if facts := (await self._reports.gather_facts()).facts:
@@ -88,15 +95,17 @@ class PublicPorts:
                 )
             else:
                 self._retry_at_s, self._pause_s = time.monotonic() + self._pause_s, min(2 * self._pause_s, RETRY_S_MAX)
-        ports = {(port.address, port.number): port for port in assumed or self._configured(group)}
+        ports = {(port.address, port.number): port for port in assumed or self._configured(group, public)}
         return {
             port: listeners[at] for at, port in sorted(ports.items()) if at in listeners and resource_of(group, port)
         }
 
-    def _configured(self, group: GroupSpec) -> list[MailPort]:
+    def _configured(self, group: GroupSpec, public: Sequence[str]) -> list[MailPort]:
         """Return the standard ports, at which a proxy may listen, followed by those in the services' settings."""
         if self._report is None:
             return []
         names = (name for name in PROTOCOLS if name != "lmtp")
-        usual = [MailPort(at, PROTOCOLS[name].port, name) for name in names for at in floating_addresses(group)]
-        return [*usual, *(port for ports in offered_ports(group, [self._report]).values() for port in ports)]
+        usual = [
+            MailPort(at, PROTOCOLS[name].port, name) for name in names for at in floating_addresses(group) or public
+        ]
+        return [*usual, *(port for ports in offered_ports(group, [self._report], public).values() for port in ports)]

@@ -12,7 +12,7 @@ from hamail.config.toml_reader import parse_ip
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import ClusterSpec, ResourceSpec, Timings
 from hamail.core.model.machine_facts import CopyFacts, MachineFacts, ProgramFacts
-from hamail.core.model.node_report import NodeReport
+from hamail.core.model.node_report import NodeReport, public_addresses
 from hamail.core.model.status import Status
 
 AREA_TITLES = {
@@ -151,6 +151,7 @@ class DnsFacts(Struct, frozen=True, kw_only=True):
     selectors: tuple[DkimSelector, ...] = ()
     policies: dict[str, str] = {}  # The text of each domain's MTA-STS policy.
     policy_problems: dict[str, str] = {}  # For each domain, why its MTA-STS policy could not be fetched.
+    primaries: dict[str, str] = {}  # With two sites, each zone's primary name server, or "" if it is not known.
     down: str = ""  # An error message that is set if no name server answers at all.
 
     def get(self, name: str, kind: str) -> DnsAnswer:
@@ -260,6 +261,19 @@ class Findings(Struct, frozen=True, kw_only=True):
         given += [r.parameters.get("ip", "") for _, r in self.resources("heartbeat:IPaddr2")]
         addresses = " ".join(given).split()
         return tuple(dict.fromkeys(word.partition("/")[0] for word in addresses))
+
+    def public_addresses(self) -> dict[str, NodeName]:
+        """Return the node of each public address at which clients reach a mail group without a floating address."""
+        groups = {name for name, _ in self.resources(*(a for each in MAIL_SERVER_AGENTS.values() for a in each))}
+        places = ((self.spec.groups[name], node) for name in sorted(groups) for node in self.spec.groups[name].nodes)
+        return {address: node for group, node in places for address in public_addresses(self.spec, group, node)}
+
+    def client_addresses(self) -> tuple[str, ...]:
+        return (*self.vips(), *self.public_addresses())
+
+    def postfix_name(self, node: NodeName, key: str) -> str:
+        """Return the host name in one of the node's Postfix settings, or "" if it is not known."""
+        return self.settings_by_node("postfix").get(node, {}).get(key, "").lower()
 
     def is_vip(self, text: str) -> bool:
         return is_address_in(text, self.vips())

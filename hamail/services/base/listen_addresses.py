@@ -28,11 +28,12 @@ def split_listener(name: str) -> tuple[str, str]:
 
 
 def is_reachable_at(bound: str, address: str) -> bool:
-    """Return True if a listener on `bound` can be reached at `address`."""
+    """Return True if a listener on `bound` can be reached at `address`. A wildcard means any outside address."""
     wanted = ipaddress.ip_address(address)
     try:
         ip = ipaddress.ip_address(0 if bound == "*" else bound)
     except ValueError:
         # `bound` is a host name that cannot be resolved here. Assume it names the mail service, unless it is loopback.
         return not is_loopback(bound)
-    return ip == wanted or (ip.is_unspecified and ip.version == wanted.version)
+    anywhere = ip.is_unspecified or (wanted.is_unspecified and not ip.is_loopback)
+    return ip == wanted or (anywhere and ip.version == wanted.version)

@@ -144,7 +144,8 @@ def listen_faults(hosts: Sequence[str], proxied: bool, vips: Sequence[str], node
         remedy = f"on {node}: listen = *, ::   (or put the address before Dovecot with `after`)"
         yield Fault(Verdict.WARN, text, remedy, _listen_everywhere)
     elif not set(hosts) & WILDCARD_ADDRESSES and not proxied:
-        text = f"listens on {', '.join(hosts) or 'nothing'}, and not on the floating address"
+        wanted = "the floating address" if vips else "all addresses"
+        text = f"listens on {', '.join(hosts) or 'nothing'}, and not on {wanted}"
         yield Fault(Verdict.FAIL, text, f"on {node}: listen = *, ::", _listen_everywhere)
     elif own := list(filter(is_machine_specific, hosts)):
         text = f"a listener is bound to {', '.join(own)}, which does not move with the group"

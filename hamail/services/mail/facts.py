@@ -5,6 +5,7 @@ from base64 import b64encode
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from hamail import registry
 from hamail.core.model import node_report
 from hamail.core.model.cluster_spec import GroupSpec
 from hamail.core.model.machine_facts import (
@@ -68,6 +69,9 @@ def with_ports_and_surveys(
     )
     config = dovecot_facts.read_config(host, file) if imap and imap.settings else ConfigBlock()
     floating = [address for group in groups for address in node_report.floating_addresses(group)]
+    mail_groups = (group for group in groups if any(r.agent in registry.MAIL_AGENTS for r in group.resources))
+    if not all(map(node_report.floating_addresses, mail_groups)):
+        floating += node_report.ANY_ADDRESS
     if smtp and instances:
         offered = node_report.pack_ports(common_ports_first(postfix_facts.offered_ports(instances, floating)))
         others = dovecot_facts.config_files(groups) - {file} if imap and imap.settings else set()

@@ -188,7 +188,10 @@ class MailPlanner:
                 proposal, instances, dovecot_facts.absolute_socket_paths(config) if config else []
             )
             if config:
-                dovecot_setup.plan_changes(proposal, config, instances[0].value("myhostname") if instances else "mail")
+                # The name must be the same on both servers, but without a floating address myhostname may differ.
+                name = instances[0].value("myhostname") if instances else "mail"
+                common = ".".join(["mail", *name.split(".")[1:]])
+                dovecot_setup.plan_changes(proposal, config, name if self._vips else common)
             folders = (*self._mailbox_moves(proposal, config, instances), *_queue_moves(proposal, instances))
         except ProgramError as error:
             raise SetupError(

@@ -60,6 +60,7 @@ FILTERS: dict[str, tuple[str, ...]] = {
 }
 # Each node has its own value of these settings, or none. `hamailctl system-mail` sets the second one.
 OWN_SETTINGS = ("myhostname", "alternate_config_directories")
+KEEP_HELO_NAME = "keep smtp_helo_name"  # The line in RULES for servers that each have a public address of their own.
 # Matches a setting that names an address other than loopback. Each node may have its own address there.
 _ADDRESS = re.compile(rb"(?<![\w.:])((?!0\.)\d+\.\d+\.\d+\.\d+|[0-9a-fA-F]{4}:[0-9a-fA-F:]+)")
 _OWN_ADDRESS = re.compile(

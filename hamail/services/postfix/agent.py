@@ -622,7 +622,7 @@ def validate(call: Call) -> None:
         raise Failure(Code.ARGUMENTS, f"Postfix could not start here: {start_error}", "configuration")
     if settings.inet not in {"all", "loopback-only"}:
         call.warn(
-            "inet_interfaces is not `all`: without the floating IP every Postfix command fails, even `postfix stop`"
+            "inet_interfaces is not `all`: without its addresses every Postfix command fails, even `postfix stop`"
         )
     try:
         run_with_deadline(lambda: check_folders(call, settings), FOLDER_CHECK_S)

@@ -9,12 +9,14 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from ipaddress import ip_interface
 
 from msgspec import structs
 
 from hamail.core.model.machine_facts import MachineFacts, PostfixSurvey, SmtpClientFacts, unpack_survey
 from hamail.services.base.checks import (
     MAIL_SERVER_AGENTS,
+    CheckResult,
     CheckResults,
     Fault,
     Findings,
@@ -106,7 +108,7 @@ def interface_faults(instance: PostfixSurvey, vips: Sequence[str], reachable: bo
     if named := [word.strip("[]") for word in split_list(value) if is_address_in(word.strip("[]"), vips)]:
         text = f"inet_interfaces names the floating address {', '.join(named)}: without it every command of Postfix"
         yield Fault(Verdict.FAIL, f"{text} fails, also `postfix stop`", remedy, _listen_everywhere)
-    elif any(map(is_machine_specific, split_list(value))):
+    elif vips and any(map(is_machine_specific, split_list(value))):
         text = f"inet_interfaces = {value} does not include the floating address"
         yield Fault(Verdict.FAIL, text, remedy, _listen_everywhere)
     elif not reachable:
@@ -146,7 +148,10 @@ def listener_faults(instance: PostfixSurvey, vips: Sequence[str], node: str = ""
         if is_address_in(host, vips):
             verdict, text = Verdict.WARN, "cannot start before the floating address is up"
         else:
-            verdict, text = Verdict.FAIL, "cannot be reached at the floating address"
+            verdict, text = (
+                Verdict.FAIL,
+                "cannot be reached at the floating address" if vips else "works on one node only",
+            )
         yield Fault(verdict, f"the listener {name} {text}", remedy, partial(_bind_listener_to_wildcard, name))
 
 
@@ -185,7 +190,7 @@ def _bind_listener_to_wildcard(name: str, editor: PostfixEditor) -> None:
 def check_source_address(f: Findings) -> CheckResults:
     for node, subject, instance in _instance_surveys(f):
         if not f.vips():
-            yield unknown(node, "no group has a floating address")
+            yield _check_public_source(f, node, subject, instance)
             continue
         faults: dict[str, list[str]] = {}
         for sender in instance.senders:
@@ -197,6 +202,20 @@ def check_source_address(f: Findings) -> CheckResults:
         used = sorted({address for sender in instance.senders if sender.outside for address in sender.bound.values()})
         if not faults:
             yield ok(subject, f"outgoing mail leaves from {', '.join(used)} only" if used else "sends only locally")
+
+
+def _check_public_source(f: Findings, node: str, subject: str, instance: PostfixSurvey) -> CheckResult:
+    """Check that mail leaves from the node's public addresses. A private source address may be behind NAT."""
+    public, machine = f.spec.nodes[node].public_addresses, f.machine(node)
+    if not public or machine is None:
+        return unknown(node, "no group has a floating address")
+    own = [ip for given in machine.networks.values() for text in given if (ip := ip_interface(text).ip).is_global]
+    for family, bound in (each for sender in instance.senders if sender.outside for each in sender.bound.items()):
+        sources = [ip for ip in own if ip.version == family and (not bound or is_address_in(str(ip), [bound]))]
+        if sources and not any(is_address_in(str(ip), public) for ip in sources):
+            text = f"outgoing mail leaves from {sources[0]}, whose SPF and PTR are not checked"
+            return warn(subject, text, f"make it the public_address of {node}, or change {BIND_SETTINGS[family]}")
+    return ok(subject, f"no outgoing address other than {', '.join(public)} was found")
 
 
 def _source_address_faults(
@@ -237,6 +256,8 @@ def fix_source_address(editor: PostfixEditor) -> None:
     A client that sends both to a local filter and to other servers is split into two clients.
     """
     proposal, instance = editor.proposal, editor.instance
+    if not proposal.addresses:
+        return  # Without a floating address, each server keeps sending from its own.
     for key in BIND_SETTINGS.values():
         if is_machine_specific(value := instance.value(key)) and not is_address_in(
             value.strip("[]"), proposal.addresses
@@ -370,7 +391,8 @@ def check_filters(f: Findings) -> CheckResults:
 )
 def check_identity(f: Findings) -> CheckResults:
     readable = f.settings_by_node("postfix")
-    for key in ("myhostname", "myorigin", "mydestination", "virtual_mailbox_domains"):
+    own_names = bool(f.public_addresses()) and not f.vips()  # Each server then has the name of its public address.
+    for key in ("myhostname", "myorigin", "mydestination", "virtual_mailbox_domains")[own_names:]:
         values = {node: values.get(key, "") for node, values in readable.items()}
         if key == "mydestination":
             values = {node: _without_own_names(f, value) for node, value in values.items()}
@@ -392,7 +414,8 @@ def check_identity(f: Findings) -> CheckResults:
 def _without_own_names(f: Findings, destinations: str) -> str:
     """Remove the names of the machines, which Debian adds to mydestination for system mail."""
     shared = (name for name in split_list(destinations.lower()) if not name.startswith("localhost."))
-    return ", ".join(sorted(name for name in shared if not f.is_node_hostname(name)))
+    own = set() if f.vips() else {f.postfix_name(node, "myhostname") for node in f.public_addresses().values()}
+    return ", ".join(sorted(name for name in shared if not f.is_node_hostname(name) and name not in own))
 
 
 @check("postfix-bounces", "soft_bounce is off", "mail that should be refused stays in the senders' queues for days")

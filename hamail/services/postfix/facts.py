@@ -38,7 +38,7 @@ REPORTED_SETTINGS = (
     *("mail_version", "myhostname", "myorigin", "mydomain", "mydestination", "virtual_mailbox_domains"),
     *("inet_interfaces", "inet_protocols", "smtp_bind_address", "smtp_bind_address6", "smtp_bind_address_enforce"),
     *("queue_directory", "data_directory", "mail_spool_directory", "virtual_mailbox_base", "home_mailbox"),
-    *("mail_owner", "setgid_group", "soft_bounce"),
+    *("mail_owner", "setgid_group", "soft_bounce", "smtp_helo_name"),
     *("smtpd_tls_cert_file", "smtpd_tls_chain_files", "smtpd_tls_security_level"),
 )
 ALIAS_FILES = "alias_files"  # The name under which the result of `alias_files` is sent along with the settings.

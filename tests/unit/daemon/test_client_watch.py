@@ -378,3 +378,31 @@ async def test_the_pause_between_rounds_is_shorter_for_a_suspected_spare_and_aft
     assert await pause_s() == clients.ROUND_S / 2
     net.clear()
     assert await pause_s() == clients.DOUBT_ROUND_S
+
+
+def in_two_sites(witness_site="paris"):
+    """n1's public address is this machine, and n2's is one at which nothing listens."""
+    spec, places = cluster(), {"n1": ("berlin", HERE), "n2": ("munich", "127.0.0.2"), "n3": (witness_site, "")}
+    nodes = {n: replace(spec.nodes[n], site=site, public_address=at) for n, (site, at) in places.items()}
+    mail = replace(spec.groups["mail"], resources=(ResourceSpec(name="postfix", agent="hamail:postfix"),))
+    return replace(spec, nodes=nodes, groups={"mail": mail})
+
+
+@pytest.mark.parametrize(("site", "state"), [("paris", PortState.REFUSED), ("munich", PortState.UNKNOWN)])
+async def test_what_has_worked_at_one_public_address_must_work_at_the_next(site, state, tmp_path, tls, monkeypatch):
+    monkeypatch.setattr(port_prober, "run_in_thread", lambda _, work: work())
+    engine = SimpleNamespace(spec=in_two_sites(site), at_ms=BEFORE_MS, me="n3")
+    prober = port_prober.PortProber(engine, SimpleNamespace(serve=lambda *_: None), None, tmp_path)
+    async with serving("smtp", SMTP, tls) as (port, _):
+        assert await checked(prober, port) == await checked(prober, port, node="n1") == [PortState.WORKS]
+        assert await checked(prober, replace(port, address="127.0.0.2")) == [state]
+        assert await checked(prober, replace(port, address="127.0.0.3")) == []
+
+
+async def test_a_port_that_the_other_site_had_is_missed_after_a_move():
+    pair = Cluster()
+    pair.engine.spec, pair.resources["postfix"] = in_two_sites(), "up"
+    pair.last_ports["mail"] = (MailPort("127.0.0.2", 25, "smtp"),)
+    pair.stop_listening(25, 143, 993)
+    outage = (await pair.rounds()).outage
+    assert (outage.missing, outage.ports) == (True, (25,))

@@ -1,4 +1,4 @@
-"""Check that MX, A and AAAA records lead to the floating addresses, and PTR records lead back. Also check TTLs."""
+"""Check that MX, A and AAAA records lead to the floating or public addresses, and PTR records back. Also TTLs."""
 
 import ipaddress
 
@@ -13,6 +13,7 @@ from hamail.services.base.checks import (
     unknown,
     warn,
 )
+from hamail.services.mail.shared_files import KEEP_HELO_NAME, RULES
 
 TTL_WARN_S = 3600
 NAT_NOTE = "the floating address is private, and whether a router forwards to it cannot be seen from here"
@@ -68,8 +69,8 @@ def resolved_addresses(dns: DnsFacts, name: str) -> tuple[set[str], str]:
     return found, next((a.why for a in answers if a.why), "")
 
 
-def floating_ips(f: Findings) -> set[str]:
-    return {str(ipaddress.ip_address(vip)) for vip in f.vips()}
+def client_ips(f: Findings) -> set[str]:
+    return {str(ipaddress.ip_address(vip)) for vip in f.client_addresses()}
 
 
 def check_hostname_resolves_to_vips(f: Findings) -> CheckResults:
@@ -78,7 +79,7 @@ def check_hostname_resolves_to_vips(f: Findings) -> CheckResults:
         return
     name = dns.hostname
     found, why = resolved_addresses(dns, name)
-    vips = floating_ips(f)
+    vips = client_ips(f)
     strays = found - vips
     if why and not found:
         yield unknown(name, f"its addresses are not known: {why}")
@@ -90,7 +91,11 @@ def check_hostname_resolves_to_vips(f: Findings) -> CheckResults:
         yield unknown(name, f"resolves to {', '.join(sorted(strays))}; {NAT_NOTE}")
     elif strays:
         text = f"resolves to {', '.join(sorted(strays))}, which does not move with the group"
-        yield fail(name, text, f"point {name} to the floating addresses only: {', '.join(sorted(vips))}")
+        if f.vips():
+            yield fail(name, text, f"point {name} to the floating addresses only: {', '.join(sorted(vips))}")
+        else:
+            text = f"resolves to {', '.join(sorted(strays))}, which is not the public address of a mail server"
+            yield fail(name, text, f"point {name} to one of {', '.join(sorted(vips))}, or correct public_address")
     else:
         yield ok(name, f"resolves to {', '.join(sorted(found))}")
 
@@ -111,6 +116,32 @@ def check_mx(f: Findings) -> CheckResults:
             yield from _check_mx_targets(f, dns, domain, hosts)
         else:
             yield _check_without_mx(f, dns, domain, remedy)
+        yield from _check_each_server_receives(f, dns, domain, receiving_hosts(domain, answer))
+
+
+def _check_each_server_receives(f: Findings, dns: DnsFacts, domain: str, hosts: list[str]) -> CheckResults:
+    """If one server's public address gets the domain's mail, check that all others would get it after a move."""
+    public, answers = f.public_addresses(), [resolved_addresses(dns, host) for host in hosts]
+    reached = {address for found, _ in answers for address in found}
+    served = {public[address] for address in reached & public.keys()}
+    for address, node in public.items() if served else ():
+        if address in reached:
+            continue
+        text, remedy = f"no MX leads to {address} of {node}", f"publish an MX of equal preference for {node}"
+        if why := max(why for _, why in answers):
+            yield unknown(domain, f"whether an MX leads to {address} of {node} is not known: {why}")
+        elif node in served:
+            yield warn(domain, text, f"add {address} to the name of its MX")
+        elif set(hosts) & set(moving_names(f)):
+            yield warn(domain, f"{text}: after a move, senders wait until the name has changed", remedy)
+        else:
+            yield fail(domain, f"{text}: no mail arrives while {node} is active", remedy)
+
+
+def moving_names(f: Findings) -> list[str]:
+    """Return the names that `hamail:dns` points at the active node."""
+    given = (r.parameters.get("name", "") for _, r in f.resources("hamail:dns"))
+    return [name.rstrip(".").lower() for name in " ".join(given).replace(",", " ").split()]
 
 
 def _check_without_mx(f: Findings, dns: DnsFacts, domain: str, remedy: str) -> CheckResult:
@@ -121,11 +152,11 @@ def _check_without_mx(f: Findings, dns: DnsFacts, domain: str, remedy: str) -> C
         return fail(domain, "has no MX and no address", remedy)
     text, strays = (
         f"has no MX, so its mail goes to its own address, {', '.join(sorted(found))}",
-        found - floating_ips(f),
+        found - client_ips(f),
     )
     if not strays:
         return ok(domain, text)
-    if may_be_behind_nat(strays, floating_ips(f)):
+    if may_be_behind_nat(strays, client_ips(f)):
         return unknown(domain, f"{text}; {NAT_NOTE}")
     result = fail if strays == found else warn
     return result(domain, f"{text}; {', '.join(sorted(strays))} does not move with the group", remedy)
@@ -136,7 +167,7 @@ def _cname_target(dns: DnsFacts, host: str) -> str:
 
 
 def _check_mx_targets(f: Findings, dns: DnsFacts, domain: str, hosts: list[str]) -> CheckResults:
-    vips, here = floating_ips(f), []
+    vips, here = client_ips(f), []
     for host in hosts:
         if alias := _cname_target(dns, host):
             yield fail(
@@ -161,16 +192,17 @@ def _check_mx_targets(f: Findings, dns: DnsFacts, domain: str, hosts: list[str])
     elif any(resolved_addresses(dns, host)[1] for host in hosts):
         yield unknown(domain, "not all addresses of its MX are known")
     elif vips:
-        text = f"none of its MX ({', '.join(hosts)}) resolves to a floating address"
+        text = f"none of its MX ({', '.join(hosts)}) resolves to a {'floating' if f.vips() else 'public'} address"
         yield warn(domain, text, f"publish: {domain} MX 10 {dns.hostname or 'the mail service'}")
 
 
 def check_ptr(f: Findings) -> CheckResults:
     dns = usable_dns_facts(f)
-    for vip in sorted(floating_ips(f)) if dns else ():
+    for vip in sorted(client_ips(f)) if dns else ():
         assert dns is not None
         answer = dns.get(ipaddress.ip_address(vip).reverse_pointer, "PTR")
-        names = [record.rstrip(".").lower() for record in answer.records]
+        names, node = [record.rstrip(".").lower() for record in answer.records], f.public_addresses().get(vip)
+        helo = f.postfix_name(node, "smtp_helo_name") if node else dns.hostname.lower()
         if answer.why:
             yield unknown(vip, f"its PTR is not known: {answer.why}")
         elif ipaddress.ip_address(vip).is_private and not names:
@@ -181,7 +213,9 @@ def check_ptr(f: Findings) -> CheckResults:
             )
         elif not names:
             yield fail(
-                vip, "has no PTR: many servers refuse mail from it", f"have the owner of the network set {dns.hostname}"
+                vip,
+                "has no PTR: many servers refuse mail from it",
+                f"have the owner of the network set {helo or 'one'}",
             )
         elif not any(vip in resolved_addresses(dns, name)[0] for name in names):
             if why := max(dns.get(name, "AAAA" if ":" in vip else "A").why for name in names):
@@ -189,7 +223,12 @@ def check_ptr(f: Findings) -> CheckResults:
                 continue
             text = f"its PTR {', '.join(names)} does not resolve back to it"
             yield fail(vip, text, f"publish {names[0]} with address {vip}")
-        elif dns.hostname and dns.hostname.lower() not in names:
+        elif node and not helo:
+            yield unknown(vip, f"its PTR is {', '.join(names)}, but the name that {node} greets with is not known")
+        elif node and helo not in names:
+            remedy = f"on {node}: postconf -e 'smtp_helo_name = {names[0]}', with `{KEEP_HELO_NAME}` in {RULES}"
+            yield warn(vip, f"its PTR is {', '.join(names)}, but {node} greets other servers as {helo}", remedy)
+        elif helo and helo not in names:
             text = f"its PTR is {', '.join(names)}, but Postfix calls itself {dns.hostname}"
             yield warn(vip, text, f"make them the same: the PTR, or myhostname = {names[0]} on both nodes")
         else:
@@ -201,14 +240,14 @@ def service_hostnames(f: Findings, dns: DnsFacts) -> list[str]:
 
     MX hosts on other machines, such as a backup MX or a spam filter service, are left out.
     """
-    ours = floating_ips(f) | resolved_addresses(dns, dns.hostname)[0]
+    ours = client_ips(f) | resolved_addresses(dns, dns.hostname)[0]
     hosts = {host for domain in dns.domains for host in receiving_hosts(domain, dns.get(domain, "MX"))}
     return sorted(({host for host in hosts if resolved_addresses(dns, host)[0] & ours} | {dns.hostname}) - {""})
 
 
 def check_ttl(f: Findings) -> CheckResults:
     dns = usable_dns_facts(f)
-    if dns is None:
+    if dns is None or (f.public_addresses() and not f.vips()):  # The names of public addresses never change.
         return
     for name in service_hostnames(f, dns):
         found = [a for kind in ("A", "AAAA") if (a := dns.get(name, kind)).records]

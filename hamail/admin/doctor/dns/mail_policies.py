@@ -13,7 +13,12 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_der_public_key
 
 from hamail.admin.doctor.dns import spf as dns_spf
-from hamail.admin.doctor.dns.host_records import receiving_hosts, service_hostnames, usable_dns_facts
+from hamail.admin.doctor.dns.host_records import (
+    receiving_hosts,
+    resolved_addresses,
+    service_hostnames,
+    usable_dns_facts,
+)
 from hamail.services.base.checks import (
     CheckResult,
     CheckResults,
@@ -36,11 +41,11 @@ def check_spf(f: Findings) -> CheckResults:
     dns = usable_dns_facts(f)
     for domain in dns.domains if dns else ():
         assert dns is not None
-        for vip in f.vips() or ("",):
-            yield _check_spf_address(dns, domain, vip)
+        for vip in f.client_addresses() or ("",):
+            yield _check_spf_address(dns, domain, vip, f.public_addresses().get(vip, "the floating address"))
 
 
-def _check_spf_address(dns: DnsFacts, domain: str, vip: str) -> CheckResult:
+def _check_spf_address(dns: DnsFacts, domain: str, vip: str, sender: str) -> CheckResult:
     remedy = f'publish: {domain} TXT "v=spf1 ip{6 if ":" in vip else 4}:{vip} mx -all"'
     if not vip:
         return unknown(domain, "no group has a floating address to look for in SPF")
@@ -53,9 +58,7 @@ def _check_spf_address(dns: DnsFacts, domain: str, vip: str) -> CheckResult:
     if result.verdict == "none":
         return warn(domain, "has no SPF", remedy)
     if result.verdict != "pass":
-        text = (
-            f"its SPF result is {result.verdict} for {vip}: mail sent from the floating address is refused or suspected"
-        )
+        text = f"its SPF result is {result.verdict} for {vip}: mail sent from {sender} is refused or suspected"
         private = ipaddress.ip_address(vip).is_private
         if private:
             return unknown(domain, f"{text}; it is a private address, so a public one may stand for it")
@@ -192,6 +195,9 @@ def check_mta_sts(f: Findings) -> CheckResults:
             yield unknown(domain, "its MTA-STS policy was not fetched")
         else:
             yield _check_mta_sts_policy(dns, domain, dns.policies[domain])
+            servers = {f.public_addresses().get(at) for at in resolved_addresses(dns, f"mta-sts.{domain}")[0]}
+            if len(servers) == 1 and (node := servers.pop()):
+                yield warn(domain, f"only {node} serves its MTA-STS policy", "serve it from outside both sites")
 
 
 def _check_mta_sts_policy(dns: DnsFacts, domain: str, text: str) -> CheckResult:

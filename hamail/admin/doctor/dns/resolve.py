@@ -214,7 +214,7 @@ def mail_hostname(f: Findings) -> str:
 def mail_domains(f: Findings) -> tuple[str, ...]:
     """Return the domains that Postfix accepts mail for, except those in lookup tables, which cannot be listed."""
     found: list[str] = []
-    own = mail_hostname(f)
+    own = {mail_hostname(f), *(f.postfix_name(node, "myhostname") for node in f.public_addresses().values())}
     for node in f.mail_nodes():
         program = f.program_facts(node, "postfix")
         for key in DOMAIN_SETTINGS if program else ():
@@ -223,7 +223,12 @@ def mail_domains(f: Findings) -> tuple[str, ...]:
                 name = word.lower().rstrip(".")
                 if name.endswith(LOCAL_SUFFIXES) or (key == "mydestination" and f.is_node_hostname(name)):
                     continue
-                if "." in name and not set(name) & set(":/$!") and name != own and not name.startswith("localhost."):
+                if (
+                    "." in name
+                    and not set(name) & set(":/$!")
+                    and name not in own
+                    and not name.startswith("localhost.")
+                ):
                     found.append(name)
     return tuple(dict.fromkeys(found))[:DOMAINS_MAX]
 

@@ -518,7 +518,7 @@ def test_judge(name: str, f: Findings, verdict: Verdict, data, expect_message) -
 
 def test_every_check_is_tried_with_each_of_its_verdicts() -> None:
     tried = {(name, verdict) for name, _, verdict, _ in TABLE}
-    names = {check.name for check in CHECKS if check.area != "dns"}
+    names = {check.name for check in CHECKS if check.area != "dns"} - {"nodes-sites"}  # test_sites.py has that.
     assert {name for name, _ in tried} == names
     without_ok = names - {name for name, verdict in tried if verdict is OK}
     assert not without_ok

@@ -1,0 +1,71 @@
+"""Check that the loss of one site leaves a majority, a mail server and the primary name server."""
+
+from ipaddress import ip_address, ip_interface
+
+from msgspec.structs import replace
+
+from hamail.admin.doctor.dns.host_records import moving_names, resolved_addresses, usable_dns_facts
+from hamail.admin.doctor.dns.resolve import Resolver
+from hamail.config.sites import layout_problems, spans_sites
+from hamail.config.toml_reader import parse_ip
+from hamail.core.model.node_report import public_addresses
+from hamail.services.base.checks import CheckResults, DnsFacts, Findings, is_address_in, ok, unknown, warn
+
+
+def check_layout(f: Findings) -> CheckResults:
+    spec, sites = f.spec, f.spec.sites()
+    found = [warn("sites", what, remedy) for what, remedy in layout_problems(spec)]
+    for name in (name for name, node in sorted(spec.nodes.items()) if sites and not node.site):
+        found.append(unknown(name, "its site is not known", f"hamailctl node renumber {name} --site NAME"))
+    for group in (group for group in spec.groups.values() if public_addresses(spec, group, *group.nodes)):
+        for name in (name for name in group.nodes if not spec.nodes[name].public_address):
+            text = f"has no public address, so nobody checks whether clients reach {group.name} there"
+            found.append(warn(name, text, f"hamailctl node renumber {name} --public-address IP"))
+    yield from found
+    if sites and not found:
+        yield ok("sites", "; ".join(f"{site} has {' and '.join(nodes)}" for site, nodes in sites.items()))
+
+
+def with_primaries(f: Findings, dns: DnsFacts, resolver: Resolver) -> DnsFacts:
+    """Add the primary name server of each name that moves, or else of each mail domain."""
+    if not any(spans_sites(f.spec, group) for group in f.spec.groups.values()):
+        return dns
+    primaries = {name: _primary_in_soa(resolver, name) for name in moving_names(f) or dns.domains}
+    for server in primaries.values():
+        for kind in ("A", "AAAA") if server and not parse_ip(server) else ():
+            resolver.lookup(server, kind)
+    return replace(dns, answers=dict(resolver.answers), primaries=primaries)
+
+
+def _primary_in_soa(resolver: Resolver, name: str) -> str:
+    while name and not (answer := resolver.lookup(name, "SOA")).why:
+        if answer.records:
+            return answer.records[0].split()[0].rstrip(".")
+        name = name.partition(".")[2]
+    return ""
+
+
+def check_dns_primary(f: Findings) -> CheckResults:
+    dns = usable_dns_facts(f)
+    mail_sites = {f.spec.nodes[name].site for name in f.mail_nodes()}
+    for name, server in dns.primaries.items() if dns else ():
+        assert dns is not None
+        if not (addresses := {server} if parse_ip(server) else resolved_addresses(dns, server)[0]):
+            yield unknown(name, "the address of its primary name server is not known")
+        elif sites := sorted(site for address in addresses if (site := _site_of(f, address)) and site in mail_sites):
+            text = f"its primary name server {server} is in site {sites[0]}: if that is lost, no record can be changed"
+            yield warn(name, text, "move the primary outside both sites, for example to the witness")
+        else:
+            yield ok(name, f"its primary name server {server} is not in the network of one mail site")
+
+
+def _site_of(f: Findings, address: str) -> str:
+    """Return the site of the node with this address, or else the only site that has the address's network, or ""."""
+    for node in f.spec.nodes.values():
+        if is_address_in(address, (node.address, node.optional_second_address or "", *node.public_addresses)):
+            return node.site or ""
+    networks = ((name, text) for name, m in f.machines().items() for each in m.networks.values() for text in each)
+    sites = {
+        f.spec.nodes[name].site or "" for name, text in networks if ip_address(address) in ip_interface(text).network
+    }
+    return sites.pop() if len(sites) == 1 else ""

@@ -1,0 +1,46 @@
+"""Judges how the nodes are spread over sites, and what the distance costs. Set-up, lint and doctor share this."""
+
+from collections.abc import Collection, Iterator
+
+from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec
+from hamail.core.model.machine_facts import underlying_drbd_devices
+from hamail.core.model.node_report import floating_addresses
+
+ROUND_TRIP_MS_MAX = 30
+TOO_FAR = f"above {ROUND_TRIP_MS_MAX} ms, users notice the delay: choose closer sites, or one site and a far copy"
+
+
+def are_apart(sites: Collection[str], floating: bool) -> bool:
+    """True if mail servers with these sites are in different places. "" stands for a site that is not known yet."""
+    return len(set(sites) - ({""} if floating else set())) > 1
+
+
+def spans_sites(spec: ClusterSpec, group: GroupSpec) -> bool:
+    return are_apart([spec.nodes[name].site or "" for name in group.nodes], bool(floating_addresses(group)))
+
+
+def layout_problems(spec: ClusterSpec) -> Iterator[tuple[str, str]]:
+    """Yield each reason why the loss of one site would stop mail in another, with its remedy."""
+    for site, nodes in spec.sites().items():
+        voters = [name for name in nodes if name in spec.voters()]
+        if spec.majority() <= len(voters) < len(spec.voters()):
+            what = f"site {site} has a majority of the voters ({', '.join(voters)}): if it is lost, nothing fails over"
+            yield what, "put the witness in a third place, and one mail server in each site"
+    for name, group in sorted(spec.groups.items()):
+        mounts = (r.name for r in group.resources if r.agent.lower().endswith(":filesystem"))
+        shared = group.shared_storage and not all(underlying_drbd_devices(group, mount) for mount in mounts)
+        if shared and spans_sites(spec, group):
+            yield f"group {name} shares one disk between sites, and is lost with that disk", "mirror it with DRBD"
+
+
+def is_too_far(round_trip_ms: float) -> bool:
+    return round(round_trip_ms) > ROUND_TRIP_MS_MAX
+
+
+def describe_cost(round_trip_ms: float) -> str:
+    """Describe what synchronous copies cost. The factors fit measurements with mails of 10 kB, from 0 to 80 ms."""
+    one, many = (1000 / (8 + factor * round_trip_ms) for factor in (5.4, 1.3))
+    return (
+        f"each mail waits about {4 * round_trip_ms:.0f} ms for its copy, "
+        f"which allows about {one:.0f} mails a second from one sender, and {many:.0f} from twenty"
+    )

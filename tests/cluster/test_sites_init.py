@@ -1,0 +1,100 @@
+"""An ordinary server and two further machines, 30 ms apart, become a pair in two sites. No file is edited."""
+
+import re
+import subprocess
+from collections.abc import Iterator
+
+import pytest
+
+from hamail.core.model.reason import reason_code
+from tests.cluster.conftest import NAME, SAY, missing
+from tests.cluster.test_drbd_init import DISK_BYTES, IN_STEP, PROFILE
+from tests.lab import drbd, ordinary
+from tests.lab.lab import Lab, Missing
+from tests.lab.ordinary import until
+from tests.lab.profile import address
+from tests.profiles import administrator
+from tests.profiles.administrator import ask, run
+
+ROUND_TRIP_MS = 30
+# The public addresses are not those over which the nodes talk, so that a firewall can tell them apart.
+PUBLIC = {"n1": "192.0.2.10", "n2": "198.51.100.10"}
+FIREWALL = (
+    "add table ip wall; add chain ip wall in { type filter hook input priority 0; }; "
+    f"add rule ip wall in ip daddr {PUBLIC['n2']} drop"
+)
+
+
+@pytest.fixture
+def lab() -> Iterator[Lab]:
+    lab = Lab(f"{NAME[:6]}s", **SAY)
+    try:
+        ordinary.up(lab, PROFILE, DISK_BYTES, storage="drbd-empty")
+        for name, node in lab.nodes.items():
+            for owner, at in PUBLIC.items():
+                route = f"route add {at} via {lab.addresses.v4(owner)}"
+                node.run(f"ip address add {at}/32 dev eth0" if owner == name else f"ip {route}")
+        lab.delay(ROUND_TRIP_MS)
+        yield lab
+    except Missing as error:
+        missing(error)
+    finally:
+        lab.down()
+
+
+def make_pair(lab: Lab) -> str:
+    """Return what init and the second server's join have printed."""
+    at = lab.addresses.v4
+    command = (
+        f"hamailctl init --cluster mail --node n1={at('n1')} --node n2={at('n2')} --witness n3={at('n3')} "
+        f"--site berlin --public-address {PUBLIC['n1']} --site n3=paris --drbd --device /dev/lun "
+        f"--apply-mail-settings --wait-for-witness --test-mail-to {address(PROFILE.users[0])} --yes"
+    )
+    lab.say(f"n1# {command}")
+    streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    init, said, join = lab.nodes["n1"].popen(["timeout", "600", *command.split()], **streams), "", ""
+    for line in init.stdout:
+        lab.say(line.rstrip())
+        said += line
+        if "hamailctl join hamail1" in line and "--witness" in line:
+            run(lab, "n3", f"{line.strip()} --yes")
+        elif "hamailctl join hamail1" in line:
+            join = f"{line.strip()} --device /dev/lun --yes"
+    assert init.wait() == 0, said
+    for wrong in ("", f"--site munich --public-address {PUBLIC['n1']}"):  # Neither uses the token up.
+        refused = lab.nodes["n2"].run(f"{join} {wrong}", check=False)
+        assert refused.returncode == 3, refused
+    return said + run(lab, "n2", f"{join} --site munich --public-address {PUBLIC['n2']}")
+
+
+def test_an_ordinary_server_becomes_a_pair_in_two_sites(lab: Lab) -> None:
+    said = make_pair(lab)
+    assert [int(ms) >= ROUND_TRIP_MS for ms in re.findall(r"to n\d \D*(\d+) ms", said)] == [True, True]
+    assert len(re.findall(r" MX 10 ", said)) == 2 and f"ip4:{PUBLIC['n1']} ip4:{PUBLIC['n2']}" in said
+    run(lab, "n1", "hamailctl system-mail enable")
+    for node in PUBLIC:  # Each server has a name of its own, which is no difference.
+        run(lab, node, f"postconf -e 'smtp_helo_name = {node}.example.test'")
+    until(lambda: drbd.state(lab.nodes["n1"]) == IN_STEP, "DRBD has copied everything")
+    administrator.wait_for_status(lab, "n1")
+
+    run(lab, "n1", "hamailctl status")
+    places = {node["name"]: (node["site"], node["public_addresses"]) for node in ask(lab, "n3", "status")["nodes"]}
+    assert places == {"n1": ("berlin", [PUBLIC["n1"]]), "n2": ("munich", [PUBLIC["n2"]]), "n3": ("paris", [])}
+    run(lab, "n1", "hamailctl plan --if site-down=berlin")  # It fails if mail would stay down.
+    run(lab, "n1", "hamailctl doctor --only nodes --only same --no-dns || true")
+    administrator.check_doctor(lab, "n1", lost="")
+
+    run(lab, "n1", "hamailctl switchover mail --to n2 --reason test --yes")
+    administrator.wait_for_status(lab, "n2")
+    run(lab, "n1", f"echo from-the-spare | sendmail {address(PROFILE.users[0])}")
+    found = f"doveadm search -u {PROFILE.users[0]} body from-the-spare"
+    until(lambda: lab.nodes["n2"].run(found).stdout, "the spare's own mail has arrived")
+    (group,) = administrator.witness(lab).status().groups
+    assert group.clients and not group.clients.access.blind
+
+    lab.nodes["n2"].run(["nft", FIREWALL])
+    witness = administrator.witness(lab)
+    until(lambda: witness.state().group("mail").owner == "n1", "mail leaves the server that clients cannot reach")
+    assert reason_code(witness.state().moves[-1].reason) == "clients.move"
+    until(lambda: "spare-ports-closed" in {alert.name for alert in witness.status().alerts}, "the firewall is found")
+    run(lab, "n1", "hamailctl status || true")
