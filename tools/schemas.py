@@ -17,6 +17,7 @@ from hamail.cli.commands import (
     availability,
     backup,
     backup_setup,
+    claim_name,
     config,
     copies,
     doctor,
@@ -114,6 +115,7 @@ DOCUMENTS: dict[str, tuple[type[Struct], str]] = {
     "init": (shared_steps.InitDocument, "The result of setting up the first node."),
     "install": (install.InstallDocument, "The files that an installation or upgrade has written, removed and kept."),
     "uninstall": (install.InstallDocument, "The files that were removed and kept."),
+    "claim-name": (claim_name.ClaimDocument, "The names in the DNS that a group has taken from other holders."),
     "is-active": (is_active.IsActiveDocument, "Whether a group is active on this node."),
     "join": (shared_steps.JoinDocument, "The result of setting up a further node."),
     "leaving": (

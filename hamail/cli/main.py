@@ -49,6 +49,7 @@ SECTIONS = {
         "clear": ("commands.group_control:clear", "Reset the failures of a group and try again."),
         "fence": ("commands.fence:fence", "Switch a node off, or confirm that it is off."),
         "takeover": ("commands.takeover:takeover", "Run mail here when no majority is left."),
+        "claim-name": ("commands.claim_name:claim_name", "Take a name in the DNS back from another holder."),
         "quarantine": ("commands.restrictions:quarantine", "Show unstable nodes, or take one out of quarantine."),
         "incident": ("commands.incident:incident", "Keep the record of an incident."),
         "report": ("commands.report_and_runbook:report", "Collect an archive for troubleshooting."),

@@ -10,6 +10,7 @@ come from a layer of the lab's images, and nothing is installed on this machine.
 """
 
 import base64
+import ipaddress
 import os
 import sqlite3
 import subprocess
@@ -63,7 +64,11 @@ class NameServers:
 
     def __init__(self, switch: Switch, folder: Path) -> None:
         self.switch, self.folder = switch, folder / "names"
-        self.v4, self.v6 = switch.addresses.v4, switch.addresses.v6
+        self.v4 = switch.addresses.v4
+
+    def v6(self, host: str) -> str:
+        """Return the host's IPv6 address as a name server spells it."""
+        return str(ipaddress.ip_address(self.switch.addresses.v6(host)))
 
     def up(self, primary: str = "bind", secondary: str = "bind", hidden: bool = False) -> "NameServers":
         """The primary is "bind", "knot" or "pdns", and the secondary one of the first two. `hidden`: see `_zone`."""

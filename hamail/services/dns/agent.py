@@ -5,6 +5,7 @@ group is up, and repeats it soon for as long as it reports a problem.
 """
 
 import ipaddress
+import signal
 import zlib
 from pathlib import Path
 
@@ -32,7 +33,7 @@ RENEWAL_S = 10.0
 class Progress(Struct):
     """What the monitor remembers from the resource's start on."""
 
-    mark: int = 0  # A checksum of the parameters and the credentials file at the last check.
+    mark: int = 0  # A checksum of the parameters and their files at the last check, or 0 before the first.
     due_s: float = 0.0
     troubled_s: float = 0.0  # When the current problem began, or 0.
     agreed: str = ""  # The names and addresses that all servers have confirmed, unless one has contradicted since.
@@ -55,6 +56,8 @@ def _addresses(call: Call) -> list[str]:
 
 def start(call: Call) -> None:
     save_notes(_note(call), Progress(servers=load_note(_note(call), Progress).servers))
+    if not call.meta("hamail_resources"):  # An executor of 0.2.0 accepts a start only if it leaves a process.
+        saved_state.start_background(_note(call), signal.pause)
     raise Trouble(CAUSE_NAME_MOVING, f"{' and '.join(_settings(call).names)} may still point elsewhere")
 
 
@@ -66,13 +69,13 @@ def _claim(call: Call, settings: Settings, addresses: list[str], state: Progress
         guard = replace(guard, epoch=epoch, takeover=guard.epoch)
     if astray := [name for name, found in seen.items() if found.addresses != set(addresses)]:
         state.agreed = ""
-    if state.written and zone.outdated(settings, seen, guard, addresses):
+    if state.mark and zone.outdated(settings, seen, guard, addresses):
         if not lease.wait_for_renewal(call, RENEWAL_S):  # This node may have been paused, and replaced meanwhile.
             raise ProviderError(lease.NOT_RENEWED)
         for name in (name for name in astray if seen[name].texts == (str(guard),)):
             call.warn(f"{name} pointed at {' and '.join(sorted(seen[name].addresses)) or 'nothing'}; correcting that")
-    state.written = guard
     zone.claim(settings, guard, addresses, seen=seen)
+    state.written = guard
 
 
 def _check(call: Call, settings: Settings, addresses: list[str], state: Progress) -> tuple[list[str], bool]:
@@ -107,7 +110,8 @@ def monitor(call: Call) -> Code | None:
     names, node = " and ".join(settings.names), call.meta("on_node")
     if not addresses:
         raise Trouble(CAUSE_NAME_ELSEWHERE, f"{names} cannot point at {node}, which has no public_address")
-    mark = zlib.crc32(repr((call.values, saved_state.fingerprint(Path(settings.credentials_file or "/-")))).encode())
+    files = (Path(file) for file in (settings.credentials_file, settings.command) if file)
+    mark = zlib.crc32(repr((call.values, saved_state.fingerprint(*files))).encode())
     if mark == state.mark and began_s < state.due_s:
         return None
     problems, lasting = _check(call, settings, addresses, state)
@@ -155,7 +159,7 @@ AGENT = Agent(
         Parameter(name=ADDRESSES, short="set by hamail from each node's public_address"),
     ),
     start=Action(run=start, timeout_s=5),
-    stop=Action(run=lambda _: None, timeout_s=5),
+    stop=Action(run=lambda call: saved_state.kill_background(_note(call)), timeout_s=5),
     monitor=Action(run=monitor, timeout_s=60, interval_s=10, depth=0),
     validate=Action(run=validate, timeout_s=10),
 )

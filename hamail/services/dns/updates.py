@@ -61,7 +61,7 @@ class Primary:
         reply = dns.query.tcp(message, self._given.server, TIMEOUT_S, sock=link)
         code, refusal = reply.rcode(), f"{self._title} refuses {what} with the key {self._given.key}"
         if code in (dns.rcode.NXRRSET, dns.rcode.YXRRSET):
-            raise ProviderError(f"somebody else has changed the TXT record on {self._title} meanwhile")
+            raise ProviderError(f"on {self._title}, the TXT record {GUARD_PREFIX}NAME has just changed, or is no guard")
         if code not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
             kind = ProviderError if code == dns.rcode.SERVFAIL else ProviderMisconfigured
             raise kind(f"{refusal} ({dns.rcode.to_text(code)})")

@@ -71,6 +71,10 @@ def outdated(settings: Settings, seen: Mapping[str, Records], guard: Guard, addr
     return [name for name, found in seen.items() if (found != wanted if addresses else found.texts != wanted.texts)]
 
 
+def held_by_others(seen: Mapping[str, Records], guard: Guard) -> dict[str, Records]:
+    return {name: found for name, found in seen.items() if not all(map(guard.may_replace, found.guards))}
+
+
 def claim(
     settings: Settings,
     guard: Guard,
@@ -86,8 +90,8 @@ def claim(
     """
     addresses = [str(ipaddress.ip_address(address)) for address in addresses]
     seen = read(settings) if seen is None else seen
-    held = {name: g for name, found in seen.items() for g in found.guards if not (force or guard.may_replace(g))}
+    held = {} if force else held_by_others(seen, guard)
     if due := {name: seen[name] for name in outdated(settings, seen, guard, addresses) if name not in held}:
         provider(settings).write(due, guard, addresses)
     if held:
-        raise HeldByOther("; ".join(f"{name} is held by {other.holder}" for name, other in held.items()))
+        raise HeldByOther("; ".join(f"{name} is held by {g.holder}" for name in held for g in held[name].guards))

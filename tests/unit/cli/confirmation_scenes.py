@@ -43,6 +43,8 @@ from hamail.core.model.status import CopyView
 from hamail.pki.ca_store import CaStore
 from hamail.pki.enrolment.messages import MailFolders
 from hamail.services.base.setup_host import Machine
+from hamail.services.dns import zone
+from hamail.services.dns.settings import Records
 from hamail.services.filesystem import restore_detection, setup
 from hamail.services.filesystem.setup import Storage
 from hamail.services.mail.setup import MailPlan, MailPlanner
@@ -342,6 +344,12 @@ def last_server(stage):
     this_node(stage)
     stage.patch.setattr(ControlClient, "post", ask)
     stage.patch.setattr(ControlClient, "get", lambda *_: TakeoverProgress(node="n2", groups={"mail": TakeoverRecord()}))
+
+
+def name_held_by_another(stage, guard="cluster=other group=mail epoch=9"):
+    stage.change_resources(ResourceSpec(name="name", agent="hamail:dns", parameters={"name": "mail.example.org"}))
+    stage.patch.setattr(zone, "read", lambda _: {"mail.example.org": Records(frozenset(), frozenset(), (guard,))})
+    stage.ends_at(zone, "claim")
 
 
 def restored_storage(stage):

@@ -13,6 +13,7 @@ from tests.unit.cli.confirmation_scenes import INIT, JOIN, Stage, Terminal
 QUESTIONS = {
     "backup setup": (scenes.without_backups, "backup setup rest:https://vault.example.org/", "install_programs"),
     "ban": (scenes.healthy, "ban mail n1 --for 1h --no-wait", "SetBan"),
+    "claim-name": (scenes.name_held_by_another, "claim-name mail", "claim"),
     "config activate": (scenes.pending_change, "config activate mail", "ActivateConfig"),
     "config apply": (scenes.new_configuration, "config apply new.toml", "ApplyConfig"),
     "config edit": (scenes.new_configuration, "config edit", "ApplyConfig"),
