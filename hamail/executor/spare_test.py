@@ -6,6 +6,7 @@ or a stop. It is cancelled at once when a group is about to start or stop here.
 
 import asyncio
 import contextlib
+import logging
 import re
 import signal
 import zlib
@@ -56,6 +57,7 @@ _OUTAGE_LINE = re.compile(r"^hamail-outage: ([a-z-]{1,32})$", re.MULTILINE)
 
 DF = ("/usr/bin/df", "-k", "--output=target,avail,itotal,iavail")
 DF_TIMEOUT_S = 5.0
+log = logging.getLogger("hamail.executor")
 
 
 class SpareChecks:
@@ -103,11 +105,16 @@ class SpareChecks:
 
     async def hold_senders(self, request: a.HoldSenders) -> None:
         """Run the drain's action for a group that is expected here. The move goes on whatever the result is."""
-        async with self._holding:
-            for spec in request.group.resources:
-                if spec.agent == DRAIN_AGENT and NAME.fullmatch(request.group.name):
-                    with contextlib.suppress(AgentError):
-                        await self._run_agent(request.group, spec, "hold" if request.on else "release", niceness=0)
+        group, action = request.group, "hold" if request.on else "release"
+        for spec in (r for r in group.resources if r.agent == DRAIN_AGENT and NAME.fullmatch(group.name)):
+            try:
+                async with self._holding:
+                    ended = await self._run_agent(group, spec, action, niceness=0)
+                problem = ended.stderr.strip() if ended.exit_code == 0 else describe_outcome(action, ended)
+            except AgentError as error:
+                problem = str(error)
+            if problem:
+                log.warning("%s of %s could not %s senders: %s", spec.name, group.name, action, problem)
 
     def cancel_if_preempted(self, request: a.AnyRequest) -> None:
         """Cancel a running test if the request starts or stops resources, because the test may hold files open."""
