@@ -75,8 +75,9 @@ def test_the_name_follows_without_an_alert(world: World, names: NameServers, how
 def test_a_dead_primary_raises_alerts_and_holds_up_no_failover(world: World, names: NameServers) -> None:
     former, target = world.active, other(world.active)
     world.lab.switch.isolate("ns1")
-    assert world.refusal(WITNESS, "switchover mail --yes")
+    world.client(WITNESS).reports()  # The spare tests itself now, instead of within a minute.
     world.until(lambda: names.v4("ns1") in world.alert("spare-flawed").get("text", ""), 30, "the spare warns")
+    assert world.refusal(WITNESS, "switchover mail --yes")
     world.lab.cut(former)
     world.until_active(target, 30)
     epoch, acknowledged = world.epoch(), world.load.progress().acknowledged

@@ -15,7 +15,7 @@ from hamail.core.model import executor_messages as a
 from hamail.core.model.base import Epoch, GroupName, ResourceName
 from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 from hamail.core.model.resource_kinds import ResourceKind, resource_kind
-from hamail.core.model.resource_reports import CopyInstructions, Trouble
+from hamail.core.model.resource_reports import CAUSE_NAME_MOVING, CopyInstructions, Trouble
 
 TermsByResource = dict[ResourceName, CopyInstructions]
 TRIAL_MS = 300_000  # A resource added to a running group cannot cause a failover until it has been up this long.
@@ -175,7 +175,8 @@ class GroupResources:
         group = self.spec.name
         if trouble is not None:
             self.troubles[name] = trouble
-            self._run.log("warning", f"{name} of group {group} runs, but has a problem: {trouble.text}")
+            level = "info" if trouble.cause == CAUSE_NAME_MOVING else "warning"
+            self._run.log(level, f"{name} of group {group} runs, but has a problem: {trouble.text}")
         else:
             self.troubles.pop(name, None)
             self._run.log("info", f"{name} of group {group} is healthy again")
