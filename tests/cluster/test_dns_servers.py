@@ -6,6 +6,7 @@ There is no cluster. The agent runs in this process, in the network namespace of
 import io
 import json
 import os
+import re
 import shutil
 import tempfile
 import threading
@@ -295,6 +296,8 @@ def test_the_sample_for_hosted_dns(site: Site, request) -> None:
     site.parameters |= {"provider": "command", "command": str(program)}
     site.file.write_text(right := f"zone_id = z1\ntoken = right-token\nurl = http://{site.names.v4('ns1')}\n")
 
+    assert site.call("n2", "validate-all") == SERVER  # The program is not in /etc/hamail/providers.
+    site.patch.setattr(zone, "COMMAND_PATTERN", re.compile(re.escape(str(program))))
     assert site.call("n2", "validate-all") == GOOD and not mock.records
     site.move("n1", 1)
     with site.on("n1"):

@@ -175,8 +175,8 @@ class GroupResources:
         group = self.spec.name
         if trouble is not None:
             self.troubles[name] = trouble
-            level = "info" if trouble.cause == CAUSE_NAME_MOVING else "warning"
-            self._run.log(level, f"{name} of group {group} runs, but has a problem: {trouble.text}")
+            text = f"{name} of group {group} runs, but has a problem: {trouble.text}"
+            self._run.log("info" if trouble.cause == CAUSE_NAME_MOVING else "warning", text)
         else:
             self.troubles.pop(name, None)
             self._run.log("info", f"{name} of group {group} is healthy again")

@@ -4,6 +4,8 @@ import ipaddress
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 
+from hamail.core.model.dns_names import is_name
+from hamail.core.model.hosting_provider import COMMAND_PATTERN, COMMANDS_FOLDER
 from hamail.services.dns.settings import Guard, Records, Settings
 from hamail.services.vip.provider.api import ProviderError, ProviderMisconfigured, without_secrets
 
@@ -21,6 +23,9 @@ class Program:
     """The administrator's program for hosted DNS. docs/dns.md describes how it is called."""
 
     def __init__(self, settings: Settings) -> None:
+        # The configuration's rules check this too, but hamaild must not be able to choose what root runs.
+        if not COMMAND_PATTERN.fullmatch(settings.command) or not all(map(is_name, settings.names)):
+            raise ProviderMisconfigured(f"only a program in {COMMANDS_FOLDER} is run, and only for host names")
         self._settings, self._secret = settings, settings.secret()
 
     def _run(self, *arguments: str) -> str:
