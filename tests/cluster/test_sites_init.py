@@ -11,6 +11,7 @@ from tests.cluster.conftest import NAME, SAY, missing
 from tests.cluster.test_drbd_init import DISK_BYTES, IN_STEP, PROFILE
 from tests.lab import drbd, ordinary
 from tests.lab.lab import Lab, Missing
+from tests.lab.names import RESOURCE, NameServers
 from tests.lab.ordinary import until
 from tests.lab.profile import address
 from tests.profiles import administrator
@@ -67,6 +68,26 @@ def make_pair(lab: Lab) -> str:
     return said + run(lab, "n2", f"{join} --site munich --public-address {PUBLIC['n2']}")
 
 
+def check_names(lab: Lab) -> None:
+    """Add a name that follows the mail, change both settings of a node, and let doctor ask real name servers."""
+    names = NameServers(lab.switch, lab.folder).up()
+    for node, at in PUBLIC.items():
+        names.install(lab.nodes[node].root, resolver=False)
+        names.add(node, "A", at)
+    names.add("@", "MX", "10 n1")
+    names.add("@", "TXT", f'"v=spf1 ip4:{PUBLIC["n1"]} ip4:{PUBLIC["n2"]} -all"')
+    source = administrator.witness(lab).state().config.source.replace('"paris"', '"berlin"') + RESOURCE
+    lab.nodes["n1"].run("cat >/root/new.toml", input=source)
+    run(lab, "n1", "hamailctl config apply /root/new.toml --yes")
+    asking = f"doctor --only dns --only same --only nodes --nameserver {names.v4('ns1')} --domain example.test"
+    run(lab, "n1", f"hamailctl {asking} --quiet || true")
+    found = {(line["check"], line["verdict"]) for line in ask(lab, "n1", asking)["lines"]}
+    assert found >= {("nodes-sites", "warn"), ("dns-mx", "fail"), ("dns-spf", "ok"), ("dns-primary", "ok")}
+    assert {verdict for check, verdict in found if check == "same-served"} in ({"ok"}, {"warn"}, {"ok", "warn"})
+    run(lab, "n1", f"hamailctl node renumber n1 --public-address {names.v4('n1')} --yes")
+    names.until_points_at({names.v4("n1")}, "ns1")
+
+
 def test_an_ordinary_server_becomes_a_pair_in_two_sites(lab: Lab) -> None:
     said = make_pair(lab)
     assert [int(ms) >= ROUND_TRIP_MS for ms in re.findall(r"to n\d \D*(\d+) ms", said)] == [True, True]
@@ -95,6 +116,9 @@ def test_an_ordinary_server_becomes_a_pair_in_two_sites(lab: Lab) -> None:
     lab.nodes["n2"].run(["nft", FIREWALL])
     witness = administrator.witness(lab)
     until(lambda: witness.state().group("mail").owner == "n1", "mail leaves the server that clients cannot reach")
+    until(lambda: witness.state().group("mail").phase == "active", "mail runs again")
+    lab.say(str([move.reason for move in witness.state().moves]))
     assert reason_code(witness.state().moves[-1].reason) == "clients.move"
     until(lambda: "spare-ports-closed" in {alert.name for alert in witness.status().alerts}, "the firewall is found")
     run(lab, "n1", "hamailctl status || true")
+    check_names(lab)

@@ -10,6 +10,7 @@ from hamail.config.sites import layout_problems, spans_sites
 from hamail.config.toml_reader import parse_ip
 from hamail.core.model.node_report import public_addresses
 from hamail.services.base.checks import CheckResults, DnsFacts, Findings, is_address_in, ok, unknown, warn
+from hamail.services.dns import checks as dns_checks
 
 
 def check_layout(f: Findings) -> CheckResults:
@@ -27,10 +28,11 @@ def check_layout(f: Findings) -> CheckResults:
 
 
 def with_primaries(f: Findings, dns: DnsFacts, resolver: Resolver) -> DnsFacts:
-    """Add the primary name server of each name that moves, or else of each mail domain."""
+    """Add the primary name server that hamail:dns updates, or else the one in the SOA of each name or domain."""
     if not any(spans_sites(f.spec, group) for group in f.spec.groups.values()):
         return dns
-    primaries = {name: _primary_in_soa(resolver, name) for name in moving_names(f) or dns.domains}
+    primaries = {f"hamail:dns at {server}": server for server in sorted(dns_checks.primaries(f))}
+    primaries = primaries or {name: _primary_in_soa(resolver, name) for name in moving_names(f) or dns.domains}
     for server in primaries.values():
         for kind in ("A", "AAAA") if server and not parse_ip(server) else ():
             resolver.lookup(server, kind)

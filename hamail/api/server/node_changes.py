@@ -18,6 +18,7 @@ from hamail.core.engine import upgrade_compatibility
 from hamail.core.model.api_requests import NodeRequest
 from hamail.core.model.base import NAME_PATTERN
 from hamail.core.model.cluster_spec import ClusterSpec, ResourceSpec
+from hamail.core.model.dns_names import ADDRESSES
 from hamail.core.model.log_commands import ChangeNodes
 from hamail.core.model.preflight import NodesPreview
 from hamail.core.model.reason import Reason, Text, reason
@@ -198,9 +199,13 @@ def _refusals(state: ClusterState, after: ClusterSpec, status: Status, body: Nod
 def _resources_without_replication(spec: ClusterSpec) -> dict[tuple[str, str], tuple[ResourceSpec, bool]]:
     """Return all resources without their replication settings, for comparison before and after a node change.
 
-    The replication settings contain node names, so they are expected to differ.
+    The replication settings contain node names, so they are expected to differ. So are the addresses of a DNS name.
     """
-    each = ((group.name, resource) for group in spec.groups.values() for resource in group.resources)
+    each = (
+        (group.name, replace(r, parameters=r.parameters | {ADDRESSES: ""}) if r.agent == registry.DNS_AGENT else r)
+        for group in spec.groups.values()
+        for r in group.resources
+    )
     return {(group, r.name): (replace(r, replicated=UNSET), r.replication is None) for group, r in each}
 
 

@@ -2,6 +2,7 @@
 
 import shlex
 import time
+from contextlib import suppress
 
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
@@ -89,6 +90,11 @@ class OwnLocation:
             try:
                 send_when_ready(self._app, NodeRequest(what="renumber", node=me, site=site, public_address=public))
             except ControlError as error:
+                with suppress(ControlError):  # An earlier attempt may have succeeded.
+                    if all(
+                        getattr(self._app.client.state().spec.nodes.get(me), k, "") == v for k, v in self._new.items()
+                    ):
+                        return []
                 return [f"{'; '.join((error.reason, *error.reasons))}. {todo}"]
         return []
 
@@ -113,5 +119,5 @@ def show_dns_records(app: App, machine: Machine, spec: ClusterSpec, me: str) -> 
     app.print("\n".join(f"  {record}" for record in records))
     app.print("If a domain has an SPF record, add the addresses to it. The certificate must have both MX names.")
     app.print(f"Set the PTR of each address to its name, and here: postconf -e 'smtp_helo_name = {me}.{domain}'")
-    app.print("Mail programs need one name that follows the active server: /usr/share/doc/hamail/docs/dns.md")
+    app.print("For mail programs, let hamail:dns move a name with the mail: /usr/share/doc/hamail/docs/dns.md")
     return records

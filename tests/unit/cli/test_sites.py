@@ -10,6 +10,7 @@ from hamail.admin.setup.config_template import cluster_toml
 from hamail.admin.setup.init import plan_init
 from hamail.admin.setup.node_provisioning import FileLayout
 from hamail.cli.app import App, ExitCode
+from hamail.cli.page import status_html
 from hamail.cli.setup import sites
 from hamail.config.cluster import parse_cluster
 from hamail.core.model.cluster_spec import NodeSpec, RequiredProof
@@ -93,3 +94,13 @@ def test_plan_loses_a_site_with_its_fence_devices(run, backend) -> None:
     assert json.loads(run("plan", "--if", "site-down=paris", "--json")[1])["supposed"] == ["site-down=paris"]
     code, _, error = run("plan", "--if", "site-down=berln")
     assert code == ExitCode.USAGE and mentions(error, "berlin")
+
+
+def test_status_and_the_page_show_the_site_and_the_public_address(run, backend, monkeypatch) -> None:
+    plain = backend.status()
+    nodes = tuple(replace(n, site=f"at-{n.name}", public_addresses=(f"198.51.100.{n.name[1]}",)) for n in plain.nodes)
+    status = replace(plain, nodes=nodes, groups=tuple(replace(group, addresses=()) for group in plain.groups))
+    monkeypatch.setattr(backend, "status", lambda *_, **__: status)
+    for words in (["status"], ["status", "-v"]):
+        assert mentions(run(*words)[1], "at-n1", "at-n2", "at-n3", "198.51.100.1")
+    assert mentions(str(status_html._node_cells(nodes[1], status, str)), "at-n2", "198.51.100.2")

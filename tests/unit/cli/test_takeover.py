@@ -75,3 +75,14 @@ def test_nothing_is_mounted_while_another_machine_answers_for_the_address(run, s
 def test_an_address_that_a_provider_routes_is_not_probed(monkeypatch):
     monkeypatch.delattr(agent, "open_netlink")
     assert not agent.describe_conflict({"address": "10.0.0.100/24", "provider": "hetzner"})
+
+
+def test_nothing_is_mounted_while_the_other_site_accepts_mail(run, stage):
+    scenes.last_server(stage)
+    state, asked = stage.backend.st, []
+    nodes = {name: replace(node, public_address=f"198.51.100.{name[1]}") for name, node in state.spec.nodes.items()}
+    stage.backend.st = replace(state, spec=replace(state.spec, nodes=nodes))
+    stage.change_resources(ResourceSpec(name="postfix", agent="hamail:postfix"))
+    stage.patch.setattr("hamail.cli.commands.takeover.try_connect", lambda *place: asked.append(place) or "")
+    assert (run("takeover", "--i-know-it-is-off", "n1", "--force", "--yes")[0], stage.effects()) == (REFUSED, [])
+    assert asked == [("198.51.100.1", 25)]

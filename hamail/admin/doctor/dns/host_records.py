@@ -2,6 +2,8 @@
 
 import ipaddress
 
+from hamail.core.model import dns_names
+from hamail.registry import DNS_AGENT
 from hamail.services.base.checks import (
     CheckResult,
     CheckResults,
@@ -140,8 +142,7 @@ def _check_each_server_receives(f: Findings, dns: DnsFacts, domain: str, hosts: 
 
 def moving_names(f: Findings) -> list[str]:
     """Return the names that `hamail:dns` points at the active node."""
-    given = (r.parameters.get("name", "") for _, r in f.resources("hamail:dns"))
-    return [name.rstrip(".").lower() for name in " ".join(given).replace(",", " ").split()]
+    return [name for _, r in f.resources(DNS_AGENT) for name in dns_names.split(r.parameters.get("name", ""))]
 
 
 def _check_without_mx(f: Findings, dns: DnsFacts, domain: str, remedy: str) -> CheckResult:
