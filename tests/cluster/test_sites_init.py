@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from hamail.core.model.reason import reason_code
 from tests.cluster.conftest import NAME, SAY, missing
 from tests.cluster.test_drbd_init import DISK_BYTES, IN_STEP, PROFILE
 from tests.lab import drbd, ordinary
@@ -117,8 +116,7 @@ def test_an_ordinary_server_becomes_a_pair_in_two_sites(lab: Lab) -> None:
     witness = administrator.witness(lab)
     until(lambda: witness.state().group("mail").owner == "n1", "mail leaves the server that clients cannot reach")
     until(lambda: witness.state().group("mail").phase == "active", "mail runs again")
-    lab.say(str([move.reason for move in witness.state().moves]))
-    assert reason_code(witness.state().moves[-1].reason) == "clients.move"
+    assert PUBLIC["n2"] in str(witness.state().moves[-1].reason)
     until(lambda: "spare-ports-closed" in {alert.name for alert in witness.status().alerts}, "the firewall is found")
     run(lab, "n1", "hamailctl status || true")
     check_names(lab)

@@ -126,9 +126,8 @@ def _require_floating_addresses_unused(app: App, plan: TakeoverPlan) -> None:
     resources = (r for name, group in spec.groups.items() if name in plan.copies for r in group.resources)
     for rival in filter(None, (agent.describe_conflict(r.parameters) for r in resources if r.agent == "hamail:vip")):
         app.abort(ExitCode.REFUSED, f"{rival}, and may run mail; nothing was changed", hint="Find that machine first")
-    me = app.client.status().node
     for group in (group for name, group in spec.groups.items() if name in plan.copies):
-        for address in public_addresses(spec, group, *(name for name in group.nodes if name != me)):
+        for address in public_addresses(spec, group, *(name for name in group.nodes if name != plan.node)):
             if not try_connect(address, SMTP_PORT):
                 why = f"the other server still accepts mail at {address}; nothing was changed"
                 app.abort(ExitCode.REFUSED, why, hint="Switch that machine off first")
