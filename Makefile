@@ -5,6 +5,7 @@ BIN := $(VENV)/bin
 LAB ?= lab
 export HAMAIL_LAB := $(LAB)
 ON_STORAGE = $(if $(STORAGE),--storage $(STORAGE))
+IN_SITES = $(if $(SITES),--sites $(SITES))
 HARNESS = exec $(BIN)/python -m tests.harness $@ $(if $(KEEP),--keep) $(TESTS)
 
 .DEFAULT_GOAL := help
@@ -21,7 +22,7 @@ $(VENV)/stamp: pyproject.toml requirements/dev.txt
 	@touch $@
 
 packages: ## Debian packages that the lab needs, where they are missing
-	@tools/setup.sh packages lab $(if $(STORAGE),drbd)
+	@tools/setup.sh packages lab $(if $(STORAGE)$(filter 2,$(SITES)),drbd)
 
 check: venv ## style, types, import contracts, sizes, wording quoted in tests
 	$(BIN)/ruff check .
@@ -66,8 +67,8 @@ bench-backup: packages venv ## the cost of an hourly backup (MAILS="50000 500000
 backups-under-load: packages venv ## restores and reads backups that were made while users were busy (RUNS=100)
 	@$(BIN)/python -m tests.unit.admin.backup.load --apart --backups $(or $(RUNS),100) maildir mdbox sdbox mbox
 
-demo: packages venv ## a mail service survives the loss of its active server (STORAGE=drbd: without a shared disk)
-	@$(BIN)/python -m tests.lab.demo $(ON_STORAGE)
+demo: packages venv ## a mail service survives the loss of its active server (STORAGE=drbd: without a shared disk; SITES=2: of a data centre)
+	@$(BIN)/python -m tests.lab.demo $(ON_STORAGE) $(IN_SITES)
 
 bench: packages venv ## outages and costs, measured; writes build/bench.json (PARTS=idle,peers SETTINGS=default SCENARIOS=power_cut RUNS=5 IDLE=60)
 	@$(BIN)/python -m tests.lab.bench $(if $(PARTS),--parts $(PARTS)) $(if $(SETTINGS),--settings $(SETTINGS)) $(if $(SCENARIOS),--scenarios $(SCENARIOS)) $(if $(RUNS),--runs $(RUNS)) $(if $(IDLE),--idle $(IDLE))
@@ -90,8 +91,8 @@ coverage: venv ## branch coverage of core, consensus and executor; fails below 9
 soak: packages venv ## failovers on real nodes under random faults (FAILOVERS=n SEED=s LABS=k MINUTES=m KINDS=a,b PLANT=bug STORAGE=drbd)
 	@$(BIN)/python -m tests.soak $(ON_STORAGE) $(if $(FAILOVERS),--failovers $(FAILOVERS)) $(if $(SEED),--seed $(SEED)) $(if $(LABS),--labs $(LABS)) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(KINDS),--kinds $(KINDS)) $(if $(PLANT),--plant $(PLANT))
 
-lab: packages venv ## a running cluster of three real nodes (LAB=name for another one, STORAGE=drbd)
-	@$(BIN)/python -m tests.lab up $(ON_STORAGE) $(UP)
+lab: packages venv ## a running cluster of three real nodes (LAB=name for another one, STORAGE=drbd, SITES=2)
+	@$(BIN)/python -m tests.lab up $(ON_STORAGE) $(IN_SITES) $(UP)
 
 exec: venv ## make exec NODE=n1 CMD='hamailctl status'
 	@$(BIN)/python -m tests.lab exec $(or $(NODE),n1) $(if $(CMD),'$(subst ','\'',$(CMD))')

@@ -3,13 +3,14 @@
 import hashlib
 import ipaddress
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC
 
 from hamail import registry
 from hamail.config.rules import copies
 from hamail.core.explain.group_status import floating_addresses
 from hamail.core.model.cluster_spec import ClusterSpec, FenceDeviceSpec, GroupSpec, RequiredProof, ResourceSpec, Timings
+from hamail.core.model.dns_names import split
 from hamail.core.model.state import ClusterState
 from hamail.core.resource_order import ready_to_start
 from hamail.core.wording.render import format_two_units
@@ -74,7 +75,8 @@ def build_runbook(
         ("still valid if", (Code("hamailctl config show | sha256sum"), "prints the same checksum")),
         ("a node counts as lost after", f"{t.detection_ms} ms"),
     )
-    blocks = [Facts(facts), *_overview_section(state), *_emergency_procedures(spec, t), *_manual_takeover_section(spec)]
+    blocks = [Facts(facts), *_overview_section(state), *_emergency_procedures(spec, t), *_sites_section(spec, t)]
+    blocks += [*_far_copy_section(spec), *_manual_takeover_section(spec)]
     for group in spec.groups.values():
         # The runbook describes a failover without hamail only for groups without replication. A replica must not be
         # promoted by hand, because the cluster has to record which other replicas become outdated.
@@ -209,6 +211,76 @@ def _emergency_procedures(spec: ClusterSpec, t: Timings) -> Iterator[Block]:
         ),
         ProcedureStep("Start everything again, on every machine", START_ALL, "hamailctl status: active on one"),
     )
+
+
+def _resources_of(group: GroupSpec, agent: str) -> list[ResourceSpec]:
+    return [resource for resource in group.resources if resource.agent == agent]
+
+
+def _names_step(groups: Iterable[GroupSpec], place: str) -> ProcedureStep:
+    """Return the step that makes sure that mail programs find the server in `place`."""
+    names = [name for g in groups for r in _resources_of(g, registry.DNS_AGENT) for name in split(r.parameters["name"])]
+    if not names:
+        return ProcedureStep(f"Unless a floating address has moved, point the name that mail programs use at {place}")
+    command = f"dig +short {' '.join(names)}"
+    return ProcedureStep("Check that the DNS has followed", command, f"the address of {place}, once the TTL has passed")
+
+
+def _sites_section(spec: ClusterSpec, t: Timings) -> Iterator[Block]:
+    """Yield the procedures for a cluster whose mail servers are in several sites."""
+    servers = {node.site for node in spec.nodes.values() if node.site and not node.witness}
+    if len(servers) < 2:
+        return
+    rows = []
+    for site, nodes in spec.sites().items():
+        unproven = any(g.requires is RequiredProof.FENCING and set(g.nodes) & set(nodes) for g in spec.groups.values())
+        outcome = "mail waits for a fence, or for hamailctl fence confirm" if unproven else "mail moves by itself"
+        if any(set(g.nodes) <= set(nodes) for g in spec.groups.values()):
+            outcome = "mail stops: a group has no server elsewhere"
+        elif len(set(spec.voters()) - set(nodes)) < spec.majority():
+            outcome = "mail stops: no majority is left, so see Manual takeover"
+        elif site not in servers:
+            outcome = "mail goes on, but stops if another site is lost"
+        public = ", ".join(address for node in nodes for address in spec.nodes[node].public_addresses)
+        rows.append((site, ", ".join(nodes), public or "-", outcome))
+    yield Heading("Sites")
+    yield Table(("site", "nodes", "public addresses", "if it is lost while it is in use"), rows)
+    group = next(iter(spec.groups), "GROUP")
+    yield from _procedure(
+        "Scenario: a site is lost",
+        Paragraph(f"A move without a fence begins after about {t.wait_ms} ms. Senders use the other MX record."),
+        ProcedureStep("In another site, see whether mail has moved", f"hamailctl why {group}", "has been running on"),
+        _names_step(spec.groups.values(), "the active node"),
+        ProcedureStep("If mail has not moved, see whether the copy is old", "hamailctl copies", "what it lacks"),
+        ProcedureStep("With an old copy, wait for the site, or accept the loss", "hamailctl copies use --help"),
+        ProcedureStep("When the site returns, it catches up as the spare", "hamailctl copies", "all are current"),
+    )
+    yield from _procedure(
+        "Scenario: only the link between the sites is down",
+        Paragraph(
+            "Mail stays where it is. The other copy becomes old, so there is no failover until the link is back."
+        ),
+        ProcedureStep("Repair the link. The copy then catches up", "hamailctl copies", "all are current"),
+    )
+
+
+def _far_copy_section(spec: ClusterSpec) -> Iterator[Block]:
+    for group in spec.groups.values():
+        for far in _resources_of(group, registry.FAR_AGENT):
+            server, which = far.parameters["server"], f" --group {group.name}" if len(spec.groups) > 1 else ""
+            yield from _procedure(
+                f"Scenario: the main site is lost, and {server} has a far copy of {group.name}",
+                Paragraph("Nothing moves by itself. The newest mail is missing there until the site returns."),
+                ProcedureStep(f"As root on {server}, see what may be missing", "hamailctl takeover --dry-run"),
+                ProcedureStep(f"If you cannot wait, start mail on {server}", "hamailctl takeover", "it asks first"),
+                _names_step([group], server),
+                ProcedureStep(
+                    "When the main site is back, merge both sides and bring mail home. As root on its active node",
+                    f"hamailctl copies merge{which}",
+                    "if it is interrupted, run it again",
+                ),
+                ProcedureStep("Check that the far copy follows again", "hamailctl copies", "how far behind it is"),
+            )
 
 
 def _manual_takeover_section(spec: ClusterSpec) -> Iterator[Block]:

@@ -76,6 +76,9 @@ class DrillFaults:
             return refused
         if not DRILL_MS_MIN <= request.duration_ms <= DRILL_MS_MAX:
             return f"a fault lasts {DRILL_MS_MIN} to {DRILL_MS_MAX} ms, not {request.duration_ms}"
+        if request.fault is Fault.NETWORK_LOSS and not request.group:
+            self._start_fault(request, self._lose_network(request))
+            return ""
         group = self._held(request.group, request.epoch)
         if group is None:
             return f"group {request.group} is not up here under epoch {request.epoch}"

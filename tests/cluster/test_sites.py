@@ -45,6 +45,8 @@ def lose_site(pair: TwoSites, mailbox: str, frozen: bool) -> float:
         outside.interval_s = 0.5
         pair.patiently(lambda: pair.acknowledged(new, cut_ns), "the other site accepts mail")
         outside.interval_s = 2
+        pair.patiently(lambda: pair.points_at(new), "all name servers agree")
+        named_s = (time.monotonic_ns() - cut_ns) / 1e9
         pair.patiently(lambda: pair.active == new, "the move is complete")
         pair.lab.heal()
         healed_s = time.monotonic()
@@ -55,6 +57,8 @@ def lose_site(pair: TwoSites, mailbox: str, frozen: bool) -> float:
         back_s = time.monotonic() - healed_s
     (move,) = pair.moves()
     assert (pair.active, move["evidence"]) == (new, Evidence.EXPIRED)
+    pair.patiently(lambda: pair.points_at(new, "cache"), "the cache has followed")
+    assert pair.points_at(new), f"{old} has taken the name back"
     assert not pair.acknowledged(old, cut_ns), f"{old} has acknowledged mail that was sent after the cut"
     # The mail of the previous round was written while this node was away, so it shows that the resync was complete.
     pair.patiently(lambda: not pair.lacks(new, [*earlier, outside.mailbox, inside.mailbox]), "no mail is lost")
@@ -62,15 +66,15 @@ def lose_site(pair: TwoSites, mailbox: str, frozen: bool) -> float:
     steps = (f"{step} {(ms - cut_ms) / 1000:.1f}" for step, ms in sorted(move["stamps"].items(), key=lambda x: x[1]))
     print(
         f"{old} lost{' and frozen' * frozen}: SMTP after {outage_s:.1f} s ({', '.join(steps)}); "
-        f"it booted {pair.nodes[old].generation - generation} times, and all was well {back_s:.1f} s after its return; "
-        f"load {os.getloadavg()[0]:.1f}",
+        f"DNS within {named_s:.1f} s; it booted {pair.nodes[old].generation - generation} times, "
+        f"and all was well {back_s:.1f} s after its return; load {os.getloadavg()[0]:.1f}",
         flush=True,
     )
     return outage_s
 
 
 def test_a_site_is_lost_and_nothing_acknowledged_is_lost() -> None:
-    with two_sites() as pair:
+    with two_sites(dns=True) as pair:
         outages = []
         for turn in range(ROUNDS):
             try:

@@ -2,14 +2,17 @@
 
 import asyncio
 import re
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Any
 
 from tests.cluster.conftest import NAME, SAY, missing
 from tests.cluster.unfenced import FOR_EVER_S, HASTY_S, Clients, Unfenced
 from tests.lab.cluster import MAIL_NODES
 from tests.lab.lab import Lab, Missing
+from tests.lab.names import AUTHORITATIVE, CREDENTIALS, RESOURCE, NameServers
 from tests.lab.node import Node
 
 SITES = {"n1": "berlin", "n2": "munich", "n3": "paris"}
@@ -17,11 +20,17 @@ ROUND_TRIP_MS = 30
 
 
 class TwoSites(Unfenced):
-    """`edit` may change cluster.toml before the first boot. Call `record` if a test needs the kernel's evidence."""
+    """Call `record` if a test needs the kernel's evidence.
 
-    def __init__(self, lab: Lab, edit: Callable[[str], str] = str, fenced: bool = False) -> None:
+    `edit` may change cluster.toml before the first boot. `fenced` keeps the fence device. `dns` adds name servers, and
+    a name that follows the group.
+    """
+
+    def __init__(self, lab: Lab, edit: Callable[[str], str] = str, fenced: bool = False, dns: bool = False) -> None:
         super().__init__(lab, None)
-        self.edit, self.keeps_fence_device = edit, fenced
+        self.edit, self.keeps_fence_device, self.dns = edit, fenced, dns
+        self.names: NameServers | None = None
+        self._furnishing = threading.Lock()
 
     def start(self, round_trip_ms: float = ROUND_TRIP_MS, loss_percent: float = 0) -> None:
         self.boot()
@@ -35,7 +44,18 @@ class TwoSites(Unfenced):
         for name, site in SITES.items():
             public = f'public_address = "{addresses.v4(name)} {addresses.v6(name)}"\n' * (name in MAIL_NODES)
             text = text.replace(f"[nodes.{name}]\n", f'[nodes.{name}]\nsite = "{site}"\n{public}')
-        file.write_text(self.edit(text))
+        file.write_text(self.edit(text + RESOURCE * self.dns))
+        if self.dns:
+            with self._furnishing:
+                self.names = self.names or NameServers(self.lab.switch, self.lab.folder).up()
+            self.names.install(node.root)
+            if node.name not in MAIL_NODES:
+                (node.root / CREDENTIALS.lstrip("/")).unlink()
+
+    def points_at(self, node: str, *hosts: str) -> bool:
+        """True if these name servers, by default both authoritative ones, give exactly this node's addresses."""
+        public = {self.lab.addresses.v4(node), self.lab.addresses.v6(node)}
+        return all(self.names.addresses(host=host) == public for host in hosts or AUTHORITATIVE)
 
     def acknowledged(self, node: str, since_ns: int) -> list[int]:
         """Return when this node acknowledged each mail that was sent to it after that time."""
@@ -48,14 +68,9 @@ class TwoSites(Unfenced):
 
 
 @contextmanager
-def two_sites(
-    round_trip_ms: float = ROUND_TRIP_MS,
-    loss_percent: float = 0,
-    edit: Callable[[str], str] = str,
-    fenced: bool = False,
-) -> Iterator[TwoSites]:
+def two_sites(round_trip_ms: float = ROUND_TRIP_MS, loss_percent: float = 0, **options: Any) -> Iterator[TwoSites]:
     """Boot the lab, and remove it afterwards. The test is skipped if the machine cannot host it."""
-    pair = TwoSites(Lab(f"{NAME[:7]}s", **SAY), edit, fenced)
+    pair = TwoSites(Lab(f"{NAME[:7]}s", **SAY), **options)
     try:
         pair.start(round_trip_ms, loss_percent)
         yield pair

@@ -38,6 +38,7 @@ def parser() -> argparse.ArgumentParser:
     up.add_argument("--profile", choices=profile.names(), help="an ordinary mail server on n1, hamail not yet set up")
     up.add_argument("--lun-mb", type=int, default=lun.SIZE_BYTES >> 20, help="size of the LUN (default: %(default)s)")
     up.add_argument("--storage", choices=STORAGES, default="lun", help="a shared LUN, or a disk in each mail node")
+    up.add_argument("--sites", type=int, choices=(1, 2), default=1, help="with 2: DRBD, a distance and name servers")
     command("down", "remove every trace of the lab")
     command("list", "labs on this machine")
     command("check", "can this machine host a lab?")
@@ -99,8 +100,19 @@ def require(lab: Lab, options: argparse.Namespace) -> None:
         raise LabError(f"there is no node {options.node}: {', '.join(hosts)}")
 
 
+def up_in_two_sites(lab: Lab, options: argparse.Namespace) -> None:
+    from tests.cluster.two_sites import TwoSites
+
+    plain = parser().parse_args(["--lab", lab.name, "up", "--sites", "2"])
+    if vars(options) not in (vars(plain), vars(plain) | {"storage": "drbd"}):
+        raise LabError("a lab in two sites takes no other options")
+    TwoSites(lab, dns=True).start()
+
+
 def act(lab: Lab, options: argparse.Namespace) -> int:
     match options.command:
+        case "up" if options.sites == 2:
+            up_in_two_sites(lab, options)
         case "up" if options.profile:
             from tests.lab import ordinary  # its mail clients would slow down every other command
 

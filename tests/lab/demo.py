@@ -22,6 +22,7 @@ from rich.markup import escape
 from rich.panel import Panel
 from rich.table import Table
 
+from tests.cluster.ask import NoAnswer
 from tests.lab import features, instruments, mail, moves, report
 from tests.lab.evidence import Evidence, by_component
 from tests.lab.lab import Lab, LabError, Missing, top_folder
@@ -331,11 +332,14 @@ def main() -> int:
     parser.add_argument(
         "--build", type=Path, default=BUILD, help="folder for picture and records (default: %(default)s)"
     )
-    parser.add_argument("--storage", choices=("lun", "drbd"), default="lun", help="a shared disk, or DRBD")
+    parser.add_argument("--storage", choices=("lun", "drbd"), help="a shared disk (the default), or DRBD")
+    parser.add_argument("--sites", type=int, choices=(1, 2), default=1, help="with 2, a data centre is lost")
     parser.add_argument("--keep", action="store_true", help="leave the lab running")
     parser.add_argument("--running", action="store_true", help="use the lab of that name as it runs")
     parser.add_argument("--simulate", action="store_true", help="the simulated story, also where the lab would run")
     options = parser.parse_args()
+    if options.sites == 2 and (options.storage == "lun" or options.running):
+        parser.error("two sites have no shared disk, and need a lab of their own")
     console = Console(highlight=False, width=None if sys.stdout.isatty() else PLAIN_WIDTH)
     if options.simulate:
         return simulated(console, "asked for the simulator")
@@ -346,11 +350,24 @@ def main() -> int:
     options.build.mkdir(parents=True, exist_ok=True)
     lab = Lab(options.lab, lambda line: console.print(f"  [dim]lab: {line}[/]"))
     try:
-        result = Demo(lab, console, options.build.resolve(), options.running, options.storage).run()
+        if options.sites == 2:
+            from tests.lab.demo_sites import SitesDemo
+
+            return SitesDemo(lab, console).run()
+        result = Demo(lab, console, options.build.resolve(), options.running, options.storage or "lun").run()
         return tell(console, result, report.save(picture(result), options.build / "demo.svg"))
     except Missing as error:
         return simulated(console, str(error))
-    except (LabError, NodeError, RuntimeError, ValueError, OSError, subprocess.SubprocessError) as error:
+    except (
+        LabError,
+        NodeError,
+        NoAnswer,
+        AssertionError,
+        RuntimeError,
+        ValueError,
+        OSError,
+        subprocess.SubprocessError,
+    ) as error:
         console.print("[bold red]FAIL[/]:", escape(str(error)))
         return 1
     finally:

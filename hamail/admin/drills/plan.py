@@ -7,26 +7,28 @@ from msgspec.structs import replace
 
 from hamail.admin.drills.report import Check, Expectation, limit_ms
 from hamail.core.forecast import sandbox
-from hamail.core.model.cluster_spec import GroupSpec, RequiredProof, Timings
+from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec, RequiredProof, Timings
 from hamail.core.model.drills import Fault
 from hamail.core.model.state import ClusterState, Phase
 from hamail.core.model.status import Status
-from hamail.core.state import placement_vetoes
+from hamail.core.state import placement_vetoes, proof_of_stop
 from hamail.core.wording import render_reason
 
 SWITCHOVER, SERVICE_KILL, NODE_LOSS = "switchover", "service-kill", "node-loss"
-NETWORK_LOSS, STORAGE_LOSS = "network-loss", "storage-loss"
-DRILL_NAMES = (SWITCHOVER, SERVICE_KILL, NODE_LOSS, NETWORK_LOSS, STORAGE_LOSS)
+NETWORK_LOSS, STORAGE_LOSS, SITE_LOSS = "network-loss", "storage-loss", "site-loss"
+DRILL_NAMES = (SWITCHOVER, SERVICE_KILL, NODE_LOSS, NETWORK_LOSS, STORAGE_LOSS, SITE_LOSS)
 FAULTS = {
     SERVICE_KILL: Fault.SERVICE_KILL,
     NODE_LOSS: Fault.POWER_OFF,
     NETWORK_LOSS: Fault.NETWORK_LOSS,
     STORAGE_LOSS: Fault.STORAGE_LOSS,
+    SITE_LOSS: Fault.SITE_LOSS,
 }
 CUTS_POWER = (NODE_LOSS, NETWORK_LOSS)
 # A drill may move a group only if the group has been on its node for at least this long.
 SINCE_MOVE_MIN_MS = 10_000
 DEEP_CHECK_MS = 30_000  # The longest time that hamail may need to notice the loss of a file system that is idle.
+GRANT_MARGIN_MS = 3000  # A lost site must stay away for this long after the lease of its active node has ended.
 
 
 class DrillPlan(Struct, frozen=True, kw_only=True):
@@ -45,6 +47,7 @@ class DrillPlan(Struct, frozen=True, kw_only=True):
     power_by: str = ""  # The node that can use the fence device to power `source` on again after the drill.
     duration_ms: int
     resource: str = ""
+    site_nodes: tuple[str, ...] = ()  # The nodes that site-loss cuts off.
     expected: Expectation
 
 
@@ -54,7 +57,9 @@ def plan_drill(
     """Plan the drill called `name`. The group must be configured and have an active node."""
     spec, g = state.spec, state.group(group)
     source = g.owner or ""
-    others = [n for n in spec.groups[group].nodes if n != source and not placement_vetoes.first_veto(state, group, n)]
+    site_nodes = spec.site_of(source) if name == SITE_LOSS else ()
+    outside = (n for n in spec.groups[group].nodes if n not in (source, *site_nodes))
+    others = [n for n in outside if not placement_vetoes.first_veto(state, group, n)]
     target = source if name == SERVICE_KILL else (others[0] if others else "")
     device, by = _choose_fence_device(state, source)
     return DrillPlan(
@@ -68,6 +73,7 @@ def plan_drill(
         power_by=by,
         duration_ms=duration_ms,
         resource=resource,
+        site_nodes=site_nodes,
         expected=_expected_outage(state, t, name, group, source, target, objective),
     )
 
@@ -98,8 +104,9 @@ def _expected_outage(
     state: ClusterState, t: Timings, name: str, group: str, source: str, target: str, objective: int | None
 ) -> Expectation:
     e, spec = sandbox.estimates_for(state, group), state.spec.groups[group]
-    fenced = spec.requires is RequiredProof.FENCING or (
-        spec.requires is RequiredProof.COPIES and bool(state.spec.fence_devices_for(source))
+    fenced = name != SITE_LOSS and (
+        spec.requires is RequiredProof.FENCING
+        or (spec.requires is RequiredProof.COPIES and bool(state.spec.fence_devices_for(source)))
     )
     wait = {"fencing": e.fence_ms} if fenced else {"waiting for the lease": _lease_wait_ms(spec, t)}
     loss = {"detection": t.detection_ms, **wait, "start": e.start_ms}
@@ -108,6 +115,7 @@ def _expected_outage(
         SERVICE_KILL: {"restart": e.restart_ms},
         NODE_LOSS: loss,
         NETWORK_LOSS: loss,
+        SITE_LOSS: loss,
         STORAGE_LOSS: {"noticing": _storage_detection_ms(spec), "stop": e.stop_ms, "start": e.start_ms},
     }[name]
     total = sum(parts.values())
@@ -119,7 +127,7 @@ def _expected_outage(
         objective_ms=objective,
         rpo=state.spec.objectives.rpo,
         basis=f"{basis} ({origin})",
-        steps=tuple(_describe_steps(spec, name, source, target, fenced)),
+        steps=tuple(_describe_steps(state.spec, group, name, source, target, fenced)),
     )
 
 
@@ -134,8 +142,7 @@ def _storage_detection_ms(spec: GroupSpec) -> int:
     return min([DEEP_CHECK_MS, *intervals])
 
 
-def _describe_steps(spec: GroupSpec, name: str, source: str, target: str, fenced: bool) -> Iterator[str]:
-    group = spec.name
+def _describe_steps(spec: ClusterSpec, group: str, name: str, source: str, target: str, fenced: bool) -> Iterator[str]:
     if name == SWITCHOVER:
         yield f"{group} is stopped on {source} and started on {target}; it stays there"
     elif name == SERVICE_KILL:
@@ -152,6 +159,11 @@ def _describe_steps(spec: GroupSpec, name: str, source: str, target: str, fenced
             yield f"then {source} is switched on again and joins as a spare"
         else:
             yield f"the others must wait until the lease of {source} has ended, then start {group} on {target}"
+    elif name == SITE_LOSS:
+        nodes = ", ".join(spec.site_of(source)) or source
+        yield f"the site of {source} is cut off: {nodes}; the network returns by itself when the drill's time is up"
+        yield f"no fence device is used: the others wait until the lease has ended, then start {group} on {target}"
+        yield f"if {source} cannot stop in time, as when writes wait for its copy, its watchdog RESETS it"
     else:
         yield f"the file system of {group} on {source} is shut down as if its device had disappeared"
         yield "unsynced data is lost, as in a power cut; a mount brings it back"
@@ -212,3 +224,29 @@ def precondition_checks(state: ClusterState, status: Status, plan: DrillPlan, he
         yield Check(name="the probe looks from outside", ok=not inside, detail=detail if inside else "")
     busy = state.drill is not None and not state.drill.rehearse
     yield Check(name="no other drill", ok=not busy, detail="hamailctl drill --abort ends it")
+
+
+def site_checks(state: ClusterState, status: Status, plan: DrillPlan, t: Timings) -> Iterator[Check]:
+    """Yield the checks that show whether the other sites could take over by themselves."""
+    spec, lost, needed_ms = state.spec, plan.site_nodes, 0
+    yield Check(name=f"{plan.source} names its site", ok=bool(lost), detail="set `site` for each node in cluster.toml")
+    rest = [node for node in spec.voters() if node not in lost]
+    detail = f"only {len(rest)} of {len(spec.voters())} nodes would be left"
+    yield Check(name="the other sites have a majority", ok=len(rest) >= spec.majority(), detail=detail)
+    witnesses = " and ".join(node for node in lost if spec.nodes[node].witness)
+    detail = f"hamail has no rights to block the network of a witness ({witnesses})"
+    yield Check(name="every node of the site can be cut off", ok=not witnesses, detail=detail)
+    yield Check(name="this node is in another site", ok=status.node not in lost, detail="run the drill on the witness")
+    for group in (group for group in status.groups if group.owner in lost):
+        g, wanted = state.group(group.name), spec.groups[group.name]
+        why = proof_of_stop.why_lease_expiry_is_no_proof(
+            wanted.requires, g, state.node(g.owner or ""), state.maintenance
+        )
+        yield Check(name=f"{group.name} can move without a fence", ok=not why, detail=render_reason(why or ""))
+        old = {copy.node for copy in group.copies if not copy.current}
+        detail = f"the copy on {' and '.join(sorted(old))} is old" if old else "no spare there is ready"
+        able = not group.no_failover and bool(set(group.spares) - old - set(lost))
+        yield Check(name=f"another site could run {group.name}", ok=able, detail=group.no_failover or detail)
+        needed_ms = max(needed_ms, t.detection_ms + _lease_wait_ms(wanted, t) + GRANT_MARGIN_MS)
+    detail = f"give --duration {needed_ms // 1000 + 1}s or more"
+    yield Check(name="the site stays away until the lease has ended", ok=plan.duration_ms >= needed_ms, detail=detail)

@@ -77,7 +77,7 @@ def _format_ms(value: float | None) -> str:
 
 
 def headline_figures(report: DrillReport) -> list[tuple[str, str]]:
-    """Return the four headline figures: RTO, RPO, dropped sessions, and the time until redundancy was restored."""
+    """Return RTO, RPO, the dropped sessions, and the times until the DNS followed and redundancy was restored."""
     rpo = "not measured" if report.rpo is None else f"{report.rpo} mails"
     rto = "none: did not come back" if report.rto_ms is None else _format_ms(report.rto_ms)
     if report.fault_ms is None:
@@ -86,7 +86,11 @@ def headline_figures(report: DrillReport) -> list[tuple[str, str]]:
     held = sum(report.sessions_held.values())
     back = "not reached" if report.redundant_ms is None else f"{report.redundant_ms / 1000:.1f} s"
     sessions = f"{dropped} of {held}" if held else "not measured"
-    return [("RTO", rto), ("RPO", rpo), ("sessions dropped", sessions), ("redundant again after", back)]
+    names = []
+    if dns := report.dns:
+        after = "never" if dns.agreed_ms is None else f"after {dns.agreed_ms / 1000:.1f} s"
+        names = [("name servers agreed", f"{after}; caches may take {dns.ttl_s} s more" if dns.agreed_ms else after)]
+    return [("RTO", rto), ("RPO", rpo), *names, ("sessions dropped", sessions), ("redundant again after", back)]
 
 
 def _run_detail_rows(report: DrillReport) -> Iterator[tuple[str, str]]:
@@ -98,6 +102,8 @@ def _run_detail_rows(report: DrillReport) -> Iterator[tuple[str, str]]:
     yield "lasted", f"{(report.ended_ms - report.started_ms) / 1000:.1f} s"
     yield "started by", report.actor
     yield "probed from", f"{report.probed_from}, a connection every {report.every_ms} ms to each service"
+    if report.dns:
+        yield "name servers", f"{', '.join(report.dns.servers)}, for {', '.join(report.dns.names)}"
     yield "cluster", f"{report.cluster}, configuration {report.config_revision}"
     objective = report.expected.objective_ms
     limit = f"{report.expected.limit_ms} ms" + (" (the objective)" if objective is not None else "")

@@ -64,6 +64,16 @@ class Mails(Struct, frozen=True, kw_only=True):
     problem: str = ""
 
 
+class Names(Struct, frozen=True, kw_only=True):
+    """How the group's names in the DNS followed it. Caches may keep the old address for `ttl_s` longer."""
+
+    names: tuple[str, ...]
+    servers: tuple[str, ...]
+    ttl_s: int
+    agreed_ms: float | None = None  # The time from the fault until all servers agreed, or None if they never did.
+    problem: str = ""
+
+
 class DrillReport(Struct, frozen=True, kw_only=True):
     schema: int = DRILL_SCHEMA
     id: str
@@ -87,6 +97,8 @@ class DrillReport(Struct, frozen=True, kw_only=True):
     gaps: tuple[Gap, ...] = ()
     failed_checks: dict[str, int] = {}
     mails: Mails = Mails()
+    dns: Names | None = None  # None if the group has no hamail:dns, or has not moved.
+    reachable: tuple[str, ...] = ()  # The nodes of a lost site that the others never missed.
     sessions_held: dict[str, int] = {}
     sessions_dropped: dict[str, int] = {}
     # The time from the fault until every node was ready again, or None if that did not happen.
@@ -129,6 +141,10 @@ class DrillReport(Struct, frozen=True, kw_only=True):
             found.append(f"{self.mails.corrupt} mails are damaged")
         if self._mailbox_unreadable:
             found.append(f"could not check whether mail was lost: {self.mails.problem}")
+        if self.dns and self.dns.agreed_ms is None:
+            found.append(f"the name servers do not agree: {self.dns.problem}")
+        if self.reachable:
+            found.append(f"the site was not lost: the others still heard {' and '.join(self.reachable)}")
         if self.redundant_ms is None:
             found.append("the cluster is not redundant again")
         return tuple(found)

@@ -6,11 +6,13 @@ However the drill ends, it undoes as much of the fault as it can.
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from itertools import pairwise
 from math import inf
 
 from msgspec.structs import replace
 
+from hamail.admin.drills.names import NameWatch
 from hamail.admin.drills.plan import FAULTS, NODE_LOSS, SERVICE_KILL, STORAGE_LOSS, SWITCHOVER, DrillPlan
 from hamail.admin.drills.probe import Probe, services_are_stable
 from hamail.admin.drills.report import Check, DrillReport, Gap, Mails, Told
@@ -78,6 +80,8 @@ class Drill:
         # has ended the fault.
         self._fault_order_id = 0
         self._state: ClusterState | None = None
+        self._reachable = set(plan.site_nodes)  # The nodes of the lost site that have not been missed yet.
+        self.names = NameWatch(self.state().spec, plan.group, plan.source, probe.now_ms)
 
     def state(self) -> ClusterState:
         """Return the latest cluster state, or the previous one if hamaild is briefly unavailable during the drill."""
@@ -113,21 +117,21 @@ class Drill:
             return False
         return state.drill is None or state.drill.id != number
 
-    def rehearse(self) -> Check:
-        """Check that the fault could be injected, without injecting it."""
+    def rehearse(self, node: str) -> Check:
+        """Check that `node` could inject the fault, without injecting it."""
         if self.plan.name == SWITCHOVER:
             found = self.client.preflight("switchover", self.plan.group, self.plan.target or None, examine=False)
             reasons = (*found.refusals, *found.warnings)
             return Check(name="the move would be accepted", ok=not reasons, detail="; ".join(reasons))
-        name = f"{self.plan.node or 'nobody'} could do it"
-        if not self.plan.node:
+        name = f"{node or 'nobody'} could do it"
+        if not node:
             return Check(name=name, ok=False, detail=f"no fence device can switch {self.plan.source}")
         try:
-            order = self._request_fault(FAULTS[self.plan.name], rehearse=True)
+            order = self._request_fault(FAULTS[self.plan.name], rehearse=True, node=node)
         except ControlError as error:
             return Check(name=name, ok=False, detail="; ".join((error.reason, *error.reasons)))
         if not order.result:
-            return Check(name=name, ok=False, detail=f"{self.plan.node} has not answered")
+            return Check(name=name, ok=False, detail=f"{node} has not answered")
         return Check(name=name, ok=order.result == "done", detail=render_reason(order.detail))
 
     def _request_fault(self, fault: Fault, *, rehearse: bool = False, node: str = "") -> DrillOrder:
@@ -164,7 +168,7 @@ class Drill:
 
         # True if the node is about to cut its own network. It then cannot report a result until the network is back, so
         # wait only briefly.
-        cut_off = fault is Fault.NETWORK_LOSS and not rehearse
+        cut_off = fault in (Fault.NETWORK_LOSS, Fault.SITE_LOSS) and not rehearse
         self._wait_until(answered, 1.0 if cut_off else ANSWER_TIMEOUT_S, even_if_stopped=True)
         if found:
             return found[0]
@@ -175,6 +179,8 @@ class Drill:
     def run(self) -> None:
         """Inject the fault, wait for recovery, and restore redundancy. Cluster errors become notes in the report."""
         self.first_event = self.state().applied
+        if self.plan.name != SERVICE_KILL:
+            self.names.start()
         try:
             self._inject_fault()
             if self.fault_ms is not None:
@@ -228,6 +234,9 @@ class Drill:
 
         Before that reaction, a successful test connection does not prove that the service has recovered.
         """
+        if self._reachable:
+            with suppress(BadAnswer, SurelyNotDone):
+                self._reachable -= {node.name for node in self.client.status().nodes if not node.alive}
         state = self.state()
         g = state.group(self.plan.group)
         if g.phase is not Phase.ACTIVE:
@@ -282,6 +291,8 @@ class Drill:
         except (BadAnswer, SurelyNotDone):
             return False
         groups = all(g.phase is Phase.ACTIVE for g in status.groups)
+        if any(g.name == self.plan.group and g.copies and not g.spares for g in status.groups):
+            return False  # The former owner's copy is still catching up.
         able = all(n.alive and (n.witness or (n.joined and n.ready)) and n.fence is None for n in status.nodes)
         return groups and able and not self._is_failover_pending()
 
@@ -335,8 +346,11 @@ class Drill:
         if self.fault_ms is not None and self.plan.target and g.owner not in (self.plan.target, *also_allowed):
             self.notes.append(f"{self.plan.group} is on {g.owner or 'no node'}, not on {self.plan.target}")
         events = [e for e in state.events if e.index > self.first_event][:EVENTS_MAX]
+        dns = self.names.result(g.owner or "", self.fault_ms or 0, wait=not self.aborted)
         return replace(
             report,
+            dns=dns,
+            reachable=() if self.aborted else tuple(sorted(self._reachable)),
             target=g.owner or "",
             ended_ms=self.probe.now_ms(),
             fault_ms=self.fault_ms,

@@ -29,7 +29,7 @@ from hamail.cli.options import DurationMs
 from hamail.core.model.api_requests import DrillRecordRequest, DrillRequest, EndDrillRequest
 from hamail.core.model.base import NodeName
 from hamail.core.model.drills import DRILL_MS_MIN, TEXT_CHARS_MAX, DrillOrder, DrillRecord, Fault
-from hamail.core.model.node_report import MailPort, floating_addresses, offered_ports
+from hamail.core.model.node_report import MailPort, client_addresses, offered_ports, public_addresses
 from hamail.core.model.state import ClusterState
 from hamail.monitoring.probe import prober, result_records
 from hamail.monitoring.probe.connection import (
@@ -42,7 +42,7 @@ from hamail.monitoring.probe.connection import (
 from hamail.monitoring.probe.delivery_check import ProbeAccount
 from hamail.system.text.names import did_you_mean
 
-DRILL_NAMES = ("switchover", "service-kill", "node-loss", "network-loss", "storage-loss")
+DRILL_NAMES = ("switchover", "service-kill", "node-loss", "network-loss", "storage-loss", "site-loss")
 RESTORE, RESTORE_OPTIONS = "restore", ("into", "repository")
 BASELINE_S = 10.0
 EVERY_MS = 20
@@ -55,6 +55,7 @@ DRILLS_HELP = """\b
   node-loss     the power of the active node is cut through its fence device
   network-loss  the active node loses its network
   storage-loss  the active node loses its file system (ext4, xfs)
+  site-loss     the site of the active node is cut off, and no fence device is used
   restore       a whole backup is unpacked and read, beside the live mail
 """
 
@@ -94,7 +95,9 @@ see what clients see. Only restore is run on the active node, as root. The exit 
 @click.argument("name", required=False, type=click.Choice((*DRILL_NAMES, RESTORE)), metavar="[NAME]")
 @click.argument("group", required=False)
 @click.option("--abort", is_flag=True, help="End the running drill, from any terminal.")
-@click.option("--target", metavar="HOST", help="Address to probe.  [default: the group's address]")
+@click.option(
+    "--target", metavar="HOST", help="Address to probe.  [default: the group's address, or its nodes' public ones]"
+)
 @click.option("--to", "recipient", metavar="ADDRESS", help="Mailbox for the probe's mails.  [default: --user]")
 @click.option("--user", default="", help="Login for reading that mailbox. Without it, mail loss is not measured.")
 @password_options
@@ -108,7 +111,7 @@ see what clients see. Only restore is run on the active node, as root. The exit 
     type=DurationMs(),
     default="30s",
     show_default=True,
-    help="How long a network loss lasts.",
+    help="How long the network or the site is lost.",
 )
 @click.option("--resource", default="", help="The resource that service-kill kills.  [default: the last service]")
 @click.option("-o", "folder", type=click.Path(path_type=Path), default=Path(), help="Folder for the reports.")
@@ -141,7 +144,7 @@ def drill(app: App, /, name: str | None, group: str | None, abort: bool, **given
     folder = _create_report_folder(app, given["folder"], name)
     probe, begun = None, False
     try:
-        probe, services, every_ms = _start_probe(app, ports, folder, given)
+        probe, services, every_ms = _start_probe(app, ports, _other_hosts(state, plan), folder, given)
         stopped = _InterruptFlag()
         run = Drill(app.client, plan, probe, services, lambda line: app.print(f"  {line}"), stopped)
         checks = _check_and_confirm(app, run, given)
@@ -205,10 +208,13 @@ def _create_report_folder(app: App, parent: Path, name: str) -> Path:
 def _ports_to_probe(app: App, state: ClusterState, plan: DrillPlan, target: str | None) -> list[MailPort]:
     """Return one Postfix port and one Dovecot port, taken from the configuration of the active node."""
     spec, found = state.spec.groups[plan.group], []
-    if not target and not floating_addresses(spec):
-        app.abort(ExitCode.USAGE, f"{plan.group} has no floating address: give the address to probe with --target")
+    bare = [node for node in spec.nodes if not client_addresses(state.spec, spec, node)]
+    if bare and not target:
+        problem = f"{plan.group} has no floating address, and {bare[0]} has no public_address"
+        app.abort(ExitCode.USAGE, f"{problem}: give the address to probe with --target")
+    public = public_addresses(state.spec, spec, plan.source)
     report = app.client.reports().reports.get(plan.source)
-    for choices in offered_ports(spec, [report] if report else []).values():
+    for choices in offered_ports(spec, [report] if report else [], public).values():
         port = port_for_target(target, choices) if target else first_usable_port(choices)
         if port is None:
             app.abort(
@@ -222,8 +228,14 @@ def _ports_to_probe(app: App, state: ClusterState, plan: DrillPlan, target: str 
     return found
 
 
+def _other_hosts(state: ClusterState, plan: DrillPlan) -> list[str]:
+    """Return the public addresses of the spares, which senders try too if the group has no floating address."""
+    spec = state.spec.groups[plan.group]
+    return public_addresses(state.spec, spec, *(node for node in spec.nodes if node != plan.source))
+
+
 def _start_probe(
-    app: App, ports: list[MailPort], folder: Path, given: dict[str, Any]
+    app: App, ports: list[MailPort], others: list[str], folder: Path, given: dict[str, Any]
 ) -> tuple[Probe, tuple[str, ...], int]:
     file = folder / "probe.jsonl"
     if given["prober"]:
@@ -235,7 +247,7 @@ def _start_probe(
             elsewhere.stop()
             app.abort(ExitCode.FAILED, f"--prober printed nothing: {elsewhere.problem or 'it needs --detail --json -'}")
         return elsewhere, tuple(begin.services), begin.every_ms
-    services = tuple(service_for_port(port, given["target"]) for port in ports)
+    services = tuple(service_for_port(port, given["target"], () if given["target"] else others) for port in ports)
     inside = LocalProbe(
         prober.ProbePlan(
             target=services[0].host,
@@ -316,6 +328,9 @@ class _InterruptFlag:
 def _run_preflight_checks(app: App, run: Drill, given: dict[str, Any]) -> list[Check]:
     app.print(f"Checking whether drill {run.plan.name} of {run.plan.group} can start ...", "dim")
     checks = list(plan.precondition_checks(run.state(), run.client.status(), run.plan, here_only=not given["prober"]))
+    if run.plan.name == plan.SITE_LOSS:
+        checks += plan.site_checks(run.state(), run.client.status(), run.plan, run.client.timings().timings)
+    checks += run.names.check()
     is_healthy = wait_steady(run.probe, run.services, BASELINE_S)
     checks.append(
         Check(
@@ -327,7 +342,7 @@ def _run_preflight_checks(app: App, run: Drill, given: dict[str, Any]) -> list[C
     if is_healthy and (mailbox := run.probe.check_mailbox()) is not None:
         checks.append(Check(name="the probe's mailbox can be read", ok=not mailbox, detail=mailbox))
     if all(check.ok is not False for check in checks):
-        checks.append(run.rehearse())
+        checks += map(run.rehearse, run.plan.site_nodes or (run.plan.node,))
     return checks
 
 

@@ -19,6 +19,7 @@ from hamail.core.model.reason import Text, reason
 from hamail.core.model.state import ClusterState, ExpiringSetting, GroupState, Phase, TimedSetting, Trigger
 from hamail.core.quorum.lease import MS
 from hamail.core.state import placement_vetoes, proof_of_stop
+from hamail.core.state.changes.drills import nodes_cut_off
 from hamail.core.state.proof_of_stop import HELD_PHASES, lease_expiry_proves_stop, owner_may_keep_group
 from hamail.core.timing import watchdog_reset_delay_ms
 
@@ -246,7 +247,10 @@ def _order_next_fence(state: ClusterState, facts: Facts, target: NodeName, why: 
     # After every way to fence the node has failed, there is a pause before the next round. The very first attempt is
     # never delayed.
     paused = node.fence_attempts and facts.now_ns < facts.fence_retry_at_ns.get(target, 0)
-    if node.fence is not None or paused:
+    # A lost site takes its fence devices with it, so a drill of that loss must work without them.
+    drill = state.drill
+    drilled = drill and target in nodes_cut_off(state.spec, drill) and facts.at_ms < drill.at_ms + drill.duration_ms
+    if node.fence is not None or paused or drilled:
         return []
     attempts = fence_attempts(state, facts, target)
     if not attempts:

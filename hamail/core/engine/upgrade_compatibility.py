@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import EDITION, RELEASES, NodeName
 from hamail.core.model.cluster_spec import ClusterSpec, RequiredProof
+from hamail.core.model.drills import Fault
 from hamail.core.model.message_compatibility import without_new_fields
 from hamail.core.model.peer_messages import Heartbeat
 from hamail.core.model.reason import Reason, reason
@@ -93,6 +94,8 @@ def edition_needed_by(command: c.AnyCommand) -> int:
     if isinstance(command, c.ApplyConfig):
         return 2 if _needs_edition_2(command.spec) else 1 if _needs_edition_1(command.spec) else 0
     if isinstance(command, c.ChangeNodes) and (command.excused or _needs_edition_2(command.spec)):
+        return 2
+    if isinstance(command, c.OrderDrill) and command.fault is Fault.SITE_LOSS:
         return 2
     return (
         2

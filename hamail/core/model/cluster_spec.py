@@ -390,6 +390,10 @@ class ClusterSpec(Struct, frozen=True, kw_only=True):
         names = sorted({node.site for node in self.nodes.values() if node.site})
         return {site: tuple(name for name in sorted(self.nodes) if self.nodes[name].site == site) for site in names}
 
+    def site_of(self, node: NodeName) -> tuple[NodeName, ...]:
+        """Return all nodes in the site of this node, or () if it names no site."""
+        return next((nodes for nodes in self.sites().values() if node in nodes), ())
+
     def fence_devices_for(self, target: NodeName) -> tuple[FenceDeviceSpec, ...]:
         """Return the fence devices for `target`, sorted by level and then by name.
 

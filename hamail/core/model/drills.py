@@ -21,6 +21,7 @@ class Fault(StrEnum):
 
     SERVICE_KILL = "service-kill"
     NETWORK_LOSS = "network-loss"
+    SITE_LOSS = "site-loss"  # A network loss of each mail server in the owner's site, none of which is fenced.
     STORAGE_LOSS = "storage-loss"
     POWER_OFF = "power-off"
     POWER_ON = "power-on"

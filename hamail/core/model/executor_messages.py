@@ -519,7 +519,7 @@ class InjectFault(Request, frozen=True, kw_only=True, tag="practise"):
 
     order: LogIndex
     fault: Fault
-    group: GroupName
+    group: GroupName  # It is empty for the network loss of a node that only shares a site with the group's owner.
     epoch: Epoch
     duration_ms: int
     resource: ResourceName = ""  # The resource to kill; if empty, the group's last service.

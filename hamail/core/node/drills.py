@@ -10,6 +10,7 @@ from hamail.core.model.reason import Text, reason
 from hamail.core.model.state import Phase
 from hamail.core.node import power_requests
 from hamail.core.node.engine_interfaces import EngineContext, LocalMachine
+from hamail.core.state.changes.drills import nodes_cut_off
 from hamail.core.wording import render_reason
 
 
@@ -42,7 +43,13 @@ class DrillRunner:
         if self._active_order and (order is None or order.id != self._active_order):
             self._active_order = 0
             self.host.ask_executor(a.UndoFault(id=self.host.next_id()))
-        if order is None or order.node != ctx.me:
+        if order is None:
+            return
+        if order.node != ctx.me:
+            is_due = self._sent_order != order.id and abs(ctx.at_ms - order.at_ms) <= ORDER_MAX_AGE_MS
+            if is_due and ctx.me in nodes_cut_off(ctx.state.spec, order):
+                self._sent_order = order.id
+                self._inject(order)
             return
         answer = self._answer
         if answer is not None and answer.order == order.id:
@@ -62,22 +69,25 @@ class DrillRunner:
             self._refuse(order, reason("duty.drill_late"))
         elif order.fault in POWER_FAULTS:
             self._switch_power(order)
-        elif g.owner != ctx.me or g.epoch != order.epoch or g.phase is not Phase.ACTIVE:
+        elif g.owner != order.target or g.epoch != order.epoch or g.phase is not Phase.ACTIVE:
             self._refuse(order, reason("duty.drill_group_gone", group=order.group))
         else:
-            self._active_order = 0 if order.rehearse else order.id
-            self.host.ask_executor(
-                a.InjectFault(
-                    id=self.host.next_id(),
-                    order=order.id,
-                    fault=order.fault,
-                    group=order.group,
-                    epoch=order.epoch,
-                    duration_ms=order.duration_ms,
-                    resource=order.resource,
-                    rehearse=order.rehearse,
-                )
+            self._inject(order)
+
+    def _inject(self, order: DrillOrder) -> None:
+        self._active_order = 0 if order.rehearse else order.id
+        self.host.ask_executor(
+            a.InjectFault(
+                id=self.host.next_id(),
+                order=order.id,
+                fault=Fault.NETWORK_LOSS if order.fault is Fault.SITE_LOSS else order.fault,
+                group=order.group if order.target == self.ctx.me else "",
+                epoch=order.epoch,
+                duration_ms=order.duration_ms,
+                resource=order.resource,
+                rehearse=order.rehearse,
             )
+        )
 
     def _await_power_on(self, order: DrillOrder) -> None:
         """Report the drill's result once its target is switched on again, by a node that the coordinator picks."""

@@ -49,6 +49,7 @@ class ProbedService:
     host: str
     port: int
     proxy: bool = False  # True if the port expects HAProxy's PROXY header.
+    others: tuple[str, ...] = ()  # Further addresses at which the service may be, as in several MX records.
 
     @property
     def protocol(self) -> MailProtocol:
@@ -63,12 +64,40 @@ class ProbedService:
         return self.host.startswith("/")
 
 
+async def connect_to_any(service: ProbedService) -> socket.socket:
+    """Try all addresses of the service at once, and return the first connection. Raises OSError if all fail."""
+    loop, hosts = asyncio.get_running_loop(), (service.host, *service.others)
+
+    async def attempt(host: str) -> socket.socket:
+        wire = wires.enter_context(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET))
+        wire.setblocking(False)
+        await loop.sock_connect(wire, (host, service.port))
+        return wire
+
+    with contextlib.ExitStack() as wires:
+        attempts = [loop.create_task(attempt(host)) for host in hosts]
+        try:
+            for finished in asyncio.as_completed(attempts):
+                with contextlib.suppress(OSError):
+                    return (await finished).dup()
+            raise OSError(f"no connection to {' or '.join(hosts)}")
+        finally:
+            for task in attempts:
+                task.cancel()
+            await asyncio.gather(*attempts, return_exceptions=True)
+
+
 async def open_streams(service: ProbedService) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Connect, with the PROXY header and TLS where the service needs them. Raises OSError."""
     if service.is_unix_socket:
         return await asyncio.open_unix_connection(service.host, limit=GREETING_BYTES_MAX)
     at_once = UNVERIFIED_TLS if service.protocol.tls and not service.proxy else None
-    reader, writer = await asyncio.open_connection(service.host, service.port, ssl=at_once, limit=GREETING_BYTES_MAX)
+    if service.others:
+        wire, name = await connect_to_any(service), service.host if at_once else None
+        opening = asyncio.open_connection(sock=wire, ssl=at_once, server_hostname=name, limit=GREETING_BYTES_MAX)
+    else:
+        opening = asyncio.open_connection(service.host, service.port, ssl=at_once, limit=GREETING_BYTES_MAX)
+    reader, writer = await opening
     try:
         if service.proxy:
             writer.write(proxy_header(writer.get_extra_info("socket")))
@@ -113,5 +142,7 @@ def port_for_target(target: str, ports: list[MailPort]) -> MailPort | None:
     return replace(best, proxy=False, number=PROTOCOLS[best.service].port) if best.proxy else best
 
 
-def service_for_port(port: MailPort, host: str = "") -> ProbedService:
-    return ProbedService(port.service, host or port.address, port.number, port.proxy)
+def service_for_port(port: MailPort, host: str = "", others: Sequence[str] = ()) -> ProbedService:
+    """Of `others`, only those with the port's IP version are used if there are any, so no server is called twice."""
+    alike = [other for other in others if (":" in other) == (":" in port.address)]
+    return ProbedService(port.service, host or port.address, port.number, port.proxy, tuple(alike or others))

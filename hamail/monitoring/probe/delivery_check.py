@@ -3,6 +3,7 @@
 All network calls block.
 """
 
+import asyncio
 import contextlib
 import hashlib
 import imaplib
@@ -15,7 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from hamail.monitoring.probe.connection import NEEDS_LOGIN, ProbedService
+from hamail.monitoring.probe.connection import NEEDS_LOGIN, ProbedService, connect_to_any
 from hamail.system import mail_socket
 from hamail.system.errors import HamailError
 from hamail.system.external_tls import client_context
@@ -158,8 +159,14 @@ def connect(service: ProbedService, timeout_s: float, context: ssl.SSLContext, n
     """
     if service.is_unix_socket:
         return mail_socket.connect(service.host, timeout_s)
-    wire = mail_socket.connect((service.host, service.port), timeout_s, proxy=service.proxy)
+    if service.others:
+        wire = asyncio.run(asyncio.wait_for(connect_to_any(service), timeout_s))
+    else:
+        wire = socket.create_connection((service.host, service.port), timeout_s)
     try:
+        wire.settimeout(timeout_s)
+        if service.proxy:
+            wire.sendall(mail_socket.proxy_header(wire))
         return context.wrap_socket(wire, server_hostname=name) if service.protocol.tls else wire
     except BaseException:
         wire.close()

@@ -146,3 +146,10 @@ def test_the_fault_is_no_resource(tmp_path: Path, expect_message) -> None:
     bound = Policy(agents=("hamail:*",), mounts=(), units=(), secrets=(), fence_parameters=())
     expect_message(bound.refuse_agent(DRILL_AGENT), "drills =")
     assert ALLOW_ALL.refuse_agent(DRILL_AGENT) == ""
+
+
+async def test_without_a_group_only_the_network_can_be_lost(w: World) -> None:
+    assert ask(w, group="") and ask(w, Fault.STORAGE_LOSS, group="") and ask(w, Fault.NETWORK_LOSS, group="other")
+    assert ask(w, Fault.NETWORK_LOSS, group="") == ""
+    assert (await w.wait_for(FaultResult)).result == "done"
+    assert marks(w) == ["start network-loss 1"]

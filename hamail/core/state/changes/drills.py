@@ -3,7 +3,8 @@
 from msgspec.structs import replace
 
 from hamail.core.model import log_commands as c
-from hamail.core.model.base import DAY_MS
+from hamail.core.model.base import DAY_MS, NodeName
+from hamail.core.model.cluster_spec import ClusterSpec
 from hamail.core.model.drills import (
     DRILL_MS_MAX,
     DRILL_MS_MIN,
@@ -27,6 +28,13 @@ from hamail.core.state.decision_record import truncate_text
 from hamail.core.state.transaction import Rejected, Transaction
 
 
+def nodes_cut_off(spec: ClusterSpec, order: DrillOrder | None) -> tuple[NodeName, ...]:
+    """Return the mail servers that lose their network if this is the drill of a site's loss, and otherwise ()."""
+    if order is None or order.fault is not Fault.SITE_LOSS or order.rehearse or order.result == "refused":
+        return ()
+    return tuple(node for node in spec.site_of(order.target) if not spec.nodes[node].witness)
+
+
 def order_drill(tx: Transaction, command: c.OrderDrill) -> None:
     order = tx.drill
     if order is not None and not order.result and command.at_ms - order.at_ms < DRILL_MS_MAX:
@@ -44,9 +52,12 @@ def order_drill(tx: Transaction, command: c.OrderDrill) -> None:
         )
     require_node(tx, command.node)
     target = command.target or command.node
+    asks_neighbour = command.fault is Fault.SITE_LOSS and command.rehearse
     if command.fault in POWER_FAULTS:
         _check_power_drill(tx, command, target)
-    elif command.node != g.owner or target != g.owner or g.phase is not Phase.ACTIVE:
+    elif command.fault is Fault.SITE_LOSS and command.node not in tx.spec.site_of(target):
+        raise Rejected(reason("refused.drill_other_site", node=command.node, target=target))
+    elif (command.node != g.owner and not asks_neighbour) or target != g.owner or g.phase is not Phase.ACTIVE:
         raise Rejected(reason("refused.not_running_there", node=command.node, group=name, phase=g.phase, owner=g.owner))
     if command.epoch != g.epoch and command.fault is not Fault.POWER_ON:
         raise Rejected(reason("refused.moved_meanwhile", group=name, epoch=g.epoch, expected_epoch=command.epoch))
@@ -69,7 +80,8 @@ def order_drill(tx: Transaction, command: c.OrderDrill) -> None:
     )
     if not command.rehearse:
         if tx.edition and command.fault is not Fault.POWER_ON:
-            tx.set_node(target, drilled_ms=tx.at_ms)
+            for node in nodes_cut_off(tx.spec, tx.drill) or (target,):
+                tx.set_node(node, drilled_ms=tx.at_ms)
         text = reason(
             "event.drill_ordered",
             node=command.node,

@@ -155,6 +155,7 @@ WORDING = {
     "refused.power_on_not_open": "no request to switch {node} on is open",
     "refused.drill_unanswered": "{node} was asked to carry out a {fault} and has not answered yet",
     "refused.drill_in_maintenance": "{why}: nothing would be taken over",
+    "refused.drill_other_site": "{node} is not in a site with {target}; set `site` for each node in cluster.toml",
     "refused.drill_duration": "a fault lasts {min_ms} to {max_ms} ms, not {duration_ms}",
     "refused.not_running_there": "{node} does not run {group}: it is {phase} on {owner}{owner:|no node}",
     "refused.device_cannot_switch": "{device}{device:|no device} cannot switch {node}",

@@ -15,7 +15,7 @@ from hamail.admin.drills.probe import RemoteProbe
 from hamail.cli.main import cli
 from hamail.monitoring.probe import delivery_check, result_records
 from hamail.monitoring.probe.availability import STALL_MS, OutageTracker, answer_times, longest_gap_after
-from hamail.monitoring.probe.connection import ProbedService
+from hamail.monitoring.probe.connection import ProbedService, open_streams
 from hamail.monitoring.probe.delivery_check import (
     FAIL,
     INFO,
@@ -398,3 +398,16 @@ def test_a_probe_whose_mails_nobody_takes_says_why_and_ends_with_1(steady_comman
     result = CliRunner().invoke(cli, [*words, "--mail-every", "100ms"])
     assert result.exit_code == 1
     assert "ConnectionRefusedError" in result.output
+
+
+@pytest.mark.parametrize("hosts", [("127.0.0.1", "127.0.0.2"), ("127.0.0.2", "127.0.0.1")])
+async def test_of_several_addresses_the_one_that_listens_is_used(hosts: tuple[str, str]) -> None:
+    server = await Server().start()
+    service = ProbedService("smtp", hosts[0], server.port, others=hosts[1:])
+    reader, writer = await open_streams(service)
+    assert await reader.readline() == server.greeting
+    writer.close()
+    message = build_test_message("run", 1, ACCOUNT)
+    assert (await asyncio.to_thread(deliver, service, ACCOUNT, message))[0] == OK
+    await server.stop()
+    assert (await asyncio.to_thread(deliver, service, ACCOUNT, message))[0] == FAIL

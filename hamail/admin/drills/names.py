@@ -1,0 +1,75 @@
+"""Watch the authoritative name servers during a drill, to see when all of them point at the new active node."""
+
+import threading
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from hamail import registry
+from hamail.admin.drills.report import Check, Names
+from hamail.core.model.cluster_spec import ClusterSpec
+from hamail.services.dns.settings import Settings
+from hamail.services.vip.provider.api import ProviderError
+
+POLL_S = 0.2
+AGREEMENT_S = 60.0  # How long the drill still waits for the name servers after everything else has ended.
+
+
+class NameWatch:
+    """It asks the servers itself, in a thread. It does nothing for a group without hamail:dns."""
+
+    def __init__(self, spec: ClusterSpec, group: str, source: str, now_ms: Callable[[], float]) -> None:
+        resources = spec.groups[group].resources
+        self._settings = [Settings.of(r.parameters) for r in resources if r.agent == registry.DNS_AGENT]
+        self._addresses = {node: spec.nodes[node].public_addresses for node in spec.groups[group].nodes}
+        self._source, self._now_ms = source, now_ms
+        self._servers: list[tuple[Settings, dict[str, list[str]]]] = []
+        self._agreed_ms: dict[str, float] = {}
+        self._problems: dict[str, str] = {}
+        self._ended = threading.Event()
+        self._thread = threading.Thread(target=self._watch, name="names", daemon=True)
+
+    def check(self) -> list[Check]:
+        """Find the servers, and check that they point at the active node."""
+        if not self._settings:
+            return []
+        from hamail.services.dns import servers  # Imported late, because dnspython takes long to load.
+
+        name = f"all name servers point at {self._source}"
+        try:
+            self._servers = [(settings, servers.find(settings)) for settings in self._settings]
+        except ProviderError as error:
+            return [Check(name=name, ok=False, detail=f"{error.reason}; list them in the parameter name_servers")]
+        self._ask()
+        return [Check(name=name, ok=not self._problems[self._source], detail=self._problems[self._source])]
+
+    def _ask(self) -> None:
+        from hamail.services.dns import servers
+
+        answers = [answer for settings, found in self._servers for answer in servers.survey(settings, found)]
+        for node, addresses in self._addresses.items():
+            self._problems[node] = "; ".join(filter(None, dict.fromkeys(a.disagreement(addresses) for a in answers)))
+            if not self._problems[node] and node != self._source:
+                self._agreed_ms[node] = self._now_ms()
+
+    def start(self) -> None:
+        if self._servers:
+            self._thread.start()
+
+    def _watch(self) -> None:
+        while not self._agreed_ms and not self._ended.wait(POLL_S):
+            self._ask()
+
+    def result(self, owner: str, fault_ms: float, *, wait: bool) -> Names | None:
+        """Return when the names followed the group to `owner`, or None if they did not have to."""
+        if self._thread.ident is None or owner in ("", self._source):
+            return None
+        self._thread.join(AGREEMENT_S if wait else 0)
+        self._ended.set()
+        found = Names(
+            names=tuple(name for settings in self._settings for name in settings.names),
+            servers=tuple(dict.fromkeys(server for _, known in self._servers for server in known)),
+            ttl_s=max(settings.ttl_s for settings in self._settings),
+            problem=self._problems[owner],
+        )
+        return replace(found, agreed_ms=self._agreed_ms[owner] - fault_ms) if owner in self._agreed_ms else found
