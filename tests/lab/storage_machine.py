@@ -23,7 +23,7 @@ from pathlib import Path
 
 from tests.lab import drbd, lun
 from tests.lab.arrivals import Arrivals
-from tests.lab.fuse import DIRECT_IO, OPEN, READ, WRITE, FuseFile
+from tests.lab.fuse import DIRECT_IO, MAX_TRANSFER, OPEN, READ, WRITE, FuseFile
 from tests.lab.lab import Lab
 from tests.lab.node import ENVIRONMENT, Node, NodeError
 
@@ -31,6 +31,7 @@ HANDLER = "/usr/lib/hamail/bin/hamail-drbd-fence-peer"
 REQUEST = struct.Struct("<?QI")
 NUMBER = struct.Struct("<I")
 LOOP_SET_CAPACITY = 0x4C07
+READ_AHEAD_S = 0.25  # How long data that was read ahead may be used. The node cannot lose and regain its role so fast.
 # /sbin/drbdsetup would only look at the kernel's version and run that program, which takes time when emulated.
 PROGRAMS = {"drbdadm": "/sbin/drbdadm", "drbdsetup": "/lib/drbd/drbdsetup-84", "drbdmeta": "/sbin/drbdmeta"}
 KERNEL = "console=ttyS0 quiet panic=-1 mitigations=off nokaslr audit=0 lsm=capability cryptomgr.notests tsc=reliable"
@@ -76,6 +77,8 @@ class Device(FuseFile):
         self.path, self.link = path, link
         self.arrivals = Arrivals(path.parent)
         self.read_only: int | None = None
+        self.last_read = 0
+        self.ahead = (0, b"", 0.0)  # The offset and the data that were read ahead, and when they expire.
         super().__init__(path)
 
     def handle(self, opcode: int, body: memoryview) -> bytes:
@@ -84,14 +87,28 @@ class Device(FuseFile):
         if opcode not in (READ, WRITE):
             return b""
         offset, length = struct.unpack_from("<QI", body, 8)
-        data = body[40 : 40 + length] if opcode == WRITE else b""
-        self.link.sendall(REQUEST.pack(opcode == WRITE, offset, length) + data)
-        if error := NUMBER.unpack(receive(self.link, NUMBER.size))[0]:
-            raise OSError(error, os.strerror(error))
         if opcode == READ:
-            return receive(self.link, length)
+            return self._read(offset, length)
+        data, self.ahead = body[40 : 40 + length], (0, b"", 0.0)
+        self._request(REQUEST.pack(True, offset, length) + data)
         self.arrivals.note(data)
         return struct.pack("<II", length, 0)
+
+    def _request(self, request: bytes) -> None:
+        self.link.sendall(request)
+        if error := NUMBER.unpack(receive(self.link, NUMBER.size))[0]:
+            raise OSError(error, os.strerror(error))
+
+    def _read(self, offset: int, length: int) -> bytes:
+        """Read ahead as a disk does. ext4 replays its journal block by block, and a request takes the emulator 6 ms."""
+        start, data, expires_s = self.ahead
+        is_sequential, self.last_read = 0 < offset - self.last_read <= MAX_TRANSFER, offset
+        if not (start <= offset and offset + length <= start + len(data) and time.monotonic() < expires_s):
+            wanted = max(length, min(MAX_TRANSFER, self.size - offset)) if is_sequential else length
+            self._request(REQUEST.pack(False, offset, wanted))
+            start, data = offset, receive(self.link, wanted)
+            self.ahead = (start, data, time.monotonic() + READ_AHEAD_S * is_sequential)
+        return data[offset - start :][:length]
 
     def mirror(self, size: int, read_only: int) -> None:
         """Give the loop device the size and the read-only flag that DRBD's device has."""
