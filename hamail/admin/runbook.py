@@ -266,7 +266,7 @@ def _sites_section(spec: ClusterSpec, t: Timings) -> Iterator[Block]:
 
 def _far_copy_section(spec: ClusterSpec) -> Iterator[Block]:
     for group in spec.groups.values():
-        for far in _resources_of(group, registry.FAR_AGENT):
+        for far in _resources_of(group, "hamail:far"):
             server, which = far.parameters["server"], f" --group {group.name}" if len(spec.groups) > 1 else ""
             yield from _procedure(
                 f"Scenario: the main site is lost, and {server} has a far copy of {group.name}",
