@@ -75,7 +75,7 @@ def build_runbook(
         ("still valid if", (Code("hamailctl config show | sha256sum"), "prints the same checksum")),
         ("a node counts as lost after", f"{t.detection_ms} ms"),
     )
-    blocks = [Facts(facts), *_overview_section(state), *_emergency_procedures(spec, t), *_sites_section(spec, t)]
+    blocks = [Facts(facts), *_overview_section(state), *_emergency_procedures(spec, t), *_sites_section(spec)]
     blocks += [*_far_copy_section(spec), *_manual_takeover_section(spec)]
     for group in spec.groups.values():
         # The runbook describes a failover without hamail only for groups without replication. A replica must not be
@@ -226,7 +226,7 @@ def _names_step(groups: Iterable[GroupSpec], place: str) -> ProcedureStep:
     return ProcedureStep("Check that the DNS has followed", command, f"the address of {place}, once the TTL has passed")
 
 
-def _sites_section(spec: ClusterSpec, t: Timings) -> Iterator[Block]:
+def _sites_section(spec: ClusterSpec) -> Iterator[Block]:
     """Yield the procedures for a cluster whose mail servers are in several sites."""
     servers = {node.site for node in spec.nodes.values() if node.site and not node.witness}
     if len(servers) < 2:
@@ -234,7 +234,7 @@ def _sites_section(spec: ClusterSpec, t: Timings) -> Iterator[Block]:
     rows = []
     for site, nodes in spec.sites().items():
         unproven = any(g.requires is RequiredProof.FENCING and set(g.nodes) & set(nodes) for g in spec.groups.values())
-        outcome = "mail waits for a fence, or for hamailctl fence confirm" if unproven else "mail moves by itself"
+        outcome = "mail waits for a fence, or for hamailctl fence confirm" if unproven else "mail moves automatically"
         if any(set(g.nodes) <= set(nodes) for g in spec.groups.values()):
             outcome = "mail stops: a group has no server elsewhere"
         elif len(set(spec.voters()) - set(nodes)) < spec.majority():
@@ -248,19 +248,20 @@ def _sites_section(spec: ClusterSpec, t: Timings) -> Iterator[Block]:
     group = next(iter(spec.groups), "GROUP")
     yield from _procedure(
         "Scenario: a site is lost",
-        Paragraph(f"A move without a fence begins after about {t.wait_ms} ms. Senders use the other MX record."),
+        Paragraph("The table above shows whether mail moves automatically. Senders use the other MX record."),
         ProcedureStep("In another site, see whether mail has moved", f"hamailctl why {group}", "has been running on"),
         _names_step(spec.groups.values(), "the active node"),
-        ProcedureStep("If mail has not moved, see whether the copy is old", "hamailctl copies", "what it lacks"),
-        ProcedureStep("With an old copy, wait for the site, or accept the loss", "hamailctl copies use --help"),
-        ProcedureStep("When the site returns, it catches up as the spare", "hamailctl copies", "all are current"),
     )
+    if not any(resource.replication for g in spec.groups.values() for resource in g.resources):
+        return
     yield from _procedure(
-        "Scenario: only the link between the sites is down",
-        Paragraph(
-            "Mail stays where it is. The other copy becomes old, so there is no failover until the link is back."
+        "Scenario: a site or the link between the sites is down, and a copy is old",
+        Paragraph("If only the link is down, mail stays where it is. The other site then has an old copy."),
+        ProcedureStep("See which copy is old", "hamailctl copies", "since when it has missed writes"),
+        ProcedureStep(
+            "If only that copy is left, wait, or accept the loss", "hamailctl copies use --help", "the steps"
         ),
-        ProcedureStep("Repair the link. The copy then catches up", "hamailctl copies", "all are current"),
+        ProcedureStep("When the site or the link is back, the copy catches up", "hamailctl copies", "all are current"),
     )
 
 
@@ -270,14 +271,14 @@ def _far_copy_section(spec: ClusterSpec) -> Iterator[Block]:
             server, which = far.parameters["server"], f" --group {group.name}" if len(spec.groups) > 1 else ""
             yield from _procedure(
                 f"Scenario: the main site is lost, and {server} has a far copy of {group.name}",
-                Paragraph("Nothing moves by itself. The newest mail is missing there until the site returns."),
+                Paragraph("Nothing moves automatically. The newest mail is missing there until the site returns."),
                 ProcedureStep(f"As root on {server}, see what may be missing", "hamailctl takeover --dry-run"),
                 ProcedureStep(f"If you cannot wait, start mail on {server}", "hamailctl takeover", "it asks first"),
                 _names_step([group], server),
                 ProcedureStep(
                     "When the main site is back, merge both sides and bring mail home. As root on its active node",
                     f"hamailctl copies merge{which}",
-                    "if it is interrupted, run it again",
+                    "it ends without an error; if it does not, run it again",
                 ),
                 ProcedureStep("Check that the far copy follows again", "hamailctl copies", "how far behind it is"),
             )

@@ -161,7 +161,7 @@ def _describe_steps(spec: ClusterSpec, group: str, name: str, source: str, targe
             yield f"the others must wait until the lease of {source} has ended, then start {group} on {target}"
     elif name == SITE_LOSS:
         nodes = ", ".join(spec.site_of(source)) or source
-        yield f"the site of {source} is cut off: {nodes}; the network returns by itself when the drill's time is up"
+        yield f"the site of {source} is cut off: {nodes}; the network returns when the drill's time is up"
         yield f"no fence device is used: the others wait until the lease has ended, then start {group} on {target}"
         yield f"if {source} cannot stop in time, as when writes wait for its copy, its watchdog RESETS it"
     else:

@@ -15,7 +15,7 @@ from hamail.core.model.cluster_spec import Replication, RequiredProof, ResourceS
 from hamail.core.model.drills import DrillRecord
 from hamail.core.state.apply import apply, empty_state
 from hamail.core.timing import derive
-from hamail.system.text.markup import Heading, Procedure
+from hamail.system.text.markup import Procedure
 
 SOURCE = """
 [cluster]
@@ -206,25 +206,25 @@ def in_sites(state, sites: str, *resources: ResourceSpec, requires: RequiredProo
     return replace(state, spec=replace(spec, nodes=spec.nodes | nodes, groups={"mail": group}))
 
 
-def added_text(state, changed) -> str:
-    """Return the blocks that come between the usual scenarios and the manual takeover."""
-    usual, blocks = book(state).blocks, book(changed).blocks
-    first = next(n for n, block in enumerate(blocks) if isinstance(block, Heading) and block not in usual)
-    last = next(n for n, block in enumerate(blocks) if n > first and isinstance(block, Heading) and block in usual)
-    return runbook.render_markdown(book(changed)._replace(blocks=blocks[first:last]), "")
+def added_text(state) -> str:
+    """Return the procedures for a second site."""
+    blocks = [*runbook._sites_section(state.spec), *runbook._far_copy_section(state.spec)]
+    assert blocks[0] in book(state).blocks
+    return runbook.render_markdown(book(state)._replace(blocks=blocks), "")
 
 
 NAME = ResourceSpec(name="name", agent="hamail:dns", parameters={"name": "mail.example.org"})
+DISK = ResourceSpec(name="disk", agent="hamail:drbd", replicated=Replication())
 FAR = ResourceSpec(name="far", agent="hamail:far", parameters={"server": "oslo.example.org"})
 
 
 def test_a_pair_in_two_sites_has_its_procedures(state, screen) -> None:
     assert len(book(in_sites(state, "aab")).blocks) == len(book(state).blocks), "both mail servers are in one site"
-    screen(added_text(state, in_sites(state, "abc", NAME)))
-    screen(added_text(state, in_sites(state, "aba", requires=RequiredProof.FENCING)), name="nothing moves")
+    screen(added_text(in_sites(state, "abc", NAME, DISK)))
+    screen(added_text(in_sites(state, "aba", requires=RequiredProof.FENCING)), name="nothing moves")
 
 
 def test_a_far_copy_has_its_procedure(state, screen) -> None:
-    text = added_text(state, in_sites(state, "", NAME, FAR))
+    text = added_text(in_sites(state, "", NAME, FAR))
     assert text.index("oslo.example.org") < text.index("takeover --dry-run") < text.index("hamailctl copies merge")
     screen(text)
