@@ -127,7 +127,7 @@ def _expected_outage(
         objective_ms=objective,
         rpo=state.spec.objectives.rpo,
         basis=f"{basis} ({origin})",
-        steps=tuple(_describe_steps(state.spec, group, name, source, target, fenced)),
+        steps=tuple(_describe_steps(state.spec, group, name, source, target or "a spare", fenced)),
     )
 
 
