@@ -261,7 +261,7 @@ def _sites_section(spec: ClusterSpec) -> Iterator[Block]:
         ProcedureStep(
             "If only that copy is left, wait, or accept the loss", "hamailctl copies use --help", "the steps"
         ),
-        ProcedureStep("When the site or the link is back, the copy catches up", "hamailctl copies", "all are current"),
+        ProcedureStep("When the site or the link is back, that copy is updated", "hamailctl copies", "all are current"),
     )
 
 

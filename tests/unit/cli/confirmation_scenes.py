@@ -163,7 +163,7 @@ def ready_for_a_drill(stage):
     probe = SimpleNamespace(stop=lambda: None, check_mailbox=lambda: None, now_ms=lambda: 0)
     stage.patch.setattr(drill, "_start_probe", lambda *_: (probe, ("smtp",), 20))
     stage.patch.setattr(drill, "wait_steady", lambda *_: True)
-    stage.patch.setattr(Drill, "rehearse", lambda _: Check(name="rehearsal", ok=True))
+    stage.patch.setattr(Drill, "rehearse", lambda *_: Check(name="rehearsal", ok=True))
     stage.ends_at(Drill, "run")
 
 
