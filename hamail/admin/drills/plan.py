@@ -227,7 +227,7 @@ def precondition_checks(state: ClusterState, status: Status, plan: DrillPlan, he
 
 
 def site_checks(state: ClusterState, status: Status, plan: DrillPlan, t: Timings) -> Iterator[Check]:
-    """Yield the checks that show whether the other sites could take over by themselves."""
+    """Yield the checks that show whether the other sites could take over automatically."""
     spec, lost, needed_ms = state.spec, plan.site_nodes, 0
     yield Check(name=f"{plan.source} names its site", ok=bool(lost), detail="set `site` for each node in cluster.toml")
     rest = [node for node in spec.voters() if node not in lost]

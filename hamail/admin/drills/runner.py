@@ -239,7 +239,8 @@ class Drill:
                 self._reachable -= {node.name for node in self.client.status().nodes if not node.alive}
         state = self.state()
         g = state.group(self.plan.group)
-        if g.phase is not Phase.ACTIVE:
+        # Ending the drill gives the fence devices back, so every group must have left a lost site by then.
+        if g.phase is not Phase.ACTIVE or any(one.owner in self.plan.site_nodes for one in state.groups.values()):
             return False
         if g.epoch != self.plan.epoch:
             return True
