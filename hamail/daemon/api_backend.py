@@ -246,8 +246,7 @@ class DaemonBackend:
         self, spec: ClusterSpec, state: ClusterState, facts: Facts, name: NodeName, ends_ms: int
     ) -> NodeView:
         n, heard = state.node(name), facts.node(name)
-        peer = self._engine.members.peers.get(name)
-        heartbeat = peer.heartbeat if peer else None
+        heartbeat = peer.heartbeat if (peer := self._engine.members.peers.get(name)) else None
         devices, unchecked = _fence_readiness(spec, facts, name)
         distrust = {
             d.name: why
@@ -257,7 +256,6 @@ class DaemonBackend:
         is_local = name == self._engine.me
         incarnation = self._engine.local.incarnation if is_local else (heartbeat.incarnation if heartbeat else None)
         restarted = incarnation is not None and n.incarnation is not None and incarnation != n.incarnation
-        configured = spec.nodes[name].watchdog_device is not None
         distrust_texts = {device: render_reason(why) for device, why in distrust.items()}
         detail = (
             heard.problem if n.left is None else describe_current(n.left, heard.alive, restarted, state.maintenance.on)
@@ -284,7 +282,7 @@ class DaemonBackend:
             ready=heard.ready and not heard.detail,
             detail=render_reason(detail),
             cause=as_reason(detail),
-            watchdog="armed" if heard.watchdog_armed else ("not armed" if configured else "none"),
+            watchdog="armed" if heard.watchdog_armed else ("not armed" if spec.nodes[name].watchdog_device else "none"),
             fence=n.fence,
             fence_failure=render_reason(failure := proof_of_stop.fence_failure(state, name)),
             fence_failure_cause=as_reason(failure),

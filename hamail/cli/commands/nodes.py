@@ -341,7 +341,8 @@ def _print_next_steps(app: App, order: NodeRequest, index: int) -> list[str]:
     if has_authority:
         _, me = join_tokens.require_ca_node(app, "")
     if order.what == "renumber":
-        _wait_for_renumbered_links(app, name, index)
+        if order.source or (order.address, order.port, order.second_address) != (None, None, None):
+            _wait_for_renumbered_links(app, name, index)
         return []
     if order.what == "remove":
         command = "hamailctl node erase"

@@ -183,8 +183,9 @@ def _check_mx_targets(f: Findings, dns: DnsFacts, domain: str, hosts: list[str])
         elif found & vips:
             here.append(host)
             if found - vips:
-                text = f"its MX {host} also resolves to {', '.join(sorted(found - vips))}, which does not move"
-                yield warn(domain, text, f"point {host} to floating addresses only")
+                which, kind = ("does not move", "floating") if f.vips() else ("is no node's public_address", "public")
+                text = f"its MX {host} also resolves to {', '.join(sorted(found - vips))}, which {which}"
+                yield warn(domain, text, f"point {host} to {kind} addresses only")
     if here:
         if direct := [host for host in here if not _cname_target(dns, host)]:
             yield ok(domain, f"its mail goes to {', '.join(direct)}")

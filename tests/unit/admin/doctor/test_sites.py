@@ -11,8 +11,10 @@ from hamail.admin.doctor import sites
 from hamail.admin.doctor.checklist import run_checks
 from hamail.admin.doctor.dns.resolve import Resolver, collect_facts, mail_domains
 from hamail.config.cluster import parse_cluster
-from hamail.core.model.node_report import LinkFacts
+from hamail.core.model.machine_facts import PostfixSurvey, SmtpClientFacts, pack_survey
+from hamail.core.model.node_report import ANY_ADDRESS, LinkFacts, MailPort, offered_ports, pack_ports
 from hamail.services.base.checks import Findings, ServedCertificate
+from hamail.services.base.listen_addresses import is_reachable_at
 from tests import ROOT
 from tests.unit.admin.doctor.dns_zone import serving
 from tests.unit.admin.doctor.records import FAIL, OK, UNKNOWN, WARN
@@ -114,3 +116,21 @@ def test_the_certificate_must_name_both_servers() -> None:
     for names, verdict in ((["n1.example.org"], WARN), (["n1.example.org", "n2.example.org"], OK)):
         served = {"SMTP": ServedCertificate(der=certificate(*names))}
         assert verdicts("same-served", replace(f, served=served, reports={})) == {verdict}
+
+
+@pytest.mark.parametrize(("networks", "verdict"), [(("10.0.0.5/24",), OK), (("2a02:2f0::5/64",), WARN)])
+def test_mail_must_not_leave_from_an_address_that_is_not_checked(networks: tuple[str, ...], verdict: str) -> None:
+    sender = SmtpClientFacts(name="smtp", bound={4: "", 6: ""}, enforced=False, outside=True, local=False)
+    survey = pack_survey(
+        [PostfixSurvey(folder="/etc/postfix", queue="/q", interfaces="all", reachable=True, senders=(sender,))]
+    )
+    own = with_settings("postfix", **survey) | {"networks": {"eth0": networks}}
+    assert verdicts("postfix-source", findings(own, own, spec=pair().spec)) == {verdict}
+
+
+def test_ports_behind_nat_are_offered_at_the_public_address() -> None:
+    assert is_reachable_at("10.0.0.5", ANY_ADDRESS[0]) and not is_reachable_at("127.0.0.1", ANY_ADDRESS[0])
+    ports = pack_ports([MailPort(at, 2525, "smtp") for at in ANY_ADDRESS])
+    f = findings(with_settings("postfix", **ports))
+    offered = offered_ports(pair().spec.groups["mail"], f.reports.values(), [PUBLIC["n1"]])
+    assert offered["postfix"] == [MailPort(PUBLIC["n1"], 2525, "smtp")]
