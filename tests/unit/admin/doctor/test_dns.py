@@ -58,7 +58,10 @@ def asked(
 def test_a_well_kept_domain() -> None:
     lines = run_checks(asked(GOOD), ("dns",))
     assert [line for line in lines if line.verdict is not OK] == []
-    assert {line.check for line in lines} == {check.name for check in CHECKS if check.area == "dns"} - {"dns-primary"}
+    assert {line.check for line in lines} == {check.name for check in CHECKS if check.area == "dns"} - {
+        "dns-primary",
+        "dns-credentials",
+    }
 
 
 # check, records that are different, verdict, words
