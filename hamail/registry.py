@@ -51,6 +51,7 @@ SERVICES = (
     Service("dns", "Name in the DNS", Role.OTHER, 5, 5),
     Service("job", "Job", Role.JOB, 5, 5),
     Service("backup", "Backup", Role.JOB, 5, 5),
+    Service("far", "Far copy", Role.JOB, 5, 5),
 )
 
 BY_NAME = {service.name: service for service in SERVICES}
@@ -62,6 +63,7 @@ REPLICATED_AGENTS = tuple(service.agent for service in SERVICES if service.role 
 JOB_AGENTS = tuple(service.agent for service in SERVICES if service.role is Role.JOB)
 DRAIN_AGENT = BY_NAME["drain"].agent
 DNS_AGENT = BY_NAME["dns"].agent
+FAR_AGENT = BY_NAME["far"].agent
 # These serve no client, and never move their group or keep it from starting.
 AUXILIARY_AGENTS = (*JOB_AGENTS, DRAIN_AGENT, DNS_AGENT)
 ACCOUNTS = tuple(account for service in SERVICES for account in service.accounts)

@@ -26,7 +26,7 @@ SECTIONS = {
         "events": ("commands.history:events", "Show what has happened, oldest first."),
         "history": ("commands.history:history", "List all moves, or show the timeline of one."),
         "plan": ("commands.plan:plan", "Show what hamail would do if something failed."),
-        "copies": ("commands.copies:copies", "Copies of replicated disks and databases."),
+        "copies": ("commands.copies:copies", "Copies of disks and databases, and far copies."),
         "scheduled": ("commands.moves:scheduled", "List the scheduled moves."),
         "page": ("page.command:page", "Show the status in a browser."),
     },

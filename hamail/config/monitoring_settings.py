@@ -172,9 +172,11 @@ _AVAILABILITY = re.compile(r"(\d{1,3}(?:\.\d{1,6})?)\s*%")
 
 def read_objectives(root: TomlSection) -> Objectives:
     section = root.table("objectives", required=False)
+    rpo, rpo_ms = _read_rpo(section)
     found = Objectives(
         rto_ms=section.optional_duration_ms("rto", "100ms", "1h"),
-        rpo=_read_rpo(section),
+        rpo=rpo,
+        rpo_ms=rpo_ms or UNSET,
         availability=_read_availability(section),
         backup_age_ms=section.optional_duration_ms("backup_age", "1s", "365d") or UNSET,
         restore_time_ms=section.optional_duration_ms("restore_time", "1s", "30d") or UNSET,
@@ -183,16 +185,18 @@ def read_objectives(root: TomlSection) -> Objectives:
     return found
 
 
-def _read_rpo(section: TomlSection) -> int:
-    """Return the recovery point objective (`rpo`), which is the number of mails that may be lost.
+def _read_rpo(section: TomlSection) -> tuple[int, int | None]:
+    """Return the recovery point objective (`rpo`): the number of mails that may be lost, or the lag of a far copy.
 
     The file gives this number as a string, because the other objectives are strings too.
     """
     text = section.text("rpo", "0")
-    if not (text.isascii() and text.isdigit() and len(text) <= 6):
-        section.add_problem("rpo", f'is {text!r}; write how many acknowledged mails may be lost, as in "0"')
-        return 0
-    return int(text)
+    if text.isascii() and text.isdigit() and len(text) <= 6:
+        return int(text), None
+    if re.match(r"\s*[\d.]+\s*(?!mail|mess)[A-Za-z]", text):
+        return 0, section.optional_duration_ms("rpo", "30s", "30d")
+    section.add_problem("rpo", f'is {text!r}; write how many mails may be lost, as in "0", or a time, as in "5m"')
+    return 0, None
 
 
 def _read_availability(section: TomlSection) -> str:

@@ -9,6 +9,7 @@ from hamail.core.model.state import Phase
 from hamail.core.model.status import NodeView, Status
 from hamail.core.model.thresholds import GATEWAY, MEASURES, Reading, Unit
 from hamail.core.wording.render import format_exact_duration
+from hamail.monitoring.far_copies import lag_ms
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 UP = "hamail_up"
@@ -188,6 +189,11 @@ def _job_metrics(status: Status) -> Iterator[MetricFamily]:
     jobs = [({"group": job.group, "resource": job.resource}, job) for job in status.jobs]
     failed = [(labels, float(bool(job.failure.error))) for labels, job in jobs if job.seen_ms]
     yield "hamail_job_failed", "1 when the last known run of the job or backup failed.", failed
+    fars = [(labels, job.far) for labels, job in jobs if job.far]
+    lags = [(labels, lag_ms(far, status.at_ms) / 1000 if far.good_ms else status.at_ms / 1000) for labels, far in fars]
+    yield "hamail_far_copy_lag_seconds", "The lag of the far copy; decades without a complete copy.", lags
+    queued: list[Sample] = [(labels, far.queued) for labels, far in fars]
+    yield "hamail_far_copy_queued_mails", "Deferred and held mails, which the far copy lacks.", queued
     backups = [(labels, job.backup) for labels, job in jobs if job.backup]
     tested = [(labels, backup.tested_ms / 1000) for labels, backup in backups]
     yield "hamail_last_restore_test_seconds", "When a restore was last tested, Unix time; 0: never.", tested

@@ -27,6 +27,7 @@ from hamail.core.wording.render import (
 )
 from hamail.monitoring.alerts import clients, groups, majority, missing_spares
 from hamail.monitoring.backup_summary import backup_details, compare_objectives
+from hamail.monitoring.far_copies import far_details
 
 # Maps critical alerts to the short phrases that appear in the summary line of a group that is still running.
 SHORT_ALERT_TEXTS = {
@@ -38,6 +39,7 @@ SHORT_ALERT_TEXTS = {
     "mail-certificate-expires": "a certificate has expired or is about to",
     "address-elsewhere": "clients cannot reach its address",
     "restore-test-failed": "its backup has failed the restore test",
+    "far-copy-active": "its far copy has taken over too",
     "backup-overdue": "its backup is long overdue",
 }
 FENCE_ALERTS = ("fence-not-ready", "fence-wrong", "fence-refuted")
@@ -125,7 +127,8 @@ def _no_group_headline(status: Status) -> SummaryLine:
 
 def headline(group: GroupView, status: Status) -> SummaryLine:
     """Return the state of one group in one sentence."""
-    details = (*_headline_details(group, status), *backup_details(group.name, status))
+    details = (*_headline_details(group, status), *far_details(group.name, status))
+    details += (*backup_details(group.name, status),)
     return replace(_state_line(group, status), group=group.name, details=details)
 
 

@@ -34,7 +34,7 @@ def _is_used_for_mail(store: Store, kind: str) -> bool:
     return any(setting.search(read_head(file)) for file in files)
 
 
-def _databases(store: Store, live: list[Path]) -> list[tuple[Database, str]]:
+def needed_databases(store: Store, live: list[Path]) -> list[tuple[Database, str]]:
     """Return each database that the group needs, and its place (see `Dump`)."""
     found = [(one, "replicated") for one in map(database_from_resource, store.group.resources) if one]
     for one in all_running_databases():
@@ -53,7 +53,7 @@ def dump_all(store: Store, manifest: Manifest, progress: Progress) -> list[Path]
     folder, live, known = store.mounts[0] / FOLDER / DUMPS, live_folders(store), []
     with safe_walk.open_folder(folder.parent) as parent:
         safe_walk.remove(parent, DUMPS)
-    for one, place in _databases(store, live):
+    for one, place in needed_databases(store, live):
         file = folder / f"{one.name}.sql"
         try:
             known.append(sql_scripts.server(one.kind, one.parameters).folder)

@@ -34,7 +34,7 @@ def describe_users(store: Store, manifest: Manifest) -> None:
     """
     for file in store.configs("dovecot"):
         try:
-            manifest.users |= _users_of(Dovecot(file), store)
+            manifest.users |= users_of(Dovecot(file), store)
         except ProgramError as error:
             manifest.problems.append(f"Dovecot cannot list its users: {error}")
     lacking = {name: paths for name, user in manifest.users.items() if (paths := list(_mail_outside(manifest, user)))}
@@ -51,7 +51,8 @@ def describe_users(store: Store, manifest: Manifest) -> None:
         )
 
 
-def _users_of(dovecot: Dovecot, store: Store) -> dict[str, User]:
+def users_of(dovecot: Dovecot, store: Store, *, strict: bool = False) -> dict[str, User]:
+    """Return the users who have a mailbox. With `strict`, a user database that cannot list its users is an error."""
     config, host = dovecot.config, dovecot.host
     earlier: dict[str, User] = {}
     with suppress(FileNotFoundError, ValueError, msgspec.DecodeError):
@@ -62,12 +63,12 @@ def _users_of(dovecot: Dovecot, store: Store) -> dict[str, User]:
         lines = (line for file in password_files(config) if file for line in read_head(Path(file)).splitlines())
         names = [line.partition(":")[0] for line in lines if ":" in line and not line.startswith("#")]
         listing = list_users(host, dovecot.file, more=[*names, *mailbox_owners(host, config, MAILBOX_MARKS)])
-    if listing.problem and not (listing.fields or earlier or is_static):
+    if listing.problem and not (is_static or ((listing.fields or earlier) and not strict)):
         raise ProgramError(listing.problem)
     daemons = {account.name for account in host.accounts if not account.is_person}
     people = {n: one for n, one in listing.fields.items() if not (n in daemons and "system_groups_user" in one)}
     # The snapshot holds all mail even while Dovecot is down, and the previous list still shows whose it is.
-    users = (earlier if listing.problem else {}) | dovecot.describe(people)
+    users = (earlier if listing.problem and not strict else {}) | dovecot.describe(people)
     return {name: user for name, user in users.items() if user.uid and any(map(Path.exists, mail_places(user)))}
 
 

@@ -57,7 +57,7 @@ def _name(find: Callable[[int], Sequence[Any]], number: int) -> str:
         return str(number)
 
 
-def _ids(path: str, entry: Entry) -> tuple[int, int]:
+def ids_of(path: str, entry: Entry) -> tuple[int, int]:
     try:
         uid = int(entry.owner) if entry.owner.isdigit() else pwd.getpwnam(entry.owner).pw_uid
         return uid, int(entry.group) if entry.group.isdigit() else grp.getgrnam(entry.group).gr_gid
@@ -71,7 +71,7 @@ def write_drafts(entries: Entries) -> dict[str, bool]:
     try:
         for name, entry in sorted(entries.items()):
             if name not in steps:
-                safe_walk.make_folder(Path(name), *_ids(name, entry), stat.S_IMODE(entry.mode))
+                safe_walk.make_folder(Path(name), *ids_of(name, entry), stat.S_IMODE(entry.mode))
             elif entry.mode:
                 _write_draft(Path(name), entry)
     except BaseException:
@@ -81,7 +81,7 @@ def write_drafts(entries: Entries) -> dict[str, bool]:
 
 
 def _write_draft(path: Path, entry: Entry) -> None:
-    draft, ids = DRAFT.format(path.name), _ids(str(path), entry)
+    draft, ids = DRAFT.format(path.name), ids_of(str(path), entry)
     safe_walk.make_folder(path.parent)
     with safe_walk.open_folder(path.parent) as folder:
         safe_walk.remove(folder, draft)

@@ -66,7 +66,7 @@ def own_card(machine: Machine) -> str:
     return ":".join(("hamail-sync", own_name(), socket.gethostname(), *keys))
 
 
-def _replace_lines(file: Path, pattern: str, new: str = "") -> None:
+def replace_lines(file: Path, pattern: str, new: str = "") -> None:
     file = file.resolve()
     old = file.read_bytes().splitlines() if file.exists() else []
     lines = [line for line in old if not re.search(pattern.encode(), line)] + new.encode().splitlines()
@@ -80,8 +80,8 @@ def trust(machine: Machine, card: re.Match[str], *, automatic: bool) -> None:
     node = card["node"]
     forced = f'restrict,command="{HOME}/bin/python -I -m hamail.admin.sync {node}"'
     line = f"{forced} ssh-ed25519 {card['key']} hamail-sync:{node}"
-    _replace_lines(machine.path(AUTHORIZED_KEYS), rf" {re.escape(card['key'])} | hamail-sync:{node}$", line)
-    _replace_lines(KNOWN_HOSTS, f"^hamail-{node} ", f"hamail-{node} ssh-ed25519 {card['host']} {card['hostname']}")
+    replace_lines(machine.path(AUTHORIZED_KEYS), rf" {re.escape(card['key'])} | hamail-sync:{node}$", line)
+    replace_lines(KNOWN_HOSTS, f"^hamail-{node} ", f"hamail-{node} ssh-ed25519 {card['host']} {card['hostname']}")
     machine.path(HOOK).parent.mkdir(parents=True, exist_ok=True)
     write_atomically(RealDisk(), machine.path(HOOK), HOOK_SCRIPT.encode(), mode=0o755)
     machine.run_checked("systemctl", "enable", FINISH)
@@ -97,7 +97,7 @@ def disable(machine: Machine) -> None:
         machine.run_checked("systemctl", "disable", "--now", TIMER, FINISH)
         machine.run_checked("systemctl", "stop", "hamail-sync.service")
         machine.run_checked("systemctl", "start", FINISH)
-        _replace_lines(machine.path(AUTHORIZED_KEYS), r" hamail-sync:\S+$")
+        replace_lines(machine.path(AUTHORIZED_KEYS), r" hamail-sync:\S+$")
         for file in (HOOK, str(PENDING)):
             machine.path(file).unlink(missing_ok=True)
         shutil.rmtree(state)

@@ -71,14 +71,19 @@ class Pair:
         self.ours: dict[str, Version] = {}
         self._theirs: dict[str, Version] = {}
 
+    def _address(self, node: str) -> str:
+        return self._here.state.spec.nodes[node].address
+
+    def _send(self, node: str, request: bytes) -> bytes:
+        return peers.ask(node, self._address(node), request)
+
     def _ask(self, node: str, action: Any, **fields: Any) -> Answer:
         request = Request(action=action, groups=self.transfer.groups, **fields)
         try:
             if node == self._here.name:
                 answer = self._here.answer(request)
             else:
-                address = self._here.state.spec.nodes[node].address
-                answer = msgspec.json.decode(peers.ask(node, address, msgspec.json.encode(request)), type=Answer)
+                answer = msgspec.json.decode(self._send(node, msgspec.json.encode(request)), type=Answer)
         except (HamailError, msgspec.DecodeError) as error:
             answer = Answer(error=str(error))
         if answer.error and not answer.installed:
@@ -113,7 +118,7 @@ class Pair:
             elif there[:2] != (uid, gid):
                 self.transfer.accounts.append(f"on {target}: usermod -u {uid} -g {gid} {name}, and chown its files")
             if there is None or there[2] != password:
-                pipe = f"getent shadow {name} | cut -d: -f1,2 | ssh {self._here.state.spec.nodes[target].address}"
+                pipe = f"getent shadow {name} | cut -d: -f1,2 | ssh {self._address(target)}"
                 self.transfer.accounts.append(f"on {source}: {pipe} chpasswd -e")
 
     def _agreed(self, paths: list[str]) -> dict[str, Version]:

@@ -5,7 +5,7 @@ import time
 import click
 from msgspec import Struct
 
-from hamail.cli.app import App, ExitCode, format_examples, json_command, stack_decorators, yes_option
+from hamail.cli.app import App, ExitCode, LazyCommands, format_examples, json_command, stack_decorators, yes_option
 from hamail.cli.options import OrderOptions, no_wait_option, timeout_option, wait_options, with_cluster_change_options
 from hamail.cli.order_progress import abort_still_running, follow_events_until, print_order_json, send_order
 from hamail.cli.views import status as views_status
@@ -15,15 +15,18 @@ from hamail.cli.views.text_formatting import format_local_time, join_with_and
 from hamail.core.model.api_requests import CopyRequest
 from hamail.core.model.base import GroupName
 from hamail.core.model.cluster_spec import ResourceSpec
+from hamail.core.model.jobs import FarFacts
 from hamail.core.model.state import ClusterState, Phase
 from hamail.core.model.status import CopyView
 from hamail.core.wording.render import format_bytes
 from hamail.monitoring.alerts.missing_spares import why_owner_not_lost_yet
+from hamail.monitoring.far_copies import far_details
 from hamail.ocf.codes import Failure
 from hamail.services.drbd import settings
 from hamail.services.drbd import state as drbd_state
 from hamail.services.drbd.settings import without_secret
 from hamail.services.drbd.state import DIFFERENCE_BYTES_MAX, DrbdState
+from hamail.services.far.agent import FAR_PLAN
 from hamail.system import programs
 from hamail.system.programs import ProgramError
 
@@ -36,6 +39,8 @@ LOSS_POLL_S = 0.25
 
 class CopiesDocument(Struct, frozen=True, kw_only=True):
     groups: dict[GroupName, tuple[CopyView, ...]]
+    far: dict[GroupName, FarFacts] = {}
+    at_ms: int = 0  # The time with which those in `far` are to be compared.
 
 
 class VerifiedDisk(Struct, frozen=True, kw_only=True):
@@ -50,17 +55,34 @@ class VerificationDocument(Struct, frozen=True, kw_only=True):
     disks: tuple[VerifiedDisk, ...]
 
 
-@click.group(invoke_without_command=True, epilog=format_examples("hamailctl copies", "hamailctl copies seed mail n2"))
+@click.group(
+    invoke_without_command=True,
+    commands=LazyCommands({name: f"hamail.cli.commands.far_copy:{name}" for name in ("add", "merge", "remove")}),
+    epilog=format_examples("hamailctl copies", "hamailctl copies seed mail n2", "hamailctl copies add far.example.org"),
+)
 @json_command
 def copies(app: App) -> None:
     """Show the role, state and lag of every copy. Only a current copy has all acknowledged writes."""
     if click.get_current_context().invoked_subcommand is not None:
         return
-    groups = [group for group in app.client.status().groups if group.copies]
-    app.print_json(CopiesDocument(groups={group.name: group.copies for group in groups}), "copies")
-    for group in groups:
-        app.print_blocks(Text(group.name, "bold"), views_status.copies_table(group.copies, indent=2))
-    if not groups:
+    if FAR_PLAN.exists():
+        from hamail.cli.commands import far_copy  # Imported late, because it is slow to load.
+
+        with far_copy.running_as_root(app, "copies"):
+            here = far_copy.show_here(app)
+        known = {here.group: here.far or FarFacts()}
+        app.print_json(CopiesDocument(groups={}, far=known, at_ms=int(time.time() * 1000)), "copies")
+        return
+    status = app.client.status()
+    groups = {group.name: group.copies for group in status.groups if group.copies}
+    far = {job.group: job.far for job in status.jobs if job.far}
+    app.print_json(CopiesDocument(groups=groups, far=far, at_ms=status.at_ms), "copies")
+    for name in groups | far:
+        table = [views_status.copies_table(groups[name], indent=2)] if name in groups else []
+        app.print_blocks(Text(name, "bold"), *table)
+        for label, text in far_details(name, status):
+            app.print(f"  {label:10}{text}")
+    if not (groups or far):
         app.print("No group has a replicated resource.")
 
 

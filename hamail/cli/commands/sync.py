@@ -1,8 +1,8 @@
 """`hamailctl sync` copies the mail configuration between the mail servers. `sync enable` sets that up."""
 
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import click
@@ -14,6 +14,7 @@ from hamail.admin.sync.server import Server, Version, services_of
 from hamail.admin.sync.transfer import Change, Pair, Transfer
 from hamail.cli.app import App, ExitCode, format_examples, json_command, pass_app, yes_option
 from hamail.cli.root_command_helpers import running_as_root
+from hamail.registry import FAR_AGENT
 from hamail.services.base.setup_host import Machine
 from hamail.system import programs
 from hamail.system.errors import HamailError, SetupError
@@ -46,20 +47,21 @@ def sync(app: App, /, only: tuple[str, ...], **flag: bool) -> None:
     """
     if click.get_current_context().invoked_subcommand is not None:
         return
-    with running_as_root(app, "sync"):
+    with running_as_root(app, "sync"), ExitStack() as stack:
         if flag["timer"]:
             _schedule(RETRY_S, watched=set())
             with suppress(OSError):
                 peers.PENDING.touch()
         here = _this_server(app)
-        if not peers.KNOWN_HOSTS.exists():
+        far = [] if flag["timer"] else list(_far_pairs(app, here, stack))  # The copier does it automatically.
+        if not (peers.KNOWN_HOSTS.exists() or far):
             raise SetupError("sync is not set up on this node", "Set it up: hamailctl sync enable OTHER-SERVER")
         if flag["timer"]:
             mine = [group.name for group in here.state.spec.groups.values() if here.name in group.nodes]
             here.listed_files(mine, [], visited := set[str]())
             _schedule(RETRY_S, watched=visited)
         paths = [os.path.normpath(Path(path).absolute()) for path in only]
-        pairs = _compare(app, here, paths, flag)
+        pairs = _compare(app, here, paths, flag, far)
         transfers, compared = [pair.transfer for pair in pairs], {file for pair in pairs for file in pair.ours}
         for path in paths if not any(t.error for t in transfers) else ():
             if not any(is_below(file, top) for top in (path, os.path.realpath(path)) for file in compared):
@@ -110,6 +112,18 @@ def _copy(app: App, pairs: list[Pair], flag: dict[str, bool], *, despite_outage:
     return bool(left)
 
 
+def _far_pairs(app: App, here: Server, stack: ExitStack) -> Iterator[Pair]:
+    """Yield a pair for the far copy of each group that is active here, because the key is on the group's storage."""
+    for name, group in here.state.spec.groups.items():
+        for server in (one.parameters["server"] for one in group.resources if one.agent == FAR_AGENT):
+            from hamail.admin.far import accounts  # Imported late, because it is slow to load.
+
+            try:
+                yield stack.enter_context(accounts.far_pair(here, name, server))
+            except SetupError as error:
+                app.print(f"The far copy {server} is left out: {error}", "yellow")
+
+
 def _this_server(app: App) -> Server:
     here = Server(peers.own_name(), app.client)
     peers.require_mail_server(here.state.spec, here.name)
@@ -126,7 +140,7 @@ def _noting_errors(app: App, transfer: Transfer) -> Iterator[None]:
         app.print(f"The sync from {transfer.source} to {transfer.target} failed. {transfer.error}", "bold red")
 
 
-def _compare(app: App, here: Server, only: list[str], flag: dict[str, bool]) -> list[Pair]:
+def _compare(app: App, here: Server, only: list[str], flag: dict[str, bool], far: Sequence[Pair] = ()) -> list[Pair]:
     """Compare each group's active node with the group's other nodes, and print the differences."""
     routes: dict[tuple[str, str], list[str]] = {}
     for group in filter(services_of, here.state.spec.groups.values()):
@@ -137,6 +151,7 @@ def _compare(app: App, here: Server, only: list[str], flag: dict[str, bool]) -> 
             if target != source:
                 routes.setdefault((source, target), []).append(group.name)
     pairs = [Pair(here, Transfer(source=s, target=t, groups=groups)) for (s, t), groups in routes.items()]
+    pairs = [*(pairs if peers.KNOWN_HOSTS.exists() else ()), *far]
     for pair in pairs:
         with _noting_errors(app, pair.transfer):
             pair.compare(only, trust_times=not flag.get("timer"))

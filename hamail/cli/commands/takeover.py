@@ -30,6 +30,7 @@ from hamail.core.state.manual_mount_cleanup import may_be_running
 from hamail.core.state.proof_of_stop import HELD_PHASES
 from hamail.core.wording import render_reason
 from hamail.ocf import parameters
+from hamail.services.far.agent import FAR_PLAN
 from hamail.services.filesystem import unmount
 from hamail.services.filesystem.setup import FILESYSTEM
 from hamail.services.postfix.flaws import SMTP_PORT
@@ -69,12 +70,20 @@ def takeover(
     """Start all groups, or each GROUP, on this server although it has no majority. The other mail server must be OFF.
 
     Until you run this command with --end, nothing is restarted or moved automatically. After a reboot, run it again.
+
+    On the server of a far copy, it starts mail there instead, until `hamailctl copies merge` on the main site.
     """
     if end and (groups or force or dry_run):
         raise click.UsageError("--end hands back all groups, and cannot be combined with GROUP, --force or --dry-run")
     app.is_mutating = True
     with running_as_root(app, "takeover"):
-        if end:
+        if FAR_PLAN.exists():
+            from hamail.cli.commands import far_copy  # Imported late, because it is slow to load.
+
+            if end:
+                app.abort(ExitCode.REFUSED, "this is a far server", hint="Run on the main site: hamailctl copies merge")
+            app.print_json(far_copy.take_over(app, groups, dry_run=dry_run, yes=yes), "takeover-far")
+        elif end:
             _hand_groups_back_to_cluster(app, off, yes)
         else:
             _take_over(app, groups, off, force=force, dry_run=dry_run, yes=yes)

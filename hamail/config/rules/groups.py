@@ -113,6 +113,8 @@ def check_jobs(spec: ClusterSpec, problems: ProblemCollector) -> None:
                 problems.add(path, f"a job records its runs on its group's file system, and {name} has none")
             for other in resource_order.direct_dependents(group.resources, job.name):
                 problems.add((*path[:-1], other.name, "after"), f"{job.name} is a job, and nothing can wait for a job")
+            if job.agent == registry.FAR_AGENT and sum(r.agent == job.agent for r in group.resources) > 1:
+                problems.add(path, "a group can have only one far copy")
             if job.agent != "hamail:job":
                 continue
             if bool(job.parameters.get("at")) == bool(job.parameters.get("every")):

@@ -108,7 +108,7 @@ def edition_needed_by(command: c.AnyCommand) -> int:
 
 def _needs_edition_2(spec: ClusterSpec) -> bool:
     """True if the configuration uses a setting that hamail 0.2.0 would ignore, or an agent that it lacks."""
-    if spec.objectives.backup_age_ms or spec.objectives.restore_time_ms:
+    if spec.objectives.backup_age_ms or spec.objectives.restore_time_ms or spec.objectives.rpo_ms:
         return True
     if any(node.site or node.public_address for node in spec.nodes.values()):
         return True

@@ -335,6 +335,16 @@ KINDS: dict[str, AlertKind] = {
         "hamail has made no good backup for too long, or your own tool has reported none",
         "check the backup job; it must end with hamailctl backup done",
     ),
+    "far-copy-active": _critical_kind(
+        "far copy",
+        "the far server has taken over, so the mail is in two places, and nothing is copied",
+        "on {node}: hamailctl copies merge --group {group}",
+    ),
+    "far-copy-behind": _warning_kind(
+        "far copy",
+        "it lacks mail that is older than `rpo` in `[objectives]` allows, or 5 minutes",
+        "for details, on {node}: {command}",
+    ),
     "job-failed": _warning_kind(
         "job",
         "the last run of a job or a backup has failed, or its result cannot be read",

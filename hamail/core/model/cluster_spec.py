@@ -341,6 +341,7 @@ class Objectives(Struct, frozen=True, kw_only=True):
     # UNSET value is left out of messages, because hamail 0.1.0 refuses these fields.
     backup_age_ms: int | UnsetType = UNSET
     restore_time_ms: int | UnsetType = UNSET
+    rpo_ms: int | UnsetType = UNSET  # How far behind a far copy may be, if `rpo` was written as a duration.
 
 
 class ClusterSpec(Struct, frozen=True, kw_only=True):

@@ -1,6 +1,7 @@
 """What the nodes know about jobs and backups. Times are Unix milliseconds, and 0 means never."""
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from hamail.core.model.base import GroupName, ResourceName
 from hamail.core.model.thresholds import Threshold
@@ -26,8 +27,34 @@ class BackupFacts(Struct, frozen=True, kw_only=True):
     restore_ms: int = 0  # How long a full restore is expected to take; 0 if that is unknown.
 
 
+INCOMPLETE = -1
+
+
+class FarFacts(Struct, frozen=True, kw_only=True):
+    """The state of a far copy."""
+
+    server: str = ""
+    expected_ms: int = 0  # When it was set up.
+    # All mail that was acknowledged before this time is there, but for `queued`. The copier reports 0 if it knows no
+    # such time yet, and INCOMPLETE if an earlier one no longer holds.
+    good_ms: int = 0
+    users: int = 0
+    waiting: int = 0  # The users whose changes are not yet copied.
+    syncs: int = 0  # How often the present copier has synced a user.
+    queued: int = 0  # The deferred and held mails in Postfix's queue, which is not copied.
+    ownerless: str = ""  # A folder with mail that belongs to no user, and is therefore not copied.
+    error: str = ""
+    taken_over: bool | None = None  # None until the far server has answered.
+
+    def after(self, old: "FarFacts") -> "FarFacts":
+        """Return this report of the copier, with what it does not know taken from the previous one."""
+        taken_over = old.taken_over if self.taken_over is None else self.taken_over
+        good_ms = max(0, self.good_ms or old.good_ms)
+        return replace(self, expected_ms=old.expected_ms, good_ms=good_ms, taken_over=taken_over)
+
+
 class JobReport(Struct, frozen=True, kw_only=True):
-    """The last known state of a hamail:job or hamail:backup resource."""
+    """The last known state of a hamail:job, hamail:backup or hamail:far resource."""
 
     group: GroupName
     resource: ResourceName
@@ -36,6 +63,7 @@ class JobReport(Struct, frozen=True, kw_only=True):
     unreported: bool = False  # True if complete reports have been missing for long, although the group was running.
     failure: JobFailure = JobFailure()
     backup: BackupFacts | None = None  # None for a job that makes no backups.
+    far: FarFacts | None = None
 
 
 class JobView(JobReport, frozen=True, kw_only=True):

@@ -5,18 +5,20 @@ node passes on all that it knows, and keeps a copy on its disk for the case that
 """
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
+from types import MappingProxyType
 
 import msgspec
 from msgspec.structs import asdict, replace
 
 from hamail.core.model.cluster_spec import ResourceSpec
-from hamail.core.model.jobs import BackupFacts, JobFailure, JobReport, JobView
+from hamail.core.model.jobs import BackupFacts, FarFacts, JobFailure, JobReport, JobView
 from hamail.core.model.state import ClusterState, Phase
 from hamail.core.state.placement_vetoes import maintenance_reason
 from hamail.monitoring.alerts.jobs import age_limits
+from hamail.registry import FAR_AGENT, JOB_AGENTS
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.text.durations import BadDuration, parse_duration
 
@@ -29,11 +31,14 @@ JobKey = tuple[str, str]
 
 def _configured(state: ClusterState) -> dict[JobKey, ResourceSpec]:
     resources = (((group.name, r.name), r) for group in state.spec.groups.values() for r in group.resources)
-    return {key: r for key, r in resources if r.agent.endswith(("hamail:job", "hamail:backup"))}
+    return {key: r for key, r in resources if r.agent.endswith(JOB_AGENTS)}
 
 
 def _first_report(key: JobKey, resource: ResourceSpec, state: ClusterState) -> JobReport:
     """Return the report for a resource whose agent has never reported, so that its backups can become overdue."""
+    if resource.agent == FAR_AGENT:
+        far = FarFacts(server=resource.parameters.get("server", ""), expected_ms=state.config.applied_at_ms)
+        return JobReport(group=key[0], resource=key[1], far=far)
     if not resource.agent.endswith("hamail:backup"):
         return JobReport(group=key[0], resource=key[1])
     every_ms = 3_600_000
@@ -65,16 +70,21 @@ class JobReports:
                 self._known[key] = report
 
     def update(
-        self, state: ClusterState, failures: dict[JobKey, JobFailure], backups: dict[JobKey, BackupFacts], at_ms: int
+        self,
+        state: ClusterState,
+        failures: dict[JobKey, JobFailure],
+        backups: dict[JobKey, BackupFacts],
+        at_ms: int,
+        fars: Mapping[JobKey, FarFacts] = MappingProxyType({}),
     ) -> bool:
         """Add what this node's agents report, and forget removed resources. Return True if a report has changed."""
         before, self._known = self._known, {}
         for key, resource in _configured(state).items():
-            report = before.get(key)
-            if report is None or (report.backup is not None) != resource.agent.endswith("hamail:backup"):
-                report = _first_report(key, resource, state)
+            report, first = before.get(key), _first_report(key, resource, state)
+            if report is None or _subject(report) != _subject(first):
+                report = first
             if key in failures or key in backups:
-                report = _updated(report, failures.get(key), backups.get(key), at_ms)
+                report = _updated(report, failures.get(key), backups.get(key), fars.get(key), at_ms)
             current = _is_current(report, at_ms)
             monitored = state.group(key[0]).phase is Phase.ACTIVE and not maintenance_reason(state, key[0])
             if current or not monitored or key not in before:
@@ -108,17 +118,25 @@ class JobReports:
         )
 
 
+def _subject(report: JobReport) -> tuple[bool, str | None]:
+    return report.backup is not None, report.far.server if report.far else None
+
+
 def _is_current(report: JobReport, at_ms: int) -> bool:
     return report.complete and abs(at_ms - report.seen_ms) < CURRENT_MS
 
 
-def _updated(old: JobReport, failure: JobFailure | None, backup: BackupFacts | None, at_ms: int) -> JobReport:
+def _updated(
+    old: JobReport, failure: JobFailure | None, backup: BackupFacts | None, far: FarFacts | None, at_ms: int
+) -> JobReport:
     if backup and old.backup:
         # A record that is suddenly empty was lost. That must neither end an alert nor restart the count.
         lost = (old.backup.good_ms or old.backup.tested_ms) and not (backup.good_ms or backup.tested_ms)
         backup = None if lost else replace(backup, expected_ms=min(backup.expected_ms, old.backup.expected_ms))
     complete = failure is not None and (backup is not None or old.backup is None)
     new = replace(old, complete=complete, failure=failure or old.failure, backup=old.backup and (backup or old.backup))
+    if far and old.far and far.server == old.far.server:
+        new = replace(new, far=far.after(old.far))
     if abs(at_ms - old.seen_ms) >= CONFIRM_MS:
         return replace(new, seen_ms=at_ms)
     return old if new == old else replace(new, seen_ms=max(at_ms, old.seen_ms + 1))

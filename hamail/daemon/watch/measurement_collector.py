@@ -16,9 +16,10 @@ from msgspec.structs import replace
 from hamail.core.engine.engine import Engine
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import RequiredProof
-from hamail.core.model.jobs import BackupFacts, JobFailure, JobView
+from hamail.core.model.jobs import BackupFacts, FarFacts, JobFailure, JobView
 from hamail.core.model.peer_messages import AnyMessage, ReadingsReport
 from hamail.core.model.thresholds import GATEWAY, MEASURES, Reading
+from hamail.core.quorum.cluster_clock import TOLERANCE_MS
 from hamail.daemon.watch.job_reports import JobKey, JobReports
 from hamail.daemon.watch.network import GatewayWatch, own_macs
 from hamail.monitoring.alerts import thresholds
@@ -42,6 +43,7 @@ class AgentReadings(Struct, frozen=True, kw_only=True):
     readings: tuple[Reading, ...]
     failure: JobFailure | None = None
     backup: BackupFacts | None = None
+    far: FarFacts | None = None  # Its `good_ms` is read from CLOCK_BOOTTIME.
 
 
 def disk_readings(found: os.statvfs_result | None, folder: Path) -> Iterator[Reading]:
@@ -68,6 +70,7 @@ class LocalMeasurementReader:
         # What the agents of jobs and backups had reported at the last call of `read`.
         self.failures: dict[JobKey, JobFailure] = {}
         self.backups: dict[JobKey, BackupFacts] = {}
+        self._fars: dict[JobKey, FarFacts] = {}
 
     def read(self, epochs: dict[str, int]) -> list[Reading]:
         """Return this machine's measurements. Call this in a thread, because a network driver may be slow to respond.
@@ -77,6 +80,11 @@ class LocalMeasurementReader:
         """
         now_s = time.clock_gettime(time.CLOCK_BOOTTIME)
         return [*self._pressure_readings(), *self.network_errors(now_s), *self._agent_readings(epochs, now_s)]
+
+    def far_copies(self, at_ms: int) -> dict[JobKey, FarFacts]:
+        """Convert their times to the cluster's time, which is `at_ms` now, and allow for a reader's slow clock."""
+        offset_ms = at_ms - TOLERANCE_MS - round(time.clock_gettime(time.CLOCK_BOOTTIME) * 1000)
+        return {key: replace(f, good_ms=f.good_ms + offset_ms * (f.good_ms > 0)) for key, f in self._fars.items()}
 
     def _read_proc(self, name: str) -> str:
         with contextlib.suppress(OSError):
@@ -103,7 +111,7 @@ class LocalMeasurementReader:
             yield Reading(measure="network_errors", value=rate, where=name if more else "")
 
     def _agent_readings(self, epochs: dict[str, int], now_s: float) -> Iterator[Reading]:
-        self.failures, self.backups = {}, {}
+        self.failures, self.backups, self._fars = {}, {}, {}
         try:
             # os.listdir is faster than Path.iterdir.
             names = [name for name in os.listdir(self._agents_folder) if name.startswith("reading.")]  # noqa: PTH208
@@ -117,6 +125,7 @@ class LocalMeasurementReader:
             if now_s < stored.until_s and epochs.get(stored.group) == stored.epoch:
                 self.failures |= {(stored.group, stored.resource): stored.failure} if stored.failure else {}
                 self.backups |= {(stored.group, stored.resource): stored.backup} if stored.backup else {}
+                self._fars |= {(stored.group, stored.resource): stored.far} if stored.far else {}
             for reading in stored.readings if now_s < stored.until_s else ():
                 measure = MEASURES.get(reading.measure)
                 if measure is not None and (not measure.moves or epochs.get(stored.group) == stored.epoch):
@@ -298,7 +307,8 @@ class ReadingsCollector:
         news, self._own = _alert_levels(own) != _alert_levels(self._own), tuple(own)
         self._store(engine.me, own)
         if engine.caught_up:  # An earlier configuration from the log may lack a job.
-            news |= self._jobs.update(engine.state, self._gauges.failures, self._gauges.backups, engine.at_ms)
+            fars = self._gauges.far_copies(engine.at_ms - max(0, engine.clocks.ahead_ms(engine.me)))
+            news |= self._jobs.update(engine.state, self._gauges.failures, self._gauges.backups, engine.at_ms, fars)
         # Send measurements only if the cluster has moved past the oldest protocol version (edition 0). Before that, a
         # peer may still run hamail 0.1.0, which would close the connection on this message.
         if engine.state.edition and (news or time.monotonic() - self._sent_s >= SEND_INTERVAL_S):

@@ -12,11 +12,12 @@ from hamail.core.model.status import GroupView, Status
 from hamail.core.model.thresholds import DAY_S, Limit, Reading, Threshold
 from hamail.core.wording.render import format_rough_duration, format_time, format_two_units
 from hamail.monitoring.alerts import thresholds
+from hamail.monitoring.far_copies import far_alerts
 
 TEST_OVERDUE_MS = 8 * DAY_MS
 # An alert on the left is left out, without being resolved, while the same resource has an alert on the right.
 COVERED_BY = {
-    "job-failed": ("backup-overdue",),
+    "job-failed": ("backup-overdue", "far-copy-behind", "far-copy-active"),
     "restore-test-overdue": ("backup-overdue", "restore-test-failed", "job-failed"),
 }
 
@@ -75,7 +76,7 @@ def job_alerts(status: Status) -> Iterator[Alert]:
     for group in status.groups:
         step = _step_to_resume(group, status)
         for job in (job for job in status.jobs if job.group == group.name):
-            found = {alert.name: alert for alert in _alerts_of(job, group, status.at_ms)}
+            found = {alert.name: alert for alert in _alerts_of(job, group, status)}
             shown = (a for a in found.values() if found.keys().isdisjoint(COVERED_BY.get(a.name, ())))
             yield from (with_next_step(alert, step or alert.next_step) for alert in shown)
 
@@ -92,8 +93,8 @@ def _step_to_resume(group: GroupView, status: Status) -> str:
     return f"no job runs while the group is down: hamailctl {'start' if group.stopped else 'why'} {group.name}"
 
 
-def _alerts_of(job: JobView, group: GroupView, at_ms: int) -> Iterator[Alert]:
-    subject, backup, error = f"{job.group}/{job.resource}", job.backup, job.failure.error
+def _alerts_of(job: JobView, group: GroupView, status: Status) -> Iterator[Alert]:
+    subject, backup, error, at_ms = f"{job.group}/{job.resource}", job.backup, job.failure.error, status.at_ms
     run = f"hamailctl backup run --group {job.group} --repository {job.resource}"
     command = f"journalctl -u {job.unit or f'hamail-job-{job.group}:{job.resource}'}"
 
@@ -106,6 +107,8 @@ def _alerts_of(job: JobView, group: GroupView, at_ms: int) -> Iterator[Alert]:
     elif job.unreported and job.resource not in group.troubles and group.resources.get(job.resource) != "failed":
         text = f"it is not known whether {subject} works: its record is missing or cannot be read"
         yield alert("job-failed", text, command=run if backup else "journalctl -u hamail-executor")
+    if job.far:
+        yield from far_alerts(subject, job.far, status, node=group.owner or "", group=job.group, command=command)
     if backup is None:
         return
     known = "" if job.current else " known"

@@ -10,15 +10,13 @@ from hamail.services.backup.settings import BackupRecord, Policy
 ERROR_CHARACTERS_MAX = 400
 
 
-def _one_line(error: str) -> str:
+def one_line(error: str) -> str:
     return "".join(c if c.isprintable() else "?" for c in " ".join(error.split())[:ERROR_CHARACTERS_MAX])
 
 
 def report_job(call: Call, error: str, since: float) -> None:
     """Report why the job has been failing since the Unix time `since`. An empty `error` means that it is not."""
-    write_readings(
-        call, "job", [], failure={"error": _one_line(error), "since_ms": round(since * 1000) if error else 0}
-    )
+    write_readings(call, "job", [], failure={"error": one_line(error), "since_ms": round(since * 1000) if error else 0})
 
 
 def report_backup(call: Call, policy: Policy, record: BackupRecord, expected_since: float) -> None:
@@ -30,7 +28,7 @@ def report_backup(call: Call, policy: Policy, record: BackupRecord, expected_sin
         "kept": record.kept,
         "oldest_ms": round(record.oldest_at * 1000),
         "tested_ms": round(record.tested_at * 1000),
-        "test_error": _one_line(record.test_error),
+        "test_error": one_line(record.test_error),
         "test_users": record.test_users,
         "test_mails": record.test_mails,
         "restore_ms": round(record.restore_s * 1000),

@@ -52,9 +52,13 @@ def remember(job: Job, record: Record) -> None:
     write_atomically(RealDisk(), note_file(job, "record"), msgspec.json.encode(record), durable=False)
 
 
+def started_s(job: Job) -> float:
+    return saved_state.read_note_time_s(note(job, "up")) or 0
+
+
 def up_since(job: Job) -> float:
     """Return the Unix time at which the resource started on this node."""
-    return time.time() - boottime_s() + (saved_state.read_note_time_s(note(job, "up")) or 0)
+    return time.time() - boottime_s() + started_s(job)
 
 
 def start(call: Call) -> None:
@@ -147,22 +151,22 @@ def _give_up(job: Job, record: Record, now: float, error: str) -> None:
 def _launch_if_due(job: Job, record: Record, now: float) -> None:
     if record.attempts >= ATTEMPTS_MAX:
         _give_up(job, record, now, f"it was interrupted {record.attempts} times in a row")
-        _launch(job)
+        launch(job)
     elif (due := schedule.is_due(job, record, now, up_since(job))) or schedule.needs_plan(job, record, now):
         if job.at:
             schedule.plan(job, record, now)
         record.attempts += due
         remember(job, record)
-        _launch(job)
+        launch(job)
 
 
-def _launch(job: Job) -> None:
+def launch(job: Job, module: str = f"{__package__}.runner") -> None:
     """Start the runner. It writes the record to the mail disk, and runs the job if an attempt is noted there."""
     note_file(job, "settings").write_bytes(msgspec.json.encode(job))
     saved_state.write_note(note(job, "launched"))
     argv = ["systemd-run", "--quiet", "--collect", f"--unit=hamail-job-{job.group}:{job.name}.service"]
     argv += [f"--slice={units.slice_name(job.group, job.name)}", f"--description=hamail job {job.name} of {job.group}"]
     argv += [f"--property={one}" for one in (*LOW_PRIORITY, "KillSignal=SIGKILL")]
-    done = commands.run([*argv, sys.executable, "-Im", f"{__package__}.runner", str(note_file(job, "settings"))], 5)
+    done = commands.run([*argv, sys.executable, "-Im", module, str(note_file(job, "settings"))], 5)
     if done.code:
         raise Failure(Code.GENERIC, f"systemd cannot start it: {done.last_line}")

@@ -23,7 +23,7 @@ class Cluster:
         patch.setattr(time, "time", lambda: self.now)
         patch.setattr(scheduler, "up_since", lambda _: self.up)
         patch.setattr(scheduler, "read_from_storage", lambda _, read, __: read())
-        patch.setattr(scheduler, "_launch", self.run)
+        patch.setattr(scheduler, "launch", self.run)
 
     def add(self, zone="UTC", **what):
         self.job = Job(group="test", name="job", mounts=[str(self.folder)], **what)

@@ -1,0 +1,78 @@
+"""Merges the mail of a far server that has taken over with that of the returned main site.
+
+Most of the work is done while both sides serve. Then the far server closes, and the rest follows. Only when each of its
+mails has the same UID here may its clients come home, because no UID that they know can then mean another mail.
+"""
+
+import os
+import pwd
+import time
+from concurrent.futures import ThreadPoolExecutor  # noqa: TID251 - There is no event loop, and every result is read.
+from contextlib import suppress
+from pathlib import Path
+
+from hamail.admin.backup.manifest import User
+from hamail.admin.backup.store import Progress, Store
+from hamail.admin.far import changes, dsync
+from hamail.admin.far.link import Link
+from hamail.services.far.agent import PARALLEL
+from hamail.system import programs
+from hamail.system.disk import RealDisk, write_atomically
+from hamail.system.errors import HamailError, SetupError
+
+ARRIVING = "hamail-far"  # The folder in a queue where a mail waits until the far server has deleted its own file.
+
+
+class Merge:
+    """The methods raise HamailError or OSError. A merge can be repeated from the start at any point."""
+
+    def __init__(self, store: Store, link: Link, progress: Progress) -> None:
+        self._store, self._link, self._progress = store, link, progress
+        self._dsync = dsync.Dsync(
+            store.configs("dovecot")[0], dsync.shared_connections(store, link.server, "merge", PARALLEL)
+        )
+        self.merged: dict[str, changes.Look] = {}  # Each user's files on the far server, before the last good merge.
+        self.queued = 0
+
+    def merge_changed_users(self) -> None:
+        """Merge the users whose far side has changed. The copier later brings what has changed only here."""
+        self._flush()
+        found = self._link.ask("survey", kind=dict[str, tuple[User, changes.Look]])
+        due, problems = [name for name, (_, look) in found.items() if self.merged.get(name) != look], []
+        pool = ThreadPoolExecutor(PARALLEL)
+        try:
+            futures = {name: pool.submit(self._dsync.merge, name, found[name][0]) for name in due}
+            for number, (name, future) in enumerate(futures.items(), 1):
+                self._progress(f"Merging and comparing: {number} of {len(due)} users")
+                try:
+                    future.result()
+                    self.merged[name] = found[name][1]
+                except HamailError as error:
+                    problems.append(f"{name}: {error}")
+        finally:
+            pool.shutdown(wait=False, cancel_futures=True)
+        if problems:
+            hint = "Fix that, and repeat this command. An account that was created on the far server is needed here too"
+            raise SetupError(f"the mail of {len(problems)} users could not be merged", hint, tuple(problems[:10]))
+
+    def _flush(self) -> None:
+        for folder in self._store.configs("postfix"):
+            with suppress(HamailError):
+                programs.run(["postqueue", "-c", folder, "-f"], 30, env=programs.CLEAN_ENVIRONMENT)
+
+    def fetch_queue(self) -> None:
+        """Move the mail that the far server could not deliver into the queue here."""
+        queues = [Path(queue) for queue in changes.queue_folders(self._store)]
+        while mails := self._link.ask("give_queue", kind=dict[str, bytes]):
+            for key, content in mails.items():
+                (folder := queues[int(key.partition(".")[0])] / ARRIVING).mkdir(0o700, exist_ok=True)
+                write_atomically(RealDisk(), folder / Path(key).name, content, mode=0o700)
+            self._link.ask("drop_queue", list(mails))
+        for file in (file for queue in queues for file in queue.glob(f"{ARRIVING}/*") if file.suffix != ".new"):
+            kind, owner = file.name.split(".")[1], pwd.getpwnam("postfix")
+            os.chown(file, owner.pw_uid, owner.pw_gid)
+            folder = file.parents[1] / (kind if kind in ("hold", "maildrop") else "incoming")
+            file.rename(folder / f"{time.time_ns() // 1000 % 10**6:05X}{file.stat().st_ino:X}")  # As Postfix names it.
+            RealDisk().sync_directory(folder)
+            self.queued += 1
+        self._flush()

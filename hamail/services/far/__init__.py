@@ -1,0 +1,1 @@
+"""The resource that keeps a far copy up to date. The copying itself is in hamail.admin.far."""

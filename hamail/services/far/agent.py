@@ -1,0 +1,97 @@
+"""The resource agent hamail:far, which keeps the copier running and passes its reports on to hamaild."""
+
+import ipaddress
+import re
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from hamail.core.model.jobs import FarFacts
+from hamail.ocf.agent import Action, Agent, Call
+from hamail.ocf.codes import Code, Failure
+from hamail.ocf.commands import require_program
+from hamail.ocf.measurements import write_readings
+from hamail.ocf.parameters import Kind, Parameter
+from hamail.services.backup.readings import report_job
+from hamail.services.job import scheduler, units
+from hamail.system.processes import boottime_s
+
+FAR_PLAN = Path("/var/lib/hamail-far/plan.json")  # This file exists only on a far server.
+PARALLEL = 16
+PATIENCE_S = 60  # An error counts as a failure of the job once it has lasted this long.
+
+
+class CopierNote(Struct, frozen=True):
+    """What the copier leaves for the monitor. Its times, even those in `facts`, are read from CLOCK_BOOTTIME."""
+
+    facts: FarFacts
+    at_s: float
+    failing_s: float = 0
+
+
+def server_problem(text: str) -> str:
+    return "" if re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9.:-]*", text) else "must be a host name or an IP address"
+
+
+def addresses_problem(text: str) -> str:
+    try:
+        return "" if [ipaddress.ip_address(word) for word in text.split()] else "is empty"
+    except ValueError as error:
+        return str(error)
+
+
+PARAMETERS = (
+    Parameter(name="server", short="Far server, as SSH reaches it", required=True, unique=True, check=server_problem),
+    Parameter(
+        name="public_address", short="Its addresses for hamail:dns, separated by spaces", check=addresses_problem
+    ),
+    Parameter(name="parallel", short="Users copied at once", kind=Kind.INTEGER, default=str(PARALLEL), minimum=1),
+)
+
+
+def start(call: Call) -> None:
+    scheduler.note_file(scheduler.job_of(call), "far").unlink(missing_ok=True)
+    scheduler.start(call)
+
+
+def monitor(call: Call) -> Code | None:
+    if call.probe:
+        return scheduler.probe(call)
+    job = scheduler.job_of(call, command=[call.text("server"), str(call.values["parallel"])])
+    now_s, up_s = boottime_s(), scheduler.started_s(job)
+    note = CopierNote(FarFacts(server=call.text("server")), up_s)
+    with suppress(OSError, ValueError):
+        note = msgspec.json.decode(scheduler.note_file(job, "far").read_bytes(), type=CopierNote)
+    if now_s - note.at_s > 2 * PATIENCE_S:
+        note = CopierNote(replace(note.facts, error="the copier does not report"), note.at_s, note.at_s)
+    try:
+        if not units.processes(job.group, job.name):
+            scheduler.launch(job, "hamail.admin.far.copier")
+    except (Failure, OSError) as error:
+        note = CopierNote(replace(note.facts, error=str(error)), now_s, note.at_s)
+    lasting = note.failing_s and now_s - note.failing_s > PATIENCE_S
+    report_job(call, note.facts.error if lasting else "", round(scheduler.up_since(job) - up_s + note.failing_s))
+    write_readings(call, "far", [], far=msgspec.to_builtins(note.facts))
+    return None
+
+
+def validate(call: Call) -> None:
+    if not call.preparing:
+        require_program("ssh")
+
+
+AGENT = Agent(
+    name="far",
+    version="1.0",
+    short="A copy of the mailboxes on a distant server",
+    long="Copies each changed mailbox from the active node. hamailctl copies add adds this resource. "
+    "A copy that falls behind raises an alert, and never moves the group. Works only under hamail.",
+    parameters=PARAMETERS,
+    start=Action(run=start, timeout_s=5),
+    stop=Action(run=scheduler.stop, timeout_s=5),
+    monitor=Action(run=monitor, timeout_s=20, interval_s=5, depth=0),
+    validate=Action(run=validate, timeout_s=10),
+)
