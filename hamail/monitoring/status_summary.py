@@ -39,7 +39,7 @@ SHORT_ALERT_TEXTS = {
     "mail-certificate-expires": "a certificate has expired or is about to",
     "address-elsewhere": "clients cannot reach its address",
     "restore-test-failed": "its backup has failed the restore test",
-    "far-copy-active": "its far copy has taken over too",
+    "far-copy-active": "its far copy has taken over",
     "backup-overdue": "its backup is long overdue",
 }
 FENCE_ALERTS = ("fence-not-ready", "fence-wrong", "fence-refuted")

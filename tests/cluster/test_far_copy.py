@@ -78,14 +78,14 @@ class Sites:
         return subject
 
     @contextmanager
-    def sending(self, *hosts: str) -> Iterator[None]:
+    def sending(self, users: list[str], round_s: float, *hosts: str) -> Iterator[None]:
         """Send to each user in turn. A refused mail is not tried again."""
         stop = threading.Event()
 
         def send() -> None:
             began_s = time.monotonic()
-            for number, user in enumerate(itertools.cycle(USERS)):
-                if stop.wait(began_s + number * ROUND_S / len(USERS) - time.monotonic()):
+            for number, user in enumerate(itertools.cycle(users)):
+                if stop.wait(began_s + number * round_s / len(users) - time.monotonic()):
                     return
                 for host in hosts:
                     with suppress(OSError):
@@ -206,7 +206,7 @@ def test_the_shown_lag_is_never_less_than_the_true_one(sites: Sites) -> None:
     sites.until_copied()
     seen, true_s, shown_s, end_s, before = {}, [], [], time.time() + LOAD_S, sites.facts().syncs
     sent = len(sites.acknowledged)
-    with sites.sending(sites.main_address):
+    with sites.sending(USERS, ROUND_S, sites.main_address):
         while time.time() < end_s:
             good_s, now_s, mails = sites.facts().good_ms / 1000, time.time(), dict(sites.acknowledged)
             there = sites.on_far_disk(seen)
@@ -276,7 +276,7 @@ def test_loss_takeover_and_return_keep_every_mail_once_and_reuse_no_uid(sites: S
     command(sites.active, "status", 1)
     assert sites.names.addresses() == {far} and not sites.on_far_disk({}) & {*stranded}
     sites.active.run("timeout -s KILL 6 hamailctl copies merge --yes", check=False)
-    with sites.sending(main, far):
+    with sites.sending(USERS[:12], 5, main, far):
         began_s = time.time()
         command(sites.active, "copies merge --yes")
         print(f"the merge took {time.time() - began_s:.0f} s")

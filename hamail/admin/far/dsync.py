@@ -4,14 +4,17 @@ import base64
 import queue
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
+from itertools import pairwise
 from pathlib import Path
+from typing import NamedTuple
 
 from hamail.admin.backup.manifest import User
 from hamail.admin.backup.store import Store
 from hamail.admin.far.link import ssh_command
 from hamail.services.dovecot.settings import CONFIG
+from hamail.services.dovecot.uid_reuse_guard import UID_GAP
 from hamail.system import programs
 from hamail.system.errors import HamailError
 from hamail.system.programs import ProgramError
@@ -19,9 +22,20 @@ from hamail.system.programs import ProgramError
 RUN = Path("/run/hamail-far")
 SESSIONS_MAX = 8  # By default, sshd allows ten sessions in one connection.
 STALL_S = "120"
-TRIES = 3
-LISTING = ("mailbox mailbox-guid guid uid", "all")
-Mail = tuple[bytes, ...]  # The GUIDs of its folder and of itself, and its UID.
+COPY_TRIES, MERGE_TRIES = 3, 8
+CHANGED_MEANWHILE = 2  # An exit code of dsync.
+LISTING = ("mailbox mailbox-guid guid uid flags", "all")
+
+
+class Mail(NamedTuple):
+    folder: str  # The folder's GUID.
+    guid: str
+    uid: int
+    flags: str
+
+
+class Restless(HamailError):
+    """The mailbox has changed during the sync."""
 
 
 class Different(HamailError):
@@ -70,7 +84,9 @@ class Dsync:
         if done.code:
             lines = done.stderr.strip().splitlines() or [f"{words[0]} ended with {done.code}"]
             cause = next((line for line in lines if "Warning: " not in line), lines[0])
-            raise ProgramError(re.sub(r"\(\S*\)(<\S*>)?: (Error|Fatal)", "", cause)[:250])
+            raise (Restless if done.code == CHANGED_MEANWHILE else ProgramError)(
+                re.sub(r"\(\S*\)(<\S*>)?: (Error|Fatal)", "", cause)[:250]
+            )
         return done.data
 
     def _sync(self, name: str, user: User, far: list[str], *options: str) -> str:
@@ -81,43 +97,64 @@ class Dsync:
         )
 
     def _mails(self, name: str, user: User, far: list[str] | None = None) -> set[Mail]:
-        here = (*self._doveadm, "-f", "tab", "fetch", "-u", name, *LISTING)
-        lines, ignored = self._run(*(far and (*far, "list", name)) or here).splitlines()[1:], (*user.ignored,)
-        return {
-            tuple(line.split(b"\t")[-3:]) for line in lines if not line.decode(errors="replace").startswith(ignored)
-        }
+        listing = (
+            self._run(*far, "list", name)
+            if far
+            else self._run(*self._doveadm, "-f", "tab", "fetch", "-u", name, *LISTING)
+        )
+        rows = (
+            line.rsplit("\t", 4) for line in listing.decode(errors="replace").replace("\\Recent", "").split("\n")[1:-1]
+        )
+        own = (row for row in rows if not row[0].startswith((*user.ignored,)))
+        return {Mail(folder, guid, int(uid), " ".join(sorted(flags.split()))) for _, folder, guid, uid, flags in own}
 
     def copy(self, name: str, user: User, state: str) -> str:
         """Copy what has changed since `state`, or everything, and return the new state. This side is only read."""
         with self._connection() as far:
-            with suppress(ProgramError):  # A state can go stale.
+            with suppress(HamailError):  # A state can go stale.
                 if state:
                     return self._sync(name, user, [*far, "copy"], "-1", "-s", state)
-            return self._sync_fully(name, user, far, merge=False)
+            for tries_left in reversed(range(COPY_TRIES)):
+                with suppress(*[HamailError] * bool(tries_left)):
+                    before = self._mails(name, user)
+                    state = self._sync(name, user, [*far, "copy"], "-f", "-1", "-s", "")
+                    # Mail may come and go meanwhile, so only what was here before and afterwards must be there too.
+                    if _lacking(before, theirs := self._mails(name, user, far)):
+                        _require_none(_lacking(before, theirs) & _lacking(self._mails(name, user), theirs))
+                    break
+            return state
 
     def merge(self, name: str, user: User) -> None:
         """Give each side what only the other has. Every mail of the far side then has the same UID here."""
         with self._connection() as far:
-            self._sync_fully(name, user, far, merge=True)
-
-    def _sync_fully(self, name: str, user: User, far: list[str], *, merge: bool) -> str:
-        """Mail may arrive and go meanwhile. So only a mail that was here before and afterwards must be there too."""
-        verb, options = ("merge", ["-f"]) if merge else ("copy", ["-f", "-1"])
-        for _ in range(TRIES):
-            try:
-                before, state = self._mails(name, user), self._sync(name, user, [*far, verb], *options, "-s", "")
-                theirs = self._mails(name, user, far)
-                if not (lacking := _without_uids(before) - _without_uids(theirs)) and not merge:
-                    return state
-                after = self._mails(name, user)
-                lacking &= _without_uids(after) - _without_uids(theirs)
-                if not (count := len(lacking) + (len(theirs - after) if merge else 0)):
-                    return state
-                problem: HamailError = Different(f"the two sides differ in {count} mails, although dsync has succeeded")
-            except ProgramError as error:
-                problem = error
-        raise problem
+            for tries_left in reversed(range(MERGE_TRIES)):
+                with suppress(*[HamailError] * bool(tries_left)):
+                    before = self._mails(name, user)
+                    self._sync(name, user, [*far, "merge"], "-f")
+                    theirs, ours = self._mails(name, user, far), self._mails(name, user)
+                    # A twin goes only if both sides agree on both mails. Otherwise each side might drop another one.
+                    for twin in _twins(theirs & ours):
+                        self._run(
+                            *self._doveadm, "expunge", "-u", name, "mailbox-guid", twin.folder, "uid", str(twin.uid)
+                        )
+                    moved = {mail[:3] for mail in theirs} - {mail[:3] for mail in ours}
+                    _require_none([*moved, *_twins(ours), *_lacking(before, theirs) & _lacking(ours, theirs)])
+                    return
 
 
-def _without_uids(mails: set[Mail]) -> Counter[Mail]:
-    return Counter(mail[:2] for mail in mails)
+def _lacking(ours: set[Mail], theirs: set[Mail]) -> Counter[tuple[str, str]]:
+    return Counter(mail[:2] for mail in ours) - Counter(mail[:2] for mail in theirs)
+
+
+def _twins(mails: set[Mail]) -> list[Mail]:
+    """Return the further instances of a mail in its folder that have the same flags, and a UID from after a takeover.
+
+    dsync makes them if a mail arrives while it gives new UIDs in that folder.
+    """
+    ordered = sorted(mails, key=lambda mail: (mail.folder, mail.guid, mail.flags, mail.uid))
+    return [mail for first, mail in pairwise(ordered) if first._replace(uid=mail.uid) == mail and mail.uid >= UID_GAP]
+
+
+def _require_none(differences: Collection[object]) -> None:
+    if differences:
+        raise Different(f"the two sides differ in {len(differences)} of the mails, although dsync has succeeded")

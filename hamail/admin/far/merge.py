@@ -34,7 +34,7 @@ class Merge:
         self.merged: dict[str, changes.Look] = {}  # Each user's files on the far server, before the last good merge.
         self.queued = 0
 
-    def merge_changed_users(self) -> None:
+    def merge_changed_users(self, *, last: bool = False) -> None:
         """Merge the users whose far side has changed. The copier later brings what has changed only here."""
         self._flush()
         found = self._link.ask("survey", kind=dict[str, tuple[User, changes.Look]])
@@ -48,7 +48,8 @@ class Merge:
                     future.result()
                     self.merged[name] = found[name][1]
                 except HamailError as error:
-                    problems.append(f"{name}: {error}")
+                    if last or not isinstance(error, dsync.Restless | dsync.Different):  # Both sides still get mail.
+                        problems.append(f"{name}: {error}")
         finally:
             pool.shutdown(wait=False, cancel_futures=True)
         if problems:

@@ -174,6 +174,7 @@ class FarServer:
             self.machine.run_checked("systemctl", "enable", "postfix.service", "dovecot.service", peers.FINISH)
         line = f'restrict,command="sh {STATE}/gate" {" ".join(key.split()[:2])} hamail-far'
         peers.replace_lines(Path(peers.AUTHORIZED_KEYS), " hamail-far$", line)
+        os.sync()
         return [" ".join(file.read_text().split()[:2]) for file in sorted(peers.HOST_KEY.parent.glob("ssh_host_*.pub"))]
 
     def _make_folders(self, plan: Plan) -> None:

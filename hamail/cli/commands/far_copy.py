@@ -4,6 +4,8 @@ import shutil
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import click
 from msgspec import Struct
@@ -119,7 +121,9 @@ def add(app: App, server: str, public_address: tuple[str, ...], group: str, yes:
             app.confirm(f"Make {server} ({addresses or 'no known address'}) the far copy of {store.group.name}?", yes)
             app.is_mutating, key = True, own_folder(store) / "key"
             if not key.exists():
-                machine.run_checked("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(key))
+                with TemporaryDirectory(dir="/run") as folder:  # ssh-keygen does not write durably.
+                    machine.run_checked("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", f"{folder}/key")
+                    write_atomically(RealDisk(), key, Path(folder, "key").read_bytes())
             host_keys = link.ask("enrol", plan, machine.run_checked("ssh-keygen", "-yf", str(key)), kind=list[str])
         lines = "".join(f"{HOST_ALIAS} {one}\n" for one in host_keys)
         write_atomically(RealDisk(), key.with_name("known_hosts"), lines.encode())
@@ -176,7 +180,7 @@ def merge(app: App, group: str, yes: bool) -> None:
             work.merge_changed_users()  # This leaves less for the time in which the far server is closed.
             progress(f"Closing {server}")
             link.ask("close")
-            work.merge_changed_users()
+            work.merge_changed_users(last=True)
             work.fetch_queue()
             state = app.client.state()
             for one in names:
@@ -190,7 +194,7 @@ def merge(app: App, group: str, yes: bool) -> None:
         link.ask("resume")
     moved = [name for one in names for name in one.names]
     app.print_json(FarDocument(group=group, server=server, names=moved))
-    app.print(f"The mail of {len(work.merged)} users is merged and compared, and {work.queued} queued mails came home.")
+    app.print(f"Users merged and compared: {len(work.merged)}. Mails moved from its queue to this one: {work.queued}.")
     where = (
         f"{join_with_and(moved)} point{'s' * (len(moved) == 1)} here." if moved else "POINT THE DNS AT THIS SITE NOW."
     )

@@ -108,6 +108,11 @@ KINDS: dict[str, AlertKind] = {
         "it runs, but clients cannot connect, use TLS, log in, open a mailbox or get mail; it moves if that helps",
         "on {node}: fix the firewall, the certificate or the setting that the alert names",
     ),
+    "far-copy-active": _critical_kind(
+        "far copy",
+        "the far server has taken over, so the mail is in two places, and nothing is copied",
+        "on {node}: hamailctl copies merge --group {group}",
+    ),
     "address-elsewhere": _critical_kind(
         "group",
         "the hosting provider or a name server does not send clients to the active node",
@@ -334,11 +339,6 @@ KINDS: dict[str, AlertKind] = {
         "repository or cluster",
         "hamail has made no good backup for too long, or your own tool has reported none",
         "check the backup job; it must end with hamailctl backup done",
-    ),
-    "far-copy-active": _critical_kind(
-        "far copy",
-        "the far server has taken over, so the mail is in two places, and nothing is copied",
-        "on {node}: hamailctl copies merge --group {group}",
     ),
     "far-copy-behind": _warning_kind(
         "far copy",

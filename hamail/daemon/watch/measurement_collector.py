@@ -70,7 +70,7 @@ class LocalMeasurementReader:
         # What the agents of jobs and backups had reported at the last call of `read`.
         self.failures: dict[JobKey, JobFailure] = {}
         self.backups: dict[JobKey, BackupFacts] = {}
-        self._fars: dict[JobKey, FarFacts] = {}
+        self.fars: dict[JobKey, FarFacts] = {}
 
     def read(self, epochs: dict[str, int]) -> list[Reading]:
         """Return this machine's measurements. Call this in a thread, because a network driver may be slow to respond.
@@ -84,7 +84,7 @@ class LocalMeasurementReader:
     def far_copies(self, at_ms: int) -> dict[JobKey, FarFacts]:
         """Convert their times to the cluster's time, which is `at_ms` now, and allow for a reader's slow clock."""
         offset_ms = at_ms - TOLERANCE_MS - round(time.clock_gettime(time.CLOCK_BOOTTIME) * 1000)
-        return {key: replace(f, good_ms=f.good_ms + offset_ms * (f.good_ms > 0)) for key, f in self._fars.items()}
+        return {key: replace(f, good_ms=f.good_ms + offset_ms * (f.good_ms > 0)) for key, f in self.fars.items()}
 
     def _read_proc(self, name: str) -> str:
         with contextlib.suppress(OSError):
@@ -111,7 +111,7 @@ class LocalMeasurementReader:
             yield Reading(measure="network_errors", value=rate, where=name if more else "")
 
     def _agent_readings(self, epochs: dict[str, int], now_s: float) -> Iterator[Reading]:
-        self.failures, self.backups, self._fars = {}, {}, {}
+        self.failures, self.backups, self.fars = {}, {}, {}
         try:
             # os.listdir is faster than Path.iterdir.
             names = [name for name in os.listdir(self._agents_folder) if name.startswith("reading.")]  # noqa: PTH208
@@ -125,7 +125,7 @@ class LocalMeasurementReader:
             if now_s < stored.until_s and epochs.get(stored.group) == stored.epoch:
                 self.failures |= {(stored.group, stored.resource): stored.failure} if stored.failure else {}
                 self.backups |= {(stored.group, stored.resource): stored.backup} if stored.backup else {}
-                self._fars |= {(stored.group, stored.resource): stored.far} if stored.far else {}
+                self.fars |= {(stored.group, stored.resource): stored.far} if stored.far else {}
             for reading in stored.readings if now_s < stored.until_s else ():
                 measure = MEASURES.get(reading.measure)
                 if measure is not None and (not measure.moves or epochs.get(stored.group) == stored.epoch):
@@ -280,7 +280,7 @@ class ReadingsCollector:
         while True:
             self._measure_now.clear()
             await self.measure()
-            await wait_for_event(self._measure_now, MEASURE_INTERVAL_S)
+            await wait_for_event(self._measure_now, MEASURE_INTERVAL_S / (2 if self._gauges.fars else 1))
 
     async def _ask_peers(self) -> None:
         for _ in range(STARTUP_TRIES):

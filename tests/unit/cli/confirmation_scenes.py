@@ -10,7 +10,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -19,6 +19,7 @@ from hamail.admin.backup.repository import Backup
 from hamail.admin.backup.restore_user import FolderPlan
 from hamail.admin.drills.report import Check
 from hamail.admin.drills.runner import Drill
+from hamail.admin.far.link import Standing
 from hamail.admin.setup import dissolve
 from hamail.admin.setup.databases import ReplicatedDatabase
 from hamail.admin.setup.join import JoinPlan
@@ -29,7 +30,7 @@ from hamail.admin.setup.migration.steps import Migration
 from hamail.admin.sync import peers
 from hamail.admin.sync.transfer import Change, Pair
 from hamail.api.client import ControlClient
-from hamail.cli.commands import backup_setup, drill, join_tokens, pki, restore
+from hamail.cli.commands import backup_setup, drill, far_copy, join_tokens, pki, restore
 from hamail.cli.commands.database import ReplicationChange
 from hamail.cli.setup.init_questions import InitQuestions
 from hamail.cli.setup.shared_steps import SetupFlow
@@ -280,6 +281,34 @@ def without_backups(stage):
     stage.patch.setattr(backup_setup.BackupSetup, "_facts_of_others", lambda _: {})
     stage.patch.setattr(backup_setup.servers, "send", lambda *_: "")
     stage.ends_at(backup_setup.servers, "install_programs")
+
+
+def without_a_far_copy(stage, *resources):
+    store = Mock(group=replace(stage.backend.st.spec.groups["mail"], resources=resources))
+    stage.patch.setattr(far_copy, "working_on_store", lambda *_: nullcontext((store, Mock())))
+    stage.patch.setattr(far_copy, "Link", MagicMock())
+    stage.patch.setattr(far_copy, "Machine", Mock())
+    stage.patch.setattr(far_copy, "_with_far_copy", lambda *_: "")
+    stage.patch.setattr(ControlClient, "check_config", lambda *_: Mock(problems=(), refusals=()))
+    stage.patch.setattr(far_copy.accounts, "make_plan", lambda *_: Mock(mounts=["/srv/mail"]))
+    stage.ends_at(far_copy, "own_folder")
+
+
+def with_a_far_copy(stage):
+    without_a_far_copy(stage, ResourceSpec(name="far", agent="hamail:far", parameters={"server": "oslo"}))
+    stage.patch.setattr(far_copy, "without_database", lambda *_: "")
+    stage.ends_at(far_copy, "Merge")
+    stage.ends_at(far_copy, "_apply")
+
+
+def far_server(stage):
+    bare_machine(stage)
+    here = Mock(plan=Mock(group=stage.backend.st.spec.groups["mail"]), standing=Standing)
+    stage.patch.setattr(far_copy, "FarServer", lambda: here)
+    for module in ("far_copy", "takeover"):
+        stage.patch.setattr(f"hamail.cli.commands.{module}.FAR_PLAN", stage.folder)
+    stage.ends_at(here, "serve")
+    stage.ends_at(here, "leave")
 
 
 def missing_mail(stage):

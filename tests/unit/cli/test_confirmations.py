@@ -18,6 +18,10 @@ QUESTIONS = {
     "config apply": (scenes.new_configuration, "config apply new.toml", "ApplyConfig"),
     "config edit": (scenes.new_configuration, "config edit", "ApplyConfig"),
     "config rollback": (scenes.new_configuration, "config rollback", "ApplyConfig"),
+    "copies add": (scenes.without_a_far_copy, "copies add oslo --public-address 192.0.2.9", "own_folder"),
+    "copies merge": (scenes.with_a_far_copy, "copies merge", "Merge"),
+    "copies remove": (scenes.with_a_far_copy, "copies remove", "_apply"),
+    "copies remove: on the far server": (scenes.far_server, "copies remove", "leave"),
     "copies seed: a disk": (scenes.copy_of("hamail:drbd"), "copies seed mail n2", "ChangeCopy"),
     "copies seed: a disk by name": (scenes.copy_of("hamail:drbd"), "copies seed mail n2 data --no-wait", "ChangeCopy"),
     "copies seed: a database": (scenes.copy_of("hamail:mariadb"), "copies seed mail n2", "ChangeCopy"),
@@ -59,6 +63,7 @@ QUESTIONS = {
     "switchover: later": (scenes.healthy, "switchover mail --in 2h", "ScheduleMove"),
     "sync": (scenes.different_files, "sync", "copy"),
     "takeover": (scenes.last_server, "takeover --i-know-it-is-off n1", "begin"),
+    "takeover: a far server": (scenes.far_server, "takeover", "serve"),
     "takeover: the end": (scenes.last_server, "takeover --end", "end"),
 }
 RETRIED = (

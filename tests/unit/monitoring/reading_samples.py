@@ -1,6 +1,6 @@
 """Readings beyond their thresholds, and the alert that each gives alone."""
 
-from hamail.core.model.jobs import BackupFacts, JobFailure, JobView
+from hamail.core.model.jobs import BackupFacts, FarFacts, JobFailure, JobView
 from hamail.core.model.resource_reports import Trouble
 from hamail.core.model.thresholds import Reading
 from tests.unit.api.fake import T0
@@ -23,6 +23,10 @@ CERTIFICATE = reading("certificate_left", 9.5 * 86400, "postfix", where="/etc/ss
 GATEWAY = reading("gateway", 0, where="192.0.2.1", node="n2")
 GIVEN_UP = {"postfix": Trouble(text="fatal: bad value", down=True, given_up=True)}
 PURGE = JobView(group="mail", resource="purge", unit="purge.service", failure=JobFailure(error="no lock", since_ms=T0))
+
+
+def far_copy(**facts):
+    return {"jobs": (JobView(group="mail", resource="far", far=FarFacts(server="oslo", **facts)),)}
 
 
 def repository(**facts) -> dict:
@@ -54,4 +58,6 @@ JOBS = [
     ({"jobs": (PURGE,)}, "job-failed", "mail/purge", ("no lock",)),
     (repository(tested_ms=T0, test_error="anna lacks 3 mails"), "restore-test-failed", "mail/backup", ("anna",)),
     (repository(tested_ms=T0 - 9 * 86_400_000), "restore-test-overdue", "mail/backup", ("9 d",)),
+    (far_copy(good_ms=T0 - 600_000, error="anna: no space"), "far-copy-behind", "mail/far", ("oslo", "anna")),
+    (far_copy(taken_over=True), "far-copy-active", "mail/far", ("oslo",)),
 ]  # fmt: skip

@@ -67,7 +67,9 @@ class Cluster:
     def restart(self, *names: str) -> None:
         for name in names:
             (folder := self.folder / name).mkdir(exist_ok=True)
-            engine = SimpleNamespace(me=name, caught_up=True, clocks=SimpleNamespace(has_majority=False))
+            engine = SimpleNamespace(
+                me=name, caught_up=True, clocks=SimpleNamespace(has_majority=False, ahead_ms=lambda _: 0)
+            )
             engine.local = SimpleNamespace(gateway=SimpleNamespace(reach=""))
             engine.members = SimpleNamespace(peers=dict.fromkeys(set(NODES) - {name}))
 

@@ -1,0 +1,22 @@
+"""The far server for docs/far-copy.md."""
+
+from tests.cluster.test_far_copy import ACCESS
+from tests.lab.ordinary import until
+from tests.manual.reader import Reader
+
+
+def prepare(reader: Reader) -> None:
+    for node in ("n1", "n4"):
+        reader.step_run(node, ACCESS)
+    reader.step_run("n1", "echo Subject: hello | doveadm save -u ann@example.test")
+
+
+def wait_for_main_site(reader: Reader) -> None:
+    def group() -> dict:
+        return next(iter((reader.lab.status("n1") or {}).get("groups", ())), {})
+
+    until(
+        lambda: group().get("phase") == "active" and all(c["eligible"] for c in group()["candidates"][:2]), "mail runs"
+    )
+    if group()["owner"] != "n1":
+        reader.step_run("n1", "hamailctl switchover mail --to n1 --yes --force")

@@ -1,0 +1,175 @@
+"""The copier with a real Dovecot. The far side is a second folder, and a script stands in for SSH."""
+
+import shutil
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from hamail.admin.far import changes, dsync
+from hamail.admin.far.copier import Copier
+from hamail.admin.far.link import Standing
+from hamail.core.model.jobs import INCOMPLETE, FarFacts
+from hamail.services.dovecot.uid_reuse_guard import raise_next_uids
+from hamail.system.errors import HamailError, SetupError
+from hamail.system.processes import boottime_s
+from tests.unit.admin.backup.room import CONFIG, MOUNT, UID, WORK, Room, inside, mail, quiet, tokens_in
+from tests.unit.services.support import sh
+
+pytestmark = [pytest.mark.privileged, pytest.mark.needs("dovecot")]
+FAR, SCRIPT, FAR_CONFIG = WORK / "far", WORK / "ssh", WORK / "far.conf"
+SSH = f"""far="env -i PATH=/usr/bin doveadm -c {FAR_CONFIG}"
+[ "$1" = list ] && exec $far -f tab fetch -u "$2" "mailbox mailbox-guid guid uid flags" all
+exec $far dsync-server -u "$2"
+"""
+
+
+class Sides(Room):
+    def __init__(self, form: str = "maildir") -> None:
+        super().__init__(form, postfix=True)
+        sh("install", "-d", "-o", str(UID), FAR)
+        FAR_CONFIG.write_text(CONFIG.read_text().replace("~/mail", f"{FAR}/%{{user}}"))
+        SCRIPT.write_text(SSH)
+        changes.FRESH_NS, self.standing = 0, Standing(facts=FarFacts(taken_over=False))
+        self.copier = Copier(self.store, "far", 2)
+        self.copier.dsync = dsync.Dsync(str(CONFIG), [["/bin/sh", str(SCRIPT)]] * 2)
+        self.copier._refresh_accounts, self.copier.far_offset_ms = lambda: None, 0
+        self.copier.introduced = set(self.users)
+        for user in self.users:
+            self.save(user, f"first{user}")
+
+    def ask(self, _action: str, _facts: FarFacts, turn: int, **_: object) -> Standing:
+        self.standing = replace(self.standing, turn=self.standing.turn + (self.standing.turn >= turn))
+        return self.standing
+
+    def save(self, user: str, token: str, far: bool = False) -> None:
+        subprocess.run(["doveadm", *("-c", FAR_CONFIG) * far, "save", "-u", user], input=mail(token), check=True)
+
+    def tokens(self, user: str, far: bool = True) -> list[str]:
+        return sorted(tokens_in(self.doveadm(*("-c", FAR_CONFIG) * far, "fetch", "-u", user, "body", "all")))
+
+    def settle(self) -> FarFacts:
+        """Take turns until one has nothing to do."""
+        for _ in range(8):
+            self.copier.turn(self)
+            if not self.copier.running and self.copier.facts.good_ms != INCOMPLETE:
+                break
+            wait(self.copier.running.values())
+        return self.copier.facts
+
+
+def only_changes(form: str) -> None:
+    sides = Sides(form)
+    before = sides.settle()
+    assert sides.tokens("ann") == ["firstann"] and before.good_ms > 0, before
+    assert sides.settle().syncs == before.syncs, "idle users are left alone"
+    bob = sides.copier.record.users["bob"]
+    sides.doveadm("mailbox", "create", "-u", "ann", "Work")
+    sides.save("ann", "second")
+    sides.doveadm("move", "-u", "ann", "Work", "mailbox", "INBOX", "uid", "1")
+    saved_ms = boottime_s() * 1000
+    sides.copier.turn(sides)
+    assert sides.copier.facts.good_ms < saved_ms < sides.settle().good_ms
+    assert sides.tokens("ann") == ["firstann", "second"] and sides.copier.record.users["bob"] is bob
+    assert sides.copier.record.users["ann"].mails == 2
+
+    # Both sides get mail after a takeover.
+    raise_next_uids(str(FAR), quiet)
+    sides.save("ann", "there", far=True)
+    sides.save("ann", "here")
+    sides.copier.dsync.merge("ann", sides.copier.users["ann"])
+    assert sides.tokens("ann") == sides.tokens("ann", far=False) == ["firstann", "here", "second", "there"]
+
+
+@pytest.mark.parametrize("form", ["maildir", "mdbox", "sdbox"])
+def test_only_changed_users_are_copied_and_a_merge_keeps_both_sides(form: str) -> None:
+    inside(only_changes, form, timeout_s=120)
+
+
+def busy_merge(form: str) -> None:
+    sides = Sides(form)
+    sides.settle()
+    raise_next_uids(str(FAR), quiet)
+    here, there = ([f"{side}{number}" for number in range(40)] for side in ("here", "there"))
+
+    def send(tokens: list[str]) -> None:
+        for token in tokens:
+            sides.save("ann", token, far=tokens is there)
+            time.sleep(0.1)
+
+    with ThreadPoolExecutor() as pool:
+        senders = [pool.submit(send, tokens) for tokens in (here, there)]
+        while not all(sender.done() for sender in senders):
+            with suppress(HamailError):
+                sides.copier.dsync.merge("ann", sides.copier.users["ann"])
+    sides.copier.dsync.merge("ann", sides.copier.users["ann"])
+    wanted = sorted(["firstann", *here, *there])
+    assert sides.tokens("ann") == sides.tokens("ann", far=False) == wanted, sides.tokens("ann", far=False)
+
+
+@pytest.mark.parametrize("form", ["maildir", "mdbox"])
+def test_mail_that_arrives_on_both_sides_during_a_merge_is_there_once(form: str) -> None:
+    inside(busy_merge, form, timeout_s=300)
+
+
+def losses() -> None:
+    sides = Sides()
+    sides.settle()
+    sides.doveadm("-c", FAR_CONFIG, "expunge", "-u", "ann", "mailbox", "INBOX", "all")
+    sides.copier.began_at = time.time()  # The daily comparison is due.
+    facts = sides.settle()
+    assert sides.tokens("ann", far=False) == ["firstann"], "the far side cannot delete mail here"
+    assert facts.good_ms == INCOMPLETE and "ann" in facts.error and "bob" not in facts.error
+
+    shutil.rmtree(FAR / "ann")
+    sides.copier.failed.clear()
+    assert sides.settle().good_ms > 0 and sides.tokens("ann") == ["firstann"]
+
+    shutil.rmtree(FAR / "bob")
+    sides.standing = replace(sides.standing, turn=0)
+    assert sides.settle().good_ms > 0 and sides.tokens("bob") == ["firstbob"], "a store that was set back is filled"
+
+    shutil.rmtree(sides.home("bob"))
+    sides.save("bob", "anew")
+    assert not sides.settle().error and sides.tokens("bob") == ["anew", "firstbob"]
+
+    for file in MOUNT.glob("home/*/mail/[nc][eu][wr]/*"):
+        file.unlink()
+    with pytest.raises(SetupError):
+        sides.settle()
+    sides.save("ann", "later")
+    with pytest.raises(SetupError):
+        sides.settle()
+    assert sides.tokens("ann") == ["firstann"]
+
+
+def test_a_loss_on_one_side_never_empties_the_other() -> None:
+    inside(losses, timeout_s=120)
+
+
+def not_copied() -> None:
+    sides = Sides()
+    sides.settle()
+    (direct := sides.home("ann") / "mail/new/1.direct").write_bytes(mail("direct"))  # As Postfix delivers by itself.
+    shutil.chown(direct, UID)
+    for name in ("public/cur", "public/new"):
+        (MOUNT / name).mkdir(parents=True)
+    (MOUNT / "queue/hold/A").touch(0o700)
+    (MOUNT / "queue/active/B").touch(0o700)
+    arrived_ms = boottime_s() * 1000
+    facts = sides.settle()
+    assert facts.good_ms <= arrived_ms and facts.queued == 1 and Path(facts.ownerless) == MOUNT / "public"
+    (MOUNT / "queue/active/B").unlink()
+    assert sides.settle().good_ms > arrived_ms and "direct" in sides.tokens("ann")
+
+    sides.standing = replace(sides.standing, facts=FarFacts(taken_over=True))
+    sides.save("ann", "late")
+    assert sides.settle().taken_over and "late" not in sides.tokens("ann")
+
+
+def test_what_is_not_copied_is_never_hidden() -> None:
+    inside(not_copied, timeout_s=120)
