@@ -41,10 +41,14 @@ def up(lab: Lab) -> Iterator[None]:
     yield
 
 
-def _furnish(node: Node) -> None:
+def remove_configuration(node: Node) -> None:
     for pattern in ("*.toml", "pki/*", "secrets/*"):
         for file in (node.root / "etc/hamail").glob(pattern):
             file.unlink()
+
+
+def _furnish(node: Node) -> None:
+    remove_configuration(node)
     unit = USERSPACE.format(program=min((node.root / "usr/bin").glob("wireguard*")).name)
     if node.replicates:
         script = node.root / "usr/local/bin/lend-address"
