@@ -13,12 +13,11 @@ from tests.lab.lab import Lab, Missing
 from tests.lab.names import RESOURCE, NameServers
 from tests.lab.ordinary import until
 from tests.lab.profile import address
+from tests.manual_labs.sites import PUBLIC, separate
 from tests.profiles import administrator
 from tests.profiles.administrator import ask, run
 
 ROUND_TRIP_MS = 30
-# The public addresses are not those over which the nodes talk, so that a firewall can tell them apart.
-PUBLIC = {"n1": "192.0.2.10", "n2": "198.51.100.10"}
 FIREWALL = (
     "add table ip wall; add chain ip wall in { type filter hook input priority 0; }; "
     f"add rule ip wall in ip daddr {PUBLIC['n2']} drop"
@@ -30,11 +29,7 @@ def lab() -> Iterator[Lab]:
     lab = Lab(f"{NAME[:6]}s", **SAY)
     try:
         ordinary.up(lab, PROFILE, DISK_BYTES, storage="drbd-empty")
-        for name, node in lab.nodes.items():
-            for owner, at in PUBLIC.items():
-                route = f"route add {at} via {lab.addresses.v4(owner)}"
-                node.run(f"ip address add {at}/32 dev eth0" if owner == name else f"ip {route}")
-        lab.delay(ROUND_TRIP_MS)
+        separate(lab, ROUND_TRIP_MS)
         yield lab
     except Missing as error:
         missing(error)

@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from tests.lab.lab import Lab
 from tests.manual_labs import rented
 
+# The public addresses are not those over which the nodes talk, so that a firewall can tell them apart.
 PUBLIC = {"n1": "192.0.2.10", "n2": "198.51.100.10"}
 
 

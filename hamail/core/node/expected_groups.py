@@ -1,6 +1,6 @@
 """Lets this node hold senders while a group without a floating address may be on its way here (ADR 58).
 
-The hold ends by itself, and also when the group's drain starts. So it does no harm if a release is never sent.
+The hold expires, and the start of the group's drain ends it too. So it does no harm if a release is never sent.
 """
 
 from hamail.core.model.base import GroupName
