@@ -86,13 +86,14 @@ def test_the_drill_of_a_site_loss_reports_what_senders_and_name_servers_saw(pair
     assert not any(is_blocked(pair, node) for node in NODES)
 
 
-@pytest.mark.parametrize("name", ["switchover", "service-kill", "node-loss"])
+@pytest.mark.parametrize("name", ["switchover", "service-kill", "node-loss", "network-loss", "storage-loss"])
 def test_the_other_drills_need_no_floating_address(pair: TwoSites, name: str) -> None:
     old = pair.active
     report = pair.ctl_json(WITNESS, f"drill {name} {MAIL} -o /root/{name} --yes", timeout_s=400)
     print(name, report["rto_ms"], report["dns"], report["mails"])
     assert report["rpo"] == 0 and report["mails"]["acknowledged"] > 0
-    assert (pair.active == old) == (report["dns"] is None) == (name == "service-kill")
+    assert (pair.active == old) == (report["dns"] is None)
+    assert name == "storage-loss" or (pair.active == old) == (name == "service-kill")
 
 
 def test_no_site_is_cut_off_while_the_other_copy_is_old(pair: TwoSites) -> None:
