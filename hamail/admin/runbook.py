@@ -267,7 +267,7 @@ def _sites_section(spec: ClusterSpec) -> Iterator[Block]:
 
 def _far_copy_section(spec: ClusterSpec) -> Iterator[Block]:
     for group in spec.groups.values():
-        for far in _resources_of(group, "hamail:far"):
+        for far in _resources_of(group, registry.FAR_AGENT):
             server, which = far.parameters["server"], f" --group {group.name}" if len(spec.groups) > 1 else ""
             yield from _procedure(
                 f"Scenario: the main site is lost, and {server} has a far copy of {group.name}",

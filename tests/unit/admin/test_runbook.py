@@ -16,6 +16,7 @@ from hamail.core.model.drills import DrillRecord
 from hamail.core.state.apply import apply, empty_state
 from hamail.core.timing import derive
 from hamail.system.text.markup import Procedure
+from tests.unit.cli.command_lines import wrong_hamailctl
 
 SOURCE = """
 [cluster]
@@ -227,4 +228,5 @@ def test_a_pair_in_two_sites_has_its_procedures(state, screen) -> None:
 def test_a_far_copy_has_its_procedure(state, screen) -> None:
     text = added_text(in_sites(state, "", NAME, FAR))
     assert text.index("oslo.example.org") < text.index("takeover --dry-run") < text.index("hamailctl copies merge")
+    assert not [why for line in re.findall("hamailctl .*", text) if (why := wrong_hamailctl(line))]
     screen(text)
