@@ -1,5 +1,6 @@
 """Gives a far server the group's settings, accounts and databases. The copier runs this module as a program."""
 
+import fcntl
 import os
 import socket
 import stat
@@ -34,13 +35,13 @@ class FarPair(Pair):
 
     def __init__(self, here: Server, group: str, link: Link) -> None:
         super().__init__(here, Transfer(source=here.name, target=link.server, groups=[group]))
-        self._link = link
+        self.link = link
 
     def _address(self, node: str) -> str:
         return node
 
     def _send(self, node: str, request: bytes) -> bytes:
-        return bytes(self._link.ask("sync", request, kind=bytes))
+        return bytes(self.link.ask("sync", request, kind=bytes))
 
     def _agreed(self, paths: list[str]) -> dict[str, Version]:
         return {path: self.ours[path] for path in paths}
@@ -54,7 +55,11 @@ class FarPair(Pair):
 
 @contextmanager
 def far_pair(here: Server, group: str, server: str) -> Iterator[FarPair]:
-    with Link.to(open_store(here.state, group, here.name), server) as link:
+    """The lock keeps the copier from sending the very files that `hamailctl sync` is asking about."""
+    store = open_store(here.state, group, here.name)
+    peers.STATE.mkdir(0o700, exist_ok=True)
+    with (peers.STATE / f"far-{group}.lock").open("w") as lock, Link.to(store, server) as link:
+        fcntl.flock(lock, fcntl.LOCK_EX)
         yield FarPair(here, group, link)
 
 
@@ -112,18 +117,17 @@ def _send_databases(store: Store, link: Link) -> None:
         link.ask("write_dump", offset, chunk, one)
 
 
-def refresh(store: Store, link: Link, plan: Plan, *, settings: bool) -> Transfer:
+def refresh(store: Store, plan: Plan, *, settings: bool) -> Transfer:
     """Bring everything but the mail up to date. Raises HamailError or OSError."""
-    link.ask("prepare", plan)
-    _send_databases(store, link)
-    peers.STATE.mkdir(0o700, exist_ok=True)
-    pair = FarPair(Server(peers.own_name(), ControlClient()), store.group.name, link)
-    if settings:
-        pair.compare([], trust_times=False)
-        if pair.transfer.changes:
-            pair.copy(pair.transfer.changes, despite_outage=False)
-        pair.require_all_compared()
-    link.ask("stand_by")
+    with far_pair(Server(peers.own_name(), ControlClient()), store.group.name, plan.server) as pair:
+        pair.link.ask("prepare", plan)
+        _send_databases(store, pair.link)
+        if settings:
+            pair.compare([], trust_times=False)
+            if pair.transfer.changes:
+                pair.copy(pair.transfer.changes, despite_outage=False)
+            pair.require_all_compared()
+        pair.link.ask("stand_by")
     return pair.transfer
 
 
@@ -133,8 +137,7 @@ def main(group: str) -> None:
         given = resource.parameters if (resource := far_resource(store.group)) else sys.exit()
         is_manual = peers.KNOWN_HOSTS.exists() and not Machine().is_unit_enabled(peers.TIMER)
         plan = make_plan(store, given["server"], given.get("public_address", ""))
-        with Link.to(store, given["server"]) as link:
-            sys.exit(refresh(store, link, plan, settings=not is_manual).error or 0)
+        sys.exit(refresh(store, plan, settings=not is_manual).error or 0)
     except (HamailError, OSError) as error:
         sys.exit(str(error))
 

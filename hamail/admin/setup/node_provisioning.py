@@ -14,6 +14,7 @@ from hamail.core.model.node_report import public_addresses
 from hamail.pki.authority import PkiError
 from hamail.services.base.file_transaction import FileTransaction, NewFile, remove
 from hamail.services.base.setup_host import Machine
+from hamail.services.far.agent import FAR_PLAN
 from hamail.services.mail.shared_files import KEEP_HELO_NAME, RULES
 from hamail.system import programs
 from hamail.system.errors import SetupError
@@ -105,6 +106,8 @@ def require_not_set_up(layout: FileLayout, machine: Machine) -> None:
             " To start over, remove these files first",
             tuple(f"{path} exists" for path in there),
         )
+    if machine.path(str(FAR_PLAN)).exists():
+        raise SetupError("this machine holds a far copy; nothing was changed", "To end that: hamailctl copies remove")
     if machine.has_systemd() and machine.is_unit_active("hamaild"):
         raise SetupError("hamaild is running here; nothing was changed", "systemctl stop hamaild")
 

@@ -140,9 +140,8 @@ def add(app: App, server: str, public_address: tuple[str, ...], group: str, yes:
 
 def _first_sync(app: App, store: Store, plan: Plan) -> list[str]:
     hint = "Fix that, and repeat this command. To give up, run there: hamailctl copies remove"
-    failing = app.abort_on(ExitCode.FAILED, HamailError, prefix="nothing is copied yet: ", hint=hint)
-    with failing, Link.to(store, plan.server) as link:
-        transfer = accounts.refresh(store, link, plan, settings=True)
+    with app.abort_on(ExitCode.FAILED, HamailError, prefix="nothing is copied yet: ", hint=hint):
+        transfer = accounts.refresh(store, plan, settings=True)
     warnings = [f"A system user differs. If it has mail, run {command}" for command in transfer.accounts]
     return warnings + [transfer.error] * bool(transfer.error)
 
