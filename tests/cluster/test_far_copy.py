@@ -266,7 +266,8 @@ def test_loss_takeover_and_return_keep_every_mail_once_and_reuse_no_uid(sites: S
     lab.cut("n4")
     lab.on("n4")
     until(lambda: sites.is_open(25) and sites.is_open(143), "the far server serves after a reboot")
-    new = [sites.send(far, user) for user in USERS]
+    with ThreadPoolExecutor(8) as pool:
+        new = list(pool.map(lambda user: sites.send(far, user), USERS))
     until(lambda: sites.read_all(far).keys() == sites.acknowledged.keys() - {*stranded}, "the new mail is there")
     sites.far.run(f"echo Subject: waits | sendmail 'somebody@[{lab.addresses.v4('pdu')}]'")
 

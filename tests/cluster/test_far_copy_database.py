@@ -26,7 +26,7 @@ def lab() -> Iterator[Lab]:
     try:
         more = {"profile": PROFILE, "newcomer": True, "volatile": True}
         lab.up(hamail=False, furnish=lambda node: ordinary.furnish(lab, node, PROFILE), **more)
-        make_pair(lab, PROFILE)
+        make_pair(lab, PROFILE, join="{} --set-databases-aside --yes")
         yield lab
     except Missing as error:
         missing(error)

@@ -23,6 +23,14 @@ from hamail.system.errors import HamailError, SetupError
 ARRIVING = "hamail-far"  # The folder in a queue where a mail waits until the far server has deleted its own file.
 
 
+def refuse_emptied(empty: list[tuple[bool, bool]]) -> None:
+    """`empty` says for each user whether their Maildir is empty here and there. dsync takes lost files as deleted."""
+    for side, where in (((True, False), "here"), ((False, True), "on the far server")):
+        if 2 * empty.count(side) > len(empty) - empty.count((True, True)):
+            hint = "If their mail was lost, move their folders away on that side. If it was deleted on purpose: --force"
+            raise SetupError(f"most mailboxes are empty {where}, and a merge might empty the other side too", hint)
+
+
 class Merge:
     """The methods raise HamailError or OSError. A merge can be repeated from the start at any point."""
 
@@ -34,11 +42,13 @@ class Merge:
         self.merged: dict[str, changes.Look] = {}  # Each user's files on the far server, before the last good merge.
         self.queued = 0
 
-    def merge_changed_users(self, *, last: bool = False) -> None:
+    def merge_changed_users(self, *, last: bool = False, may_empty: bool = True) -> None:
         """Merge the users whose far side has changed. The copier later brings what has changed only here."""
         self._flush()
-        found = self._link.ask("survey", kind=dict[str, tuple[User, changes.Look]])
-        due, problems = [name for name, (_, look) in found.items() if self.merged.get(name) != look], []
+        found = self._link.ask("survey", kind=dict[str, tuple[User, changes.Look, bool]])
+        if not may_empty:
+            refuse_emptied([(changes.is_empty_maildir(user), is_empty) for user, _, is_empty in found.values()])
+        due, problems = [name for name, (_, look, _) in found.items() if self.merged.get(name) != look], []
         pool = ThreadPoolExecutor(PARALLEL)
         try:
             futures = {name: pool.submit(self._dsync.merge, name, found[name][0]) for name in due}

@@ -306,14 +306,15 @@ class FarServer:
     def is_serving(self) -> bool:
         return SERVING.exists()
 
-    def survey(self) -> dict[str, tuple[User, changes.Look]]:
-        """Begin or continue a merge, which shuts out the copier. Return the users who have mail here."""
+    def survey(self) -> dict[str, tuple[User, changes.Look, bool]]:
+        """Shut out the copier for a merge. Return each user, their files, and `is_empty_maildir`."""
         with self._locked():
             if not SERVING.exists():
                 _write(CLOSED, "")
             for folder in self.store.configs("postfix"):
                 self.machine.run(["postqueue", "-c", folder, "-f"])
-            return {name: (user, changes.look_at(user)) for name, user in changes.list_users(self.store).items()}
+            users = changes.list_users(self.store).items()
+            return {name: (user, changes.look_at(user), changes.is_empty_maildir(user)) for name, user in users}
 
     def close(self) -> None:
         """Stop accepting mail, deliver the queue, and end all logins. A delivery that was cut off would be repeated."""

@@ -156,9 +156,10 @@ def _far_copy_of(app: App, command: str, group: str) -> Iterator[tuple[Store, st
 
 @click.command(short_help="Bring mail home from a far copy.", epilog=format_examples("hamailctl copies merge"))
 @group_option
+@click.option("--force", is_flag=True, help="Merge even if most mailboxes are empty on one side.")
 @yes_option
 @json_command
-def merge(app: App, group: str, yes: bool) -> None:
+def merge(app: App, group: str, force: bool, yes: bool) -> None:
     """Merge the mail of the far server with that here, move the names home, and make that server a copy again.
 
     Run it as root on the active node, when the main site is back after a takeover. It can be repeated.
@@ -175,7 +176,7 @@ def merge(app: App, group: str, yes: bool) -> None:
             zone.provider(one).check()
         app.is_mutating, work = True, Merge(store, link, progress)
         try:
-            work.merge_changed_users()
+            work.merge_changed_users(may_empty=force)
             work.merge_changed_users()  # This leaves less for the time in which the far server is closed.
             progress(f"Closing {server}")
             link.ask("close")

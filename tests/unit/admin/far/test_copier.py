@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from hamail.admin.far import changes, dsync
 from hamail.admin.far.copier import Copier
 from hamail.admin.far.link import Standing
+from hamail.admin.far.merge import refuse_emptied
 from hamail.core.model.jobs import INCOMPLETE, FarFacts
 from hamail.services.dovecot.uid_reuse_guard import raise_next_uids
 from hamail.system.errors import HamailError, SetupError
@@ -149,6 +150,14 @@ def losses() -> None:
 
 def test_a_loss_on_one_side_never_empties_the_other() -> None:
     inside(losses, timeout_s=120)
+
+
+def test_a_merge_is_refused_if_most_mailboxes_are_empty_on_one_side() -> None:
+    here, there, both, neither = (True, False), (False, True), (True, True), (False, False)
+    refuse_emptied([here, there, neither, both])
+    for side in (here, there):
+        with pytest.raises(SetupError):
+            refuse_emptied([side, side, neither, both, both])
 
 
 def not_copied() -> None:
