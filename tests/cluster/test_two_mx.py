@@ -69,4 +69,5 @@ def test_no_mail_is_deferred_in_switchovers_and_in_standby() -> None:
         assert len(set(logged(r"relay=mx.lab\[(.*?)\]"))) == len(MAIL_NODES)
         search, active = "grep -rhoa '[0-9]*@mx' /srv/mail/box/mx*", pair.nodes[pair.active]
         pair.patiently(lambda: set(sent) <= set(active.run(search).stdout.split()), "all mail is in the mailbox")
+        print(f"{len(active.run(search).stdout.split()) - len(sent)} mails were delivered twice")
         assert not any("hamail_drain" in pair.nodes[name].run("nft list tables").stdout for name in MAIL_NODES)

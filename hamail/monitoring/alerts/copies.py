@@ -23,12 +23,16 @@ COPY_ALERT_NAMES = {
 
 
 def replica_alerts(group: GroupView, status: Status) -> Iterator[Alert]:
-    """Yield alerts for the group's replicas, except on unreachable nodes, which already have an alert."""
+    """Yield alerts for the group's replicas, except on unreachable nodes, which already have an alert.
+
+    A node behind a broken link has no such alert, because other nodes still reach it.
+    """
     for copy in group.copies if group.phase is Phase.ACTIVE and not group.left_alone else ():
         if copy.waiting:
             text = f"writes to {copy.resource} on {copy.node} wait for a copy"
             yield _replica_alert("writes-wait", group, copy, text)
-        if status.is_alive(copy.node) and (name := COPY_ALERT_NAMES.get(reason_code(copy.cause))):
+        runs = status.is_alive(copy.node) or any(copy.node in link for link in status.broken_links)
+        if runs and (name := COPY_ALERT_NAMES.get(reason_code(copy.cause))):
             detail = f" ({copy.detail})" if copy.detail and copy.detail not in copy.state else ""
             for primary in (c for c in group.copies if (c.resource, c.node) == (copy.resource, group.owner)):
                 if primary.detail not in ("", copy.detail):

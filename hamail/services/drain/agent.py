@@ -5,6 +5,7 @@ The rules stay after the stop, because the address is still here then. A second,
 Without a floating address, senders choose between two MX hosts. The next active node then holds them too.
 """
 
+import os
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -98,6 +99,15 @@ def _mail_is_under_way(instances: Sequence[PostfixSettings], listeners: Sequence
     )
 
 
+def _is_delivering(instances: Sequence[PostfixSettings]) -> bool:
+    """True if a queue has mail and is moving. A delivery that the stop cuts off would be repeated on the next node."""
+    for folder in (Path(settings.folder, name) for settings in instances for name in ("incoming", "active")):
+        with suppress(OSError), os.scandir(folder) as mails:
+            if next(mails, None) and abs(time.time() - folder.stat().st_mtime) < QUIET_MS / 1000:
+                return True
+    return False
+
+
 def _destination(address: str) -> str:
     """Return nftables' match for packets to this address. The wildcard address means all but loopback."""
     ip = ip_address(address)
@@ -148,7 +158,7 @@ def _drain(call: Call, wait_s: float) -> None:
 
     def must_wait() -> bool:
         waited_s = boottime_s() - began_s
-        return waited_s < wait_s and _mail_is_under_way(instances, listeners, waited_s)
+        return waited_s < wait_s and (_mail_is_under_way(instances, listeners, waited_s) or _is_delivering(instances))
 
     # In the end, all ports of the floating addresses are held. An IMAP client would otherwise reconnect to this node.
     # If no mail is under way, one call of nft is enough, unless a sender has come in just before it.
