@@ -227,6 +227,11 @@ def test_what_is_down_in_maintenance_names_the_scope_that_ends_it():
     assert step(group=held, maintenance=Maintenance(on=True, since_ms=SHORT.since_ms)).endswith("maintenance off")
 
 
+def test_an_old_copy_behind_a_broken_link_is_reported():
+    found = pending_alerts(status(group=copy("old"), nodes={"n2": SILENT}, broken_links=(("n1", "n2"),)))
+    assert {a.name for a in found} == {"link-broken", "copy-old"}
+
+
 def test_the_resources_of_an_owner_that_is_not_heard_are_not_known():
     found = pending_alerts(status(node="n2", nodes={"n1": SILENT}, group={"resources": FAILED}))
     assert "service-failed" not in {a.name for a in found}
