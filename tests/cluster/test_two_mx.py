@@ -67,7 +67,10 @@ def test_no_mail_is_deferred_in_switchovers_and_in_standby() -> None:
         print(f"{ROUNDS} moves: {len(deferred)} of {len(sent)} mails deferred; the slowest took {max(delays)} s")
         assert not deferred, "\n".join([pair.story(), *logged(".*smtp.*(?:connect|status).*")])
         assert len(set(logged(r"relay=mx.lab\[(.*?)\]"))) == len(MAIL_NODES)
-        search, active = "grep -rhoa '[0-9]*@mx' /srv/mail/box/mx*", pair.nodes[pair.active]
-        pair.patiently(lambda: set(sent) <= set(active.run(search).stdout.split()), "all mail is in the mailbox")
-        print(f"{len(active.run(search).stdout.split()) - len(sent)} mails were delivered twice")
+
+        def delivered() -> list[str]:
+            return pair.nodes[pair.active].run("grep -rhoa '[0-9]*@mx' /srv/mail/box/mx*/new").stdout.split()
+
+        pair.patiently(lambda: set(sent) <= set(delivered()), "all mail is in the mailbox")
+        print(f"{len(delivered()) - len(sent)} mails were delivered twice")
         assert not any("hamail_drain" in pair.nodes[name].run("nft list tables").stdout for name in MAIL_NODES)
