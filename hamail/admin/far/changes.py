@@ -6,6 +6,7 @@ import re
 import time
 from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import NamedTuple
 
 from hamail.admin.backup.mailboxes import mail_places, users_of
@@ -16,7 +17,7 @@ from hamail.services.dovecot.stale_locks import OWN_PREFIX
 from hamail.services.dovecot.uid_reuse_guard import LOG, UIDLIST
 from hamail.services.postfix import settings as postfix
 from hamail.services.postfix.diagnose import arrival_time, queue_files
-from hamail.system import programs
+from hamail.system import programs, safe_walk
 from hamail.system.processes import boottime_s
 
 MAILDIR, SDBOX = ("cur", "new"), "dbox-Mails"
@@ -46,7 +47,7 @@ def _walk(top: str, skipped: Container[str] = ()) -> Iterator[str]:
         return
     is_maildir = all(map(entries.get, MAILDIR))
     for name, is_folder in entries.items():
-        if (path := f"{top}/{name}") in skipped or name.startswith(OWN_PREFIX) or (is_maildir and name == "tmp"):
+        if (path := f"{top}/{name}") in skipped or (name == "tmp" if is_maildir else name.startswith(OWN_PREFIX)):
             continue
         if not is_folder or (is_maildir and name in MAILDIR):
             yield from () if _IRRELEVANT.fullmatch(name) else (path,)
@@ -74,6 +75,14 @@ def look_at(user: User) -> Look:
 def is_empty_maildir(user: User) -> bool:
     folders = [path for top in user.paths for path in _walk(top) if path.endswith(("/cur", "/new"))]
     return bool(folders) and not any(any(files) for folder in folders for _, _, files in os.walk(folder))
+
+
+def forget_deleted_folders(user: User) -> None:
+    """Remove Dovecot's log of deleted folders. dsync would delete them on the other side, even with new mail in them."""
+    for path in (path for top in user.paths for path in _walk(top)):
+        if path.endswith(("/dovecot.mailbox.log", "/dovecot.mailbox.log.2")):
+            with suppress(FileNotFoundError), safe_walk.open_folder(Path(path).parent) as folder:
+                os.unlink(Path(path).name, dir_fd=folder)
 
 
 def list_users(store: Store) -> dict[str, User]:

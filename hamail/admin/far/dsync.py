@@ -4,7 +4,7 @@ import base64
 import queue
 import re
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
@@ -24,6 +24,7 @@ SESSIONS_MAX = 8  # By default, sshd allows ten sessions in one connection.
 STALL_S = "120"
 COPY_TRIES, MERGE_TRIES = 3, 8
 CHANGED_MEANWHILE = 2  # An exit code of dsync.
+FOLDERS = ("guid", "*")
 LISTING = ("mailbox mailbox-guid guid uid flags", "all")
 
 
@@ -124,12 +125,33 @@ class Dsync:
                     break
             return state
 
-    def merge(self, name: str, user: User) -> None:
-        """Give each side what only the other has. Every mail of the far side then has the same UID here."""
+    def _folders(self, name: str, far: list[str] | None = None) -> dict[str, str]:
+        """Return the GUID of each folder by its name."""
+        here = (*self._doveadm, "-f", "tab", "mailbox", "status", "-u", name, *FOLDERS)
+        lines = self._run(*((*far, "folders", name) if far else here)).decode(errors="replace").split("\n")[1:-1]
+        return dict(line.rpartition("\t")[::2] for line in lines)
+
+    def _prepare_folders(self, name: str, user: User, far: list[str], forget: Callable[[User], None]) -> None:
+        """Keep dsync from deleting a folder, and from failing on one that both sides have created."""
+        ours, theirs = self._folders(name), self._folders(name, far)
+        if set(ours.values()) != set(theirs.values()):
+            forget(user)
+        for folder in ours.keys() & theirs.keys():
+            if ours[folder] not in theirs.values() and theirs[folder] not in ours.values():
+                self._run(
+                    *self._doveadm, "mailbox", "update", "-u", name, "--mailbox-guid", theirs[folder], "--", folder
+                )
+
+    def merge(self, name: str, user: User, forget: Callable[[User], None]) -> None:
+        """Give each side what only the other has. Every mail of the far side then has the same UID here.
+
+        `forget` must run `changes.forget_deleted_folders` on both sides.
+        """
         with self._connection() as far:
             for tries_left in reversed(range(MERGE_TRIES)):
                 with suppress(*[HamailError] * bool(tries_left)):
                     before = self._mails(name, user)
+                    self._prepare_folders(name, user, far, forget)
                     self._sync(name, user, [*far, "merge"], "-f")
                     theirs, ours = self._mails(name, user, far), self._mails(name, user)
                     # A twin goes only if both sides agree on both mails. Otherwise each side might drop another one.

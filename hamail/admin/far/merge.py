@@ -6,6 +6,7 @@ mails has the same UID here may its clients come home, because no UID that they 
 
 import os
 import pwd
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor  # noqa: TID251 - There is no event loop, and every result is read.
 from contextlib import suppress
@@ -40,7 +41,12 @@ class Merge:
             store.configs("dovecot")[0], dsync.shared_connections(store, link.server, "merge", PARALLEL)
         )
         self.merged: dict[str, changes.Look] = {}  # Each user's files on the far server, before the last good merge.
-        self.queued = 0
+        self.queued, self._asking = 0, threading.Lock()
+
+    def _forget_deleted_folders(self, user: User) -> None:
+        changes.forget_deleted_folders(user)
+        with self._asking:
+            self._link.ask("forget_deleted_folders", user)
 
     def merge_changed_users(self, *, last: bool = False, may_empty: bool = True) -> None:
         """Merge the users whose far side has changed. The copier later brings what has changed only here."""
@@ -51,7 +57,7 @@ class Merge:
         due, problems = [name for name, (_, look, _) in found.items() if self.merged.get(name) != look], []
         pool = ThreadPoolExecutor(PARALLEL)
         try:
-            futures = {name: pool.submit(self._dsync.merge, name, found[name][0]) for name in due}
+            futures = {n: pool.submit(self._dsync.merge, n, found[n][0], self._forget_deleted_folders) for n in due}
             for number, (name, future) in enumerate(futures.items(), 1):
                 self._progress(f"Merging and comparing: {number} of {len(due)} users")
                 try:

@@ -12,7 +12,7 @@ import signal
 import stat
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import get_type_hints
@@ -49,9 +49,8 @@ from hamail.system.install_record import HOME
 
 STATE = PLAN.parent
 SERVING, CLOSED, SESSIONS = STATE / "serving", STATE / "closed", STATE / "sessions"
-STANDING = (
-    ".hamail-far.json"  # This file is in each mount point, so it is missing if the store is emptied or unmounted.
-)
+# This file is in each mount point, so it is missing if the store is emptied or unmounted.
+STANDING = ".hamail-far.json"
 USUAL_PLACES = ("/var/mail", "/var/vmail", "/home")
 DRAIN_S = 30
 # sshd runs this for each user, so it must start quickly. It opens SESSIONS first, so that a takeover finds every sync.
@@ -63,6 +62,7 @@ for file in {standings}; do [ -e "$file" ] || refuse "the far server's store is 
 [ -e {state}/serving ] || [ -e {state}/closed ] && allowed=merge || allowed=copy
 case $verb in
 open) ;;
+folders) exec {doveadm} -f tab mailbox status -u "$user" {folders} ;;
 list) exec {doveadm} -f tab fetch -u "$user" {listing} ;;
 "$allowed") exec {doveadm} dsync-server -T {stall} -u "${{user% dsync-server}}" ;;
 *) refuse "the far server now allows only a $allowed" ;;
@@ -103,6 +103,7 @@ class FarServer:
 
     def __init__(self) -> None:
         self.machine = service_control.machine_with_long_timeouts()
+        self._undo: Callable[[], object] | None = None  # What restores the mode from before this session's merge.
 
     @property
     def plan(self) -> Plan:
@@ -200,6 +201,7 @@ class FarServer:
             self._make_folders(plan)
             _write(PLAN, msgspec.json.encode(replace(plan, files={})))
             words = {"doveadm": dsync.doveadm(self.store.configs("dovecot")[0]), "listing": list(dsync.LISTING)}
+            words["folders"] = list(dsync.FOLDERS)
             words["standings"] = [f"{mount}/{STANDING}" for mount in plan.mounts]
             quoted = {name: shlex.join(given) for name, given in words.items()}
             _write(STATE / "gate", GATE.format(home=HOME, state=STATE, stall=dsync.STALL_S, **quoted))
@@ -309,12 +311,16 @@ class FarServer:
     def survey(self) -> dict[str, tuple[User, changes.Look, bool]]:
         """Shut out the copier for a merge. Return each user, their files, and `is_empty_maildir`."""
         with self._locked():
-            if not SERVING.exists():
+            if not (SERVING.exists() or CLOSED.exists()):
+                self._undo = self.resume
                 _write(CLOSED, "")
             for folder in self.store.configs("postfix"):
                 self.machine.run(["postqueue", "-c", folder, "-f"])
             users = changes.list_users(self.store).items()
             return {name: (user, changes.look_at(user), changes.is_empty_maildir(user)) for name, user in users}
+
+    def forget_deleted_folders(self, user: User) -> None:
+        changes.forget_deleted_folders(user)
 
     def close(self) -> None:
         """Stop accepting mail, deliver the queue, and end all logins. A delivery that was cut off would be repeated."""
@@ -322,6 +328,7 @@ class FarServer:
             folders, end_s = self.store.configs("postfix"), time.monotonic() + DRAIN_S
             with suppress(FileNotFoundError):
                 SERVING.rename(CLOSED)
+                self._undo = self.serve
             RealDisk().sync_directory(STATE)
             for number, folder in enumerate(folders):
                 if not (kept := STATE / f"{number}.main.cf").exists():
@@ -371,6 +378,7 @@ class FarServer:
 
     def resume(self) -> None:
         """Become a copy again. The next dumps replace the databases, so their present content is kept."""
+        self._undo = None
         with self._locked():
             if SERVING.exists():
                 raise SetupError("it has taken over again", "Repeat: hamailctl copies merge")
@@ -382,10 +390,19 @@ class FarServer:
             CLOSED.unlink(missing_ok=True)
             RealDisk().sync_directory(STATE)
 
+    def undo_merge(self) -> None:
+        """If this session has left a merge unfinished, serve again or be a copy again, as before it."""
+        undo, self._undo = self._undo, None
+        if undo and CLOSED.exists():
+            undo()
+
     def leave(self) -> None:
         """Stop being a far server. The mail stays, and is served only if that is so already."""
         peers.replace_lines(Path(peers.AUTHORIZED_KEYS), " hamail-far$")
         self._end_sessions()
+        if SERVING.exists() or CLOSED.exists():  # Its mail is its own from now on, so `check` must refuse it.
+            for mount in self.plan.mounts:
+                Path(mount, STANDING).unlink(missing_ok=True)
         if not SERVING.exists():
             self.machine.run_checked("systemctl", "disable", "--now", "postfix.service", "dovecot.service")
             self.machine.run(["systemctl", "disable", "dovecot.socket", *map(unit_for, self.store.configs("postfix"))])
@@ -403,7 +420,14 @@ def _private(path: str, flags: int) -> int:
 def main() -> None:
     os.umask(0o022)
     os.environ["PATH"] = programs.SYSTEM_PATH
-    server = FarServer()
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        _answer_requests(server := FarServer())
+    finally:
+        server.undo_merge()
+
+
+def _answer_requests(server: FarServer) -> None:
     for line in sys.stdin.buffer:
         try:
             action, given = msgspec.json.decode(line, type=tuple[str, list[msgspec.Raw]])

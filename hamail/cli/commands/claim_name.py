@@ -40,7 +40,9 @@ def claim_name(app: App, group: str, force: bool, yes: bool) -> None:
         app.print(f"{name} is held by {guard.holder}.")
     if not force and any(guard.far for guard in held.values()):
         why = "the far copy may have mail that this cluster lacks"
-        app.abort(ExitCode.REFUSED, why, hint="Bring it home: hamailctl copies merge. If it is permanently lost: --force")
+        app.abort(
+            ExitCode.REFUSED, why, hint="Bring it home: hamailctl copies merge. If it is permanently lost: --force"
+        )
     if held:
         app.confirm(f"Send all clients to {group} of this cluster instead?", yes)
     with app.abort_on(ExitCode.FAILED, ProviderError):

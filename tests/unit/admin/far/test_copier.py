@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from hamail.admin.backup.manifest import User
 from hamail.admin.far import changes, dsync
 from hamail.admin.far.copier import Copier
 from hamail.admin.far.link import Standing
@@ -25,6 +26,7 @@ pytestmark = [pytest.mark.privileged, pytest.mark.needs("dovecot")]
 FAR, SCRIPT, FAR_CONFIG = WORK / "far", WORK / "ssh", WORK / "far.conf"
 SSH = f"""far="env -i PATH=/usr/bin doveadm -c {FAR_CONFIG}"
 [ "$1" = list ] && exec $far -f tab fetch -u "$2" "mailbox mailbox-guid guid uid flags" all
+[ "$1" = folders ] && exec $far -f tab mailbox status -u "$2" guid '*'
 exec $far dsync-server -u "$2"
 """
 
@@ -47,8 +49,15 @@ class Sides(Room):
         self.standing = replace(self.standing, turn=self.standing.turn + (self.standing.turn >= turn))
         return self.standing
 
-    def save(self, user: str, token: str, far: bool = False) -> None:
-        subprocess.run(["doveadm", *("-c", FAR_CONFIG) * far, "save", "-u", user], input=mail(token), check=True)
+    def save(self, user: str, token: str, far: bool = False, folder: str = "INBOX") -> None:
+        command = ["doveadm", *("-c", FAR_CONFIG) * far, "save", "-u", user, "-m", folder]
+        subprocess.run(command, input=mail(token), check=True)
+
+    def merge(self, name: str) -> None:
+        def forget(user: User) -> None:
+            changes.forget_deleted_folders(replace(user, paths=[*user.paths, str(FAR / name)]))
+
+        self.copier.dsync.merge(name, self.copier.users[name], forget)
 
     def tokens(self, user: str, far: bool = True) -> list[str]:
         return sorted(tokens_in(self.doveadm(*("-c", FAR_CONFIG) * far, "fetch", "-u", user, "body", "all")))
@@ -82,7 +91,7 @@ def only_changes(form: str) -> None:
     raise_next_uids(str(FAR), quiet)
     sides.save("ann", "there", far=True)
     sides.save("ann", "here")
-    sides.copier.dsync.merge("ann", sides.copier.users["ann"])
+    sides.merge("ann")
     assert sides.tokens("ann") == sides.tokens("ann", far=False) == ["firstann", "here", "second", "there"]
 
 
@@ -106,8 +115,8 @@ def busy_merge(form: str) -> None:
         senders = [pool.submit(send, tokens) for tokens in (here, there)]
         while not all(sender.done() for sender in senders):
             with suppress(HamailError):
-                sides.copier.dsync.merge("ann", sides.copier.users["ann"])
-    sides.copier.dsync.merge("ann", sides.copier.users["ann"])
+                sides.merge("ann")
+    sides.merge("ann")
     wanted = sorted(["firstann", *here, *there])
     assert sides.tokens("ann") == sides.tokens("ann", far=False) == wanted, sides.tokens("ann", far=False)
 
@@ -115,6 +124,59 @@ def busy_merge(form: str) -> None:
 @pytest.mark.parametrize("form", ["maildir", "mdbox"])
 def test_mail_that_arrives_on_both_sides_during_a_merge_is_there_once(form: str) -> None:
     inside(busy_merge, form, timeout_s=300)
+
+
+def folders_in_conflict(form: str) -> None:
+    sides = Sides(form)
+
+    def change(verb: str, folder: str, far: bool) -> None:
+        sides.doveadm(*("-c", FAR_CONFIG) * far, "mailbox", verb, "-u", "ann", folder)
+
+    def uids(far: bool) -> dict[tuple[str, ...], str]:
+        """Return each mail's GUID by its folder, UIDVALIDITY and UID."""
+
+        def rows(*words: str) -> list[list[str]]:
+            return [
+                row.split("\t")
+                for row in sides.doveadm(*("-c", FAR_CONFIG) * far, "-f", "tab", *words).splitlines()[1:]
+            ]
+
+        validity = dict(rows("mailbox", "status", "-u", "ann", "uidvalidity", "*"))
+        return {
+            (box, validity[box], uid): guid for box, uid, guid in rows("fetch", "-u", "ann", "mailbox uid guid", "all")
+        }
+
+    for folder in ("A", "B", "Again", "hamail-alerts"):
+        change("create", folder, False)
+    sides.settle()
+    sides.save("ann", "alert", folder="hamail-alerts")
+    sides.settle()
+    assert sides.tokens("ann") == ["alert", "firstann"]
+    raise_next_uids(str(FAR), quiet)
+    shutil.rmtree(FAR / "bob")
+    sides.save("bob", "second", far=True)
+    change("delete", "Again", True)
+    change("create", "Again", True)
+    for far, deleted, kept in ((False, "A", "B"), (True, "B", "A")):
+        change("delete", deleted, far)
+        change("create", "Both", far)
+        change("create", "Empty", far)
+        for folder in (kept, "Both", "Again"):
+            sides.save("ann", f"{folder.lower()}{far:d}", far, folder)
+    before = uids(False), uids(True)
+    sides.merge("ann")
+    sides.merge("bob")
+    wanted = ["a1", "again0", "again1", "alert", "b0", "both0", "both1", "firstann"]
+    assert sides.tokens("ann") == sides.tokens("ann", far=False) == wanted, sides.tokens("ann")
+    assert sides.tokens("bob") == sides.tokens("bob", far=False) == ["firstbob", "second"]
+    after = uids(False)
+    assert all(after.get(uid, guid) == guid for seen in before for uid, guid in seen.items()), (before, after)
+    assert not sides.settle().error
+
+
+@pytest.mark.parametrize("form", ["maildir", "mdbox", "sdbox"])
+def test_a_merge_keeps_the_mail_of_folders_that_were_deleted_or_created_twice(form: str) -> None:
+    inside(folders_in_conflict, form, timeout_s=300)
 
 
 def losses() -> None:
