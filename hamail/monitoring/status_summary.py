@@ -37,9 +37,9 @@ SHORT_ALERT_TEXTS = {
     "queue-backlog": "mail is piling up in its queue",
     "service-slow": "it answers very slowly",
     "mail-certificate-expires": "a certificate has expired or is about to",
+    "far-copy-active": "its far copy has taken over",
     "address-elsewhere": "clients cannot reach its address",
     "restore-test-failed": "its backup has failed the restore test",
-    "far-copy-active": "its far copy has taken over",
     "backup-overdue": "its backup is long overdue",
 }
 FENCE_ALERTS = ("fence-not-ready", "fence-wrong", "fence-refuted")

@@ -276,7 +276,12 @@ def test_loss_takeover_and_return_keep_every_mail_once_and_reuse_no_uid(sites: S
     until(lambda: witness(lab).status().groups[0].phase == "active", "mail is active")
     command(sites.active, "status", 1)
     assert sites.names.addresses() == {far} and not sites.on_far_disk({}) & {*stranded}
-    sites.active.run("timeout -s KILL 6 hamailctl copies merge --yes", check=False)
+    command(sites.lab.nodes["n3"], f"dissolve --keep {sites.active.name} --yes", REFUSED)
+    merging = sites.active.run("hamailctl copies merge --yes >/dev/null 2>&1 & echo $!").stdout.strip()
+    until(lambda: not sites.is_open(25), "the merge has closed the far server")
+    sites.active.run(f"kill -KILL {merging}")
+    until((sites.far.root / "var/lib/hamail-far/serving").exists, "it has noticed the end of the merge")
+    until(lambda: sites.is_open(25) and sites.is_open(143), "it serves again")
     with sites.sending(USERS[:12], 5, main, far):
         began_s = time.time()
         command(sites.active, "copies merge --yes")

@@ -78,7 +78,7 @@ def is_empty_maildir(user: User) -> bool:
 
 
 def forget_deleted_folders(user: User) -> None:
-    """Remove Dovecot's log of deleted folders. dsync would delete them on the other side, even with new mail in them."""
+    """Remove Dovecot's log of deleted folders. dsync would delete them on the other side, even with new mail."""
     for path in (path for top in user.paths for path in _walk(top)):
         if path.endswith(("/dovecot.mailbox.log", "/dovecot.mailbox.log.2")):
             with suppress(FileNotFoundError), safe_walk.open_folder(Path(path).parent) as folder:

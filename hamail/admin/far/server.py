@@ -312,8 +312,7 @@ class FarServer:
         """Shut out the copier for a merge. Return each user, their files, and `is_empty_maildir`."""
         with self._locked():
             if not (SERVING.exists() or CLOSED.exists()):
-                self._undo = self.resume
-                _write(CLOSED, "")
+                self._close_for_merge(self.resume)
             for folder in self.store.configs("postfix"):
                 self.machine.run(["postqueue", "-c", folder, "-f"])
             users = changes.list_users(self.store).items()
@@ -328,7 +327,7 @@ class FarServer:
             folders, end_s = self.store.configs("postfix"), time.monotonic() + DRAIN_S
             with suppress(FileNotFoundError):
                 SERVING.rename(CLOSED)
-                self._undo = self.serve
+                self._close_for_merge(self.serve)
             RealDisk().sync_directory(STATE)
             for number, folder in enumerate(folders):
                 if not (kept := STATE / f"{number}.main.cf").exists():
@@ -390,10 +389,14 @@ class FarServer:
             CLOSED.unlink(missing_ok=True)
             RealDisk().sync_directory(STATE)
 
+    def _close_for_merge(self, undo: Callable[[], object]) -> None:
+        self._undo = undo
+        _write(CLOSED, str(os.getpid()))
+
     def undo_merge(self) -> None:
         """If this session has left a merge unfinished, serve again or be a copy again, as before it."""
         undo, self._undo = self._undo, None
-        if undo and CLOSED.exists():
+        if undo and CLOSED.exists() and CLOSED.read_text() == str(os.getpid()):
             undo()
 
     def leave(self) -> None:

@@ -3,7 +3,7 @@
 import shutil
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -23,6 +23,7 @@ from hamail.cli.commands.config import INTERRUPTING_EFFECTS, activate_and_wait, 
 from hamail.cli.root_command_helpers import running_as_root
 from hamail.cli.views.text_formatting import join_with_and
 from hamail.config.edits import with_resource, without_database
+from hamail.config.rules.addresses import public_address_problem
 from hamail.config.toml_editor import TomlEditError
 from hamail.core.model.api_requests import ConfigRequest
 from hamail.core.model.cluster_spec import GroupSpec
@@ -34,7 +35,7 @@ from hamail.registry import DNS_AGENT, FAR_AGENT
 from hamail.services.base.setup_host import Machine
 from hamail.services.dns import zone
 from hamail.services.dns.settings import Guard, Settings
-from hamail.services.far.agent import FAR_PLAN, addresses_problem, server_problem
+from hamail.services.far.agent import FAR_PLAN, server_problem
 from hamail.services.filesystem.settings import file_systems
 from hamail.system.disk import RealDisk, write_atomically
 from hamail.system.errors import HamailError, SetupError
@@ -100,7 +101,7 @@ def add(app: App, server: str, public_address: tuple[str, ...], group: str, yes:
     Repeat it after the far server was reinstalled or emptied.
     """
     addresses = " ".join(public_address)
-    if problem := server_problem(server) or (public_address and addresses_problem(addresses)):
+    if problem := server_problem(server) or public_address_problem(addresses):
         app.abort(ExitCode.USAGE, f"{'SERVER' if server_problem(server) else '--public-address'}: {problem}")
     with working_on_store(app, "copies add", group) as (store, progress):
         old, machine = far_resource(store.group), Machine()
@@ -166,8 +167,7 @@ def merge(app: App, group: str, force: bool, yes: bool) -> None:
     """
     with _far_copy_of(app, "copies merge", group) as (store, server, progress), Link.to(store, server) as link:
         group, names = store.group.name, _names(store.group)
-        was_serving = link.ask("is_serving", kind=bool)
-        app.print(f"  - merge the mailboxes of both sides; what was deleted on {server} is deleted here too")
+        app.print("  - merge the mailboxes of both sides; a mail that was deleted on one side is deleted on both")
         app.print(f"  - stop mail and logins on {server}, and merge the rest")
         app.print(f"  - {'point the names' if names else 'then you must point the DNS'} at this site")
         app.print(f"  - replace the accounts and settings on {server} with those from here")
@@ -175,22 +175,17 @@ def merge(app: App, group: str, force: bool, yes: bool) -> None:
         for one in names:
             zone.provider(one).check()
         app.is_mutating, work = True, Merge(store, link, progress)
-        try:
-            work.merge_changed_users(may_empty=force)
-            work.merge_changed_users()  # This leaves less for the time in which the far server is closed.
-            progress(f"Closing {server}")
-            link.ask("close")
-            work.merge_changed_users(last=True)
-            work.fetch_queue()
-            state = app.client.state()
-            for one in names:
-                addresses = state.spec.nodes[own_name()].public_addresses
-                zone.claim(one, Guard(store.cluster, group, state.group(group).epoch), addresses, force=True)
-        except BaseException:
-            with suppress(HamailError), Link.to(store, server) as again:  # Its clients must not stay shut out.
-                if was_serving:
-                    again.ask("serve", kind=list[str])
-            raise
+        # If this session ends early, the far server returns to its earlier mode, so that its clients are not shut out.
+        work.merge_changed_users(may_empty=force)
+        work.merge_changed_users()  # This leaves less for the time in which the far server is closed.
+        progress(f"Closing {server}")
+        link.ask("close")
+        work.merge_changed_users(last=True)
+        work.fetch_queue()
+        state = app.client.state()
+        for one in names:
+            addresses = state.spec.nodes[own_name()].public_addresses
+            zone.claim(one, Guard(store.cluster, group, state.group(group).epoch), addresses, force=True)
         link.ask("resume")
     moved = [name for one in names for name in one.names]
     app.print_json(FarDocument(group=group, server=server, names=moved))

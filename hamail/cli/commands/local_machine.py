@@ -138,6 +138,9 @@ def _plan_dissolve(fetch: Callable[[], "LeavingOrder"], machine: Machine) -> Dis
             fetch, lambda now: now.status.quorum or not now.is_majority_alive, "the nodes have no coordinator"
         )
     order.require_turn_to_leave()
+    for far in (job.far for job in order.status.jobs if job.far and job.far.taken_over and not order.gone):
+        hint = "Bring it home with hamailctl copies merge, or give it up with hamailctl copies remove"
+        raise SetupError(f"the far copy {far.server} has taken over, and has mail that is not here", hint)
     if me != keep and not order.is_dissolved:
         setup_dissolve.check_spare(spec.groups.values(), machine)
     replicated = setup_dissolve.find_replicated_data(spec.groups.values(), me, machine)

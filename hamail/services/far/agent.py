@@ -33,14 +33,15 @@ class CopierNote(Struct, frozen=True):
 
 
 def server_problem(text: str) -> str:
-    return "" if re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9.:-]*", text) else "must be a host name or an IP address"
+    is_valid = re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9.-]*", text) or (":" in text and not addresses_problem(text))
+    return "" if is_valid and " " not in text else "must be a host name or an IP address, without a port"
 
 
 def addresses_problem(text: str) -> str:
     try:
         return "" if [ipaddress.ip_address(word) for word in text.split()] else "is empty"
-    except ValueError as error:
-        return str(error)
+    except ValueError:
+        return "must be numeric IP addresses"
 
 
 PARAMETERS = (

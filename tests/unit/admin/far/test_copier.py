@@ -148,10 +148,11 @@ def folders_in_conflict(form: str) -> None:
 
     for folder in ("A", "B", "Again", "hamail-alerts"):
         change("create", folder, False)
+        sides.save("ann", "old", folder=folder)
     sides.settle()
     sides.save("ann", "alert", folder="hamail-alerts")
     sides.settle()
-    assert sides.tokens("ann") == ["alert", "firstann"]
+    assert sides.tokens("ann") == ["alert", "firstann", *["old"] * 4]
     raise_next_uids(str(FAR), quiet)
     shutil.rmtree(FAR / "bob")
     sides.save("bob", "second", far=True)
@@ -166,7 +167,7 @@ def folders_in_conflict(form: str) -> None:
     before = uids(False), uids(True)
     sides.merge("ann")
     sides.merge("bob")
-    wanted = ["a1", "again0", "again1", "alert", "b0", "both0", "both1", "firstann"]
+    wanted = ["a1", "again0", "again1", "alert", "b0", "both0", "both1", "firstann", *["old"] * 4]
     assert sides.tokens("ann") == sides.tokens("ann", far=False) == wanted, sides.tokens("ann")
     assert sides.tokens("bob") == sides.tokens("bob", far=False) == ["firstbob", "second"]
     after = uids(False)
