@@ -3,7 +3,7 @@
 from hamail.core.model.alerts import make_alert
 from hamail.core.model.client_access import ClientView
 from hamail.core.model.drills import DrillRecord
-from hamail.core.model.jobs import BackupFacts, JobView
+from hamail.core.model.jobs import BackupFacts, FarFacts, JobView
 from hamail.core.model.state import Maintenance, Phase
 from hamail.core.model.status import STATUS_SCHEMA, CopyView, FailoverLimitView, GroupView, NodeView, PolicyView, Status
 from hamail.core.model.thresholds import GATEWAY, MEASURES, Reading
@@ -32,5 +32,5 @@ STATUS = Status(
     applied=1, config_revision=1, maintenance=Maintenance(), nodes=(_NODE,), groups=(_GROUP,),
     last_drill=DrillRecord(id="d", name="", group="mail", at_ms=1, verdict="passed", rto_ms=1, rpo=0),
     alerts=(make_alert("no-standby", "mail", ""),), readings=_READINGS,
-    jobs=(JobView(group="mail", resource="backup", seen_ms=1, backup=_BACKUP),),
+    jobs=(JobView(group="mail", resource="backup", seen_ms=1, backup=_BACKUP, far=FarFacts()),),
 )  # fmt: skip

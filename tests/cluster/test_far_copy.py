@@ -251,12 +251,12 @@ def test_loss_takeover_and_return_keep_every_mail_once_and_reuse_no_uid(sites: S
     sites.until_copied()
     lab.partition("n4", ["n1", "n2", "n3"])
     stranded = [sites.send(main, user) for user in USERS]
-    until(lambda: sites.read_all(main).keys() >= {*stranded}, "the clients have seen the mail that is not copied")
+    until(lambda: sites.read_all(main).keys() >= {*stranded}, "the clients have seen it")
     sites.active.run("postconf defer_transports=lmtp; postfix reload; sleep 3")
     stranded.append(sites.send(main, USERS[0]))
     sites.active.run("postconf -X defer_transports; sync")
-    lab.cut("n2")
-    lab.cut("n3")
+    for name in (name for name in cluster.NODES if lab.nodes[name].powered):
+        lab.cut(name)
     lab.heal()
 
     known = json.loads(command(sites.far, "takeover --dry-run --json"))["far"]

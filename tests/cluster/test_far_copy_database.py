@@ -43,7 +43,7 @@ def test_a_new_user_in_the_database_can_log_in_after_a_takeover(lab: Lab) -> Non
     n1.run(ACCESS)
     far.run(f"{ACCESS}; {SQL} 'DROP TABLE users'")
     command(n1, f"copies add {address} --yes")
-    until(lambda: any(job.far.good_ms for job in witness(lab).status().jobs), "the first copy is complete")
+    until(lambda: any(job.far.good_ms for job in witness(lab).status().jobs), "everything is copied")
 
     n1.run(f"""{SQL} "INSERT INTO users VALUES ('{NEW}', 'example.test', 'carol', '{{PLAIN}}secret')" """)
     main.send(25, "friend@client.lab", NEW, message("friend@client.lab", NEW, "welcome"))

@@ -67,8 +67,9 @@ def copies(app: App) -> None:
         return
     if FAR_PLAN.exists():
         from hamail.cli.commands import far_copy  # Imported late, because it is slow to load.
+        from hamail.cli.root_command_helpers import running_as_root
 
-        with far_copy.running_as_root(app, "copies"):
+        with running_as_root(app, "copies"):
             here = far_copy.show_here(app)
         known = {here.group: here.far or FarFacts()}
         app.print_json(CopiesDocument(groups={}, far=known, at_ms=int(time.time() * 1000)), "copies")

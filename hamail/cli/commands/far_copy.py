@@ -210,7 +210,7 @@ def remove(app: App, group: str, yes: bool) -> None:
             plan = FarServer().plan
             app.confirm(f"Stop being the far copy of {plan.group.name}?", yes)
             FarServer().leave()
-        group, server, warnings = plan.group.name, plan.server, []
+        group, server, warnings = plan.group.name, plan.server, list[str]()
     else:
         with _far_copy_of(app, "copies remove", group) as (store, server, _):
             group, resource, warnings = store.group.name, far_resource(store.group), []

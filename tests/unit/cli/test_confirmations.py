@@ -21,7 +21,7 @@ QUESTIONS = {
     "copies add": (scenes.without_a_far_copy, "copies add oslo --public-address 192.0.2.9", "own_folder"),
     "copies merge": (scenes.with_a_far_copy, "copies merge", "Merge"),
     "copies remove": (scenes.with_a_far_copy, "copies remove", "_apply"),
-    "copies remove: on the far server": (scenes.far_server, "copies remove", "leave"),
+    "copies remove: a far server": (scenes.far_server, "copies remove", "leave"),
     "copies seed: a disk": (scenes.copy_of("hamail:drbd"), "copies seed mail n2", "ChangeCopy"),
     "copies seed: a disk by name": (scenes.copy_of("hamail:drbd"), "copies seed mail n2 data --no-wait", "ChangeCopy"),
     "copies seed: a database": (scenes.copy_of("hamail:mariadb"), "copies seed mail n2", "ChangeCopy"),
