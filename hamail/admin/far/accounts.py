@@ -127,7 +127,7 @@ def refresh(store: Store, plan: Plan, *, settings: bool) -> Transfer:
             if pair.transfer.changes:
                 pair.copy(pair.transfer.changes, despite_outage=False)
             pair.require_all_compared()
-        pair.link.ask("stand_by")
+            pair.link.ask("stand_by")
     return pair.transfer
 
 
