@@ -280,7 +280,7 @@ def test_loss_takeover_and_return_keep_every_mail_once_and_reuse_no_uid(sites: S
     merging = sites.active.run("hamailctl copies merge --yes >/dev/null 2>&1 & echo $!").stdout.strip()
     until(lambda: not sites.is_open(25), "the merge has closed the far server")
     sites.active.run(f"kill -KILL {merging}")
-    until((sites.far.root / "var/lib/hamail-far/serving").exists, "it has noticed the end of the merge")
+    until((sites.far.root / "var/lib/hamail-far/serving").exists, "it has reopened")
     until(lambda: sites.is_open(25) and sites.is_open(143), "it serves again")
     with sites.sending(USERS[:12], 5, main, far):
         began_s = time.time()
