@@ -56,7 +56,8 @@ def daemon_sources() -> dict[str, str]:
 
 def test_only_the_supervisor_creates_tasks() -> None:
     found = [name for name, text in daemon_sources().items() if re.search(r"\.(create_task|run_in_executor)\(", text)]
-    assert found == ["hamail.system.tasks"]
+    # `connect_to_any` has collected all of its own tasks when it returns.
+    assert sorted(found) == ["hamail.monitoring.probe.connection", "hamail.system.tasks"]
 
 
 def test_a_running_daemon_imports_nothing_that_an_upgrade_replaces() -> None:
