@@ -62,7 +62,7 @@ def pair() -> Iterator[World]:
             lab.run(node, ["sh", "-ec", copy])
             adapt(lab, node, "/etc/haproxy/haproxy.cfg", "/etc/every-node.nft")
             lab.run(node, ["sh", "-ec", load])
-            lab.run(node, health.replace(lab.addresses.v4("n1"), lab.addresses.v4(node)))
+            lab.run(node, health.splitlines()[0].replace(lab.addresses.v4("n1"), lab.addresses.v4(node)))
         for node in MAIL_NODES:
             lab.run(node, postfix.replace(" n - y ", " n - n "), check=node == world.active)  # the lab has no chroot
         yield world
