@@ -93,6 +93,9 @@ RELEASES = (
         held_back=(
             *("request run_fence.kinds", "command took_over", "command macs"),
             "command apply_config.spec.groups.requires 'copies'",
+            # The drill needs edition 2, and an executor is asked for a network loss in its place.
+            *(f"{place}.fault 'site-loss'" for place in ("command order_drill", "state.drill", "request practise")),
+            "request hold_senders",  # This is sent only to an executor that has announced it.
             # These questions are sent only to nodes with edition 2, and so only such nodes get the answers.
             *("message ports_ask", "message ports_told", "message digests_ask", "message digests_told"),
         ),

@@ -65,7 +65,7 @@ class Pair:
         }
         self.parameters["credentials_file"], self.name = str(self.secret), name
         self.write(example_credentials(name))
-        self.patch.setattr(hosting_provider, "_COMMAND_PATTERN", re.compile(rf"{self.folder}/[\w-]+"))
+        self.patch.setattr(hosting_provider, "COMMAND_PATTERN", re.compile(rf"{self.folder}/[\w-]+"))
 
     def write(self, text: str) -> None:
         self.secret.write_text(f"{text}\nurl = {self.mock.url}/{self.name}\n")
