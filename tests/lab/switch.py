@@ -28,7 +28,8 @@ class Addresses:
         return f"10.88.{self.number}.{HOSTS[host]}"
 
     def v6(self, host: str) -> str:
-        return f"fd88:0:0:{self.number:x}::{HOSTS[host]}"
+        """The address is spelled as `ip` and name servers print it, which is shorter in lab number 0."""
+        return str(ipaddress.ip_address(f"fd88:0:0:{self.number:x}::{HOSTS[host]}"))
 
     @property
     def vip(self) -> str:
