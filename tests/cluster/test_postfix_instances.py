@@ -12,7 +12,7 @@ from tests.cluster.world import BUILD, World
 from tests.lab.image import SUITE
 from tests.lab.instruments import other
 
-PAGE = Path(__file__).parents[2] / "docs/guides/system-mail.md"
+PAGE = Path(__file__).parents[2] / "docs/mail-settings.md"
 PAIR = ("n1", "n2")
 WAIT_S = 60.0
 OUT, LOCAL = (f"postfix@{'postfix-' if SUITE == 'bookworm' else ''}{name}" for name in ("out", "local"))
@@ -102,7 +102,8 @@ def test_instances_move_with_the_group_and_a_local_one_stays(world: World) -> No
 
 
 def test_system_mail_as_the_manual_describes_it(world: World) -> None:
-    enable, send, *_, disable = re.findall(r"^n2# (.*)", PAGE.read_text(), re.MULTILINE)
+    section = PAGE.read_text().partition("## System mail")[2]
+    enable, send, disable = re.findall(r"^n2# (.*)", section, re.MULTILINE)
 
     def arrives(node: str, user: str, total: int) -> None:
         world.nodes[node].run(["runuser", "-u", user, "--", "sh", "-c", send])
