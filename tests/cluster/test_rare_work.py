@@ -14,7 +14,7 @@ from tests.manual.tour import Tour
 from tests.manual_labs import recovery
 
 KINDS = os.environ.get("HAMAIL_RECOVERY_LAB", "lun mariadb").split()
-PARTS = [part for name in ("grow", "recovery") for part in pages.read(pages.find(name)) if part.lab == "recovery"]
+PARTS = [part for name in ("storage", "recovery") for part in pages.read(pages.find(name)) if part.lab == "recovery"]
 LISTS = """
 [groups.lists]
 nodes = ["n1", "n2"]

@@ -1,4 +1,4 @@
-"""Hidden steps for docs/guides/databases-debian-13.md."""
+"""Hidden steps for docs/guides/databases.md."""
 
 import shutil
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Pairs with replicated data for docs/recovery.md and docs/guides/grow.md, and the checks of their data."""
+"""Pairs with replicated data for docs/recovery.md and docs/storage.md, and the checks of their data."""
 
 import os
 import re

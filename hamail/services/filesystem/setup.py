@@ -304,7 +304,7 @@ def _require_same_size(machine: Machine, storage: Storage, node: str, report: No
     if facts.size_bytes < here:
         raise SetupError(
             f"{storage.device} has {here:,} bytes here but {facts.size_bytes:,} on {node}, which could not mount it",
-            f"Rescan the disk on {node}: see /usr/share/doc/hamail/docs/guides/grow.md",
+            f"Rescan the disk on {node}: see /usr/share/doc/hamail/docs/storage.md",
         )
 
 
