@@ -32,10 +32,6 @@ from hamail.executor.runner import agent_server_protocol
 from hamail.system import memory_footprint, package_manager
 from hamail.system.trusted_files import Untrusted, trusted_executable
 
-# Import asyncio, which the address agent needs, without OpenSSL. Agents that need TLS import ssl themselves.
-with memory_footprint.hidden_modules("ssl"):
-    import asyncio  # noqa: F401
-
 OWN_PROVIDER = "hamail"
 EXIT_CANNOT_RUN = 126
 AGENTS_MAX = 64

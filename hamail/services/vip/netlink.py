@@ -17,21 +17,14 @@ The node's outgoing connections must not use a floating address as their source:
 
 import ipaddress
 import socket
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from hamail.system import memory_footprint
-
-# To save memory, skip pyroute2's __init__, which would load all its protocols and SQLite.
-memory_footprint.defer_package_init("pyroute2")
-# Skip unittest's __init__ too, because pyroute2 needs only unittest.mock.
-memory_footprint.defer_package_init("unittest")
-
-from pyroute2.iproute import IPRoute  # noqa: E402
-from pyroute2.netlink.exceptions import NetlinkError  # noqa: E402
+from hamail.services.vip.route_socket import NetlinkError, RouteSocket
 
 Address: TypeAlias = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 
@@ -120,28 +113,27 @@ def parse_addresses(text: str) -> tuple[Address, ...]:
 class Netlink:
     """A netlink connection to the kernel. Use it as `with open_netlink() as netlink`."""
 
-    def __init__(self, route: Any) -> None:
+    def __init__(self, route: RouteSocket) -> None:
         self._route = route
 
     def link(self, name: str) -> NetworkInterface | None:
         # In some containers /sys shows the wrong network namespace, so netlink is asked instead.
         try:
-            found = list(self._route.get_links(ifname=name))
+            return _parse_link(self._route.link(name))
         except NetlinkError as error:
             if error.code in ABSENT_ERRNOS:
                 return None
             raise NetworkError(f"cannot look up interface {name}: {error}") from error
-        return _parse_link(found[0]) if found else None
 
     def macs(self) -> set[bytes]:
-        return {_parse_link(message).mac for message in self._route.get_links()}
+        return {_parse_link(message).mac for message in self._route.links()}
 
     def interfaces_of(self, present: Sequence[AssignedAddress]) -> list[NetworkInterface]:
         """Return the interfaces that have these addresses, in the kernel's order."""
         links = []
         for index in sorted({p.index for p in present}):
             try:
-                links += [_parse_link(message) for message in self._route.get_links(index)]
+                links.append(_parse_link(self._route.link(index)))
             except NetlinkError as error:
                 if error.code not in ABSENT_ERRNOS:
                     raise NetworkError(f"cannot look up interface number {index}: {error}") from error
@@ -149,7 +141,7 @@ class Netlink:
 
     def addresses(self, index: int | None = None) -> list[AssignedAddress]:
         found = []
-        for message in self._route.get_addr():
+        for message in self._route.addresses():
             if index is not None and message["index"] != index:
                 continue
             text = message.get_attr("IFA_LOCAL") or message.get_attr("IFA_ADDRESS")
@@ -171,7 +163,7 @@ class Netlink:
             # Make the kernel keep the new address even if the first address of its subnet is removed later.
             promote_secondaries(link.name)
         try:
-            self._route.addr("add", **_address_options(address, link.index))
+            self._route.change_address("add", _address_options(address, link.index))
         except NetlinkError as error:
             if error.code != EXISTS_ERRNO:
                 raise NetworkError(f"cannot add {address} to {link.name}: {error}") from error
@@ -185,7 +177,7 @@ class Netlink:
             self._delete(address, link.index)
             return ""
         own = [p for p in _dependent_secondaries(address, self.addresses(link.index)) if not p.added_by_hamail]
-        routes = self._routes(link.index) if own else []
+        routes = _routes(link.index) if own else []
         self._delete(address, link.index)
         return self._restore_lost(own, routes, address, link) if own else ""
 
@@ -197,13 +189,14 @@ class Netlink:
         lost = [p for p in own if p.address not in here]
         if not lost:
             return ""
-        refused = [self._try_request("addr", _options_to_restore_address(p.message), str(p.address)) for p in lost]
-        known = {_route_key(route) for route in self._routes(link.index)}
+        add = partial(self._route.change_address, "add")
+        refused = [_try_request(add, _options_to_restore_address(p.message), str(p.address)) for p in lost]
+        known = {_route_key(route) for route in _routes(link.index)}
         missing = [r for r in routes if _route_key(r) not in known and r.get_attr("RTA_PREFSRC") != str(gone.ip)]
         # Restore the routes without a gateway first, because they make the gateways of the other routes reachable.
         missing.sort(key=lambda r: r.get_attr("RTA_GATEWAY") is not None)
         refused += [
-            self._try_request("route", _options_to_restore_route(r), f"route {r.get_attr('RTA_DST') or 'default'}")
+            _try_request(_add_route, _options_to_restore_route(r), f"route {r.get_attr('RTA_DST') or 'default'}")
             for r in missing
         ]
         outcome = "; ".join(filter(None, refused)) or "everything was restored"
@@ -219,7 +212,8 @@ class Netlink:
             return False
         if address.version == 6:
             if not found.deprecated:
-                self._try_request("addr", _address_options(address, link.index), str(address), command="replace")
+                replace = partial(self._route.change_address, "replace")
+                _try_request(replace, _address_options(address, link.index), str(address))
             return not found.deprecated
         if not found.added_by_hamail or all(p.added_by_hamail for p in _dependent_secondaries(address, here)):
             return False
@@ -234,36 +228,44 @@ class Netlink:
         self._delete(host, link.index)
         return True
 
-    def _routes(self, index: int) -> list[Any]:
-        """Return the IPv4 routes over this interface from all tables, except those that the kernel has created."""
-        found = self._route.get_routes(family=socket.AF_INET, oif=index)
-        return [r for r in found if r["table"] != LOCAL_TABLE and r["proto"] != KERNEL_ROUTE]
-
     def _delete(self, address: Address, index: int) -> None:
         try:
-            self._route.addr(
-                "del",
-                index=index,
-                address=str(address.ip),
-                prefixlen=address.network.prefixlen,
-                family=_family(address),
-            )
+            self._route.change_address("del", _address_identity(address, index))
         except NetlinkError as error:
             if error.code not in ABSENT_ERRNOS:
                 raise NetworkError(f"cannot remove {address}: {error}") from error
 
-    def _try_request(self, kind: str, options: dict[str, Any], what: str, command: str = "add") -> str:
-        """Send a request for an address or route. Return "" if the entry exists afterwards, and the error otherwise."""
-        try:
-            getattr(self._route, kind)(command, **options)
-        except NetlinkError as error:
-            return "" if error.code == EXISTS_ERRNO else f"{what} cannot be put back: {error}"
-        return ""
+
+def _try_request(send: Callable[[dict[str, Any]], None], options: dict[str, Any], what: str) -> str:
+    """Send a request for an address or route. Return "" if the entry exists afterwards, and the error otherwise."""
+    try:
+        send(options)
+    except NetlinkError as error:
+        return "" if error.code == EXISTS_ERRNO else f"{what} cannot be put back: {error}"
+    return ""
+
+
+def _open_iproute() -> Any:
+    from pyroute2.iproute import IPRoute  # It is large, and routes are rarely needed.
+
+    return IPRoute()
+
+
+def _routes(index: int) -> list[Any]:
+    """Return the IPv4 routes over this interface from all tables, except those that the kernel has created."""
+    with _open_iproute() as route:
+        found = route.get_routes(family=socket.AF_INET, oif=index)
+        return [r for r in found if r["table"] != LOCAL_TABLE and r["proto"] != KERNEL_ROUTE]
+
+
+def _add_route(options: dict[str, Any]) -> None:
+    with _open_iproute() as route:
+        route.route("add", **options)
 
 
 def _parse_link(message: Any) -> NetworkInterface:
     ethernet = message["ifi_type"] == ARPHRD_ETHER
-    mac = bytes.fromhex((message.get_attr("IFLA_ADDRESS") or "").replace(":", "")) if ethernet else b""
+    mac = bytes(message.get_attr("IFLA_ADDRESS") or b"") if ethernet else b""
     return NetworkInterface(
         index=message["index"],
         name=message.get_attr("IFLA_IFNAME"),
@@ -281,20 +283,19 @@ def _dependent_secondaries(address: Address, here: Sequence[AssignedAddress]) ->
     return [p for p in here if p.secondary and p.address.network == address.network]
 
 
+def _address_identity(address: Address, index: int) -> dict[str, Any]:
+    fields = {"family": _family(address), "index": index, "prefixlen": address.network.prefixlen}
+    return fields | dict.fromkeys(("IFA_ADDRESS", "IFA_LOCAL"), str(address.ip))
+
+
 def _address_options(address: Address, index: int) -> dict[str, Any]:
-    options: dict[str, Any] = {
-        "family": _family(address),
-        "index": index,
-        "address": str(address.ip),
-        "prefixlen": address.network.prefixlen,
-        "proto": HAMAIL_PROTO,
-    }
+    options = _address_identity(address, index) | {"IFA_PROTO": HAMAIL_PROTO}
     if address.version == 6:
         # IFA_F_NODAD skips duplicate address detection, so the address is usable at once. It is passed in IFA_FLAGS,
         # the 32-bit form of the flags field.
-        return options | {"IFA_FLAGS": IFA_F_NODAD, "preferred_lft": 0, "valid_lft": FOREVER}
+        return options | {"IFA_FLAGS": IFA_F_NODAD, "IFA_CACHEINFO": {"ifa_preferred": 0, "ifa_valid": FOREVER}}
     if address.network.prefixlen < 31:
-        options["broadcast"] = str(address.network.broadcast_address)
+        options["IFA_BROADCAST"] = str(address.network.broadcast_address)
     return options
 
 
@@ -308,8 +309,7 @@ def _options_to_restore_address(message: Any) -> dict[str, Any]:
         **{key: message[key] for key in ("family", "prefixlen", "scope", "index")},
         **given,
         "IFA_FLAGS": flags,
-        "preferred_lft": lifetime["ifa_preferred"],
-        "valid_lft": lifetime["ifa_valid"],
+        "IFA_CACHEINFO": {name: lifetime[name] for name in ("ifa_preferred", "ifa_valid")},
     }
 
 
@@ -338,11 +338,8 @@ def promote_secondaries(interface: str) -> bool:
 
 @contextmanager
 def open_netlink() -> Iterator[Netlink]:
-    route = IPRoute()
-    try:
+    with closing(RouteSocket()) as route:
         yield Netlink(route)
-    finally:
-        route.close()
 
 
 def ipv6_disabled(interface: str) -> bool:
