@@ -66,6 +66,7 @@ class CheckpointFile:
         self._disk = disk or RealDisk()
         self._boot_id = boot_id
         self.checkpoint = self._read()
+        self._without_lease_file: set[str] = set()
 
     def next_incarnation(self) -> Incarnation:
         """Return a unique id for a starting executor process. Its first part is the same until the machine reboots."""
@@ -83,10 +84,14 @@ class CheckpointFile:
 
     def write_lease(self, group: str, terms: LeaseTerms | None) -> None:
         """Record a group's lease for its agents, in a file next to the checkpoint (see hamail.services.vip.lease)."""
+        if terms is None and group in self._without_lease_file:
+            return
         path = self._path.with_name(f"{LEASE_FILE_PREFIX}{group}")
+        self._without_lease_file.discard(group)
         try:
             if terms is None:
                 path.unlink(missing_ok=True)
+                self._without_lease_file.add(group)
             else:
                 write_atomically(self._disk, path, msgspec.json.encode(terms), durable=False)
         except OSError as error:
@@ -314,7 +319,9 @@ class Executor:
                     log.critical("the effect %s failed: %r", type(effect).__name__, error, exc_info=error)
         finally:
             self._performing = False
-            if (due_ns := self._core.next_tick_ns()) != self._timer_ns:
+            # An extension only makes deadlines later, and a timer that fires too early is simply set again.
+            is_early_enough = isinstance(event, a.ExtendDeadlines) and self._timer_ns is not None
+            if not is_early_enough and (due_ns := self._core.next_tick_ns()) != self._timer_ns:
                 self._timer.set(due_ns)
                 self._timer_ns = due_ns
 

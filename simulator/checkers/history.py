@@ -4,6 +4,8 @@ Every start and every fence is announced in the history before it happens, and i
 history never reports a start that did not take place.
 """
 
+from itertools import takewhile
+
 from hamail.core.model import executor_messages as a
 from hamail.core.model import log_commands as c
 from hamail.core.model.base import Epoch, GroupName, LogIndex, NodeName, ResourceName
@@ -12,8 +14,6 @@ from simulator.checkers.fences import FenceChecker
 from simulator.checkers.findings import Findings
 from simulator.node.host_state import ResourceInstance
 from simulator.node.machine import Machine
-
-EVENTS_SEEN_MAX = 20  # One command adds at most this many events.
 
 
 class HistoryChecker:
@@ -95,4 +95,4 @@ class HistoryChecker:
 
 
 def _events_of(index: LogIndex, state: ClusterState) -> list[Event]:
-    return [e for e in state.events[-EVENTS_SEEN_MAX:] if e.index == index]
+    return list(takewhile(lambda event: event.index == index, reversed(state.events)))[::-1]

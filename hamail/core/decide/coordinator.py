@@ -16,6 +16,7 @@ from hamail.core.model import log_commands as c
 from hamail.core.model.base import Evidence, GroupName, LogIndex, NodeName
 from hamail.core.model.cluster_spec import FenceDeviceSpec, RequiredProof, Timings
 from hamail.core.model.reason import Text, reason
+from hamail.core.model.resource_kinds import has_mail_server
 from hamail.core.model.state import ClusterState, ExpiringSetting, GroupState, Phase, TimedSetting, Trigger
 from hamail.core.quorum.lease import MS
 from hamail.core.state import placement_vetoes, proof_of_stop
@@ -71,14 +72,19 @@ def decide(state: ClusterState, facts: Facts, t: Timings) -> tuple[c.AnyCommand,
     result: list[c.AnyCommand] = [*due_expiries(state, facts.at_ms)]
     if state.maintenance.on:
         return tuple(result)
-    fences: set[NodeName] = set()  # Nodes to fence. Each is fenced once, however many groups it owns.
     # A copy of the state plus the assignments proposed so far, which affect where the next group is placed.
-    ahead = state
+    ahead, by_group = state, {}
     for name in sorted(state.spec.groups):
-        for command in _group_commands(ahead, facts, name, t):
+        if commands := _group_commands(ahead, facts, name, t):
+            by_group[name] = commands
+        for command in commands:
             if isinstance(command, c.Grant) and state.spec.placement:
                 granted = replace(state.group(name), owner=command.node, target=None)
                 ahead = replace(ahead, groups={**ahead.groups, name: granted})
+    fences: set[NodeName] = set()  # Nodes to fence. Each is fenced once, however many groups it owns.
+    # Mail comes first, so that it does not wait in the log behind many other groups.
+    for name in sorted(by_group, key=lambda name: not has_mail_server(state.spec.groups[name])):
+        for command in by_group[name]:
             if isinstance(command, c.OrderFence):
                 if command.target in fences:
                     continue

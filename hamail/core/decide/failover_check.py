@@ -57,7 +57,7 @@ def successors(state: ClusterState, facts: Facts, group: GroupName) -> tuple[Nod
     owner = state.group(group).owner
     if owner is None:
         return ()
-    facts, _ = _facts_after_loss(state, facts, owner)
+    facts = _loss_of(state, facts, owner).facts
     tried = [x.node for x in placement.candidates(state, facts, group) if x.soon and x.node != owner]
     if failover_blockers.is_failover_wanted(state, facts, group):
         tried += failover_blockers.successors(state, facts, group)
@@ -77,9 +77,8 @@ def failover_obstacle(state: ClusterState, facts: Facts, group: GroupName, owner
         return why
     if why := failover_blockers.start_obstacle(state, facts, group):
         return why
-    _, links = _facts_after_loss(state, facts, owner)
-    if not links.possible_leaders():
-        missing = tuple(n for n in state.spec.voters() if n != owner and n in links.off | links.stalled)
+    if not (loss := _loss_of(state, facts, owner)).has_leader:
+        missing = tuple(n for n in state.spec.voters() if n != owner and n in loss.links.off | loss.links.stalled)
         return reason("takeover.no_majority", owner=owner, nodes=missing)
     why = why_off_is_unprovable(state, facts, group, owner)
     return reason("takeover.unprovable", owner=owner, why=why) if why else None
@@ -109,9 +108,7 @@ def why_off_is_unprovable(
         state.spec.groups[group].requires, g, state.node(owner), state.maintenance
     ):
         return None
-    problems = device_problems(
-        state, _facts_after_loss(state, facts, owner)[0], owner, already_off=True, mains_lost=mains_lost
-    )
+    problems = _loss_of(state, facts, owner).device_problems[mains_lost]
     if not problems:
         return why_no_fence_device(state, owner)
     if not all(problems.values()):
@@ -160,13 +157,33 @@ def why_no_fence_device(state: ClusterState, target: NodeName) -> Reason:
     return proof_of_stop.why_no_trusted_device(state.spec, state.node, target)
 
 
-def _facts_after_loss(state: ClusterState, facts: Facts, lost: NodeName) -> tuple[Facts, Connectivity]:
-    links = Connectivity(state.spec, facts.me, facts.nodes)
-    links.off.add(lost)
-    nodes = {**facts.nodes, lost: replace(facts.node(lost), alive=False, suspected=True)}
-    # Mark the nodes that cannot reach a majority as unready. Skip this if no coordinator could be elected, because the
-    # problem then lies with the whole cluster and not with a spare.
-    if links.possible_leaders():
-        for name in nodes.keys() - links.nodes_with_majority():
-            nodes[name] = replace(nodes[name], ready=False)
-    return replace(facts, nodes=nodes, settled=True), links
+class _Loss:
+    """What would be known after the loss of one node. It is the same for all groups of that node."""
+
+    def __init__(self, state: ClusterState, before: Facts, lost: NodeName) -> None:
+        self.state, self.before = state, before
+        self.links = Connectivity(state.spec, before.me, before.nodes)
+        self.links.off.add(lost)
+        self.has_leader = bool(self.links.possible_leaders())
+        nodes = {**before.nodes, lost: replace(before.node(lost), alive=False, suspected=True)}
+        # Mark the nodes that cannot reach a majority as unready. Skip this if no coordinator could be elected, because
+        # the problem then lies with the whole cluster and not with a spare.
+        if self.has_leader:
+            for name in nodes.keys() - self.links.nodes_with_majority():
+                nodes[name] = replace(nodes[name], ready=False)
+        self.facts = replace(before, nodes=nodes, settled=True)
+        self.device_problems = {
+            mains_lost: device_problems(state, self.facts, lost, already_off=True, mains_lost=mains_lost)
+            for mains_lost in (False, True)
+        }
+
+
+_latest_losses: dict[NodeName, _Loss] = {}
+
+
+def _loss_of(state: ClusterState, facts: Facts, lost: NodeName) -> _Loss:
+    """Reuse the last result for the same immutable arguments, because a status asks five times for each group."""
+    loss = _latest_losses.get(lost)
+    if loss is None or loss.state is not state or loss.before is not facts:
+        loss = _latest_losses[lost] = _Loss(state, facts, lost)
+    return loss

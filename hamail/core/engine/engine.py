@@ -77,6 +77,7 @@ class ProposalThrottle:
         self._refused_until_ns = {key: until for key, until in self._refused_until_ns.items() if until > now_ns}
 
 
+FEW_GROUPS = 8
 BARRIER = "barrier"
 
 
@@ -196,7 +197,7 @@ class Engine:
         self._begin_event(now_ns, at_ms)
         self.served.on_notice(notice)
         self.local.on_notice(notice)
-        if not self.fatal_problem:
+        if self.reacts_at_once and not self.fatal_problem:
             self.local.step()
         return self._take_effects()
 
@@ -221,9 +222,9 @@ class Engine:
         self._reconfigure()
 
     def react(self, now_ns: int, at_ms: int) -> list[Effect]:
-        """Act at once on the log entries that have just been applied."""
+        """Act on the log entries that have just been applied, at once or at the next tick."""
         self._begin_event(now_ns, at_ms)
-        if not self.fatal_problem:
+        if self.reacts_at_once and not self.fatal_problem:
             self.local.step()
             if self.leading:
                 self._coordinate()
@@ -287,6 +288,14 @@ class Engine:
     def caught_up(self) -> bool:
         """True once this process has applied the marker entry that it proposed at startup, and all earlier entries."""
         return self.voter.past_barrier
+
+    @property
+    def reacts_at_once(self) -> bool:
+        """True if each event is followed by a look at all groups. Otherwise, the next tick looks once for all events.
+
+        With many groups, events come by the hundred, and a look after each would hold up the heartbeats.
+        """
+        return len(self.state.spec.groups) <= FEW_GROUPS
 
     def emit(self, *effects: Effect) -> None:
         self._effects.extend(effects)

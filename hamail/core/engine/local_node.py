@@ -237,7 +237,11 @@ class LocalNode:
                 )
             )
         if extended.until_ns > o.until_ns and o.until_ns == 0:
-            self.step()  # The group's first lease has arrived, so start the group at once.
+            # The group's first lease has arrived, so it can start.
+            if self.ctx.reacts_at_once:
+                self.step()
+            else:
+                self.ctx.request_tick()
 
     def step(self) -> None:
         """Do all the work that is due on this node now."""

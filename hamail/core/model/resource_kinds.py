@@ -11,7 +11,7 @@ from hamail import registry
 from hamail.core.model.base import ResourceName
 
 if TYPE_CHECKING:  # Import for type checks only, so that the agent server need not load the configuration's types.
-    from hamail.core.model.cluster_spec import ResourceSpec
+    from hamail.core.model.cluster_spec import GroupSpec, ResourceSpec
 
 _ADDRESS_TYPES = frozenset({"vip", "ipaddr", "ipaddr2"})
 _STORAGE_TYPES = frozenset(
@@ -33,6 +33,10 @@ def resource_kind(spec: ResourceSpec) -> ResourceKind:
     if kind in _ADDRESS_TYPES:
         return ResourceKind.ADDRESS
     return ResourceKind.STORAGE if kind in _STORAGE_TYPES else ResourceKind.SERVICE
+
+
+def has_mail_server(group: GroupSpec) -> bool:
+    return any(r.agent in registry.MAIL_AGENTS for r in group.resources)
 
 
 def effective_kinds(resources: tuple[ResourceSpec, ...]) -> dict[ResourceName, ResourceKind]:

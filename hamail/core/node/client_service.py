@@ -26,9 +26,13 @@ class ClientService:
 
     def step(self) -> None:
         ctx, state = self.ctx, self.ctx.state
-        for group in self._reports if state.edition else ():
+        mine = [group for group in self._reports if state.group(group).owner == ctx.me]
+        if not (mine and state.edition):
+            return
+        facts = ctx.facts()
+        for group in mine:
             g = state.group(group)
-            if g.owner != ctx.me or (view := client_outages.client_view(state, facts := ctx.facts(), group)) is None:
+            if (view := client_outages.client_view(state, facts, group)) is None:
                 continue
             recorded = client_outages.recorded_outages(state.events, group)
             is_recorded = bool(recorded) and not recorded[-1][1]

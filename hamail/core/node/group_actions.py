@@ -11,6 +11,7 @@ from hamail.core.model.base import Epoch, GroupName, NodeName
 from hamail.core.model.cluster_spec import GroupSpec, Timings
 from hamail.core.model.executor_messages import GroupStatus
 from hamail.core.model.reason import Reason, Text, reason
+from hamail.core.model.resource_kinds import has_mail_server
 from hamail.core.model.state import ClusterState, GroupState, Phase
 from hamail.core.quorum import lease
 from hamail.core.quorum.lease import MS, OwnerLease
@@ -48,7 +49,7 @@ def due_steps(
     now_ns: int,
     t: Timings,
 ) -> tuple[StartStep | StopStep, ...]:
-    """Return the starts and stops that are due.
+    """Return the starts and stops that are due. Groups without a mail server start last.
 
     Call this only when the node has caught up with the log and is connected to its executor.
     """
@@ -57,7 +58,9 @@ def due_steps(
         step = _group_step(state, me, name, held.get(name), leases.get(name), now_ns, t)
         if step is not None:
             result.append(step)
-    return tuple(result)
+    return tuple(
+        sorted(result, key=lambda s: isinstance(s, StartStep) and not has_mail_server(state.spec.groups[s.group]))
+    )
 
 
 def _group_step(

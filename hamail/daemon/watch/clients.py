@@ -22,6 +22,7 @@ from hamail.core.model.client_access import (
 )
 from hamail.core.model.node_report import MailPort, floating_addresses, ports_at, public_addresses
 from hamail.core.model.peer_messages import PortCheckRequest, PortCheckResponse
+from hamail.core.model.resource_kinds import has_mail_server
 from hamail.core.model.state import Phase
 from hamail.core.model.thresholds import Reading
 from hamail.core.state.placement_vetoes import maintenance_reason
@@ -102,7 +103,8 @@ class GroupWatch:
         self._talk_due_s = self._survey_due_s = 0.0
 
     async def run(self) -> None:
-        if self._parts.shell.time_ms() - self._engine.state.group(self._group).since_ms < JUST_STARTED_MS:
+        is_new = self._parts.shell.time_ms() - self._engine.state.group(self._group).since_ms < JUST_STARTED_MS
+        if is_new and has_mail_server(self._engine.spec.groups[self._group]):
             # An administrator may be waiting. So use the former active node's list of ports, and skip slow answers.
             known = self._former_ports()
             await asyncio.gather(self._parts.reports.monitor_now(), self._check_ports(known, brief=True))
@@ -129,9 +131,14 @@ class GroupWatch:
         pause_s = DOUBT_ROUND_S if access.doubt else ROUND_S / 2 if unsettled else ROUND_S
         for _ in range(round(pause_s / DOUBT_ROUND_S)):
             await asyncio.sleep(DOUBT_ROUND_S)
-            untested = not access.retested and client_outages.faults_inside(engine.state, engine.facts(), self._group)
+            untested = not access.retested and self._has_faults_inside()
             if untested or client_outages.last_cleared_ms(engine.state, self._group) != access.cleared_ms:
                 return
+
+    def _has_faults_inside(self) -> bool:
+        engine, held = self._engine, self._engine.local.held.get(self._group)
+        # Collecting the facts looks at all groups, so it is done only for a group that has a problem.
+        return bool(held and held.troubles and client_outages.faults_inside(engine.state, engine.facts(), self._group))
 
     def _publish(self, **changes: object) -> None:
         self._access = replace(self._access, **changes)
@@ -294,8 +301,7 @@ class GroupWatch:
         closed = {spare: ports for spare, (_, ports) in found.items() if ports}
         lasting, self._suspects = {s: ports for s, ports in closed.items() if s in self._suspects}, closed
         self._publish(filtered={spare: ports for spare, (ports, _) in found.items() if ports}, closed=lasting)
-        state, facts = self._engine.state, self._engine.facts()
-        if not self._failing and not client_outages.faults_inside(state, facts, self._group):
+        if not self._failing and not self._has_faults_inside():
             self._publish(retested=())
             return
         # A change that broke this node may have been made on the spare too, after its last regular test.

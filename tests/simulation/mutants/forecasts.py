@@ -13,7 +13,9 @@ from tests.simulation.mutants.mutant import Mutant
 
 def status_does_not_count_the_votes(patch):
     """Status promises a failover although no majority would be left."""
-    method_edited(failover_check, "failover_obstacle", "if not links.possible_leaders():", "if False:")(patch)
+    method_edited(
+        failover_check, "failover_obstacle", "if not (loss := _loss_of(state, facts, owner)).has_leader:", "if False:"
+    )(patch)
 
 
 def stalled_voter_counts(patch):
