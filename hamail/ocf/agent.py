@@ -68,6 +68,7 @@ def _action_xml(name: str, action: "Action") -> str:
 
 
 FENCED = frozenset({"fenced", "confirmed by hand"})
+FAILED_OVER = FENCED | {"promises expired"}
 RELEASED = "released"
 PREPARE = "prepare"
 SPARE = "spare"
@@ -133,6 +134,10 @@ class Call:
     @property
     def fenced(self) -> bool:
         return self.meta("hamail_evidence") in FENCED
+
+    @property
+    def failed_over(self) -> bool:
+        return self.meta("hamail_evidence") in FAILED_OVER
 
     @property
     def released(self) -> bool:

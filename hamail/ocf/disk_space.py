@@ -67,12 +67,13 @@ def find_full_disk() -> tuple[str, str]:
 
 def _full_disk_message(path: str) -> str:
     with suppress(FileNotFoundError):
-        space, mount = free_space(path), mount_of(path)
-        if mount is None or not mount.writable or not space.all_bytes:
-            return ""
-        where = mount.point
+        space = free_space(path)
         if space.free_bytes < DISK_BYTES_MIN:
-            return f"{where}, a disk of this node, is full: {space.free_bytes // MIB} MiB are left. Make room"
-        if space.all_inodes and space.free_inodes < DISK_FILES_MIN:
-            return f"{where}, a disk of this node, has no room for more files: {space.free_inodes} are left"
+            problem = f"is full: {space.free_bytes // MIB} MiB are left. Make room"
+        elif space.all_inodes and space.free_inodes < DISK_FILES_MIN:
+            problem = f"has no room for more files: {space.free_inodes} are left"
+        else:
+            return ""
+        if space.all_bytes and (mount := mount_of(path)) and mount.writable:
+            return f"{mount.point}, a disk of this node, {problem}"
     return ""

@@ -122,6 +122,21 @@ def test_queued_mail_is_delivered_after_a_move(world: World, planned: bool) -> N
     world.until(lambda: not undelivered(world.lab, world.active, [attempt]), 20, "the mail is delivered")
 
 
+def test_a_long_queue_is_not_flushed(world: World) -> None:
+    former = world.nodes[world.active]
+    former.run("postconf -e defer_transports=lmtp in_flow_delay=0; postfix reload")
+    former.run("smtp-source -d -s 10 -m 1001 -f a@example.test -t backlog@example.test 127.0.0.1:25", timeout_s=120)
+    count = "find /srv/mail/queue/deferred -type f | wc -l"
+    world.until(lambda: int(former.run(count).stdout) > 1000, 30, "all mail is deferred")
+    former.run("postconf -X defer_transports in_flow_delay")
+    switch(world)
+    active = world.nodes[world.active]
+    attempt = send(world.lab, (world.lab.addresses.vip, 25), 0.1)
+    world.until(lambda: not undelivered(world.lab, world.active, [attempt]), 20, "a new mail is delivered")
+    assert int(active.run(count).stdout) > 1000
+    active.run("postsuper -d ALL deferred")
+
+
 def test_removing_and_adding_the_drain_interrupts_nothing(world: World) -> None:
     source, epoch = world.source(), world.epoch()
     with closing(open_smtp(world)) as smtp:

@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from ipaddress import ip_address
+from itertools import islice
 from pathlib import Path
 
 from hamail.ocf.agent import Action, Agent, Call
@@ -20,6 +21,7 @@ from hamail.ocf.saved_state import delete_note, read_note, write_note
 from hamail.services.drain import sockets
 from hamail.services.drain.sockets import TcpSocket
 from hamail.services.postfix.agent import PostfixSettings, decode_settings, find_masters, find_processes
+from hamail.services.postfix.diagnose import queue_files
 from hamail.system.processes import Process, boottime_s
 
 QUIET_MS = 2000  # A connection is idle after this much silence, unless Postfix owes an answer or has a mail open.
@@ -29,6 +31,7 @@ LINGER_S = 10  # The rules outlast the wait by this long, which is ample for the
 # A sender whom that node has just refused would otherwise find both MX hosts closed.
 HEAD_START_S = 1.0
 EXPECT_S = 30  # Postfix gives up a connection after this long, so a longer hold would help no sender.
+FLUSHED_MAX = 1000  # A longer deferred queue is not flushed, because new mail would have to wait behind it.
 PROGRAM_S = 2.0
 POLL_S = 0.02
 SMTP_PORT = 25
@@ -195,7 +198,8 @@ def start(call: Call) -> None:
         require_program("nft")
     for settings in filter(find_masters, _instances(call)):
         with _or_warn(call, "queued mail waits for Postfix's next attempt"):
-            _run("postqueue", "-c", settings.config, "-f")
+            if not any(islice(queue_files(f"{settings.queue}/deferred"), FLUSHED_MAX, None)):
+                _run("postqueue", "-c", settings.config, "-f")
 
 
 def stop(call: Call) -> None:

@@ -75,6 +75,7 @@ QUEUE_FOLDERS = (
     *("active", "bounce", "corrupt", "defer", "deferred", "flush", "hold", "incoming"),
     *("maildrop", "pid", "private", "public", "saved", "trace"),
 )
+ENTRY_QUEUES = ("incoming", "maildrop")
 FOLDER_SETTINGS = ("queue_directory", "data_directory", "daemon_directory")
 CA_PATH_SETTINGS = ("smtp_tls_CApath", "smtpd_tls_CApath")
 CHROOT_MARK = "{service}-chroot-is-current"
@@ -319,7 +320,8 @@ def prepare_queue(call: Call, settings: PostfixSettings) -> None:
     """Check the queue before Postfix starts, but faster than `postfix start` would.
 
     If queue folders are missing, run `postfix check`. Otherwise only run postsuper to find misplaced files, and skip
-    even that after a clean switchover. The slow check of permissions is left to the validate-all action.
+    even that after a clean switchover. After a failover, it reads only the queues in which a crash leaves unfinished
+    files, because the others can hold many thousands. The slow check of permissions is left to the validate-all action.
 
     Finally, create the file `quick-start`, which makes Postfix skip its own checks at the next start.
     """
@@ -331,7 +333,7 @@ def prepare_queue(call: Call, settings: PostfixSettings) -> None:
     elif call.released:
         argv = []
     else:
-        argv = [require_program("postsuper"), "-c", folder]
+        argv = [require_program("postsuper"), "-c", folder, *(ENTRY_QUEUES if call.failed_over else ())]
     if argv:
         done = run(argv, call.remaining_s())
         if done.code:

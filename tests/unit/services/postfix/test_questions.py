@@ -28,6 +28,17 @@ def programs(action, *arguments, **named):
     return [Path(one.args[0][0]).name for one in run.call_args_list], result
 
 
+def misnamed_after_start(room: str, evidence: str) -> list[str]:
+    """Return the queues in which a start has not looked at a file whose name does not match its inode."""
+    files = [Path(room, "mail/queue", name, "AAAAA1") for name in ("hold", "maildrop")]
+    for file in files:
+        file.touch(0o700)
+    agent, parameters = load("postfix"), postfix_parameters(room)
+    with patch.object(agent, "launch"), patch.object(agent, "await_banner"):
+        assert call(agent, "start", meta(evidence=evidence), **parameters).code == 0
+    return [file.parent.name for file in files if file.exists()]
+
+
 def story(room: str) -> None:
     seen = {}
     own = Path(room, "dovecot")  # the room itself holds the disk's image, which changes at any time
@@ -39,6 +50,8 @@ def story(room: str) -> None:
         seen[name], answer = programs(call, agent, "start", meta(evidence="released"), **parameters)
         assert answer.code == 0, answer.err
         call(agent, "stop", **parameters)
+    for evidence in ("fenced", "never owned"):
+        seen[evidence] = misnamed_after_start(room, evidence)
     diagnose.settings_in_use("/etc/postfix", PATIENCE_S)
     seen["again"], _ = programs(diagnose.settings_in_use, "/etc/postfix", PATIENCE_S)
     main = Path(room, "etc/main.cf")
@@ -56,6 +69,7 @@ def test_settings_are_read_once_until_they_change() -> None:
     seen = json.loads(done.stdout)
     assert "postfix" in seen["postfix"] and "postconf" not in seen["postfix"]
     assert seen["dovecot"][0] == "dovecot"
+    assert (seen["fenced"], seen["never owned"]) == (["hold"], [])
     assert (seen["again"], seen["edited"]) == ([], "unix:new")
 
 
