@@ -1,38 +1,32 @@
 """Measures hamail on the lab's real nodes: `python -m tests.lab.bench --runs 5 --settings default --parts idle,faults`.
 
 Each scenario is a fault on the running cluster under a light mail load; what clients see comes from the outside probe,
-who held what from the kernel. Prints a table against the targets and writes build/bench.json (and every run, as it
-ends, to build/bench-runs.jsonl). Exit code 0 only when every target is met.
+who held what from the kernel. The part `outages` has no mail load, and the peers get exactly the same. The bench
+prints tables against the targets, and writes build/bench.json (and every run, as it ends, to build/bench-runs.jsonl).
+The exit code is 0 only when every target is met.
 """
 
 import argparse
 import json
-import math
-import statistics
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
-from rich import box
 from rich.console import Console
-from rich.table import Table
 
-from tests.lab import bench_costs, bench_peers, fenced, instruments, mail, moves, probe
+from tests.lab import bench_costs, bench_peers, bench_scale, fenced, instruments, mail, moves, probe
 from tests.lab.bench_costs import SETTLE_S, Figures, Meter, steady
+from tests.lab.bench_results import DETECTION, Results, Run, checks, comparison, number, ratios, table
 from tests.lab.cluster import WITNESS
 from tests.lab.evidence import Evidence, by_component
 from tests.lab.lab import Lab, LabError, Missing
 from tests.lab.node import NodeError
-from tests.lab.oracle import Verdict
 from tests.lab.pdu import Mode
 from tests.lab.report import seconds
 
-DETECTION = {"default": "1s", "fast": "300ms"}
 BUILD = Path(__file__).resolve().parents[2] / "build"
 BEFORE_S = 2.0  # of undisturbed service before each fault
 AFTER_S = 5.0  # of watching after a fault, at least
@@ -45,34 +39,11 @@ LOAD_S = 60.0
 IDLE_S = 60.0
 PLAIN_WIDTH = 120  # where the output is no terminal
 MASTER_PID = "/srv/mail/queue/pid/master.pid"
-SPURIOUS_MS = 100.0  # an interruption shorter than this at a restart of hamaild is no more than the probe's own jitter
 
 # What a step of the bench may end with; everything else is a fault of the bench itself.
 FAILURES = (LabError, NodeError, RuntimeError, ValueError, LookupError, OSError, subprocess.SubprocessError)
 
 PARTS = ("faults", "load", *bench_costs.PARTS, "peers")  # in the order in which they run
-CPU, PSS = "idle active node, CPU s/min", "idle active node, PSS MB"
-WAKEUPS_MAX = 30  # a second: half of what hamail 0.1.0 needs
-ALWAYS = {
-    "switchover smtp": 1400,
-    "service_kill smtp": 800,
-    PSS: 60,
-    "idle spare node, PSS MB": 60,
-    "status command, ms": 150,
-    "switchover command ends after service is back, ms": 250,
-    "restart of hamaild, longest gap, ms": SPURIOUS_MS,
-    "restart of hamaild, moves": 0,
-    "restart of hamaild, old events logged": 0,
-    "restart of the executor, shown as a lost lease": 0,
-    "plan, time per group with 64 groups / with 8": 1.5,
-    "64 groups: status command, ms": 1000,
-}
-TARGETS: dict[str, dict[str, float]] = {
-    "default": {**ALWAYS, "power_cut smtp": 1800, "power_cut imap": 1500, "silent_partition smtp": 2000,
-                CPU: 1.0, "idle spare node, CPU s/min": 0.6,
-                "idle active node, wake-ups/s": WAKEUPS_MAX, "idle spare node, wake-ups/s": WAKEUPS_MAX},
-    "fast": {**ALWAYS, "power_cut smtp": 787, "power_cut imap": 740, "silent_partition smtp": 1200, CPU: 3.0},
-}  # fmt: skip
 
 
 def power_cut(lab: Lab, active: str) -> None:
@@ -135,51 +106,6 @@ ENDINGS: dict[str, Callable[[Lab, str], None]] = {
 }
 SCENARIOS = FAULTS | ENDINGS
 FIRMWARE_S = 20.0  # that a machine is silent after each of the endings
-ENDING_MS = 1500  # the longest time without SMTP that an ending may cost
-
-
-@dataclass(frozen=True)
-class Run:
-    """One fault. Milliseconds; an outage without an end is LOST_MS."""
-
-    setting: str
-    scenario: str
-    number: int
-    active: str
-    smtp_ms: float
-    imap_ms: float
-    start_ns: int
-    end_ns: int
-    moves: int = 0
-    problem: str = ""
-    double_active_ms: float = 0.0
-    conclusive: bool = True
-
-
-@dataclass
-class Results:
-    """All of one setting, or of one other cluster manager."""
-
-    setting: str
-    runs: list[Run] = field(default_factory=list)
-    spurious_moves: int | None = None
-    load_note: str = ""
-    figures: dict[str, float] = field(default_factory=dict)
-    mail: Verdict | None = None
-    recorder_percent: float = 0.0
-    problems: list[str] = field(default_factory=list)
-
-    def of(self, scenario: str) -> list[Run]:
-        return [run for run in self.runs if run.scenario == scenario]
-
-    def document(self) -> dict[str, Any]:
-        """The shape of build/bench.json for this setting: one number a run."""
-        keys = ("smtp_ms", "imap_ms", "double_active_ms")
-        measured = {name: self.of(name) for name in SCENARIOS if self.of(name)}
-        scenarios = {n: {k: [round(getattr(run, k), 1) for run in runs] for k in keys} for n, runs in measured.items()}
-        idle = {"cpu_s_per_min": self.figures.get(CPU), "pss_mb": self.figures.get(PSS)}
-        load = {"spurious_moves": self.spurious_moves}
-        return {"scenarios": scenarios, "load": load, "idle": idle, "figures": self.figures}
 
 
 class Bench:
@@ -197,23 +123,29 @@ class Bench:
                 self._collect(results, name, part(self.meter))
         return results
 
-    def peers(self) -> list[Results]:
+    def scale(self, name: str) -> Results:
+        results = Results(name)
+        self._collect(results, "a lab of its own", bench_scale.PARTS[name](self.meter))
+        return results
+
+    def peers(self, names: list[str]) -> list[Results]:
         """None where their packages cannot be installed."""
         try:
             self.lab.build(packages=bench_peers.PACKAGES)
         except RuntimeError as error:
             complain(self.console, f"Keepalived and Pacemaker are left out: {error}")
             return []
-        found = [Results(name) for name in bench_peers.PEERS]
-        for results, peer in zip(found, bench_peers.PEERS.values(), strict=True):
-            self._collect(results, "idle cost and power cuts", bench_peers.measure(peer, self.meter))
+        found = [Results(name) for name in names]
+        for results in found:
+            peer = bench_peers.PEERS[results.setting]
+            self._collect(results, "idle cost and outages", bench_peers.measure(peer, self.meter))
         return found
 
     def _collect(self, results: Results, what: str, figures: Figures) -> None:
         def take(results: Results) -> None:
             for name, value in figures:
                 results.figures[name] = round(value, 2)
-                self.console.print(f"{results.setting}: {name}: {_number(value)}")
+                self.console.print(f"{results.setting}: {name}: {number(value)}")
 
         with self._doing(f"{results.setting}: {what}"):
             self._attempt(results, what, take)
@@ -236,9 +168,9 @@ class Bench:
             results.problems.append(f"two nodes active for {total:.0f} ms in all: {by_component(evidence)}")
 
     def _all(self, results: Results, runs: int, scenarios: list[str]) -> None:
-        for number in range(runs):
+        for turn in range(runs):
             for scenario in scenarios:
-                self._one(results, scenario, number)
+                self._one(results, scenario, turn)
 
     def _fresh(self, setting: str) -> None:
         with self._doing(f"{setting}: booting a lab with detection = {DETECTION[setting]}"):
@@ -385,87 +317,9 @@ class Bench:
             yield lambda _text: None
 
 
-@dataclass(frozen=True)
-class Check:
-    what: str
-    measured: str
-    target: str
-    passed: bool
-
-
-def checks(results: Results, scenarios: list[str], load: bool) -> list[Check]:
-    """Every line of the table for one setting. A part that could not be measured is among the problems."""
-    found = _checks_with_mail(results, scenarios, load) if scenarios or load else []
-    for name, value in results.figures.items():
-        target = TARGETS[results.setting].get(name, math.inf)
-        found.append(Check(name, _number(value), f"≤ {target:g}" if target < math.inf else "", value <= target))
-    if results.problems:
-        found.append(Check("problems", str(len(results.problems)), "0", False))
-    return found
-
-
-def _checks_with_mail(results: Results, scenarios: list[str], load: bool) -> list[Check]:
-    targets, found = TARGETS[results.setting], []
-    double = max((run.double_active_ms for run in results.runs), default=0.0)
-    blind = sum(not run.conclusive for run in results.runs)
-    remark = f", {blind} runs inconclusive" if blind else ""
-    found.append(
-        Check("two nodes active at once, worst run", f"{double:.0f} ms{remark}", "never", double == 0 and not blind)
-    )
-    if results.mail:
-        lost = len(results.mail.lost) + len(results.mail.corrupt) + len(results.mail.phantom)
-        found.append(
-            Check("acknowledged messages lost", f"{lost} of {results.mail.acknowledged}", "0", results.mail.passed)
-        )
-    else:
-        found.append(Check("acknowledged messages lost", "not measured", "0", False))
-    for scenario in scenarios:
-        for service in instruments.SERVICES:
-            values = [getattr(run, f"{service}_ms") for run in results.of(scenario)]
-            target = targets.get(f"{scenario} {service}", ENDING_MS if scenario in ENDINGS else math.inf)
-            median = statistics.median(values) if values else math.inf
-            spread = (
-                f"{seconds(median)}  ({seconds(min(values))} to {seconds(max(values))})" if values else "not measured"
-            )
-            bound = f"≤ {seconds(target)}" if target < math.inf else ""
-            found.append(Check(f"{scenario}, {service.upper()} outage", spread, bound, median <= target))
-    if load:
-        moved = "not measured" if results.spurious_moves is None else str(results.spurious_moves)
-        found.append(
-            Check(f"spurious moves, {LOAD_S:.0f} s of {BUSY_LOOPS} busy loops", moved, "0", results.spurious_moves == 0)
-        )
-    return found
-
-
-def table(setting: str, found: list[Check]) -> Table:
-    result = Table(title=f"{setting} (detection = {DETECTION[setting]})", box=box.SIMPLE, title_justify="left")
-    for column in ("what", "measured: median (range)", "target", ""):
-        result.add_column(column, justify="left")
-    for check in found:
-        verdict = "[bold red]FAIL[/]" if not check.passed else "[green]pass[/]" if check.target else ""
-        result.add_row(check.what, check.measured, check.target, verdict)
-    return result
-
-
-def comparison(own: Results, peers: list[Results]) -> Table:
-    ours = dict(own.figures)
-    for service in instruments.SERVICES if own.of("power_cut") else ():
-        outages = [getattr(run, f"{service}_ms") for run in own.of("power_cut")]
-        ours[f"power cut, {service.upper()} outage, ms"] = statistics.median(outages)
-    columns = {"hamail": ours} | {peer.setting: peer.figures for peer in peers}
-    result = Table("what", *columns, title="all with their default timings", box=box.SIMPLE, title_justify="left")
-    for name in dict.fromkeys(name for peer in peers for name in peer.figures):
-        result.add_row(name, *(_number(figures[name]) if name in figures else "-" for figures in columns.values()))
-    return result
-
-
 def complain(console: Console, text: str) -> None:
     """It may quote a program's output, whose brackets are not markup."""
     console.print(text, style="red", markup=False)
-
-
-def _number(value: float) -> str:
-    return f"{value:.0f}" if abs(value) >= 100 else f"{value:.3g}"
 
 
 def main() -> int:
@@ -484,20 +338,27 @@ def main() -> int:
 
     try:
         bench = Bench(Meter(lab, build, options.runs, options.idle), console)
-        for setting in options.settings if options.parts != ["peers"] else ():
+        for setting in options.settings if set(options.parts) - {"peers", *bench_scale.PARTS} else ():
             results = bench.measure(setting, scenarios, options.parts)
             save(results)
             found = checks(results, scenarios, "load" in options.parts)
             passed = passed and all(check.passed for check in found)
-            console.print(table(setting, found))
+            console.print(table(f"{setting} (detection = {DETECTION[setting]})", found))
             if results.recorder_percent:
                 console.print(f"recording the evidence took {results.recorder_percent:.1f} % of one core")
             for problem in results.problems:
                 complain(console, f"  {problem}")
-        if "peers" in options.parts and (peers := bench.peers()):
+        if "peers" in options.parts and (peers := bench.peers(options.peers)):
             save(*peers)
             passed = passed and not any(peer.problems for peer in peers)
-            console.print(comparison(measured.get("default", Results("default")), peers))
+            console.print(comparison(measured))
+        if found := ratios(measured):
+            passed = passed and all(check.passed for check in found)
+            console.print(table("ratios", found))
+        for name in filter(options.parts.__contains__, bench_scale.PARTS):
+            save(results := bench.scale(name))
+            passed = passed and not results.problems
+            console.print(table(name, checks(results, [], False)))
     except Missing as error:
         complain(console, str(error))
         return 1
@@ -513,7 +374,10 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--runs", type=int, default=5, help="of each scenario (default: %(default)s)")
     parser.add_argument("--settings", type=_one_of(DETECTION), default=list(DETECTION), help="default,fast")
     parser.add_argument("--scenarios", type=_one_of(SCENARIOS), default=list(FAULTS), help=",".join(SCENARIOS))
-    parser.add_argument("--parts", type=_one_of(PARTS), default=list(PARTS), help=",".join(PARTS))
+    every_part = (*PARTS, *bench_scale.PARTS)
+    parser.add_argument("--parts", type=_one_of(every_part), default=list(PARTS), help=",".join(every_part))
+    peers = list(bench_peers.PEERS)
+    parser.add_argument("--peers", type=_one_of(peers), default=peers, help=",".join(peers))
     parser.add_argument("--no-extras", dest="parts", action="store_const", const=["faults"], help="--parts faults")
     parser.add_argument("--idle", type=float, default=IDLE_S, metavar="SECONDS", help="(default: %(default)s)")
     parser.add_argument("--lab", default="bench", help="name of the lab (default: %(default)s)")

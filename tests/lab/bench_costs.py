@@ -24,6 +24,7 @@ from tests.many_groups import multiplied
 PATIENCE_S = 120.0
 STEADY_NS = 1_000_000_000  # so long without a failed connection counts as back
 SETTLE_S = 5.0
+REST_S = 2.0  # The nodes share two cores, so the end of one node's boot would slow the next move.
 MEMORY_SAMPLES = 7  # a monitor may be running during one of them
 COMMAND_RUNS = 11
 GROUP_COUNTS = (1, 8, 16, 32, GROUPS_MAX)
@@ -95,6 +96,18 @@ class Meter:
         smtp, imap = (probe.outage(attempts, service, start) for service in instruments.SERVICES)
         return smtp.ms, imap.ms, (returned - max(smtp.end, imap.end)) / 1e6
 
+    def moves(self, settled: Callable[[], str], switch: Callable[[str], object]) -> Figures:
+        """Power cuts and switchovers. `settled` returns the active node once the other one could take over."""
+        for what, fault in (("power cut", self.lab.cut), ("switchover", switch)):
+            outages = []
+            for _ in range(self.runs):
+                self.lab.restore()
+                active = settled()
+                time.sleep(REST_S)
+                outages.append(self.outage(partial(fault, active)))
+            yield f"{what}, SMTP outage, ms", median(smtp for smtp, _, _ in outages)
+            yield f"{what}, IMAP outage, ms", median(imap for _, imap, _ in outages)
+
 
 def steady(watch: probe.Probe, since: int) -> bool:
     """Have both services answered every connection for a while, after `since`?"""
@@ -113,6 +126,13 @@ def until(condition: Callable[[], object], what: str) -> None:
 
 def idle(meter: Meter) -> Figures:
     yield from meter.idle(meter.lab.wait_healthy(PATIENCE_S))
+
+
+def outages(meter: Meter) -> Figures:
+    lab = meter.lab
+    yield from meter.moves(
+        partial(lab.wait_healthy, PATIENCE_S), lambda active: moves.switchover(lab, active, instruments.other(active))
+    )
 
 
 def commands(meter: Meter) -> Figures:
@@ -211,4 +231,11 @@ def _with_all_groups(meter: Meter) -> Figures:
     yield "power cut, all groups back, ms", max(g["since_ms"] for g in lab.status(spare)["groups"]) - cut_ms
 
 
-PARTS = {"idle": idle, "commands": commands, "restarts": restarts, "plan": plans, "groups": groups}
+PARTS = {
+    "idle": idle,
+    "outages": outages,
+    "commands": commands,
+    "restarts": restarts,
+    "plan": plans,
+    "groups": groups,
+}

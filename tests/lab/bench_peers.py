@@ -1,12 +1,13 @@
-"""Keepalived and Pacemaker on the lab's nodes, with the same mail service and with their default timings.
+"""Keepalived and Pacemaker on the lab's nodes, with their default timings and tuned for speed.
 
+They do the same work as hamail: mount the shared disk, start Postfix and Dovecot in parallel through systemd, and add
+the address. In a switchover, the old node unmounts the disk before the new one mounts it. Keepalived does not fence.
 Debian's packages are installed into the nodes' image. Nothing is installed or started on the host.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from statistics import median
 
 from tests.lab import cluster, instruments, pdu
 from tests.lab.bench_costs import Figures, Meter, until
@@ -20,10 +21,15 @@ KEEPALIVED = """\
 global_defs {{
     script_user root
     enable_script_security
+    vrrp_version {version}
+}}
+track_file leave {{
+    file /run/mail-leave
+    init_file 0
 }}
 vrrp_script services {{
     script "/etc/keepalived/mail check"
-    interval 10
+    interval {check_s}
 }}
 vrrp_instance mail {{
     state BACKUP
@@ -31,6 +37,7 @@ vrrp_instance mail {{
     interface eth0
     virtual_router_id 25
     priority {priority}
+    advert_int {advert_s}
     unicast_src_ip {own}
     unicast_peer {{
         {other}
@@ -41,15 +48,20 @@ vrrp_instance mail {{
     track_script {{
         services
     }}
+    track_file {{
+        leave weight 0
+    }}
     notify_master "/etc/keepalived/mail start"
-    notify_backup "/etc/keepalived/mail stop"
+    notify_backup "/etc/keepalived/mail spare"
     notify_fault "/etc/keepalived/mail stop"
 }}
 """
 MAIL_SCRIPT = f"""#!/bin/sh
 case $1 in
 start) mount /dev/lun /srv/mail && systemctl start dovecot {POSTFIX_UNIT} && touch /run/mail-active ;;
-stop) rm -f /run/mail-active; systemctl stop dovecot {POSTFIX_UNIT}; umount /srv/mail; touch /run/mail-spare ;;
+stop) rm -f /run/mail-active /run/mail-spare; systemctl stop dovecot {POSTFIX_UNIT}; umount /srv/mail ;;
+spare) $0 stop; touch /run/mail-spare ;;
+leave) $0 stop && echo 1 >/run/mail-leave && sleep 3 && echo 0 >/run/mail-leave ;;
 check) [ ! -e /run/mail-active ] || {{ systemctl is-active dovecot && systemctl is-active {POSTFIX_UNIT}; }} ;;
 esac
 """
@@ -59,7 +71,7 @@ totem {{
     cluster_name: lab
     crypto_cipher: aes256
     crypto_hash: sha256
-}}
+{timings}}}
 # A container may not change its scheduling class, its control group or the kernel's socket buffers.
 system {{
     sched_rr: no
@@ -75,6 +87,16 @@ logging {{
 nodelist {{
 {nodes}}}
 """
+FAST_TOTEM = """\
+    token: 300
+    consensus: 360
+    join: 30
+    interface {
+        linknumber: 0
+        knet_ping_interval: 100
+        knet_ping_timeout: 1500
+    }
+"""
 COROSYNC_NODE = "node {{\nname: {name}\nnodeid: {number}\nring0_addr: {address}\n}}\n"
 CIB = """\
 <configuration>
@@ -82,9 +104,21 @@ CIB = """\
   <nvpair id="fence-action" name="stonith-action" value="off"/>
 </cluster_property_set></crm_config>
 <nodes>{nodes}</nodes>
-<resources>{fence}<group id="mail">{mail}</group></resources>
+<resources>{fence}{storage}
+  <group id="services">
+    <meta_attributes id="parallel"><nvpair id="unordered" name="ordered" value="false"/></meta_attributes>{services}
+  </group>{vip}
+</resources>
 <constraints>
-  <rsc_location id="witness" rsc="mail" node="{witness}" score="-INFINITY" resource-discovery="never"/>
+  <rsc_location id="witness" node="{witness}" score="-INFINITY" resource-discovery="never">
+    <resource_set id="all">
+      <resource_ref id="storage"/><resource_ref id="services"/><resource_ref id="vip"/>
+    </resource_set>
+  </rsc_location>
+  <rsc_order id="services-after-storage" first="storage" then="services"/>
+  <rsc_order id="vip-after-services" first="services" then="vip"/>
+  <rsc_colocation id="services-with-storage" rsc="services" with-rsc="storage" score="INFINITY"/>
+  <rsc_colocation id="vip-with-storage" rsc="vip" with-rsc="storage" score="INFINITY"/>
 </constraints>
 <rsc_defaults><meta_attributes id="defaults">
   <nvpair id="stay" name="resource-stickiness" value="100"/>
@@ -98,49 +132,47 @@ class Peer:
     units: tuple[str, ...]  # the one that sends the heartbeats first
     set_up: Callable[[Lab], None]
     ready: str  # a shell command that succeeds on a spare node that could take over
+    leave: str  # a shell command that moves mail away from the node on which it runs
     status: str = ""
 
 
-def set_up_keepalived(lab: Lab) -> None:
+def set_up_keepalived(lab: Lab, tuned: bool) -> None:
+    timings = {"version": 3, "advert_s": 0.1, "check_s": 0.5} if tuned else {"version": 2, "advert_s": 1, "check_s": 10}
     for name, priority in zip(cluster.MAIL_NODES, (150, 100), strict=True):
         own, other = (lab.addresses.v4(host) for host in (name, instruments.other(name)))
         node = lab.nodes[name]
         node.run("cat >/etc/keepalived/mail; chmod 755 /etc/keepalived/mail", input=MAIL_SCRIPT)
-        text = KEEPALIVED.format(priority=priority, own=own, other=other, vip=lab.addresses.vip)
+        text = KEEPALIVED.format(priority=priority, own=own, other=other, vip=lab.addresses.vip, **timings)
         node.run("cat >/etc/keepalived/keepalived.conf; systemctl enable --now keepalived", input=text)
 
 
-def set_up_pacemaker(lab: Lab) -> None:
+def set_up_pacemaker(lab: Lab, tuned: bool) -> None:
     numbered = list(enumerate(cluster.NODES, 1))
     nodes = "".join(COROSYNC_NODE.format(name=n, number=i, address=lab.addresses.v4(n)) for i, n in numbered)
     first = lab.nodes[cluster.NODES[0]]
     key = first.run("corosync-keygen >&2; base64 /etc/corosync/authkey").stdout
     for node in lab.nodes.values():
         node.run("umask 077; base64 -d >/etc/corosync/authkey", input=key)
-        node.run("cat >/etc/corosync/corosync.conf", input=COROSYNC.format(nodes=nodes))
+        node.run("cat >/etc/corosync/corosync.conf", input=COROSYNC.format(nodes=nodes, timings=FAST_TOTEM * tuned))
         node.run("systemctl enable --now corosync pacemaker")
     until(lambda: "with quorum" in first.run("crm_mon -1", check=False).stdout, "Pacemaker has a quorum")
     login = {"ip": lab.addresses.v4("pdu"), "username": pdu.USER, "password": lab.pdu_password_file.read_text().strip()}
     plugs = {"pcmk_host_list": " ".join(cluster.MAIL_NODES), "pcmk_host_argument": "plug"}
-    mail = (
-        primitive("storage", "ocf", "Filesystem", device="/dev/lun", directory="/srv/mail", fstype="ext4"),
-        primitive("dovecot", "systemd", "dovecot"),
-        primitive("postfix", "systemd", POSTFIX_UNIT),
-        primitive("vip", "ocf", "IPaddr2", ip=lab.addresses.vip, cidr_netmask="24", nic="eth0"),
-    )
+    watched = partial(primitive, "1s" if tuned else "10s")
     text = CIB.format(
         nodes="".join(f'<node id="{number}" uname="{name}"/>' for number, name in numbered),
-        fence=primitive("pdu", "stonith", "fence_lab", **login, **plugs),
-        mail="".join(mail),
+        fence=primitive("60s", "pdu", "stonith", "fence_lab", **login, **plugs),
+        storage=watched("storage", "ocf", "Filesystem", device="/dev/lun", directory="/srv/mail", fstype="ext4"),
+        services=watched("dovecot", "systemd", "dovecot") + watched("postfix", "systemd", POSTFIX_UNIT),
+        vip=watched("vip", "ocf", "IPaddr2", ip=lab.addresses.vip, cidr_netmask="24", nic="eth0"),
         witness=cluster.WITNESS,
     )
     first.run("cibadmin --replace --scope configuration --xml-pipe", input=text)
 
 
-def primitive(name: str, kind: str, agent: str, **parameters: str) -> str:
+def primitive(interval: str, name: str, kind: str, agent: str, **parameters: str) -> str:
     provider = ' provider="heartbeat"' if kind == "ocf" else ""
     values = "".join(f'<nvpair id="{name}-{key}" name="{key}" value="{value}"/>' for key, value in parameters.items())
-    interval = "60s" if kind == "stonith" else "10s"
     return (
         f'<primitive id="{name}" class="{kind}"{provider} type="{agent}">'
         f'<instance_attributes id="{name}-parameters">{values}</instance_attributes>'
@@ -148,14 +180,26 @@ def primitive(name: str, kind: str, agent: str, **parameters: str) -> str:
     )
 
 
-PEERS = {
-    "Keepalived": Peer(("keepalived.service",), set_up_keepalived, "test -e /run/mail-spare"),
-    "Pacemaker": Peer(
+def keepalived(tuned: bool) -> Peer:
+    set_up = partial(set_up_keepalived, tuned=tuned)
+    return Peer(("keepalived.service",), set_up, "test -e /run/mail-spare", "/etc/keepalived/mail leave")
+
+
+def pacemaker(tuned: bool) -> Peer:
+    return Peer(
         ("corosync.service", "pacemaker.service"),
-        set_up_pacemaker,
+        partial(set_up_pacemaker, tuned=tuned),
         f"crm_mon -1 | grep -F 'Online: [ {' '.join(cluster.NODES)} ]' && crm_resource --wait --timeout 30s",
+        "crm_resource --ban -r storage && crm_resource --wait --timeout 30s && crm_resource --clear -r storage",
         "crm_mon -1",
-    ),
+    )
+
+
+PEERS = {
+    "keepalived-tuned": keepalived(tuned=True),
+    "pacemaker-tuned": pacemaker(tuned=True),
+    "keepalived": keepalived(tuned=False),
+    "pacemaker": pacemaker(tuned=False),
 }
 
 
@@ -168,12 +212,7 @@ def measure(peer: Peer, meter: Meter) -> Figures:
     yield from meter.idle(active, peer.units)
     if peer.status:
         yield from meter.status(active, peer.status)
-    outages = []
-    for _ in range(meter.runs):
-        lab.restore()
-        outages.append(meter.outage(partial(lab.cut, _settled(peer, lab))))
-    yield "power cut, SMTP outage, ms", median(smtp for smtp, _, _ in outages)
-    yield "power cut, IMAP outage, ms", median(imap for _, imap, _ in outages)
+    yield from meter.moves(partial(_settled, peer, lab), lambda active: lab.run(active, peer.leave))
 
 
 def _disable_all(node: Node) -> None:

@@ -8,7 +8,7 @@ import pytest
 from rich.console import Console
 
 from tests.lab import bench, moves, report
-from tests.lab.bench import Results, Run
+from tests.lab.bench_results import CPU, PSS, Results, Run
 from tests.lab.evidence import Evidence
 from tests.lab.intervals import Hold
 from tests.lab.oracle import Outcome, Sent, judge
@@ -91,17 +91,21 @@ def run(scenario, smtp, imap, double=0.0, number=0, conclusive=True):
 
 
 def good():
-    results = Results("default", spurious_moves=0, figures={bench.CPU: 0.9, bench.PSS: 55.0})
+    results = Results("default", spurious_moves=0, figures={CPU: 0.9, PSS: 55.0})
     for number in range(3):
         results.runs += [run("power_cut", 1000.0 + number, 900.0), run("switchover", 700, 300)]
         results.runs += [run("service_kill", 500, 10), run("silent_partition", 1500, 1400)]
-        results.runs += [run(name, 900, 900) for name in bench.SCENARIOS if "boot" in name or "poweroff" in name]
+        results.runs += [run(name, 300, 300) for name in bench.SCENARIOS if "boot" in name or "poweroff" in name]
     results.mail = judge([Sent("a", "x", Outcome.OK)], [bench.mail.Found("a", "x")])
     return results
 
 
+def judged(results):
+    return bench.checks(results, list(bench.SCENARIOS), True) + bench.ratios({"default": results})
+
+
 def verdicts(results):
-    return {c.what: c.passed for c in bench.checks(results, list(bench.SCENARIOS), True)}
+    return {c.what: c.passed for c in judged(results)}
 
 
 def test_figures_have_the_agreed_shape():
@@ -121,14 +125,14 @@ def figure(name, value):
 
 
 def test_only_the_chosen_parts_are_judged():
-    found = bench.checks(Results("default", figures={bench.CPU: 0.9}), [], False)
-    assert [(check.what, check.passed) for check in found] == [(bench.CPU, True)]
+    found = bench.checks(Results("default", figures={CPU: 0.9}), [], False)
+    assert [(check.what, check.passed) for check in found] == [(CPU, True)]
 
 
 def test_other_cluster_managers_stand_beside_hamail():
-    peers = [Results("A", figures={bench.PSS: 7}), Results("B", figures={"power cut, SMTP outage, ms": 9000})]
-    words = " ".join(text_of(bench.comparison(good(), peers)).split())
-    assert "PSS MB 55 7 - power cut, SMTP outage, ms 1001 - 9000" in words
+    peers = [Results("A", figures={PSS: 7}), Results("B", figures={"power cut, SMTP outage, ms": 9000})]
+    words = " ".join(text_of(bench.comparison({r.setting: r for r in (good(), *peers)})).split())
+    assert "PSS MB 55 7 - power cut, SMTP outage, ms - - 9000" in words
 
 
 def test_a_good_bench_passes():
@@ -140,11 +144,14 @@ def test_a_good_bench_passes():
     [
         (lambda r: r.runs.append(run("power_cut", 1000, 900, double=1.0)), "two nodes active at once, worst run"),
         (lambda r: r.runs.append(run("power_cut", 1000, 900, conclusive=False)), "two nodes active at once, worst run"),
-        (lambda r: r.runs.extend(run("power_cut", 5000, 900) for _ in range(4)), "power_cut, SMTP outage"),
-        (lambda r: setattr(r, "spurious_moves", 1), "spurious moves, 60 s of 8 busy loops"),
-        (lambda r: setattr(r, "spurious_moves", None), "spurious moves, 60 s of 8 busy loops"),
-        figure(bench.CPU, 1.1),
-        figure(bench.CPU, math.nan),
+        (
+            lambda r: r.runs.extend(run("service_kill", 5000, 900) for _ in range(4)),
+            "default: SMTP outage, service_kill / switchover",
+        ),
+        (lambda r: setattr(r, "spurious_moves", 1), "spurious moves on a busy machine"),
+        (lambda r: setattr(r, "spurious_moves", None), "spurious moves on a busy machine"),
+        figure(CPU, 1.1),
+        figure(CPU, math.nan),
         figure("idle spare node, CPU s/min", 0.7),
         figure("status command, ms", 160),
         figure("restart of hamaild, moves", 1),
@@ -158,7 +165,7 @@ def test_each_fault_fails_its_line(spoil, line):
     results = good()
     spoil(results)
     assert verdicts(results)[line] is False
-    assert "FAIL" in text_of(bench.table("default", bench.checks(results, list(bench.SCENARIOS), True)))
+    assert "FAIL" in text_of(bench.table("default", judged(results)))
 
 
 def test_history_is_read_in_both_forms():
