@@ -9,7 +9,7 @@ IN_SITES = $(if $(SITES),--sites $(SITES))
 HARNESS = exec $(BIN)/python -m tests.harness $@ $(if $(KEEP),--keep) $(TESTS)
 
 .DEFAULT_GOAL := help
-.PHONY: screens manual schemas diagrams help venv packages check test test-all release-test unit-test model cluster-test profiles bench-migration bench-backup backups-under-load demo bench simulate mutants random-faults soak fuzz coverage lab exec lab-down lab-status reference pictures deb wheel install lock audit clean
+.PHONY: screens manual schemas diagrams help venv packages check test test-all release-test unit-test model cluster-test profiles bench-migration bench-backup backups-under-load demo bench simulate mutants random-faults soak fuzz coverage lab exec cut lab-down lab-status reference pictures deb wheel install lock audit clean
 
 help: ## this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
@@ -70,8 +70,8 @@ backups-under-load: packages venv ## restores and reads backups that were made w
 demo: packages venv ## a mail service survives the loss of its active server (STORAGE=drbd: without a shared disk; SITES=2: of a data centre)
 	@$(BIN)/python -m tests.lab.demo $(ON_STORAGE) $(IN_SITES)
 
-bench: packages venv ## outages and costs, measured; writes build/bench.json (PARTS=idle,peers SETTINGS=default SCENARIOS=power_cut RUNS=5 IDLE=60)
-	@$(BIN)/python -m tests.lab.bench $(if $(PARTS),--parts $(PARTS)) $(if $(SETTINGS),--settings $(SETTINGS)) $(if $(SCENARIOS),--scenarios $(SCENARIOS)) $(if $(RUNS),--runs $(RUNS)) $(if $(IDLE),--idle $(IDLE))
+bench: packages venv ## outages and costs, measured; writes build/bench.json (PARTS=idle,peers PEERS=keepalived-tuned SETTINGS=default SCENARIOS=power_cut RUNS=5 IDLE=60)
+	@$(BIN)/python -m tests.lab.bench $(if $(PARTS),--parts $(PARTS)) $(if $(SETTINGS),--settings $(SETTINGS)) $(if $(SCENARIOS),--scenarios $(SCENARIOS)) $(if $(RUNS),--runs $(RUNS)) $(if $(IDLE),--idle $(IDLE)) $(if $(PEERS),--peers $(PEERS))
 
 simulate: venv ## whole clusters under faults, simulated (SEEDS=n HOURS=h FAILOVERS=n FROM=seed JOBS=2 COPIES=1 REQUIRES=copies NODES=1 GATEWAY=1 SECOND=1 CLIENTS=1)
 	@$(BIN)/python -m simulator $(if $(COPIES),--copies) $(if $(REQUIRES),--requires $(REQUIRES)) $(if $(NODES),--nodes) $(if $(GATEWAY),--gateway) $(if $(SECOND),--second-addresses) $(if $(CLIENTS),--clients) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(HOURS),--hours $(HOURS)) $(if $(FAILOVERS),--failovers $(FAILOVERS)) --from $(or $(FROM),1) --jobs $(or $(JOBS),2)
@@ -91,11 +91,14 @@ coverage: venv ## branch coverage of core, consensus and executor; fails below 9
 soak: packages venv ## failovers on real nodes under random faults (FAILOVERS=n SEED=s LABS=k MINUTES=m KINDS=a,b PLANT=bug STORAGE=drbd)
 	@$(BIN)/python -m tests.soak $(ON_STORAGE) $(if $(FAILOVERS),--failovers $(FAILOVERS)) $(if $(SEED),--seed $(SEED)) $(if $(LABS),--labs $(LABS)) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(KINDS),--kinds $(KINDS)) $(if $(PLANT),--plant $(PLANT))
 
-lab: packages venv ## a running cluster of three real nodes (LAB=name for another one, STORAGE=drbd, SITES=2)
-	@$(BIN)/python -m tests.lab up $(ON_STORAGE) $(IN_SITES) $(UP)
+lab: packages venv ## a running cluster of three real nodes, with backups (LAB=name for another one, STORAGE=drbd, SITES=2)
+	@$(BIN)/python -m tests.lab up $(or $(strip $(ON_STORAGE) $(IN_SITES) $(UP)),--tour)
 
 exec: venv ## make exec NODE=n1 CMD='hamailctl status'
 	@$(BIN)/python -m tests.lab exec $(or $(NODE),n1) $(if $(CMD),'$(subst ','\'',$(CMD))')
+
+cut: venv ## pulls the plug of a node in the lab (NODE=n1)
+	@$(BIN)/python -m tests.lab cut $(or $(NODE),n1)
 
 lab-status: venv ## what is on, and whether the cluster is healthy
 	@$(BIN)/python -m tests.lab status

@@ -14,7 +14,9 @@ from tests.lab.pdu import Mode, Pdu
 
 FAILED = 1
 WITHOUT_LAB = ("up", "down", "list", "check", "image", "status")
-INTERNAL = ("serve-pdu", "serve-delay", "power-lost", "watchdog-expired")
+SERVERS = ("serve-pdu", "serve-delay", "serve-backups")
+ENDINGS = ("power-lost", "watchdog-expired")
+INTERNAL = (*SERVERS, *ENDINGS)
 OF_EVERY_HOST = ("isolate", "slow", "unplug")
 
 
@@ -38,6 +40,7 @@ def parser() -> argparse.ArgumentParser:
     up.add_argument("--profile", choices=profile.names(), help="an ordinary mail server on n1, hamail not yet set up")
     up.add_argument("--lun-mb", type=int, default=lun.SIZE_BYTES >> 20, help="size of the LUN (default: %(default)s)")
     up.add_argument("--storage", choices=STORAGES, default="lun", help="a shared LUN, or a disk in each mail node")
+    up.add_argument("--tour", action="store_true", help="with backups and a mail, for the tour in the README")
     up.add_argument("--sites", type=int, choices=(1, 2), default=1, help="with 2: DRBD, a distance and name servers")
     command("down", "remove every trace of the lab")
     command("list", "labs on this machine")
@@ -64,10 +67,11 @@ def parser() -> argparse.ArgumentParser:
     commands.add_parser("pdu", help="how the PDU behaves").add_argument("mode", choices=[*Mode])
     command("status", "what is on, and whether the cluster is healthy")
     commands.add_parser("serve-pdu")  # this and those below are used by the lab itself
+    commands.add_parser("serve-backups")
     delayed = commands.add_parser("serve-delay")
     for name, count in (("milliseconds", None), ("loss", None), ("ports", "+")):
         delayed.add_argument(name, nargs=count)
-    for name in INTERNAL[2:]:
+    for name in ENDINGS:
         sub = commands.add_parser(name)
         sub.add_argument("node")
         sub.add_argument("generation", type=int)
@@ -100,6 +104,19 @@ def require(lab: Lab, options: argparse.Namespace) -> None:
         raise LabError(f"there is no node {options.node}: {', '.join(hosts)}")
 
 
+def up(lab: Lab, options: argparse.Namespace, packages: tuple[str, ...] = ()) -> None:
+    storage = {"lun_bytes": options.lun_mb << 20, "storage": options.storage}
+    lab.up(options.detection, options.mmp, options.watchdog_resets, packages=packages, **storage)
+
+
+def up_for_the_tour(lab: Lab, options: argparse.Namespace) -> None:
+    from tests.lab import tour
+
+    up(lab, options, tour.PACKAGES)
+    tour.prepare(lab)
+    say(f"mail is active on {lab.active()}, and the first backup has a mail of {tour.USER}")
+
+
 def up_in_two_sites(lab: Lab, options: argparse.Namespace) -> None:
     from tests.cluster.two_sites import TwoSites
 
@@ -120,9 +137,14 @@ def act(lab: Lab, options: argparse.Namespace) -> int:
             ordinary.up(lab, chosen, options.lun_mb << 20)
             say(f"users {', '.join(chosen.users)}, password {profile.PASSWORD}. To make a pair, run on n1:")
             print(shlex.join(ordinary.init_command(lab, chosen)))
+        case "up" if options.tour:
+            up_for_the_tour(lab, options)
         case "up":
-            storage = {"lun_bytes": options.lun_mb << 20, "storage": options.storage}
-            lab.up(options.detection, options.mmp, options.watchdog_resets, **storage)
+            up(lab, options)
+        case "serve-backups":
+            from tests.lab import tour
+
+            tour.serve_backups(lab)
         case "down":
             lab.down()
         case "list":

@@ -141,7 +141,7 @@ class Lab:
             cluster.make_certificates(self.folder / "pki", tuple(self.nodes))
             list(pool.map(lambda node: self._furnish(node, hamail, furnish), self.nodes.values()))
             made.result()
-            self._start_server("pdu")
+            self.start_server("pdu")
             list(pool.map(Node.on, self.nodes.values()))
         self.say(f"{len(self.nodes)} nodes booted in {time.monotonic() - started_s:.1f} s")
 
@@ -192,7 +192,7 @@ class Lab:
             self.addresses, self.detection, cluster.DRBD if self.storage == "drbd" else cluster.LUN
         )
 
-    def _start_server(self, name: str, *arguments: str) -> None:
+    def start_server(self, name: str, *arguments: str) -> None:
         """Start the lab's program `serve-NAME` in a cgroup of its own, and wait until it listens."""
         group = Cgroup(f"{self.prefix}-{name}")
         group.create()
@@ -313,7 +313,7 @@ class Lab:
             group.kill()
         if round_trip_ms or loss_percent:
             ports = [f"{kind}-{host}" for host in hosts for kind in "pd"]
-            self._start_server("delay", str(round_trip_ms), str(loss_percent), *ports)
+            self.start_server("delay", str(round_trip_ms), str(loss_percent), *ports)
         for port in (f"{kind}-{host}" for host in HOSTS for kind in "pd"):
             self.switch.redirect(port)
 

@@ -107,7 +107,7 @@ def name_of(page: Path) -> str:
 
 def all_pages() -> list[Path]:
     manual = [DOCS / f"{name}.md" for name in READING_ORDER]
-    others = sorted(set(DOCS.glob("*.md")) - set(manual))
+    others = sorted(set(DOCS.glob("*.md")) - {*manual, DOCS / "README.md"})
     return [page for page in manual if page.exists()] + others + sorted(DOCS.glob("guides/*.md"))
 
 
