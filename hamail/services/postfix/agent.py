@@ -330,7 +330,7 @@ def prepare_queue(call: Call, settings: PostfixSettings) -> None:
         if not queue.is_dir():
             raise Failure(Code.GENERIC, f"queue_directory {queue} does not exist: is the right storage mounted?")
         argv = [require_program("postfix"), "-c", folder, "check"]
-    elif call.released:
+    elif call.released or (call.failed_over and not any(any((queue / name).iterdir()) for name in ENTRY_QUEUES)):
         argv = []
     else:
         argv = [require_program("postsuper"), "-c", folder, *(ENTRY_QUEUES if call.failed_over else ())]
