@@ -177,7 +177,7 @@ class Netlink:
             self._delete(address, link.index)
             return ""
         own = [p for p in _dependent_secondaries(address, self.addresses(link.index)) if not p.added_by_hamail]
-        routes = _routes(link.index) if own else []
+        routes = self._routes(link.index) if own else []
         self._delete(address, link.index)
         return self._restore_lost(own, routes, address, link) if own else ""
 
@@ -191,13 +191,12 @@ class Netlink:
             return ""
         add = partial(self._route.change_address, "add")
         refused = [_try_request(add, _options_to_restore_address(p.message), str(p.address)) for p in lost]
-        known = {_route_key(route) for route in _routes(link.index)}
+        known = {_route_key(route) for route in self._routes(link.index)}
         missing = [r for r in routes if _route_key(r) not in known and r.get_attr("RTA_PREFSRC") != str(gone.ip)]
         # Restore the routes without a gateway first, because they make the gateways of the other routes reachable.
         missing.sort(key=lambda r: r.get_attr("RTA_GATEWAY") is not None)
         refused += [
-            _try_request(_add_route, _options_to_restore_route(r), f"route {r.get_attr('RTA_DST') or 'default'}")
-            for r in missing
+            _try_request(self._route.restore_route, r, f"route {r.get_attr('RTA_DST') or 'default'}") for r in missing
         ]
         outcome = "; ".join(filter(None, refused)) or "everything was restored"
         return f"the kernel took {', '.join(str(p.address) for p in lost)} off {link.name} with {gone}; {outcome}"
@@ -228,6 +227,11 @@ class Netlink:
         self._delete(host, link.index)
         return True
 
+    def _routes(self, index: int) -> list[Any]:
+        """Return the IPv4 routes over this interface from all tables, except those that the kernel has created."""
+        found = (r for r in self._route.ipv4_routes() if r.get_attr("RTA_OIF") == index)
+        return [r for r in found if r["table"] != LOCAL_TABLE and r["proto"] != KERNEL_ROUTE]
+
     def _delete(self, address: Address, index: int) -> None:
         try:
             self._route.change_address("del", _address_identity(address, index))
@@ -243,24 +247,6 @@ def _try_request(send: Callable[[dict[str, Any]], None], options: dict[str, Any]
     except NetlinkError as error:
         return "" if error.code == EXISTS_ERRNO else f"{what} cannot be put back: {error}"
     return ""
-
-
-def _open_iproute() -> Any:
-    from pyroute2.iproute import IPRoute  # It is large, and routes are rarely needed.
-
-    return IPRoute()
-
-
-def _routes(index: int) -> list[Any]:
-    """Return the IPv4 routes over this interface from all tables, except those that the kernel has created."""
-    with _open_iproute() as route:
-        found = route.get_routes(family=socket.AF_INET, oif=index)
-        return [r for r in found if r["table"] != LOCAL_TABLE and r["proto"] != KERNEL_ROUTE]
-
-
-def _add_route(options: dict[str, Any]) -> None:
-    with _open_iproute() as route:
-        route.route("add", **options)
 
 
 def _parse_link(message: Any) -> NetworkInterface:
@@ -311,12 +297,6 @@ def _options_to_restore_address(message: Any) -> dict[str, Any]:
         "IFA_FLAGS": flags,
         "IFA_CACHEINFO": {name: lifetime[name] for name in ("ifa_preferred", "ifa_valid")},
     }
-
-
-def _options_to_restore_route(message: Any) -> dict[str, Any]:
-    given = {name: value for name, value in message["attrs"] if name not in ("RTA_TABLE", "RTA_CACHEINFO")}
-    header = {key: message[key] for key in ("family", "dst_len", "tos", "table", "proto", "scope", "type", "flags")}
-    return {"dst": "default"} | header | given
 
 
 def _route_key(message: Any) -> tuple[Any, ...]:

@@ -1,4 +1,4 @@
-"""Sends pyroute2's messages about interfaces and addresses over a blocking netlink socket.
+"""Sends pyroute2's messages about interfaces, addresses and routes over a blocking netlink socket.
 
 pyroute2's `IPRoute` runs an event loop and loads all of rtnetlink. That would cost the agent server 5 MB, and each
 action of the address agent twice its time.
@@ -17,6 +17,7 @@ from pyroute2.netlink import rtnl  # noqa: E402
 from pyroute2.netlink.exceptions import NetlinkError as NetlinkError  # noqa: E402, PLC0414
 from pyroute2.netlink.marshal import Marshal  # noqa: E402
 from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg  # noqa: E402
+from pyroute2.netlink.rtnl.rtmsg import rtmsg  # noqa: E402
 
 RECEIVE_BYTES = 1 << 16
 NAME_BYTES_MAX = 15  # The kernel looks up longer names only among an interface's alternative names.
@@ -35,7 +36,7 @@ class LinkMessage(netlink.nlmsg):  # type: ignore[misc]
 
 
 class _Parser(Marshal):  # type: ignore[misc]
-    msg_map = {rtnl.RTM_NEWLINK: LinkMessage, rtnl.RTM_NEWADDR: ifaddrmsg}  # noqa: RUF012
+    msg_map = {rtnl.RTM_NEWLINK: LinkMessage, rtnl.RTM_NEWADDR: ifaddrmsg, rtnl.RTM_NEWROUTE: rtmsg}  # noqa: RUF012
 
 
 class RouteSocket:
@@ -48,7 +49,7 @@ class RouteSocket:
         self._socket.close()
 
     def links(self) -> list[Any]:
-        return self._dump(LinkMessage, rtnl.RTM_GETLINK)
+        return self._dump(LinkMessage(), rtnl.RTM_GETLINK)
 
     def link(self, name_or_index: str | int) -> Any:
         message = LinkMessage()
@@ -60,7 +61,7 @@ class RouteSocket:
         return self._ask(message, rtnl.RTM_GETLINK, netlink.NLM_F_ACK)[0]
 
     def addresses(self) -> list[Any]:
-        return self._dump(ifaddrmsg, rtnl.RTM_GETADDR)
+        return self._dump(ifaddrmsg(), rtnl.RTM_GETADDR)
 
     def change_address(self, command: str, options: dict[str, Any]) -> None:
         """Add, replace or delete an address. `options` holds the fields and the IFA_ attributes of `ifaddrmsg`."""
@@ -69,16 +70,29 @@ class RouteSocket:
         message["attrs"] = [(name, value) for name, value in options.items() if name.startswith("IFA_")]
         self._ask(message, kind, flags | netlink.NLM_F_ACK)
 
-    def _dump(self, message: type, kind: int) -> list[Any]:
+    def ipv4_routes(self) -> list[Any]:
+        message = rtmsg()
+        message["family"] = socket.AF_INET
+        return self._dump(message, rtnl.RTM_GETROUTE)
+
+    def restore_route(self, route: Any) -> None:
+        """Add a route again that `ipv4_routes` has returned."""
+        message = rtmsg()
+        message.update({name: route[name] for name, _ in rtmsg.fields})
+        message["attrs"] = [(name, value) for name, value in route["attrs"] if name != "RTA_CACHEINFO"]
+        self._ask(message, rtnl.RTM_NEWROUTE, netlink.NLM_F_CREATE | netlink.NLM_F_EXCL | netlink.NLM_F_ACK)
+
+    def _dump(self, message: Any, kind: int) -> list[Any]:
         """Return a complete list. The kernel marks a list that changed while it was read, as it may lack entries."""
         while True:
-            answers = self._ask(message(), kind, netlink.NLM_F_DUMP)
+            answers = self._ask(message, kind, netlink.NLM_F_DUMP)
             if not any(answer["header"]["flags"] & netlink.NLM_F_DUMP_INTR for answer in answers):
                 return answers[:-1]
 
     def _ask(self, message: Any, kind: int, flags: int) -> list[Any]:
         """Return the kernel's answers, including the one that ends them."""
         message["header"].update(type=kind, flags=flags | netlink.NLM_F_REQUEST)
+        message.reset()
         message.encode()
         self._socket.send(message.data)
         answers: list[Any] = []

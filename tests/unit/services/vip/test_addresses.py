@@ -13,6 +13,7 @@ import pytest
 
 from hamail.services.vip import netlink as vip_netlink
 from hamail.services.vip.netlink import Address, Netlink, NetworkInterface, open_netlink, parse_addresses
+from hamail.services.vip.route_socket import RouteSocket
 from tests.unit.services.support import sh
 
 pytestmark = pytest.mark.privileged
@@ -97,8 +98,8 @@ def test_the_nodes_own_address_stays_with_its_routes(place: Place, way: str, exp
     place.ip("addr add 10.9.0.11/24 dev eth0 label eth0:own brd 10.9.0.255")
     place.ip("addr add 10.9.0.12/24 dev eth0 valid_lft 50000 preferred_lft 40000")
     place.ip("route add default via 10.9.0.1 src 10.9.0.11 metric 100")
-    place.ip("route add 10.6.0.0/16 dev eth0 src 10.9.0.12")
-    place.ip("route add 10.7.0.0/16 via 10.9.0.2 table 77")
+    place.ip("route add 10.6.0.0/16 dev eth0 src 10.9.0.12 mtu 1400")
+    place.ip("route add 10.7.0.0/16 via 10.9.0.2 table 7777")
     before, both = place.routes(), "10.9.0.11/24, 10.9.0.12/24"
     told = place.do(lambda netlink, link: netlink.remove(VIP, link))
     if way == "promoted":
@@ -108,7 +109,7 @@ def test_the_nodes_own_address_stays_with_its_routes(place: Place, way: str, exp
     assert place.addresses() == ["10.9.0.11/24", "10.9.0.12/24"]
     own = "10.9.0.0/24 dev eth0 proto kernel scope link src"
     assert place.routes() == (before - {f"{own} 10.9.0.100"}) | {f"{own} 10.9.0.11"}
-    assert "via 10.9.0.2" in place.ip("route show table 77")
+    assert "via 10.9.0.2" in place.ip("route show table 7777")
     shown = place.ip("addr show dev eth0")
     assert "global eth0:own" in shown
     assert re.search(r"valid_lft (49\d\d\d|50000)sec preferred_lft (39\d\d\d|40000)sec", shown), (
@@ -139,9 +140,13 @@ def test_what_another_agent_takes_off_at_the_same_time_stays_off(
 def test_a_removal_has_worked_also_where_the_rest_cannot_be_put_back(place: Place, monkeypatch, expect_message) -> None:
     """Nobody is fenced for a route."""
     monkeypatch.setattr(vip_netlink, "promote_secondaries", lambda _interface: False)
-    monkeypatch.setattr(
-        vip_netlink, "_options_to_restore_route", lambda _message: {"dst": "10.6.0.0/16", "gateway": "192.0.2.1"}
-    )
+    restore = RouteSocket.restore_route
+
+    def with_a_lost_gateway(socket: RouteSocket, route) -> None:
+        route["attrs"] = [(name, "192.0.2.1" if name == "RTA_GATEWAY" else value) for name, value in route["attrs"]]
+        restore(socket, route)
+
+    monkeypatch.setattr(RouteSocket, "restore_route", with_a_lost_gateway)
     place.do(lambda netlink, link: netlink.add(VIP, link))
     place.ip("addr add 10.9.0.11/24 dev eth0")
     place.ip("route add 10.6.0.0/16 via 10.9.0.1")
