@@ -22,7 +22,6 @@ from hamail.core.model.client_access import (
 )
 from hamail.core.model.node_report import MailPort, floating_addresses, ports_at, public_addresses
 from hamail.core.model.peer_messages import PortCheckRequest, PortCheckResponse
-from hamail.core.model.resource_kinds import has_mail_server
 from hamail.core.model.state import Phase
 from hamail.core.model.thresholds import Reading
 from hamail.core.state.placement_vetoes import maintenance_reason
@@ -103,8 +102,7 @@ class GroupWatch:
         self._talk_due_s = self._survey_due_s = 0.0
 
     async def run(self) -> None:
-        is_new = self._parts.shell.time_ms() - self._engine.state.group(self._group).since_ms < JUST_STARTED_MS
-        if is_new and has_mail_server(self._engine.spec.groups[self._group]):
+        if self._parts.shell.time_ms() - self._engine.state.group(self._group).since_ms < JUST_STARTED_MS:
             # An administrator may be waiting. So use the former active node's list of ports, and skip slow answers.
             known = self._former_ports()
             await asyncio.gather(self._parts.reports.monitor_now(), self._check_ports(known, brief=True))
