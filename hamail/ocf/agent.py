@@ -68,7 +68,7 @@ def _action_xml(name: str, action: "Action") -> str:
 
 
 FENCED = frozenset({"fenced", "confirmed by hand"})
-FAILED_OVER = FENCED | {"promises expired"}
+FAILED_OVER = frozenset({"fenced", "promises expired"})
 RELEASED = "released"
 PREPARE = "prepare"
 SPARE = "spare"
@@ -137,6 +137,7 @@ class Call:
 
     @property
     def failed_over(self) -> bool:
+        """True if hamail has taken the group from a lost node by itself, so that nobody has worked on its data."""
         return self.meta("hamail_evidence") in FAILED_OVER
 
     @property

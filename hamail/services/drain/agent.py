@@ -21,7 +21,7 @@ from hamail.ocf.saved_state import delete_note, read_note, write_note
 from hamail.services.drain import sockets
 from hamail.services.drain.sockets import TcpSocket
 from hamail.services.postfix.agent import PostfixSettings, decode_settings, find_masters, find_processes
-from hamail.services.postfix.diagnose import queue_files
+from hamail.services.postfix.diagnose import LONG_QUEUE, queue_files
 from hamail.system.processes import Process, boottime_s
 
 QUIET_MS = 2000  # A connection is idle after this much silence, unless Postfix owes an answer or has a mail open.
@@ -31,7 +31,6 @@ LINGER_S = 10  # The rules outlast the wait by this long, which is ample for the
 # A sender whom that node has just refused would otherwise find both MX hosts closed.
 HEAD_START_S = 1.0
 EXPECT_S = 30  # Postfix gives up a connection after this long, so a longer hold would help no sender.
-FLUSHED_MAX = 1000  # A longer deferred queue is not flushed, because new mail would have to wait behind it.
 PROGRAM_S = 2.0
 POLL_S = 0.02
 SMTP_PORT = 25
@@ -198,8 +197,10 @@ def start(call: Call) -> None:
         require_program("nft")
     for settings in filter(find_masters, _instances(call)):
         with _or_warn(call, "queued mail waits for Postfix's next attempt"):
-            if not any(islice(queue_files(f"{settings.queue}/deferred"), FLUSHED_MAX, None)):
-                _run("postqueue", "-c", settings.config, "-f")
+            if any(islice(queue_files(f"{settings.queue}/deferred"), LONG_QUEUE, None)):
+                why = f"more than {LONG_QUEUE} mails are deferred, and `postqueue -f` would delay new mail"
+                raise Failure(Code.GENERIC, why)
+            _run("postqueue", "-c", settings.config, "-f")
 
 
 def stop(call: Call) -> None:
@@ -220,7 +221,8 @@ AGENT = Agent(
     version="1.0",
     short="Lets mail under way finish before a planned move",
     long="Before a planned move, it holds new SMTP connections and waits for mail under way. It then disconnects all "
-    "clients of the floating addresses, so that they reconnect at once. After every move, it flushes Postfix's queue. "
+    "clients of the floating addresses, so that they reconnect at once. After every move, it flushes Postfix's queue, "
+    f"unless more than {LONG_QUEUE} mails are deferred. "
     "Without a floating address, the next node holds senders too. It never moves its group. It needs nftables, "
     "and works only under hamail.",
     parameters=(

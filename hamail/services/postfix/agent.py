@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
+from itertools import islice
 from pathlib import Path
 
 from hamail.ocf import measurements, saved_state, start_guard, systemd_units, unmounted_paths, unresponsive
@@ -75,7 +76,7 @@ QUEUE_FOLDERS = (
     *("active", "bounce", "corrupt", "defer", "deferred", "flush", "hold", "incoming"),
     *("maildrop", "pid", "private", "public", "saved", "trace"),
 )
-ENTRY_QUEUES = ("incoming", "maildrop")
+MAIL_QUEUES = ("deferred", "active", "hold", "incoming", "maildrop")
 FOLDER_SETTINGS = ("queue_directory", "data_directory", "daemon_directory")
 CA_PATH_SETTINGS = ("smtp_tls_CApath", "smtpd_tls_CApath")
 CHROOT_MARK = "{service}-chroot-is-current"
@@ -319,9 +320,8 @@ def require_queue_on_mount(call: Call, settings: PostfixSettings) -> None:
 def prepare_queue(call: Call, settings: PostfixSettings) -> None:
     """Check the queue before Postfix starts, but faster than `postfix start` would.
 
-    If queue folders are missing, run `postfix check`. Otherwise only run postsuper to find misplaced files, and skip
-    even that after a clean switchover. After a failover, it reads only the queues in which a crash leaves unfinished
-    files, because the others can hold many thousands. The slow check of permissions is left to the validate-all action.
+    If queue folders are missing, run `postfix check`. Otherwise run at most postsuper, which finds misplaced files. The
+    slow check of permissions is left to the validate-all action.
 
     Finally, create the file `quick-start`, which makes Postfix skip its own checks at the next start.
     """
@@ -330,10 +330,8 @@ def prepare_queue(call: Call, settings: PostfixSettings) -> None:
         if not queue.is_dir():
             raise Failure(Code.GENERIC, f"queue_directory {queue} does not exist: is the right storage mounted?")
         argv = [require_program("postfix"), "-c", folder, "check"]
-    elif call.released or (call.failed_over and not any(any((queue / name).iterdir()) for name in ENTRY_QUEUES)):
-        argv = []
     else:
-        argv = [require_program("postsuper"), "-c", folder, *(ENTRY_QUEUES if call.failed_over else ())]
+        argv = [require_program("postsuper"), "-c", folder] if needs_postsuper(call, settings.queue) else []
     if argv:
         done = run(argv, call.remaining_s())
         if done.code:
@@ -341,6 +339,22 @@ def prepare_queue(call: Call, settings: PostfixSettings) -> None:
     # Ignore errors such as a full disk. Without the quick-start file, Postfix merely starts more slowly.
     with suppress(OSError):
         (queue / "quick-start").touch()
+
+
+def needs_postsuper(call: Call, queue: str) -> bool:
+    """postsuper reads every inode of the queue. So after a failover, a long queue is only sampled."""
+    if call.released:
+        return False
+    every_mail = (path for name in MAIL_QUEUES for path in diagnose.queue_files(f"{queue}/{name}"))
+    try:
+        mails = list(islice(every_mail, diagnose.LONG_QUEUE + 1))
+    except OSError:
+        return True
+    if len(mails) <= diagnose.LONG_QUEUE or not call.failed_over:
+        return bool(mails)
+    # This node does not find the mail by its ID if the other node has sorted the queue into different folders.
+    search = [require_program("postcat"), "-c", call.text("config_dir"), "-eq", Path(mails[0]).name]
+    return bool(run(search, call.remaining_s()).code)
 
 
 def launch(call: Call, settings: PostfixSettings) -> None:

@@ -348,6 +348,7 @@ def _cached(folder: str, name: str, seconds: float, read: Callable[[ProgramRunne
 # The time limit in seconds for counting the mail in each queue. The "hold" queue is not counted, because mail is put
 # there on purpose.
 QUEUE_COUNT_LIMITS_S = {"deferred": 0.8, "active": 0.3, "incoming": 0.3, "maildrop": 0.1}
+LONG_QUEUE = 1000  # A start does not wait for work on every mail of a longer queue.
 MEASURE_EVERY_S = 55.0
 OPENING_S = 0.6
 OPENED_MAX = 2000  # The most files to open in each queue to read their arrival times.

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -28,15 +29,19 @@ def programs(action, *arguments, **named):
     return [Path(one.args[0][0]).name for one in run.call_args_list], result
 
 
-def misnamed_after_start(room: str, evidence: str) -> list[str]:
-    """Return the queues in which a start has not looked at a file whose name does not match its inode."""
-    files = [Path(room, "mail/queue", name, "AAAAA1") for name in ("hold", "maildrop")]
+def is_renamed_at_start(room: str, evidence: str, count: int, folder: str = "A") -> bool:
+    """Queue mails whose names do not match their inodes, and return whether a start repairs that."""
+    shutil.rmtree(deferred := Path(room, "mail/queue/deferred"))
+    (deferred / folder).mkdir(parents=True)
+    files = [deferred / folder / f"AAAAA{number:X}F0F0" for number in range(count)]
     for file in files:
-        file.touch(0o700)
+        file.write_bytes(b"T\x011M\x00X\x00E\x00")  # The records of an empty mail.
+        file.chmod(0o700)
+    subprocess.run(["chown", "-R", "postfix", deferred], check=True)
     agent, parameters = load("postfix"), postfix_parameters(room)
     with patch.object(agent, "launch"), patch.object(agent, "await_banner"):
         assert call(agent, "start", meta(evidence=evidence), **parameters).code == 0
-    return [file.parent.name for file in files if file.exists()]
+    return not files[0].exists()
 
 
 def story(room: str) -> None:
@@ -50,8 +55,9 @@ def story(room: str) -> None:
         seen[name], answer = programs(call, agent, "start", meta(evidence="released"), **parameters)
         assert answer.code == 0, answer.err
         call(agent, "stop", **parameters)
-    for evidence in ("fenced", "never owned"):
-        seen[evidence] = misnamed_after_start(room, evidence)
+    long = diagnose.LONG_QUEUE + 1
+    cases = (("fenced", long), ("fenced", 1), ("confirmed by hand", long), ("fenced", long, "A/A"))
+    seen["renamed"] = [is_renamed_at_start(room, *case) for case in cases]
     diagnose.settings_in_use("/etc/postfix", PATIENCE_S)
     seen["again"], _ = programs(diagnose.settings_in_use, "/etc/postfix", PATIENCE_S)
     main = Path(room, "etc/main.cf")
@@ -69,7 +75,7 @@ def test_settings_are_read_once_until_they_change() -> None:
     seen = json.loads(done.stdout)
     assert "postfix" in seen["postfix"] and "postconf" not in seen["postfix"]
     assert seen["dovecot"][0] == "dovecot"
-    assert (seen["fenced"], seen["never owned"]) == (["hold"], [])
+    assert seen["renamed"] == [False, True, True, True]
     assert (seen["again"], seen["edited"]) == ([], "unix:new")
 
 
