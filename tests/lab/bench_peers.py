@@ -97,6 +97,8 @@ FAST_TOTEM = """\
         knet_ping_timeout: 1500
     }
 """
+# The lab's /dev/lun is a bind mount, which Pacemaker's Filesystem agent would unmount with the disk.
+DISK = "[Service]\nExecStartPre=/bin/cp -a /dev/lun /dev/mail\n"
 COROSYNC_NODE = "node {{\nname: {name}\nnodeid: {number}\nring0_addr: {address}\n}}\n"
 CIB = """\
 <configuration>
@@ -154,6 +156,10 @@ def set_up_pacemaker(lab: Lab, tuned: bool) -> None:
     for node in lab.nodes.values():
         node.run("umask 077; base64 -d >/etc/corosync/authkey", input=key)
         node.run("cat >/etc/corosync/corosync.conf", input=COROSYNC.format(nodes=nodes, timings=FAST_TOTEM * tuned))
+        if node.name in cluster.MAIL_NODES:
+            node.run(
+                "cd /etc/systemd/system; mkdir pacemaker.service.d; cat >pacemaker.service.d/disk.conf", input=DISK
+            )
         node.run("systemctl enable --now corosync pacemaker")
     until(lambda: "with quorum" in first.run("crm_mon -1", check=False).stdout, "Pacemaker has a quorum")
     login = {"ip": lab.addresses.v4("pdu"), "username": pdu.USER, "password": lab.pdu_password_file.read_text().strip()}
@@ -162,7 +168,7 @@ def set_up_pacemaker(lab: Lab, tuned: bool) -> None:
     text = CIB.format(
         nodes="".join(f'<node id="{number}" uname="{name}"/>' for number, name in numbered),
         fence=primitive("60s", "pdu", "stonith", "fence_lab", **login, **plugs),
-        storage=watched("storage", "ocf", "Filesystem", device="/dev/lun", directory="/srv/mail", fstype="ext4"),
+        storage=watched("storage", "ocf", "Filesystem", device="/dev/mail", directory="/srv/mail", fstype="ext4"),
         services=watched("dovecot", "systemd", "dovecot") + watched("postfix", "systemd", POSTFIX_UNIT),
         vip=watched("vip", "ocf", "IPaddr2", ip=lab.addresses.vip, cidr_netmask="24", nic="eth0"),
         witness=cluster.WITNESS,
