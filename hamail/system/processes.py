@@ -3,6 +3,7 @@
 A process is identified by its pid and its start time, so that a new process with a reused pid is never mistaken for it.
 """
 
+import io
 import os
 import select
 import signal
@@ -15,7 +16,6 @@ from pathlib import Path
 PROC = Path("/proc")
 STAT_STATE = 0  # Each STAT_ constant is an index into the fields of /proc/<pid>/stat that follow the command name.
 STAT_PARENT = 1
-STAT_PGRP = 2
 STAT_START = 19
 POLL_S = 0.005
 
@@ -40,8 +40,10 @@ class Process:
         return _read_link(self.pid, "exe").removesuffix(" (deleted)")
 
     def group(self) -> int:
-        fields = stat_fields(self.pid)
-        return 0 if fields is None else int(fields[STAT_PGRP])
+        try:
+            return os.getpgid(self.pid)
+        except OSError:
+            return 0
 
     def parent(self) -> int:
         fields = stat_fields(self.pid)
@@ -51,12 +53,14 @@ class Process:
         return printable(f"{self.pid} ({self.exe() or name_of(self.pid) or 'unknown'})")
 
 
-def read_proc_text(path: Path) -> str:
+def read_proc_text(path: Path | str) -> str:
     """Return the text of a file in /proc, decoded with `os.fsdecode` as names may hold any bytes. Raises OSError."""
-    return os.fsdecode(path.read_bytes())
+    # pathlib and a buffer would double the time, and monitors read these files for each of a thousand IMAP processes.
+    with io.FileIO(path) as file:
+        return os.fsdecode(file.readall())
 
 
-def read_proc_lines(path: Path) -> list[str]:
+def read_proc_lines(path: Path | str) -> list[str]:
     """Return the lines of a file in /proc, split only at line feeds, as names may contain other control characters."""
     return [line for line in read_proc_text(path).split("\n") if line]
 
@@ -72,7 +76,7 @@ def stat_fields(pid: int) -> list[str] | None:
     The command name is skipped because it may contain spaces and parentheses.
     """
     try:
-        text = read_proc_text(PROC / str(pid) / "stat")
+        text = read_proc_text(f"{PROC}/{pid}/stat")
     except OSError:
         return None
     return text[text.rindex(")") + 2 :].split()
@@ -193,7 +197,7 @@ def running_programs_below(
 def in_unit(pid: int, unit: str) -> bool:
     """True if the process is in or below the cgroup of a systemd unit, which is given as a name or a pattern."""
     try:
-        lines = read_proc_lines(PROC / str(pid) / "cgroup")
+        lines = read_proc_lines(f"{PROC}/{pid}/cgroup")
     except OSError:
         return False
     return any(fnmatchcase(part, unit) for line in lines for part in line.split(":", 2)[2].split("/"))

@@ -403,7 +403,7 @@ def kill_orphaned_children(call: Call, settings: DovecotSettings) -> None:
 
 
 def program_name(process: Process) -> str:
-    return Path(process.exe()).name
+    return process.exe().rpartition("/")[2]
 
 
 def stop(call: Call) -> None:
@@ -436,12 +436,14 @@ def stop_all_processes(call: Call, settings: DovecotSettings) -> None:
 
 
 def stop_gracefully(call: Call, settings: DovecotSettings, master: Process) -> None:
-    sessions = sum(program_name(p) in {"imap", "pop3"} for p in find_processes(settings))
-    if sessions:
-        call.warn(f"stopping Dovecot with {sessions} mail sessions open: their clients reconnect automatically")
     send_signal([master], signal.SIGTERM)  # Signal the master first, or it would restart its children as they exit.
-    send_signal([p for p in find_processes(settings) if p != master and program_name(p) != "log"], signal.SIGTERM)
+    children = {p: name for p in find_processes(settings) if p != master and (name := program_name(p)) != "log"}
+    send_signal(children, signal.SIGTERM)
+    if sessions := sum(name in {"imap", "pop3"} for name in children.values()):
+        call.warn(f"stopping Dovecot with {sessions} mail sessions open: their clients reconnect automatically")
     end_s = boottime_s() + min(TERM_WAIT_S, call.remaining_s(reserve_s=KILL_WAIT_S + 2))
+    # Wait for the sessions without searching again, which would take the processor from them.
+    wait_gone((p for p, name in children.items() if name in {"imap", "pop3"}), end_s - boottime_s())
     while master.alive() and boottime_s() < end_s:
         if all(program_name(p) == "log" for p in find_processes(settings) if p != master):
             time.sleep(LOG_DRAIN_S)
