@@ -15,7 +15,6 @@ from hamail.executor.fencing import agent_calls, requests
 from hamail.executor.resources import kernel_checks, resource, strays
 from hamail.executor.runner import agents, job_runner
 from hamail.system import mounts
-from hamail.system.processes import read_proc_lines
 from tests.simulation.executor.kernel import KernelPath, Sock, Wire, netlink
 
 
@@ -279,7 +278,7 @@ def _replacements(world):
     yield resource, "signal", signals()
     yield kernel_checks, "os", _verify_os(world)
     yield kernel_checks, "Path", lambda *parts: KernelPath(kernel, *parts)
-    yield mounts, "read_proc_lines", lambda path: read_proc_lines(KernelPath(kernel, path))
+    yield mounts, "read_proc_lines", lambda path: KernelPath(kernel, path).read_text().splitlines()
     net = SimpleNamespace(net_if_addrs=kernel.net_if_addrs, pids=lambda: sorted(kernel.procs))
     yield kernel_checks, "psutil", net
     yield kernel_checks, "claim_file", SimpleNamespace(load=kernel.claim_at)

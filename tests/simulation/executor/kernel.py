@@ -388,9 +388,6 @@ class KernelPath:
         self.kernel = kernel
         self.text = "/".join(str(p) for p in parts)
 
-    def read_bytes(self):
-        return self.read_text().encode()
-
     def read_text(self, *_args, **_named):
         kernel = self.kernel
         if self.text.endswith("/mountinfo"):
