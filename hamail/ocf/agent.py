@@ -137,7 +137,7 @@ class Call:
 
     @property
     def failed_over(self) -> bool:
-        """True if hamail has taken the group from a lost node by itself, so that nobody has worked on its data."""
+        """True if hamail has taken the group from a lost node automatically, so that nobody has worked on its data."""
         return self.meta("hamail_evidence") in FAILED_OVER
 
     @property
