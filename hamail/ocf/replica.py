@@ -34,6 +34,7 @@ class Terms:
     forced: bool
     delay_ms: int
     generations: tuple[str, ...] = ()
+    new: bool = False
 
     @property
     def peers(self) -> tuple[str, ...]:
@@ -62,6 +63,7 @@ def terms(call: Call) -> Terms:
         primary=call.meta("hamail_primary"),
         alone=frozenset(call.meta("hamail_alone").split()),
         superseded=call.meta("hamail_superseded") == "1",
+        new=call.meta("hamail_new") == "1",
         forced=call.meta("hamail_forced") == "1",
         delay_ms=int(call.meta("hamail_delay") or 0),
         generations=tuple(call.meta("hamail_generations").split()),

@@ -77,6 +77,7 @@ class Replica:
         self.wrote_alone: Write | None = None  # This is the last write that it has acknowledged without its peer.
         self.follows = ""
         self.superseded = False
+        self.diverged = False  # A new copy has found that it has writes which its primary lacks.
         self.behind = 0  # This counts the steps that the copy has spent catching up.
         self.partial = False
         self.restored = False  # The copy was restored from a snapshot, and has not been refilled since.
@@ -253,6 +254,8 @@ class Store:
             replica.alone = self._not_awaited(terms)
         elif job is CopyJob.REPLICATE and replica.role is Role.COPY:
             replica.follows, replica.superseded = terms.primary, terms.superseded
+            if terms.new and terms.primary and self.flavour != "disk":
+                replica.diverged = not self.replicas[terms.primary].head.includes(replica.head)
             if self.flavour == "relay" and not replica.run:
                 replica.run, replica.applied = f"run {replica.starts}", replica.head
         return ""
@@ -276,7 +279,7 @@ class Store:
         replica = self.replicas[node]
         replica.head = replica.applied = source.head
         replica.generation, replica.wrote_alone = source.generation, None
-        replica.partial = replica.crashed = replica.restored = False
+        replica.partial = replica.crashed = replica.restored = replica.diverged = False
         return ""
 
     def cut_off_primary(self, node: NodeName) -> None:
@@ -342,7 +345,7 @@ class Store:
         reached = following and replica.role is Role.COPY and all(self.connected(n, node) for n in others)
         return CopyReport(
             role=replica.role,
-            data=Data.PARTIAL if replica.partial else Data.WHOLE,
+            data=Data.PARTIAL if replica.partial else Data.DIVERGED if replica.diverged else Data.WHOLE,
             run=replica.run,
             apart=() if joined or reached else tuple(others),
             peers={n: self._mirror(node, n) for n in others if self.flavour == "disk" and (joined or reached)},

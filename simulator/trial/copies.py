@@ -65,7 +65,9 @@ def repair_copies(world: CheckedWorld, group: GroupName, permanently_lost: set[s
     g, nodes = state.group(group), state.spec.groups[group].nodes
     for node in nodes:
         own = replica_eligibility.copies_on(g, node).values()
-        if world.active_on(group) is not None and any(copy.diverged and not copy.seed for copy in own):
+        reports = (placement.copy_report(facts, group, resource, node) for resource in g.copies)
+        diverged = any(copy.diverged for copy in own) or any(r and r.data is Data.DIVERGED for r in reports)
+        if world.active_on(group) is not None and diverged and not any(copy.seed for copy in own):
             send_copy_command(world, "seed", group, node)
         elif world.faults_ended and any(copy.suspended for copy in own):
             send_copy_command(world, "resume", group, node)

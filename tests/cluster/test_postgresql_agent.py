@@ -198,6 +198,8 @@ def test_a_waiting_commit_fails_and_is_rewound_once_the_log_allows_it(trio: Trio
     trio.promote("n2")
     trio.act("n1", "start", superseded=0)
     assert trio.act("n1", "replicate", superseded=0)["role"] == "copy" and trio.has("n1", action)
+    if action == "demote":  # A copy that has just joined the group keeps its writes, and says so.
+        assert trio.act("n1", "replicate", superseded=0, new=1)["data"] == "diverged" and trio.has("n1", action)
     if action == "abort":
         until_it_rewinds = 'setsid "$@" & until pgrep -x pg_rewind; do kill -0 $! || exit; done; kill -KILL -$!'
         trio.lab.run("n1", ["bash", "-c", until_it_rewinds, "-", *trio.command("n1", "start")])

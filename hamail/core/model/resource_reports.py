@@ -77,7 +77,10 @@ class CopyInstructions(Struct, frozen=True, kw_only=True):
     primary: NodeName = ""  # The node to replicate from; empty if there is no primary at the moment.
     # The nodes whose replicas are recorded as out of date, so the primary need not wait for them on writes.
     alone: tuple[NodeName, ...] = ()
-    superseded: bool = False  # True if the group was last assigned to another node, not to this one.
+    superseded: bool = False  # True if the replica was up to date, and has since been recorded as out of date.
+    # True if the replica has not been up to date since its node joined the group. It may have writes from an earlier
+    # membership that no other node has, so nothing may be dropped from it.
+    new: bool = False
     forced: bool = False  # True if the replica is promoted although it lacks writes.
     # The id that the replica must still report (`CopyReport.run`) to count as up to date. None accepts any id.
     run: str | None = None

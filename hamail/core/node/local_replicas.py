@@ -249,11 +249,13 @@ class CopyManager:
     def _terms(self, t: LocalCopy) -> CopyInstructions:
         spec, copy = self.ctx.spec.groups[t.group], self._log_record(t)
         recorded = t.resource in self.ctx.state.group(t.group).copies
+        new = not (copy.current or copy.since_ms)
         return CopyInstructions(
             nodes={node: self.ctx.spec.nodes[node].address for node in spec.nodes},
             primary=self._primary_to_follow(t),
             alone=t.primary.released_copies() if t.primary is not None else (),
-            superseded=not copy.current,
+            superseded=not (copy.current or new),
+            new=new,
             forced=copy.forced,
             run=copy.run if recorded and not (copy.primary or copy.forced) else None,
             generations=t.primary.generations() if t.primary is not None else (),

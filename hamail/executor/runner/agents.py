@@ -315,6 +315,7 @@ def _replica_environment(terms: CopyInstructions) -> dict[str, str]:
         "hamail_primary": terms.primary,
         "hamail_alone": " ".join(terms.alone),
         "hamail_superseded": str(int(terms.superseded)),
+        "hamail_new": str(int(terms.new)),
         "hamail_forced": str(int(terms.forced)),
         "hamail_delay": str(terms.delay_ms),
         "hamail_generations": " ".join(terms.generations),

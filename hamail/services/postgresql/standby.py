@@ -258,6 +258,9 @@ class Follower:
             return False
         if step is RejoinStep.SEED:
             settings.set_data_condition(self.cluster, Data.DIVERGED, why)
+        elif step is RejoinStep.REWIND and self.terms.new:
+            why = "it has joined the group with writes that the primary lacks"
+            settings.set_data_condition(self.cluster, Data.DIVERGED, why)
         if settings.write_role(self.cluster, settings.role_settings_values()):
             server.reload()
         return step is RejoinStep.REWIND and self.terms.superseded
