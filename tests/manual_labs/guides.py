@@ -1,5 +1,6 @@
 """Labs and hidden steps for docs/storage.md and the guides."""
 
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -47,3 +48,23 @@ def cable(reader: Reader) -> None:
 def adapt(reader: Reader, node: str, *files: str) -> None:
     """Puts the lab's addresses into copies of the samples."""
     test_load_balancer.adapt(reader.lab, node, *files)
+
+
+def without_hamail(reader: Reader) -> None:
+    """Leaves a pair as another cluster manager would: mail is stopped, and hamail has only its settings."""
+    nodes = reader.lab.nodes
+    nodes["n1"].run("rm /srv/mail/.hamail-claim && hamailctl stop mail --yes")
+    for name in ("n3", "n2", "n1"):
+        nodes[name].run("cp -a /etc/hamail /root/saved && systemctl stop hamaild")
+        nodes[name].run("hamailctl node erase --force --yes")
+        nodes[name].run("cp -a /root/saved/*.toml /root/saved/secrets /etc/hamail")
+
+
+def start_by_hand(reader: Reader) -> None:
+    """Carries the certificates from n1 to their nodes, and runs the block on each."""
+    nodes = reader.lab.nodes
+    for name in ("n2", "n3"):
+        shutil.move(nodes["n1"].root / f"root/pki-{name}", nodes[name].root / "root")
+    for name in ("n1", "n2", "n3"):
+        script = reader.block.replace(" hamail-executor", "") if name == "n3" else reader.block
+        nodes[name].run("bash -e", input=script)
