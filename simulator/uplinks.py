@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import ClusterSpec
+from hamail.core.model.status import DeadPath
 from hamail.core.node.gateway_reachability import ROUND_MS
 from hamail.daemon.transport.transport import LinkStatus
 from hamail.daemon.watch.network import NetworkPathWatch
@@ -46,6 +47,17 @@ class Uplinks:
 
     def reaches_clients(self, node: NodeName) -> bool:
         return node not in self.gateway_lost and node not in self._network.first_cut
+
+    def dead_paths(self, node: NodeName) -> tuple[DeadPath, ...]:
+        """Return the dead paths that this node knows of, from its own links and from the reports of its peers."""
+        found = {
+            (link.dead_path, min(name, peer), max(name, peer))
+            for name, machine in self._machines.items()
+            if machine.daemon is not None and (name == node or self._network.both_ways(node, name))
+            for peer, link in self._links(machine.daemon).items()
+            if link.dead_path and {name, peer} <= self._members().nodes.keys()
+        }
+        return tuple(DeadPath(network=network, nodes=(one, other)) for network, one, other in sorted(found))
 
     def _round(self) -> None:
         self._ctx.event_queue.after_ms(ROUND_MS, self._round)

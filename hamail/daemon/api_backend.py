@@ -117,6 +117,7 @@ class DaemonBackend:
             heard=facts.nodes,
             retry_in_ms=facts.retry_in_ms,
             behind_ms=facts.behind_ms,
+            dead_paths=self.dead_paths(),
         )
 
     def preflight(self, ask: PreflightRequest, report: NodeReport | None = None) -> Preflight:

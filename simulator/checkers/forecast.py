@@ -39,7 +39,9 @@ class _Shell:
 def backend(world: World, node: NodeName) -> DaemonBackend:
     """Return the backend that answers hamailctl on this node."""
     unused = cast(Any, None)
-    return DaemonBackend(cast(Any, _Shell(world, node)), unused, unused)
+    api = DaemonBackend(cast(Any, _Shell(world, node)), unused, unused)
+    api.dead_paths = lambda: world.uplinks.dead_paths(node)
+    return api
 
 
 def reached_on(world: World, group: GroupName) -> NodeName | None:

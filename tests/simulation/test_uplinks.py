@@ -4,11 +4,13 @@ import pytest
 from msgspec.structs import replace
 
 from hamail.core.decide import failover_blockers, network_loss_moves
+from hamail.core.forecast import hypotheses
 from hamail.core.model.base import Evidence
 from hamail.core.model.state import Trigger
 from hamail.core.model.thresholds import GatewaySpec
 from simulator.checkers import liveness
 from simulator.checkers.findings import Violation
+from simulator.trial import probes
 from simulator.trial.network_loss import inject_last_loss
 from simulator.trial.settings import Settings
 from tests.unit.core.forecasts import foretold, situation
@@ -141,3 +143,13 @@ def test_no_brake_excuses_an_outage_on_a_lost_first_network(monkeypatch):
     monkeypatch.setattr(network_loss_moves, "_first_network_verdict", lambda *_: None)
     with pytest.raises(Violation, match=": L1: "):
         inject_last_loss(serving(gateway=GatewaySpec(move=False)), "first network")
+
+
+@pytest.mark.parametrize("asked", ["n1", "n3"])
+@pytest.mark.parametrize("broken", ["n1", "n2", "n3"])
+@pytest.mark.parametrize("copies", ["", "database"])
+def test_the_plan_knows_that_a_second_network_is_down(copies, broken, asked):
+    world = serving(copies=copies, gateway=None)
+    world.network.second_cut.add(broken)
+    world.run_ms(10_000)
+    assert list(probes.one_fault(world, asked, hypotheses.parse("node-cut-off=n1", world.spec)))

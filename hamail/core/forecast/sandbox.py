@@ -202,11 +202,7 @@ class Sandbox:
                     self._inject(Hypothesis(suppose=HypothesisKind.NODE_DOWN, node=node))
             case HypothesisKind.NODE_CUT_OFF:
                 nodes = self.state.spec.nodes
-                linked = {
-                    n
-                    for n in nodes
-                    if n != h.node and nodes[n].optional_second_address and nodes[h.node].optional_second_address
-                }
+                linked = {n for n in nodes if n != h.node and self._are_linked_by_second_network(h.node, n)}
                 self._unplugged.add(h.node)
                 self._cut |= {frozenset((h.node, other)) for other in nodes.keys() - linked - {h.node}}
                 what = reason("plan.first_network_lost", node=h.node) if linked else reason("plan.cut_off", node=h.node)
@@ -235,6 +231,11 @@ class Sandbox:
         The simulation assumes that replication needs that network.
         """
         return self.hears(a, b) and self._unplugged.isdisjoint((a, b))
+
+    def _are_linked_by_second_network(self, a: NodeName, b: NodeName) -> bool:
+        nodes = self.state.spec.nodes
+        dead = any(path.network == "second" and {a, b} == set(path.nodes) for path in self.situation.dead_paths)
+        return bool(nodes[a].optional_second_address and nodes[b].optional_second_address) and not dead
 
     def has_majority(self, name: NodeName) -> bool:
         """True if the node can reach a majority of the voters, and can therefore get a lease."""

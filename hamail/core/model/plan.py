@@ -9,6 +9,7 @@ from hamail.core.model.client_access import ClientAccess
 from hamail.core.model.reason import Reason, Text
 from hamail.core.model.resource_reports import CopyReport, DiskTest, SpareFlaw, Trouble
 from hamail.core.model.state import ClusterState, Event, Phase
+from hamail.core.model.status import DeadPath
 from hamail.core.model.thresholds import Reachability
 
 PLAN_SCHEMA = "hamail/plan/1"
@@ -159,3 +160,4 @@ class Situation(Struct, frozen=True, kw_only=True):
     retry_in_ms: dict[GroupName, int] = {}  # The time until each group that failed to start is tried again.
     # For each node that lags behind the log, how long it has kept sending heartbeats without applying new entries.
     behind_ms: dict[NodeName, int] = {}
+    dead_paths: tuple[DeadPath, ...] = ()  # The pairs of nodes between which one of two networks is down.
