@@ -142,6 +142,7 @@ DOCUMENTS: dict[str, tuple[type[Struct], str]] = {
     "page-disable": (page.PageDocument, "The status page's settings after it was disabled."),
     "page-enable": (page.PageDocument, "The status page's settings after it was enabled."),
     "page-show": (page.PageDocument, "The status page's settings."),
+    "pki-create": (pki.CreationDocument, "The folders with the certificates of a new cluster."),
     "pki-renew": (pki.RenewalDocument, "The result of renewing this node's certificate."),
     "pki-revoke": (pki.RevocationDocument, "The result of revoking a node's certificates."),
     "pki-rotate": (pki.RenewalDocument, "The result of starting the change to a new certificate authority."),

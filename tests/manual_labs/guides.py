@@ -64,7 +64,8 @@ def start_by_hand(reader: Reader) -> None:
     """Carries the certificates from n1 to their nodes, and runs the block on each."""
     nodes = reader.lab.nodes
     for name in ("n2", "n3"):
-        shutil.move(nodes["n1"].root / f"root/pki-{name}", nodes[name].root / "root")
+        nodes[name].run("mkdir /root/pki")
+        shutil.move(nodes["n1"].root / "root/pki" / name, nodes[name].root / "root/pki")
     for name in ("n1", "n2", "n3"):
         script = reader.block.replace(" hamail-executor", "") if name == "n3" else reader.block
         nodes[name].run("bash -e", input=script)

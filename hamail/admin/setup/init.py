@@ -30,7 +30,7 @@ from hamail.config.problem import ConfigError
 from hamail.config.rules import copies
 from hamail.core.model.base import NodeName
 from hamail.core.model.cluster_spec import ClusterSpec, GroupSpec
-from hamail.pki.authority import new_key, private_pem, public_pem
+from hamail.pki.authority import PkiError, issue, new_key, private_pem, public_pem
 from hamail.pki.ca_store import CaStore
 from hamail.pki.enrolment.messages import drbd_secret_file
 from hamail.services.base.file_transaction import remove
@@ -202,6 +202,32 @@ def apply_plan(plan: InitPlan, layout: FileLayout, *, keep: Path = CA_FOLDER) ->
         certificate = ca_store.certify(plan.node, key.public_key(), days=CERTIFICATE_DAYS)
         pair = (private_pem(key) + public_pem(certificate)).decode()
         write(files(configuration=plan.configuration, pair=pair, authorities=ca_store.bundle()), False)
+
+
+def create_certificates(spec: ClusterSpec, out: Path, layout: FileLayout, *, keep: Path) -> dict[NodeName, Path]:
+    """Create the CA of a cluster that is set up by hand, and return a folder with certificates for each node.
+
+    Raises SetupError, and has then changed nothing.
+    """
+    ca_store, folders = CaStore(keep), {node: out.absolute() / node for node in spec.nodes}
+    if any(keep.glob("*")) or layout.certificate.exists():
+        raise SetupError("this machine already has a certificate or a CA", "To see them: hamailctl pki status")
+    try:
+        out.mkdir(mode=0o700)
+    except OSError as error:
+        raise SetupError(f"{out} cannot be created: {error.strerror}", "Name a new folder") from error
+    try:
+        ca_store.create(spec.name)
+        for node, folder in folders.items():
+            issue(keep / ca_store.state.certifies, spec.name, node, folder)
+            ca_store.record_joined(node)  # A later join with this name then counts as a node that has lost its state.
+    except BaseException as error:
+        remove(out)
+        remove(keep)
+        if isinstance(error, PkiError):
+            raise SetupError(f"{error}; all changes were undone") from error
+        raise
+    return folders
 
 
 def undo_init(spec: ClusterSpec, layout: FileLayout, *, keep: Path = CA_FOLDER) -> None:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from hamail.admin.setup.certificate_renewal import Own, renew_with_token
 from hamail.admin.setup.certificate_renewal import renew as ask
+from hamail.admin.setup.init import create_certificates
 from hamail.admin.setup.node_provisioning import FileLayout
 from hamail.api.client import ControlError
 from hamail.cli.app import App, ExitCode, format_examples, json_command, yes_option
@@ -91,6 +92,10 @@ class CertificatesDocument(Struct, frozen=True, kw_only=True):
     authority: AuthorityView | None
 
 
+class CreationDocument(Struct, frozen=True, kw_only=True):
+    folders: dict[NodeName, str]  # The folder with each node's keys and certificates.
+
+
 class RenewalDocument(Struct, frozen=True, kw_only=True):
     renewed: bool | UnsetType = UNSET
     trust_changed: bool | UnsetType = UNSET
@@ -110,6 +115,26 @@ class RevocationDocument(Struct, frozen=True, kw_only=True):
 @click.group(epilog=format_examples("hamailctl pki status", "hamailctl pki rotate --ca"))
 def pki() -> None:
     """Manage the certificates with which nodes identify each other. They are renewed automatically. Root only."""
+
+
+@pki.command(epilog=format_examples("hamailctl pki create /root/pki"))
+@click.argument("folder", type=click.Path(path_type=Path))
+@json_command
+def create(app: App, folder: Path) -> None:
+    """Create the CA and all certificates for a cluster.toml that init has not written, such as an imported one.
+
+    The CA stays on this machine. FOLDER must be new, and gets one folder for each node in /etc/hamail/cluster.toml.
+    """
+    _require_root(app)
+    spec = _load_cluster_config(app)
+    try:
+        folders = create_certificates(spec, folder, FileLayout(), keep=CA_FOLDER)
+    except SetupError as error:
+        app.abort(ExitCode.REFUSED, error.reason, hint=error.hint)
+    app.print_json(CreationDocument(folders={node: str(path) for node, path in folders.items()}))
+    app.print(f"This machine now has the CA of cluster {spec.name}. Move each folder to its node:", "bold green")
+    for path in folders.values():
+        app.print(f"  {path}")
 
 
 @pki.command(

@@ -113,7 +113,7 @@ def test_root_only(monkeypatch: pytest.MonkeyPatch, words: list[str]) -> None:
 @pytest.mark.parametrize(
     "words",
     [["init"], ["join"], ["token"], ["pki"], *(["token", w] for w in ("create", "list", "close"))]
-    + [["pki", w] for w in ("status", "renew", "rotate", "revoke")],
+    + [["pki", w] for w in ("create", "status", "renew", "rotate", "revoke")],
 )
 def test_help_has_an_example(words: list[str]) -> None:
     done = run(*words, "--help")

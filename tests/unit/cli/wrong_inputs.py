@@ -410,6 +410,7 @@ COMMAND_LINE = (  # words, exit code, and the data that the answer must mention
     ('join', 2, ("'TOKEN'",)),
     ('join nonsense', 2, ("hamail1",)),
     ('token create --for x', 2, ("'--for'", "'x'")),
+    ('pki create', 2, ("'FOLDER'",)),
     ('pki rotate x', 2, ()),
     ('pki renew --token nonsense', 2, ("hamail1",)),
     ('pki revoke', 2, ("'NODE'",)),

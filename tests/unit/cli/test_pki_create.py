@@ -1,0 +1,49 @@
+"""`hamailctl pki create` makes all certificates of a cluster that is set up by hand, or changes nothing."""
+
+import json
+
+import pytest
+
+from hamail.admin.setup import init, node_provisioning
+from hamail.cli.commands import pki
+from hamail.pki.authority import PkiError, describe
+from hamail.pki.ca_store import CaStore
+from tests.unit.cli.test_setup import root, run  # noqa: F401
+from tests.unit.pki.enrol_kit import CLUSTER
+
+
+@pytest.fixture
+def machine(root, monkeypatch):  # noqa: F811
+    (root / "cluster.toml").write_text(CLUSTER % "/etc/hamail/secrets")
+    monkeypatch.setattr(pki, "FileLayout", node_provisioning.FileLayout)
+    return root
+
+
+def test_each_node_gets_a_certificate_of_the_new_ca(machine):
+    done = run("pki", "create", str(machine / "out"), "--json")
+    store = CaStore(machine / "keep")
+    assert json.loads(done.output)["folders"] == {node: str(machine / "out" / node) for node in ("n1", "n2", "n3")}
+    assert store.state.joined == ("n1", "n2", "n3")
+    assert (machine / "out").stat().st_mode & 0o077 == 0
+    for node in store.state.joined:
+        assert describe(machine / "out" / node / "node.pem").name == f"hamail://mail/{node}"
+        assert (machine / "out" / node / "ca.pem").read_text() == store.bundle()
+
+
+@pytest.mark.parametrize("existing", ["keep/1/ca.key", "etc/pki/node.pem", "out/notes"])
+def test_nothing_that_exists_is_touched(machine, existing):
+    (machine / existing).parent.mkdir(parents=True)
+    (machine / existing).write_text("mine")
+    before = sorted(machine.rglob("*"))
+    assert run("pki", "create", str(machine / "out")).exit_code == 3
+    assert (sorted(machine.rglob("*")), (machine / existing).read_text()) == (before, "mine")
+
+
+def test_a_failure_leaves_nothing_behind(machine, monkeypatch):
+    def fail(*_):
+        raise PkiError("the disk is full")
+
+    before = sorted(machine.rglob("*"))
+    monkeypatch.setattr(init, "issue", fail)
+    assert run("pki", "create", str(machine / "out")).exit_code == 3
+    assert sorted(machine.rglob("*")) == before
