@@ -134,7 +134,9 @@ def test_a_long_queue_is_not_flushed(world: World) -> None:
     attempt = send(world.lab, (world.lab.addresses.vip, 25), 0.1)
     world.until(lambda: not undelivered(world.lab, world.active, [attempt]), 20, "a new mail is delivered")
     assert int(active.run(count).stdout) > 1000
-    active.run("postsuper -d ALL deferred")
+    # Mail from the lab's other clients was deferred too, and must still arrive.
+    active.run("grep -rl backlog@example.test /srv/mail/queue/deferred | xargs basename -a | postsuper -d - deferred")
+    active.run("postqueue -f")
 
 
 def test_removing_and_adding_the_drain_interrupts_nothing(world: World) -> None:
