@@ -185,8 +185,7 @@ class Run:
     def _audit(self) -> None:
         """Check that the repaired cluster stays stable, has finished all commands, and has all acknowledged mail."""
         world = self.world
-        world.run_ms(LAST_COMMANDS_MS + takeover_ms(self.plan.settings.requires, self.plan.settings.timings()))
-        self._expect_service("it did not stay up after the repair")
+        self._settle()
         world.checker.configuration.check_converged()
         world.checker.check()
         places = {name: (world.active_on(name), world.state.group(name).epoch) for name in sorted(world.groups)}
@@ -208,6 +207,8 @@ class Run:
             self._heal_all()
             operators.stop()
         if self.plan.last_loss:
+            if world.state.spec.placement:
+                self._settle()
             inject_last_loss(world, self.plan.last_loss)
             world.uplinks.heal()
             self._expect_service("it does not serve after the last loss")
@@ -219,6 +220,11 @@ class Run:
         world.checker.audit.check_complete()
         world.checker.check()
         self.tally.mails += sum(clients.acknowledged for clients in world.clients.values())
+
+    def _settle(self) -> None:
+        """Let late commands and failbacks happen, so that they do not count as needless moves."""
+        self.world.run_ms(LAST_COMMANDS_MS + takeover_ms(self.plan.settings.requires, self.plan.settings.timings()))
+        self._expect_service("it did not stay up after the repair")
 
     def _check_commands_finished(self) -> None:
         """Check that every restart and every scheduled move was either carried out or refused."""
