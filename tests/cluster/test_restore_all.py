@@ -251,9 +251,9 @@ class BareLab(Lab):
         self._save(number=self._old_number)
         return self._old_number
 
-    def _start_pdu(self) -> None:
+    def start_server(self, name: str, *arguments: str) -> None:
         self.pdu_password_file.write_text(self._password)
-        super()._start_pdu()
+        super().start_server(name, *arguments)
 
     def build(self, *arguments: object) -> list[Path]:
         installed, _configured, *below = super().build(*arguments)
