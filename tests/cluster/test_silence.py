@@ -83,7 +83,9 @@ def test_the_array_returns_errors_to_both_servers(watched: World) -> None:
 def test_only_the_active_node_hangs(watched: World) -> None:
     world, active = watched, watched.active
     world.lab.san_hang(active)
-    print(f"moved after {world.until_active(other(active), SEEN_S):.1f} s")
+    # The stop waits several seconds for processes that cannot be killed. The fence and the start come on top of it.
+    stopped_s = world.until(lambda: world.group().get("phase") != "active", SEEN_S, "the hang is seen")
+    print(f"moved after {stopped_s + world.until_active(other(active), SEEN_S):.1f} s")
     assert not world.nodes[active].powered
 
 
