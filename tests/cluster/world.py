@@ -115,7 +115,8 @@ class World:
         doubles = [span for span in evidence.overlaps(start=start_ns) if not self._is_forgiven(span)]
         held = {c: evidence.overlap_ms(c, start_ns) for c in evidence.components()}
         assert not doubles, f"two nodes active at once: {doubles}; milliseconds: {held}"
-        assert evidence.conclusive(start_ns), "the recorder did not see everything"
+        gaps = [f"{(end - start) / 1e9:.2f} s at {start}" for start, end in evidence.blind if end > start_ns]
+        assert evidence.conclusive(start_ns), f"the recorder did not see everything; its gaps: {gaps}"
         return evidence
 
     def forgive(self, why: str) -> None:

@@ -209,15 +209,21 @@ def children(pid: int) -> list[str]:
         return []
 
 
-def service_of(pid: str, places: tuple[tuple[str, str], ...], asking: frozenset[bytes]) -> str:
-    """The service whose place the process's executable is in; "" for none, for a zombie, or for a mere question."""
+def executable_of(pid: str) -> str:
+    """Return the path of the process's program, or "" if the process has ended."""
     try:
-        executable = os.readlink(f"/proc/{pid}/exe")
-        service = next((name for place, name in places if executable.startswith(place)), "")
-        if service and executable.endswith(("/master", "/dovecot")):
-            with open(f"/proc/{pid}/cmdline", "rb") as file:
-                words = file.read()  # empty for a moment, before a program has begun and after it has ended
-            return "" if not words or asking.intersection(words.split(b"\0")[1:]) else service
-        return service
+        return os.readlink(f"/proc/{pid}/exe")
     except OSError:
         return ""
+
+
+def arguments_of(pid: str) -> list[bytes]:
+    """Return the command line, which is empty just before a program has begun and after it has ended.
+
+    This blocks while the process forks or maps memory. On a busy machine, that can take tenths of a second.
+    """
+    try:
+        with open(f"/proc/{pid}/cmdline", "rb") as file:
+            return [word for word in file.read().split(b"\0") if word]
+    except OSError:
+        return []

@@ -8,16 +8,22 @@
 - Postfix and Dovecot: the children of the node's init (daemons, and orphans of a killed master) at every sample, every
   process of the node at every tenth;
 and on the switch the frames that claim a floating address. Everything is stamped by one CLOCK_MONOTONIC.
+
+The sampling thread must not wait for a node or a disk, because it sees nothing meanwhile. Other threads therefore read
+command lines, release the mounts of a dead node and write the history.
 """
 
 import argparse
 import errno
 import json
 import os
+import queue
 import select
 import signal
 import time
 from collections.abc import Iterable, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import closing
 from pathlib import Path
 
 from tests.lab import kernel
@@ -31,6 +37,8 @@ POWER_SEARCH_NS = 100 * NS_PER_MS  # how often an absent node's init is looked f
 DEEP_EVERY_SAMPLES = 10
 YOUNG_NS = 1000 * NS_PER_MS  # a process may still exec into something else
 ANNOUNCEMENTS_KEPT = 20_000
+ARGUMENTS_WAIT_S = 0.005
+HELPER_THREADS = 16
 # Daemons live here; the commands that agents run (postfix, postconf, doveadm) live elsewhere.
 SERVICES = (("/usr/lib/postfix/", "postfix"), ("/usr/sbin/dovecot", "dovecot"), ("/usr/lib/dovecot/", "dovecot"))
 ASKING = frozenset(
@@ -42,13 +50,23 @@ class Journal:
     """The history file."""
 
     def __init__(self, path: Path) -> None:
-        self._file = open(path, "w", buffering=1)
+        self._lines: queue.SimpleQueue[str] = queue.SimpleQueue()
+        self._writer = ThreadPoolExecutor(1).submit(self._write_lines, path)
         self._seq = 0
 
     def write(self, t: int, kind: str, node: str = "", src: str = "recorder", **data: object) -> None:
         self._seq += 1
         record = {"t": t, "seq": self._seq, "src": src, "node": node, "kind": kind, "data": data}
-        self._file.write(json.dumps(record, separators=(",", ":")) + "\n")
+        self._lines.put(json.dumps(record, separators=(",", ":")) + "\n")
+
+    def close(self) -> None:
+        """Wait until everything is written. Raises the error of a write that has failed."""
+        self._lines.put("")
+        self._writer.result()
+
+    def _write_lines(self, path: Path) -> None:
+        with open(path, "w", buffering=1) as file:
+            file.writelines(iter(self._lines.get, ""))
 
 
 class NodeWatch:
@@ -68,6 +86,8 @@ class NodeWatch:
         self._table_changed = True
         self._strangers: dict[str, int] = {}  # pid -> first seen, of processes that are no mail service
         self._last_pids: dict[str, set[str]] = {}
+        self._arguments: dict[str, Future[list[bytes]]] = {}  # by pid, of the services' master programs
+        self._helpers = ThreadPoolExecutor(HELPER_THREADS)
         self._samples = 0
         self._deep = False  # this sample looks at every process of the node
 
@@ -97,7 +117,7 @@ class NodeWatch:
             return False
         self.init = init
         self._device, self._in_table, self._table_changed = "", False, True
-        self._strangers, self._last_pids, self._samples = {}, {}, 0
+        self._strangers, self._last_pids, self._arguments, self._samples = {}, {}, {}, 0
         self.journal.write(now, "power", self.name, "power", on=True, init=init)
         return True
 
@@ -166,6 +186,7 @@ class NodeWatch:
         if self._deep:
             pids.update(self._descendants(pids))
             self._strangers = {pid: since for pid, since in self._strangers.items() if pid in pids}
+            self._arguments = {pid: words for pid, words in self._arguments.items() if pid in pids}
         found: dict[str, set[str]] = {"postfix": set(), "dovecot": set()}
         for pid in pids:
             service = self._service(pid, before)
@@ -190,12 +211,30 @@ class NodeWatch:
         stranger_since = self._strangers.get(pid)
         if stranger_since and now - stranger_since > YOUNG_NS and not self._deep:
             return ""
-        service = kernel.service_of(pid, SERVICES, ASKING)
+        executable = kernel.executable_of(pid)
+        service = next((name for place, name in SERVICES if executable.startswith(place)), "")
+        if service and executable.endswith(("/master", "/dovecot")) and not self._is_daemon(pid):
+            service = ""
         if service:
             self._strangers.pop(pid, None)
         else:
             self._strangers.setdefault(pid, now)
         return service
+
+    def _is_daemon(self, pid: str) -> bool:
+        """Tell a daemon from a call of its program that only answers a question, by its command line.
+
+        A new process does not count while that read blocks, because it is then itself held up in the kernel.
+        """
+        if pid not in self._arguments:
+            self._arguments[pid] = self._helpers.submit(kernel.arguments_of, pid)
+            wait([self._arguments[pid]], ARGUMENTS_WAIT_S)
+        if not self._arguments[pid].done():
+            return False
+        if words := self._arguments[pid].result():
+            return ASKING.isdisjoint(words[1:])
+        del self._arguments[pid]
+        return False
 
     def _observe(self, before: int, component: str, held: bool, continuous: bool) -> None:
         """`before`: taken before the kernel was asked."""
@@ -218,7 +257,7 @@ class NodeWatch:
             os.close(self.pidfd)
         for held in (self.watch, self.mounts):
             if held:
-                held.close()
+                self._helpers.submit(held.close)  # The last reference to a node's mounts unmounts them all.
         self.pidfd, self.watch, self.mounts = -1, None, None
 
 
@@ -333,7 +372,11 @@ def main() -> None:
     options = parser.parse_args()
     kernel.die_with_parent()
     kernel.hurry()
-    journal = Journal(options.out)
+    with closing(Journal(options.out)) as journal:
+        record_until_signal(options, journal)
+
+
+def record_until_signal(options: argparse.Namespace, journal: Journal) -> None:
     addresses = tuple(options.vip)
     watches = [NodeWatch(n, ns, addresses, options.lun, journal) for n, ns in (o.split("=", 1) for o in options.node)]
     announce = kernel.AnnounceWatch(options.switch, addresses) if options.switch else None

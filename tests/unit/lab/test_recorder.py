@@ -4,12 +4,14 @@ import contextlib
 import os
 import signal
 import subprocess
+import threading
 import time
 import uuid
 
 import pytest
 
-from tests.lab.recorder import YOUNG_NS, Recorder
+from tests.lab import kernel
+from tests.lab.recorder import YOUNG_NS, Journal, NodeWatch, Recorder
 from tests.steady import wait_until
 
 pytestmark = pytest.mark.privileged
@@ -173,6 +175,40 @@ def test_a_process_that_turns_into_a_service_is_seen_from_then_on(lab, age_ns):
     (held,) = evidence.holds
     assert held.component == "dovecot"
     assert turned < held.certain_start < held.certain_end == evidence.until
+
+
+def test_a_command_line_that_blocks_does_not_hold_up_the_samples(lab, tmp_path, monkeypatch):
+    n1, readable, reads, read = lab[0], threading.Event(), [], kernel.arguments_of
+
+    def blocked(pid):
+        reads.append(pid)
+        assert readable.wait(60), "the sample has waited for the command line"
+        return read(pid)
+
+    def sampled(component):
+        watch.sample(time.monotonic_ns())
+        return watch.tracks[component].held
+
+    monkeypatch.setattr(kernel, "arguments_of", blocked)
+    n1.run(FAKE_DOVECOT)
+    wait_until(lambda: holding(lab[2], "n1"))
+    with contextlib.closing(Journal(tmp_path / "second.jsonl")) as journal:
+        watch = NodeWatch("n1", f"/run/netns/{n1.netns}", (VIP,), LUN, journal)
+        assert watch.find(time.monotonic_ns())
+        assert not sampled("dovecot")
+        sh("ip", "-n", n1.netns, "addr", "add", f"{VIP}/24", "dev", "lo")
+        assert sampled(f"vip {VIP}")
+        readable.set()
+        wait_until(lambda: sampled("dovecot"))
+        assert sampled("dovecot") and len(reads) == 1
+        watch.gone(time.monotonic_ns())
+
+
+def test_a_history_that_could_not_be_written_is_an_error():
+    journal = Journal("/dev/full")
+    journal.write(1, "beat")
+    with pytest.raises(OSError):
+        journal.close()
 
 
 def test_a_dead_recorder_gives_no_evidence(lab):
