@@ -68,4 +68,4 @@ def start_by_hand(reader: Reader) -> None:
         shutil.move(nodes["n1"].root / "root/pki" / name, nodes[name].root / "root/pki")
     for name in ("n1", "n2", "n3"):
         script = reader.block.replace(" hamail-executor", "") if name == "n3" else reader.block
-        nodes[name].run("bash -e", input=script)
+        nodes[name].run("bash -e", input=script.replace("NODE", name))

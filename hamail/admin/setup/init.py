@@ -210,16 +210,23 @@ def create_certificates(spec: ClusterSpec, out: Path, layout: FileLayout, *, kee
     Raises SetupError, and has then changed nothing.
     """
     ca_store, folders = CaStore(keep), {node: out.absolute() / node for node in spec.nodes}
-    if any(keep.glob("*")) or layout.certificate.exists():
-        raise SetupError("this machine already has a certificate or a CA", "To see them: hamailctl pki status")
+    if layout.certificate.exists():
+        raise SetupError("this machine already has a certificate", "To see it: hamailctl pki status")
+    if any(keep.glob("*")):
+        hint = "If no node uses its certificates yet, you can remove that folder and start again"
+        raise SetupError(f"this machine already has a CA in {keep}", hint)
+    for own in (keep, layout.certificate.parent):
+        if out.resolve().is_relative_to(own.resolve()):
+            raise SetupError(f"hamail keeps its own keys in {own}", "Name a new folder elsewhere, such as /root/pki")
     try:
         out.mkdir(mode=0o700)
     except OSError as error:
-        raise SetupError(f"{out} cannot be created: {error.strerror}", "Name a new folder") from error
+        hint = "Name a new folder inside one that exists"
+        raise SetupError(f"{out} cannot be created: {error.strerror}", hint) from error
     try:
         ca_store.create(spec.name)
         for node, folder in folders.items():
-            issue(keep / ca_store.state.certifies, spec.name, node, folder)
+            issue(keep / ca_store.state.certifies, spec.name, node, folder, days=CERTIFICATE_DAYS)
             ca_store.record_joined(node)  # A later join with this name then counts as a node that has lost its state.
     except BaseException as error:
         remove(out)

@@ -1,8 +1,10 @@
 """`hamailctl pki create` makes all certificates of a cluster that is set up by hand, or changes nothing."""
 
 import json
+from datetime import UTC, datetime
 
 import pytest
+from cryptography import x509
 
 from hamail.admin.setup import init, node_provisioning
 from hamail.cli.commands import pki
@@ -39,8 +41,23 @@ def test_nothing_that_exists_is_touched(machine, existing):
     assert (sorted(machine.rglob("*")), (machine / existing).read_text()) == (before, "mine")
 
 
+def test_the_certificates_last_as_long_as_those_of_init(machine):
+    run("pki", "create", str(machine / "out"))
+    certificate = x509.load_pem_x509_certificate((machine / "out/n2/node.pem").read_bytes())
+    lifetime = certificate.not_valid_after_utc - datetime.now(UTC)
+    assert lifetime.days == pytest.approx(init.CERTIFICATE_DAYS, abs=1)
+
+
+@pytest.mark.parametrize("folder", ["keep", "keep/out", "etc/pki/out", "etc/../keep"])
+def test_the_keys_of_other_nodes_stay_out_of_hamails_own_folders(machine, folder):
+    (machine / folder).parent.mkdir(parents=True, exist_ok=True)
+    before = sorted(machine.rglob("*"))
+    assert run("pki", "create", str(machine / folder)).exit_code == 3
+    assert sorted(machine.rglob("*")) == before
+
+
 def test_a_failure_leaves_nothing_behind(machine, monkeypatch):
-    def fail(*_):
+    def fail(*_, **_options):
         raise PkiError("the disk is full")
 
     before = sorted(machine.rglob("*"))
