@@ -102,6 +102,7 @@ class PidWatch:
     def __init__(self, pid: int, start_ticks: int, gone: Callable[[str], None]) -> None:
         self.pid = pid
         self.start_ticks = start_ticks
+        self.exited = False
         self._gone = gone
         self._fd = os.pidfd_open(pid)
         with contextlib.ExitStack() as undo:
@@ -124,6 +125,7 @@ class PidWatch:
             self._fd = -1
 
     def _on_exit(self) -> None:
+        self.exited = True
         self.close()
         self._gone(f"process {self._name} has ended")
 
@@ -510,6 +512,8 @@ class Resource:
         self._problems.pop(_UNWATCHED, None)
         if result.severity is Severity.OK:
             if self.state is ResourceState.FAILED:
+                if any(watch.exited for key, watch in self._watches.items() if key in result.watched):
+                    return  # The monitor looked before the process exited, so its result is outdated.
                 self.state = ResourceState.UP
                 self._report(events.Recovered(result.took_ms))
             self._watch_processes(result)

@@ -101,6 +101,28 @@ async def test_a_process_that_ends_is_a_failure_at_once_also_while_its_monitor_i
         expect_message((await w.wait_for(ResourceFailed, wait_s=0.5)).detail)
 
 
+async def test_a_monitor_that_looked_before_the_process_ended_does_not_revive_it(folder):
+    answers_late = f"""    code = globals()[action](state, mode)
+    if action == "monitor" and code == 0 and os.path.exists(state + ".gate-answer"):
+        open("{folder}/looked", "w").close()
+        fcntl.flock(open(state + ".gate-answer"), fcntl.LOCK_SH)
+    return code
+"""
+    text = service_agent("late").replace("    return globals()[action](state, mode)\n", answers_late)
+    write_agent(folder / "agents", "hamail", "late", text)
+    async with world(folder) as w:
+        await up(w, w.resource("smtp", agent="hamail:late", monitor_interval_ms=500))
+        with w.gate("smtp", "answer"):
+            await until((folder / "looked").exists)
+            os.kill(w.pid("smtp"), signal.SIGKILL)
+            await w.wait_for(ResourceFailed)
+            asked, known = w.log("smtp").count("monitor"), len(w.notices)
+        while w.log("smtp").count("monitor") == asked:
+            await asyncio.sleep(0.01)
+        assert not [n for n in w.notices[known:] if isinstance(n, ResourceUp)]
+        assert w.executor.welcome().groups["mail"].resources == {"smtp": "failed"}
+
+
 async def test_what_stands_on_a_restarted_service_is_not_restarted_for_a_late_monitor(folder, slow):
     async with world(folder) as w:
         await up(w, w.resource("db"), w.resource("smtp", after=("db",), **slow))
