@@ -126,9 +126,9 @@ def judge_doctor(lines: list[dict[str, str]], lost: str) -> str:
 
 
 def check_history(lab: Lab, owners: list[str]) -> None:
-    """Mail has moved to these servers and nowhere else, and no service has failed."""
+    """Mail has moved to these servers and nowhere else, no service has failed, and nft has taken the drain's rules."""
     state = witness(lab).state()
     moves = [(move.target, move.result) for move in state.moves]
     assert moves == [(owner, "done") for owner in owners], f"unexpected moves: {moves}"
-    failures = [event.sentence for event in state.events if event.kind == "restart"]
+    failures = [event.sentence for event in state.events if event.kind == "restart" or "nft:" in event.sentence]
     assert not failures, "\n".join(failures)

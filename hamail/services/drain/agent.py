@@ -128,7 +128,8 @@ def _drop_syns(call: Call, matches: Sequence[str], seconds: int) -> None:
 
     The rules apply only while the set `held` has its element, which the kernel removes after `seconds`.
     """
-    rules = "".join(f"meta l4proto @held {match} tcp flags & (syn | ack) == syn drop\n" for match in matches)
+    # The set comes last in each rule, because Debian 13's nft refuses a TCP match after it.
+    rules = "".join(f"{match} tcp flags & (syn | ack) == syn meta l4proto @held drop\n" for match in matches)
     table = f"""table inet {_name(call)} {{
         set held {{ type inet_proto; flags timeout; elements = {{ tcp timeout {seconds}s }}; }}
         chain inward {{ type filter hook input priority -300; policy accept;\n{rules} }}\n}}\n"""
