@@ -65,6 +65,22 @@ def test_postfix_status_is_not_taken_for_a_second_postfix(world: World) -> None:
     assert not [event for event in world.events() if event["kind"] == "restart"]
 
 
+def test_no_node_talks_to_postfix_while_dovecot_is_stopped(world: World) -> None:
+    """With SASL through Dovecot, such a connection would make Postfix pause the port for a minute."""
+    node = world.nodes[world.active]
+
+    def visits() -> int:
+        return int(node.run("journalctl -o cat -t postfix/smtpd | grep -c '^connect from n[1-3]'", check=False).stdout)
+
+    world.until(visits, TOLD_S, "the other nodes know the ports")
+    node.run("systemctl stop dovecot")
+    before = visits()
+    node.run("systemctl restart hamaild")  # A new hamaild has all ports checked at once.
+    world.never(lambda: visits() > before, 10, "another node has talked to Postfix")
+    node.run("systemctl start dovecot")
+    world.until(lambda: visits() > before, TOLD_S, "the checks continue")
+
+
 def test_a_table_that_was_not_compiled_reaches_the_status(world: World) -> None:
     table = "/etc/postfix/moved"
     stale = f"touch {table}; postmap {table}; touch -d @1 {table}.db; touch -d @9 {table}"

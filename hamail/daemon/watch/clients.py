@@ -30,6 +30,7 @@ from hamail.daemon.node_reports import ReportCollector
 from hamail.daemon.peer_rpc import PeerRpc, PeerUnavailable
 from hamail.daemon.watch.port_prober import PORTS_MAX, PortProber
 from hamail.daemon.watch.public_ports import PublicPorts, can_replace, offers_mail, resource_of
+from hamail.monitoring.probe.connection import DELIVERY_PROTOCOLS
 from hamail.system.tasks import BackgroundLoop
 
 ROUND_S = 30.0  # How often each port is knocked on. The service does not notice that.
@@ -172,6 +173,10 @@ class GroupWatch:
             self._surveyed, self._survey_due_s = (ports, nodes), now_s + SURVEY_EVERY_S
         if survey or now_s >= self._talk_due_s:
             self._talk_due_s = now_s + TALK_EVERY_S
+        if self._is_dovecot_away():
+            # An smtpd exits if it cannot reach Dovecot's SASL socket, and Postfix then pauses that port for a minute.
+            talk = tuple(port for port in talk if port.service not in DELIVERY_PROTOCOLS or port in self._failing)
+            self._surveyed = None
         results: Results = {port: {} for port in ports}
 
         async def ask(node: NodeName, talk: tuple[MailPort, ...]) -> None:
@@ -186,6 +191,16 @@ class GroupWatch:
             self._surveyed = None
         self._conclude(counted := self._excuse_missing(results), began_ms)
         self._publish(shut_out=self._find_shut_out(counted, began_ms), cleared_ms=cleared_ms)
+
+    def _is_dovecot_away(self) -> bool:
+        """True if the group's Dovecot is down or being restarted. Its ports show that before the executor does."""
+        had, has = (any(p.service not in DELIVERY_PROTOCOLS for p in ports) for ports in (self._missing, self._ports))
+        held, resources = self._engine.local.held.get(self._group), self._engine.spec.groups[self._group].resources
+        if (had and not has) or held is None:
+            return True
+        away = {name for name, state in held.resources.items() if state not in ("up", "degraded")}
+        away |= {name for name, trouble in held.troubles.items() if trouble.cause == "restarting"}
+        return any(r.name in away and r.agent.endswith(":dovecot") for r in resources)
 
     def _find_missing(self) -> list[MailPort]:
         """Return the ports that the group has had on any node, and that this node does not offer now."""

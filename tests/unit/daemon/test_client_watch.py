@@ -19,6 +19,7 @@ from hamail.core.model.cluster_spec import ResourceSpec
 from hamail.core.model.executor_messages import GroupStatus
 from hamail.core.model.node_report import MailPort
 from hamail.core.model.peer_messages import PortCheckRequest, PortCheckResponse
+from hamail.core.model.resource_reports import Trouble
 from hamail.daemon.watch import clients, port_prober
 from hamail.daemon.watch.public_ports import read_listeners
 from hamail.monitoring.probe.connection import service_for_port
@@ -239,6 +240,24 @@ async def test_only_the_spare_talks_to_the_services_while_all_is_well(net):
     net.watch._talk_due_s = 0
     assert (await net.rounds()).outage is None
     assert {by for by, request in net.asked if request.talk} == {"n2"}
+
+
+@pytest.mark.parametrize("sign", ["closed ports", "failed", "restarting"])
+async def test_nobody_talks_to_postfix_while_dovecot_is_away(net, sign):
+    troubles = net.engine.local.held["mail"].troubles
+    if sign == "closed ports":
+        net.stop_listening(143, 993)
+    elif sign == "failed":
+        net.resources["dovecot"] = sign
+    else:
+        troubles["dovecot"] = Trouble(text="", cause=sign, since_ms=0)
+    net.watch._talk_due_s = 0
+    await net.rounds(1)
+    assert {PORTS[0] in request.talk for _, request in net.asked if PORTS[0] in request.ports} == {False}
+    net.sees, net.ports, net.resources["dovecot"] = {}, dict.fromkeys(PORTS, 0), "up"
+    troubles.clear()
+    await net.rounds(1)
+    assert any(PORTS[0] in request.talk for _, request in net.asked)
 
 
 async def test_a_failure_counts_when_it_has_lasted_and_no_other_node_disagrees(net):
