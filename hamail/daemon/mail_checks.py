@@ -114,7 +114,8 @@ class MailBannerProber(BackgroundLoop):
             waiting.cancel()
 
     async def _wait_for_banners(self, services: tuple[ProbedService, ...]) -> int | None:
-        for service in services:
+        # Dovecot comes first. Without its SASL socket, a connection would make Postfix pause that port for a minute.
+        for service in sorted(services, key=lambda one: one.name in connection.DELIVERY_PROTOCOLS):
             if not await _wait_for_banner(service, self._tasks):
                 return None
         return self._shell.time_ms()

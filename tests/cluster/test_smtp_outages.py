@@ -76,7 +76,7 @@ def test_no_node_talks_to_postfix_while_dovecot_is_stopped(world: World) -> None
     node.run("systemctl stop dovecot")
     before = visits()
     node.run("systemctl restart hamaild")  # A new hamaild has all ports checked at once.
-    world.never(lambda: visits() > before, 10, "another node has talked to Postfix")
+    world.never(lambda: visits() > before, 10, "a node has talked to Postfix")
     node.run("systemctl start dovecot")
     world.until(lambda: visits() > before, TOLD_S, "the checks continue")
 
