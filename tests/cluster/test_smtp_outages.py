@@ -72,7 +72,7 @@ def test_no_node_talks_to_postfix_while_dovecot_is_stopped(world: World) -> None
     def visits() -> int:
         return int(node.run("journalctl -o cat -t postfix/smtpd | grep -c '^connect from n[1-3]'", check=False).stdout)
 
-    world.until(visits, TOLD_S, "the other nodes know the ports")
+    world.until(visits, TOLD_S, "a first visit")
     node.run("systemctl stop dovecot")
     before = visits()
     node.run("systemctl restart hamaild")  # A new hamaild has all ports checked at once.
