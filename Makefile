@@ -53,7 +53,7 @@ model: venv ## the model of the lease protocol, every variant, as a table; needs
 
 manual: packages venv ## type the manual's commands on real nodes and write their output into it (PAGES='a b'; CHECK=1: only compare)
 	@tools/setup.sh packages drbd
-	@PAGES="$(PAGES)" HAMAIL_REWRITE_MANUAL=$(if $(CHECK),,1) $(BIN)/python -m pytest -qs --tb=short tests/cluster/test_manual.py
+	@PAGES="$(PAGES)" HAMAIL_REWRITE_MANUAL=$(if $(CHECK),,1) $(BIN)/python -m pytest -qs --tb=short tests/cluster/operation/test_manual.py
 
 profiles: packages venv ## ordinary mail servers become pairs and go back (PROFILES='a b' SUITES=trixie JOBS=2; MINUTES=20: stay healthy under load instead)
 	@$(BIN)/python -m tests.profiles --jobs $(or $(JOBS),2) $(if $(PROFILES),--profiles $(PROFILES)) $(if $(SUITES),--suites $(SUITES)) $(if $(MINUTES),--steady $(MINUTES))

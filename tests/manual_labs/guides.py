@@ -4,9 +4,9 @@ import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from tests.cluster import test_load_balancer
 from tests.cluster.databases import Pair
-from tests.cluster.test_postgresql import POSTGRESQL
+from tests.cluster.network import test_load_balancer
+from tests.cluster.replication.test_postgresql import POSTGRESQL
 from tests.lab.lab import Lab
 from tests.lab.switch import ip_batch
 from tests.manual import labs

@@ -169,7 +169,7 @@ def test_each_lab_test_is_in_one_level(tmp_path):
 
 @pytest.mark.parametrize("name", levels.QUICK_LAB_FILES + levels.RELEASE_FILES)
 def test_the_listed_files_exist(name):
-    assert (ROOT / "tests/cluster" / name).is_file()
+    assert len(list((ROOT / "tests/cluster").glob(f"*/{name}"))) == 1
 
 
 @pytest.mark.parametrize("prefix", levels.LONG_TESTS)

@@ -1,4 +1,4 @@
-"""The files' part of `restore --all`, and the dumps' guards. tests/cluster/test_restore_all.py has the rest."""
+"""The files' part of `restore --all`, and the dumps' guards. tests/cluster/backup/test_restore_all.py has the rest."""
 
 import os
 import shutil

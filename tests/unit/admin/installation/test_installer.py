@@ -1,4 +1,7 @@
-"""`hamailctl install` and `uninstall` on a temporary root folder. tests/cluster/test_pip.py runs the real scripts."""
+"""`hamailctl install` and `uninstall` on a temporary root folder.
+
+tests/cluster/installation/test_pip.py runs the real scripts.
+"""
 
 import json
 import os

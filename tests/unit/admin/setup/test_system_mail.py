@@ -1,4 +1,7 @@
-"""Where the spare node's mail goes, and what is refused. tests/cluster/test_postfix_instances.py sends real mail."""
+"""Where the spare node's mail goes, and what is refused.
+
+tests/cluster/mail_services/test_postfix_instances.py sends real mail.
+"""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""The page in Chromium. tests/cluster/test_page.py watches a real failover with it."""
+"""The page in Chromium. tests/cluster/health/test_page.py watches a real failover with it."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""`hamailctl page`, with a stand-in for systemctl. tests/cluster/test_page.py runs it with the real one."""
+"""`hamailctl page`, with a stand-in for systemctl. tests/cluster/health/test_page.py runs it with the real one."""
 
 import codecs
 import json

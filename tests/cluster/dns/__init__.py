@@ -1,0 +1,1 @@
+"""Names in the DNS that follow a group."""

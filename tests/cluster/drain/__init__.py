@@ -1,0 +1,1 @@
+"""Planned moves that no sender notices."""

@@ -1,0 +1,1 @@
+"""The active node or its storage is lost, or only seems to be."""

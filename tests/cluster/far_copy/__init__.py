@@ -1,0 +1,1 @@
+"""The far copy, its takeover and its merge."""

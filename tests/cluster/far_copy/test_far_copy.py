@@ -1,0 +1,314 @@
+"""A far copy on a fourth machine, 80 ms away. The tests build on each other.
+
+HAMAIL_FAR_USERS sets the number of active users, and HAMAIL_FAR_IDLE adds users who get no further mail.
+"""
+
+import imaplib
+import itertools
+import json
+import os
+import re
+import smtplib
+import socket
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.cluster.conftest import NAME, SAY, missing
+from tests.cluster.setup.test_new_administrator import bare
+from tests.lab import cluster, names
+from tests.lab.clients import message, ok
+from tests.lab.instruments import netns
+from tests.lab.kernel import in_netns
+from tests.lab.lab import Lab, Missing
+from tests.lab.node import Node
+from tests.lab.ordinary import until
+from tests.profiles.administrator import witness
+
+USERS = [f"u{n}@example.test" for n in range(int(os.environ.get("HAMAIL_FAR_USERS", "12")))]
+IDLE = int(os.environ.get("HAMAIL_FAR_IDLE", "0"))
+LOAD_S, ROUND_S = (90, 20) if len(USERS) > 100 else (20, 5)  # Each active user gets a mail in each round.
+BOX, REFUSED = "/srv/mail/box", 3
+ACCESS = """mkdir -p /root/.ssh; cd /root/.ssh; echo StrictHostKeyChecking no >config
+cp /etc/ssh/ssh_host_ed25519_key id_ed25519; cp /etc/ssh/ssh_host_ed25519_key.pub authorized_keys"""
+NUMBERS = itertools.count()
+
+
+class Sites:
+    """The lab, and what its clients were told: the acknowledged mails, and the mail behind each UID."""
+
+    def __init__(self, lab: Lab) -> None:
+        self.lab, self.far = lab, lab.nodes["n4"]
+        self.main_address, self.far_address = lab.addresses.vip, lab.addresses.v4("n4")
+        self.names = names.NameServers(lab.switch, lab.folder).up()
+        self.acknowledged: dict[str, tuple[str, float]] = {}  # The user and the time, by subject.
+        self.known: dict[tuple[str, int], str] = {}
+        self.validity: dict[str, bytes] = {}
+
+    @property
+    def active(self) -> Node:
+        return self.lab.nodes[until(lambda: witness(self.lab).status().groups[0].owner, "mail is active")]
+
+    def facts(self) -> Any:
+        return next(job.far for job in witness(self.lab).status().jobs)
+
+    def alerts(self) -> set[str]:
+        return {alert.name for alert in witness(self.lab).status().alerts}
+
+    def until_copied(self) -> None:
+        now_ms = time.time() * 1000
+        until(lambda: self.facts().good_ms > now_ms, "the copy has caught up")
+
+    def send(self, host: str, user: str) -> str:
+        subject = f"m{next(NUMBERS)}"
+        with in_netns(netns(self.lab, "client")):
+            smtp = smtplib.SMTP(host, 25, "client.lab", timeout=30)
+        try:
+            smtp.sendmail("friend@client.lab", [user], message("friend@client.lab", user, subject))
+            self.acknowledged[subject] = user, time.time()
+        finally:
+            smtp.close()
+        return subject
+
+    @contextmanager
+    def sending(self, users: list[str], round_s: float, *hosts: str) -> Iterator[None]:
+        """Send to each user in turn. A refused mail is not tried again."""
+        stop = threading.Event()
+
+        def send() -> None:
+            began_s = time.monotonic()
+            for number, user in enumerate(itertools.cycle(users)):
+                if stop.wait(began_s + number * round_s / len(users) - time.monotonic()):
+                    return
+                for host in hosts:
+                    with suppress(OSError):
+                        self.send(host, user)
+
+        with ThreadPoolExecutor(1) as pool:
+            sender = pool.submit(send)
+            try:
+                yield
+            finally:
+                stop.set()
+                sender.result()
+
+    def read(self, host: str, user: str) -> list[str]:
+        """Return the subjects in the inbox, and assert that no UID has changed its meaning."""
+        with in_netns(netns(self.lab, "client")):
+            imap = imaplib.IMAP4(host, timeout=60)
+        with imap:
+            imap.login(user, "any")
+            ok(imap.select("INBOX", readonly=True))
+            validity = imap.response("UIDVALIDITY")[1][0]
+            parts = ok(imap.uid("FETCH", "1:*", "(BODY.PEEK[HEADER.FIELDS (SUBJECT)])"))
+        assert self.validity.setdefault(user, validity) == validity
+        found = {int(re.search(rb"UID (\d+)", p[0])[1]): p[1].split()[1].decode() for p in parts if type(p) is tuple}
+        for uid, subject in found.items():
+            assert self.known.setdefault((user, uid), subject) == subject, f"{user}: UID {uid} was reused"
+        return list(found.values())
+
+    def read_all(self, host: str) -> Counter[str]:
+        with ThreadPoolExecutor(8) as pool:
+            return Counter(itertools.chain(*pool.map(lambda user: self.read(host, user), USERS)))
+
+    def is_open(self, port: int) -> bool:
+        with in_netns(netns(self.lab, "client")), socket.socket() as client:
+            return client.connect_ex((self.far_address, port)) == 0
+
+    def on_far_disk(self, seen: dict[Path, str]) -> set[str]:
+        """Return the subjects in the far server's inboxes, without asking any program there."""
+        for file in (file for user in USERS for file in (self.far.root / BOX[1:] / user).glob("[nc][eu][wr]/*")):
+            with suppress(FileNotFoundError):
+                seen[file] = seen.get(file) or re.search(r"Subject: (\S+)", file.read_text())[1]
+        return set(seen.values())
+
+
+def command(node: Node, words: str, code: int = 0) -> str:
+    done = node.run(f"exec 2>&1; hamailctl {words}", check=False, timeout_s=900, input="")
+    print(f"{node.name}# hamailctl {words}\n{done.stdout}", flush=True)
+    assert done.returncode == code
+    return done.stdout
+
+
+def furnish(lab: Lab, node: Node) -> None:
+    if node.name == "n4":
+        bare(node)
+        return
+    source = lab.cluster_toml() + names.RESOURCE
+    for name in cluster.MAIL_NODES:
+        source = source.replace(f"[nodes.{name}]\n", f'[nodes.{name}]\npublic_address = "{lab.addresses.v4(name)}"\n')
+    cluster.write(node.root / "etc/hamail/cluster.toml", source)
+    cluster.initialise(node.root)
+    cluster.enable(node.root, node.name)
+
+
+@pytest.fixture(scope="module")
+def sites() -> Iterator[Sites]:
+    lab = Lab(f"{NAME[:6]}f", **SAY)
+    try:
+        more = {"packages": ["openssh-server"], "newcomer": True, "volatile": True, "lun_bytes": 2 << 30}
+        lab.up("3s", hamail=False, furnish=lambda node: furnish(lab, node), **more)
+        made = Sites(lab)
+        for name in cluster.MAIL_NODES:
+            made.names.install(lab.nodes[name].root)
+        for name in ("n1", "n4"):
+            lab.nodes[name].run(ACCESS)
+        lab.delay(160, hosts=["n4"])
+        until(
+            lambda: (lab.status("n3") or {}).get("groups") and lab.status("n3")["groups"][0]["phase"] == "active", "up"
+        )
+        yield made
+    except Missing as error:
+        missing(error)
+    finally:
+        for node in (node for node in lab.nodes.values() if node.powered and node.name != "n3"):
+            print(node.run("journalctl -q -n 12 -u 'hamail-job-*'; journalctl -q -n 8 -perr", check=False).stdout)
+        lab.down()
+
+
+def test_a_node_and_a_server_with_other_mail_are_refused(sites: Sites) -> None:
+    assert sites.active.name == "n1"
+    command(sites.active, f"copies add {sites.lab.addresses.v4('n1')} --yes", REFUSED)
+    sites.far.run("mkdir -p /home/ann/Maildir/cur; echo Subject: x >/home/ann/Maildir/cur/1")
+    command(sites.active, f"copies add {sites.far_address} --yes", REFUSED)
+    sites.far.run("test ! -e /var/lib/hamail-far; rm -r /home/ann")
+
+
+def test_one_command_sets_it_up_and_the_far_server_serves_nobody(sites: Sites) -> None:
+    for user in USERS:
+        sites.send(sites.main_address, user)
+    until(lambda: not sites.active.run("postqueue -j").stdout, "the queue is empty")
+    sites.active.run(f"cd {BOX}; for n in $(seq {IDLE}); do cp -a {USERS[0]} idle$n@example.test; done", timeout_s=300)
+    sites.active.run("postconf message_size_limit=7654321")
+    began_s = time.time()
+    command(sites.active, f"copies add {sites.far_address} --yes")
+    while IDLE and not sites.facts().good_ms:
+        assert time.time() - began_s < IDLE
+        time.sleep(5)
+    sites.until_copied()
+    print(f"the first copy of {sites.facts().users} users took {time.time() - began_s:.0f} s")
+    assert sites.on_far_disk({}) == sites.acknowledged.keys()
+    assert sites.far.run("postconf -h message_size_limit").stdout.strip() == "7654321"
+    sites.far.run("systemctl restart dovecot; systemctl start postfix")
+    assert not sites.is_open(25) and not sites.is_open(143)
+    command(sites.active, "copies")
+    command(sites.far, "copies")
+
+
+def test_the_shown_lag_is_never_less_than_the_true_one(sites: Sites) -> None:
+    sites.until_copied()
+    seen, true_s, shown_s, end_s, before = {}, [], [], time.time() + LOAD_S, sites.facts().syncs
+    sent = len(sites.acknowledged)
+    with sites.sending(USERS, ROUND_S, sites.main_address):
+        while time.time() < end_s:
+            good_s, now_s, mails = sites.facts().good_ms / 1000, time.time(), dict(sites.acknowledged)
+            there = sites.on_far_disk(seen)
+            oldest_s = min((at for subject, (_, at) in mails.items() if subject not in there), default=now_s)
+            assert good_s <= oldest_s
+            true_s.append(now_s - oldest_s)
+            shown_s.append(now_s - good_s)
+            time.sleep(1)
+    sites.until_copied()
+    assert sites.on_far_disk(seen) == sites.acknowledged.keys()
+    sent, syncs = len(sites.acknowledged) - sent, sites.facts().syncs - before
+    print(f"{len(USERS)} of {sites.facts().users} users, {sent} mails, {syncs} syncs, load {os.getloadavg()[0]:.0f}:")
+    print(f"the true lag was at most {max(true_s):.1f} s, and the shown one {max(shown_s):.1f} s")
+    assert syncs <= 3 * sent, "idle users are not synced"
+
+
+def test_a_broken_user_is_named_and_the_others_are_copied(sites: Sites) -> None:
+    sites.far.run(f"chmod 0 {BOX}/{USERS[0]}")
+    broken, other = (sites.send(sites.main_address, user) for user in USERS[:2])
+    until(lambda: USERS[0] in sites.facts().error and other in sites.on_far_disk({}), "one is named, and one is copied")
+    assert sites.facts().good_ms / 1000 <= sites.acknowledged[broken][1]
+    command(sites.active, "status")
+    sites.far.run(f"chmod 700 {BOX}/{USERS[0]}")
+    sites.until_copied()
+
+
+def test_copying_goes_on_after_a_failover_in_the_main_site(sites: Sites) -> None:
+    sites.lab.cut("n1")
+    until(lambda: sites.active.name == "n2" and sites.active.run("postfix status", check=False).returncode == 0, "n2")
+    until(lambda: witness(sites.lab).status().groups[0].phase == "active", "mail is active")
+    subject = sites.send(sites.main_address, "new@example.test")
+    del sites.acknowledged[subject]
+    sites.until_copied()
+    sites.far.run(f"grep -rq 'Subject: {subject}' {BOX}/new@example.test")
+    sites.active.run("postconf message_size_limit=7777777")
+    command(sites.active, "sync --yes")
+    assert sites.far.run("postconf -h message_size_limit").stdout.strip() == "7777777"
+
+
+def test_loss_takeover_and_return_keep_every_mail_once_and_reuse_no_uid(sites: Sites) -> None:
+    lab, main, far = sites.lab, sites.main_address, sites.far_address
+    sites.until_copied()
+    lab.partition("n4", ["n1", "n2", "n3"])
+    stranded = [sites.send(main, user) for user in USERS]
+    until(lambda: sites.read_all(main).keys() >= {*stranded}, "the clients have seen it")
+    sites.active.run("postconf defer_transports=lmtp; postfix reload; sleep 3")
+    stranded.append(sites.send(main, USERS[0]))
+    sites.active.run("postconf -X defer_transports; sync")
+    for name in (name for name in cluster.NODES if lab.nodes[name].powered):
+        lab.cut(name)
+    lab.heal()
+
+    known = json.loads(command(sites.far, "takeover --dry-run --json"))["far"]
+    assert 0 < known["good_ms"] / 1000 <= sites.acknowledged[stranded[0]][1] and not sites.is_open(25)
+    command(sites.far, "takeover --yes")
+    assert sites.names.addresses() == {far}
+    lab.cut("n4")
+    lab.on("n4")
+    until(lambda: sites.is_open(25) and sites.is_open(143), "the far server serves after a reboot")
+    with ThreadPoolExecutor(8) as pool:
+        new = list(pool.map(lambda user: sites.send(far, user), USERS))
+    until(lambda: sites.read_all(far).keys() == sites.acknowledged.keys() - {*stranded}, "the new mail is there")
+    sites.far.run(f"echo Subject: waits | sendmail 'somebody@[{lab.addresses.v4('pdu')}]'")
+
+    lab.all_on()
+    until(lambda: lab.status("n3") and "far-copy-active" in sites.alerts(), "the main site knows of the takeover")
+    until(lambda: witness(lab).status().groups[0].phase == "active", "mail is active")
+    command(sites.active, "status", 1)
+    assert sites.names.addresses() == {far} and not sites.on_far_disk({}) & {*stranded}
+    command(sites.lab.nodes["n3"], f"dissolve --keep {sites.active.name} --yes", REFUSED)
+    merging = sites.active.run("hamailctl copies merge --yes >/dev/null 2>&1 & echo $!").stdout.strip()
+    until(lambda: not sites.is_open(25), "the merge has closed the far server")
+    sites.active.run(f"kill -KILL {merging}")
+    until((sites.far.root / "var/lib/hamail-far/serving").exists, "it has reopened")
+    until(lambda: sites.is_open(25) and sites.is_open(143), "it serves again")
+    with sites.sending(USERS[:12], 5, main, far):
+        began_s = time.time()
+        command(sites.active, "copies merge --yes")
+        print(f"the merge took {time.time() - began_s:.0f} s")
+    assert sites.names.addresses() == {lab.addresses.v4(sites.active.name)}
+    assert not sites.is_open(25) and not sites.is_open(143)
+    until(lambda: sites.read_all(main).keys() >= {*sites.acknowledged, *new}, "all mail is at home")
+    assert set(sites.read_all(main).values()) == {1}
+    assert "somebody@" in sites.active.run("postqueue -j").stdout
+    sites.until_copied()
+    assert sites.on_far_disk({}) >= sites.acknowledged.keys()
+    until(lambda: not sites.alerts() & {"far-copy-active", "far-copy-behind", "address-elsewhere"}, "no alert is left")
+    print(f"{len(sites.acknowledged)} mails were acknowledged, {len(stranded)} of them just before the loss")
+
+
+def test_an_emptied_far_store_is_noticed_and_filled_again(sites: Sites) -> None:
+    sites.far.run("find /srv/mail -mindepth 1 -delete")
+    until(lambda: sites.facts().error and not sites.facts().good_ms, "the copier has noticed it")
+    command(sites.far, "takeover --yes", REFUSED)
+    sites.active.run(ACCESS)
+    command(sites.active, f"copies add {sites.far_address} --yes")
+    sites.until_copied()
+    assert sites.on_far_disk({}) >= sites.acknowledged.keys() <= sites.read_all(sites.main_address).keys()
+
+
+def test_removing_it_leaves_the_mail_and_no_access(sites: Sites) -> None:
+    command(sites.active, "copies remove --yes")
+    until(lambda: not witness(sites.lab).status().jobs, "the resource is gone")
+    sites.far.run("! grep hamail-far /root/.ssh/authorized_keys && test ! -e /var/lib/hamail-far")
+    assert sites.on_far_disk({}) and not sites.is_open(25) and not sites.is_open(143)

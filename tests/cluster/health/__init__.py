@@ -1,0 +1,1 @@
+"""Checks, alerts and what the administrator is shown."""

@@ -1,0 +1,1 @@
+"""The package, its units and upgrades."""

@@ -1,0 +1,1 @@
+"""Postfix and Dovecot beside other software and other instances."""

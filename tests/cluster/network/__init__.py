@@ -1,0 +1,1 @@
+"""Floating addresses, second networks, providers and load balancers."""

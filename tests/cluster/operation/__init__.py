@@ -1,0 +1,1 @@
+"""The commands that an administrator uses on a running cluster."""

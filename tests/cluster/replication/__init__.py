@@ -1,0 +1,1 @@
+"""DRBD and the replicated databases."""

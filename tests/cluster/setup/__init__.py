@@ -1,0 +1,1 @@
+"""From one server to a pair, and back."""

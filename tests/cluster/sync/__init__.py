@@ -1,0 +1,1 @@
+"""The sync of settings between the mail servers."""
